@@ -1,7 +1,12 @@
-"""The MongoDB-protocol server of the stack (SecantusDB: WiredTiger behind MongoDB's wire); never imported."""
+"""The stack's MongoDB: `mongod` where PATH has one, else SecantusDB (WiredTiger behind MongoDB's wire) from its wheel.
+
+Neither reads the other's files, so data stays with the program that began it.
+"""
 
 from __future__ import annotations
 
+import contextlib
+import secrets
 import signal
 from collections.abc import Callable, Sequence
 from pathlib import Path
@@ -10,16 +15,20 @@ from typing import Any
 from pymongo import MongoClient
 from pymongo.errors import PyMongoError
 
-from tiering.embedded.binaries import find_mongo
+from tiering.embedded.binaries import find_mongod, find_secantus
+from tiering.embedded.errors import StackError
 from tiering.embedded.processes import Command, bare_environment, spawn, stop, wait_ready
-from tiering.embedded.state import State
+from tiering.embedded.state import State, write_private
 
 USER = "tiering"
+REPLICA_SET = "tiering"
+OPLOG_HOURS = 24
+"""How long its archiver may be away without a gap."""
 STOP_SECONDS_MAX = 30.0
 
 
 class Mongo:
-    """One server that calls itself a replica set of one, so that transactions and change streams work."""
+    """A replica set of one, so that transactions and change streams work."""
 
     name = "mongo"
     port_names = ("mongo",)
@@ -27,6 +36,12 @@ class Mongo:
     def __init__(self, state: State) -> None:
         self._state = state
         self._data = state.directory / "mongo"
+        self._program_link = self._data / "mongod"
+
+    @property
+    def is_mongod(self) -> bool:
+        """Tell whether the data is that of MongoDB itself."""
+        return self._program_link.is_symlink()
 
     def url(self, database: str) -> str:
         """Build the URL of a database, password included."""
@@ -38,9 +53,10 @@ class Mongo:
 
     def prepare(self) -> None:
         """Create the user, once: the server learns users only while it asks for none, so it runs so for a moment."""
+        self._data.mkdir(exist_ok=True)
+        self._choose_program()
         if (self._data / "has-user").exists():
             return
-        self._data.mkdir(exist_ok=True)
         process = spawn(self._command("mongo.provision", auth=False))
         # Recorded, so that after a crash right here `down` finds and ends a server that asks for no password.
         self._state.record_process("mongo.provision", process)
@@ -59,8 +75,9 @@ class Mongo:
         return [self._command("mongo", auth=True)]
 
     def is_ready(self) -> bool:
-        """Log in and ask."""
-        return self._working_url() is not None
+        """Log in, and ask whether it takes writes."""
+        url = self._working_url()
+        return url is not None and (not self.is_mongod or self._leads(url))
 
     def adopt(self, tell_clients: Callable[[], None]) -> None:
         """Change the user's password. Who is connected stays so."""
@@ -85,26 +102,68 @@ class Mongo:
             verb = "updateUser" if users else "createUser"
             client.admin.command(verb, USER, pwd=self._state.secret("mongo"), roles=["root"])
 
+    def _choose_program(self) -> None:
+        """Remember which mongod begins the data: the next start may have another PATH."""
+        is_new = not (self._data / "data").exists()
+        if (is_new or self.is_mongod) and not self._program_link.exists():
+            if program := find_mongod():
+                write_private(self._data / "members.key", secrets.token_hex(32))
+                link = self._program_link.with_suffix(".new")
+                link.unlink(missing_ok=True)
+                link.symlink_to(program.absolute())
+                link.replace(self._program_link)
+            elif self.is_mongod:
+                cause = f"its data is that of {self._program_link.readlink()}, which is gone"
+                raise StackError("start", self.name, cause, "Put a mongod of that version on PATH.")
+        (self._data / "data").mkdir(exist_ok=True)
+
+    def _leads(self, url: str) -> bool:
+        """Tell whether mongod is the primary. One that is new, or has another port, is told which member it is."""
+        host = f"127.0.0.1:{self._state.port('mongo')}"
+        wanted = {"_id": REPLICA_SET, "members": [{"_id": 0, "host": host}]}
+        with contextlib.suppress(PyMongoError), _connect(url) as client:
+            hello = client.admin.command("hello")
+            if "setName" in hello:
+                return bool(hello["isWritablePrimary"])
+            known = client.local["system.replset"].find_one()
+            if known is None:
+                client.admin.command("replSetInitiate", wanted)
+            elif known["members"][0]["host"] != host:
+                client.admin.command("replSetReconfig", known | wanted, force=True)
+        return False
+
     def _command(self, name: str, auth: bool) -> Command:
-        arguments: list[str | Path] = [find_mongo(), "--host", "127.0.0.1", "--port", str(self._state.port("mongo"))]
+        arguments = self._of_mongod(auth) if self.is_mongod else self._of_secantus(auth)
+        arguments += ["--port", str(self._state.port("mongo"))]
+        log = self._state.directory / "logs" / f"{name}.log"
+        return Command(name, arguments, log, bare_environment(self._state.directory), self._data)
+
+    def _of_mongod(self, auth: bool) -> list[str | Path]:
+        arguments: list[str | Path] = [self._program_link.readlink(), "--bind_ip", "127.0.0.1", "--nounixsocket"]
+        arguments += ["--dbpath", self._data / "data", "--wiredTigerCacheSizeGB", "0.25", "--quiet"]
+        if auth:
+            arguments += ["--replSet", REPLICA_SET, "--keyFile", self._data / "members.key"]
+            arguments += ["--oplogSize", "990", "--oplogMinRetentionHours", str(OPLOG_HOURS)]
+            # It would give clients 15 s to find another member when it stops. There is none.
+            arguments += ["--setParameter", "shutdownTimeoutMillisForSignaledShutdown=0"]
+        return arguments
+
+    def _of_secantus(self, auth: bool) -> list[str | Path]:
+        arguments: list[str | Path] = [find_secantus(), "--host", "127.0.0.1"]
         arguments += ["--storage-path", self._data / "data", "--cache-size", "256M", "--noop-heartbeat-seconds", "10"]
         # Measured: without it an acknowledged write is gone after SIGKILL.
         arguments += ["--sync-on-commit"]
-        # Enough oplog for a day of point-in-time recovery.
-        arguments += ["--oplog-retention-seconds", "86400", "--oplog-max-entries", "2000000"]
-        log = self._state.directory / "logs" / f"{name}.log"
-        environment = bare_environment(self._state.directory)
-        return Command(name, [*arguments, *(["--auth"] if auth else [])], log, environment, self._data)
+        arguments += ["--oplog-retention-seconds", str(OPLOG_HOURS * 3600), "--oplog-max-entries", "2000000"]
+        return [*arguments, *(["--auth"] if auth else [])]
+
+
+def _connect(url: str) -> MongoClient[dict[str, Any]]:
+    return MongoClient(url, directConnection=True, serverSelectionTimeoutMS=300, connectTimeoutMS=1000)
 
 
 def _answers(url: str) -> bool:
-    client = MongoClient[dict[str, Any]](url, serverSelectionTimeoutMS=300, connectTimeoutMS=1000)
-    try:
+    """Tell whether the server is there, and takes the URL's login: the driver logs in before any command."""
+    with contextlib.suppress(PyMongoError), _connect(url) as client:
         client.admin.command("ping")
-        # "ping" needs no login; this does.
-        client.admin.command("usersInfo", USER)
-    except PyMongoError:
-        return False
-    finally:
-        client.close()
-    return True
+        return True
+    return False
