@@ -173,6 +173,7 @@ def _tell(tables: Sequence[Ready]) -> None:
         found = table.found
         left_out = found.matched.left_out
         remarks = [f"columns left out: {_few(left_out)}"] if left_out else []
+        remarks += [f"sheets without a table left out: {_few(found.sheet.notes)}"] if found.sheet.notes else []
         remarks += [f"{column}: {read}" for column, read in found.told.items()]
         remarks += [_warning(rule) for rule in _held([table])]
         for remark in remarks:

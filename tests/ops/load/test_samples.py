@@ -84,6 +84,28 @@ def test_lots_and_thousands_become_shares_and_money(name: str) -> None:
     demand(name, options, DAYS, step="1")
 
 
+def test_a_column_of_remarks_is_left_out_and_one_of_figures_is_asked_about(tmp_path: Path) -> None:
+    header, *lines = (SAMPLES / "ACME.csv").read_text().splitlines()
+
+    def with_column(cell: str) -> Path:
+        (tmp_path / "ACME.csv").write_text(
+            "\n".join([f"{header},Mine", *(f"{line},{cell}" for line in (*lines, "Source: Yahoo,,,,,,"))])
+        )
+        return tmp_path / "ACME.csv"
+
+    for remark in ("", "checked on day 2", "除权"):
+        assert read(with_column(remark), *US, "source=x") == read(SAMPLES / "ACME.csv", *US, "source=x")
+    for figure in ("-1.5", "USD 3", "09:30"):
+        with pytest.raises(errors.SchemaMismatch, match="columns unknown: Mine"):
+            read(with_column(figure), *US, "source=x")
+
+
+def test_a_sheet_of_notes_is_left_out_by_name() -> None:
+    demand("with_notes.xlsx", (*CN, "source=x"), DAYS)
+    (table,) = prepare(SAMPLES / "with_notes.xlsx", TARGET, Wishes(CN_SOURCE), Spelling())
+    assert table.found.sheet.notes == ("Read me",)
+
+
 def test_magnitudes_behind_numbers() -> None:
     rows = read(SAMPLES / "ACME Historical Data.csv", *US)
     assert sorted((row["ts"], row["volume"]) for row in rows) == list(

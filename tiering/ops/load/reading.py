@@ -65,7 +65,8 @@ class Understood:
 
     def batches(self, problems: values.Problems) -> Iterator[pa.RecordBatch]:
         """Yield the rows as text that PostgreSQL reads in one way, with their lines; collect what cannot be read."""
-        for lines, batch in _rows(self.sheet, self.layout):
+        used = [position for one in self.matched.inputs for position in one.positions]
+        for lines, batch in _rows(self.sheet, self.layout, used):
             yield self.read(lines, batch, problems)
 
     def told_columns(self) -> list[tuple[str, str, str]]:
@@ -130,19 +131,22 @@ def _is_full(column: Any) -> bool:
     return column.null_count == 0 and bool(pc.min(pc.binary_length(column)).as_py())
 
 
-def _rows(sheet: Sheet, layout: Layout) -> Iterator[Batch]:
-    """Read a table's rows without blank ones, and without remarks below them."""
-    yield from _without_remarks(sheet.name, sheet.batches(layout.skipped, len(layout.header)))
+def _rows(sheet: Sheet, layout: Layout, used: Sequence[int] = ()) -> Iterator[Batch]:
+    """Read a table's rows without blank ones, and without remarks below them; by the `used` columns, else by all."""
+    yield from _without_remarks(sheet.name, sheet.batches(layout.skipped, len(layout.header)), used)
 
 
-def _without_remarks(name: str, batches: Iterable[Batch]) -> Iterator[Batch]:
+def _without_remarks(name: str, batches: Iterable[Batch], used: Sequence[int] = ()) -> Iterator[Batch]:
     remark = 0
     for lines, batch in batches:
-        if len(list(islice(filter(_is_full, batch.columns), 2))) < 2:
-            filled = sum(pc.greater(pc.fill_null(pc.binary_length(c), 0), 0).cast(pa.int32()).to_numpy() for c in batch)
+        columns = [batch.column(position) for position in used] if len(used) > 1 else batch.columns
+        if len(list(islice(filter(_is_full, columns), 2))) < 2:
+            filled = sum(
+                pc.greater(pc.fill_null(pc.binary_length(c), 0), 0).cast(pa.int32()).to_numpy() for c in columns
+            )
             drop = np.zeros(len(lines), bool)
             for row in np.flatnonzero(filled <= 1):
-                cells = [column[int(row)].as_py() or "" for column in batch.columns]
+                cells = [column[int(row)].as_py() or "" for column in columns]
                 drop[row] = is_remark(cells)
                 if drop[row] and "".join(cells).strip():
                     remark = remark or int(lines[int(row)].as_py())
@@ -166,7 +170,7 @@ def understand(sheet: Sheet, target: Target, wishes: Wishes, spelling: values.Sp
     layout = find_table(sheet.head, sheet.name)
     if symbol := layout.symbol or coded_name(sheet.path.name):
         wishes = replace(wishes, hints={"symbol": symbol})
-    matched = match(layout.header, target.table, wishes, sheet.name, target.name)
+    matched = match(layout.header, target.table, wishes, sheet.name, target.name, sheet.head[layout.skipped :])
     found = Understood(sheet, target, layout, matched, spelling)
     sample = _sample(sheet, layout)
     if not sample:

@@ -34,6 +34,7 @@ class Sheet:
         separator: of its fields; empty where the format has none.
         batches: reads the rows behind the first so many, each of so many columns.
         plain: opens the file itself behind the first so many rows; None where PostgreSQL would read it otherwise.
+        notes: other sheets of its workbook that hold no table, and are left out.
     """
 
     name: str
@@ -43,6 +44,7 @@ class Sheet:
     head: tuple[tuple[str, ...], ...]
     batches: Callable[[int, int], Iterator[Batch]]
     plain: Callable[[int], BinaryIO | None] = lambda _skipped: None
+    notes: tuple[str, ...] = ()
 
 
 @contextmanager

@@ -15,6 +15,7 @@ from typing import Any
 
 from tiering import errors
 from tiering.ops.load.sheet import HEAD_ROWS, HINT, Batch, Sheet, batches_of
+from tiering.plan.load.columns import is_figure
 
 CELLS_MAX = 3_000_000
 """In all sheets of a workbook: a quarter of a million bars, in 400 MB."""
@@ -68,7 +69,7 @@ def _number(column: bytes) -> int:
 
 
 def workbook_sheets(path: Path) -> list[Sheet]:
-    """List the sheets of a workbook that have rows.
+    """List the sheets of a workbook that have rows; beside tables, those without two figures in any row are notes.
 
     Raises:
         SchemaMismatch: damaged, or locked by a password.
@@ -99,7 +100,12 @@ def workbook_sheets(path: Path) -> list[Sheet]:
         return batches
 
     titles = {name: path.name if len(heads) == 1 else f"{path.name}: {name}" for name in heads}
-    return [Sheet(titles[name], path, "workbook", "", heads[name], reader(name)) for name in heads]
+    tables = [name for name, head in heads.items() if any(sum(map(is_figure, row)) > 1 for row in head)] or list(heads)
+    width = min(max(map(len, heads[name])) for name in tables)
+    # One that is as wide as a table may be one whose values are words.
+    notes = tuple(name for name, head in heads.items() if name not in tables and max(map(len, head)) < width)
+    kept = [name for name in heads if name not in notes]
+    return [Sheet(titles[name], path, "workbook", "", heads[name], reader(name), notes=notes) for name in kept]
 
 
 def _rows(book: Any, name: str, count: int | None) -> Iterator[list[Any]]:

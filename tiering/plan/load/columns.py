@@ -72,6 +72,11 @@ def plain_header(name: str) -> str:
     return re.sub(r"[\s_.<>/-]", "", text)
 
 
+def is_figure(cell: str) -> bool:
+    """Tell whether a cell may be a number, a date or a time, perhaps behind a currency: `-1,5`, `USD 3`, `09:30`."""
+    return re.match(r"\W*([A-Z]{1,3}\W*)?\d", cell) is not None
+
+
 def unit_in(name: str) -> int | None:
     """Read the unit in brackets behind a column's name: `成交量(手)` is in lots of 100."""
     found = re.search(r"[(\[]([^()\[\]]+)[)\]]\s*$", unicodedata.normalize("NFKC", name))
@@ -90,8 +95,17 @@ def recognise(header: Sequence[str], kind: str = "") -> Source | None:
     return next((source for source in by_marks if source in said), said[0])
 
 
-def match(header: Sequence[str], table: Described, wishes: Wishes, subject: str, dataset: str) -> Matched:
+def match(
+    header: Sequence[str],
+    table: Described,
+    wishes: Wishes,
+    subject: str,
+    dataset: str,
+    rows: Sequence[Sequence[str]] = (),
+) -> Matched:
     """Match columns; the person's word goes before the name, and a name before a source's.
+
+    Beside complete bars, an unknown column is left out where the first `rows` show that it is none of their numbers.
 
     Raises:
         SchemaMismatch: columns are unknown, there twice, or missing.
@@ -114,14 +128,15 @@ def match(header: Sequence[str], table: Described, wishes: Wishes, subject: str,
             inputs[column] = Input(column, pg_type, found, " + ".join(header[n] or "(no name)" for n in found))
             free = [n for n in free if n not in found]
     known = {alias for column in types for alias in (column, *ALIASES.get(column, ()))} | (EXTRAS if is_bars else set())
-    unknown = [header[n] for n in free if plain_header(header[n]) not in known] + sorted(
-        wishes.constants.keys() - types
-    )
+    strange = [n for n in free if plain_header(header[n]) not in known]
     told = {column: (value, "--set") for column, value in wishes.constants.items()}
     for column, (value, told_by) in (_implied(source, wishes, types) | told).items():
         if column in types and (column in told or column not in inputs):
             inputs[column] = Input(column, types[column], (), told_by, constant=value)
     missing = [name for name, _, required in table if required and name not in inputs]
+    if "close" in inputs and rows and not missing:
+        strange = [n for n in strange if any(is_figure(cell) for row in rows for cell in row[n : n + 1])]
+    unknown = [header[n] for n in strange] + sorted(wishes.constants.keys() - types)
     _refuse(subject, dataset, table, {"unknown": unknown, "there twice": doubled, "missing": missing})
     ordered = tuple(_counted(inputs[name], header, source) for name in types if name in inputs)
     return Matched(ordered, tuple(header[n] for n in (*left_out, *free) if header[n].strip()), source)
