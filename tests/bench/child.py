@@ -349,6 +349,36 @@ def adopt(values: dict[str, str], servers: list[int]) -> Found:
         }
 
 
+def tier(values: dict[str, str], now: str, servers: list[int]) -> Found:
+    """Move all that was adopted and is due, in groups as the flows do."""
+    from datetime import datetime
+
+    from tests.bench.world import OWNER, YEAR, opened
+    from tiering.model import Transition
+    from tiering.ops.lifecycle import moves
+    from tiering.ops.lifecycle.steps import take_group
+    from tiering.plan.adopt.routes import DATASETS
+    from tiering.plan.lifecycle.steps import Step, group_moves
+
+    at, before, moved = datetime.fromisoformat(now), _work(servers), 0
+    with opened(settings_of(values), YEAR) as (stores, _):
+        for dataset in (moves.dataset_named(stores, name) for name in DATASETS):
+            for transition in (Transition.HOT_TO_WARM, Transition.COMPRESS, Transition.WARM_TO_COLD):
+                plan = moves.plan_dataset(stores, dataset, at, [transition])
+                move_ids = moves.begin_moves(stores, plan)
+                waiting = iter(move_ids)
+                for group in ([next(waiting) for _ in group] for group in group_moves(plan.moves, 1)):
+                    for step in Step:
+                        take_group(stores, dataset, group, step, at, OWNER, print)
+                assert not (left := [one for one in moves.receipts(stores, move_ids) if one.state != "COMMITTED"]), (
+                    left[0]
+                )
+                moved += len(move_ids)
+                so_far = f"{_work(servers) - before:.0f} s and {peak_mb():.0f} MB so far"
+                print(f"  {dataset.name}, {transition}: {len(move_ids)} units; {so_far}", file=sys.stderr)
+    return {"seconds": _work(servers) - before, "moves": moved}
+
+
 def _warm_up() -> None:
     """Have the compiled code ready."""
     from tiering.stores.kernels import warm_up
@@ -402,7 +432,7 @@ JOBS: dict[str, Callable[..., Found]] = {
     job.__name__: job
     for job in (
         *(export, duckdb, move, documents, documents_copy, rivet, pandas, pump, pipe, backup, small_units),
-        *(copy_csv, load_csv, adopt),
+        *(copy_csv, load_csv, adopt, tier),
     )
 }
 

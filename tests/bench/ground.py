@@ -31,7 +31,7 @@ from tiering.stores.postgres.connection import execute, identifier
 BIG = "bench_big"
 """The database with all the bench's rows in one warm unit."""
 
-AS_USERS_RUN_THEM = ("move", "documents", "load_csv", "adopt")
+AS_USERS_RUN_THEM = ("move", "documents", "load_csv", "adopt", "tier")
 VARIABLES = {"ARROW_DEFAULT_MEMORY_POOL": "system", "MALLOC_ARENA_MAX": "2"}
 """As flow runs and commands have them."""
 

@@ -17,6 +17,7 @@ import tiering.sql
 from tests.bench.ground import Ground, as_values
 from tests.bench.rows import Group, Row, alternate, at_most, higher
 from tests.bench.world import YEAR, opened
+from tests.ops.adopt.platform_database import HOURS, identity
 from tiering.ops.adopt.ready import make_ready
 from tiering.ops.lifecycle import install
 from tiering.ops.lifecycle.survey import dataset_named
@@ -33,9 +34,16 @@ SECONDS_MAX, ADOPT_MB_MAX = 20 * 60 * 2, 500
 """Twenty minutes on two cores."""
 
 FIRST = datetime(2024, 1, 1, tzinfo=UTC)
-DAYS = 250
+DAYS, YEAR_DAYS = 250, 365
+FIRST_BAR = FIRST - timedelta(days=DAYS // 2)
+"""Of a platform: half of its bars are of the year before, and due."""
+
 AT_ONCE = 5_000
 REPORT_CHARACTERS = 40_000
+A_DAY = {
+    "stock_financial_data": 55, "stock_news": 100, "social_media_messages": 80, "analysis_tasks": 28,
+    "operation_logs": 50, "token_usage": 100, "scheduler_executions": 50, "paper_orders": 5,
+}  # fmt: skip
 
 
 def measure_csv(ground: Ground) -> Iterator[Row]:
@@ -66,21 +74,27 @@ def measure_csv(ground: Ground) -> Iterator[Row]:
 
 
 def measure_adopt(ground: Ground) -> Iterator[Row]:
-    """Copy a platform's bars and reports, and compare all of them."""
+    """Copy a platform's year, compare all of it, and move what is due."""
     times = 1 if ground.repeats > 1 else QUICK
     settings = ground.create("load_adopt")
     _make_ready(settings)
+    arguments = {"values": as_values(settings), "servers": _servers(ground, "postgres", "mongo", "s3")}
     with MongoClient[dict[str, Any]](settings.hot_mongo_url.get_secret_value()) as client:
         _fill(client, BARS // times, REPORTS // times, ground.seed)
-        ground.say(f"{BARS // times:,} bars and {REPORTS // times:,} reports are in the platform's database")
-        found = ground.child("adopt", values=as_values(settings), servers=_servers(ground, "postgres", "mongo"))
+        others = _fill_the_rest(client, YEAR_DAYS // times)
+        what = f"{BARS // times:,} bars, {REPORTS // times:,} reports and {others:,} other documents"
+        ground.say(f"{what} are in the platform's database")
+        adopted = ground.child("adopt", **arguments)
         client.drop_database(HOME)
-    assert (found["rows"], found["wrong"]) == (BARS // times + REPORTS // times, 0), found
-    copied, compared = (found[name] * times for name in ("copy_seconds", "verify_seconds"))
-    note = f"{BARS:,} bars and {REPORTS:,} reports: {copied:,.0f} s to copy, {compared:,.0f} to compare, with servers"
-    note += f"; reckoned from one in {times}" if times > 1 else ""
-    yield at_most("load.adopt_cpu_s", "s", copied + compared, SECONDS_MAX, note, None, "")
-    yield at_most("load.adopt_rss_mb", "MB", found["rss_mb"], ADOPT_MB_MAX, "the most memory of the process", None, "")
+    ground.say(f"adopted: {adopted}")
+    assert (adopted["rows"], adopted["wrong"]) == (BARS // times + REPORTS // times + others, 0)
+    tiered = ground.child("tier", now=(FIRST + timedelta(days=YEAR_DAYS)).isoformat(), **arguments)
+    copied, compared, moved = adopted["copy_seconds"], adopted["verify_seconds"], tiered["seconds"]
+    note = f"{what}: {copied:,.0f} s to copy, {compared:,.0f} to compare, {moved:,.0f} for {tiered['moves']:,} moves"
+    note += f", with servers; {(adopted['process_seconds'] + tiered['process_seconds']) / 60:.0f} minutes by the clock"
+    yield at_most("load.adopt_cpu_s", "s", copied + compared + moved, SECONDS_MAX, note, None, "")
+    memory = max(adopted["rss_mb"], tiered["rss_mb"])
+    yield at_most("load.adopt_rss_mb", "MB", memory, ADOPT_MB_MAX, "the most memory of a process", None, "")
     ground.drop("load_adopt")
 
 
@@ -95,9 +109,9 @@ def _make_ready(settings: Settings) -> None:
         install.create_units(stores, dataset_named(stores, "index_bars"), [(FIRST, FIRST.replace(year=2025))])
 
 
-def _series(count: int, seed: int) -> Iterator[tuple[str, list[str], Any, Any]]:
+def _series(count: int, seed: int, first: datetime = FIRST) -> Iterator[tuple[str, list[str], Any, Any]]:
     """Yield a share, its days, prices in cents and volumes, until there are so many bars."""
-    days = [f"{FIRST + timedelta(days=number):%Y-%m-%d}" for number in range(DAYS)]
+    days = [f"{first + timedelta(days=number):%Y-%m-%d}" for number in range(DAYS)]
     for number in range(-(-count // DAYS)):
         dice, length = np.random.default_rng((seed, number)), min(DAYS, count - number * DAYS)
         yield f"{number:06}", days[:length], dice.integers(1000, 9000, length), dice.integers(100, 9999, length) * 100
@@ -117,7 +131,7 @@ def _write_csv(file: Path, count: int, seed: int) -> None:
 def _fill(client: MongoClient[dict[str, Any]], bars: int, reports: int, seed: int) -> None:
     home, part = client[HOME], list[dict[str, Any]]()
     written = datetime(2025, 12, 1, tzinfo=UTC)
-    for symbol, days, cents, volumes in _series(bars, seed):
+    for symbol, days, cents, volumes in _series(bars, seed, FIRST_BAR):
         part += [
             {
                 "symbol": symbol, "full_symbol": f"{symbol}.SZ", "market": "CN", "trade_date": day, "period": "daily",
@@ -141,6 +155,42 @@ def _fill(client: MongoClient[dict[str, Any]], bars: int, reports: int, seed: in
             }
             for number in range(first, min(first + 100, reports))
         )  # fmt: skip
+
+
+def _fill_the_rest(client: MongoClient[dict[str, Any]], days: int) -> int:
+    """Write what a platform with a few users does day by day; return how many documents."""
+    number = 0
+    for day in range(days):
+        for collection, count in A_DAY.items():
+            times = [FIRST + timedelta(days=day, hours=1, seconds=30 * order) for order in range(count)]
+            client[HOME][collection].insert_many(
+                {"_id": identity(at, own)} | _document(collection, at, own) for own, at in enumerate(times, number)
+            )
+            number += count
+    return number
+
+
+def _document(collection: str, at: datetime, number: int) -> dict[str, Any]:
+    code, local, text = f"{number % 5000:06}", at + HOURS, f"消息 {number} " * 50
+    published = {"symbol": code, "content": text, "publish_time": local, "sentiment_score": 0.5}
+    by_collection: dict[str, dict[str, Any]] = {
+        "stock_financial_data": {
+            "code": code, "report_period": "20231231", "report_type": "quarterly", "data_source": "tushare",
+            "ann_date": f"{at:%Y%m%d}", "revenue": 1.5e9,
+        },
+        "stock_news": published | {"title": f"消息 {number}", "data_source": "akshare"},
+        "social_media_messages": published | {
+            "message_id": str(number), "platform": "weibo", "author": {"user_id": "u1"}, "crawler_version": "1",
+        },
+        "analysis_tasks": {
+            "task_id": str(number), "stock_code": code, "status": "completed", "user_id": "u1", "created_at": at,
+        },
+        "operation_logs": {"username": "admin", "action_type": "login", "success": True, "timestamp": local},
+        "token_usage": {"provider": "qwen", "model_name": "max", "timestamp": at.isoformat()},
+        "scheduler_executions": {"job_id": "news", "status": "success", "timestamp": local},
+        "paper_orders": {"user_id": "u1", "code": code, "side": "buy", "created_at": at},
+    }  # fmt: skip
+    return by_collection[collection]
 
 
 GROUPS = (
