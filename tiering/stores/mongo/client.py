@@ -9,6 +9,7 @@ from typing import Any
 import pymongo
 from pydantic import SecretStr
 from pymongo import MongoClient
+from pymongo.collection import Collection
 from pymongo.errors import OperationFailure, PyMongoError
 
 from tiering.model.secret import LiveSecret
@@ -16,6 +17,17 @@ from tiering.stores.mongo.errors import bad_url, is_refused, no_url
 from tiering.stores.refusal import log_in
 
 LOGIN_SECONDS = 1.0
+
+
+def ask_mean_bytes(collection: Collection[Any]) -> int:
+    """Ask how long a collection's documents are; 0 where the server does not tell, or would read all of them for it.
+
+    Why: a cursor's batches are counted in documents, and one of 16 MiB takes a hundred on its way through the driver.
+    """
+    with suppress(OperationFailure):
+        if "secantusVersion" not in collection.database.command("buildInfo"):
+            return int(collection.database.command("collStats", collection.name).get("avgObjSize", 0))
+    return 0
 
 
 class KeptClient:

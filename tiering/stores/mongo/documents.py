@@ -27,7 +27,7 @@ from pymongo.collection import Collection
 from pymongo.database import Database
 from pymongo.errors import BulkWriteError, PyMongoError
 
-from tiering.stores.mongo.client import KeptClient
+from tiering.stores.mongo.client import KeptClient, ask_mean_bytes
 from tiering.stores.mongo.errors import bad_url, is_known_id, mapped
 
 if TYPE_CHECKING:
@@ -43,8 +43,7 @@ _END = (datetime(9999, 12, 31, 23, 59, 59, 999000, tzinfo=UTC) - _EPOCH) // _MS 
 
 _BATCH_BYTES = 3 << 19
 _ASSUMED_BYTES = 1536
-"""A document's size before any was read. No server sends more than 16 MiB at once, so that a wrong guess costs little;
-to look first costs the embedded server a pass over the whole collection."""
+"""A document's size before any was read, where the server does not tell. None sends more than 16 MiB at once."""
 _INSERT_DOCUMENTS, _INSERT_BYTES = 4000, 8 << 20
 _IDS_AT_ONCE = 50  # the embedded server compares every document with every one of them
 _WINDOW_MS = 86_400_000
@@ -213,8 +212,10 @@ class Documents:
         from tiering.stores.mongo.remove import raw
 
         first, last = max(to_ms(begin), _FIRST), min(to_ms(end), _END)
-        size = batch_bytes // self._mean_bytes.get(collection, _ASSUMED_BYTES)
         with mapped("read", collection):
+            if collection not in self._mean_bytes:
+                self._mean_bytes[collection] = ask_mean_bytes(self._collection(collection)) or _ASSUMED_BYTES
+            size = batch_bytes // self._mean_bytes[collection]
             cursor = self._collection(collection).find_raw_batches(
                 # Dates in an array are looked for by us: the embedded server takes thrice as long when it must.
                 {time_field: _between(first, last)},

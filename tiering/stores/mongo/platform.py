@@ -24,14 +24,14 @@ from pymongo.collection import Collection
 from pymongo.errors import PyMongoError
 
 from tiering.errors import BadArgument, SettingsError
-from tiering.stores.mongo.client import KeptClient
+from tiering.stores.mongo.client import KeptClient, ask_mean_bytes
 from tiering.stores.mongo.errors import mapped
 from tiering.stores.mongo.remove import raw
 
 HOME = "tradingagents"
 """Where bars, news and posts are, whatever MONGODB_DATABASE says."""
 
-BATCH = 1000
+BATCH, BATCH_BYTES = 1000, 2 << 20
 WINDOW = timedelta(hours=9)
 """How far dates of one moment may be apart: Shanghai's time, stored as UTC beside UTC, is eight hours ahead."""
 
@@ -160,7 +160,7 @@ class Platform:
         with mapped("read", collection):
             for name, place in self._places(collection).items():
                 wanted = (filters or {}).get(name)
-                cursor = place.find(wanted or {}, fields, batch_size=BATCH)
+                cursor = place.find(wanted or {}, fields, batch_size=_batch_size(place))
                 # A server sorts what a filter found in memory, and has little for it.
                 yield from cursor if wanted else cursor.sort("_id", ASCENDING)
 
@@ -185,7 +185,9 @@ class Platform:
         found = hashlib.blake2b(digest_size=16)
         with mapped("read", collection):
             for place in self._places(collection).values():
-                with closing(place.find_raw_batches({}, batch_size=BATCH).sort("_id", ASCENDING)) as cursor:
+                with closing(
+                    place.find_raw_batches({}, batch_size=_batch_size(place)).sort("_id", ASCENDING)
+                ) as cursor:
                     for documents in raw(cursor):
                         found.update(documents)
         return found.hexdigest()
@@ -197,6 +199,10 @@ class Platform:
     def close(self) -> None:
         """Close idle connections."""
         self._kept.close()
+
+
+def _batch_size(place: Collection[dict[str, Any]]) -> int:
+    return min(BATCH, 1 + BATCH_BYTES // (ask_mean_bytes(place) or 1))
 
 
 def _mark(place: Collection[dict[str, Any]], changed_in: Sequence[str], window: timedelta, latest: datetime) -> Mark:
