@@ -17,12 +17,15 @@ from pymongo import MongoClient
 from redis import Redis
 
 from tests.access.world import TODAY, bar, client, installed, run, until_values_are_taken
+from tests.faults.recovery.mongo_pitr import Archiver
 from tests.faults.tables.shapes import AUDIT, BARS, Shape
 from tests.matrix.oplog import ENTRIES, LEFT
+from tests.mongodb import changes
 from tests.ops.backup.postgres_world import DATABASE, MEMORY, PgWorld
 from tests.ops.backup.test_redis import contents, fill
 from tests.ops.lifecycle.documents.document_world import open_documents, raw
 from tests.ops.world import World, days_ago, open_world
+from tests.wait import wait_until
 from tiering.access import QUOTE, SESSION
 from tiering.embedded.scratch.postgres import LocalScratchPostgres
 from tiering.embedded.scratch.servers import scratch_mongo
@@ -175,6 +178,23 @@ def snapshots(place: Place) -> None:
         order = RestoreOrder("main", LATEST, url.get_secret_value(), datetime.now(UTC))
         kit.backups_of(StoreName.REDIS).restore(place.settings, catalogue, order)
         assert contents(redis) == expected
+
+
+def dumps(place: Place) -> None:
+    """MongoDB: every kind of change, restored out of the log; and a dump of what they left, proven."""
+    url, catalogue = place.settings.hot_mongo_url, Catalogue(vault_of(place.settings))
+    with MongoServer(url) as source, scratch_mongo(MEMORY) as into, MongoServer(into) as target:
+        kit.take(place.settings, catalogue, StoreName.MONGODB, BackupKind.FULL, "main", datetime.now(UTC))
+        with Archiver(catalogue, url) as archiver:
+            for name, change in changes.CHANGES.items():
+                change(source.database(name))
+            newest = source.await_majority()
+            wait_until(lambda: archiver.has(newest), "the archive has everything")
+        order = RestoreOrder("main", LATEST, into.get_secret_value(), datetime.now(UTC))
+        kit.backups_of(StoreName.MONGODB).restore(place.settings, catalogue, order)
+        for name in changes.CHANGES:
+            assert changes.contents(target.database(name)) == changes.contents(source.database(name)), name
+    _take(place, catalogue, StoreName.MONGODB)
 
 
 def oplog(place: Place) -> None:

@@ -164,6 +164,8 @@ def state_of(client: MongoClient[dict[str, Any]]) -> State:
     found: State = {}
     for database in DATABASES:
         for listed in client[database].list_collections():
+            if listed["name"] == "system.views":
+                continue
             name, documents, indexes = str(listed["name"]), [], ()
             if listed["type"] == "collection":
                 source = client[database][name]

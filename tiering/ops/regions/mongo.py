@@ -89,7 +89,7 @@ class MongoFollower:
             replay.begin(shape)
             if shape.kind == "collection":
                 self._load(replay, shape.namespace)
-        self._copied_at, self._told = self._source.now(), b""
+        self._copied_at, self._told = self._source.await_majority(), b""
         return replay
 
     def _load(self, replay: Replay, namespace: str) -> None:
@@ -142,7 +142,7 @@ def promote(server: MongoServer) -> None:
     shapes = shapes_from_json(str(found["shapes"]).encode())
     for shape in shapes:
         if shape.kind == "collection":
-            dump.create_indexes(server, shape.namespace, shape.indexes)
+            dump.create_indexes(server, shape.namespace, shape.indexes, shape.options)
             dump.set_late_options(server, shape.namespace, shape.options)
     for shape in shapes:
         if shape.kind == "view" and not dump.exists(server, shape.namespace):

@@ -90,6 +90,8 @@ def apply_update(document: bytes, update: Fields, *, may_be_newer: bool = False)
     Raises:
         CorruptCopy: the entry is in a notation that is not known.
     """
+    if b"_id" in update:  # a whole document, however its other fields are named
+        return join(update)
     if b"diff" in update and b"$v" in update:
         diff = split(update[b"diff"][1:])
         if b"updatedFields" in diff or b"removedFields" in diff:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import re
 from collections.abc import Iterator
 from typing import Any
 
@@ -26,13 +27,14 @@ DUPLICATE_KEY = 11000
 REFUSED = 18
 _AGAIN = "The server was busy, stopping or electing; it is tried again."
 _BY_CODE: dict[int, tuple[_Family, str]] = {
-    13: (errors.AccessDenied, "Grant the tiering user readWrite on the database."),
+    13: (errors.AccessDenied, "Grant the tiering user readWrite on the database; docs/servers.md has all roles."),
     REFUSED: (errors.AccessDenied, "Check the user and password in the TIERING_*_MONGO_URL."),
     26: (errors.NotFound, "The collection is gone: `tiering fsck`."),
     48: (errors.AlreadyExists, "The collection's new name is taken: `tiering fsck`."),
     DUPLICATE_KEY: (errors.AlreadyExists, "Another unique index than _id forbids the document; drop that index."),
     14031: (errors.StoreFull, "Free space on the MongoDB server's disk."),
     10334: (errors.PermanentError, "A document is larger than the server takes."),
+    211: (errors.StoreUnavailable, _AGAIN),  # a member that has just started has not read the keys of its set yet
     112: (errors.CommitConflict, "Another transaction was in the way; it is tried again."),
     **dict.fromkeys((24, 50, 239, 246, 251, 262), (errors.CommitConflict, _AGAIN)),
     **dict.fromkeys(
@@ -40,6 +42,8 @@ _BY_CODE: dict[int, tuple[_Family, str]] = {
         (errors.StoreUnavailable, _AGAIN),
     ),
 }
+_COMMAND = re.compile(r"(?<=to execute command )\{ (\w+).*", re.DOTALL)
+"""Refusing a command, MongoDB quotes all of it, with its filters' values."""
 _UP = "Is the server up? `tiering stack status`."
 
 
@@ -65,7 +69,8 @@ def translate(exc: PyMongoError, operation: str, subject: str) -> errors.Tiering
         # The driver lists every server it asked; who reads a log needs the first line.
         return errors.StoreUnavailable(operation, subject, str(exc).split(", Timeout:")[0], _UP)
     if isinstance(exc, OperationFailure):
-        return _of_code(exc.code or 0, str(exc).split(", full error:")[0], operation, subject, exc)
+        text = _COMMAND.sub(r"\1", str(exc).split(", full error:")[0])
+        return _of_code(exc.code or 0, text, operation, subject, exc)
     if isinstance(exc, ConfigurationError):  # its text may quote the URL, password and all
         return bad_url(subject)
     if isinstance(exc, InvalidOperation) and "after close" in str(exc):

@@ -23,7 +23,8 @@ from pydantic import SecretStr
 from tiering.errors import AlreadyExists, CommitConflict, CorruptCopy, StoreUnavailable, TransientError
 from tiering.model.backup import BackupState, StoreName
 from tiering.ops.backup.catalogue import Catalogue
-from tiering.ops.backup.mongo.take import ensure_incarnation, oplog_of
+from tiering.ops.backup.mongo.take import ensure_incarnation
+from tiering.ops.backup.mongo.window import read_window
 from tiering.plan.backup.wal import choose_run
 from tiering.stores.limits import LOG_RATIO_MAX
 from tiering.stores.mongo.server.connection import RECOVERY, MongoServer
@@ -217,9 +218,10 @@ class _Archiver:
         if not usable:
             return None
         ends = Position.parse(usable[-1].ends)
-        window = merged([b"".join(self.catalogue.vault.fetch(part) for part in oplog_of(usable[-1]))])
-        at = window[-1][0] if window else ends
-        return _Archive(at, ends.following, [raw for position, raw in window if position == at])
+        last: list[RawEntry] = []
+        for part in read_window(self.catalogue.vault, usable[-1]):
+            last = [entry for entry in (*last, *part) if entry[0] == part[-1][0]]
+        return _Archive(last[0][0] if last else ends, ends.following, [raw for _, raw in last])
 
     def _overlapping(
         self, following: Following, archived: _Archive, incarnation: str

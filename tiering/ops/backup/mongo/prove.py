@@ -9,23 +9,24 @@ Does not: choose the backup (`plan/backup/schedule.py`) or know how a server is 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
-from contextlib import AbstractContextManager, closing
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import AbstractContextManager, closing, contextmanager
 from datetime import datetime
 
 from pydantic import SecretStr
 
-from tiering.errors import FingerprintMismatch
+from tiering.errors import FingerprintMismatch, PermanentError, Unsupported
 from tiering.model.backup import Backup, BackupState
 from tiering.ops.backup.catalogue import Catalogue, Progress
 from tiering.ops.backup.mongo import restore as restore_mongo
-from tiering.ops.backup.mongo.take import Dumped, collections_of, oplog_of
+from tiering.ops.backup.mongo.take import Dumped, collections_of
+from tiering.ops.backup.mongo.window import read_window
 from tiering.plan.recovery.heartbeat import judge_chain
 from tiering.stores.bson.batches import print_of
 from tiering.stores.mongo.documents import Documents
 from tiering.stores.mongo.server import layout as mongo_layout
 from tiering.stores.mongo.server.connection import MongoServer, with_database
-from tiering.stores.mongo.server.entries import Position, merged
+from tiering.stores.mongo.server.entries import Position
 from tiering.stores.servers.heartbeat import COLLECTION, MongoBeats
 
 Scratch = Callable[[], AbstractContextManager[SecretStr]]
@@ -48,9 +49,9 @@ def verify(
         mongo_layout.shapes_from_json(catalogue.vault.fetch(backup.objects[0]))
         for dumped in collections_of(backup):
             _verify_collection(catalogue, backup, dumped, progress)
-        entries = merged([b"".join(catalogue.vault.fetch(part) for part in oplog_of(backup))])
-        if len(entries) != backup.facts["oplog_entries"]:
-            cause = f"{len(entries)} entries of {backup.facts['oplog_entries']}"
+        count = sum(map(len, read_window(catalogue.vault, backup)))
+        if count != backup.facts["oplog_entries"]:
+            cause = f"{count} entries of {backup.facts['oplog_entries']}"
             raise FingerprintMismatch("verify", f"{backup.backup_id} oplog", cause, "Take a new backup.")
         noted.update(objects=len(backup.objects), bytes=backup.size_bytes)
     return noted
@@ -69,12 +70,31 @@ def prove(
         KeyMissing: nothing can be said, and nothing is marked.
     """
     with catalogue.checking(backup, BackupState.PROVEN, now) as noted, scratch() as url:
-        done = restore_mongo.restore(
-            catalogue, _farthest(catalogue, backup), url, now=now, source=backup.source,
-            backup_id=backup.backup_id, progress=progress,
-        )  # fmt: skip
+        with _blaming_another_kind(backup, url):
+            done = restore_mongo.restore(
+                catalogue, _farthest(catalogue, backup), url, now=now, source=backup.source,
+                backup_id=backup.backup_id, progress=progress,
+            )  # fmt: skip
         noted.update(at=done.at, documents=done.documents, entries=done.entries, beats=_check_beats(url))
     return noted
+
+
+@contextmanager
+def _blaming_another_kind(backup: Backup, url: SecretStr) -> Iterator[None]:
+    """Let it say nothing of a backup that a server of another kind or version refuses or changes what it is given."""
+    try:
+        yield
+    except (PermanentError, FingerprintMismatch) as exc:
+        with MongoServer(url, "scratch") as server:
+            here, there = _kind_of(server.facts()), _kind_of(backup.facts)
+        if here == there or type(exc) not in (PermanentError, FingerprintMismatch):
+            raise
+        cause = f"it is of {there}, and {here} cannot hold it: {exc.subject}: {exc.cause}"
+        raise Unsupported("prove", backup.backup_id, cause, "Put a mongod of its version on PATH.") from exc
+
+
+def _kind_of(facts: Mapping[str, object]) -> str:
+    return "the embedded server" if "embedded" in facts else f"MongoDB {str(facts['version']).partition('.')[0]}"
 
 
 def _verify_collection(catalogue: Catalogue, backup: Backup, dumped: Dumped, progress: Progress) -> None:

@@ -19,13 +19,14 @@ from pydantic import SecretStr
 from tiering.errors import BadArgument, CorruptCopy, FingerprintMismatch, HeldError, NotFound
 from tiering.model.backup import Backup, BackupState, LogRange, StoreName
 from tiering.ops.backup.catalogue import Catalogue, Progress
-from tiering.ops.backup.mongo.take import collections_of, oplog_of
+from tiering.ops.backup.mongo.take import collections_of
+from tiering.ops.backup.mongo.window import read_window
 from tiering.plan.instants import EXAMPLE, parse_instant
 from tiering.stores.limits import LOG_RATIO_MAX
 from tiering.stores.mongo.server import layout as mongo_layout
 from tiering.stores.mongo.server.connection import MongoServer
 from tiering.stores.mongo.server.dump import clear
-from tiering.stores.mongo.server.entries import Position, joined, merged, touched, wall_of_raw
+from tiering.stores.mongo.server.entries import Position, is_command, joined, merged, touched, wall_of_raw
 from tiering.stores.mongo.server.oplog import RawEntry
 from tiering.stores.mongo.server.replay import Replay
 
@@ -162,8 +163,8 @@ def prepare(
         _refuse_other_history(catalogue, backup, logs)
     ranges, reach = _reach(backup, logs, target)
     with ThreadPoolExecutor(4, "verify") as pool:
-        for part in pool.map(catalogue.vault.fetch, backup.objects):
-            progress(len(part), "verify")
+        for size_bytes in pool.map(lambda part: len(catalogue.vault.fetch(part)), backup.objects):
+            progress(size_bytes, "verify")
     until = _last(catalogue, backup, ranges, reach, target, progress)
     kept = tuple(span for span in ranges if Position.parse(span.begins) <= until)
     return Plan(backup, kept, until)
@@ -345,12 +346,17 @@ def load_backup(catalogue: Catalogue, backup: Backup, replay: Replay, progress: 
                 for batch in mongo_layout.cut(stream):
                     twice |= {(collection.namespace, identity) for identity in replay.load(collection.namespace, batch)}
                     progress(batch.size_bytes, collection.namespace)
-    window = merged([b"".join(catalogue.vault.fetch(part) for part in oplog_of(backup))])
-    if twice - touched(raw for _, raw in window):
+    begins = Position.parse(backup.begins)
+    for part in read_window(catalogue.vault, backup):
+        if twice:
+            twice -= touched(raw for _, raw in part)
+        # The first entry is in the dump already, and a rename alone cannot be carried out twice.
+        entries = [(at, raw) for at, raw in part if at > begins or not is_command(raw, b"renameCollection")]
+        replay.apply(entries, may_be_newer=True)
+        progress(len(part), "oplog of the dump")
+    if twice:
         raise CorruptCopy("restore", backup.backup_id, "documents are in the dump twice, and the oplog says not why")
-    replay.apply(window, may_be_newer=True)
     replay.flush()
-    progress(len(window), "oplog of the dump")
 
 
 def _no_way(target: Target, source: str, cause: str, hint: str = "") -> NotFound:

@@ -14,9 +14,6 @@ only says that it reads one.
 
 from __future__ import annotations
 
-import io
-import threading
-import time
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from datetime import datetime
@@ -25,17 +22,14 @@ from uuid import uuid4
 
 from pydantic import SecretStr
 
-from tiering.errors import CommitConflict, StoreUnavailable, TieringError
+from tiering.errors import CommitConflict, StoreUnavailable
 from tiering.model.backup import Backup, BackupKind, StoredObject, StoreName
 from tiering.ops.backup.catalogue import Catalogue, Progress, new_backup_id
+from tiering.ops.backup.mongo.window import OplogWindow
 from tiering.stores.bson.batches import RawBatch, print_of
 from tiering.stores.mongo.server import dump as mongo_dump
 from tiering.stores.mongo.server import layout as mongo_layout
 from tiering.stores.mongo.server.connection import Incarnation, MongoServer, Shape
-from tiering.stores.mongo.server.entries import Position, merged, parse, wall_of_raw
-from tiering.stores.mongo.server.oplog import HOLD_SECONDS, Following, RawEntry
-
-_WAIT_SECONDS = 60.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -73,21 +67,20 @@ def backup(
         incarnation = ensure_incarnation(server, now)
         begins = server.oldest_transaction() or server.now()
         prefix = f"backups/{StoreName.MONGODB}/{source}/{backup_id}/"
-        with Window(server, begins) as window:
+        with OplogWindow(server, begins, catalogue.vault, prefix) as window:
             shapes, dumped = _dump(catalogue, server, prefix, progress)
-            ends = server.now()
-            entries = window.until(ends)
+            ends = window.finish()
         if ensure_incarnation(server, now) != incarnation:
             raise CommitConflict("back up", source, "the server was restored meanwhile", "Try again.")
-        last = _check_window(source, entries, dumped)
+        _check_window(source, window, dumped)
         head = catalogue.vault.put(f"{prefix}shapes.json", mongo_layout.shapes_to_json(shapes))
-        tail = _store_oplog(catalogue, f"{prefix}{mongo_layout.OPLOG}.", entries)
+        tail, last = window.objects, window.written_at
         progress(sum(part.size_bytes for part in tail), mongo_layout.OPLOG)
         facts: dict[str, object] = {
             **server.facts(),
             "collections": [_facts_of(dump) for dump in dumped],
             "oplog_objects": len(tail),
-            "oplog_entries": len(entries),
+            "oplog_entries": window.count,
             "ends_wall": (last or now).isoformat(),
         }
         taken = Backup(
@@ -125,69 +118,6 @@ def collections_of(backup: Backup) -> list[Dumped]:
         )
         for collection in collections
     ]
-
-
-def oplog_of(backup: Backup) -> tuple[StoredObject, ...]:
-    """Return the objects that hold the oplog of the backup's own time."""
-    count = int(str(backup.facts["oplog_objects"]))
-    return backup.objects[len(backup.objects) - count :]
-
-
-class Window:
-    """Collects the oplog in a thread, in memory, while something else is done."""
-
-    def __init__(self, server: MongoServer, since: Position) -> None:
-        self._following = Following(server, since)
-        self._entries: list[bytes] = []
-        self._goal: Position | None = None
-        self._problem: TieringError | None = None
-        self._is_given_up, self._is_ready = threading.Event(), threading.Event()
-        self._since = since
-        self._thread = threading.Thread(target=self._collect, name="oplog window", daemon=True)
-
-    def __enter__(self) -> Window:
-        """Begin, and wait a moment: what was being committed under an earlier position is to be in the dump."""
-        self._thread.start()
-        self._is_ready.wait(_WAIT_SECONDS)
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        self._is_given_up.set()
-        self._thread.join()
-        self._following.close()
-
-    def until(self, ends: Position) -> list[RawEntry]:
-        """Return every entry from the beginning to `ends`, that one included.
-
-        Raises:
-            StoreUnavailable: the server did not give them.
-        """
-        self._goal = ends
-        self._thread.join(_WAIT_SECONDS)
-        if self._problem is not None:
-            raise self._problem
-        if self._thread.is_alive():
-            raise StoreUnavailable("read oplog", str(ends), f"it was not reached in {_WAIT_SECONDS:.0f} s")
-        return [entry for entry in merged([b"".join(self._entries)]) if self._since <= entry[0] <= ends]
-
-    def _collect(self) -> None:
-        idle_since_goal, begun = 0, time.monotonic()
-        try:
-            while not self._is_given_up.is_set():
-                goal = self._goal
-                self._entries += [entry for _, entry in self._following.take(0.1)]
-                if time.monotonic() - begun > HOLD_SECONDS:
-                    self._is_ready.set()
-                if goal is None:
-                    continue
-                idle_since_goal += self._following.has_all
-                # Once more than is needed: a transaction may come a little behind what is later.
-                if self._following.through > goal or idle_since_goal > 1:
-                    return
-        except TieringError as exc:
-            self._problem = exc
-        finally:
-            self._is_ready.set()
 
 
 @dataclass
@@ -241,26 +171,14 @@ def _dump_collection(
     return Dumped(name, stream.count, stream.hash_sum, stream.size_bytes, parts)
 
 
-def _check_window(source: str, entries: list[RawEntry], dumped: list[Dumped]) -> datetime | None:
-    """Refuse a dump that its oplog cannot correct; return when the last entry was written."""
-    dropped: set[str] = set()
-    for _, raw in entries:
-        # Most entries are of documents; the name of a command is in the entry of one.
-        if b"renameCollection\0" in raw or b"\x02drop" in raw or b"dropDatabase\0" in raw:
-            entry = parse(raw)
-            if entry.kind == "c" and b"renameCollection" in entry.change:
-                cause = f"a collection was renamed while it was dumped ({entry.namespace})"
-                raise CommitConflict("back up", source, cause, "Nothing was kept; try again.")
-            if entry.kind == "c":
-                dropped.add(entry.database)
+def _check_window(source: str, window: OplogWindow, dumped: list[Dumped]) -> None:
+    """Refuse a dump that its oplog cannot correct."""
+    if window.renamed:
+        cause = f"a collection was renamed while it was dumped ({min(window.renamed)})"
+        raise CommitConflict("back up", source, cause, "Nothing was kept; try again.")
     for dump in dumped:
-        if dump.is_gone and dump.namespace.partition(".")[0] not in dropped:
+        if dump.is_gone and dump.namespace.partition(".")[0] not in window.dropped:
             raise CommitConflict("back up", source, f"{dump.namespace} vanished while it was dumped", "Try again.")
-    return wall_of_raw(entries[-1][1]) if entries else None
-
-
-def _store_oplog(catalogue: Catalogue, prefix: str, entries: list[RawEntry]) -> tuple[StoredObject, ...]:
-    return catalogue.vault.put_stream(prefix, io.BytesIO(b"".join(raw for _, raw in entries)))
 
 
 def _facts_of(collection: Dumped) -> dict[str, object]:

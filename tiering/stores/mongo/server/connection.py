@@ -6,6 +6,7 @@ Does not: read or write many documents (`dump.py`) or follow the oplog (`oplog.p
 from __future__ import annotations
 
 import re
+import time
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from datetime import datetime
@@ -23,7 +24,7 @@ from pymongo.collection import Collection
 from pymongo.database import Database
 from pymongo.read_concern import ReadConcern
 
-from tiering.errors import PermanentError
+from tiering.errors import PermanentError, StoreUnavailable
 from tiering.stores.mongo.client import KeptClient
 from tiering.stores.mongo.errors import mapped
 from tiering.stores.mongo.server.entries import Position
@@ -36,7 +37,8 @@ DEFAULT_PORT = 27017
 _PORT = re.compile(r":\d+$")
 
 CODEC: CodecOptions[dict[str, Any]] = CodecOptions(datetime_conversion=DatetimeConversion.DATETIME_MS)
-_WRITE = WriteConcern("majority", wtimeout=60_000)
+_MAJORITY_SECONDS, _AGAIN_SECONDS = 60, 0.05
+MAJORITY = WriteConcern("majority", wtimeout=_MAJORITY_SECONDS * 1000)
 
 
 @dataclass(frozen=True, slots=True)
@@ -74,7 +76,9 @@ class Incarnation:
 class MongoServer:
     """One server or replica set, all of its databases. Reaches nothing until asked; safe to share between threads."""
 
-    def __init__(self, url: SecretStr, name: str = "mongodb", patience_seconds: float = 5.0) -> None:
+    def __init__(
+        self, url: SecretStr, name: str = "mongodb", patience_seconds: float = 5.0, answer_seconds: int = 600
+    ) -> None:
         self.name = name
         patience_ms = int(patience_seconds * 1000)
         self._kept = KeptClient(
@@ -83,7 +87,7 @@ class MongoServer:
             appname="tiering backup",
             serverSelectionTimeoutMS=patience_ms,
             connectTimeoutMS=patience_ms,
-            socketTimeoutMS=600_000,
+            socketTimeoutMS=answer_seconds * 1000,
         )
 
     def __repr__(self) -> str:
@@ -109,7 +113,7 @@ class MongoServer:
     def database(self, name: str) -> Database[dict[str, Any]]:
         """Return the driver's handle of a database; its writes wait for the majority."""
         return self.client.get_database(
-            name, codec_options=CODEC, read_preference=ReadPreference.PRIMARY, write_concern=_WRITE
+            name, codec_options=CODEC, read_preference=ReadPreference.PRIMARY, write_concern=MAJORITY
         )
 
     def collection(self, namespace: str) -> Collection[dict[str, Any]]:
@@ -145,6 +149,24 @@ class MongoServer:
             hint = "Start mongod with --replSet, a set of one is enough: a lone server keeps no oplog to recover from."
             raise PermanentError("back up", self.name, "the server is no replica set", hint)
         return position_of(newest)
+
+    def await_majority(self) -> Position:
+        """Wait until a majority has all that the primary has by now; return a position behind whatever was read there.
+
+        Raises:
+            StoreUnavailable: the other members do not get on.
+        """
+        reached, since = self.now(), time.monotonic()
+        with mapped("ask", self.name):
+            written = position_of(self.client.admin.command("hello")["lastWrite"]["opTime"]["ts"])
+        while (newest := self.now()) < written:
+            if newest > reached:
+                reached, since = newest, time.monotonic()
+            elif time.monotonic() - since > _MAJORITY_SECONDS:
+                cause = f"the majority of its members got nothing new for {_MAJORITY_SECONDS} s"
+                raise StoreUnavailable("wait for", self.name, cause, "`rs.status()` shows which are behind.")
+            time.sleep(_AGAIN_SECONDS)
+        return newest
 
     def oldest(self) -> Position:
         """Return the first position that the oplog still has."""

@@ -6,21 +6,23 @@ write.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import closing
 from typing import Any
 
 from bson.raw_bson import DEFAULT_RAW_BSON_OPTIONS, RawBSONDocument
-from pymongo import DeleteOne, InsertOne, ReplaceOne
+from pymongo import DeleteOne, InsertOne, ReplaceOne, UpdateOne
 from pymongo.errors import BulkWriteError, OperationFailure
+from pymongo.read_concern import ReadConcern
 
-from tiering.errors import CorruptCopy
+from tiering.errors import PermanentError
 from tiering.stores.bson import edit
 from tiering.stores.bson.batches import RawBatch, ids
 from tiering.stores.bson.edit import Element
 from tiering.stores.mongo.errors import DUPLICATE_KEY, mapped
 from tiering.stores.mongo.remove import raw, with_ids
-from tiering.stores.mongo.server.connection import MongoServer, split_namespace
+from tiering.stores.mongo.server.connection import MAJORITY, MongoServer, split_namespace
 
 BATCH_DOCUMENTS = 2000
 _WRITE_DOCUMENTS, _WRITE_BYTES = 1000, 16 << 20
@@ -28,8 +30,14 @@ _IDS_AT_ONCE = 50
 _GONE = (26, 43, 175, 237)
 """Codes of a server whose cursor lost its collection: no such namespace, cursor not found or killed, plan killed."""
 
-AT_THE_END = ("validator", "validationLevel", "validationAction", "expireAfterSeconds")
-"""Options that would refuse or remove documents while they are loaded."""
+AT_THE_END = ("validator", "validationLevel", "validationAction", "expireAfterSeconds", "changeStreamPreAndPostImages")
+"""Options that would refuse, remove or copy documents while they are loaded."""
+_SERVERS_OWN = ("uuid", "autoIndexId", "temp", "recordIdsReplicated")
+"""What a server says of a collection, and does not take when one is made."""
+
+_EMPTY_TIMESTAMP = bytes([edit.TIMESTAMP]) + bytes(8)
+"""In a document that is inserted or replaced, MongoDB puts its own time in the place of a field with this value."""
+_MAYBE_EMPTY_TIMESTAMP = re.compile(rb"\x11[^\0\x11]*\0{9}")
 
 
 class CollectionDropped(Exception):
@@ -37,8 +45,12 @@ class CollectionDropped(Exception):
 
 
 def documents(server: MongoServer, namespace: str) -> Iterator[RawBatch]:
-    """Read a collection in natural order, which is no snapshot; CollectionDropped if that happens meanwhile."""
-    source = server.collection(namespace)
+    """Read a collection in natural order, as a majority has it; that is no snapshot.
+
+    Raises:
+        CollectionDropped: that happened meanwhile.
+    """
+    source = server.collection(namespace).with_options(read_concern=ReadConcern("majority"))
     with mapped("dump", namespace):
         try:
             with closing(source.find_raw_batches(batch_size=BATCH_DOCUMENTS)) as cursor:
@@ -54,7 +66,7 @@ def insert(server: MongoServer, namespace: str, batch: RawBatch) -> list[Element
     """Insert documents in their order; return the `_id`s of those that were there already, which stay as they are.
 
     Raises:
-        CorruptCopy: the server refuses one.
+        PermanentError: the server refuses one.
     """
     existing: list[Element] = []
     target = server.collection(namespace).with_options(codec_options=DEFAULT_RAW_BSON_OPTIONS)
@@ -66,6 +78,8 @@ def insert(server: MongoServer, namespace: str, batch: RawBatch) -> list[Element
                 target.bulk_write(requests, ordered=False, bypass_document_validation=True)
             except BulkWriteError as exc:
                 existing += _known(exc, part, namespace)
+        stamped = {edit.split(document)[b"_id"]: document for document in filter(_has_empty_timestamp, part)}
+        write(server, namespace, {key: document for key, document in stamped.items() if key not in existing}, ())
     return existing
 
 
@@ -73,10 +87,7 @@ def write(server: MongoServer, namespace: str, puts: Mapping[Element, bytes], re
     """Make documents what they are to be, whatever they were, and remove others."""
     target = server.collection(namespace).with_options(codec_options=DEFAULT_RAW_BSON_OPTIONS)
     removals: list[Any] = [DeleteOne(_is(identity)) for identity in removed]
-    replacements: list[Any] = [
-        ReplaceOne(_is(identity), RawBSONDocument(document), upsert=True) for identity, document in puts.items()
-    ]
-    requests = removals + replacements
+    requests = removals + [_replacement(identity, document) for identity, document in puts.items()]
     with mapped("replay", namespace):
         for i in range(0, len(requests), _WRITE_DOCUMENTS):
             target.bulk_write(requests[i : i + _WRITE_DOCUMENTS], ordered=False, bypass_document_validation=True)
@@ -107,7 +118,7 @@ def exists(server: MongoServer, namespace: str) -> bool:
 def create(server: MongoServer, namespace: str, options: Mapping[str, Any]) -> None:
     """Make a collection or view; what would refuse or remove documents is left for later."""
     database, name = split_namespace(namespace)
-    wanted = {key: value for key, value in options.items() if key not in (*AT_THE_END, "uuid", "autoIndexId")}
+    wanted = {key: value for key, value in options.items() if key not in (*AT_THE_END, *_SERVERS_OWN)}
     with mapped("create", namespace):
         server.database(database).command("create", name, **wanted)
 
@@ -133,15 +144,19 @@ def clear(server: MongoServer) -> None:
 def rename(server: MongoServer, old: str, new: str) -> None:
     """Give a collection another name, perhaps in another database, in place of one that has it."""
     with mapped("rename", old):
-        server.client.admin.command("renameCollection", old, to=new, dropTarget=True)
+        server.client.admin.command("renameCollection", old, to=new, dropTarget=True, writeConcern=MAJORITY.document)
 
 
-def create_indexes(server: MongoServer, namespace: str, indexes: Sequence[Mapping[str, Any]]) -> None:
-    """Build indexes."""
+def create_indexes(
+    server: MongoServer, namespace: str, indexes: Sequence[Mapping[str, Any]], options: Mapping[str, Any]
+) -> None:
+    """Build indexes, as a server lists them, of a collection with these options."""
     if indexes:
         database, name = split_namespace(namespace)
         # What a server says of an index, and does not take when one is made.
         specs = [{k: v for k, v in index.items() if k not in ("ns", "entryFormat", "background")} for index in indexes]
+        if "collation" in options:  # listed without one it compares bytes; made without one it gets the collection's
+            specs = [{"collation": {"locale": "simple"}} | spec for spec in specs]
         with mapped("build indexes", namespace):
             server.database(database).command("createIndexes", name, indexes=specs)
 
@@ -154,11 +169,27 @@ def drop_index(server: MongoServer, namespace: str, index: str) -> None:
 
 def set_late_options(server: MongoServer, namespace: str, options: Mapping[str, Any]) -> None:
     """Set those of a collection's options that `create` left out."""
+    if late := {key: options[key] for key in AT_THE_END if key in options}:
+        modify(server, namespace, late)
+
+
+def modify(server: MongoServer, namespace: str, options: Mapping[str, Any]) -> None:
+    """Change options of a collection."""
     database, name = split_namespace(namespace)
-    late = {key: options[key] for key in AT_THE_END if key in options}
-    if late:
-        with mapped("set options", namespace):
-            server.database(database).command("collMod", name, **late)
+    with mapped("set options", namespace):
+        server.database(database).command("collMod", name, **options)
+
+
+def _replacement(identity: Element, document: bytes) -> ReplaceOne[RawBSONDocument] | UpdateOne:
+    """Replace a document. A pipeline is slower, and alone takes names that begin with $ and empty timestamps."""
+    has_dollar = b"$" in document and any(name.startswith(b"$") for name in edit.split(document))
+    if has_dollar or _has_empty_timestamp(document):
+        return UpdateOne(_is(identity), [{"$replaceWith": {"$literal": RawBSONDocument(document)}}], upsert=True)
+    return ReplaceOne(_is(identity), RawBSONDocument(document), upsert=True)
+
+
+def _has_empty_timestamp(document: bytes) -> bool:
+    return bool(_MAYBE_EMPTY_TIMESTAMP.search(document)) and _EMPTY_TIMESTAMP in edit.split(document).values()
 
 
 def _is(identity: Element) -> RawBSONDocument:
@@ -171,5 +202,5 @@ def _known(exc: BulkWriteError, part: Sequence[bytes], namespace: str) -> list[E
     failed = details.get("writeErrors") or []
     if details.get("writeConcernErrors") or any(error.get("code") != DUPLICATE_KEY for error in failed):
         code = next((error.get("code") for error in failed if error.get("code") != DUPLICATE_KEY), None)
-        raise CorruptCopy("load", namespace, f"the server refuses a document, code {code}", "See the server's log.")
+        raise PermanentError("load", namespace, f"the server refuses a document, code {code}", "See the server's log.")
     return ids(RawBatch.from_documents([part[int(error["index"])] for error in failed]))

@@ -114,6 +114,11 @@ def parse(raw: bytes) -> Entry:
     return _entry(fields, _position(fields[b"ts"][1:]), wall_of(fields), _transaction(fields))
 
 
+def is_command(raw: bytes, name: bytes) -> bool:
+    """Tell whether a raw entry is this command. Most are of documents, and need not be taken apart for it."""
+    return name + b"\0" in raw and (entry := parse(raw)).kind == "c" and name in entry.change
+
+
 def inner(outer: Entry, operations: Element) -> Iterator[Entry]:
     """Take the operations of an `applyOps` apart; they have its position and time."""
     for operation in edit.items(operations):

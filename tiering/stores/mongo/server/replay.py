@@ -30,6 +30,10 @@ from tiering.stores.mongo.server.entries import Entry, Position, inner, parse
 _CHUNK_ENTRIES, _CHUNK_BYTES = 1000, 16 << 20
 _KNOWN_BYTES = 64 << 20
 _IGNORED = ("startIndexBuild", "dbCheck", "importCollection")
+_VIEWS = "system.views"
+"""MongoDB logs views as documents of this collection, which it makes by itself and lets nobody write."""
+_CAPS = {"cappedSize": "size", "cappedMax": "max"}
+"""What `collMod` calls the limits of a capped collection, and what `create` does."""
 _SUM = 2**64
 
 
@@ -165,7 +169,7 @@ class Replay:
             self._command(entry)
         elif entry.kind == "n" or entry.database in (*INTERNAL, RECOVERY):
             return
-        elif entry.namespace.endswith(".system.views"):
+        elif entry.namespace.endswith(f".{_VIEWS}"):
             self._view(entry)
         elif entry.kind in ("i", "u", "d"):
             self._waiting.append(entry)
@@ -186,6 +190,10 @@ class Replay:
         self.flush()
         words = bson.decode(entry.document, CODEC)
         match name:
+            case "create" if words[name] == _VIEWS:
+                pass
+            case "drop" if words[name] == _VIEWS:
+                self._drop_all(entry.database, kinds=("view",))
             case "create":
                 if "timeseries" in words or str(words["create"]).startswith("system.buckets."):
                     raise _time_series(f"{entry.database}.{words['create']}", entry.position)
@@ -193,8 +201,7 @@ class Replay:
             case "drop":
                 self._drop(f"{entry.database}.{words['drop']}")
             case "dropDatabase":
-                for namespace in [n for n in self.contents if n.startswith(f"{entry.database}.")]:
-                    self._drop(namespace)
+                self._drop_all(entry.database, kinds=("view", "collection"))
             case "renameCollection":
                 self._rename(str(words["renameCollection"]), str(words["to"]))
             case "createIndexes" | "commitIndexBuild":
@@ -214,7 +221,9 @@ class Replay:
         before = self._transactions.pop(entry.transaction, []) if entry.transaction else []
         if name == "abortTransaction":
             return
-        if entry.transaction and entry.continues and not before:
+        # Unless prepared, it is logged when it commits: one that began before a dump's log is in the dump.
+        is_dumped = self._may_be_newer and name == "applyOps" and b"prepare" not in entry.change
+        if entry.transaction and entry.continues and not before and not is_dumped:
             raise CorruptCopy("replay", str(entry.position), "the beginning of a transaction is missing")
         if name == "applyOps" and (b"partialTxn" in entry.change or b"prepare" in entry.change):
             self._transactions[entry.transaction] = [*before, entry]
@@ -238,7 +247,6 @@ class Replay:
         self.begin(shape)
 
     def _view(self, entry: Entry) -> None:
-        """Follow MongoDB's way to log views: as documents of a collection of theirs."""
         self.flush()
         document = bson.decode(entry.document, CODEC)
         namespace = str(document.get("_id", "")) or edit.text(entry.document_id)
@@ -252,6 +260,11 @@ class Replay:
         if content is not None and content.kind == "collection":
             dump.drop(self._server, namespace)
         self._forget(namespace)
+
+    def _drop_all(self, database: str, kinds: tuple[str, ...]) -> None:
+        for namespace, content in list(self.contents.items()):
+            if namespace.startswith(f"{database}.") and content.kind in kinds:
+                self._drop(namespace)
 
     def _rename(self, old: str, new: str) -> None:
         if old not in self.contents:
@@ -268,7 +281,7 @@ class Replay:
             self._exist(namespace).indexes[str(spec["name"])] = dict(spec)
 
     def _build(self, namespace: str, indexes: list[Mapping[str, Any]]) -> None:
-        dump.create_indexes(self._server, namespace, indexes)
+        dump.create_indexes(self._server, namespace, indexes, self.contents[namespace].options)
         self.contents[namespace].built |= {str(index["name"]) for index in indexes}
 
     def _unindex(self, namespace: str, which: object) -> None:
@@ -280,14 +293,16 @@ class Replay:
                 content.built.discard(name)
 
     def _modify(self, namespace: str, words: Mapping[str, Any]) -> None:
-        content = self._content(namespace)
+        content = self._exist(namespace)
         for key, value in words.items():
             if key == "index":
                 index = content.indexes.get(str(value.get("name")))
                 if index is not None:
-                    changed = {k: v for k, v in value.items() if k != "name"}
                     self._unindex(namespace, value["name"])
-                    content.indexes[str(value["name"])] = {**index, **changed}
+                    content.indexes[str(value["name"])] = _modified(index, value)
+            elif key in _CAPS:  # at once: they decide which of the next documents stay
+                content.options[_CAPS[key]] = value
+                dump.modify(self._server, namespace, {key: value})
             elif key != "collMod":
                 content.options[key] = value
 
@@ -311,12 +326,12 @@ class Replay:
         fresh = [doc for identity, doc in now.items() if doc is not None and before[identity] is None]
         changed = {i: doc for i, doc in now.items() if doc is not None and before[i] not in (None, doc)}
         removed = [i for i, doc in now.items() if doc is None and before[i] is not None]
+        # Removals first: for the server 1 and 1.0 are one `_id`, and so are "a" and "A" under some collations.
+        dump.write(self._server, namespace, changed, removed)
         if fresh:
             again = dump.insert(self._server, namespace, RawBatch.from_documents(fresh))
             if again:
                 raise CorruptCopy("replay", namespace, f"{len(again)} documents are there that the log says are new")
-        if changed or removed:
-            dump.write(self._server, namespace, changed, removed)
         gone = [doc for i, doc in before.items() if doc is not None and (i in changed or now[i] is None)]
         self._count(namespace, gone, [*fresh, *changed.values()])
         for identity, document in now.items():
@@ -397,6 +412,16 @@ def _time_series(namespace: str, position: Position) -> Unsupported:
     return Unsupported(
         "replay", f"{namespace} at {position}", cause, f"Restore up to before it: --to {position.preceding}."
     )
+
+
+def _modified(index: Mapping[str, Any], change: Mapping[str, Any]) -> dict[str, Any]:
+    """Say what an index is after `collMod`."""
+    modified = {**index, **change}
+    if modified.pop("forceNonUnique", False):
+        modified.pop("unique", None)
+    if modified.get("unique"):
+        modified.pop("prepareUnique", None)
+    return modified
 
 
 def _may_refuse(index: Mapping[str, Any]) -> bool:
