@@ -10,7 +10,7 @@ import tempfile
 import threading
 from collections.abc import Iterator
 from contextlib import closing
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
@@ -41,7 +41,8 @@ class FileFence:
     def shut(self) -> None:
         self.file.write_text(SHUT)
 
-    def lift(self) -> None:
+    def lift(self, confirm) -> None:
+        confirm()
         self.file.write_text(OPEN)
 
 
@@ -169,6 +170,21 @@ def test_without_the_witness_it_goes_on_as_long_as_the_others_say_no(tmp_path: P
     assert late.state == "not the primary", "the old region comes back at night"
 
 
+def test_a_guard_that_was_paused_with_a_good_answer_in_its_hand_lifts_no_fence(tmp_path: Path) -> None:
+    class PausedAfterRenewal(RegionLease):
+        def tell_others(self, tenure) -> None:
+            self.end(tenure, WEST)
+            self.say_fenced(tenure)
+            self.take(WEST, NOW)
+
+    ground = ground_of(tmp_path)
+    lease = PausedAfterRenewal(ground.lease.witness, ground.lease.buckets)
+    guard = Guard(replace(ground, lease=lease), lambda until: None)
+    ground.shut()
+    guard.look()
+    assert state(tmp_path) == SHUT
+
+
 @pytest.fixture(scope="module")
 def server() -> Iterator[Stack]:
     """A PostgreSQL of its own: fencing it would be felt by other tests."""
@@ -207,6 +223,9 @@ def test_a_fenced_server_takes_no_write_from_old_or_new_sessions(server: Stack) 
         with pytest.raises(psycopg2.Error):
             old.commit()
     fence.shut()
+    assert not writes()
+    with pytest.raises(errors.StoreUnavailable):
+        fence.lift(confirm=fence.shut)  # as if paused after confirming, while the fence is laid anew
     assert not writes()
     fence.lift()
     wait_until(writes)

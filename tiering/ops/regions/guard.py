@@ -22,26 +22,15 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
-from typing import Protocol
+from functools import partial
 
 from tiering.errors import LeaseHeld, TieringError
 from tiering.ops.regions.lease import RegionLease, Tenure
+from tiering.stores.servers.fence import Fence
 
 RENEW_EVERY, FENCE_AFTER = timedelta(seconds=5), timedelta(seconds=30)
 _AGAIN_SECONDS = 1.0
 _UNTIL = struct.Struct("<d")
-
-
-class Fence(Protocol):
-    """What stops writes to one store; see `stores/servers/fence.py`."""
-
-    name: str
-
-    def shut(self) -> None:
-        """Let nobody write."""
-
-    def lift(self) -> None:
-        """Let them write again."""
 
 
 @dataclass(frozen=True)
@@ -125,7 +114,7 @@ class Guard:
                 self.state = "unsure"
             return
         if tenure and tenure.region == ground.region and not tenure.is_ended:
-            self._may_write(began)
+            self._may_write(tenure, began)
             return
         self._say_until(math.inf)  # this process fences; the watcher need not
         now = f"{tenure.region} is, since epoch {tenure.epoch}" if tenure else "nobody is yet"
@@ -136,21 +125,31 @@ class Guard:
             with suppress(TieringError):
                 ground.lease.say_fenced(tenure)
 
-    def _may_write(self, began: float) -> None:
+    def _may_write(self, tenure: Tenure, began: float) -> None:
         ground = self._ground
         if self.state != "primary" or seconds_up() > self._until - ground.fence_after.total_seconds() / 10:
             self._lifts = 3  # the watcher may have fenced, and may still be at it
+        self._sure_since(began)  # before any fence is lifted: the watcher lays it again if this process hangs then
         if self._lifts:
             self._lifts -= 1
             for fence in ground.fences:
                 try:
-                    fence.lift()
+                    fence.lift(partial(self._confirm, tenure))
                 except TieringError as exc:
                     ground.tell(f"{ground.region}: {exc}")
+                    self._lifts += 1
                     return  # the next look lifts it
-        self._until = began + ground.fence_after.total_seconds()
-        self._say_until(self._until)
         self._become("primary", "the primary")
+
+    def _confirm(self, tenure: Tenure) -> None:
+        """Renew the lease once more: this process may have been paused since, and another region has taken over."""
+        began = seconds_up()
+        self._ground.lease.renew(tenure)
+        self._sure_since(began)
+
+    def _sure_since(self, began: float) -> None:
+        self._until = began + self._ground.fence_after.total_seconds()
+        self._say_until(self._until)
 
     def _renew(self) -> Tenure | None:
         """Renew what is ours; else say whose it is."""
