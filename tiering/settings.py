@@ -81,6 +81,10 @@ class Settings(BaseSettings):
     region: str | None = Field(default=None, description="which of the policy's `regions:` this is; none: the primary")
     regions_dir: Path = Field(default=Path("."), description="where `.env.<region>` says what the other regions have")
     witness_bucket: str = Field(default="tiering-witness", description="in the witness region: who may be primary")
+    hot_patroni_url: SecretStr | None = Field(default=None, description="http://user:password@host:8008, for failovers")
+    warm_patroni_url: SecretStr | None = Field(
+        default=None, description="same, where warm tables have their own server"
+    )
     traces: bool = Field(default=False, description="an access client makes OpenTelemetry spans of its calls")
     fan_out: int = Field(default=2, ge=1, le=64, description="units worked on at once in one flow run")
     dask_scheduler: str | None = Field(
@@ -126,6 +130,8 @@ class RegionSettings(BaseSettings):
 
     hot_pg_url: SecretStr | None = None
     warm_pg_url: SecretStr | None = None
+    hot_patroni_url: SecretStr | None = None
+    warm_patroni_url: SecretStr | None = None
     hot_mongo_url: SecretStr | None = None
     warm_mongo_url: SecretStr | None = None
     redis_url: SecretStr | None = None

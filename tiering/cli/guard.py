@@ -11,8 +11,8 @@ def guard(as_json: Json = False) -> None:
     """Keep this region the primary as long as that is sure, and fence it as soon as it is not.
 
     Run it as a service in every region that could be the primary. It renews a lease in the witness's bucket every 5 s;
-    after 30 s without, PostgreSQL becomes read-only and writes to Redis wait. Ended or killed, it fences as well,
-    unless it is started again within that time.
+    after 30 s without, PostgreSQL becomes read-only, MongoDB's primary steps down, and writes to Redis wait. Ended or
+    killed, it fences as well, unless it is started again within that time.
 
     Example: `tiering guard`
     """

@@ -17,7 +17,7 @@ class Line:
 
     Args:
         state: of the region where it begins.
-        targets: names of services, and where each is now.
+        targets: names of services, and where each is now; none: it leads where it did.
     """
 
     name = "line"
@@ -34,7 +34,8 @@ class Line:
     def change(self, *, delay_ms: int | None = None, is_cut: bool | None = None) -> None:
         """Slow the line, cut it or mend it, with what runs over it now; what is not given stays."""
         words = json.loads(self._file.read_text()) if self._file.exists() else {"delay_ms": 0, "is_cut": False}
-        words["ports"] = [[self.port(service), target()] for service, target in self._targets.items()]
+        if self._targets:
+            words["ports"] = [[self.port(service), target()] for service, target in self._targets.items()]
         words |= {} if delay_ms is None else {"delay_ms": delay_ms}
         words |= {} if is_cut is None else {"is_cut": is_cut}
         write_private(self._file, json.dumps(words) + "\n")

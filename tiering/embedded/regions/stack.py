@@ -23,7 +23,7 @@ FOLLOWING = ("follower", "line")
 
 
 class RegionStack(Stack):
-    """A region that keeps copies: everything that `Stack` has, following another one over `line`.
+    """A region that keeps copies: every service that another one has, following it over `line`.
 
     Args:
         home: the stack that takes writes; it is up when this one comes up for the first time.
@@ -61,7 +61,8 @@ class RegionStack(Stack):
             self.redis = RedisCluster(self.state, is_passive=True)
         self.follower = Follower(self.state, follow, self.mongo, self.line)
         every: tuple[Service, ...] = (self.line, self.postgres, self.redis, self.mongo, self.s3, self.follower)
-        self._services = {service.name: service for service in every}
+        wanted = {"line", *home._services, *(["follower"] if "mongo" in home._services else [])}
+        self._services = {service.name: service for service in every if service.name in wanted}
 
     def lead(self) -> None:
         """Take writes from the next `up` on: nobody is followed."""

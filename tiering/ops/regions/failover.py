@@ -97,8 +97,13 @@ class Failover:
             old = str(approved.get("old", "")) or (tenure.region if tenure else self.policy.primary)
             is_guarded = tenure is not None and not is_begun
             plan = plan_failover(self.policy, self.look(), self.to, old, is_guarded=is_guarded, is_begun=is_begun)
-            is_open = bool(approved and tenure and not self._read(tenure.epoch, "told"))
-            return replace(plan, approved_by=str(approved.get("by", "")) if is_open else "")
+            return replace(plan, approved_by=self.begun_by(tenure) if tenure else "")
+
+    def begun_by(self, tenure: Tenure) -> str:
+        """Say who approved a failover that has fenced the old region and is not at its end; empty: there is none."""
+        if not self._is_taken(tenure) or self._read(tenure.epoch, "told"):
+            return ""
+        return str(self._read(tenure.epoch, "approved").get("by", ""))
 
     def run(
         self,

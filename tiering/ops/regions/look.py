@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import closing
 from dataclasses import dataclass
 from datetime import datetime
 
@@ -15,10 +16,10 @@ from tiering.model.regions import Picture, RegionPolicy, Role
 from tiering.ops.regions import mongo
 from tiering.plan.regions.picture import Seen, judge_regions
 from tiering.stores.mongo.documents import Documents
-from tiering.stores.mongo.errors import mapped
-from tiering.stores.mongo.server.connection import MongoServer
+from tiering.stores.mongo.server.members import RegionMembers, why_not_elected
 from tiering.stores.ports import ObjectStore
 from tiering.stores.postgres.connection import Postgres
+from tiering.stores.postgres.patroni import Patroni
 from tiering.stores.postgres.standby import role_of
 from tiering.stores.servers.heartbeat import MongoBeats, ObjectBeats, PostgresBeats
 from tiering.stores.servers.redis_region import RegionRedis, RegionRedisBeats
@@ -64,21 +65,22 @@ class _Look(threading.Thread):
         return self._found
 
 
-def see_postgres(name: str, database: Postgres) -> Seen:
+def see_postgres(name: str, database: Postgres, patroni: Patroni | None = None) -> Seen:
     """Look at a PostgreSQL server."""
     ledger = PostgresBeats(name, database)
-    role, clock, problem = role_of(database)
+    role, clock, problem = role_of(database, patroni)
     return Seen(name, role, ledger.read(BEATS), ledger.every, clock, problem)
 
 
-def see_mongo(name: str, documents: Documents, server: MongoServer) -> Seen:
+def see_mongo(name: str, members: RegionMembers) -> Seen:
     """Look at a MongoDB: a member of a replica set, or one that follows by our own means."""
-    state = mongo.state_of(server)
-    with mapped("look at", name):
-        is_primary = bool(server.client.admin.command("hello").get("isWritablePrimary"))
-    role = Role.PRIMARY if is_primary and state in ("", mongo.PROMOTED) else Role.COPY
-    ledger = MongoBeats(name, documents)
-    return Seen(name, role, ledger.read(BEATS), ledger.every, None, "it is being copied" * (state == mongo.COPYING))
+    member = members.foremost()
+    state = mongo.state_of(member.server)
+    role = Role.PRIMARY if member.is_primary and state in ("", mongo.PROMOTED) else Role.COPY
+    problem = "it is being copied" * (state == mongo.COPYING) if member.is_primary else why_not_elected(member)
+    with closing(Documents(member.url, name)) as documents:
+        ledger = MongoBeats(name, documents)
+        return Seen(name, role, ledger.read(BEATS), ledger.every, None, problem)
 
 
 def see_redis(name: str, redis: RegionRedis) -> Seen:

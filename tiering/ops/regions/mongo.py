@@ -12,12 +12,13 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable, Iterator
 
-from tiering.errors import AccessDenied, CorruptCopy, HeldError, NotFound, TransientError
+from tiering.errors import AccessDenied, CorruptCopy, HeldError, TransientError
 from tiering.stores.mongo.errors import mapped
 from tiering.stores.mongo.server import dump
 from tiering.stores.mongo.server.connection import RECOVERY, MongoServer, Shape, split_namespace
 from tiering.stores.mongo.server.entries import Position
 from tiering.stores.mongo.server.layout import shapes_from_json, shapes_to_json
+from tiering.stores.mongo.server.members import RegionMembers
 from tiering.stores.mongo.server.oplog import Following
 from tiering.stores.mongo.server.replay import Replay
 
@@ -121,23 +122,23 @@ def state_of(server: MongoServer) -> str:
     return str(found["state"]) if found else ""
 
 
-def promote(server: MongoServer) -> None:
+def promote(members: RegionMembers) -> None:
     """Let a copy take writes: nobody is followed any more, and it gets its unique indexes and views. May be repeated.
+
+    Members of a replica set elect one of them instead.
 
     Raises:
         HeldError: the copy was never complete.
-        NotFound: it follows nobody.
     """
+    members.take_over()
+    server = members.foremost().server
+    if not state_of(server):
+        return
     collection = server.database(RECOVERY)["follower"]
     with mapped("promote", server.name):
         collection.update_one({**_CURRENT, "state": FOLLOWING}, {"$set": {"state": PROMOTED}})
         found = collection.find_one(_CURRENT)
-        is_primary = bool(server.client.admin.command("hello").get("isWritablePrimary"))
-    if found is None and is_primary:
-        return
-    if found is None:
-        raise NotFound("promote", server.name, "it follows no other server", "Let its own replica set elect a primary.")
-    if found["state"] != PROMOTED:
+    if found is None or found["state"] != PROMOTED:
         raise HeldError("promote", server.name, "it was still being copied", "Restore it: `tiering recover`.")
     shapes = shapes_from_json(str(found["shapes"]).encode())
     for shape in shapes:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from datetime import datetime
+
 from tiering.model.regions import Picture, RegionPolicy, Role, SwitchPlan
 from tiering.plan.regions.picture import DATABASES
 
@@ -35,6 +37,20 @@ def plan_failover(
     if not (is_planned or is_guarded or is_begun):
         refusals += still_writing(picture, old)
     return SwitchPlan(to, old, reached, tuple(refusals), is_guarded, f"{to} replaces {old}", is_planned)
+
+
+def choose_successor(policy: RegionPolicy, old: str) -> str:
+    """Name the one region that may take over without a person."""
+    return next(name for name in (policy.primary, *policy.backups) if name != old)
+
+
+def judge_automatic(policy: RegionPolicy, plan: SwitchPlan, silent_since: datetime) -> list[str]:
+    """Say why a failover is left to a person: it is refused, or would lose more than the policy's lag."""
+    return list(plan.refusals) or [
+        f"{store} was behind by more than {policy.lag.total_seconds():.0f} s when {plan.old} fell silent"
+        for store, reached in plan.reached
+        if store.startswith(DATABASES) and (reached is None or silent_since - reached > policy.lag)
+    ]
 
 
 def _answers(picture: Picture, region: str) -> bool:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from datetime import UTC, datetime
 from pathlib import Path
 
@@ -12,8 +13,9 @@ from tiering import errors
 from tiering.model.backup import lsn_number
 from tiering.model.regions import Role
 from tiering.stores.postgres.connection import Postgres, fetch, mapped
+from tiering.stores.postgres.patroni import Patroni
 
-PROMOTE_SECONDS = 60
+PROMOTE_SECONDS, AGAIN_SECONDS = 60, 0.1
 REPLICAS = "tiering.replicas"
 """A setting of the embedded primary: its replicas as `name:port name:port`, on the same host."""
 
@@ -25,24 +27,35 @@ SELECT current_setting('{REPLICAS}', true), pg_current_wal_insert_lsn()::text,
              AND reply_time > clock_timestamp() - interval '3 seconds'
              AND coalesce(replay_lag, interval '0') < interval '1 second')"""  # noqa: S608
 
-_ROLE = """
-SELECT pg_is_in_recovery(), clock_timestamp(), CASE WHEN pg_is_in_recovery() THEN pg_is_wal_replay_paused() END,
-       current_setting('default_transaction_read_only')::boolean,
+_ROLE = "SELECT pg_is_in_recovery(), clock_timestamp(), current_setting('default_transaction_read_only')::boolean"
+
+_HINDRANCES = """
+SELECT pg_is_in_recovery() AND pg_is_wal_replay_paused(),
+       EXISTS (SELECT FROM pg_stat_activity WHERE starts_with(application_name, 'Patroni')),
+       CASE WHEN NOT EXISTS (SELECT FROM pg_stat_replication) THEN current_setting('synchronous_standby_names') END,
        has_function_privilege('pg_promote(boolean, integer)', 'EXECUTE'), current_user"""
 
 
-def role_of(database: Postgres) -> tuple[Role, datetime, str]:
+def role_of(database: Postgres, patroni: Patroni | None = None) -> tuple[Role, datetime, str]:
     """Say whether a server takes writes or follows, its clock, and what would keep it from taking over."""
     with database.transaction("look at", database.name, read_only=True) as connection:
-        ((is_standby, clock, is_paused, is_fenced, may_promote, user),) = fetch(connection, _ROLE)
-    if is_standby:
-        problem = "" if may_promote else f"{user} may not promote it: GRANT EXECUTE ON FUNCTION pg_promote TO {user}"
-        return (
-            Role.COPY,
-            clock.astimezone(UTC),
-            "its replay is paused: SELECT pg_wal_replay_resume()" * is_paused or problem,
-        )
-    return Role.COPY if is_fenced else Role.PRIMARY, clock.astimezone(UTC), "it is fenced" if is_fenced else ""
+        ((is_standby, clock, is_fenced),) = fetch(connection, _ROLE)
+    problem = _why_not_promoted(database, patroni) if is_standby else "it is fenced" * is_fenced
+    return Role.COPY if is_standby or is_fenced else Role.PRIMARY, clock.astimezone(UTC), problem
+
+
+def _why_not_promoted(database: Postgres, patroni: Patroni | None) -> str:
+    with database.transaction("look at", database.name, read_only=True) as connection:
+        ((is_paused, has_patroni, awaited, may_promote, user),) = fetch(connection, _HINDRANCES)
+    if is_paused:
+        return "its replay is paused: SELECT pg_wal_replay_resume()"
+    if patroni:
+        return patroni.why_not()
+    if has_patroni:
+        return "Patroni runs it, and has to promote it: set TIERING_HOT_PATRONI_URL (or _WARM_) for its region"
+    if awaited:
+        return f"its commits would wait for {awaited}: ALTER SYSTEM SET synchronous_standby_names = '' there"
+    return "" if may_promote else f"{user} may not promote it: GRANT EXECUTE ON FUNCTION pg_promote TO {user}"
 
 
 def directory_of(database: Postgres) -> Path | None:
@@ -67,11 +80,11 @@ def find_replicas(primary: Postgres) -> tuple[list[Postgres], str]:
     return [Postgres(SecretStr(url), f"{primary.name}, {name}") for name, url in urls.items()], until
 
 
-def promote(database: Postgres) -> None:
+def promote(database: Postgres, patroni: Patroni | None = None) -> None:
     """Let a standby take writes, and wait until it does. One that does already stays as it is.
 
     Raises:
-        StoreUnavailable: it does not answer, or is not there in time; try again.
+        StoreUnavailable: it does not answer, or stands still; try again.
     """
     connection = database.connect("promote")
     try:
@@ -79,10 +92,19 @@ def promote(database: Postgres) -> None:
         with mapped("promote", database.name):
             if not fetch(connection, "SELECT pg_is_in_recovery()")[0][0]:
                 return
-            if not fetch(connection, "SELECT pg_promote(true, %s)", (PROMOTE_SECONDS,))[0][0]:
-                raise errors.StoreUnavailable("promote", database.name, "it still follows", "See its log; try again.")
+            if patroni:
+                patroni.promote()
+            else:
+                fetch(connection, "SELECT pg_promote(false)")
     finally:
         connection.close()
+    before, since = None, time.monotonic()
+    while (position := replayed(database)) is not None:
+        if position != before:
+            before, since = position, time.monotonic()
+        elif time.monotonic() - since > PROMOTE_SECONDS:
+            raise errors.StoreUnavailable("promote", database.name, "it still follows", "See its log; try again.")
+        time.sleep(AGAIN_SECONDS)
 
 
 def replayed(database: Postgres) -> int | None:

@@ -10,7 +10,7 @@ from functools import partial
 from pydantic import SecretStr
 
 from tiering import errors
-from tiering.model.regions import RegionPolicy, Switch, SwitchPlan
+from tiering.model.regions import RegionPolicy, Role, Switch, SwitchPlan
 from tiering.ops.recovery.notify import Notice
 from tiering.ops.recovery.notify import tell as tell_people
 from tiering.ops.regions import mongo
@@ -18,17 +18,19 @@ from tiering.ops.regions.failover import Candidate, Failover
 from tiering.ops.regions.lease import LIFE, RegionLease
 from tiering.settings import RegionSettings, Settings
 from tiering.stores.mongo.documents import Documents
-from tiering.stores.mongo.server.connection import MongoServer
 from tiering.stores.mongo.server.connection import places_of as mongo_places
+from tiering.stores.mongo.server.members import RegionMembers
 from tiering.stores.objects.records import PlainRecords
 from tiering.stores.objects.s3 import S3Objects
 from tiering.stores.postgres.connection import Postgres
+from tiering.stores.postgres.patroni import Patroni
 from tiering.stores.postgres.server.wal import places_of as postgres_places
-from tiering.stores.postgres.standby import promote
+from tiering.stores.postgres.standby import promote, role_of
+from tiering.stores.servers.fence import PostgresFence
 from tiering.stores.servers.heartbeat import BeatLedger, MongoBeats, ObjectBeats, PostgresBeats, RedisBeats
 from tiering.stores.servers.redis_region import RegionRedis
 from tiering.wiring.regions.incumbent import open_incumbent
-from tiering.wiring.regions.look import look, region_settings
+from tiering.wiring.regions.look import look, patroni_of, region_settings
 from tiering.wiring.sources import servers_of
 
 
@@ -71,11 +73,11 @@ def open_candidate(
     with ExitStack() as until_end:
         for source, url in servers_of(region.hot_pg_url, region.warm_pg_url, postgres_places).items():
             database = until_end.enter_context(closing(Postgres(url, name := f"postgresql/{source}")))
-            steps[name] = partial(promote, database)
+            steps[name] = partial(_promote, database, patroni_of(region, source))
             ledgers.append(PostgresBeats(name, database))
         for source, url in servers_of(region.hot_mongo_url, region.warm_mongo_url, mongo_places).items():
-            server = until_end.enter_context(MongoServer(url, name := f"mongodb/{source}"))
-            steps[name] = partial(mongo.promote, server)
+            members = until_end.enter_context(closing(RegionMembers(url, name := f"mongodb/{source}")))
+            steps[name] = partial(mongo.promote, members)
             ledgers.append(MongoBeats(name, until_end.enter_context(closing(Documents(url, name)))))
         if region.redis_url is not None:
             steps["redis/main"] = partial(_take_over, region.redis_url, is_planned)
@@ -101,6 +103,12 @@ def switch(settings: Settings, one: Failover, plan: SwitchPlan, approved_by: str
         lives = plan.is_planned and not plan.refusals
         incumbent = until_end.enter_context(open_incumbent(settings, one.policy, plan.old, one.to)) if lives else None
         return one.run(plan, candidate, approved_by, datetime.now(UTC), incumbent)
+
+
+def _promote(database: Postgres, patroni: Patroni | None) -> None:
+    promote(database, patroni)
+    if role_of(database)[0] is not Role.PRIMARY:  # the fence of its last time as the primary
+        PostgresFence(database.name, database.url).lift()
 
 
 def _elect_here(url: SecretStr) -> None:

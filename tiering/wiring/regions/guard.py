@@ -5,10 +5,15 @@ from __future__ import annotations
 import threading
 
 from tiering.errors import PolicyError, SettingsError
+from tiering.model.regions import Decide
 from tiering.ops.regions.guard import Ground, Guard, Watcher
 from tiering.settings import RegionSettings, Settings, load_region_settings, load_settings
+from tiering.stores.mongo.server.connection import places_of as mongo_places
+from tiering.stores.mongo.server.members import RegionMembers
 from tiering.stores.postgres.server.wal import places_of
 from tiering.stores.servers.fence import Fence, PostgresFence, RedisFence
+from tiering.wiring.regions.automatic import stand_by
+from tiering.wiring.regions.failover import open_failover
 from tiering.wiring.regions.mirror import Regions, read_regions
 from tiering.wiring.service import Service, Tell
 from tiering.wiring.sources import servers_of
@@ -30,14 +35,21 @@ class RegionGuard(Service):
         place = _own_place(settings, regions)
         servers = servers_of(place.hot_pg_url, place.warm_pg_url, places_of).items()
         fences: list[Fence] = [PostgresFence(f"postgresql/{source}", url) for source, url in servers]
+        servers = servers_of(place.hot_mongo_url, place.warm_mongo_url, mongo_places).items()
+        fences += [RegionMembers(url, f"mongodb/{source}") for source, url in servers]
         if place.redis_url:
             fences.append(RedisFence("redis/main", place.redis_url))
         ground = Ground(regions.own, regions.own == regions.policy.primary, lease, fences, tell)
         self._watcher = Watcher(ground)
         self._guard, self._ground = Guard(ground, self._watcher.say_until), ground
+        self._regions = regions
 
     def run(self, stop: threading.Event) -> None:
         """Guard until told to end. Nobody guards then: unless another guard begins, the region is fenced."""
+        settings, policy = self._regions.settings, self._regions.policy
+        if policy.decide is Decide.AUTOMATIC:
+            failover = open_failover(settings, policy, self._regions.own, self._ground.tell)
+            threading.Thread(target=stand_by, args=(settings, failover, stop), name="stand by", daemon=True).start()
         try:
             self._guard.run(stop)
         finally:

@@ -24,9 +24,8 @@ from tiering.plan.recovery.heartbeat import first_beat
 from tiering.plan.spans import subtract
 from tiering.settings import RegionSettings, Settings
 from tiering.stores.mongo.documents import Documents
-from tiering.stores.mongo.errors import mapped
-from tiering.stores.mongo.server.connection import MongoServer
 from tiering.stores.mongo.server.connection import places_of as mongo_places
+from tiering.stores.mongo.server.members import RegionMembers
 from tiering.stores.postgres.connection import Postgres
 from tiering.stores.postgres.server.wal import WalServer
 from tiering.stores.postgres.server.wal import places_of as postgres_places
@@ -65,7 +64,10 @@ def open_incumbent(settings: Settings, policy: RegionPolicy, old: str, to: str) 
         copies = servers_of(there.hot_mongo_url, there.warm_mongo_url, mongo_places)
         for source, url in servers_of(here.hot_mongo_url, here.warm_mongo_url, mongo_places).items():
             name = f"mongodb/{source}"
-            if not _is_elected(copies[source], name):
+            ours, theirs = (until_end.enter_context(closing(RegionMembers(at, name))) for at in (url, copies[source]))
+            if theirs.has_others(theirs.foremost()):
+                hold[name], drain[name] = ours.shut, partial(drain_members, ours, theirs)
+            else:
                 server = _EmbeddedMongo(name, url, copies[source], here, there)
                 hold[name], drain[name] = server.hold, server.drain
         mirrors = mirrors_of(settings, old, to)
@@ -84,12 +86,10 @@ def _drain_postgres(old: WalServer, copy: Postgres) -> None:
     _wait_level(copy.name, lambda: replayed(copy), lambda at: at is None or at >= ends)
 
 
-def _is_elected(url: SecretStr, name: str) -> bool:
-    """Tell whether a replica set has made the member over there its primary already."""
-    with MongoServer(url, name) as server, mapped("ask", name):
-        found = server.client.admin.command("hello")
-        is_set = len(found.get("hosts", ())) + len(found.get("passives", ())) > 1
-        return is_set and bool(found.get("isWritablePrimary"))
+def drain_members(old: RegionMembers, copies: RegionMembers) -> None:
+    """Wait until a member over there has all that the fenced ones have."""
+    ends = old.foremost().reached
+    _wait_level(copies.name, lambda: copies.foremost().reached, lambda at: at >= ends)
 
 
 class _EmbeddedMongo:
@@ -99,7 +99,7 @@ class _EmbeddedMongo:
         places = [find_stack(region.redis_url) if region.redis_url else None for region in (here, there)]
         self.name, self._url, self._copy = name, urlsplit(url.get_secret_value()), copy
         if places[0] is None or places[1] is None:
-            hint = "Let its replica set elect a member over there first: give that one the highest priority."
+            hint = "In the URL of each region name the members of the replica set that stand there, and no others."
             raise errors.HeldError("switch", name, "applications write to it, and nothing here can stop them", hint)
         self._stack, self._follower = Stack(places[0], {"mongo"}), State(places[1])
 

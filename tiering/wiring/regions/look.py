@@ -14,20 +14,17 @@ from tiering.model.watched import Look, Series
 from tiering.ops.regions.look import Place, look_at_regions, see_mongo, see_objects, see_postgres, see_redis
 from tiering.plan.regions.policy import parse_regions
 from tiering.settings import RegionSettings, Settings, load_region_settings, read_policies
-from tiering.stores.mongo.documents import Documents
-from tiering.stores.mongo.server.connection import MongoServer
 from tiering.stores.mongo.server.connection import places_of as mongo_places
+from tiering.stores.mongo.server.members import RegionMembers
 from tiering.stores.objects.s3 import S3Objects
 from tiering.stores.postgres.connection import Postgres
+from tiering.stores.postgres.patroni import Patroni
 from tiering.stores.postgres.server.wal import places_of as postgres_places
 from tiering.stores.servers.redis_region import RegionRedis
 from tiering.wiring.sources import servers_of
 
 Heard = dict[Series, tuple[timedelta, datetime]]
 """How far each copy was behind, and when that was known."""
-
-MONGO_SECONDS = 2.0
-"""The driver asks a server that refuses connections again for so long, and a failover looks at a lost region thrice."""
 
 
 def read_region_policy(file: Path) -> RegionPolicy:
@@ -101,15 +98,20 @@ def lags_of(picture: Picture, heard: Heard) -> Look:
     return Look({series: lag.total_seconds() for series, (lag, at) in heard.items() if at == picture.at})
 
 
+def patroni_of(region: RegionSettings, source: str) -> Patroni | None:
+    """Name the Patroni that runs one of a region's PostgreSQL servers; None: none does."""
+    url = region.warm_patroni_url if source == "warm" else region.hot_patroni_url
+    return Patroni(url, f"postgresql/{source}") if url else None
+
+
 def _places(region: RegionSettings, until_end: ExitStack) -> list[Place]:
     found = []
     for source, url in servers_of(region.hot_pg_url, region.warm_pg_url, postgres_places).items():
         database = until_end.enter_context(closing(Postgres(url, name := f"postgresql/{source}")))
-        found.append(Place(name, partial(see_postgres, name, database)))
+        found.append(Place(name, partial(see_postgres, name, database, patroni_of(region, source))))
     for source, url in servers_of(region.hot_mongo_url, region.warm_mongo_url, mongo_places).items():
-        documents = until_end.enter_context(closing(Documents(url, name := f"mongodb/{source}")))
-        server = until_end.enter_context(MongoServer(url, name, patience_seconds=MONGO_SECONDS))
-        found.append(Place(name, partial(see_mongo, name, documents, server)))
+        members = until_end.enter_context(closing(RegionMembers(url, name := f"mongodb/{source}")))
+        found.append(Place(name, partial(see_mongo, name, members)))
     if region.redis_url is not None:
         redis = until_end.enter_context(closing(RegionRedis(region.redis_url)))
         found.append(Place("redis/main", partial(see_redis, "redis/main", redis)))
