@@ -19,7 +19,7 @@ from rich.console import Console
 from rich.table import Table
 
 from deployments.interrupts import run_in_charge
-from tests.bench import access, backup, drill, growth, loading, mirror, monitor, scaling, warming
+from tests.bench import access, backup, drill, growth, loading, mirror, monitor, regions, scaling, warming
 from tests.bench.flow import commands, units, weekend
 from tests.bench.flow import runs as flow
 from tests.bench.ground import Ground
@@ -37,7 +37,7 @@ GROUPS = tuple(
     group
     for module in (
         *(export, stream, metadata, plan, compression, documents, erase, fidelity, backup, flow, drill, access),
-        *(units, warming, commands, weekend, scaling, mirror, growth, monitor, loading),
+        *(units, warming, commands, weekend, scaling, mirror, regions, growth, monitor, loading),
     )
     for group in module.GROUPS
 )

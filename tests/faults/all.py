@@ -101,6 +101,8 @@ CAMPAIGNS = (
     Campaign("flow.story", "tests.deployments.test_demo_days", lambda s: [str(scaled(DAYS, s, 10))], writes=False),
     Campaign("adopt.kill", "tests.faults.adopt_kills", part("--kills", 200, 5)),
     Campaign("regions.scaler", "tests.plan.scaling.series", part("--series", 20_000, 100)),
+    Campaign("regions.cuts", "tests.faults.regions.cuts", part("--events", 200, 10)),
+    Campaign("regions.way_back", "tests.faults.regions.switches", part("--switches", 20, 2)),
     Campaign("regions.mirror_kill", "tests.faults.mirror_kills", part("--kills", 100, 5)),
 )
 

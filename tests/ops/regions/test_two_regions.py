@@ -4,27 +4,24 @@ from __future__ import annotations
 
 import json
 import subprocess
-import threading
 from collections.abc import Iterator
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 
-import psycopg2
 import pytest
 from psycopg2 import errors as pg_errors
 from pymongo import MongoClient
-from pymongo.errors import DuplicateKeyError, PyMongoError
+from pymongo.errors import DuplicateKeyError
 from redis import RedisCluster
 from redis.backoff import NoBackoff
-from redis.exceptions import RedisError
 from redis.exceptions import TimeoutError as RedisTimeout
 from redis.retry import Retry
 
 from tests.faults.recovery.region_defects import DEFECTS, DRILL_LIFE, Defect, guarded
+from tests.faults.regions.pair import Documents, Keys, Rows, Writer
 from tests.ops.regions.world import EAST, LIFE, POLICY, STORES, WEST, World, open_regions
 from tests.wait import run_program, wait_until
 from tiering import errors
-from tiering.embedded import Stack
 from tiering.launch import command_of
 from tiering.model.regions import Role, Step
 from tiering.plan.recovery.report import title_of
@@ -97,66 +94,6 @@ def test_a_cut_line_is_told_and_nothing_is_missing_afterwards(world: World) -> N
         wait_until(lambda: client["trading"]["users"].find_one({"_id": 2}), "the user has arrived")
         assert client["trading"]["news"].count_documents({}) == 100
         assert [user["_id"] for user in client["trading"]["users"].find()] == [2]
-
-
-class Rows:
-    """Orders in PostgreSQL; each number is written once."""
-
-    def __init__(self, stack: Stack) -> None:
-        self.stack = stack
-
-    def write(self, number: int) -> None:
-        with self.stack.postgres.connect("trading") as connection, connection.cursor() as cursor:
-            cursor.execute("INSERT INTO public.orders VALUES (%s)", (number,))
-
-    def read(self, stack: Stack) -> set[int]:
-        with stack.postgres.connect("trading") as connection, connection.cursor() as cursor:
-            cursor.execute("SELECT n FROM public.orders")
-            return {number for (number,) in cursor.fetchall()}
-
-
-class Documents:
-    """News in MongoDB, by the address that an application has known from the beginning."""
-
-    def __init__(self, stack: Stack) -> None:
-        self.client = MongoClient[dict[str, int]](stack.mongo.url("admin"), timeoutMS=2000)
-
-    def write(self, number: int) -> None:
-        self.client["trading"]["news"].insert_one({"_id": number})
-
-    def read(self, stack: Stack) -> set[int]:
-        with MongoClient[dict[str, int]](stack.mongo.url("admin")) as client:
-            return {found["_id"] for found in client["trading"]["news"].find()}
-
-
-class Keys:
-    """Keys in the Redis Cluster, whichever region has its masters."""
-
-    def __init__(self, stack: Stack) -> None:
-        self.client = RedisCluster.from_url(stack.redis.url)
-
-    def write(self, number: int) -> None:
-        self.client.set(f"order:{number}", number)
-
-    def read(self, stack: Stack) -> set[int]:
-        found = RedisCluster.from_url(stack.redis.url)
-        return {int(key.partition(b":")[2]) for key in found.scan_iter("order:*", count=1000)}
-
-
-class Writer(threading.Thread):
-    """An application that writes one number after the other; `known` are those that a store acknowledged."""
-
-    def __init__(self, store: Rows | Documents | Keys) -> None:
-        super().__init__(daemon=True)
-        self.store, self.known, self.stopping = store, set[int](), threading.Event()
-
-    def run(self) -> None:
-        number = 1000
-        while not self.stopping.wait(0.01):
-            number += 1
-            with suppress(psycopg2.Error, PyMongoError, RedisError):
-                self.store.write(number)
-                self.known.add(number)
 
 
 class Killed(BaseException):
@@ -255,8 +192,7 @@ def test_the_lost_region_comes_back_as_a_copy_and_takes_over_again_without_loss(
     wait_until(can_take_over, "the lost region is a copy")
     writers = [Writer(one(world.west)) for one in (Rows, Documents, Keys)]
     for writer in writers:
-        writer.start()
-    wait_until(lambda: all(len(writer.known) > 20 for writer in writers), "some writes")
+        writer.await_writes(20)
     one = open_failover(settings, POLICY, EAST, print, LIFE)
     plan = one.plan()
     assert (plan.old, plan.is_planned, plan.refusals) == (WEST, True, ())
@@ -266,10 +202,8 @@ def test_the_lost_region_comes_back_as_a_copy_and_takes_over_again_without_loss(
     ):
         done = one.run(plan, candidate, "Ada", datetime.now(UTC), incumbent)
     for writer in writers:
-        writer.stopping.set()
-        writer.join()
-        lost = writer.known - writer.store.read(world.east)
-        assert not lost, f"{type(writer.store).__name__}: {len(lost)} of {len(writer.known)} are lost"
+        lost = writer.lost_in(world.east)
+        assert not lost, f"{type(writer.store).__name__}: {len(lost)} of {len(writer.journal)} are lost"
     assert done.epoch == 3
     demand_lead(world.east, env)
 
