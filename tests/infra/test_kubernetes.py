@@ -21,7 +21,7 @@ ROOT = INFRA.parent
 MANIFESTS = INFRA / "kubernetes"
 OPERATORS = {"Cluster", "Database", "MongoDBCommunity"}
 """Kinds of operators, whose schemas no checker has."""
-COMPONENTS = ("prefect", "monitoring", "exports")
+COMPONENTS = ("prefect", "monitoring", "exports", "regions")
 FAULTS = {
     "kustomization.yaml": ("resources: [base]", "resources: [bass]"),
     "base/kustomization.yaml": ("worker.yaml", "workers.yaml"),
@@ -39,6 +39,9 @@ FAULTS = {
     "exports/export.yaml": ("sizeLimit", "size"),
     "exports/worker.yaml": ("fieldRef", "fieldreference"),
     "exports/rights.yaml": ("verbs: [get]", "verbs: get"),
+    "regions/kustomization.yaml": ("files.yaml", "file.yaml"),
+    "regions/files.yaml": ("secretName", "secret"),
+    "regions/guard.yaml": ("maxSkew: 1", "maxSkew: one"),
     "../prometheus/kustomization.yaml": ("alerts.yaml", "alarms.yaml"),
     "../grafana/kustomization.yaml": ("tiering.json", "trading.json"),
     "stores/kustomization.yaml": ("redis.yaml", "radish.yaml"),
@@ -88,7 +91,7 @@ def test_the_checkers_find_a_planted_fault(name: str, tmp_path: Path) -> None:
 
 def documents(*folders: str) -> list[dict[str, Any]]:
     files = [file for folder in folders for file in sorted((MANIFESTS / folder).glob("*.yaml"))]
-    return [document for file in files for document in yaml.safe_load_all(file.read_text())]
+    return [document for file in files for document in yaml.safe_load_all(file.read_text()) if "kind" in document]
 
 
 @pytest.fixture
@@ -116,7 +119,7 @@ def test_every_pod_is_allowed_in_a_restricted_namespace(built: list[dict[str, An
     pods = {
         one["metadata"]["name"]: one["spec"]["template"]["spec"] for one in built if "template" in one.get("spec", {})
     }
-    assert len(pods) == 6
+    assert len(pods) == 7
     for pod in pods.values():
         hold_to_rules(pod)
     assert [name for name, pod in pods.items() if pod["automountServiceAccountToken"]] == ["exports"]

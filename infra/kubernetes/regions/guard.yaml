@@ -1,0 +1,43 @@
+# Two guards, on two nodes where there are two: a pod that dies takes along the process that would fence in its place.
+apiVersion: apps/v1
+kind: Deployment
+metadata: {name: guard}
+spec:
+  replicas: 2
+  selector: {matchLabels: {app.kubernetes.io/name: guard}}
+  template:
+    metadata: {labels: {app.kubernetes.io/name: guard}}
+    spec:
+      automountServiceAccountToken: false
+      enableServiceLinks: false
+      topologySpreadConstraints:
+        - maxSkew: 1
+          topologyKey: kubernetes.io/hostname
+          whenUnsatisfiable: ScheduleAnyway
+          labelSelector: {matchLabels: {app.kubernetes.io/name: guard}}
+      securityContext:
+        runAsNonRoot: true
+        runAsUser: 10001
+        runAsGroup: 10001
+        seccompProfile: {type: RuntimeDefault}
+      containers:
+        - name: guard
+          image: tiering
+          command: [tiering, guard]
+          envFrom: [{secretRef: {name: tiering}}]
+          env: [] # files.yaml adds to it
+          resources: {requests: {cpu: 100m, memory: 256Mi}, limits: {memory: 1Gi}}
+          securityContext:
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities: {drop: [ALL]}
+          volumeMounts: [{name: scratch, mountPath: /tmp}]
+      volumes:
+        - {name: scratch, emptyDir: {sizeLimit: 5Gi}}
+---
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata: {name: guard}
+spec:
+  minAvailable: 1
+  selector: {matchLabels: {app.kubernetes.io/name: guard}}
