@@ -2,7 +2,7 @@
 SHELL := /bin/bash
 .SHELLFLAGS := -euo pipefail -c
 .DEFAULT_GOAL := help
-.PHONY: help demo up down status test check format bench faults matrix installed image clean moved
+.PHONY: help demo up down status test check format bench faults matrix engines installed image clean moved
 
 VENV := .venv
 STAMP := $(VENV)/.installed
@@ -111,6 +111,28 @@ faults: $(STAMP) ## all fault campaigns (N=… kills of 1000, all else in propor
 matrix: $(STAMP) ## every kind of server that is on this machine, and what works there; writes build/matrix.json
 	@export TMPDIR="$${TMPDIR:-$(MEMORY)}"
 	$(PY) -m tests.matrix
+
+# Programs that no wheel brings. Only these three go on PATH: their packages have more.
+ENGINES := build/engines
+$(ENGINES)/mongod:
+	@command -v micromamba >/dev/null || { echo "make: this needs micromamba, which installs conda-forge's packages" >&2; exit 1; }
+	micromamba create --quiet --yes --prefix "$$PWD/$(ENGINES)/packages" --channel conda-forge mongodb=8.0 etcd
+	ln -sf packages/bin/{etcd,mongod} $(ENGINES)
+
+# From PATH, else out of Debian's package, which is only unpacked: installed, it would start a server.
+$(ENGINES)/promtool:
+	@mkdir -p $(ENGINES)/lists/partial && cd $(ENGINES)
+	if command -v promtool >/dev/null; then ln -sf "$$(command -v promtool)" .; exit; fi
+	apt=(apt-get -qq -o "Dir::State::Lists=$$PWD/lists" -o "Dir::Cache=$$PWD")
+	"$${apt[@]}" update
+	"$${apt[@]}" download promtool 2>/dev/null || "$${apt[@]}" download prometheus
+	dpkg --extract prom*.deb debian && ln -sf debian/usr/bin/promtool .
+
+engines: $(STAMP) $(ENGINES)/mongod $(ENGINES)/promtool ## the tests that need MongoDB itself, Patroni or Prometheus; fetches these into build/
+	@export TMPDIR="$${TMPDIR:-$(MEMORY)}" PATH="$$PWD/$(ENGINES):$$PATH"
+	$(PY) -m pip install --quiet -c constraints.txt -r <($(PY) infra/requirements.py ha)
+	$(PY) -m pytest -q -n 2 tests/mongodb tests/ops/regions/test_patroni.py tests/plan/monitor/test_rules.py \
+	  tests/infra/test_monitoring.py
 
 installed: $(STAMP) ## build the wheel, install it elsewhere, and take its first steps as docs/installed.md has them
 	@$(PY) -m pytest -q -s tests/installed/first_run.py

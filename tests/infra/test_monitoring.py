@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+import json
 from pathlib import Path
 from typing import Any
 
 import pytest
 import yaml
+from grafana_foundation_sdk.cog.encoder import JSONEncoder
+from grafana_foundation_sdk.cog.plugins import register_default_plugins
+from grafana_foundation_sdk.models.dashboard import Dashboard
 
 from tests.infra.checkers import INFRA, planted, run
 from tests.infra.test_compose import SERVICES
@@ -15,6 +19,7 @@ from tiering.settings import Settings
 
 PROMETHEUS = INFRA / "prometheus" / "prometheus.yaml"
 PROVISIONING = INFRA / "grafana" / "provisioning"
+RULES, DASHBOARD = INFRA / "prometheus" / "alerts.yaml", INFRA / "grafana" / "tiering.json"
 FAULTS = {
     "a misspelt key": ("file_sd_configs", "file_sd_config"),
     "no length of time": ("15s", "15 looks"),
@@ -41,6 +46,42 @@ def test_the_checker_finds_nothing() -> None:
 def test_the_checker_finds_a_planted_fault(fault: str, tmp_path: Path) -> None:
     copied(tmp_path)
     assert not check(planted(PROMETHEUS, *FAULTS[fault], tmp_path))[0]
+
+
+def test_a_planted_fault_in_the_rules_is_found(tmp_path: Path) -> None:
+    assert run("promtool", "check", "rules", RULES).returncode == 0
+    assert run("promtool", "check", "rules", planted(RULES, "expr: ", "expr: sum(", tmp_path)).returncode
+
+
+def leaves(value: Any, path: str = "") -> set[str]:
+    if isinstance(value, dict | list):
+        parts = value.items() if isinstance(value, dict) else enumerate(value)
+        return {leaf for key, part in parts for leaf in leaves(part, f"{path}/{key}")}
+    return {f"{path}={value}"}
+
+
+def unknown_to_grafana(file: Path) -> set[str]:
+    """Read a dashboard into Grafana's own types and write it again; name what that drops."""
+    register_default_plugins()
+    document = json.loads(file.read_text())
+    return leaves(document) - leaves(json.loads(JSONEncoder().encode(Dashboard.from_json(document))))
+
+
+def test_grafana_knows_every_key_of_the_dashboard(tmp_path: Path) -> None:
+    assert not unknown_to_grafana(DASHBOARD)
+    for key in ("gridPos", "legendFormat", "spanNulls"):
+        assert unknown_to_grafana(planted(DASHBOARD, key, key.lower(), tmp_path))
+
+
+def test_prometheus_reads_every_query_of_the_dashboard(tmp_path: Path) -> None:
+    def are_read(file: Path) -> bool:
+        queries = [target["expr"] for panel in json.loads(file.read_text())["panels"] for target in panel["targets"]]
+        rules = [{"record": f"query_{number}", "expr": query} for number, query in enumerate(queries)]
+        (tmp_path / "queries.yaml").write_text(yaml.safe_dump({"groups": [{"name": "dashboard", "rules": rules}]}))
+        return run("promtool", "check", "rules", tmp_path / "queries.yaml").returncode == 0
+
+    assert are_read(DASHBOARD)
+    assert not are_read(planted(DASHBOARD, "== 1", "= 1", tmp_path))
 
 
 def only(file: Path, key: str) -> dict[str, Any]:
