@@ -142,10 +142,11 @@ class Campaign:
 
     def set_mode(self, primary: Stack, is_synchronous: bool) -> None:
         names = f'"{self.pair.follower}"' * is_synchronous
-        execute(primary, f"ALTER SYSTEM SET synchronous_standby_names = '{names}'", "SELECT pg_reload_conf()")
 
         def is_so() -> bool:
+            # A guard that is slow for a moment fences, and that ends this session too.
             with suppress(psycopg2.Error), primary.postgres.connect("trading") as connection:
+                execute(primary, f"ALTER SYSTEM SET synchronous_standby_names = '{names}'", "SELECT pg_reload_conf()")
                 cursor = connection.cursor()
                 cursor.execute("SELECT sync_state = 'sync' FROM pg_stat_replication WHERE state = 'streaming'")
                 return (is_synchronous,) in cursor.fetchall()

@@ -105,9 +105,14 @@ class Rows:
             raise
 
     def read(self, since: int = 0) -> set[int]:
-        cursor = self._cursor()
-        cursor.execute("SELECT n FROM public.orders WHERE n >= %s", (since,))
-        return {number for (number,) in cursor}
+        def ask():
+            with suppress(psycopg2.OperationalError):  # a fence ends readers, too
+                cursor = self._cursor()
+                cursor.execute("SELECT n FROM public.orders WHERE n >= %s", (since,))
+                return cursor
+            return None
+
+        return {number for (number,) in ask() or wait_until(ask, "orders are read")}
 
     def close(self) -> None:
         if self.connection:
