@@ -85,7 +85,13 @@ def demand_all(adoption: Adoption) -> None:
     ).to_pylist()
     assert {row["title"]: row["publish_time"].astimezone(UTC) for row in times} == expected.times
     events = query(stores, "SELECT DISTINCT ts FROM audit_log").column(0).to_pylist()
-    assert [f"{at:%H:%M}" for at in events] == ["06:00"], "three logs of one moment, written in three ways"
+    assert [f"{at:%H:%M}" for at in events] == ["06:00"], "three logs of one moment, written in every way"
+    posted = query(stores, "SELECT publish_time FROM social_posts ORDER BY 1").column(0).to_pylist()
+    assert [f"{at:%H:%M}" for at in posted] == ["02:15", "06:00"]
+    figures = query(stores, "SELECT source, revenue, net_income FROM financial_statements").to_pylist()
+    assert {tuple(row.values()) for row in figures} == {
+        ("tushare", 1.5e9, None), ("baostock", None, 64_627_000_000.5), ("akshare", None, None)
+    }  # fmt: skip
     demand_users(adoption)
 
 

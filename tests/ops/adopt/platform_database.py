@@ -18,6 +18,13 @@ HOURS = timedelta(hours=8)
 
 DAYS = [datetime(2025, 6, 2, tzinfo=UTC) + timedelta(days=number) for number in range(40)]
 CODES = ("600519", "000001", "300750")
+STAYING = """market_quotes market_quotes_hk market_quotes_us stock_basic_info stock_basic_info_hk stock_basic_info_us
+    stock_data news_data fundamentals_data financial_data_cache internal_messages analysis_batches analysis_results
+    user_sessions notifications scheduler_history sync_status quotes_ingestion_status database_backups system_configs
+    llm_providers model_catalog market_categories datasource_groupings platform_configs scheduler_metadata
+    paper_market_rules system_config favorites tags model_config screening_results analysis_progress system_logs
+    user_activities login_attempts"""
+"""The platform's other collections."""
 
 
 @dataclass
@@ -59,6 +66,8 @@ class PlatformDatabase:
         self._bars()
         self._texts()
         self._work()
+        self._older_writers()
+        self._what_stays()
         self._home["cache"].insert_one({"_id": "0a1b", "data": "80049500"})
         self._users()
         return self.expected
@@ -142,6 +151,38 @@ class PlatformDatabase:
         failed = log | {"success": False, "ip_address": "unknown", "error_message": "zero \0 byte"}
         self._add(self._other, "operation_logs", at, **failed, timestamp=at + HOURS)
         self.expected.counts |= {"research_reports": 2, "analysis_sessions": 1, "audit_log": 4}
+
+    def _older_writers(self) -> None:
+        """Add what other vendors, earlier versions, repairs and imports left."""
+        at, bars = datetime(2025, 12, 4, 6, tzinfo=UTC), self.expected.bars
+        self.add_bar("920001", "2025-06-06", "baostock", LATE, period="weekly", volume=200)  # Beijing, called .SZ
+        self.add_bar("600519", "2025-06-30", "baostock", LATE, period="monthly")
+        self.add_bar("000002", "2025-06-09", "baostock", LATE, volume=None, amount=None, tradestatus=0.0)
+        bars["920001", "1w", "2025-06-06", "baostock"] = ("10.50000000", "200", "2100.00")
+        bars["600519", "1mo", "2025-06-30", "baostock"] = ("10.50000000", "2000", "21000.00")
+        bars["000002", "1d", "2025-06-09", "baostock"] = ("10.50000000", "None", "None")
+        profit = {"code": "sh.600519", "netProfit": "64627000000.5", "roeAvg": ""}
+        for vendor in ({"data_source": "baostock", "profit_data": profit}, {"data_source": "akshare", "revenue": None}):
+            self._add(self._home, "stock_financial_data", at, symbol="600519", report_period="20250930", **vendor)
+        self._add(self._home, "social_media_messages", at, message_id="m2", platform="douyin", publish_time=at)
+
+        queued = {"task_id": "t0", "symbol": "1", "status": "failed", "result": None, "created_at": at}
+        self._other["analysis_tasks"].insert_one({"_id": str(identity(at, 0))} | queued)
+        free = {"analysis_id": "r1", "stock_symbol": "AAPL", "market_type": "美股", "research_depth": "深度"}
+        self._add(self._other, "analysis_reports", at, **free, saved_at=at + HOURS)
+        self.expected.times["AAPL (AAPL)"] = at
+        self._add(self._other, "operation_logs", at, user_id="unknown", timestamp=at)
+        self._add(self._other, "operation_logs", at, timestamp=at + HOURS, timezone_fixed=True, original_utc_time=at)
+        for time in ("2025-12-04T14:00:00", at + HOURS):
+            self._add(self._other, "token_usage", at, provider="qwen", model_name="plus", timestamp=time)
+        more = {"index_bars": 3, "financial_statements": 2, "social_posts": 1, "analysis_sessions": 1}
+        for name, count in (more | {"research_reports": 1, "audit_log": 4}).items():
+            self.expected.counts[name] += count
+
+    def _what_stays(self) -> None:
+        for name in STAYING.split():
+            self._add(self._other, name, LATE, api_key=PASSWORD)
+        self._other.create_collection("stock_screening_view", viewOn="stock_basic_info", pipeline=[])
 
     def _users(self) -> None:
         """Add two users: one with what old versions wrote, and one with what those of today do."""

@@ -23,6 +23,7 @@ from tiering.ops.lifecycle import install
 from tiering.ops.lifecycle import moves as lifecycle
 from tiering.ops.query.ask import query
 from tiering.plan.adopt.estimates import estimate_copy
+from tiering.plan.adopt.routes import UNKNOWN
 from tiering.plan.policies import parse_policies
 from tiering.settings import Settings
 from tiering.stores.mongo.platform import Platform
@@ -35,6 +36,7 @@ KILLS = 4
 def test_a_survey_says_what_is_there_and_writes_nothing(adoption: Adoption) -> None:
     found, counts = reading.survey(adoption.platform, quiet)
     assert {one.name: reading.reason_to_stay(one.name) for one in found}["cache"].startswith("a cache")
+    assert not [one.name for one in found if reading.reason_to_stay(one.name) == UNKNOWN]
     assert sum(count.usable - count.twice for count in counts if count.dataset == "news") == 2
     assert sum(sum(count.set_aside.values()) for count in counts) == adoption.expected.aside
     (bars,) = [count for count in counts if count.dataset == "index_bars"]

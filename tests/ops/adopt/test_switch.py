@@ -44,7 +44,7 @@ def test_after_the_switch_the_newer_rows_stay(adoption: Adoption) -> None:
 
     with stores.hot.transaction("write", "a newer row") as connection:
         execute(connection, "UPDATE hot.index_bars SET close = 99 WHERE ts = '2025-12-21' AND source = 'baostock'")
-        execute(connection, "UPDATE hot.audit_log SET ts = %s WHERE actor = 'model'", (AT,))
+        execute(connection, "UPDATE hot.audit_log SET ts = %s WHERE action = 'qwen/max'", (AT,))
     for write in (ops.copy, follow_once):
         with pytest.raises(PermanentError, match="this system took its place at 2026-12-01"):
             write(stores, platform, quiet)

@@ -18,7 +18,7 @@ TABLES = ("index_bars", "financial_statements", "audit_log", "user_activity")
 TIMES = frozenset(
     (
         *("created_at", "updated_at", "started_at", "completed_at", "finished_at", "saved_at", "added_at"),
-        *("publish_time", "scheduled_time", "timestamp", "last_login", "last_sync", "_created_at"),
+        *("publish_time", "scheduled_time", "timestamp", "last_login", "last_sync", "_created_at", "original_utc_time"),
     )
 )
 """Fields that are times in the platform's database, and texts in its exports."""

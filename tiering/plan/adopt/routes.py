@@ -80,6 +80,8 @@ STAYS = {
     **dict.fromkeys(("market_categories", "datasource_groupings", "platform_configs"), _SETTINGS),
     **dict.fromkeys(("scheduler_metadata", "paper_market_rules"), _SETTINGS),
     **dict.fromkeys(("favorites", "tags"), _EMPTY),
+    **dict.fromkeys(("user_activities", "login_attempts", "analysis_results"), "made at the start, and not written"),
+    "internal_messages": "each has an access level, which readers of social_posts would not be asked for",
     "notifications": _TOLD,
     **dict.fromkeys(("analysis_batches", "scheduler_history", "database_backups"), "a list of what is adopted itself"),
 }

@@ -63,6 +63,8 @@ def statement(document: Document) -> Adopted:
     announced = document.get("ann_date")
     known = midnight(day_of(announced)) if announced else midnight(period)
     figures = {name: number_of(document.get(name)) for name in FIGURES}
+    if figures["net_income"] is None and isinstance(profit := document.get("profit_data"), dict):
+        figures["net_income"] = number_of(profit.get("netProfit"))  # BaoStock's
     row = {
         "symbol": code_of(document),
         "report_period": period,
@@ -78,8 +80,9 @@ def statement(document: Document) -> Adopted:
 
 def operation(document: Document) -> Adopted:
     """Make a row of `audit_log` of what somebody did on the platform's page."""
-    at = document.get("timestamp") or document.get("created_at")
-    is_local = is_ahead(document, at) and not document.get("timezone_fixed")
+    # The platform's repair of time zones added eight hours, and kept what stood there before.
+    at = document.get("original_utc_time") or document.get("timestamp") or document.get("created_at")
+    is_local = is_ahead(document, at)
     row = _event(document, instant_of(at, is_local=is_local), str(document.get("username") or "unknown"))
     row |= {
         "action_type": str(document.get("action_type") or "operation"),
@@ -96,8 +99,9 @@ def operation(document: Document) -> Adopted:
 def usage(document: Document) -> Adopted:
     """Make a row of `audit_log` of a call of a language model."""
     at = document.get("_created_at") or document.get("timestamp")
-    is_local = isinstance(at, str) and "+" not in at
-    row = _event(document, instant_of(at, is_local=is_local), "model")
+    is_local = not at.endswith("Z") and "+" not in at if isinstance(at, str) else is_ahead(document, at)
+    instant = instant_of(at, is_local=is_local)
+    row = _event({**document, "timestamp": instant}, instant, "model")  # the same, whether it was a text or a date
     row |= {"action_type": "token_usage", "action": f"{document.get('provider')}/{document.get('model_name')}"}
     return Adopted(row, (LOCAL,) if is_local else ())
 

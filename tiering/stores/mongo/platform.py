@@ -162,7 +162,11 @@ class Platform:
                 wanted = (filters or {}).get(name)
                 cursor = place.find(wanted or {}, fields, batch_size=_batch_size(place))
                 # A server sorts what a filter found in memory, and has little for it.
-                yield from cursor if wanted else cursor.sort("_id", ASCENDING)
+                for document in cursor if wanted else cursor.sort("_id", ASCENDING):
+                    # An old writer stored identities as text. An export cannot tell the two apart, so neither do we.
+                    if isinstance(document["_id"], str) and ObjectId.is_valid(document["_id"]):
+                        document["_id"] = ObjectId(document["_id"])
+                    yield document
 
     def marks(self, collection: str, changed_in: Sequence[str], window: timedelta) -> dict[str, Mark]:
         """Look how far a collection goes now, in each database.
