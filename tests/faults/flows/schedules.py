@@ -283,6 +283,8 @@ class Campaign:
                 self.outcome.writes += application.writes
                 self.outcome.alarms += [application.problem] if application.problem else []
             self.judge_backups(settings)
+            # Until the next move or this, fsck rightly says that the warm table lacks the column that came last.
+            history.install(stores, datetime.now(UTC))
             found = [finding for finding in fsck(stores, datetime.now(UTC), deep=True).findings if not finding.is_note]
             self.outcome.alarms += [f"fsck: {one.code} {one.subject}: {one.text}" for one in found]
             self.judge_rows(stores, bars, news)
