@@ -79,18 +79,12 @@ def value(rounds: Rounds, name: str, of: str = "") -> float:
 
 
 def test_the_numbers_are_what_the_clients_and_the_server_counted(settings: Settings, redis: OneRedis) -> None:
-    async def use() -> list[float]:
-        took = []
+    async def use() -> float:
         async with client(settings) as access:
             await until_values_are_taken(access)
             await access.write("user_configurations", [configuration(f"u-{n}", v=n) for n in range(30)])
             for number in range(100):
                 await access.get(PREFS.key(f"u-{number % 40}"))
-            for number in range(20):
-                began = time.perf_counter()
-                seconds = 1.001 if number < 3 else 0.2
-                await access.hot.fetch("SELECT pg_sleep($1)", seconds, seconds=60)
-                took.append(time.perf_counter() - began)
             reads = {
                 sample.labels["outcome"]: sample.value
                 for family in access.metrics.reads.collect()
@@ -98,14 +92,12 @@ def test_the_numbers_are_what_the_clients_and_the_server_counted(settings: Setti
                 if sample.name.endswith("_total") and sample.labels["kind"] == "prefs"
             }
             await access.watch.update()
-        return [sum(reads.get(name, 0) for name in ("hit", "cache", "stale")) / 100, *took]
+        return sum(reads.get(name, 0) for name in ("hit", "cache", "stale")) / 100
 
-    ratio, *took = run(use())
+    ratio = run(use())
     with rounds_of(settings) as rounds, Redis(port=redis.port) as bare:
         rounds.look()
         assert value(rounds, "cache_hit_ratio") == pytest.approx(ratio)
-        # On a busy machine one of the thirty writes may be slow as well.
-        assert 3 <= sum(seconds >= 1 for seconds in took) <= value(rounds, "slow_query_count") <= 33
         assert value(rounds, "quarantined_units") == 0
         before = rounds.state.now
         evicted = int(bare.info("stats")["evicted_keys"])
@@ -118,6 +110,30 @@ def test_the_numbers_are_what_the_clients_and_the_server_counted(settings: Setti
         most = int(bare.info("stats")["evicted_keys"]) - evicted  # a full server goes on while it is asked
         assert 0 < least <= round(value(rounds, "eviction_rate") * (rounds.state.now - before)) <= most
         assert value(rounds, "cache_memory_utilization") > 0.85
+
+
+def test_slow_queries_and_the_p95_are_what_a_client_measured(settings: Settings) -> None:
+    asked = [0.02] * 15 + [0.3] * 2 + [1.001, 2.0, 2.0]
+
+    async def use() -> list[float]:
+        took = []
+        async with client(settings) as access:
+            for seconds in asked:
+                began = time.perf_counter()
+                await access.hot.fetch("SELECT pg_sleep($1)", seconds, seconds=60)
+                took.append(time.perf_counter() - began)
+            await access.watch.update()
+        return sorted(took)
+
+    took = run(use())
+    with rounds_of(settings) as rounds:
+        rounds.look()
+        # Both bounds are 3, unless the machine held up another query for a second.
+        assert 3 <= value(rounds, "slow_query_count") <= sum(seconds >= 1 for seconds in took)
+        p95 = max(
+            seconds for series, seconds in rounds.state.values.items() if series.name == "query_execution_time_p95"
+        )
+        assert 0.9 * asked[18] <= p95 <= 1.1 * took[18]
 
 
 def test_each_alert_is_rung_by_its_cause_and_is_over_after_it(settings: Settings, redis: OneRedis) -> None:
@@ -134,6 +150,15 @@ def test_each_alert_is_rung_by_its_cause_and_is_over_after_it(settings: Settings
             for number in range(30):
                 with suppress(errors.TransientError):
                     await access.get(PREFS.key(f"lost-{number}"))
+            await access.watch.update()
+
+    async def do_well() -> None:
+        async with client(settings) as access:
+            await until_values_are_taken(access)
+            await access.write("user_configurations", [configuration("u-1", v=1)])
+            for _ in range(1000):
+                await access.get(PREFS.key("u-1"))
+                await access.hot.fetch("SELECT 1", seconds=60)
             await access.watch.update()
 
     with rounds_of(settings) as rounds:
@@ -153,6 +178,9 @@ def test_each_alert_is_rung_by_its_cause_and_is_over_after_it(settings: Settings
             assert "CacheMemoryFills" in beyond(rounds)
             bare.config_set("maxmemory", 1 << 30)
             assert "CacheMemoryFills" not in beyond(rounds)
+        run(do_well())
+        assert not {"CacheHitRatioLow", "QueriesSlow", "ErrorRateHigh"} & beyond(rounds)
+        wait_until(lambda: "SlowQueries" not in beyond(rounds), "their minute to pass")
         assert len(rounds.state.values) < 100
 
 
