@@ -185,6 +185,17 @@ def test_a_guard_that_was_paused_with_a_good_answer_in_its_hand_lifts_no_fence(t
     assert state(tmp_path) == SHUT
 
 
+def test_the_watcher_is_armed_before_a_fence_is_lifted_and_let_off_after_it_is_laid(tmp_path: Path) -> None:
+    ground, fences = ground_of(tmp_path), []
+    guard = Guard(ground, lambda until: fences.append(state(tmp_path)))
+    ground.shut()
+    guard.look()
+    assert state(tmp_path) == OPEN
+    ground.lease.end(ground.lease.look(), WEST)
+    guard.look()
+    assert set(fences) == {SHUT}
+
+
 @pytest.fixture(scope="module")
 def server() -> Iterator[Stack]:
     """A PostgreSQL of its own: fencing it would be felt by other tests."""

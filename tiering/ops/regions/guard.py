@@ -116,12 +116,14 @@ class Guard:
         if tenure and tenure.region == ground.region and not tenure.is_ended:
             self._may_write(tenure, began)
             return
-        self._say_until(math.inf)  # this process fences; the watcher need not
         now = f"{tenure.region} is, since epoch {tenure.epoch}" if tenure else "nobody is yet"
         if tenure and tenure.is_ended:
             now = f"epoch {tenure.epoch}, of {tenure.region}, was ended"
         self._become("not the primary", f"not the primary: {now}; its stores take no writes")
-        if ground.shut() and tenure and tenure.region == ground.region:
+        if not ground.shut():
+            return
+        self._say_until(math.inf)  # only now: until the fence stands, the watcher lays it if this process hangs
+        if tenure and tenure.region == ground.region:
             with suppress(TieringError):
                 ground.lease.say_fenced(tenure)
 
