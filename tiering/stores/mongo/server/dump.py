@@ -16,7 +16,6 @@ from pymongo import DeleteOne, InsertOne, ReplaceOne, UpdateOne
 from pymongo.errors import BulkWriteError, OperationFailure
 from pymongo.read_concern import ReadConcern
 
-from tiering.errors import PermanentError
 from tiering.stores.bson import edit
 from tiering.stores.bson.batches import RawBatch, ids
 from tiering.stores.bson.edit import Element
@@ -77,7 +76,7 @@ def insert(server: MongoServer, namespace: str, batch: RawBatch) -> list[Element
                 requests = [InsertOne(RawBSONDocument(document)) for document in part]
                 target.bulk_write(requests, ordered=False, bypass_document_validation=True)
             except BulkWriteError as exc:
-                existing += _known(exc, part, namespace)
+                existing += _known(exc, part)
         stamped = {edit.split(document)[b"_id"]: document for document in filter(_has_empty_timestamp, part)}
         write(server, namespace, {key: document for key, document in stamped.items() if key not in existing}, ())
     return existing
@@ -197,10 +196,9 @@ def _is(identity: Element) -> RawBSONDocument:
     return RawBSONDocument(edit.join({b"_id": bytes([edit.DOCUMENT]) + edit.join({b"$eq": identity})}))
 
 
-def _known(exc: BulkWriteError, part: Sequence[bytes], namespace: str) -> list[Element]:
+def _known(exc: BulkWriteError, part: Sequence[bytes]) -> list[Element]:
     details: dict[str, Any] = dict(exc.details or {})
     failed = details.get("writeErrors") or []
     if details.get("writeConcernErrors") or any(error.get("code") != DUPLICATE_KEY for error in failed):
-        code = next((error.get("code") for error in failed if error.get("code") != DUPLICATE_KEY), None)
-        raise PermanentError("load", namespace, f"the server refuses a document, code {code}", "See the server's log.")
+        raise exc  # an election or a full disk is told as such, and says nothing of a backup
     return ids(RawBatch.from_documents([part[int(error["index"])] for error in failed]))
