@@ -93,9 +93,9 @@ def test_a_column_of_remarks_is_left_out_and_one_of_figures_is_asked_about(tmp_p
         )
         return tmp_path / "ACME.csv"
 
-    for remark in ("", "checked on day 2", "除权"):
+    for remark in ("checked on day 2", "除权"):
         assert read(with_column(remark), *US, "source=x") == read(SAMPLES / "ACME.csv", *US, "source=x")
-    for figure in ("-1.5", "USD 3", "09:30"):
+    for figure in ("-1.5", "USD 3", "09:30", ""):
         with pytest.raises(errors.SchemaMismatch, match="columns unknown: Mine"):
             read(with_column(figure), *US, "source=x")
 

@@ -99,7 +99,7 @@ def operation(document: Document) -> Adopted:
 def usage(document: Document) -> Adopted:
     """Make a row of `audit_log` of a call of a language model."""
     at = document.get("_created_at") or document.get("timestamp")
-    is_local = not at.endswith("Z") and "+" not in at if isinstance(at, str) else is_ahead(document, at)
+    is_local = is_ahead(document, at) or (isinstance(at, str) and "+" not in at and not at.endswith("Z"))
     instant = instant_of(at, is_local=is_local)
     row = _event({**document, "timestamp": instant}, instant, "model")  # the same, whether it was a text or a date
     row |= {"action_type": "token_usage", "action": f"{document.get('provider')}/{document.get('model_name')}"}

@@ -105,7 +105,7 @@ def match(
 ) -> Matched:
     """Match columns; the person's word goes before the name, and a name before a source's.
 
-    Beside complete bars, an unknown column is left out where the first `rows` show that it is none of their numbers.
+    Beside complete bars, an unknown column is left out where the first `rows` have only words in it.
 
     Raises:
         SchemaMismatch: columns are unknown, there twice, or missing.
@@ -134,12 +134,16 @@ def match(
         if column in types and (column in told or column not in inputs):
             inputs[column] = Input(column, types[column], (), told_by, constant=value)
     missing = [name for name, _, required in table if required and name not in inputs]
-    if "close" in inputs and rows and not missing:
-        strange = [n for n in strange if any(is_figure(cell) for row in rows for cell in row[n : n + 1])]
+    if "close" in inputs and not missing:
+        strange = [n for n in strange if not _are_words([cell for row in rows for cell in row[n : n + 1]])]
     unknown = [header[n] for n in strange] + sorted(wishes.constants.keys() - types)
     _refuse(subject, dataset, table, {"unknown": unknown, "there twice": doubled, "missing": missing})
     ordered = tuple(_counted(inputs[name], header, source) for name in types if name in inputs)
     return Matched(ordered, tuple(header[n] for n in (*left_out, *free) if header[n].strip()), source)
+
+
+def _are_words(cells: Sequence[str]) -> bool:
+    return any(cells) and not any(map(is_figure, cells))
 
 
 def _by_word(header: Sequence[str], types: Mapping[str, str], wishes: Wishes) -> tuple[dict[str, Input], list[int]]:
