@@ -75,12 +75,12 @@ class FaultyProxy:
     def _pump(self, source: socket.socket, sink: socket.socket, direction: str) -> None:
         with contextlib.suppress(OSError):
             while data := source.recv(_CHUNK_BYTES):
-                if self._strikes(direction, len(data)):
+                if (passing := self._passing(direction, len(data))) < len(data):
                     answer = self._fault.answer if self._fault else b""
                     if answer:
                         source.sendall(answer)
                     else:
-                        sink.sendall(data[: len(data) // 2])
+                        sink.sendall(data[:passing])
                     break
                 sink.sendall(data)
         for end in (source, sink):
@@ -90,17 +90,19 @@ class FaultyProxy:
             with self._lock:
                 self._open.discard(end)
 
-    def _strikes(self, direction: str, count: int) -> bool:
+    def _passing(self, direction: str, count: int) -> int:
+        """Say how many of the next bytes get through."""
         with self._lock:
             fault = self._fault
             if fault is None or fault.direction != direction or fault.struck >= fault.times:
-                return False
+                return count
+            left = fault.after_bytes - self._passed[direction]
             self._passed[direction] += count
-            if self._passed[direction] <= fault.after_bytes:
-                return False
+            if count <= left:
+                return count
             self._passed[direction] = 0
             fault.struck += 1
-            return True
+            return left
 
     def _cut_all(self) -> None:
         with self._lock:

@@ -6,6 +6,7 @@ import dataclasses
 import hashlib
 import inspect
 import io
+import itertools
 import os
 import pickle
 import random
@@ -14,6 +15,7 @@ import subprocess
 import sys
 import uuid
 from collections.abc import Iterator
+from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
@@ -26,6 +28,7 @@ from tests.stores.objects.contract_objects import ObjectStoreContract, fetched, 
 from tests.stores.objects.directory import DirectoryObjects
 from tiering import errors
 from tiering.settings import Settings
+from tiering.stores.objects.client import ANSWER_SECONDS
 from tiering.stores.objects.errors import BY_CLASS, mapped, translate
 from tiering.stores.objects.s3 import PART_BYTES, S3Objects
 
@@ -195,6 +198,20 @@ def test_a_copy_whose_answer_was_cut_is_to_be_tried_again(
     head = bucket._head(key)
     with proxy.fault(Fault(answer=http_answer("200 OK"))), pytest.raises(errors.StoreUnavailable), mapped("copy", key):
         shaky._copy_whole(key, head, "STANDARD_IA")
+
+
+def test_an_answer_is_whole_or_an_error_wherever_it_is_cut(bucket, shaky, proxy) -> None:
+    key = f"{uuid.uuid4().hex}/x"
+    put(bucket, key, b"data")
+    bucket.change_class(key, "GLACIER_IR", bucket.stat(key).etag)
+    asked_once = dataclasses.replace(shaky, answer_seconds=ANSWER_SECONDS - 1)
+    for ask in (lambda store: store.stat(key), lambda store: list(store.list(key))):
+        right = ask(bucket)
+        for length in itertools.count(1, 7):
+            with proxy.fault(Fault("down", after_bytes=length)), suppress(errors.StoreUnavailable):
+                assert ask(asked_once) == right, f"cut after {length} bytes"
+                break
+        assert length > 200
 
 
 def test_a_store_that_is_away_is_unavailable(bucket: S3Objects) -> None:

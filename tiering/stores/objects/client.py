@@ -21,6 +21,7 @@ from botocore.utils import determine_content_length, parse_timestamp
 from pydantic import SecretStr
 
 from tiering.errors import AccessDenied, AlreadyExists, NotFound, TieringError
+from tiering.stores.objects.answers import demand_whole_headers
 from tiering.stores.objects.errors import mapped
 from tiering.stores.ports import ObjectStat
 
@@ -231,6 +232,7 @@ def _make_client(
             ),
         )
         client.meta.events.register_last("before-call.s3", _send_small_bodies_at_once)
+        demand_whole_headers(client)
         return client
 
 
