@@ -74,5 +74,5 @@ def _switch(to: str | None) -> State[None]:
         by, confirm = answer.approved_by or "somebody", answer.confirm
         if not answer.approve or confirm != plan.phrase:
             return Cancelled(message=f"not approved: nothing was changed. To approve, write {plan.phrase!r}.")
-    done = tasks.switch(plan.to, by, confirm)
+    done = tasks.switch(plan.to, by, confirm, is_lossless=plan.is_planned)
     return Completed(message=f"{done.to} has replaced {done.old}, approved by {done.approved_by}")

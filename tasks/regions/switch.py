@@ -12,6 +12,7 @@ from tasks.drill import ONCE
 from tasks.options import PLAN
 from tiering.model.recovery import DrillReport
 from tiering.model.regions import Picture, Switch, SwitchPlan
+from tiering.plan.regions.failover import without_loss
 from tiering.settings import load_settings
 
 log = logging.getLogger("tiering")
@@ -51,11 +52,14 @@ def plan_switch(to: str | None) -> SwitchPlan | None:
 
     settings = load_settings()
     policy = find_regions(settings)
-    return open_failover(settings, policy, to or policy.primary, log.info).plan() if policy else None
+    if policy is None:
+        return None
+    plan = open_failover(settings, policy, to or policy.primary, log.info).plan()
+    return plan if to else without_loss(plan)
 
 
 @task(name="let a region take over", task_run_name="let {to} take over", **ONCE)
-def switch(to: str, approved_by: str, confirm: str) -> Switch:
+def switch(to: str, approved_by: str, confirm: str, is_lossless: bool = False) -> Switch:
     """Do what the command does, whole: Prefect's own database may be among those that stop taking writes."""
     from tiering.wiring.regions import failover
     from tiering.wiring.regions.look import read_region_policy
@@ -63,7 +67,8 @@ def switch(to: str, approved_by: str, confirm: str) -> Switch:
     settings = load_settings()
     log.setLevel(logging.INFO)
     one = failover.open_failover(settings, read_region_policy(settings.policies), to, log.info)
-    return failover.switch(settings, one, one.plan(), approved_by, confirm)
+    plan = without_loss(one.plan()) if is_lossless else one.plan()
+    return failover.switch(settings, one, plan, approved_by, confirm)
 
 
 @task(name="drill a failover", **ONCE)

@@ -79,7 +79,7 @@ def failback(
 ) -> None:
     """Let the policy's primary take writes again, once its stores are copies of those that do now. Nothing is lost.
 
-    The same as `tiering failover --to` that region. Applications wait for some seconds.
+    Refused unless all stores of the other region answer. Applications wait for some seconds.
 
     Example: `tiering failback --dry-run`
     """
@@ -88,25 +88,24 @@ def failback(
 
 def _switch(to: str, dry_run: bool, approve: str, confirm: str, as_json: bool) -> None:
     from tiering.settings import load_settings
+    from tiering.plan.regions.failover import without_loss
     from tiering.wiring.regions.failover import open_failover, switch
     from tiering.wiring.regions.look import read_region_policy
 
     settings = load_settings()
     policy = read_region_policy(settings.policies)
-    to = to or policy.primary
-    one = open_failover(settings, policy, to, out.note)
-    plan = one.plan()
-    table = out.table_of(f"{to} would have", ["store", "everything until"], _until(plan.reached))
+    one = open_failover(settings, policy, to or policy.primary, out.note)
+    plan = one.plan() if to else without_loss(one.plan())
+    table = out.table_of(f"{plan.to} would have", ["store", "everything until"], _until(plan.reached))
     if dry_run:
         out.emit(plan, as_json, table)
         for refusal in plan.refusals:
             out.note(refusal)
-        if plan.is_planned:
-            out.note(f"{plan.old} lives: its writers are stopped, {to} gets everything, and nothing is lost.")
+        out.note(plan.outlook)
         out.note(f"To approve: --approve NAME --confirm {plan.phrase!r}")
         raise typer.Exit(out.DIFFERENCES if plan.refusals else 0)
     done = switch(settings, one, plan, approve, confirm)
-    steps = out.table_of(f"{to} has replaced {done.old}", ["step", "seconds"], done.seconds)
+    steps = out.table_of(f"{done.to} has replaced {done.old}", ["step", "seconds"], done.seconds)
     out.emit(done, as_json, steps, out.table_of("", ["store", "everything until"], _until(done.reached)))
 
 

@@ -56,8 +56,8 @@ daemonize no
 """
 
 
-PASSIVE = "cluster-replica-no-failover yes\ncluster-allow-reads-when-down yes\n"
-"""Never elected; and how far they are can be read when all masters are lost, too."""
+PASSIVE = "cluster-replica-no-failover yes\ncluster-allow-reads-when-down yes\ncluster-migration-barrier 99\n"
+"""Never elected, readable when all masters are lost, and each stays with its own master."""
 
 
 class RedisCluster:

@@ -156,6 +156,7 @@ class SwitchPlan:
         phrase: what a person writes to approve.
         is_planned: the old region lives: its writers are stopped first, its copies get everything, and nothing is lost.
         approved_by: who approved what an earlier run has begun and not ended: the old region is fenced already.
+        silent: the stores of the old region that do not answer, each with the cause.
     """
 
     to: str
@@ -166,6 +167,15 @@ class SwitchPlan:
     phrase: str
     is_planned: bool = False
     approved_by: str = ""
+    silent: tuple[str, ...] = ()
+
+    @property
+    def outlook(self) -> str:
+        """Say whether anything is lost, and why."""
+        if self.is_planned:
+            return f"{self.old} lives: its writers are stopped, {self.to} gets everything, and nothing is lost."
+        lost = f"{self.old} does not answer as a whole: what came after these moments is lost."
+        return f"{lost} Silent: {'; '.join(self.silent)}" if self.silent else lost
 
     @property
     def is_sure(self) -> bool:
@@ -175,9 +185,7 @@ class SwitchPlan:
     @property
     def markdown(self) -> str:
         """What a person reads before approving."""
-        lives = f"{self.old} lives: its writers are stopped, {self.to} gets everything, and nothing is lost."
-        lost = f"{self.old} does not answer as a whole: what came after these moments is lost."
-        lines = [f"## Let {self.to} take over from {self.old}", "", lives if self.is_planned else lost]
+        lines = [f"## Let {self.to} take over from {self.old}", "", markdown(self.outlook)]
         if not self.is_sure:
             lines += ["", f"**Nothing guards {self.old}: be sure that its servers are off, and stay so.**"]
         lines += ["", "| store | everything until |", "|---|---|"]

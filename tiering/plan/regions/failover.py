@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from datetime import datetime
 
-from tiering.model.regions import Picture, RegionPolicy, Role, SwitchPlan
+from tiering.model.regions import Copy, Picture, RegionPolicy, Role, SwitchPlan
 from tiering.plan.regions.picture import DATABASES
 
 
@@ -21,7 +22,7 @@ def plan_failover(
         is_guarded: a guard holds the lease for the old region, and stops its servers when that is ended.
         is_begun: an earlier run has fenced the old region: what its stores are by now keeps nobody from going on.
     """
-    copies = next((region.copies for region in picture.regions if region.name == to), ())
+    copies = _copies(picture, to)
     databases = [copy for copy in copies if copy.store.startswith(DATABASES)]
     refusals = []
     if to not in (policy.primary, *policy.backups):
@@ -36,7 +37,21 @@ def plan_failover(
     is_planned = _answers(picture, old)
     if not (is_planned or is_guarded or is_begun):
         refusals += still_writing(picture, old)
-    return SwitchPlan(to, old, reached, tuple(refusals), is_guarded, f"{to} replaces {old}", is_planned)
+    silent = tuple(f"{copy.store}: {copy.why_not}" for copy in _copies(picture, old) if copy.role is Role.SILENT)
+    return SwitchPlan(to, old, reached, tuple(refusals), is_guarded, f"{to} replaces {old}", is_planned, silent=silent)
+
+
+def without_loss(plan: SwitchPlan) -> SwitchPlan:
+    """Refuse a plan that may lose something, for a person who was promised that nothing is. What was begun goes on."""
+    if plan.is_planned or plan.approved_by or plan.refusals:
+        return plan
+    cause = "; ".join(plan.silent) or "nobody says where its stores are"
+    refusal = f"{plan.old} cannot hand everything over ({cause}): `tiering failover --to {plan.to}` accepts a loss"
+    return replace(plan, refusals=(refusal,))
+
+
+def _copies(picture: Picture, region: str) -> tuple[Copy, ...]:
+    return next((one.copies for one in picture.regions if one.name == region), ())
 
 
 def choose_successor(policy: RegionPolicy, old: str) -> str:
@@ -58,13 +73,12 @@ def _answers(picture: Picture, region: str) -> bool:
 
     A MongoDB may be silent: a switch that was cut off has left it where only that switch finds it.
     """
-    copies = next((one.copies for one in picture.regions if one.name == region), ())
-    roles = {copy.role for copy in copies if not copy.store.startswith("mongodb")}
+    roles = {copy.role for copy in _copies(picture, region) if not copy.store.startswith("mongodb")}
     return bool(roles) and Role.SILENT not in roles
 
 
 def still_writing(picture: Picture, region: str) -> list[str]:
     """Name the databases of a region that take writes: nobody may be promoted beside them."""
-    copies = next((one.copies for one in picture.regions if one.name == region), ())
+    copies = _copies(picture, region)
     writing = [copy.store for copy in copies if copy.role is Role.PRIMARY and copy.store.startswith(DATABASES)]
     return [f"{region} still takes writes: {', '.join(writing)}: stop its servers first"] if writing else []

@@ -25,6 +25,9 @@ from tiering.stores.redis.snapshot import node_url
 from tiering.stores.servers.heartbeat import RedisBeats
 
 PASSIVE = "nofailover"
+STAY = ("cluster-migration-barrier", "99")
+"""Else a copy leaves its master for one that has none, as one that was just promoted, and its region lacks a shard."""
+
 ASK_SECONDS, AGAIN_SECONDS = 5.0, 0.05
 ATTEMPTS, FAILOVER_SECONDS = 5, 6.0
 """A little longer than a node tries by itself."""
@@ -107,10 +110,15 @@ class RegionRedis:
                 asked, and must be fenced.
         """
         here = {node.node_id for node in self._nodes}
+        for node in [*self._nodes, *(self._others if gently else ())]:
+            self._configure(node, *STAY)
         for owner in [owner for owner in self._owners if owner.node_id not in here]:
             copies = [node for node in self._nodes if node.master_id == owner.node_id]
             if copies:
                 self._promote(max(copies, key=self._reached), gently)
+            elif gently:
+                cause, hint = "it has no copy here", f"On a spare node here: CLUSTER REPLICATE {owner.node_id}"
+                raise errors.HeldError("take over from", f"Redis {owner.host}:{owner.port}", cause, hint)
 
     def elect_here(self) -> None:
         """Let the nodes of this region replace each other from now on, and those elsewhere nobody.
@@ -119,15 +127,19 @@ class RegionRedis:
         """
         here = {node.node_id for node in self._nodes}
         for node, is_passive in [*((node, "no") for node in self._nodes), *((node, "yes") for node in self._others)]:
-            with suppress(errors.TieringError), redis_mapped("set up", f"{node.host}:{node.port}"):
-                self._client(node).config_set("cluster-replica-no-failover", is_passive)
-                self._client(node).config_rewrite()
+            self._configure(node, "cluster-replica-no-failover", is_passive)
         told_at = time.monotonic()
         while {node.node_id: node.is_passive for node in self._nodes} != dict.fromkeys(here, False):
             if time.monotonic() - told_at > HEARD_SECONDS:
                 return
             time.sleep(AGAIN_SECONDS)
             self.learn()
+
+    def _configure(self, node: Node, name: str, value: str) -> None:
+        """Change a setting for good, as far as the node lets us."""
+        with suppress(errors.TieringError), redis_mapped("set up", f"{node.host}:{node.port}"):
+            self._client(node).config_set(name, value)
+            self._client(node).config_rewrite()
 
     def _reached(self, node: Node) -> int:
         with redis_mapped("ask", f"{node.host}:{node.port}"):
@@ -168,7 +180,7 @@ class RegionRedis:
         found = [node for node in self._nodes if owner and owner.node_id in (node.node_id, node.master_id)]
         if not found:
             raise errors.StoreUnavailable("read", "Redis", f"slot {slot} is on no node of this region")
-        return found[0]
+        return max(found, key=lambda node: node is owner)  # a copy may be loading
 
     def _client(self, node: Node) -> Any:
         if node.node_id not in self._clients:
