@@ -68,6 +68,7 @@ DRIVERS = (
     "bson",
     "boto3",
     "botocore",
+    "kubernetes",
     "pyiceberg",
     "duckdb",
     "sqlalchemy",

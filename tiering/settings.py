@@ -9,18 +9,22 @@ import os
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
-from typing import TypeVar
+from typing import Annotated, TypeVar
 
 from dotenv import dotenv_values
-from pydantic import Field, SecretStr, ValidationError, field_validator
+from pydantic import AfterValidator, Field, SecretStr, ValidationError, field_validator
 from pydantic_settings import BaseSettings, SettingsConfigDict
 from pydantic_settings import PydanticBaseSettingsSource as Source
 
 from tiering.errors import PolicyError, SettingsError
 from tiering.launch import PROJECT
+from tiering.model.operators import OF_POSTGRES, OF_REDIS, parse_operator
 from tiering.model.secret import LiveSecret
 
 ENV_FILE = Path(".env")
+
+OfPostgres = Annotated[str, AfterValidator(lambda text: text and parse_operator(text, OF_POSTGRES).text)]
+OfRedis = Annotated[str, AfterValidator(lambda text: text and parse_operator(text, OF_REDIS).text)]
 
 
 class Settings(BaseSettings):
@@ -85,6 +89,9 @@ class Settings(BaseSettings):
     warm_patroni_url: SecretStr | None = Field(
         default=None, description="same, where warm tables have their own server"
     )
+    hot_pg_operator: OfPostgres | None = Field(default=None, description="the CloudNativePG or Aurora that runs it")
+    warm_pg_operator: OfPostgres | None = Field(default=None, description="same, for a server of the warm tables")
+    redis_operator: OfRedis | None = Field(default=None, description="the RedisCluster or ElastiCache that runs it")
     traces: bool = Field(default=False, description="an access client makes OpenTelemetry spans of its calls")
     fan_out: int = Field(default=2, ge=1, le=64, description="units worked on at once in one flow run")
     dask_scheduler: str | None = Field(
@@ -132,6 +139,9 @@ class RegionSettings(BaseSettings):
     warm_pg_url: SecretStr | None = None
     hot_patroni_url: SecretStr | None = None
     warm_patroni_url: SecretStr | None = None
+    hot_pg_operator: OfPostgres | None = None
+    warm_pg_operator: OfPostgres | None = None
+    redis_operator: OfRedis | None = None
     hot_mongo_url: SecretStr | None = None
     warm_mongo_url: SecretStr | None = None
     redis_url: SecretStr | None = None

@@ -1,5 +1,6 @@
 # Everything of ours with a Prefect server: `kubectl apply -k infra/kubernetes`. Whoever has a server takes `prefect` out.
-# Among the components, `monitoring` brings Prometheus and Grafana, `exports` runs long exports as Jobs, `regions` guards.
+# Among the components, `monitoring` brings Prometheus and Grafana, `exports` runs long exports as Jobs, `regions` guards,
+# `operators` scales the stores.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 resources: [base]

@@ -21,7 +21,7 @@ ROOT = INFRA.parent
 MANIFESTS = INFRA / "kubernetes"
 OPERATORS = {"Cluster", "Database", "MongoDBCommunity"}
 """Kinds of operators, whose schemas no checker has."""
-COMPONENTS = ("prefect", "monitoring", "exports", "regions")
+COMPONENTS = ("prefect", "monitoring", "exports", "regions", "operators")
 FAULTS = {
     "kustomization.yaml": ("resources: [base]", "resources: [bass]"),
     "base/kustomization.yaml": ("worker.yaml", "workers.yaml"),
@@ -42,10 +42,13 @@ FAULTS = {
     "regions/kustomization.yaml": ("files.yaml", "file.yaml"),
     "regions/files.yaml": ("secretName", "secret"),
     "regions/guard.yaml": ("maxSkew: 1", "maxSkew: one"),
+    "operators/kustomization.yaml": ("serviceAccountName", "serviceAccountsName"),
+    "operators/account.yaml": ("automountService", "mountService"),
     "../prometheus/kustomization.yaml": ("alerts.yaml", "alarms.yaml"),
     "../grafana/kustomization.yaml": ("tiering.json", "trading.json"),
     "stores/kustomization.yaml": ("redis.yaml", "radish.yaml"),
     "stores/redis.yaml": ("serviceName", "servicename"),
+    "stores/rights.yaml": ("verbs: [list]", "verbs: list"),
     "stores/s3.yaml": ("accessModes: [ReadWriteOnce]", "accessModes: ReadWriteOnce"),
 }
 
@@ -122,7 +125,7 @@ def test_every_pod_is_allowed_in_a_restricted_namespace(built: list[dict[str, An
     assert len(pods) == 7
     for pod in pods.values():
         hold_to_rules(pod)
-    assert [name for name, pod in pods.items() if pod["automountServiceAccountToken"]] == ["exports"]
+    assert [name for name, pod in pods.items() if pod["automountServiceAccountToken"]] == ["exports", "worker"]
 
 
 @pytest.fixture(scope="module")

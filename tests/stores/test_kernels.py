@@ -17,7 +17,7 @@ def test_no_kernel_is_left_to_its_first_use() -> None:
     for part in kernels.PARTS:
         part()
     found = pkgutil.walk_packages(tiering.stores.__path__, "tiering.stores.")
-    modules = [importlib.import_module(module.name) for module in found]
+    modules = [importlib.import_module(module.name) for module in found if ".operators." not in module.name]  # an extra
     known = {kernel for module in modules for kernel in vars(module).values() if isinstance(kernel, CPUDispatcher)}
     assert len(known) > 50
     # A kernel that others call is compiled into them.

@@ -87,8 +87,8 @@ def failback(
 
 
 def _switch(to: str, dry_run: bool, approve: str, confirm: str, as_json: bool) -> None:
-    from tiering.settings import load_settings
     from tiering.plan.regions.failover import without_loss
+    from tiering.settings import load_settings
     from tiering.wiring.regions.failover import open_failover, switch
     from tiering.wiring.regions.look import read_region_policy
 

@@ -8,6 +8,8 @@ from contextlib import closing, contextmanager
 from dataclasses import replace
 
 import pytest
+from psycopg2.extensions import make_dsn, parse_dsn
+from pydantic import SecretStr
 
 from tests.ops.world import NOW, World, days_ago, open_world
 from tests.wait import wait_until
@@ -19,7 +21,7 @@ from tiering.ops.query import ask
 from tiering.ops.query.replicas import last_end, with_replica
 from tiering.settings import Settings
 from tiering.stores.opening import Stores
-from tiering.stores.postgres.connection import fetch
+from tiering.stores.postgres.connection import Postgres, fetch
 from tiering.stores.postgres.standby import find_replicas
 
 EVERYTHING = "SELECT * FROM market_bars ORDER BY ALL"
@@ -74,6 +76,16 @@ def test_the_end_of_a_log_is_before_the_header_of_an_empty_page() -> None:
         16 << 20,
         8224,
     ]
+
+
+def test_a_pattern_names_the_replicas_that_may_be_read(world: World) -> None:
+    def find(setting):
+        url = make_dsn(world.stores.hot.url.get_secret_value(), options=f"-c tiering.replicas={setting}")
+        with closing(Postgres(SecretStr(url), "hot")) as primary:
+            return [parse_dsn(one.url.get_secret_value())["port"] for one in find_replicas(primary)[0]]
+
+    assert wait_until(lambda: find("rep*:5433")) == ["5433"]
+    assert find("region-*") == []
 
 
 def test_a_replica_answers_in_every_state_of_a_move(world: World, caplog: pytest.LogCaptureFixture) -> None:

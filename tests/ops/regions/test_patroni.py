@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import shutil
-import signal
 import sys
 import tempfile
 from contextlib import ExitStack, closing, suppress
@@ -15,18 +13,19 @@ import pytest
 import yaml
 from pydantic import SecretStr
 
+from tests.embedded.etcd import ETCD, run_server, start_etcd
 from tests.wait import wait_until
 from tiering import errors
 from tiering.embedded.binaries import find_postgres_bin
-from tiering.embedded.processes import Command, bare_environment, give_away, spawn, stop
+from tiering.embedded.processes import give_away
 from tiering.embedded.state import choose_port
 from tiering.model.regions import Role
+from tiering.stores.operators.patroni import Patroni
 from tiering.stores.postgres.connection import Postgres, execute, fetch
-from tiering.stores.postgres.patroni import Patroni
 from tiering.stores.postgres.standby import promote, role_of
 from tiering.stores.servers.fence import PostgresFence
 
-ETCD, PASSWORD = shutil.which("etcd"), "of-a-test"
+PASSWORD = "of-a-test"
 pytest.importorskip("patroni", reason="needs the extra ha")
 pytestmark = pytest.mark.skipif(ETCD is None, reason="needs etcd on PATH")
 
@@ -55,11 +54,6 @@ class Cluster:
         return None
 
 
-def run(until_end, home, *words):
-    command = Command(Path(words[0]).name, words, home / "log", bare_environment(home), home, unprivileged=True)
-    until_end.callback(stop, spawn(command), signal.SIGTERM, 60)
-
-
 def start_cluster(until_end, home, name, etcd, follows=None):
     port = choose_port(set())
     api_port = choose_port({port})
@@ -83,7 +77,7 @@ def start_cluster(until_end, home, name, etcd, follows=None):
         },
     }
     (home / f"{name}.yaml").write_text(yaml.safe_dump(configuration))
-    run(until_end, home, sys.executable, "-m", "patroni", home / f"{name}.yaml")
+    run_server(until_end, home, sys.executable, "-m", "patroni", home / f"{name}.yaml")
     database = Postgres(SecretStr(f"postgresql://tiering:{PASSWORD}@127.0.0.1:{port}/postgres"), name)
     cluster = Cluster(port, api_port, until_end.enter_context(closing(database)))
     wait_until(lambda: cluster.says("standby-leader" if follows else "primary"), f"{name} is up")
@@ -95,17 +89,7 @@ def clusters():
     with ExitStack() as until_end:
         home = Path(until_end.enter_context(tempfile.TemporaryDirectory(prefix="tiering-patroni-")))
         give_away([home])
-        port = choose_port(set())
-        etcd, peers = f"http://127.0.0.1:{port}", f"http://127.0.0.1:{choose_port({port})}"
-        addresses = (f"--listen-client-urls={etcd}", f"--advertise-client-urls={etcd}", f"--listen-peer-urls={peers}")
-        run(
-            until_end,
-            home,
-            ETCD,
-            *addresses,
-            f"--initial-advertise-peer-urls={peers}",
-            f"--initial-cluster=default={peers}",
-        )
+        etcd = start_etcd(until_end, home)
         east = start_cluster(until_end, home, "east", etcd)
         yield east, start_cluster(until_end, home, "west", etcd, follows=east)
 

@@ -25,6 +25,7 @@ from tiering.embedded.postgres import Postgres
 from tiering.model.scaling import Action
 from tiering.settings import Settings
 from tiering.wiring.scaling import postgres as scaling
+from tiering.wiring.scaling.replicas import NOTE, Reading, shares
 
 NOW = datetime(2026, 12, 22, 9, tzinfo=UTC)
 MINUTE = timedelta(minutes=1)
@@ -50,7 +51,7 @@ def want(running: Stack, settings: Settings, tmp_path: Path) -> Iterator[Want]:
 
     yield write
     running.set_replicas(0)
-    (running.directory / scaling.NOTE).unlink(missing_ok=True)
+    (running.directory / NOTE).unlink(missing_ok=True)
 
 
 def slots(stack: Stack) -> int:
@@ -126,9 +127,9 @@ def test_one_comes_when_the_readers_are_busy(running: Stack, want: Want) -> None
 
 
 def test_a_share_is_of_all_processors() -> None:
-    earlier = scaling.Reading(100.0, {"replica-1 7/a": 5.0, "replica-2 8/b": 1.0})
-    later = scaling.Reading(110.0, {"replica-1 7/a": 15.0, "replica-2 8/b": 0.5})
-    assert [(one.reader, one.used) for one in scaling.shares(earlier, later, 4)] == [
+    earlier = Reading(100.0, {"replica-1 7/a": 5.0, "replica-2 8/b": 1.0})
+    later = Reading(110.0, {"replica-1 7/a": 15.0, "replica-2 8/b": 0.5})
+    assert [(one.reader, one.used) for one in shares(earlier, later, 4)] == [
         ("replica-1", 0.25),
         ("replica-2", 0.0),
     ]

@@ -8,7 +8,7 @@ from datetime import UTC, datetime
 import pytest
 
 from tiering.model.regions import Copy, Picture, Region, RegionPolicy, Role
-from tiering.plan.regions.failover import plan_failover
+from tiering.plan.regions.failover import plan_failover, without_loss
 
 NOW = datetime(2026, 12, 21, 12, tzinfo=UTC)
 POLICY = RegionPolicy("east", ("west", "north"), "north")
@@ -60,3 +60,14 @@ def test_what_cannot_take_over_is_refused(to: str, why_not: str, told: str) -> N
     plan = plan_failover(POLICY, picture(Role.SILENT, why_not), to, "east", is_guarded=True)
     assert len(plan.refusals) == 1
     assert told in plan.refusals[0]
+
+
+def test_a_switch_that_is_to_lose_nothing_is_refused_with_what_is_silent() -> None:
+    living, lost = (
+        plan_failover(POLICY, picture(r), "west", "east", is_guarded=True) for r in (Role.PRIMARY, Role.SILENT)
+    )
+    assert without_loss(living) == living
+    (refusal,) = without_loss(lost).refusals
+    assert "postgresql/main" in refusal
+    assert "postgresql/main" in lost.outlook
+    assert without_loss(replace(lost, approved_by="who began it")).refusals == ()

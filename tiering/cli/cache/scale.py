@@ -103,7 +103,8 @@ def _postgres_tables(found: Any, with_nodes: bool) -> list[out.Table]:
     if found is None:
         return []
     heads = ["replicas", "processors in use", "decision", "why", "not before"]
-    tables = [out.table_of("PostgreSQL", heads, [(found.nodes, f"{found.used:.0%}", *_decision(found))])]
+    used = "no data" if found.used is None else f"{found.used:.0%}"
+    tables = [out.table_of("PostgreSQL", heads, [(found.nodes, used, *_decision(found))])]
     if with_nodes:
         rows = [(one.reader, f"{one.used:.0%}") for one in found.use]
         tables.append(out.table_of("readers", ["reader", "processors in use"], rows))

@@ -17,9 +17,10 @@ from tiering.ops.regions import mongo
 from tiering.plan.regions.picture import Seen, judge_regions
 from tiering.stores.mongo.documents import Documents
 from tiering.stores.mongo.server.members import RegionMembers, why_not_elected
+from tiering.stores.operators.elasticache import ElastiCache
+from tiering.stores.operators.port import Promoter
 from tiering.stores.ports import ObjectStore
 from tiering.stores.postgres.connection import Postgres
-from tiering.stores.postgres.patroni import Patroni
 from tiering.stores.postgres.standby import role_of
 from tiering.stores.servers.heartbeat import MongoBeats, ObjectBeats, PostgresBeats
 from tiering.stores.servers.redis_region import RegionRedis, RegionRedisBeats
@@ -65,10 +66,10 @@ class _Look(threading.Thread):
         return self._found
 
 
-def see_postgres(name: str, database: Postgres, patroni: Patroni | None = None) -> Seen:
+def see_postgres(name: str, database: Postgres, promoter: Promoter | None = None) -> Seen:
     """Look at a PostgreSQL server."""
     ledger = PostgresBeats(name, database)
-    role, clock, problem = role_of(database, patroni)
+    role, clock, problem = role_of(database, promoter)
     return Seen(name, role, ledger.read(BEATS), ledger.every, clock, problem)
 
 
@@ -83,10 +84,10 @@ def see_mongo(name: str, members: RegionMembers) -> Seen:
         return Seen(name, role, ledger.read(BEATS), ledger.every, None, problem)
 
 
-def see_redis(name: str, redis: RegionRedis) -> Seen:
+def see_redis(name: str, redis: RegionRedis, group: ElastiCache | None = None) -> Seen:
     """Look at the nodes of a Redis Cluster that are in one region."""
     redis.learn()
-    role, problem = redis.role()
+    role, problem = (Role.COPY, group.why_not()) if group and group.is_copy() else redis.role()
     ledger = RegionRedisBeats(name, redis)
     return Seen(name, role, ledger.read(BEATS), ledger.every, None, problem)
 

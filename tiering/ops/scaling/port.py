@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import AbstractContextManager
 from typing import Protocol
 
 
@@ -11,11 +12,17 @@ class Executor(Protocol):
     A step that broke off anywhere is ended by `settle`; until then `is_settled` says no.
     """
 
+    def alone(self) -> AbstractContextManager[None]:
+        """Wait until nobody else changes their number, and keep it so."""
+
+    def hindrance(self) -> str:
+        """Say why nothing may be changed from here now, not even settled; empty if it may."""
+
     def count(self) -> int:
         """Count the nodes that there are to be."""
 
     def add(self, nodes: int = 1) -> None:
-        """Add nodes, and return when each has its share of the work."""
+        """Add nodes, each with its share of the work."""
 
     def remove(self, nodes: int = 1) -> None:
         """Take nodes away whose work the others have by then; nothing of it is lost."""

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+from tiering import errors
 from tiering.model.scaling import Action, Decision
 from tiering.ops.scaling.port import Executor
 
@@ -15,9 +16,20 @@ Say = Callable[[str], None]
 
 def end_begun(executor: Executor, say: Say) -> None:
     """End what broke off, if anything did."""
-    if not executor.is_settled():
+    if not (executor.hindrance() or executor.is_settled()):
         say("ending what was begun")
         executor.settle()
+
+
+def why_busy(executor: Executor) -> str:
+    """Say why no step is taken now; empty if one may be."""
+    return executor.hindrance() or ("" if executor.is_settled() else "the last change has not ended")
+
+
+def demand_unhindered(executor: Executor, store: str) -> None:
+    """Refuse a person's own number of nodes with `Unsupported` while something is in the way."""
+    if cause := executor.hindrance():
+        raise errors.Unsupported("scale", store, cause, "Nothing was changed; see the limits in docs/scaling.md.")
 
 
 def carry_out(executor: Executor, decision: Decision, say: Say) -> bool:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 from datetime import UTC, datetime
+from fnmatch import fnmatchcase
 from pathlib import Path
 
 from psycopg2.extensions import make_dsn
@@ -12,18 +13,18 @@ from pydantic import SecretStr
 from tiering import errors
 from tiering.model.backup import lsn_number
 from tiering.model.regions import Role
+from tiering.stores.operators.port import Promoter
 from tiering.stores.postgres.connection import Postgres, fetch, mapped
-from tiering.stores.postgres.patroni import Patroni
 
 PROMOTE_SECONDS, AGAIN_SECONDS = 60, 0.1
 REPLICAS = "tiering.replicas"
-"""A setting of the embedded primary: its replicas as `name:port name:port`, on the same host."""
+"""A setting of the primary: the replicas that may be read, as `name:port name:port`; a name may have a `*`."""
 
 _HAS_NONE = f"SELECT coalesce(current_setting('{REPLICAS}', true), '') = '' OR pg_is_in_recovery()"
 
 _REPLICAS = f"""
 SELECT current_setting('{REPLICAS}', true), pg_current_wal_insert_lsn()::text,
-       ARRAY(SELECT application_name FROM pg_stat_replication WHERE state = 'streaming'
+       ARRAY(SELECT ARRAY[application_name, host(client_addr)] FROM pg_stat_replication WHERE state = 'streaming'
              AND reply_time > clock_timestamp() - interval '3 seconds'
              AND coalesce(replay_lag, interval '0') < interval '1 second')"""  # noqa: S608
 
@@ -36,21 +37,23 @@ SELECT pg_is_in_recovery() AND pg_is_wal_replay_paused(),
        has_function_privilege('pg_promote(boolean, integer)', 'EXECUTE'), current_user"""
 
 
-def role_of(database: Postgres, patroni: Patroni | None = None) -> tuple[Role, datetime, str]:
+def role_of(database: Postgres, promoter: Promoter | None = None) -> tuple[Role, datetime, str]:
     """Say whether a server takes writes or follows, its clock, and what would keep it from taking over."""
     with database.transaction("look at", database.name, read_only=True) as connection:
         ((is_standby, clock, is_fenced),) = fetch(connection, _ROLE)
-    problem = _why_not_promoted(database, patroni) if is_standby else "it is fenced" * is_fenced
+    problem = _why_not_promoted(database, promoter) if is_standby else "it is fenced" * is_fenced
     return Role.COPY if is_standby or is_fenced else Role.PRIMARY, clock.astimezone(UTC), problem
 
 
-def _why_not_promoted(database: Postgres, patroni: Patroni | None) -> str:
+def _why_not_promoted(database: Postgres, promoter: Promoter | None) -> str:
+    if promoter and not promoter.streams_log:
+        return promoter.why_not()
     with database.transaction("look at", database.name, read_only=True) as connection:
         ((is_paused, has_patroni, awaited, may_promote, user),) = fetch(connection, _HINDRANCES)
     if is_paused:
         return "its replay is paused: SELECT pg_wal_replay_resume()"
-    if patroni:
-        return patroni.why_not()
+    if promoter:
+        return promoter.why_not()
     if has_patroni:
         return "Patroni runs it, and has to promote it: set TIERING_HOT_PATRONI_URL (or _WARM_) for its region"
     if awaited:
@@ -75,25 +78,37 @@ def find_replicas(primary: Postgres) -> tuple[list[Postgres], str]:
         if has_none:
             return [], ""
         ((named, until, near),) = fetch(connection, _REPLICAS)
-    ports = dict(word.split(":") for word in named.split())
-    urls = {name: make_dsn(primary.url.get_secret_value(), port=port) for name, port in ports.items() if name in near}
+    urls = {
+        name: make_dsn(primary.url.get_secret_value(), port=port or None, hostaddr=_elsewhere(address))
+        for pattern, _, port in (word.partition(":") for word in named.split())
+        for name, address in near
+        if fnmatchcase(name, pattern)
+    }
     return [Postgres(SecretStr(url), f"{primary.name}, {name}") for name, url in urls.items()], until
 
 
-def promote(database: Postgres, patroni: Patroni | None = None) -> None:
+def _elsewhere(address: str | None) -> str | None:
+    """Return the address of a replica, unless it is on the primary's host."""
+    return None if address in ("127.0.0.1", "::1") else address
+
+
+def promote(database: Postgres, promoter: Promoter | None = None, *, is_planned: bool = False) -> None:
     """Let a standby take writes, and wait until it does. One that does already stays as it is.
 
     Raises:
         StoreUnavailable: it does not answer, or stands still; try again.
     """
+    if promoter and not promoter.streams_log:
+        promoter.promote(is_planned=is_planned)
+        return
     connection = database.connect("promote")
     try:
         connection.autocommit = True
         with mapped("promote", database.name):
             if not fetch(connection, "SELECT pg_is_in_recovery()")[0][0]:
                 return
-            if patroni:
-                patroni.promote()
+            if promoter:
+                promoter.promote()
             else:
                 fetch(connection, "SELECT pg_promote(false)")
     finally:

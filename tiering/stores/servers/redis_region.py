@@ -70,6 +70,7 @@ class RegionRedis:
         self._nodes: list[Node] = []
         self._others: list[Node] = []
         self._owners: list[Node] = []
+        self._copied: set[str] = set()
         self._clients: dict[str, Any] = {}
 
     def learn(self) -> None:
@@ -90,6 +91,7 @@ class RegionRedis:
         self._nodes = [node for node in alive if node.is_passive is myself.is_passive]
         self._others = [node for node in alive if node.is_passive is not myself.is_passive]
         self._owners = [node for node in every if node.slots]
+        self._copied = {node.master_id for node in every if node.is_passive}
 
     def role(self) -> tuple[Role, str]:
         """Say what the region's nodes are together, and what would keep them from taking over."""
@@ -126,7 +128,7 @@ class RegionRedis:
         Nodes hear of it by and by; until then it would be told wrongly which of them are here.
         """
         here = {node.node_id for node in self._nodes}
-        for node, is_passive in [*((node, "no") for node in self._nodes), *((node, "yes") for node in self._others)]:
+        for node, is_passive in [*((node, "yes") for node in self._others), *((node, "no") for node in self._nodes)]:
             self._configure(node, "cluster-replica-no-failover", is_passive)
         told_at = time.monotonic()
         while {node.node_id: node.is_passive for node in self._nodes} != dict.fromkeys(here, False):
@@ -158,10 +160,15 @@ class RegionRedis:
         cause = "the other masters did not agree to it"
         raise errors.StoreUnavailable("promote", f"{node.host}:{node.port}", cause, "Run this again.")
 
-    def tell_masters(self, *command: object) -> None:
-        """Send a command to every node here that takes writes."""
+    def tell_masters(self, *command: object, only_copied: bool = False) -> None:
+        """Send a command to every node here that takes writes.
+
+        `only_copied`: to those that a passive copy could replace. After a failover the nodes of both regions may have
+        one flag, so that the other region's masters seem to be here; those have no such copy, or are passive.
+        """
         for node in self._nodes:
-            if node.slots:
+            is_copied = node.node_id in self._copied and not node.is_passive
+            if node.slots and (is_copied or not only_copied):
                 with redis_mapped("tell", f"{node.host}:{node.port}"):
                     self._client(node).execute_command(*command)
 

@@ -23,14 +23,13 @@ from tiering.stores.mongo.server.members import RegionMembers
 from tiering.stores.objects.records import PlainRecords
 from tiering.stores.objects.s3 import S3Objects
 from tiering.stores.postgres.connection import Postgres
-from tiering.stores.postgres.patroni import Patroni
 from tiering.stores.postgres.server.wal import places_of as postgres_places
 from tiering.stores.postgres.standby import promote, role_of
-from tiering.stores.servers.fence import PostgresFence
 from tiering.stores.servers.heartbeat import BeatLedger, MongoBeats, ObjectBeats, PostgresBeats, RedisBeats
 from tiering.stores.servers.redis_region import RegionRedis
 from tiering.wiring.regions.incumbent import open_incumbent
-from tiering.wiring.regions.look import look, patroni_of, region_settings
+from tiering.wiring.regions.look import look, region_settings
+from tiering.wiring.regions.operators import elasticache_of, postgres_fence, promoter_of
 from tiering.wiring.sources import servers_of
 
 
@@ -73,18 +72,18 @@ def open_candidate(
     with ExitStack() as until_end:
         for source, url in servers_of(region.hot_pg_url, region.warm_pg_url, postgres_places).items():
             database = until_end.enter_context(closing(Postgres(url, name := f"postgresql/{source}")))
-            steps[name] = partial(_promote, database, patroni_of(region, source))
+            steps[name] = partial(_promote, database, region, source, is_planned)
             ledgers.append(PostgresBeats(name, database))
         for source, url in servers_of(region.hot_mongo_url, region.warm_mongo_url, mongo_places).items():
             members = until_end.enter_context(closing(RegionMembers(url, name := f"mongodb/{source}")))
             steps[name] = partial(mongo.promote, members)
             ledgers.append(MongoBeats(name, until_end.enter_context(closing(Documents(url, name)))))
         if region.redis_url is not None:
-            steps["redis/main"] = partial(_take_over, region.redis_url, is_planned)
+            steps["redis/main"] = partial(_take_over, region, region.redis_url, is_planned)
             ledgers.append(until_end.enter_context(closing(RedisBeats("redis/main", region.redis_url))))
         if region.s3_url is not None:
             ledgers.append(ObjectBeats("application_data/main", _bucket(region, region.files_bucket)))
-        yield Candidate(steps, ledgers, partial(_elect_here, region.redis_url) if region.redis_url else lambda: None)
+        yield Candidate(steps, ledgers, partial(_elect_here, region))
 
 
 def switch(settings: Settings, one: Failover, plan: SwitchPlan, approved_by: str, confirm: str) -> Switch:
@@ -105,19 +104,24 @@ def switch(settings: Settings, one: Failover, plan: SwitchPlan, approved_by: str
         return one.run(plan, candidate, approved_by, datetime.now(UTC), incumbent)
 
 
-def _promote(database: Postgres, patroni: Patroni | None) -> None:
-    promote(database, patroni)
-    if role_of(database)[0] is not Role.PRIMARY:  # the fence of its last time as the primary
-        PostgresFence(database.name, database.url).lift()
+def _promote(database: Postgres, region: RegionSettings, source: str, is_planned: bool) -> None:
+    promoter = promoter_of(region, source)
+    promote(database, promoter, is_planned=is_planned)
+    if role_of(database, promoter)[0] is not Role.PRIMARY:  # the fence of its last time as the primary
+        postgres_fence(region, source, database.url).lift(lambda: None)
 
 
-def _elect_here(url: SecretStr) -> None:
-    with closing(RegionRedis(url)) as redis:
-        redis.learn()
-        redis.elect_here()
+def _elect_here(region: RegionSettings) -> None:
+    if region.redis_url and not elasticache_of(region):
+        with closing(RegionRedis(region.redis_url)) as redis:
+            redis.learn()
+            redis.elect_here()
 
 
-def _take_over(url: SecretStr, gently: bool) -> None:
+def _take_over(region: RegionSettings, url: SecretStr, gently: bool) -> None:
+    if group := elasticache_of(region):
+        group.promote()
+        return
     with closing(RegionRedis(url)) as redis:
         redis.learn()
         redis.take_over(gently=gently)

@@ -11,10 +11,10 @@ from tiering.settings import RegionSettings, Settings, load_region_settings, loa
 from tiering.stores.mongo.server.connection import places_of as mongo_places
 from tiering.stores.mongo.server.members import RegionMembers
 from tiering.stores.postgres.server.wal import places_of
-from tiering.stores.servers.fence import Fence, PostgresFence, RedisFence
 from tiering.wiring.regions.automatic import stand_by
 from tiering.wiring.regions.failover import open_failover
 from tiering.wiring.regions.mirror import Regions, read_regions
+from tiering.wiring.regions.operators import postgres_fence, redis_fence
 from tiering.wiring.service import Service, Tell
 from tiering.wiring.sources import servers_of
 
@@ -34,11 +34,12 @@ class RegionGuard(Service):
             raise PolicyError("guard", "regions", "there is no witness to ask", hint)
         place = _own_place(settings, regions)
         servers = servers_of(place.hot_pg_url, place.warm_pg_url, places_of).items()
-        fences: list[Fence] = [PostgresFence(f"postgresql/{source}", url) for source, url in servers]
+        fences = [postgres_fence(place, source, url) for source, url in servers]
         servers = servers_of(place.hot_mongo_url, place.warm_mongo_url, mongo_places).items()
         fences += [RegionMembers(url, f"mongodb/{source}") for source, url in servers]
         if place.redis_url:
-            fences.append(RedisFence("redis/main", place.redis_url))
+            is_copied = any(there.redis_url for name, there in regions.places.items() if name != regions.own)
+            fences.append(redis_fence(place, place.redis_url, is_copied))
         ground = Ground(regions.own, regions.own == regions.policy.primary, lease, fences, tell)
         self._watcher = Watcher(ground)
         self._guard, self._ground = Guard(ground, self._watcher.say_until), ground

@@ -31,10 +31,10 @@ from tiering.stores.postgres.server.wal import WalServer
 from tiering.stores.postgres.server.wal import places_of as postgres_places
 from tiering.stores.postgres.standby import replayed
 from tiering.stores.redis.use import find_stack
-from tiering.stores.servers.fence import PostgresFence
 from tiering.stores.servers.heartbeat import MongoBeats
 from tiering.wiring.regions.look import region_settings
 from tiering.wiring.regions.mirror import read_regions
+from tiering.wiring.regions.operators import elasticache_of, postgres_fence, promoter_of, redis_fence
 from tiering.wiring.sources import servers_of
 
 At = TypeVar("At")
@@ -59,8 +59,11 @@ def open_incumbent(settings: Settings, policy: RegionPolicy, old: str, to: str) 
         copies = servers_of(there.hot_pg_url, there.warm_pg_url, postgres_places)
         for source, url in servers_of(here.hot_pg_url, here.warm_pg_url, postgres_places).items():
             copy = until_end.enter_context(closing(Postgres(copies[source], name := f"postgresql/{source}")))
-            hold[name] = PostgresFence(name, url).shut
-            drain[name] = partial(_drain_postgres, WalServer(url), copy)
+            hold[name] = postgres_fence(here, source, url).shut
+            if (promoter := promoter_of(there, source)) is None or promoter.streams_log:
+                drain[name] = partial(_drain_postgres, WalServer(url), copy)
+        if here.redis_url and elasticache_of(here):  # members of one cluster stop their writers as they hand over
+            hold["redis/main"] = redis_fence(here, here.redis_url).shut
         copies = servers_of(there.hot_mongo_url, there.warm_mongo_url, mongo_places)
         for source, url in servers_of(here.hot_mongo_url, here.warm_mongo_url, mongo_places).items():
             name = f"mongodb/{source}"

@@ -18,9 +18,9 @@ from tiering.stores.mongo.server.connection import places_of as mongo_places
 from tiering.stores.mongo.server.members import RegionMembers
 from tiering.stores.objects.s3 import S3Objects
 from tiering.stores.postgres.connection import Postgres
-from tiering.stores.postgres.patroni import Patroni
 from tiering.stores.postgres.server.wal import places_of as postgres_places
 from tiering.stores.servers.redis_region import RegionRedis
+from tiering.wiring.regions.operators import elasticache_of, promoter_of
 from tiering.wiring.sources import servers_of
 
 Heard = dict[Series, tuple[timedelta, datetime]]
@@ -98,23 +98,17 @@ def lags_of(picture: Picture, heard: Heard) -> Look:
     return Look({series: lag.total_seconds() for series, (lag, at) in heard.items() if at == picture.at})
 
 
-def patroni_of(region: RegionSettings, source: str) -> Patroni | None:
-    """Name the Patroni that runs one of a region's PostgreSQL servers; None: none does."""
-    url = region.warm_patroni_url if source == "warm" else region.hot_patroni_url
-    return Patroni(url, f"postgresql/{source}") if url else None
-
-
 def _places(region: RegionSettings, until_end: ExitStack) -> list[Place]:
     found = []
     for source, url in servers_of(region.hot_pg_url, region.warm_pg_url, postgres_places).items():
         database = until_end.enter_context(closing(Postgres(url, name := f"postgresql/{source}")))
-        found.append(Place(name, partial(see_postgres, name, database, patroni_of(region, source))))
+        found.append(Place(name, partial(see_postgres, name, database, promoter_of(region, source))))
     for source, url in servers_of(region.hot_mongo_url, region.warm_mongo_url, mongo_places).items():
         members = until_end.enter_context(closing(RegionMembers(url, name := f"mongodb/{source}")))
         found.append(Place(name, partial(see_mongo, name, members)))
     if region.redis_url is not None:
         redis = until_end.enter_context(closing(RegionRedis(region.redis_url)))
-        found.append(Place("redis/main", partial(see_redis, "redis/main", redis)))
+        found.append(Place("redis/main", partial(see_redis, "redis/main", redis, elasticache_of(region))))
     if region.s3_url is not None:
         files = S3Objects(
             region.s3_url, region.files_bucket, region.s3_access_key, region.s3_secret_key, region.s3_region

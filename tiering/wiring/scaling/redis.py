@@ -6,8 +6,8 @@ rest after a change.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable
+from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from datetime import datetime
 
@@ -16,11 +16,14 @@ from pydantic import SecretStr
 from tiering import errors
 from tiering.embedded import Stack
 from tiering.model.scaling import Decision, Sample, Scaled, ScalingPolicy, ScalingState
+from tiering.ops.scaling.operated import Operated
+from tiering.ops.scaling.port import Executor
 from tiering.ops.scaling.shares import is_shared_out, share_out
-from tiering.ops.scaling.steps import carry_out, change, end_begun
+from tiering.ops.scaling.steps import carry_out, change, demand_unhindered, end_begun, why_busy
 from tiering.plan.scaling.decide import decide
 from tiering.plan.scaling.policy import DEFAULTS, parse_scaling
 from tiering.settings import Settings, read_policies
+from tiering.stores.operators.opening import open_redis_operator
 from tiering.stores.redis.snapshot import read_topology
 from tiering.stores.redis.use import MemoryUse, find_stack, measure_use, read_note, write_note
 from tiering.wiring.scaling.notes import Notes, read_notes
@@ -34,23 +37,13 @@ class EmbeddedRedis:
     def __init__(self, url: SecretStr, stack: Stack) -> None:
         self._url, self._stack = url, stack
 
-    @contextmanager
-    def alone(self) -> Iterator[None]:
-        """Wait until nobody else changes it, and keep it so.
+    def alone(self) -> AbstractContextManager[None]:
+        """See `Executor.alone`."""
+        return self._stack.state.locked("scaling")
 
-        Raises:
-            Unsupported: another region has a copy of each master: it would lack that of a new one.
-        """
-        if self.is_copied:
-            hint = "Scale the cluster of a stack without further regions."
-            raise errors.Unsupported("scale", "Redis", "another region keeps a copy of each master", hint)
-        with self._stack.state.locked("scaling"):
-            yield
-
-    @property
-    def is_copied(self) -> bool:
-        """Whether there are further regions beside the stack."""
-        return bool(self._stack.regions())
+    def hindrance(self) -> str:
+        """Name further regions: they would lack the copy of a new master."""
+        return "another region keeps a copy of each master" if self._stack.regions() else ""
 
     def count(self) -> int:
         """Count the masters that there are to be."""
@@ -114,7 +107,7 @@ def look(settings: Settings, now: datetime) -> Scaling:
 def step(settings: Settings, now: datetime, say: Callable[[str], None] = lambda _: None) -> Scaling:
     """Measure, note it, decide, and carry the decision out; raises as `look`."""
     url, executor = _redis(settings)
-    if executor.is_copied:
+    if executor.hindrance():
         return _look(settings, url, executor, now)[0]
     with executor.alone():
         end_begun(executor, say)
@@ -134,6 +127,7 @@ def change_to(settings: Settings, nodes: int, now: datetime, say: Callable[[str]
     if not policy.nodes_min <= nodes <= policy.nodes_max:
         cause = f"there may be {policy.nodes_min} to {policy.nodes_max}"
         raise errors.BadArgument("scale", f"Redis to {nodes} nodes", cause, "See auto_scaling in the policy file.")
+    demand_unhindered(executor, "Redis")
     with executor.alone():
         before = executor.count()
         end_begun(executor, say)
@@ -148,25 +142,25 @@ def read_policy(settings: Settings) -> tuple[ScalingPolicy, bool]:
     return found or DEFAULTS[Scaled.REDIS], found is not None
 
 
-def _redis(settings: Settings) -> tuple[SecretStr, EmbeddedRedis]:
-    """Find what can scale the Redis of the settings: the stack whose files are where the server says."""
+def _redis(settings: Settings) -> tuple[SecretStr, Executor]:
+    """Find what can scale Redis: its operator, or the stack whose files are where the server says."""
     if settings.redis_url is None:
         raise errors.SettingsError("read settings", "TIERING_REDIS_URL", "not set", "There is no Redis to scale.")
+    if settings.redis_operator:
+        return settings.redis_url, Operated(open_redis_operator(settings.redis_operator))
     if (stack := find_stack(settings.redis_url)) is None:
-        hint = "Add nodes with the tools of its installation; `tiering sessions rebalance` evens out the load."
+        hint = "Set TIERING_REDIS_OPERATOR, or add nodes by hand; `tiering sessions rebalance` evens out the load."
         raise errors.Unsupported("scale", "Redis", "it is not the embedded stack's of this machine", hint)
     return settings.redis_url, EmbeddedRedis(settings.redis_url, Stack(stack, services={"redis"}))
 
 
-def _look(settings: Settings, url: SecretStr, executor: EmbeddedRedis, now: datetime) -> tuple[Scaling, Notes]:
+def _look(settings: Settings, url: SecretStr, executor: Executor, now: datetime) -> tuple[Scaling, Notes]:
     policy, is_automatic = read_policy(settings)
     nodes, use = executor.count(), measure_use(url, read_topology(url))
     limit = sum(one.bytes_max for one in use)
     used, taken = (sum(getattr(one, name) for one in use) / limit for name in ("used_bytes", "taken_bytes"))
     notes = read_notes(read_note(url, NOTE), now).with_sample(Sample(now, used, nodes))
     copied = [one.master for one in use if one.is_being_copied]
-    busy = f"a copy of {copied[0]} is being made" if copied else ""
-    busy = busy or ("another region keeps a copy of each master" if executor.is_copied else "")
-    busy = busy or ("" if executor.is_settled() else "the last change has not ended")
+    busy = f"a copy of {copied[0]} is being made" if copied else why_busy(executor)
     decision = decide(notes.samples, policy, ScalingState(nodes, notes.changed_at, busy), now)
     return Scaling(policy, is_automatic, nodes, tuple(use), used, taken, notes.changed_at, decision), notes

@@ -19,6 +19,8 @@ ANSWER_SECONDS = 10.0
 class Patroni:
     """The REST API of any member of one cluster: http(s)://user:password@host:8008."""
 
+    streams_log = True
+
     def __init__(self, url: SecretStr, name: str) -> None:
         self._url, self._name = url, f"Patroni of {name}"
 
@@ -31,7 +33,7 @@ class Patroni:
             return f"Patroni: {exc.cause}"
         return "Patroni is paused: patronictl resume" if configuration.get("pause") else ""
 
-    def promote(self) -> None:
+    def promote(self, *, is_planned: bool = False) -> None:
         """Tell a standby cluster to follow nobody; its leader takes writes within Patroni's next round."""
         self._change({"standby_cluster": None})
 

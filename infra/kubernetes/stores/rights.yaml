@@ -1,0 +1,14 @@
+# What scaling, fencing and promoting ask for. Nobody has these rights without the component `operators`.
+apiVersion: rbac.authorization.k8s.io/v1
+kind: Role
+metadata: {name: tiering}
+rules:
+  - {apiGroups: [postgresql.cnpg.io], resources: [clusters], resourceNames: [postgres], verbs: [get, patch]}
+  - {apiGroups: [redis.redis.opstreelabs.in], resources: [redisclusters], resourceNames: [redis], verbs: [get, patch]}
+  - {apiGroups: [metrics.k8s.io], resources: [pods], verbs: [list]}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: RoleBinding
+metadata: {name: tiering}
+roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: tiering}
+subjects: [{kind: ServiceAccount, name: operators, namespace: tiering}]

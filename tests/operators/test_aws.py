@@ -1,0 +1,124 @@
+"""Aurora and ElastiCache against moto. Requests that it does not know are held against AWS's own model of its API."""
+
+from __future__ import annotations
+
+import itertools
+from datetime import UTC, datetime, timedelta
+
+import boto3
+import pytest
+from botocore.validate import validate_parameters
+
+from tests.embedded.moto import ACCESS_KEY, SECRET_KEY, Moto
+from tiering import errors
+from tiering.stores.operators import aurora, elasticache
+from tiering.stores.operators.opening import open_postgres_operator, open_redis_operator
+
+EAST, WEST, ENGINE = "us-east-1", "us-west-2", "aurora-postgresql"
+NOW = datetime(2026, 12, 22, 9, tzinfo=UTC)
+_numbers = itertools.count()
+
+
+@pytest.fixture(scope="module")
+def aws():
+    with Moto() as moto, pytest.MonkeyPatch.context() as environment:
+        for name, value in {
+            "ENDPOINT_URL": moto.url,
+            "ACCESS_KEY_ID": ACCESS_KEY,
+            "SECRET_ACCESS_KEY": SECRET_KEY,
+        }.items():
+            environment.setenv(f"AWS_{name}", value)
+        yield boto3.Session(region_name=EAST)
+
+
+def create_cluster(rds, readers=0, group="", **more):
+    """Make a cluster, and unless it is to share one, a parameter group of its name; return its name and ARN."""
+    name = f"trading{next(_numbers)}"
+    if not group:
+        family = {"DBParameterGroupFamily": f"{ENGINE}16", "Description": name}
+        rds.create_db_cluster_parameter_group(DBClusterParameterGroupName=name, **family)
+    more |= {"MasterUsername": "tiering", "MasterUserPassword": "of-a-test", "Engine": ENGINE}
+    cluster = rds.create_db_cluster(DBClusterIdentifier=name, DBClusterParameterGroupName=group or name, **more)
+    for number in range(readers + 1):
+        kind = {"Engine": ENGINE, "DBInstanceClass": "db.t4g.medium" if number else "db.r6g.large"}
+        rds.create_db_instance(DBInstanceIdentifier=f"{name}-{number}", DBClusterIdentifier=name, **kind)
+    return name, cluster["DBCluster"]["DBClusterArn"]
+
+
+def hold_to_model(client, request):
+    operation = client.meta.service_model.operation_model(client.meta.method_to_api_mapping[request.operation])
+    validate_parameters(request.parameters, operation.input_shape)
+    return request.parameters
+
+
+def test_readers_come_in_the_writers_size_and_only_those_go_again(aws):
+    rds = aws.client("rds")
+    name, arn = create_cluster(rds, readers=1)
+    operator = open_postgres_operator(arn)
+    operator.resize(3)
+    (added,) = rds.describe_db_instances(DBInstanceIdentifier=f"{name}-tiering-2")["DBInstances"]
+    assert added["DBInstanceClass"] == "db.r6g.large"
+    with pytest.raises(errors.HeldError, match="1 of its readers were not added here"):
+        operator.resize(0)
+    assert (operator.count(), operator.why_busy()) == (3, "")
+    operator.resize(1)
+    members = rds.describe_db_clusters(DBClusterIdentifier=name)["DBClusters"][0]["DBClusterMembers"]
+    assert {member["DBInstanceIdentifier"] for member in members} == {f"{name}-0", f"{name}-1"}
+
+
+def test_the_newest_minute_of_each_reader_counts(aws):
+    name, arn = create_cluster(aws.client("rds"), readers=2)
+    for number, minutes_ago, percent in ((0, 1, 99), (1, 1, 75), (1, 3, 10), (2, 30, 50)):
+        point = {"MetricName": "CPUUtilization", "Timestamp": NOW - timedelta(minutes=minutes_ago), "Value": percent}
+        point["Dimensions"] = [{"Name": "DBInstanceIdentifier", "Value": f"{name}-{number}"}]
+        aws.client("cloudwatch").put_metric_data(Namespace="AWS/RDS", MetricData=[point])
+    assert open_postgres_operator(arn).measure_readers(NOW) == {f"{name}-1": 0.75}
+
+
+def test_a_fence_goes_through_a_parameter_group_that_nobody_shares(aws):
+    rds = aws.client("rds")
+    name, arn = create_cluster(rds)
+    operator = open_postgres_operator(arn)
+    for is_fenced, value in ((True, "1"), (False, "0")):
+        operator.set_fenced(is_fenced)
+        (parameter,) = rds.describe_db_cluster_parameters(DBClusterParameterGroupName=name)["Parameters"]
+        assert (operator.is_fenced(), parameter["ParameterValue"]) == (is_fenced, value)
+    assert "in no global database" in operator.why_not()
+    create_cluster(rds, group=name)
+    with pytest.raises(errors.Unsupported, match="not its own"):
+        operator.set_fenced(True)
+    assert not operator.is_fenced()
+
+
+def test_only_a_failover_of_aurora_may_lose_and_it_asks_nothing_of_the_old_region(aws):
+    rds = aws.client("rds")
+    rds.create_global_cluster(GlobalClusterIdentifier="world", Engine=ENGINE)
+    east, west = (create_cluster(aws.client("rds", at), GlobalClusterIdentifier="world")[1] for at in (EAST, WEST))
+    assert open_postgres_operator(west).why_not() == ""
+    assert "has it as the primary" in open_postgres_operator(east).why_not()
+    open_postgres_operator(east).promote()
+    (database,) = rds.describe_global_clusters()["GlobalClusters"]
+    planned, forced = (aurora.plan_promotion(database, west, is_planned) for is_planned in (True, False))
+    assert (planned.region, hold_to_model(rds, planned).get("AllowDataLoss")) == (EAST, None)
+    assert (forced.region, hold_to_model(rds, forced).get("AllowDataLoss")) == ("", True)
+    under_way = database | {"FailoverState": {"ToDbClusterArn": west}}
+    validate_parameters(under_way, rds.meta.service_model.shape_for("GlobalCluster"))
+    assert aurora.plan_promotion(under_way, west, is_planned=False) is None
+
+
+def test_shards_and_promotion_of_elasticache(aws):
+    client = aws.client("elasticache")
+    shape = {"NumNodeGroups": 4, "ReplicasPerNodeGroup": 1, "ClusterMode": "enabled", "Engine": "redis"}
+    made = client.create_replication_group(ReplicationGroupId="cache", ReplicationGroupDescription="cache", **shape)
+    group = made["ReplicationGroup"]
+    operator = open_redis_operator(group["ARN"])
+    assert (operator.count(), operator.why_busy(), operator.is_copy()) == (4, "", False)
+    assert "NodeGroupsToRetain" not in hold_to_model(client, elasticache.plan_shards(group, 5))
+    assert hold_to_model(client, elasticache.plan_shards(group, 3))["NodeGroupsToRetain"] == ["0001", "0002", "0003"]
+    assert elasticache.plan_promotion(group, WEST) is None
+    part = {"GlobalReplicationGroupId": "world", "GlobalReplicationGroupMemberRole": "SECONDARY"}
+    copy = group | {"GlobalReplicationGroupInfo": part}
+    validate_parameters(copy, client.meta.service_model.shape_for("ReplicationGroup"))
+    assert hold_to_model(client, elasticache.plan_promotion(copy, WEST))["GlobalReplicationGroupId"] == "world"
+    with pytest.raises(errors.NotFound, match="cache2"):
+        open_redis_operator(group["ARN"] + "2").count()

@@ -1,0 +1,157 @@
+"""What is asked of operators in Kubernetes, with the rights of `infra/`. What they would do then, the tests do."""
+
+from __future__ import annotations
+
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+from datetime import UTC, datetime, timedelta
+
+import psycopg2
+import pytest
+import yaml
+from pydantic import SecretStr
+
+from tests.embedded.etcd import ETCD
+from tests.faults.regions.pair import execute
+from tests.infra.checkers import INFRA
+from tests.operators.apiserver import APISERVER, NAMESPACE, open_apiserver
+from tests.wait import wait_until
+from tiering import errors
+from tiering.embedded import Stack
+from tiering.model.scaling import Action
+from tiering.settings import RegionSettings, Settings
+from tiering.stores.operators.opening import open_postgres_operator
+from tiering.wiring.regions.operators import postgres_fence, promoter_of
+from tiering.wiring.scaling import postgres, redis
+
+kube_config = pytest.importorskip("kubernetes.config.kube_config", reason="needs the extra operators")
+pytestmark = pytest.mark.skipif(not (APISERVER and ETCD), reason="needs kube-apiserver and etcd on PATH")
+
+NOW, MINUTE = datetime(2026, 12, 22, 9, tzinfo=UTC), timedelta(minutes=1)
+POSTGRES, REDIS = f"cnpg:{NAMESPACE}/postgres@east", f"opstree:{NAMESPACE}/redis@east"
+METRICS = {"apiVersion": "metrics.k8s.io/v1beta1", "kind": "PodMetrics"}
+REDIS_CLUSTER = {"apiVersion": "redis.redis.opstreelabs.in/v1beta2", "kind": "RedisCluster"}
+
+
+def manifests(name):
+    return list(yaml.safe_load_all((INFRA / "kubernetes" / "stores" / name).read_text()))
+
+
+@pytest.fixture(scope="module")
+def api():
+    with open_apiserver() as server, pytest.MonkeyPatch.context() as environment:
+        # The client reads KUBECONFIG into this when it is imported.
+        environment.setitem(vars(kube_config), "KUBE_CONFIG_DEFAULT_LOCATION", str(server.kubeconfig))
+        environment.delenv("KUBERNETES_SERVICE_HOST", raising=False)
+        for right in manifests("rights.yaml"):
+            server.create(right)
+        for sample in (manifests("postgres.yaml")[0], METRICS, REDIS_CLUSTER):
+            server.define(sample["apiVersion"], sample["kind"])
+        yield server
+
+
+@pytest.fixture
+def cluster(api):
+    path = api.create(manifests("postgres.yaml")[0])
+    api.patch(path, status={"readyInstances": 2, "phase": "Cluster in healthy state"})
+    return path
+
+
+@pytest.fixture(scope="module")
+def servers(stack_directory):
+    with Stack(stack_directory / "operated", {"postgres", "redis"}) as stack:
+        execute(stack, "CREATE SCHEMA tiering")
+        yield stack
+
+
+@pytest.fixture
+def settings(servers, tmp_path):
+    (file := tmp_path / "policies.yaml").write_text("auto_scaling: {postgresql_replicas: {}, redis_cluster: {}}")
+    url, names = servers.postgres.url("trading"), {"hot_pg_operator": POSTGRES, "redis_operator": REDIS}
+    stores = {"hot_pg_url": url, "warm_pg_url": url, "redis_url": servers.redis.url, "s3_url": ""}
+    return Settings(_env_file=None, policies=file, **stores, **names)
+
+
+def test_busy_replicas_bring_one_more_and_no_other_until_it_is_there(api, cluster, settings):
+    assert postgres.step(settings, NOW).decision.reason == "nothing was measured lately"
+    for name, role, cpu in (("postgres-1", "primary", "10m"), ("postgres-2", "replica", "900000000n")):
+        metadata = {"name": name, "labels": {"cnpg.io/cluster": "postgres", "cnpg.io/instanceRole": role}}
+        api.create(METRICS | {"metadata": metadata, "containers": [{"usage": {"cpu": cpu}}]})
+    steps = [postgres.step(settings, NOW + minute * MINUTE) for minute in range(1, 13)]
+    assert {step.used for step in steps} == {0.9}
+    assert [step.decision.action for step in steps] == [*[Action.STAY] * 4, Action.OUT, *[Action.STAY] * 7]
+    assert "2 instances are ready, and there are to be 3" in steps[-1].decision.reason
+    with pytest.raises(errors.Unsupported, match="there are to be 3"):
+        postgres.change_to(settings, 1, NOW)
+    api.patch(cluster, status={"readyInstances": 3})
+    assert postgres.change_to(settings, 1, NOW) == 2
+    assert api.spec(cluster)["instances"] == 2
+
+
+@pytest.mark.parametrize(
+    ("before", "after"),
+    [({}, {}), ({"redisLeader": 3, "redisFollower": 6}, {"redisLeader": 4, "redisFollower": 8})],
+    ids=["by the cluster's size", "by role"],
+)
+def test_a_master_comes_with_as_many_replicas_as_the_others_have(api, settings, before, after):
+    spec = {"clusterSize": 3, "kubernetesConfig": {"image": "redis"}}
+    spec |= {role: {"replicas": pods} for role, pods in before.items()}
+    path = api.create(REDIS_CLUSTER | {"metadata": {"name": "redis"}, "spec": spec})
+    api.patch(path, status={"state": "Ready", "readyLeaderReplicas": 3})
+    assert redis.change_to(settings, 4, NOW) == 3
+    spec = api.spec(path)
+    assert {role: spec[role]["replicas"] for role in ("redisLeader", "redisFollower") if role in spec} == after
+    assert spec["clusterSize"] == redis.step(settings, NOW).nodes == 4
+    with pytest.raises(errors.Unsupported, match="3 masters are ready"):
+        redis.change_to(settings, 5, NOW)
+
+
+@pytest.mark.parametrize(
+    ("following", "leading"),
+    [
+        ({"enabled": True}, {"enabled": False}),
+        ({"primary": "west"}, {"primary": "postgres"}),
+        ({"primary": "west", "self": "east"}, {"primary": "east", "self": "east"}),
+    ],
+)
+def test_a_replica_cluster_is_promoted_in_its_own_notation(api, cluster, following, leading):
+    promoter, source = promoter_of(RegionSettings(hot_pg_operator=POSTGRES), "main"), {"source": "west"}
+    assert "is no replica cluster" in promoter.why_not()
+    api.patch(cluster, spec={"replica": following | source})
+    assert promoter.why_not() == ""
+    assert api.spec(cluster)["replica"] == following | source, "only asked"
+    for _ in range(2):
+        promoter.promote()
+        assert api.spec(cluster)["replica"] == leading | source
+
+
+def test_a_role_that_is_no_superuser_fences_through_the_operator(api, cluster, servers):
+    execute(
+        servers, "CREATE ROLE app LOGIN PASSWORD 'p'", "CREATE ROLE guard LOGIN PASSWORD 'p' IN ROLE pg_signal_backend"
+    )
+    url = f"postgresql://%s:p@127.0.0.1:{servers.state.port('postgres')}/trading"
+    fence = postgres_fence(RegionSettings(hot_pg_operator=POSTGRES), "main", SecretStr(url % "guard"))
+    before = api.spec(cluster)
+    with closing(psycopg2.connect(url % "app")) as application, ThreadPoolExecutor() as pool:
+        application.cursor().execute("CREATE TEMP TABLE begun_before ()")
+        shut = pool.submit(fence.shut)
+        value = wait_until(lambda: api.spec(cluster)["postgresql"]["parameters"].get("default_transaction_read_only"))
+        assert not shut.done(), "asked for is not yet so"
+        execute(servers, f"ALTER SYSTEM SET default_transaction_read_only = '{value}'", "SELECT pg_reload_conf()")
+        shut.result()
+        with pytest.raises(psycopg2.OperationalError):
+            application.commit()
+    fence.lift(lambda: None)
+    assert api.spec(cluster) == before
+    execute(servers, "ALTER SYSTEM RESET default_transaction_read_only", "SELECT pg_reload_conf()")
+
+
+def test_no_other_cluster_is_reached_by_mistake(cluster):
+    assert "forbidden" in open_postgres_operator(POSTGRES.replace("east", "stranger")).why_not()
+    with pytest.raises(errors.AccessDenied, match=r"rights\.yaml"):
+        open_postgres_operator(POSTGRES.replace("postgres", "other")).count()
+    for name in (POSTGRES.removesuffix("@east"), POSTGRES.replace("east", "north")):
+        with pytest.raises(errors.SettingsError, match="context of KUBECONFIG"):
+            open_postgres_operator(name)
+    with pytest.raises(errors.SettingsError, match="another region"):
+        promoter_of(RegionSettings(hot_pg_operator=POSTGRES.removesuffix("@east")), "main")

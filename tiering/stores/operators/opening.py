@@ -1,0 +1,39 @@
+"""Open the operator that a setting names. Kubernetes' client is imported only for those who need it."""
+
+from __future__ import annotations
+
+from importlib.util import find_spec
+
+from tiering import errors
+from tiering.model.operators import OperatorKind, OperatorName, parse_operator
+from tiering.stores.operators.aurora import Aurora
+from tiering.stores.operators.elasticache import ElastiCache
+from tiering.stores.operators.port import PostgresOperator, Resizer
+
+
+def open_postgres_operator(text: str) -> PostgresOperator:
+    """Open Aurora or CloudNativePG."""
+    name = parse_operator(text)
+    if name.kind is OperatorKind.AURORA:
+        return Aurora(name)
+    _demand_client(name)
+    from tiering.stores.operators.cloudnative_pg import CloudNativePg
+
+    return CloudNativePg(name)
+
+
+def open_redis_operator(text: str) -> Resizer:
+    """Open ElastiCache or Opstree's operator."""
+    name = parse_operator(text)
+    if name.kind is OperatorKind.ELASTICACHE:
+        return ElastiCache(name)
+    _demand_client(name)
+    from tiering.stores.operators.opstree import OpstreeRedis
+
+    return OpstreeRedis(name)
+
+
+def _demand_client(name: OperatorName) -> None:
+    if find_spec("kubernetes") is None:
+        hint = "Install the extra `operators`; build the image with it in EXTRAS."
+        raise errors.SettingsError("reach", name.text, "Kubernetes' client is not installed", hint)
