@@ -116,8 +116,8 @@ matrix: $(STAMP) ## every kind of server that is on this machine, and what works
 ENGINES := build/engines
 $(ENGINES)/mongod:
 	@command -v micromamba >/dev/null || { echo "make: this needs micromamba, which installs conda-forge's packages" >&2; exit 1; }
-	micromamba create --quiet --yes --prefix "$$PWD/$(ENGINES)/packages" --channel conda-forge mongodb=8.0 etcd
-	ln -sf packages/bin/{etcd,mongod} $(ENGINES)
+	micromamba create --quiet --yes --prefix "$$PWD/$(ENGINES)/packages" --channel conda-forge mongodb=8.0 etcd valkey-server=9
+	ln -sf packages/bin/{etcd,valkey-server,mongod} $(ENGINES)
 
 # Without what it depends on: the programs of a node.
 $(ENGINES)/kube-apiserver: | $(ENGINES)/mongod
@@ -133,11 +133,11 @@ $(ENGINES)/promtool:
 	"$${apt[@]}" download promtool 2>/dev/null || "$${apt[@]}" download prometheus
 	dpkg --extract prom*.deb debian && ln -sf debian/usr/bin/promtool .
 
-engines: $(STAMP) $(ENGINES)/mongod $(ENGINES)/kube-apiserver $(ENGINES)/promtool ## the tests that need MongoDB itself, Patroni, Kubernetes or Prometheus; fetches these into build/
+engines: $(STAMP) $(ENGINES)/mongod $(ENGINES)/kube-apiserver $(ENGINES)/promtool ## the tests that need MongoDB itself, Valkey, Patroni, Kubernetes or Prometheus; fetches these into build/
 	@export TMPDIR="$${TMPDIR:-$(MEMORY)}" PATH="$$PWD/$(ENGINES):$$PATH"
 	$(PY) -m pip install --quiet -c constraints.txt -r <($(PY) infra/requirements.py ha,operators)
 	$(PY) -m pytest -q -n 2 tests/mongodb tests/ops/regions/test_patroni.py tests/plan/monitor/test_rules.py \
-	  tests/infra/test_monitoring.py tests/operators/test_kubernetes.py
+	  tests/infra/test_monitoring.py tests/operators/test_kubernetes.py tests/stores/test_redis_services.py
 
 installed: $(STAMP) ## build the wheel, install it elsewhere, and take its first steps as docs/installed.md has them
 	@$(PY) -m pytest -q -s tests/installed/first_run.py

@@ -70,8 +70,8 @@ def bar(symbol: str, minute: int, close: str = "10.5", source: str = "test", **m
 class OneRedis:
     """A single redis-server with AOF, to be paused, killed and started again."""
 
-    def __init__(self, directory: Path) -> None:
-        self._directory = directory
+    def __init__(self, directory: Path, *options: str | Path, program: str = "") -> None:
+        self._directory, self._options, self._program = directory, options, program or find_redis_server()
         with socket.socket() as free:
             free.bind(("127.0.0.1", 0))
             self.port = free.getsockname()[1]
@@ -82,9 +82,11 @@ class OneRedis:
         return SecretStr(f"redis://127.0.0.1:{self.port}/0")
 
     def start(self) -> None:
-        command = [str(find_redis_server()), "--port", str(self.port), "--bind", "127.0.0.1", "--dir",
+        command = [self._program, "--port", str(self.port), "--bind", "127.0.0.1", "--dir",
                    str(self._directory), "--appendonly", "yes", "--appendfsync", "everysec", "--save", ""]  # fmt: skip
-        self.process = subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
+        self.process = subprocess.Popen(
+            [*command, *self._options], stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL
+        )
         wait_until(self.is_up, "redis")
 
     def is_up(self) -> bool:
@@ -106,10 +108,10 @@ class OneRedis:
 
 
 @contextmanager
-def one_redis() -> Iterator[OneRedis]:
+def one_redis(*options: str | Path, program: str = "") -> Iterator[OneRedis]:
     """A Redis of this test's own."""
     with tempfile.TemporaryDirectory(prefix="tiering-redis-") as directory:
-        redis = OneRedis(Path(directory))
+        redis = OneRedis(Path(directory), *options, program=program)
         redis.start()
         try:
             yield redis

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import ssl
 import time
 from binascii import crc_hqx
 from collections.abc import Iterator, Sequence
@@ -22,6 +21,7 @@ from tiering.model.secret import part_of
 from tiering.stores.cache.connection import CALL_SECONDS, Address, ServerConnection, ignore_failure
 from tiering.stores.cache.entries import SCRIPTS
 from tiering.stores.fair_timeout import FairTimeout
+from tiering.stores.redis.tls import tls_context
 
 SLOTS = 16384
 MAP_SECONDS = 0.05
@@ -203,5 +203,5 @@ def _address(url: SecretStr) -> Address:
         password=part_of(url, lambda text: str(parse_url(text).get("password") or "")) if password else None,
         username=parts.get("username"),
         database=int(parts.get("db", 0)),
-        ssl=ssl.create_default_context() if "SSL" in getattr(parts.get("connection_class"), "__name__", "") else None,
+        ssl=tls_context(url),
     )

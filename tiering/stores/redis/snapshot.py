@@ -10,6 +10,7 @@ from __future__ import annotations
 import io
 import re
 import socket
+import string
 import struct
 from collections.abc import Iterator, Mapping
 from contextlib import closing, contextmanager, suppress
@@ -21,12 +22,15 @@ from pydantic import SecretStr
 
 from tiering import errors
 from tiering.stores.redis.errors import connect_node, redis_mapped
+from tiering.stores.redis.tls import tls_context
 
 SLOTS = 16384
 TIMEOUT_SECONDS = 60.0
 BLOCK = 1 << 16
 HEAD_BYTES = 1 << 16
-RESIZE_DB, SELECT_DB, AUX, FUNCTION, END = 0xFB, 0xFE, 0xFA, 0xF5, 0xFF
+RESIZE_DB, SELECT_DB, AUX, MODULE_AUX, FUNCTION, END = 0xFB, 0xFE, 0xFA, 0xF7, 0xF5, 0xFF
+_MODULE_LETTERS = f"{string.ascii_uppercase}{string.ascii_lowercase}{string.digits}-_"
+_ITS_OWN = "Use the provider's snapshots, and take `redis` out of the policy file's backup strategy."
 Slots = tuple[tuple[int, int], ...]
 
 
@@ -84,7 +88,7 @@ def read_topology(url: SecretStr, *, with_empty: bool = False) -> Topology:
             parts = urlsplit(url.get_secret_value())
             only = Master(str(info["run_id"]), parts.hostname or "127.0.0.1", parts.port or 6379, 0, ())
             return Topology(False, 0, (only,), (), version)
-        masters = _masters(client, with_empty)
+        masters = _masters(client, url, with_empty)
         moving: list[str] = []
         epochs = set()
         for master in masters:
@@ -103,6 +107,14 @@ def slots_of(words: list[str]) -> Slots:
     """Read the ranges of slots that a node claims in its line of CLUSTER NODES."""
     spans = [word.split("-") for word in words[8:] if not word.startswith("[")]
     return tuple((int(span[0]), int(span[-1])) for span in spans)
+
+
+def address_of(word: str, url: SecretStr) -> tuple[str, int]:
+    """Read `ip:port@bus,hostname` of CLUSTER NODES. Over TLS the name counts, since certificates have names."""
+    address, name, *_ = f"{word},".split(",")
+    ip, _, port = address.partition("@")[0].rpartition(":")
+    asked = urlsplit(url.get_secret_value())
+    return name if name and asked.scheme == "rediss" else ip.strip("[]") or asked.hostname or "", int(port)
 
 
 def master_url(url: SecretStr, master: Master) -> SecretStr:
@@ -143,12 +155,7 @@ def snapshot(url: SecretStr, subject: str) -> Iterator[tuple[Snapshot, io.Buffer
     """
     parts = urlsplit(url.get_secret_value())
     try:
-        with socket.create_connection((parts.hostname or "127.0.0.1", parts.port or 6379), TIMEOUT_SECONDS) as wire:
-            if parts.scheme == "rediss":
-                raise errors.PermanentError(
-                    "copy", subject, "snapshots over TLS are not taken yet", "Reach it through a local TLS tunnel."
-                )
-            file = wire.makefile("rb")
+        with _connect(url) as wire, wire.makefile("rb") as file:
             _log_in(wire, file, parts.username, parts.password, subject)
             _call(wire, file, subject, b"REPLCONF", b"capa", b"eof")
             with suppress(errors.StoreUnavailable):  # before 7.0 there is none, and the snapshot comes all the same
@@ -166,6 +173,13 @@ def snapshot(url: SecretStr, subject: str) -> Iterator[tuple[Snapshot, io.Buffer
             yield about, io.BufferedReader(stream, BLOCK)
     except OSError as exc:
         raise errors.StoreUnavailable("copy", subject, str(exc) or type(exc).__name__, "Is Redis up?") from exc
+
+
+def _connect(url: SecretStr) -> socket.socket:
+    parts, tls = urlsplit(url.get_secret_value()), tls_context(url)
+    host = parts.hostname or "127.0.0.1"
+    wire = socket.create_connection((host, parts.port or 6379), TIMEOUT_SECONDS)
+    return tls.wrap_socket(wire, server_hostname=host) if tls else wire
 
 
 def count_ending_fields(keyspace: Mapping[str, Any]) -> int:
@@ -254,12 +268,12 @@ def _sizes(head: bytes, subject: str) -> tuple[int, int]:
     if not head.startswith(b"REDIS"):
         raise errors.CorruptCopy("copy", subject, "what it sent is no snapshot")
     try:
-        return _read_sizes(io.BytesIO(head[9:]))
+        return _read_sizes(io.BytesIO(head[9:]), subject)
     except (ValueError, IndexError, OverflowError, struct.error):
         raise errors.CorruptCopy("copy", subject, "its snapshot does not say how many keys it holds") from None
 
 
-def _read_sizes(reader: IO[bytes]) -> tuple[int, int]:
+def _read_sizes(reader: IO[bytes], subject: str) -> tuple[int, int]:
     while True:
         code = reader.read(1)
         if code == bytes([AUX]):
@@ -273,6 +287,11 @@ def _read_sizes(reader: IO[bytes]) -> tuple[int, int]:
             return _length(reader)[0], _length(reader)[0]
         elif code == bytes([END]):
             return 0, 0
+        elif code == bytes([MODULE_AUX]):
+            module = _length(reader)[0]  # nine letters of six bits, and ten bits of a version (module.c)
+            name = "".join(_MODULE_LETTERS[module >> shift & 63] for shift in range(58, 9, -6))
+            cause = f"it has data of the module {name}, which no proof or restore here could load"
+            raise errors.Unsupported("copy", subject, cause, _ITS_OWN)
         else:
             raise ValueError(f"code {code!r}")
 
@@ -319,6 +338,8 @@ def _call(wire: socket.socket, file: IO[bytes], subject: str, *words: bytes) -> 
     text = line.decode(errors="replace").strip()
     if text.startswith("-NOPERM") or text.startswith("-NOAUTH"):
         raise errors.AccessDenied("copy", subject, text[1:], "Give the user the rights of a replica: +psync +replconf.")
+    if text.startswith("-ERR unknown command"):
+        raise errors.Unsupported("copy", subject, "this service lets nobody replicate", _ITS_OWN)
     if not text.startswith("+"):
         cause = text[1:] if text else "it hung up"
         raise errors.StoreUnavailable("copy", subject, cause, "Is it a master, and not loading?")
@@ -330,7 +351,7 @@ def _node_lines(client: Any) -> list[list[str]]:
     return [line.split() for line in client.cluster("NODES").splitlines()]
 
 
-def _masters(client: Any, with_empty: bool) -> tuple[Master, ...]:
+def _masters(client: Any, url: SecretStr, with_empty: bool) -> tuple[Master, ...]:
     masters = []
     for words in _node_lines(client):
         slots = slots_of(words)
@@ -339,6 +360,5 @@ def _masters(client: Any, with_empty: bool) -> tuple[Master, ...]:
                 raise errors.StoreUnavailable(
                     "look at", "Redis", f"master {words[0]} is down", "Wait for its replica to take over."
                 )
-            host, _, port = words[1].partition("@")[0].rpartition(":")
-            masters.append(Master(words[0], host.strip("[]"), int(port), int(words[6]), slots))
+            masters.append(Master(words[0], *address_of(words[1], url), int(words[6]), slots))
     return tuple(sorted(masters, key=lambda master: master.slots))

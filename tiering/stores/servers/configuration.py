@@ -9,6 +9,7 @@ import re
 from contextlib import closing
 
 from pydantic import SecretStr
+from redis.exceptions import ResponseError
 
 from tiering.stores.postgres.connection import Postgres, fetch
 from tiering.stores.redis.errors import connect_node, redis_mapped
@@ -45,8 +46,13 @@ def postgres_settings(database: Postgres) -> bytes:
 def redis_settings(url: SecretStr) -> bytes:
     """List every setting of a Redis, of one node of a cluster: the others are set alike, or are told by its map."""
     with redis_mapped("read settings of", "Redis"), closing(connect_node(url)) as client:
-        settings = client.config_get("*")
-        users = [str(line) for line in client.acl_list()]
+        try:
+            settings = client.config_get("*")
+            users = [str(line) for line in client.acl_list()]
+        except ResponseError as exc:
+            if not str(exc).startswith("unknown command"):
+                raise
+            return _text(["# This service keeps its settings to itself."])
     lines = [f"{name} {shown(str(name), str(value))}" for name, value in sorted(settings.items())]
     return _text([*lines, *(re.sub(r" [#>]\S+", f" #{HIDDEN}", line) for line in users)])
 

@@ -9,7 +9,6 @@ import time
 from contextlib import closing, suppress
 from dataclasses import dataclass
 from typing import Any
-from urllib.parse import urlsplit
 
 from pydantic import SecretStr
 from redis import Redis
@@ -21,7 +20,7 @@ from typing_extensions import override
 from tiering import errors
 from tiering.model.regions import Role
 from tiering.stores.redis.errors import redis_mapped
-from tiering.stores.redis.snapshot import node_url
+from tiering.stores.redis.snapshot import address_of, node_url
 from tiering.stores.servers.heartbeat import RedisBeats
 
 PASSIVE = "nofailover"
@@ -218,14 +217,6 @@ class RegionRedisBeats(RedisBeats):
 def _node(line: str, url: SecretStr) -> Node:
     """Read a line of CLUSTER NODES: id, address, flags, master, ping, pong, epoch, link, slots."""
     node_id, address, flags, master_id, _, _, _, _, *slots = line.split()
-    host, _, port = address.partition("@")[0].rpartition(":")
     ranges = [part.partition("-") for part in slots if not part.startswith("[")]
     held = tuple((int(first), int(last or first)) for first, _, last in ranges)
-    return Node(
-        node_id,
-        host or urlsplit(url.get_secret_value()).hostname or "",
-        int(port),
-        frozenset(flags.split(",")),
-        master_id,
-        held,
-    )
+    return Node(node_id, *address_of(address, url), frozenset(flags.split(",")), master_id, held)

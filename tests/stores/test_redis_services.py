@@ -1,0 +1,87 @@
+"""Redis as providers run it: behind TLS, without the commands of an administrator, with modules."""
+
+from __future__ import annotations
+
+import shutil
+
+import pytest
+from pydantic import SecretStr
+from redis import Redis
+
+from tests.access.world import one_redis, run
+from tests.wait import wait_until
+from tiering import errors
+from tiering.embedded.binaries import find_redis_server
+from tiering.embedded.certificates import make_certificate
+from tiering.embedded.state import choose_port
+from tiering.stores.cache.client import Cache
+from tiering.stores.redis.snapshot import master_url, read_topology, snapshot
+from tiering.stores.servers.configuration import redis_settings
+from tiering.stores.servers.facts import redis_facts
+
+
+@pytest.fixture
+def valkey():
+    """The embedded Redis is built without TLS."""
+    return shutil.which("valkey-server") or pytest.skip("needs valkey-server on PATH")
+
+
+def count_keys(url):
+    with snapshot(url, "Redis") as (about, stream):
+        stream.read()
+    return about.keys
+
+
+def test_a_cluster_with_its_own_authority_and_client_certificates_is_used_and_copied(valkey, tmp_path):
+    certificate, key = tmp_path / "crt", tmp_path / "key"
+    for file, text in zip((certificate, key), make_certificate("redis"), strict=True):
+        file.write_text(text)
+    port = choose_port(set())
+    files = ("--tls-cert-file", certificate, "--tls-key-file", key, "--tls-ca-cert-file", certificate)
+    cluster = f"""--tls-port {port} --tls-cluster yes --cluster-enabled yes --cluster-port {choose_port({port})}
+        --cluster-announce-hostname localhost --repl-diskless-sync-delay 0"""
+    stranger = f"rediss://127.0.0.1:{port}/0?ssl_certfile={certificate}&ssl_keyfile={key}"
+    url = SecretStr(f"{stranger}&ssl_ca_certs={certificate}")
+
+    async def write():
+        cache = Cache(url)
+        await cache.ask("price", "SET", "price", "1", seconds=30)
+        await cache.close()
+
+    with one_redis(*files, *cluster.split(), program=valkey) as server, Redis(port=server.port) as plain:
+        plain.execute_command("CLUSTER", "ADDSLOTSRANGE", 0, 16383)
+        wait_until(lambda: plain.cluster("info")["cluster_state"] == "ok")
+        run(write())
+        (master,) = read_topology(url).masters
+        assert (master.host, count_keys(master_url(url, master))) == ("localhost", 1)
+        with pytest.raises(errors.StoreUnavailable, match="certificate verify failed"):
+            count_keys(SecretStr(stranger))
+        with pytest.raises(errors.SettingsError, match="ssl_ca_certs"):
+            count_keys(SecretStr(f"{stranger}&ssl_ca_certs={tmp_path / 'none'}"))
+
+
+def test_a_service_without_replication_and_config_says_so():
+    hidden = [word for name in ("PSYNC", "REPLCONF", "CONFIG") for word in ("--rename-command", name, "")]
+    with one_redis(*hidden) as server:
+        with pytest.raises(errors.Unsupported, match="provider's snapshots"):
+            count_keys(server.url)
+        assert b"keeps its settings" in redis_settings(server.url)
+        assert {"psync", "config"} <= set(redis_facts(server.url).missing)
+
+
+def test_hashes_that_valkey_keeps_to_itself_are_named(valkey):
+    with one_redis("--repl-diskless-sync-delay", "0", program=valkey) as server, Redis(port=server.port) as one:
+        if int(one.info()["valkey_version"].split(".")[0]) < 9:
+            pytest.skip("needs Valkey 9")
+        one.hset("quote", "bid", 1)
+        one.hexpire("quote", 86400, "bid")
+        with pytest.raises(errors.Unsupported, match="HEXPIRE"):
+            count_keys(server.url)
+
+
+def test_data_of_a_module_is_refused_by_its_name():
+    module = next(find_redis_server().parent.glob("falkordb*.so"), None) or pytest.skip("needs the embedded Redis")
+    with one_redis("--loadmodule", module, "--repl-diskless-sync-delay", "0") as server, Redis(port=server.port) as one:
+        one.execute_command("GRAPH.QUERY", "holdings", "CREATE (:Fund)")
+        with pytest.raises(errors.Unsupported, match="module graph"):
+            count_keys(server.url)
