@@ -31,7 +31,10 @@ DISTRUST_SECONDS = 10.0
 
 # A server that was recovered, or took over from one that is lost, may have forgotten what a cache still has. It is on
 # another timeline, and each has epochs of its own. Only this server is asked; for others see docs/runbooks/restore.md.
-_EPOCH = "epoch + (('x' || left(pg_walfile_name(pg_current_wal_lsn()), 8))::bit(32)::bigint << 20)"
+# Aurora does not tell its timeline: there each start of a server has epochs of its own.
+_EPOCH = """epoch + CASE WHEN to_regproc('aurora_version') IS NULL
+                         THEN ('x' || left(pg_walfile_name(pg_current_wal_lsn()), 8))::bit(32)::bigint << 20
+                         ELSE (extract(epoch FROM pg_postmaster_start_time()) * 1e6)::bigint END"""
 # Up to PostgreSQL 16 an infinite instant has no distance from another one; as numbers they have.
 _DISTRUST = "(extract(epoch FROM distrust_until) - extract(epoch FROM clock_timestamp()))::float8"
 _ASK = f"""SELECT {_EPOCH}, {_DISTRUST}

@@ -1,0 +1,57 @@
+"""PostgreSQL as sites and providers set it up: sessions that may not wait, certificates, a log that is hidden."""
+
+from __future__ import annotations
+
+import ssl
+from contextlib import closing
+
+import asyncpg
+import pytest
+from pydantic import SecretStr
+
+from tests.access.world import run
+from tests.ops.world import open_world
+from tiering.stores.cache.trust import Trust
+from tiering.stores.postgres.asynchronous import AsyncPostgres, connection_arguments
+from tiering.stores.postgres.connection import Postgres, execute, fetch
+
+
+def alter_database(url, *settings):
+    with closing(Postgres(url, "hot")) as database, database.transaction("set up", "site") as connection:
+        for setting in settings:
+            execute(connection, f"ALTER DATABASE {connection.info.dbname} SET {setting}")
+
+
+def test_our_sessions_may_wait_where_others_may_not(fresh_settings):
+    limits = ("idle_session_timeout", "idle_in_transaction_session_timeout")
+    alter_database(fresh_settings.hot_pg_url, *(f"{limit} = '1h'" for limit in limits))
+    with closing(Postgres(fresh_settings.hot_pg_url, "hot")) as database, database.transaction("ask", "") as session:
+        assert [fetch(session, f"SHOW {limit}") for limit in limits] == [[("0",)]] * 2
+
+
+def test_the_client_reads_the_authority_that_the_url_names(settings, tmp_path):
+    (bundle := tmp_path / "bundle.pem").write_text("no certificate")
+    url = SecretStr(f"{settings.hot_pg_url.get_secret_value()}?sslmode=verify-full&sslrootcert={bundle}")
+    with pytest.raises(ssl.SSLError, match="no certificate or crl found"):
+        run(asyncpg.connect(**connection_arguments(url, "hot")))
+
+
+def test_the_cache_has_an_epoch_where_the_log_may_not_be_asked_about(fresh_settings):
+    """As on Aurora, which is known by a function of its own."""
+    refusal = "BEGIN RAISE 'WAL control functions cannot be executed' USING ERRCODE = '55000'; END"
+    with open_world(fresh_settings) as world, world.stores.warm.transaction("set up", "site") as connection:
+        execute(connection, "CREATE FUNCTION public.aurora_version() RETURNS text RETURN '16.4'")
+        execute(
+            connection, "CREATE FUNCTION public.pg_current_wal_lsn() RETURNS pg_lsn LANGUAGE plpgsql AS %s", [refusal]
+        )
+    alter_database(fresh_settings.warm_pg_url, "search_path = public, pg_catalog")
+
+    async def listen():
+        database = AsyncPostgres(fresh_settings.warm_pg_url, "warm")
+        trust = Trust(database, lambda _: None, lambda: None)
+        await trust.start(120)
+        await trust.close()
+        await database.close()
+        return trust.epoch
+
+    assert run(listen())
