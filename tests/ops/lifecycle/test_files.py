@@ -36,7 +36,7 @@ def files(fresh_settings: Settings) -> Iterator[Files]:
         yield Files(stores, dataset, unit_of(datetime.now(UTC), dataset.unit)[0])
 
 
-def test_objects_go_down_the_ladder_and_keep_their_age(files: Files) -> None:
+def test_objects_go_down_the_ladder_and_keep_their_age(files: Files, caplog) -> None:
     for number in range(30):
         files.write(f"a{number}", b"x" * number, Metadata={"desk": "7"})
     assert files.plan(files.after(days=20)).moves == ()
@@ -55,6 +55,7 @@ def test_objects_go_down_the_ladder_and_keep_their_age(files: Files) -> None:
         assert {row.storage_class for row in files.rows()} == {storage_class}
         assert all(row.created_at < files.after(days=1) for row in files.rows())
         assert files.plan(files.after(days=days)).moves == (), "nothing is due twice"
+    assert caplog.text.count("bills each of these small files as 128 KB") == 2
     assert len(list(files.stores.files.versions("charts/"))) == 30
     assert [files.body(f"a{number}") for number in range(30)] == [b"x" * number for number in range(30)]
     assert files.stores.files._head("charts/a3")["Metadata"]["desk"] == "7"

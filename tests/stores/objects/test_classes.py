@@ -107,14 +107,14 @@ def test_a_change_of_class_by_parts(store: S3Objects) -> None:
     """Above 5 GiB S3 copies by ranges; here every object is above the limit."""
     data = b"model" * 300_000
     write(store, "m", data, Metadata={"sha256": hashlib.sha256(data).hexdigest()}, ContentType="application/x-onnx",
-          Tagging="team=quant")  # fmt: skip
+          Tagging="team=a%2Bb%3Dc")  # fmt: skip
     by_parts = dataclasses.replace(store, whole_copy_max=0)
     found = by_parts.change_class("m", "STANDARD_IA", store.stat("m").etag)
     assert (found.storage_class, found.size) == ("STANDARD_IA", len(data))
     head = store._head("m")
     assert head["ContentType"] == "application/x-onnx"
     assert store._client.get_object_tagging(Bucket=store.bucket, Key="m")["TagSet"] == [
-        {"Key": "team", "Value": "quant"}
+        {"Key": "team", "Value": "a+b=c"}
     ]
     assert fetched(store, "m") == data
     assert len(list(store.versions("m"))) == 1
@@ -184,6 +184,19 @@ def test_a_lock_that_we_may_not_see_is_not_lost(moto: Moto) -> None:
         events.unregister("after-call.s3.GetObjectRetention", refuse)
     assert store.locked_until("audit") is not None
     assert store.stat("audit").storage_class == "STANDARD"
+
+
+def test_a_copy_by_parts_is_completed_with_their_checksums(moto: Moto) -> None:
+    """AWS answers with them for an object under lock, and refuses the end without; moto does neither."""
+    store, completed = dataclasses.replace(made(on_moto(moto)), whole_copy_max=0, answer_seconds=31), []
+    events = store._client.meta.events  # of a client of its own, by that number
+    events.register(
+        "after-call.s3.UploadPartCopy", lambda parsed, **_: parsed["CopyPartResult"].update(ChecksumSHA256="c2hh")
+    )
+    events.register("provide-client-params.s3.CompleteMultipartUpload", lambda params, **_: completed.append(params))
+    put(store, "x", b"data")
+    store.change_class("x", "GLACIER_IR", store.stat("x").etag)
+    assert [part["ChecksumSHA256"] for part in completed[0]["MultipartUpload"]["Parts"]] == ["c2hh"]
 
 
 def test_a_change_may_be_made_twice(store: S3Objects) -> None:
@@ -304,6 +317,7 @@ def test_deep_archive_says_so_at_once_and_is_readable_once_restored(moto: Moto) 
     assert timedelta(days=2, hours=23) < states[-1].until - datetime.now(UTC) <= timedelta(days=3)
     assert fetched(store, "x") == b"data"
     assert store.stat("x").storage_class == "DEEP_ARCHIVE"
+    assert store.request_restore("x", 1).until == states[-1].until, "asked again for less, it stays as long"
 
 
 def test_what_is_in_deep_archive_cannot_change_its_class(moto: Moto) -> None:

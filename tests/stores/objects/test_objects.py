@@ -178,6 +178,7 @@ def test_one_broken_answer_is_bridged(bucket: S3Objects, shaky: S3Objects, proxy
         (http_answer("403 Forbidden", "QuotaExceeded", "bucket is over its quota"), errors.StoreFull),
         (http_answer("403 Forbidden", "AccessDenied", "no"), errors.AccessDenied),
         (http_answer("409 Conflict", "ConditionalRequestConflict", "two at once"), errors.CommitConflict),
+        (http_answer("400 Bad Request", "InvalidStorageClass", "MinIO has two"), errors.Unsupported),
         (http_answer("400 Bad Request", "BadDigest", "other bytes"), errors.CorruptCopy),
     ],
 )
@@ -212,6 +213,13 @@ def test_an_answer_is_whole_or_an_error_wherever_it_is_cut(bucket, shaky, proxy)
                 assert ask(asked_once) == right, f"cut after {length} bytes"
                 break
         assert length > 200
+
+
+def test_a_lock_in_minios_words_is_a_refusal_and_no_failure(shaky, proxy) -> None:
+    error = "<Key>x</Key><VersionId>1</VersionId><Code>InvalidRequest</Code><Message>Object is WORM protected</Message>"
+    answer = f"HTTP/1.1 200 OK\r\nConnection: close\r\n\r\n<DeleteResult><Error>{error}</Error></DeleteResult>"
+    with proxy.fault(Fault(answer=answer.encode())):
+        assert shaky._delete([("x", "1")]) == [("x", "1")]
 
 
 def test_a_store_that_is_away_is_unavailable(bucket: S3Objects) -> None:

@@ -9,6 +9,7 @@ Does not: delete an object of a user's (sweep.py does, after retention); wait fo
 from __future__ import annotations
 
 import itertools
+import logging
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
@@ -30,6 +31,8 @@ from tiering.stores.ports import ObjectStat
 if TYPE_CHECKING:
     from tiering.ops.lifecycle.work import Work
 
+log = logging.getLogger(__name__)
+
 AT_ONCE = 8
 """Requests under way for one move: a change of class is a round trip, and no work for us."""
 
@@ -38,6 +41,9 @@ CHUNK = 400
 
 ONE_CHUNK_MAX = 1 << 20
 """Below this SeaweedFS keeps an object in one piece, and lists the etag that it gives."""
+
+BILLED_BYTES_MIN = {StorageClass.STANDARD_IA: 128 << 10, StorageClass.GLACIER_IR: 128 << 10}
+"""AWS bills a smaller object as one of this size."""
 
 T = TypeVar("T")
 R = TypeVar("R")
@@ -197,6 +203,12 @@ def copy(work: Work) -> MoveRecord:
         return work.advance_alone(State.COPIED)
     wanted = StorageClass(work.record.details["storage_class"])
     todo = [r for r in _sealed(work) if RANKS[known_class(r.storage_class)] < RANKS[wanted]]
+    least = BILLED_BYTES_MIN.get(wanted, 0)
+    if 2 * sum(record.size for record in todo) < least * len(todo):
+        text = (
+            "%s: AWS bills each of these small files as %d KB in %s; they may cost less without that step in `storage`"
+        )
+        log.warning(text, work.unit, least >> 10, wanted)
     for chunk in _chunks(todo):
         changed = _each(chunk, lambda record: _changed(work, record, wanted))
         _note(work, chunk, changed)

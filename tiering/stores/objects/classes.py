@@ -8,7 +8,7 @@ from __future__ import annotations
 import re
 from contextlib import suppress
 from dataclasses import dataclass, replace
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from email.utils import parsedate_to_datetime
 from functools import lru_cache
 from typing import Any
@@ -124,6 +124,9 @@ class ClassedBucket(VersionedBucket):
         Returns:
             Where that stands; AVAILABLE at once from a store that has no restores and reads archived objects.
         """
+        status = self.restore_status(key)
+        if status.until and status.until > datetime.now(UTC) + timedelta(days=days):
+            return status  # S3 would count anew from now, and shorten it
         request = {"Days": days, "GlacierJobParameters": {"Tier": speed}}
         with mapped("request restore", self.location(key)):
             try:
@@ -174,7 +177,10 @@ class ClassedBucket(VersionedBucket):
                     CopySourceRange=f"bytes={begin}-{end}",
                     CopySourceIfMatch=head["ETag"],
                 )
-                parts.append({"PartNumber": number, "ETag": _etag_of(answer["CopyPartResult"])})
+                part = answer["CopyPartResult"]
+                # An upload that was begun with a checksum, as one under lock is, ends only with that of each part.
+                checksum = {name: value for name, value in part.items() if name == "ChecksumSHA256"}
+                parts.append({"PartNumber": number, "ETag": _etag_of(part), **checksum})
             answer = self._client.complete_multipart_upload(
                 **where, UploadId=upload, MultipartUpload={"Parts": parts}, IfMatch=head["ETag"]
             )
