@@ -16,6 +16,7 @@ _BEGAN = 1_718_880_000
 _numbers = itertools.count(1)
 _SESSION = {"lsid": {"id": Binary(bytes(range(16)), 4), "uid": Binary(bytes(32), 0)}}
 _NOTHING_BEFORE = {"prevOpTime": {"ts": Timestamp(0, 0), "t": Int64(-1)}}
+_DOOMED = {"v": 2, "key": {"bulk": 1}, "name": "bulk_1", "unique": True}
 _ID = {"idIndex": {"v": 2, "key": {"_id": 1}, "name": "_id_"}}
 
 
@@ -80,6 +81,9 @@ ENTRIES: list[dict[str, Any]] = [
     _entry("c", "shop.$cmd", {"renameCollection": "shop.old", "to": "shop.new", "stayTemp": False}),
     _entry("c", "shop.$cmd", {"createIndexes": "bars", "v": 2, "key": {"a": 1}, "name": "a_1"}),
     _entry("c", "shop.$cmd", {"collMod": "bars", "index": {"name": "a_1", "hidden": True}}),
+    # A dump lists an index that is only being built; this one then fails on the documents that are there.
+    _entry("c", "shop.$cmd", {"createIndexes": "bars", **_DOOMED}),
+    _entry("c", "shop.$cmd", {"abortIndexBuild": "bars", "indexes": [_DOOMED]}),
     _entry("c", "shop.$cmd", {"create": "gone", **_ID}),
     _entry("c", "shop.$cmd", {"drop": "gone"}),
     _entry("i", "config.transactions", {"_id": {"id": Binary(bytes(16), 4)}}),

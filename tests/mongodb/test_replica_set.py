@@ -24,7 +24,7 @@ from tiering.ops.regions.look import see_mongo
 from tiering.ops.regions.mongo import promote
 from tiering.plan.recovery.heartbeat import first_beat
 from tiering.stores.mongo.documents import Documents
-from tiering.stores.mongo.server.connection import position_of
+from tiering.stores.mongo.server.connection import MongoServer, position_of
 from tiering.stores.mongo.server.entries import Position
 from tiering.stores.mongo.server.members import RegionMembers
 from tiering.stores.servers.heartbeat import MongoBeats
@@ -128,6 +128,13 @@ def test_a_backup_ends_behind_all_that_it_saw_while_the_majority_lags(regions, c
             with suppress(TimeoutError):
                 taking.result(3)  # time for one that does not wait to end too early
         assert Position.parse(taking.result().ends) >= written
+
+
+def test_the_log_is_the_primarys_whatever_the_url_prefers(regions):
+    url = SecretStr(f"{url_of(regions.ports).get_secret_value()}&readPreference=secondary")
+    with MongoServer(url) as server, server.oplog().find() as entries:
+        next(entries)
+        assert entries.address == regions.client.primary
 
 
 def test_a_fence_holds_until_it_is_lifted(regions):

@@ -10,7 +10,9 @@ from pathlib import Path
 import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
+from pydantic import SecretStr
 
+from tests.older_postgres import older_postgres
 from tests.ops.world import World, days_ago, open_world
 from tiering import errors
 from tiering.ops.load.rows import load_file
@@ -41,6 +43,14 @@ def test_csv_digits_arrive_as_written(world: World, tmp_path: Path) -> None:
     assert one[9] == Decimal("9999999999999999.99")
     assert other[8:] == (None, None, 'fi"le')
     assert other[3] == datetime(2024, 6, 19, tzinfo=UTC)
+
+
+def test_no_digit_is_rounded_away_on_postgresql_15(fresh_settings: Settings, tmp_path: Path) -> None:
+    path = write(tmp_path, HEADER + GOOD.replace("0.12345678", "0.123456789"))
+    with older_postgres(15) as url:
+        older = fresh_settings.model_copy(update=dict.fromkeys(("hot_pg_url", "warm_pg_url"), SecretStr(url("bars"))))
+        with open_world(older) as world, pytest.raises(errors.TieringError, match="open would be rounded"):
+            load_file(world.stores, path, "market_bars")
 
 
 def test_loading_again_changes_nothing(world: World, tmp_path: Path) -> None:

@@ -1,0 +1,35 @@
+"""What programs that do not run here ask of us, by their documentation."""
+
+from __future__ import annotations
+
+import tomllib
+from pathlib import Path
+
+import pytest
+from packaging.requirements import Requirement
+from pyiceberg.schema import Schema
+from pymongo.errors import OperationFailure
+
+from tiering import errors
+from tiering.stores.lake.schema import table_properties
+from tiering.stores.mongo.errors import translate
+
+
+def test_spark_is_told_to_read_without_its_vectorised_reader():
+    assert table_properties(Schema())["read.parquet.vectorization.enabled"] == "false"
+
+
+@pytest.mark.parametrize("code", [290, 365, 402, 433, 449])
+def test_an_overloaded_mongodb_is_tried_again(code):
+    assert isinstance(translate(OperationFailure("busy", code), "move", "news"), errors.TransientError)
+
+
+@pytest.mark.parametrize(
+    ("name", "version"),
+    [("boto3", "1.40.60"), ("pyarrow", "20.0.0")],
+    ids=["no conditional copy", "no UUID in Parquet"],
+)
+def test_versions_that_lack_what_we_use_cannot_be_installed(name, version):
+    project = tomllib.loads((Path(__file__).parents[2] / "pyproject.toml").read_text())["project"]
+    (required,) = (one for one in map(Requirement, project["dependencies"]) if one.name == name)
+    assert version not in required.specifier
