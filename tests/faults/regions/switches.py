@@ -27,7 +27,7 @@ def switch_once(pair: Pair) -> tuple[float, int, int]:
         writer.await_writes(5)
     failover = open_failover(pair.settings, POLICY, pair.follower, lambda _: None)
     plan = failover.plan()
-    assert plan.is_planned, plan
+    assert plan.is_planned, plan.outlook
     seconds = dict(switch(pair.settings, failover, plan, "the campaign", plan.phrase).seconds)
     lost = sum(len(writer.lost_in(pair.stacks[pair.follower])) for writer in writers)
     print(f"{plan.phrase}: {lost} lost; {', '.join(f'{step} {took} s' for step, took in seconds.items())}", flush=True)

@@ -40,7 +40,7 @@ def keys(orders: dict[str, Any], dice: random.Random) -> Iterator[Key]:
 
 
 def connect(url: str) -> Connection:
-    connection = psycopg2.connect(url, connect_timeout=2, application_name=f"writer {sys.argv}")
+    connection = psycopg2.connect(url, connect_timeout=2, application_name="writer")
     connection.autocommit = True
     return connection
 

@@ -198,7 +198,7 @@ def _fail_over(run: Findings, kit: Kit, now: datetime) -> timedelta:
     witness = Below(kit.lease.witness, place)
     buckets = {name: Below(records, place) for name, records in kit.lease.buckets.items()}
     lease = RegionLease(witness, buckets, kit.lease.life)
-    one = Failover(kit.policy, kit.to, lambda: _without(kit.look(), kit.old), lease, witness, _hear, _hear)
+    one = Failover(kit.policy, kit.to, lambda _: _without(kit.look(), kit.old), lease, witness, _hear, _hear)
     try:
         with kit.clones() as candidate:
             lease.take(kit.old, now)

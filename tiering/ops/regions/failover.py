@@ -72,7 +72,7 @@ class Failover:
     Args:
         policy: which regions there are.
         to: the one that is to take over.
-        look: takes a picture of all regions.
+        look: takes a picture of the named regions; a silent one costs seconds.
         lease: says who is the primary.
         records: of the witness bucket.
         tell: told of each step as it is done.
@@ -81,7 +81,7 @@ class Failover:
 
     policy: RegionPolicy
     to: str
-    look: Callable[[], Picture]
+    look: Callable[[Sequence[str]], Picture]
     lease: RegionLease
     records: Records
     tell: Callable[[str], None]
@@ -96,7 +96,8 @@ class Failover:
             approved = self._read(tenure.epoch, "approved") if is_begun and tenure else {}
             old = str(approved.get("old", "")) or (tenure.region if tenure else self.policy.primary)
             is_guarded = tenure is not None and not is_begun
-            plan = plan_failover(self.policy, self.look(), self.to, old, is_guarded=is_guarded, is_begun=is_begun)
+            picture = self.look(self.policy.names)
+            plan = plan_failover(self.policy, picture, self.to, old, is_guarded=is_guarded, is_begun=is_begun)
             return replace(plan, approved_by=self.begun_by(tenure) if tenure else "")
 
     def begun_by(self, tenure: Tenure) -> str:
@@ -185,12 +186,12 @@ class Failover:
                 self.tell(f"waiting until {tenure.region} has stopped, or its lease is over")
             time.sleep(AGAIN_SECONDS)
             tenure = self.lease.look(self.to)
-        if writing := still_writing(self.look(), plan.old):
+        if writing := still_writing(self.look([plan.old]), plan.old):
             raise errors.HeldError("fence", plan.old, writing[0], "Then run this again.")
         return self.lease.take(self.to, now).epoch
 
     def _reached(self) -> dict[str, str | None]:
-        copies = self.look().of(self.to).copies
+        copies = self.look([self.to]).of(self.to).copies
         return {copy.store: copy.reached.isoformat() if copy.reached else None for copy in copies}
 
     def _note(self, epoch: int, name: str, words: Callable[[], dict[str, Any]]) -> dict[str, Any]:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager
 from datetime import UTC, datetime, timedelta
 from functools import partial
@@ -68,10 +68,11 @@ def region_settings(settings: Settings, policy: RegionPolicy, name: str) -> Regi
     return load_region_settings(settings, name, is_own=name == (settings.region or policy.primary))
 
 
-def look(settings: Settings, policy: RegionPolicy) -> Picture:
-    """Look at all regions once."""
+def look(settings: Settings, policy: RegionPolicy, only: Sequence[str] = ()) -> Picture:
+    """Look once at all regions, or only at some."""
     with open_places(settings, policy) as places:
-        return look_at_regions(policy, places, datetime.now(UTC))
+        wanted = {name: there for name, there in places.items() if not only or name in only}
+        return look_at_regions(policy, wanted, datetime.now(UTC))
 
 
 def watch_copies(settings: Settings, until_end: ExitStack) -> Callable[[], Look] | None:
