@@ -110,7 +110,7 @@ def _fill(
         while group := list(islice(waiting, TABLES_AT_ONCE)):
             # Rolled back, a savepoint lets go of the tables' locks; the snapshot stays that of the transaction.
             execute(connection, "SAVEPOINT before_group")
-            together = _united(group, scan)
+            together = _united(connection, group, scan)
             subject = f"{scan.dataset.name} {place}"
             yield from pgcopy.read_batches(connection, together, scan.columns, subject=subject)
             execute(connection, "ROLLBACK TO SAVEPOINT before_group")
@@ -118,12 +118,13 @@ def _fill(
     fill(engine, scan, place, batches(), progress)
 
 
-def _united(relations: Sequence[sql.Composable], scan: Scan) -> sql.Composable:
+def _united(connection: Connection, relations: Sequence[sql.Composable], scan: Scan) -> sql.Composable:
     """Make one relation of the wanted rows of several.
 
     Each has the condition for itself: text of tables with different collations cannot be compared once united.
     """
-    listed = names([column.name for column in scan.columns])
+    select = sql.SQL("SELECT {} FROM ").format(names([column.name for column in scan.columns]))
     where = sql.SQL(" WHERE {}").format(scan.where) if scan.where else sql.SQL("")
-    selects = [sql.SQL("SELECT {} FROM {}{}").format(listed, relation, where) for relation in relations]
-    return sql.SQL("({}) AS united").format(sql.SQL(" UNION ALL ").join(selects))
+    # Quoted once: to do it for each table takes as long as to read a small one.
+    between = sql.SQL((where + sql.SQL(" UNION ALL ") + select).as_string(connection))
+    return sql.SQL("({}{}{}) AS united").format(select, between.join(relations), where)
