@@ -105,7 +105,9 @@ def load(
         with out.progress("loading", sum(table.judged.rows for table in every)) as advance:
             for path, tables in zip(paths, ready, strict=True):
                 try:
-                    loaded = ops.load(stores, tables, on_conflict, partial(_advance, advance, path.name))
+                    loaded = ops.load(
+                        stores, tables, on_conflict, partial(advance, text=path.name), partial(advance, 0)
+                    )
                 except errors.TieringError:
                     if files:
                         done = f"{len(files)} of {len(paths)} files were loaded before this one"
@@ -147,10 +149,6 @@ def _load_documents(files: dict[Path, str], dataset: str, on_conflict: str, *, d
         make_ready(stores, tiering.sql.read_all(), [name for name in DATASETS if name in there])
         found, counts = exports.load(stores, exported, on_conflict, advance)
     out.emit({"datasets": found, "collections": counts}, as_json, datasets_shown(found), flaws_shown(counts))
-
-
-def _advance(advance: Any, name: str, rows: int) -> None:
-    advance(rows, name)
 
 
 def _pairs(texts: Words, option: str) -> dict[str, str]:

@@ -15,7 +15,9 @@ from pydantic import SecretStr
 from tests.older_postgres import older_postgres
 from tests.ops.world import World, days_ago, open_world
 from tiering import errors
-from tiering.ops.load.rows import load_file
+from tiering.ops.load.rows import load, load_file, prepare, target_of
+from tiering.plan.load.columns import Wishes
+from tiering.plan.load.values import Spelling
 from tiering.settings import Settings
 
 HEADER = "symbol,market,timeframe,ts,open,high,low,close,volume,amount,source\n"
@@ -51,6 +53,14 @@ def test_no_digit_is_rounded_away_on_postgresql_15(fresh_settings: Settings, tmp
         older = fresh_settings.model_copy(update=dict.fromkeys(("hot_pg_url", "warm_pg_url"), SecretStr(url("bars"))))
         with open_world(older) as world, pytest.raises(errors.TieringError, match="open would be rounded"):
             load_file(world.stores, path, "market_bars")
+
+
+def test_partitions_are_told_of_while_they_are_made(world: World, tmp_path: Path) -> None:
+    path, told = write(tmp_path, HEADER + GOOD.replace("06-19", "01-02") + GOOD.replace("06-19", "01-03")), []
+    ready = prepare(path, target_of(world.stores, "market_bars"), Wishes({}), Spelling())
+    for _ in range(2):
+        load(world.stores, ready, say=told.append)
+    assert told == ["partition 1 of 2", "partition 2 of 2"]
 
 
 def test_loading_again_changes_nothing(world: World, tmp_path: Path) -> None:

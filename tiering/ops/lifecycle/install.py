@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import hashlib
 import logging
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from datetime import datetime
 
@@ -161,14 +161,20 @@ def prepare_units(stores: Stores, dataset: Dataset, now: datetime) -> list[Unit]
     return [unit for unit in created if unit.begin in adopted]
 
 
-def create_units(stores: Stores, dataset: Dataset, begins: Sequence[tuple[datetime, datetime]]) -> None:
+def create_units(
+    stores: Stores,
+    dataset: Dataset,
+    begins: Sequence[tuple[datetime, datetime]],
+    say: Callable[[str], None] = log.debug,
+) -> None:
     """Create hot partitions for the given bounds ahead of a bulk load; those that exist are left alone."""
     gone = {record.unit.begin for record in stores.ledger.units(dataset.name)}
     with stores.hot.transaction("survey", dataset.name) as connection:
         taken = _taken(connection, dataset)
-    for begin, end in begins:
-        if begin not in gone and not overlaps(begin, end, taken):
-            _create_unit(stores, dataset, Unit(dataset.name, begin, end))
+    missing = [(begin, end) for begin, end in begins if begin not in gone and not overlaps(begin, end, taken)]
+    for number, (begin, end) in enumerate(missing, 1):
+        say(f"partition {number:,} of {len(missing):,}")
+        _create_unit(stores, dataset, Unit(dataset.name, begin, end))
 
 
 def _taken(connection: Connection, dataset: Dataset) -> list[tuple[datetime, datetime]]:

@@ -175,11 +175,18 @@ def count_units(stores: Stores, ready: Sequence[Ready]) -> int:
     return len({unit_of(instant, dataset.unit) for instant in _instants(dict.fromkeys(hours, 0))})
 
 
-def load(stores: Stores, ready: Sequence[Ready], on_conflict: str = "refuse", progress: Progress = silent) -> Loaded:
+def load(
+    stores: Stores,
+    ready: Sequence[Ready],
+    on_conflict: str = "refuse",
+    progress: Progress = silent,
+    say: Callable[[str], None] = lambda _: None,
+) -> Loaded:
     """Load the tables of a file that was read, in one transaction.
 
     `on_conflict` is about a key whose row in the hot tier is another: "refuse" the file, "skip" the row, or "replace".
     Rows of units that have left the hot tier are refused but for "replace": they win by key when merged.
+    `say` hears of each partition that is made before the first row; for years of days that takes minutes.
 
     Raises:
         SchemaMismatch: rows do not fit the table, or each other; each is named with its line.
@@ -190,7 +197,7 @@ def load(stores: Stores, ready: Sequence[Ready], on_conflict: str = "refuse", pr
     path = ready[0].found.sheet.path
     loaded = Loaded(dataset.name)
     # Before the transaction, whose locks would be in the way of new partitions.
-    make_units(stores, dataset, {instant: 0 for one in ready for instant in _hours(one.judged)})
+    make_units(stores, dataset, {instant for one in ready for instant in _hours(one.judged)}, say)
     with closing(stores.hot.connect(f"load {path.name} into {dataset.name}")) as connection:
         for one in ready:
             subject = f"{one.found.sheet.name} into {dataset.name}"

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from datetime import datetime
 from typing import Any
 
@@ -167,9 +167,11 @@ def _instants(connection: Connection, dataset: Dataset) -> dict[datetime, int]:
     )
 
 
-def make_units(stores: Stores, dataset: Dataset, instants: Mapping[datetime, int]) -> None:
+def make_units(
+    stores: Stores, dataset: Dataset, instants: Iterable[datetime], say: Callable[[str], None] = lambda _: None
+) -> None:
     """Create the partitions that rows of these hours or days need."""
-    install.create_units(stores, dataset, sorted({unit_of(instant, dataset.unit) for instant in instants}))
+    install.create_units(stores, dataset, sorted({unit_of(instant, dataset.unit) for instant in instants}), say)
 
 
 def late_rows(stores: Stores, connection: Connection, dataset: Dataset, instants: Mapping[datetime, int]) -> int:
