@@ -10,13 +10,19 @@ from packaging.requirements import Requirement
 from pyiceberg.schema import Schema
 from pymongo.errors import OperationFailure
 
+from tests.stores.test_lake import BARS, DAY
 from tiering import errors
-from tiering.stores.lake.schema import table_properties
+from tiering.stores.lake.schema import lake_schema, partition_spec, table_properties
 from tiering.stores.mongo.errors import translate
 
 
 def test_spark_is_told_to_read_without_its_vectorised_reader():
     assert table_properties(Schema())["read.parquet.vectorization.enabled"] == "false"
+
+
+def test_a_partition_field_has_no_number_of_a_column():
+    schema = lake_schema("bars", BARS)
+    assert partition_spec(DAY, schema, "ts").last_assigned_field_id not in schema.field_ids
 
 
 @pytest.mark.parametrize("code", [290, 365, 402, 433, 449])

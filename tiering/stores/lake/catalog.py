@@ -8,6 +8,7 @@ from __future__ import annotations
 import hashlib
 import io
 import threading
+from collections.abc import Callable
 from typing import Any, BinaryIO
 
 from cachetools import LRUCache
@@ -21,7 +22,9 @@ from pyiceberg.manifest import DataFile, ManifestFile
 from pyiceberg.serializers import FromInputFile
 from pyiceberg.table import CommitTableResponse, Table, Transaction
 from pyiceberg.table.metadata import TableMetadata
+from pyiceberg.table.snapshots import Operation
 from pyiceberg.table.update import TableRequirement, TableUpdate
+from pyiceberg.table.update.snapshot import _OverwriteFiles
 from pyiceberg.typedef import EMPTY_DICT, Identifier, Properties
 from sqlalchemy import select
 from sqlalchemy.engine import URL, make_url
@@ -154,6 +157,21 @@ class QuickTransaction(Transaction):
         if self._known[0] != len(self._updates):
             self._known = (len(self._updates), super().table_metadata)
         return self._known[1]
+
+
+class Overwrite(_OverwriteFiles):
+    """A snapshot that removes files.
+
+    Why: the parent's threads share one evaluator, which keeps the manifest that it is judging. One is then judged by
+    another's months, and a file in it is called missing.
+    """
+
+    def __init__(self, transaction: Transaction, io: FileIO) -> None:
+        super().__init__(Operation.OVERWRITE, transaction, io)
+
+    def _build_manifest_evaluator(self, spec_id: int) -> Callable[[ManifestFile], bool]:
+        build = super()._build_manifest_evaluator
+        return lambda manifest: build(spec_id)(manifest)
 
 
 class ObjectFiles(FileIO):

@@ -30,7 +30,8 @@ from tiering.errors import IncompatibleColumns, SchemaMismatch
 from tiering.model import EXACT_COLUMN, Column, Kind, Span
 from tiering.stores.arrow.types import EXACT_FIELD_ID
 
-_PARTITION_FIELD_ID = 1000  # Iceberg numbers partition fields apart from columns, from 1000 on
+_PARTITION_FIELD_ID = 2000
+"""Not the usual 1000, which `_exact` has: before Iceberg 1.6 Spark puts both into one schema."""
 
 _TYPES: dict[Kind, IcebergType] = {
     Kind.BOOL: BooleanType(),

@@ -35,7 +35,7 @@ from sqlalchemy.exc import DBAPIError, SQLAlchemyError
 from tiering.errors import AlreadyExists, CommitConflict, CorruptCopy, NotFound, SchemaMismatch, SettingsError
 from tiering.model import Column, Span
 from tiering.stores.arrow.types import EXACT_FIELD_ID
-from tiering.stores.lake.catalog import CATALOG, NAMESPACE, QuickTransaction, StagingCatalog, open_catalog
+from tiering.stores.lake.catalog import CATALOG, NAMESPACE, Overwrite, QuickTransaction, StagingCatalog, open_catalog
 from tiering.stores.lake.file import LakeFile
 from tiering.stores.lake.schema import evolve_schema, lake_schema, partition_spec, table_properties
 from tiering.stores.objects.s3 import S3Objects
@@ -168,7 +168,7 @@ class IcebergLake:
         old_location = table.metadata_location
         with _mapped("stage lake commit", dataset), QuickTransaction(table) as transaction:
             update = transaction.update_snapshot()
-            with update.overwrite() if removed else update.merge_append() as snapshot:
+            with Overwrite(transaction, table.io) if removed else update.merge_append() as snapshot:
                 for data_file in added:
                     snapshot.append_data_file(data_file)
                 for data_file in removed:
