@@ -74,7 +74,7 @@ def moves(place: Place) -> None:
     for shape, transitions in JOURNEYS:
         with open_world(place.settings, shape.dataset) as world:
             for days in (0, 45, 900):
-                _insert(world, shape, days, ROWS)
+                insert_day(world, shape, days, ROWS)
             expected = _read(world, shape)
             assert len(expected) == 3 * ROWS
             for transition in transitions:
@@ -82,7 +82,7 @@ def moves(place: Place) -> None:
                 assert receipts, f"no unit was due for {transition}"
                 assert {receipt.state for receipt in receipts} == {State.COMMITTED}, receipts
                 assert _read(world, shape) == expected, f"rows differ after {transition}"
-            _insert(world, shape, 45, ROWS + 1)
+            insert_day(world, shape, 45, ROWS + 1)
             expected = _read(world, shape)
             assert len(expected) == 3 * ROWS + 1
             assert world.run(Transition.MERGE), "the late row's unit was not due"
@@ -93,7 +93,7 @@ def moves(place: Place) -> None:
             assert checked.is_clean, checked.findings
 
 
-def _insert(world: World, shape: Shape, days: int, count: int) -> None:
+def insert_day(world: World, shape: Shape, days: int, count: int) -> None:
     """Write the rows of a day; one that is there stays as it is."""
     begin = int(days_ago(days).timestamp())
     rows = [shape.row(("S1", begin + 60 * minute), minute + 1) for minute in range(count)]
