@@ -153,5 +153,7 @@ def test_no_other_cluster_is_reached_by_mistake(cluster):
     for name in (POSTGRES.removesuffix("@east"), POSTGRES.replace("east", "north")):
         with pytest.raises(errors.SettingsError, match="context of KUBECONFIG"):
             open_postgres_operator(name)
-    with pytest.raises(errors.SettingsError, match="another region"):
-        promoter_of(RegionSettings(hot_pg_operator=POSTGRES.removesuffix("@east")), "main")
+    unsure = promoter_of(RegionSettings(hot_pg_operator=POSTGRES.removesuffix("@east")), "main")
+    assert "another region" in unsure.why_not()
+    with pytest.raises(errors.SettingsError):
+        unsure.promote()

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from dataclasses import dataclass
+
 from pydantic import SecretStr
 
 from tiering import errors
@@ -17,7 +19,24 @@ from tiering.stores.servers.fence import Fence, OperatedFence, PostgresFence, Re
 def promoter_of(region: RegionSettings, source: str) -> Promoter | None:
     """Open who has to promote one of a region's PostgreSQL servers; None: it is told itself."""
     url = region.warm_patroni_url if source == "warm" else region.hot_patroni_url
-    return Patroni(url, f"postgresql/{source}") if url else _operator_of(region, source)
+    try:
+        return Patroni(url, f"postgresql/{source}") if url else _operator_of(region, source)
+    except errors.SettingsError as exc:
+        return _OutOfReach(exc)
+
+
+@dataclass
+class _OutOfReach:
+    """An operator that this process cannot ask: a reason against promoting, and none against looking at the server."""
+
+    error: errors.SettingsError
+    streams_log: bool = True
+
+    def why_not(self) -> str:
+        return str(self.error)
+
+    def promote(self, *, is_planned: bool = False) -> None:
+        raise self.error
 
 
 def postgres_fence(region: RegionSettings, source: str, url: SecretStr) -> Fence:
