@@ -18,7 +18,7 @@ def tls_context(url: SecretStr) -> ssl.SSLContext | None:
     """
     if not url.get_secret_value().startswith("rediss:"):
         return None
-    words = parse_url(url.get_secret_value())
+    words = parse_url(url.get_secret_value())  # type: ignore[no-untyped-call]
     context = ssl.create_default_context()
     try:
         if "ssl_ca_certs" in words or "ssl_ca_path" in words:
