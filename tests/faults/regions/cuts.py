@@ -179,7 +179,7 @@ class Campaign:
         settings, to = self.pair.settings, self.pair.follower
         with open_places(settings, POLICY) as places:
             failover = open_failover(settings, POLICY, to, lambda _: None, self.life)
-            failover = replace(failover, look=lambda: look_at_regions(POLICY, {to: places[to]}, datetime.now(UTC)))
+            failover = replace(failover, look=lambda _: look_at_regions(POLICY, {to: places[to]}, datetime.now(UTC)))
             plan = failover.plan()
             return switch(settings, failover, plan, "the campaign", plan.phrase).epoch
 
