@@ -25,8 +25,9 @@ from tiering.stores.ledger.columns import Wanted, changes_types, follow
 from tiering.stores.ledger.records import OPEN_STATES
 from tiering.stores.opening import Stores
 from tiering.stores.postgres import partitions as tables
-from tiering.stores.postgres.adopt import adopt_rows
+from tiering.stores.postgres.adopt import adopt_rows, has_late_rows
 from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS, Postgres, execute, fetch, fetch_one, identifier, names
+from tiering.stores.postgres.locks import lock_alone
 
 log = logging.getLogger(__name__)
 
@@ -96,6 +97,7 @@ def install_dataset(stores: Stores, dataset: Dataset) -> tuple[Column, ...]:
         execute(connection, "SELECT pg_advisory_xact_lock(hashtextextended('tiering.install', 0))")
         late, sealed = tables.late_partition(dataset.name), tables.sealed_parent(dataset.name)
         if not tables.exists(connection, late):
+            lock_alone(connection, parent)
             execute(
                 connection,
                 sql.SQL("CREATE TABLE {} PARTITION OF {} DEFAULT").format(identifier(late), identifier(parent)),
@@ -191,18 +193,20 @@ def _taken(connection: Connection, dataset: Dataset) -> list[tuple[datetime, dat
 
 
 def _create_unit(stores: Stores, dataset: Dataset, unit: Unit) -> None:
-    table, late = tables.hot_partition(unit), tables.late_partition(dataset.name)
+    table, parent = tables.hot_partition(unit), tables.hot_parent(dataset.name)
     with stores.hot.transaction("create", str(unit), lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
-        # Both locks before anything else: a writer between adopt and attach would make the attach fail.
-        for name, mode in ((tables.hot_parent(dataset.name), "SHARE UPDATE EXCLUSIVE"), (late, "ACCESS EXCLUSIVE")):
-            execute(connection, sql.SQL("LOCK TABLE {} IN {} MODE").format(identifier(name), sql.SQL(mode)))
+        lock_alone(connection, parent)
+        tables.lock(connection, tables.late_partition(dataset.name), "ACCESS EXCLUSIVE")  # it may be used by its name
         # The table first, the ledger second: a unit that another scheduler made and moved away since we looked
         # has left its name free, but then the ledger knows it. Its rows would be seen twice otherwise.
         if tables.exists(connection, table) or stores.ledger.unit(dataset.name, unit.begin):
             return
-        tables.create_like(connection, table, tables.hot_parent(dataset.name), unit, dataset.time_column)
-        adopt_rows(connection, table, unit, dataset.time_column)
-        tables.attach(connection, tables.hot_parent(dataset.name), table, unit)
+        if has_late_rows(connection, unit, dataset.time_column):
+            tables.create_like(connection, table, parent, unit, dataset.time_column)
+            adopt_rows(connection, table, unit, dataset.time_column)
+            tables.attach(connection, parent, table, unit)
+        else:
+            tables.create_partition(connection, table, parent, unit, dataset.time_column)
 
 
 def _create_parent(connection: Connection, table: str, like: str, dataset: Dataset) -> None:

@@ -22,20 +22,24 @@ from tiering.stores.postgres.partitions import regclass
 _ENABLED = {"O": "ENABLE", "R": "ENABLE REPLICA", "A": "ENABLE ALWAYS"}
 
 
+def has_late_rows(connection: Connection, unit: Unit, time_column: str) -> bool:
+    """Tell whether rows of a unit are in its dataset's late partition."""
+    late, within = identifier(tables.late_partition(unit.dataset)), tables.within(unit, time_column)
+    return bool(fetch(connection, sql.SQL("SELECT 1 FROM {} WHERE {} LIMIT 1").format(late, within)))
+
+
 def adopt_rows(connection: Connection, table: str, unit: Unit, time_column: str) -> int:
     """Move the unit's rows from its dataset's late partition into a table that is attached to nothing yet.
 
-    One statement: a row is in one of the two tables at every instant, for every reader. Rows committed later stay for
-    the next time.
+    The caller has the table's parent-to-be to itself (locks.py), or a reader could find the rows in neither table. Rows
+    committed later stay for the next time.
 
     Raises:
         SchemaMismatch: a publication names the late partition itself, so that its subscribers would lose the rows.
     """
-    late, column = tables.late_partition(unit.dataset), sql.Identifier(time_column)
-    # Literals, and no arguments beside the statement: a column may have a % in its name.
-    within = sql.SQL("{} >= {} AND {} < {}").format(column, sql.Literal(unit.begin), column, sql.Literal(unit.end))
-    if not fetch(connection, sql.SQL("SELECT 1 FROM {} WHERE {} LIMIT 1").format(identifier(late), within)):
+    if not has_late_rows(connection, unit, time_column):
         return 0
+    late, within = tables.late_partition(unit.dataset), tables.within(unit, time_column)
     listed = names(_written_columns(connection, table))
     with _without_triggers(connection, late), _unlogged(connection, late, table):
         return execute(

@@ -170,19 +170,21 @@ def create_like(connection: Connection, table: str, like: str, unit: Unit, time_
     """Create an empty standalone table with the columns, keys and indexes of `like` and a CHECK of the unit's
     bounds; do nothing if it exists.
     """
-    execute(
-        connection,
-        sql.SQL(
-            "CREATE TABLE IF NOT EXISTS {} (LIKE {} INCLUDING ALL EXCLUDING IDENTITY, CHECK ({} >= {} AND {} < {}))"
-        ).format(
-            identifier(table),
-            identifier(like),
-            sql.Identifier(time_column),
-            sql.Literal(unit.begin),
-            sql.Identifier(time_column),
-            sql.Literal(unit.end),
-        ),
-    )
+    statement = sql.SQL("CREATE TABLE IF NOT EXISTS {} (LIKE {} INCLUDING ALL EXCLUDING IDENTITY, CHECK ({}))")
+    execute(connection, statement.format(identifier(table), identifier(like), within(unit, time_column)))
+
+
+def create_partition(connection: Connection, table: str, parent: str, unit: Unit, time_column: str) -> None:
+    """Create an empty partition with a CHECK of its bounds: less work for the server than to attach one."""
+    statement = sql.SQL("CREATE TABLE {} PARTITION OF {} (CHECK ({})) FOR VALUES FROM ({}) TO ({})")
+    bounds = sql.Literal(unit.begin), sql.Literal(unit.end)
+    execute(connection, statement.format(identifier(table), identifier(parent), within(unit, time_column), *bounds))
+
+
+def within(unit: Unit, time_column: str) -> sql.Composed:
+    """Write the condition that a unit's rows meet. With literals, not arguments: a column's name may have a %."""
+    condition = sql.SQL("{0} >= {1} AND {0} < {2}")
+    return condition.format(sql.Identifier(time_column), sql.Literal(unit.begin), sql.Literal(unit.end))
 
 
 def attach(connection: Connection, parent: str, table: str, unit: Unit) -> None:
@@ -266,10 +268,9 @@ def state_bounds(connection: Connection, table: str, unit: Unit, time_column: st
     )
     if row and row[0]:
         return False
-    column, begin, end = sql.Identifier(time_column), sql.Literal(unit.begin), sql.Literal(unit.end)
     execute(connection, sql.SQL("ALTER TABLE {} DROP CONSTRAINT IF EXISTS tiering_bounds").format(identifier(table)))
-    statement = "ALTER TABLE {} ADD CONSTRAINT tiering_bounds CHECK ({} >= {} AND {} < {}) NOT VALID"
-    execute(connection, sql.SQL(statement).format(identifier(table), column, begin, column, end))
+    statement = "ALTER TABLE {} ADD CONSTRAINT tiering_bounds CHECK ({}) NOT VALID"
+    execute(connection, sql.SQL(statement).format(identifier(table), within(unit, time_column)))
     return True
 
 

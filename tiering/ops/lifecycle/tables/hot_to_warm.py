@@ -17,6 +17,7 @@ from tiering.stores.ledger.records import MoveRecord, UnitRecord
 from tiering.stores.postgres import copy as pgcopy
 from tiering.stores.postgres import partitions as tables
 from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS, identifier
+from tiering.stores.postgres.locks import lock_alone
 
 
 def seal(work: Work) -> MoveRecord:
@@ -56,6 +57,7 @@ def _fence(work: Work) -> tables.Partition | None:
     with work.stores.hot.transaction("seal", str(work.unit), lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
         partition = tables.find(connection, hot, work.unit)
         if partition:
+            lock_alone(connection, hot)
             tables.detach(connection, hot, partition.name)
             tables.drop_foreign_keys(connection, partition.name)
             tables.fence(connection, partition.name)

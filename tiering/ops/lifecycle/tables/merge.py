@@ -24,21 +24,23 @@ from tiering.stores.postgres import fingerprint as pghash
 from tiering.stores.postgres import partitions as tables
 from tiering.stores.postgres.adopt import adopt_rows
 from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS, Postgres, execute, fetch_one, identifier, names
+from tiering.stores.postgres.locks import lock_alone
 from tiering.stores.warm.rehydrate import forget_copy
 
 
 def seal(work: Work) -> MoveRecord:
     """Take the late rows that are there now into a sealed table of their own; later ones wait for the next time."""
     work.columns()  # before anything moves: what stored data cannot follow stays where it is
-    table = tables.hot_partition(work.unit)
+    table, sealed = tables.hot_partition(work.unit), tables.sealed_parent(work.dataset.name)
     with work.stores.hot.transaction("seal", str(work.unit), lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
         if not tables.exists(connection, table):
             tables.create_like(
                 connection, table, tables.hot_parent(work.dataset.name), work.unit, work.dataset.time_column
             )
+            lock_alone(connection, sealed)
             adopt_rows(connection, table, work.unit, work.dataset.time_column)
             tables.fence(connection, table)
-            tables.attach(connection, tables.sealed_parent(work.dataset.name), table, work.unit)
+            tables.attach(connection, sealed, table, work.unit)
         size = tables.size_bytes(connection, table)
     return work.advance_alone(State.SEALED, source=table, bytes_before=size)
 
