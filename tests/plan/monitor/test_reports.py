@@ -46,3 +46,10 @@ def test_what_two_clients_did_is_summed_up():
     assert found[Series("slow_query_count")] == 12
     assert 1.4 < found[Series("query_execution_time_p95", "hot PostgreSQL")] < 1.6
     assert not {"cache_hit_ratio", "error_rate"} & {series.name for series in sum_up([], 1000.0)}, "a share of nothing"
+
+
+def test_one_slow_query_of_a_quiet_hour_is_counted_and_is_no_percentile():
+    report = Report(times={"database warm PostgreSQL": {step_of(1.5): 1, step_of(0.01): 3}})
+    found = sum_up([(999.0, report)], 1000.0)
+    assert found[Series("slow_query_count")] == 1
+    assert Series("query_execution_time_p95", "warm PostgreSQL") not in found

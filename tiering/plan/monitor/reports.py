@@ -22,6 +22,8 @@ RATE_SECONDS, SHARE_SECONDS = 60, 300
 
 CACHED = ("hit", "cache", "stale")
 FAILED = ("timeout", "unavailable")
+QUERIES_MIN = 20
+"""Of fewer queries, the 95th percentile is the slowest one: a single one would wake somebody."""
 DATABASE = "database"
 """Begins the names of times that databases took; the others are paths of calls."""
 
@@ -99,7 +101,7 @@ def sum_up(reports: Iterable[tuple[float, Report]], now: float) -> dict[Series, 
     for name, steps in whole.times.items():
         slowest = quantile(steps, 0.95)
         is_query, of = name.startswith(DATABASE), name.removeprefix(DATABASE).strip()
-        if slowest is not None:
+        if slowest is not None and (not is_query or sum(steps.values()) >= QUERIES_MIN):
             found[Series("query_execution_time_p95" if is_query else "response_time_p95", of)] = slowest
     return found
 
