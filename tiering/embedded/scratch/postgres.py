@@ -53,7 +53,6 @@ SETTINGS = {
     "primary_conninfo": "",
     "primary_slot_name": "",
     "synchronous_standby_names": "",
-    "hot_standby": "off",  # else the primary's max_connections and the like would be asked for
     "max_worker_processes": "0",  # no job of an extension runs on a copy
     "max_logical_replication_workers": "0",
     "logging_collector": "off",
