@@ -127,12 +127,12 @@ def partitions(connection: Connection, parent: str, name: str = "", *, with_size
     """List a parent's partitions from the catalog, in order of time, the default one last; or only the one of a name.
 
     Bounds are read from the partition itself (true bounds), never from its name. Sizes take most of the time: the
-    server asks the disk for each file.
+    server asks the disk for each file. Without them it opens no table: pg_get_expr is given none.
     """
     size = "coalesce(pg_total_relation_size(c.oid), 0)" if with_sizes else "0"
     rows = fetch(
         connection,
-        f"""SELECT n.nspname || '.' || c.relname, pg_get_expr(c.relpartbound, c.oid),
+        f"""SELECT n.nspname || '.' || c.relname, pg_get_expr(c.relpartbound, 0),
                   greatest(c.reltuples, 0)::bigint, {size}
            FROM pg_inherits i JOIN pg_class c ON c.oid = i.inhrelid JOIN pg_namespace n ON n.oid = c.relnamespace
            WHERE i.inhparent = to_regclass(%s) {"AND i.inhrelid = to_regclass(%s)" if name else ""}""",
