@@ -18,7 +18,7 @@ from pydantic import SecretStr
 from redis.exceptions import RedisError
 
 from tests.ops.recovery.drill_world import DrillWorld
-from tiering.model.backup import LogRange, StoreName, lsn_number
+from tiering.model.backup import StoreName, encode_position
 from tiering.model.recovery import Incident
 from tiering.ops.backup.catalogue import Catalogue
 from tiering.ops.backup.chunks import place_of
@@ -134,27 +134,31 @@ def _middle(keys: list[str]) -> str:
     return keys[len(keys) // 2]
 
 
-def wal_missing(p: Planting) -> None:
-    """A stretch that the newest backup does not need itself, with log behind it, under whatever objects it is."""
+def _needed_log(p: Planting, store: StoreName) -> list[str]:
+    """Name all objects that hold one stretch after the newest backup, with log behind it.
+
+    Why all: during a merge a stretch is stored twice, and damage to the object that nobody needs is no defect.
+    """
     catalogue = Catalogue(vault_of(p.settings))
-    ends = max(lsn_number(entry.backup.ends) for entry in catalogue.entries(PG, "main"))
-    log = catalogue.logs(PG, "main")
-    later = sorted((one for one in log if lsn_number(one.begins) >= ends), key=lambda one: lsn_number(one.begins))[:-1]
-    lost = later[len(later) // 2]
-    p.drop(*(one.stored.name for one in log if _overlap(one, lost)))
+    backup_ends = max(encode_position(entry.backup.ends) for entry in catalogue.entries(store, "main"))
+    log = catalogue.logs(store, "main")
+    spans = {one.stored.name: (encode_position(one.begins), encode_position(one.ends)) for one in log}
+    first, last = spans[_middle([name for name, (begins, _) in spans.items() if begins >= backup_ends][:-1])]
+    return [name for name, (begins, ends) in spans.items() if begins < last and first < ends]
 
 
-def _overlap(one: LogRange, other: LogRange) -> bool:
-    return lsn_number(one.begins) < lsn_number(other.ends) and lsn_number(other.begins) < lsn_number(one.ends)
+def wal_missing(p: Planting) -> None:
+    p.drop(*_needed_log(p, PG))
 
 
 def wal_flipped(p: Planting) -> None:
-    p.flip(_middle(_log(p, PG)))
+    for key in _needed_log(p, PG):
+        p.flip(key)
 
 
 def wal_cut_short(p: Planting) -> None:
-    key = _middle(_log(p, PG))
-    p.put(key, p.body(key)[:-7])
+    for key in _needed_log(p, PG):
+        p.put(key, p.body(key)[:-7])
 
 
 def wal_all_lost(p: Planting) -> None:
@@ -292,11 +296,12 @@ def mongo_part_missing(p: Planting) -> None:
 
 
 def oplog_missing(p: Planting) -> None:
-    p.drop(_middle(_log(p, MONGO)))
+    p.drop(*_needed_log(p, MONGO))
 
 
 def oplog_flipped(p: Planting) -> None:
-    p.flip(_middle(_log(p, MONGO)))
+    for key in _needed_log(p, MONGO):
+        p.flip(key)
 
 
 def histories_differ(p: Planting) -> None:
