@@ -8,6 +8,7 @@ import contextlib
 import secrets
 from collections import Counter
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 
 import psycopg2
 import pytest
@@ -15,10 +16,12 @@ from pydantic import SecretStr
 
 import tiering.sql
 from tests.ops.world import NOW, World, days_ago, open_world
+from tests.wait import wait_until
 from tiering import errors
 from tiering.embedded import Stack
 from tiering.model import Transition, Unit
 from tiering.ops.lifecycle import install
+from tiering.ops.query.ask import query
 from tiering.settings import Settings
 from tiering.stores.opening import open_stores
 from tiering.stores.postgres import partitions as tables
@@ -294,6 +297,18 @@ def test_rows_that_change_their_table_are_news_to_nobody(followed: Stack, publis
         ask(settings, "DELETE FROM hot.market_bars WHERE symbol = 'S1'")
         assert heard(settings, name) == {"I": told, "D": 40}
         assert ask(settings, "SELECT count(*) FROM deleted") == [(40,)], "the trigger works as before"
+
+
+def test_a_query_finds_rows_that_leave_a_followed_late_partition_after_its_snapshot(followed: Stack) -> None:
+    settings = open_followed(followed, "f_asked", "TABLE hot.market_bars")
+    with open_world(settings) as world, ThreadPoolExecutor() as pool:
+        rows = world.insert_day(days_ago(30))
+        with world.stores.warm.transaction("hold up", "the query") as connection:
+            tables.lock(connection, "tiering.rehydrated", "ACCESS EXCLUSIVE")  # it is read before any row
+            answer = pool.submit(query, world.stores, "SELECT ts FROM market_bars")
+            wait_until(lambda: ask(settings, "SELECT pid FROM pg_locks WHERE NOT granted"))
+            assert install.prepare_units(world.stores, world.dataset, NOW)
+        assert answer.result().num_rows == rows
 
 
 def test_a_published_late_partition_keeps_its_rows(followed: Stack) -> None:

@@ -195,8 +195,7 @@ def _taken(connection: Connection, dataset: Dataset) -> list[tuple[datetime, dat
 def _create_unit(stores: Stores, dataset: Dataset, unit: Unit) -> None:
     table, parent = tables.hot_partition(unit), tables.hot_parent(dataset.name)
     with stores.hot.transaction("create", str(unit), lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
-        lock_alone(connection, parent)
-        tables.lock(connection, tables.late_partition(dataset.name), "ACCESS EXCLUSIVE")  # it may be used by its name
+        lock_alone(connection, parent, tables.late_partition(dataset.name))
         # The table first, the ledger second: a unit that another scheduler made and moved away since we looked
         # has left its name free, but then the ledger knows it. Its rows would be seen twice otherwise.
         if tables.exists(connection, table) or stores.ledger.unit(dataset.name, unit.begin):

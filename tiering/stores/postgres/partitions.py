@@ -95,6 +95,21 @@ def existing(connection: Connection, names: Sequence[str]) -> list[str]:
     return [by_quoted[quoted] for (quoted,) in fetch(connection, statement, (list(by_quoted),))]
 
 
+def demand_same_files(connection: Connection, names: Sequence[str]) -> None:
+    """Raise NotFound if a partition was written anew since the transaction's snapshot: to that, it may look empty.
+
+    A column's new type does that, and so do rows that leave a late partition with followers (adopt.py).
+    """
+    rewritten = fetch_one(
+        connection,
+        """SELECT t FROM unnest(%s::text[]) t JOIN pg_class c ON c.oid = to_regclass(t)
+           WHERE c.relispartition AND c.relfilenode <> pg_relation_filenode(c.oid)""",
+        ([regclass(name) for name in names],),
+    )
+    if rewritten:
+        raise errors.NotFound("read", rewritten[0], "it was written anew meanwhile", "Try again.")
+
+
 def comment_of(connection: Connection, table: str) -> str | None:
     """Return a relation's comment, None without one or without the relation."""
     row = fetch_one(connection, "SELECT obj_description(to_regclass(%s), 'pg_class')", (regclass(table),))

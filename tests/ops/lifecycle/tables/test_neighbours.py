@@ -90,13 +90,15 @@ def test_a_question_that_is_being_planned_while_late_rows_are_sealed(world):
     assert lifecycle.run_move(world.stores, move_id, NOW, "test").state is State.COMMITTED
 
 
-@pytest.mark.parametrize("has_partition", [False, True], ids=["create", "seal"])
-def test_an_open_reader_delays_the_move_and_no_writer(world, has_partition):
+@pytest.mark.parametrize(
+    ("has_partition", "read"), [(False, "live.market_bars"), (False, "hot.market_bars_late"), (True, "hot.market_bars")]
+)
+def test_an_open_reader_delays_the_move_and_no_writer(world, has_partition, read):
     world.insert_day(days_ago(0))
     if has_partition:
         install.prepare_units(world.stores, world.dataset, NOW)
     with ThreadPoolExecutor() as pool, closing(world.stores.hot.connect()) as reader:
-        fetch(reader, "SELECT count(*) FROM live.market_bars")
+        fetch(reader, f"SELECT count(*) FROM {read}")
         move = pool.submit(world.run, Transition.HOT_TO_WARM)
         wait_until(lambda: run(world, "LOCK TABLE hot.market_bars IN ROW EXCLUSIVE MODE NOWAIT") and move.done())
         with pytest.raises(errors.CommitConflict, match=f"pid {reader.get_backend_pid()}"):

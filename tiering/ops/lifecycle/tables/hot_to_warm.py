@@ -57,7 +57,7 @@ def _fence(work: Work) -> tables.Partition | None:
     with work.stores.hot.transaction("seal", str(work.unit), lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
         partition = tables.find(connection, hot, work.unit)
         if partition:
-            lock_alone(connection, hot)
+            lock_alone(connection, hot, partition.name, tables.late_partition(work.dataset.name))
             tables.detach(connection, hot, partition.name)
             tables.drop_foreign_keys(connection, partition.name)
             tables.fence(connection, partition.name)
