@@ -13,7 +13,9 @@ from tiering import errors
 from tiering.embedded import Stack
 from tiering.model import State, Tier, Transition
 from tiering.ops.fsck import fsck
+from tiering.ops.lifecycle import install
 from tiering.ops.lifecycle import moves as lifecycle
+from tiering.ops.query.ask import query
 from tiering.ops.sweep import sweep
 from tiering.plan.spans import add
 from tiering.stores.postgres import partitions as tables
@@ -161,3 +163,12 @@ def test_a_crash_between_packing_and_the_ledger_goes_on_from_there(world: World)
     assert [packed for _, packed in chunks(world)] == [True]
     assert [r.state for r in world.run(Transition.COMPRESS)] == [State.COMMITTED]
     assert world.rows() == rows
+
+
+def test_a_partition_that_was_made_before_its_rows_becomes_a_chunk_and_is_read(world: World) -> None:
+    install.prepare_units(world.stores, world.dataset, days_ago(30))
+    rows = world.insert_day(days_ago(30)) + world.insert_day(days_ago(0))
+    for transition in (Transition.HOT_TO_WARM, Transition.COMPRESS):
+        world.run(transition)
+        assert [is_packed for _, is_packed in chunks(world)] == [transition is Transition.COMPRESS]
+        assert query(world.stores, "SELECT ts FROM market_bars").num_rows == rows
