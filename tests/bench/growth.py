@@ -1,4 +1,4 @@
-"""What grows with a history: its days (40, 400 and 4,000, each a unit of a few bars), and the symbols of a day.
+"""What grows with a history: its days (up to ten years, each day a unit of a few bars), its backups, a day's symbols.
 
 In processor seconds of this process and of PostgreSQL together.
 """
@@ -7,8 +7,10 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
 from functools import partial
+from itertools import pairwise
 from pathlib import Path
 
 from tests.bench.ground import Ground, fill, lay_out, reach
@@ -16,18 +18,26 @@ from tests.bench.moves import bars
 from tests.bench.moves.compression import FIRST
 from tests.bench.rows import Group, Row, at_most
 from tests.bench.world import DATASET, DAY, NOW, begin, carry_out, opened
+from tests.plan.backup.test_wal import entry
 from tiering.embedded.progress import measure_work
 from tiering.model import Transition, Unit
+from tiering.model.backup import lsn_text
+from tiering.ops.backup.catalogue import Catalogue
 from tiering.ops.lifecycle import plans
 from tiering.ops.load.rows import load_file
 from tiering.ops.query.ask import query
 from tiering.plan.spans import unit_of
+from tiering.stores.opening import Stores
+from tiering.wiring.backup import gaps_of
+from tiering.wiring.vault import vault_of
 
 SIZES = (40, 400, 4_000)
+BACKUPS, RANGES_EACH, BACKUPS_BAR = (5, 50, 500), 100, 3.0
+READERS = 50
 SYMBOLS = ("600000", "000001", "300750")
 MOVED = 5
-BARS = {"load": 180.0, "query_symbol": 2.0, "query_count": 5.0, "plan": 3.0, "move": None}
-"""Processor seconds at the largest size; a move is judged by its growth."""
+BARS = {"load": 180.0, "query_symbol": 2.0, "query_count": 5.0, "plan": 3.0, "readers": 5.0, "move": None}
+"""Processor seconds at the largest size; of readers for each; a move is judged by its growth."""
 
 FLAT = 1.5
 
@@ -128,12 +138,50 @@ def measure_history(ground: Ground, days: int) -> dict[str, float]:
         }
         for kind, question in questions.items():
             found[kind] = cost(ground, partial(query, stores, f"SELECT {question}"))
+        found["readers"] = cost(ground, lambda: count_at_once(stores, days * len(SYMBOLS))) / READERS
         found["plan"] = cost(ground, lambda: plans.make(stores, [dataset], NOW))
         moves = begin(stores, dataset, Transition.HOT_TO_WARM, most=MOVED + 1)
         carry_out(stores, moves[:1])  # what is done once for all
         found["move"] = cost(ground, lambda: carry_out(stores, moves[1:])) / MOVED
     ground.drop(name)
     return found
+
+
+def count_at_once(stores: Stores, rows: int) -> None:
+    """Let many readers count the whole history at the same time; each has to find every row."""
+    with ThreadPoolExecutor(READERS) as pool:
+        question = f"SELECT count(*) AS n FROM {DATASET} WHERE ts < '{NOW:%Y-%m-%d}'"
+        counts = {answer["n"][0].as_py() for answer in pool.map(partial(query, stores), [question] * READERS)}
+    assert counts == {rows}, f"counted {counts} of {rows} rows"
+
+
+def run_backups(ground: Ground) -> Iterator[Row]:
+    """List the backups of a growing bucket and look for gaps in its log, as `tiering backups` does."""
+    settings = ground.create("growth_backups")
+    vault = vault_of(settings.model_copy(update={"backup_bucket": settings.lake_bucket}))
+    seconds = []
+    for before, count in pairwise((0, *BACKUPS)):
+        ground.say(f"{count:,} backups, {count * RANGES_EACH:,} ranges of log")
+        with ThreadPoolExecutor(4) as pool:
+            list(pool.map(partial(store_backup, Catalogue(vault)), range(before, count)))
+        seconds.append(cost(ground, partial(list_backups, Catalogue(vault), count)))
+    ground.drop("growth_backups")
+    note = f"processor seconds at {BACKUPS} backups: " + ", ".join(f"{one:.3g}" for one in seconds)
+    yield at_most("growth.backups_cpu_s", "s", seconds[-1], BACKUPS_BAR, note, seconds[-2], f"at {BACKUPS[-2]}")
+
+
+def store_backup(catalogue: Catalogue, number: int) -> None:
+    """Store the record of a backup without data, and the log up to the next one, a byte in each range."""
+    first = number * RANGES_EACH
+    backup = entry(f"b{number:04}", first, first + 1, hours=number).backup
+    catalogue.publish(backup)
+    for at in range(first, first + RANGES_EACH):
+        catalogue.put_log(backup.store, backup.source, backup.incarnation, 1, lsn_text(at), lsn_text(at + 1), b"x")
+
+
+def list_backups(catalogue: Catalogue, count: int) -> None:
+    entries = catalogue.entries()
+    assert (len(entries), gaps_of(catalogue, entries)) == (count, [])
 
 
 def write_history(file: Path, days: int) -> Path:
@@ -146,4 +194,8 @@ def write_history(file: Path, days: int) -> Path:
     return file
 
 
-GROUPS = (Group(tuple(f"growth.{name}_cpu_s" for name in BARS), run), Group(("growth.day_cpu_s",), run_day))
+GROUPS = (
+    Group(tuple(f"growth.{name}_cpu_s" for name in BARS), run),
+    Group(("growth.backups_cpu_s",), run_backups),
+    Group(("growth.day_cpu_s",), run_day),
+)
