@@ -26,6 +26,7 @@ from tiering.stores.parquet import radix as parquet_radix
 from tiering.stores.postgres.copy import decode as pgcopy_decode
 from tiering.stores.postgres.copy import encode as pgcopy_encode
 from tiering.stores.postgres.copy import hash_kernels as pghash_kernels
+from tiering.stores.postgres.copy import receive as pgcopy_receive
 from tiering.stores.postgres.server import base_backup as pg_base
 from tiering.stores.vault import cutting
 
@@ -39,20 +40,18 @@ def warm_up() -> float:
 
 
 _NUMBER, _BYTES, _LINE = types.int64, types.uint8[::1], types.int64[::1]
-
-
 _GRID, _STATES, _SHORT = types.int64[:, ::1], types.uint8[:, ::1], types.int16[::1]
 
 
 def warm_reading() -> None:
     """Compile what turns COPY's rows into columns."""
     i8, u1, line = _NUMBER, _BYTES, _LINE
-    rows = (i8, i8, i8, line, line, line, line, line, _GRID, _GRID, _STATES, u1, _GRID, types.uint64[::1])
+    rows = (line, line, line, line, line, _GRID, _GRID, _STATES, u1, _GRID, types.uint64[::1])
     _compile(
         (pgcopy_decode.decode_rows, rows),
         (pgcopy_decode.encode_words, (u1, line, line, u1, i8, types.int32[::1], types.int32[::1], u1, line, line)),
         (pgcopy_decode.gather_bytes, (u1, line, line, u1, i8, types.int32[::1], u1)),
-        (pgcopy_decode.release, (i8, i8)),
+        (pgcopy_receive.release, (line, i8)),
     )
 
 
@@ -63,7 +62,7 @@ def warm_writing() -> None:
     gathered = (types.uint8, types.int16, types.int32, types.int64)
     _compile(
         (pgcopy_encode.encode_rows, (line, line, _GRID, _GRID, _STATES, u1)),
-        (pgcopy_encode.fill_chunk, (i8, i8, i8, line, line, u1)),
+        (pgcopy_encode.fill_chunk, (line, line, u1)),
         (pghash_kernels.hash_rows, (line, line, line, flags, _GRID, _GRID, _STATES, line, hashes)),
         (parquet_radix.order_of, (line, i8)),
         (parquet_radix.recode, (short, u1, short, short, line)),
@@ -101,8 +100,7 @@ def warm_cutting() -> None:
 
 def warm_backup() -> None:
     """Compile what receives a base backup, or load it."""
-    number, numbers = types.int64, types.int64[::1]
-    pg_base.receive.compile((number, number, number, numbers, numbers, types.uint8[::1]))
+    _compile((pg_base.receive, (_LINE, _LINE, _BYTES)))
 
 
 PARTS = (warm_reading, warm_writing, warm_documents, warm_cutting, warm_backup)

@@ -73,15 +73,15 @@ def copy_memory(typing_context: Any, target: Any, source: Any, length: Any) -> A
 
 
 @intrinsic
-def call_get_copy_data(typing_context: Any, function: Any, connection: Any, buffer_out: Any) -> Any:
-    """Call `PQgetCopyData(connection, buffer_out, 0)` at address `function`."""
+def call_function(typing_context: Any, function: Any, first: Any, second: Any, third: Any) -> Any:
+    """Call `int function(void *, void * or long, int)` at an address: the shape of `PQgetCopyData` and of `poll`."""
 
     def generate(context: Any, builder: Any, signature: Any, args: Any) -> Any:
         i64, i32 = ir.IntType(64), ir.IntType(32)
         shape = ir.FunctionType(i32, [i64, i64, i32]).as_pointer()
-        return builder.call(builder.inttoptr(args[0], shape), [args[1], args[2], ir.Constant(i32, 0)])
+        return builder.call(builder.inttoptr(args[0], shape), [args[1], args[2], builder.trunc(args[3], i32)])
 
-    return types.int32(types.int64, types.int64, types.int64), generate
+    return types.int32(types.int64, types.int64, types.int64, types.int64), generate
 
 
 @intrinsic

@@ -10,8 +10,6 @@ import numpy as np
 
 from tiering.stores.native.compiled import compiled
 from tiering.stores.native.memory import (
-    call_free,
-    call_get_copy_data,
     copy_memory,
     load_be16,
     load_be32,
@@ -19,14 +17,15 @@ from tiering.stores.native.memory import (
     load_u8,
     load_u64,
 )
+from tiering.stores.postgres.copy.receive import MESSAGE, next_message, release
 
 # How a column's bytes become a value.
 WIRE_INT, WIRE_TIMESTAMP, WIRE_DATE, WIRE_DECIMAL, WIRE_WIDE, WIRE_BYTES = range(6)
 # Why decode_rows returned.
 FULL, ENDED, FAILED, MALFORMED, INEXACT = range(5)
 # Slots of its state vector.
-ROWS, BUFFER, LENGTH, POSITION, HEAP_USED, STARTED, SPECIALS, TRAILER, BYTES_IN = range(9)
-STATE_SIZE = 9
+ROWS, BUFFER, LENGTH, POSITION, HEAP_USED, STARTED, SPECIALS, TRAILER = range(8)
+STATE_SIZE = 8
 
 UNIX_TO_PG_MICROSECONDS = 946_684_800_000_000
 UNIX_TO_PG_DAYS = 10_957
@@ -193,9 +192,7 @@ def _decode_row(at, end, row, wire, scale, slot, values, extra, valid, heap, spe
 
 
 @compiled
-def decode_rows(
-    get, free, connection, buffer_out, state, wire, scale, slot, values, extra, valid, heap, special, limbs
-):
+def decode_rows(source, state, wire, scale, slot, values, extra, valid, heap, special, limbs):
     """Fetch and decode rows until the batch is full or the stream ends; the state vector carries on.
 
     A row that the heap has no room for stays pending: the caller takes the batch, or grows the heap.
@@ -203,13 +200,12 @@ def decode_rows(
     capacity = values.shape[1]
     while True:
         if state[BUFFER] == 0:
-            got = call_get_copy_data(get, connection, np.int64(buffer_out.ctypes.data))
+            got = next_message(source)
             if got < 0:
                 return ENDED if got == -1 else FAILED
-            state[BUFFER] = buffer_out[0]
+            state[BUFFER] = source[MESSAGE]
             state[LENGTH] = got
             state[POSITION] = 0
-            state[BYTES_IN] += got
         base = state[BUFFER]
         end = base + state[LENGTH]
         if state[STARTED] == 0:
@@ -241,7 +237,7 @@ def decode_rows(
                 return np.int64(-at)
             state[ROWS] += 1
             state[POSITION] = at - base
-        call_free(free, base)
+        release(source, base)
         state[BUFFER] = 0
 
 
@@ -325,9 +321,3 @@ def gather_bytes(heap, starts, lengths, valid, count, offsets, out):
             copy_memory(target + at, source + starts[row], lengths[row])
             at += lengths[row]
     offsets[count] = at
-
-
-@compiled
-def release(free, buffer):
-    """Free a row that libpq gave and nobody will decode."""
-    call_free(free, buffer)

@@ -7,14 +7,13 @@ import numpy as np
 
 from tiering.stores.native.compiled import allocating, compiled
 from tiering.stores.native.memory import (
-    call_free,
-    call_get_copy_data,
     copy_memory,
     store_be16,
     store_be32,
     store_be64,
     store_u8,
 )
+from tiering.stores.postgres.copy.receive import MESSAGE, next_message, release
 
 # How a value is written.
 PUT_1, PUT_2, PUT_4, PUT_8, PUT_NUMERIC, PUT_BYTES, PUT_JSONB = range(7)
@@ -157,7 +156,7 @@ def encode_rows(put, scale, values, extra, state, out):
 
 
 @compiled
-def fill_chunk(get, free, connection, buffer_out, state, chunk):
+def fill_chunk(source, state, chunk):
     """Copy messages of a COPY OUT stream into a chunk until one has no room.
 
     Returns:
@@ -166,14 +165,14 @@ def fill_chunk(get, free, connection, buffer_out, state, chunk):
     state[BYTES] = 0
     while True:
         if state[BUFFER] == 0:
-            got = call_get_copy_data(get, connection, np.int64(buffer_out.ctypes.data))
+            got = next_message(source)
             if got < 0:
                 return 0 if got == -1 else -1
-            state[BUFFER] = buffer_out[0]
+            state[BUFFER] = source[MESSAGE]
             state[LENGTH] = got
         if state[BYTES] + state[LENGTH] > chunk.size:
             return 1
         copy_memory(np.int64(chunk.ctypes.data) + state[BYTES], state[BUFFER], state[LENGTH])
         state[BYTES] += state[LENGTH]
-        call_free(free, state[BUFFER])
+        release(source, state[BUFFER])
         state[BUFFER] = 0

@@ -12,7 +12,9 @@ import ctypes
 import select
 from collections.abc import Iterator
 from contextlib import contextmanager
+from typing import Any
 
+import numpy as np
 import psycopg2
 import psycopg2._psycopg
 from psycopg2 import sql
@@ -20,6 +22,7 @@ from psycopg2.extensions import connection as Connection
 
 from tiering.errors import StoreUnavailable, TieringError
 from tiering.stores.postgres.connection import SESSION, family_of, mapped
+from tiering.stores.postgres.copy import receive
 
 _OF_TEXT = ("client_encoding", "TimeZone", "DateStyle", "IntervalStyle", "extra_float_digits", "bytea_output")
 """Settings of our sessions that the text form of values depends on."""
@@ -51,8 +54,7 @@ _error_message = _function("PQerrorMessage", _text, _pointer)
 _put_copy_data = _function("PQputCopyData", _int, _pointer, _pointer, _int)
 _put_copy_end = _function("PQputCopyEnd", _int, _pointer, _text)
 
-GET_COPY_DATA: int = ctypes.cast(_lib.PQgetCopyData, _pointer).value or 0
-FREE: int = ctypes.cast(_lib.PQfreemem, _pointer).value or 0
+_CALLED = {receive.GET: _lib.PQgetCopyData, receive.FREE: _lib.PQfreemem, receive.POLL: ctypes.CDLL(None).poll}
 
 
 class CopyStream:
@@ -67,6 +69,14 @@ class CopyStream:
         self.operation = operation
         self.subject = subject
         self.is_done = False
+
+    def source(self) -> Any:
+        """Describe the stream for the kernels of `receive.py`."""
+        slots = np.zeros(receive.SOURCE_SIZE, np.int64)
+        for slot, function in _CALLED.items():
+            slots[slot] = ctypes.cast(function, _pointer).value
+        slots[receive.CONNECTION], slots[receive.WATCHED] = self.address, self.socket | select.POLLIN << 32
+        return slots
 
     def start(self, statement: str, is_out: bool) -> None:
         """Send the COPY statement, and wait until the server begins. Ctrl-C ends that.

@@ -23,7 +23,8 @@ from tiering.stores.arrow.exact import exact_json, exact_text
 from tiering.stores.arrow.types import DECIMAL64_DIGITS_MAX, batch_schema, batch_type
 from tiering.stores.postgres.connection import mapped
 from tiering.stores.postgres.copy import decode as kernel
-from tiering.stores.postgres.copy.libpq import FREE, GET_COPY_DATA, CopyStream, copying
+from tiering.stores.postgres.copy.libpq import CopyStream, copying
+from tiering.stores.postgres.copy.receive import release
 
 ROWS_PER_BATCH = 32_768
 DICTIONARY_WORDS_MAX = 1 << 15
@@ -259,11 +260,11 @@ class _Decoder:
 
     def batches(self) -> Iterator[pa.RecordBatch]:
         """Decode to the end of the stream, then check that it was whole."""
-        pointer, limbs = np.zeros(1, np.int64), np.zeros(4, np.uint64)
+        source, limbs = self.stream.source(), np.zeros(4, np.uint64)
         try:
             while True:
                 reason = kernel.decode_rows(
-                    GET_COPY_DATA, FREE, self.stream.address, pointer, self.state, self.wire, self.scale, self.slot,
+                    source, self.state, self.wire, self.scale, self.slot,
                     self.values, self.extra, self.valid, self.heap, self.special, limbs,
                 )  # fmt: skip
                 if reason in (kernel.FAILED, kernel.MALFORMED, kernel.INEXACT):
@@ -277,7 +278,7 @@ class _Decoder:
                     break
         finally:
             if self.state[kernel.BUFFER]:
-                kernel.release(FREE, int(self.state[kernel.BUFFER]))
+                release(source, int(self.state[kernel.BUFFER]))
                 self.state[kernel.BUFFER] = 0
         self._check_end()
 

@@ -18,10 +18,10 @@ from tiering.errors import CorruptCopy
 from tiering.model import Column, Kind
 from tiering.stores.postgres.connection import mapped, names
 from tiering.stores.postgres.copy import encode as kernel
-from tiering.stores.postgres.copy.decode import release
-from tiering.stores.postgres.copy.libpq import FREE, GET_COPY_DATA, CopyStream, copying
+from tiering.stores.postgres.copy.libpq import CopyStream, copying
 from tiering.stores.postgres.copy.matrix import Matrix
 from tiering.stores.postgres.copy.read import Relation, identify
+from tiering.stores.postgres.copy.receive import release
 
 _HEADER = b"PGCOPY\n\xff\r\n\0" + bytes(8)
 _TRAILER = b"\xff\xff"
@@ -248,12 +248,12 @@ class _Chunks:
         self._thread.join()
 
     def _fetch(self) -> None:
-        state, pointer = np.zeros(3, np.int64), np.zeros(1, np.int64)
+        state, source = np.zeros(3, np.int64), self._tap.source()
         try:
             while (chunk := self._free.get()) is not None:
                 if state[kernel.LENGTH] > chunk.size:
                     chunk = np.empty(int(state[kernel.LENGTH]), np.uint8)
-                outcome = kernel.fill_chunk(GET_COPY_DATA, FREE, self._tap.address, pointer, state, chunk)
+                outcome = kernel.fill_chunk(source, state, chunk)
                 if outcome < 0:
                     raise self._tap.error(None)
                 if state[kernel.BYTES]:
@@ -267,4 +267,4 @@ class _Chunks:
             self._full.put(exc)
         finally:
             if state[kernel.BUFFER]:
-                release(FREE, int(state[kernel.BUFFER]))
+                release(source, int(state[kernel.BUFFER]))

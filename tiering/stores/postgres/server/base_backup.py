@@ -25,9 +25,9 @@ from pydantic import SecretStr
 
 from tiering.errors import CorruptCopy, PermanentError
 from tiering.stores.native.compiled import compiled
-from tiering.stores.native.memory import call_free, call_get_copy_data, copy_memory, load_u8
-from tiering.stores.postgres.copy.decode import release
-from tiering.stores.postgres.copy.libpq import FREE, GET_COPY_DATA, CopyStream
+from tiering.stores.native.memory import copy_memory, load_u8
+from tiering.stores.postgres.copy.libpq import CopyStream
+from tiering.stores.postgres.copy.receive import MESSAGE, next_message, release
 from tiering.stores.postgres.server.wal import connect_replication
 
 _BUFFER, _AT, _LENGTH, _KIND = range(4)
@@ -41,7 +41,7 @@ class BaseBackup(io.RawIOBase):
     def __init__(self, connection: Any, copy: CopyStream) -> None:
         super().__init__()
         self._connection, self._copy, self._in_use = connection, copy, threading.Lock()
-        self._state, self._pointer = np.zeros(4, np.int64), np.zeros(1, np.int64)
+        self._state, self._source = np.zeros(4, np.int64), copy.source()
         self._receive(memoryview(bytearray()))
         self._enter(_ARCHIVE)
 
@@ -76,7 +76,7 @@ class BaseBackup(io.RawIOBase):
                 wire.shutdown(socket.SHUT_RDWR)
             self._in_use.acquire()
         if self._state[_BUFFER]:
-            release(FREE, int(self._state[_BUFFER]))
+            release(self._source, int(self._state[_BUFFER]))
             self._state[_BUFFER] = 0
         super().close()
         self._in_use.release()
@@ -86,7 +86,7 @@ class BaseBackup(io.RawIOBase):
         with self._in_use:
             if self.closed:
                 raise ValueError("read of a closed backup")
-            done = receive(GET_COPY_DATA, FREE, self._copy.address, self._pointer, self._state, view)
+            done = receive(self._source, self._state, view)
             if self._state[_KIND] == _FAILED:
                 raise self._copy.error(None)
             if self._state[_KIND] == _ENDED:
@@ -160,7 +160,7 @@ def _upload(copy: CopyStream, manifest: bytes) -> None:
 
 
 @compiled
-def receive(get, free, connection, buffer_out, state, target):
+def receive(source, state, target):
     """Fill `target` with the contents of data messages, up to the first message of another kind, which is taken.
 
     `state` says which kind that was; _DATA while there is more.
@@ -168,12 +168,12 @@ def receive(get, free, connection, buffer_out, state, target):
     done = 0
     while True:
         if state[_BUFFER] == 0:
-            got = call_get_copy_data(get, connection, np.int64(buffer_out.ctypes.data))
+            got = next_message(source)
             if got < 0:
                 state[_KIND] = got
                 return done
-            state[_BUFFER], state[_AT], state[_LENGTH] = buffer_out[0], 1, got
-            state[_KIND] = load_u8(buffer_out[0])
+            state[_BUFFER], state[_AT], state[_LENGTH] = source[MESSAGE], 1, got
+            state[_KIND] = load_u8(source[MESSAGE])
         if state[_KIND] == _DATA:
             size = min(target.size - done, state[_LENGTH] - state[_AT])
             copy_memory(np.int64(target.ctypes.data) + done, state[_BUFFER] + state[_AT], size)
@@ -181,7 +181,7 @@ def receive(get, free, connection, buffer_out, state, target):
             state[_AT] += size
             if state[_AT] < state[_LENGTH]:
                 return done
-        call_free(free, state[_BUFFER])
+        release(source, state[_BUFFER])
         state[_BUFFER] = 0
         if state[_KIND] == _PROGRESS:  # comes every second, in between
             state[_KIND] = _DATA
