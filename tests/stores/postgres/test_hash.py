@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 import uuid
+from contextlib import closing
 from datetime import UTC, date, datetime
 from decimal import Decimal
 from pathlib import Path
@@ -20,7 +21,13 @@ from tiering.model import Column, Fingerprint
 from tiering.settings import Settings
 from tiering.stores.arrow.types import arrow_schema
 from tiering.stores.postgres.copy import prepare_session, read_batches, write_rows
-from tiering.stores.postgres.fingerprint import fingerprint_batches, fingerprint_query, parse_fingerprint
+from tiering.stores.postgres.fingerprint import (
+    fingerprint_batches,
+    fingerprint_query,
+    hash_sums,
+    parse_fingerprint,
+    without_counts,
+)
 
 
 @pytest.fixture
@@ -34,6 +41,12 @@ def fingerprint_of_table(url: str, table: str, columns: tuple[Column, ...], key:
     with connection, connection.cursor() as cursor:
         cursor.execute(fingerprint_query(table, columns, key))
         return parse_fingerprint(cursor.fetchone() or (), columns, key)
+
+
+def sums_of_table(url, table, columns, key, unsigned=()):
+    with closing(connect(url)) as connection:
+        prepare_session(connection)
+        return hash_sums(connection, table, columns, key, unsigned)
 
 
 def text() -> st.SearchStrategy[str]:
@@ -87,6 +100,7 @@ def test_our_hashes_are_postgresql_s(pg_url: str, rows: list[tuple[object, ...]]
         theirs = fingerprint_of_table(pg_url, "random", columns, key)
         ours = fingerprint_batches([batch], columns, key)
         assert theirs.differences(ours) == []
+        assert sums_of_table(pg_url, "random", columns, key) == without_counts(ours)
     again = fingerprint_batches(read_batches(connect(pg_url), "random", columns), columns, ("k",))
     assert again.differences(fingerprint_batches([batch], columns, ("k",))) == []
 
@@ -138,6 +152,47 @@ def test_one_flipped_value_is_caught_and_named(pg_url: str, column: str, change:
     found = before.differences(fingerprint_of_table(pg_url, "bars", columns, BARS_KEY))
     assert len(found) == 1
     assert found[0].startswith(f"column {column}:")
+
+
+PLANTED = {
+    "boolean": ("true", "false"),
+    "smallint": ("0", "1", "-1"),
+    "integer": ("0", "1", "-1"),
+    "bigint": ("0", "1", "-1", "17179869184", "-9223372036854775808"),
+    "numeric(18, 8)": ("0", "1", "-1", "10000", "0.00000001", "-0.00000001", "NaN"),
+    "numeric(38, 38)": ("0", "1e-38", "-1e-38", "1e-36", "-1e-36", "NaN"),
+    "numeric": ("0", "0.0", "1", "-1", "-1e-44", "NaN", "Infinity"),
+    "real": ("0", "-0", "1", "NaN", "Infinity"),
+    "double precision": ("0", "-0", "1", "NaN", "-Infinity"),
+    "text": ("", "a", "A", "a "),
+    "bytea": ("", r"\x00", r"\x0000"),
+    "uuid": (str(uuid.UUID(int=0)), str(uuid.UUID(int=1))),
+    "jsonb": ("null", "{}", "[]"),
+    "date": ("2000-01-01", "2000-01-02", "infinity", "-infinity"),
+    "timestamp": ("2000-01-01", "2000-01-01 00:00:00.000001", "infinity", "-infinity"),
+    "timestamptz": ("2000-01-01Z", "2000-01-01 00:00+08", "4714-11-24 00:00Z BC", "294276-12-31 23:59Z", "infinity"),
+}
+
+
+@pytest.mark.parametrize("kind", PLANTED)
+def test_the_sums_alone_tell_every_value_from_every_other(pg_url, kind):
+    """Each value as the source beside each as the copy, NULL among them, with and without negative ones expected."""
+    run(pg_url, f"CREATE TABLE one (k integer PRIMARY KEY, v {kind})", "INSERT INTO one VALUES (1), (2)")
+    columns, copies, sources, unsigned = describe(pg_url, "one"), {}, {}, {}
+    for value in ("NULL", *(f"'{text}'" for text in PLANTED[kind])):
+        run(pg_url, f"UPDATE one SET v = {value} WHERE k = 2")
+        with closing(connect(pg_url)) as connection:
+            copies[value] = without_counts(
+                fingerprint_batches(read_batches(connection, "one", columns), columns, ("k",))
+            )
+        sources[value] = sums_of_table(pg_url, "one", columns, ("k",))
+        unsigned[value] = sums_of_table(pg_url, "one", columns, ("k",), {"v"})
+    for value in copies:
+        assert [other for other, copy in copies.items() if copy == sources[value]] == [value]
+        is_unexpected = kind.startswith("numeric(") and value.startswith("'-")
+        assert [other for other, copy in copies.items() if copy == unsigned[value]] == (
+            [] if is_unexpected else [value]
+        )
 
 
 def test_values_swapped_between_two_rows_are_caught(pg_url: str) -> None:

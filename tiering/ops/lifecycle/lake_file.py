@@ -10,6 +10,7 @@ from __future__ import annotations
 import hashlib
 import tempfile
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager, suppress
 from dataclasses import replace
 from typing import IO, Any
@@ -21,6 +22,7 @@ from psycopg2.extensions import connection as Connection
 from tiering import errors
 from tiering.model import Column, Fingerprint, State, StorageClass, Tier
 from tiering.ops.lifecycle.work import Work, both, compared_columns, fingerprint_of, made_at, prove_copy
+from tiering.plan.lifecycle.checkpoints import unsigned_columns
 from tiering.plan.lifecycle.lake_names import lake_key
 from tiering.plan.spans import due
 from tiering.stores.lake.compact import change_files
@@ -71,10 +73,11 @@ def write_batches(
     makes the copy that COPIED then finds made.
     """
     stores, dataset, unit = work.stores, work.dataset, work.unit
-    stores.lake.ensure_table(dataset.name, columns, dataset.unit, dataset.time_column)
     # An unlinked file: the kernel frees it whatever happens to this process.
-    with tempfile.TemporaryFile(dir=stores.scratch_dir) as file:
+    with tempfile.TemporaryFile(dir=stores.scratch_dir) as file, ThreadPoolExecutor(1) as beside:
+        table = beside.submit(stores.lake.ensure_table, dataset.name, columns, dataset.unit, dataset.time_column)
         written = parquet.write_parquet(batches, columns, dataset.sort or dataset.key, file, scratch=stores.scratch_dir)
+        table.result()
         key = lake_key(unit, dataset.unit, written.sha256)
         location = stores.location(key)
         work = work.at(work.advance_alone(State.SEALED, target=location))
@@ -129,10 +132,17 @@ def verify_object(work: Work, relation: sql.Composable, columns: tuple[Column, .
         with fetched(work.stores, written_unit(work)) as file:
             return pghash.fingerprint_batches(parquet.read_parquet_batches(file, compared), compared, work.dataset.key)
 
-    source: Fingerprint
-    source, copied = both(lambda: fingerprint_of(work.stores.warm, relation, work.dataset, columns, subject), read_back)
+    def ask_source() -> Fingerprint:
+        with work.stores.warm.transaction("fingerprint", subject, read_only=True) as connection:
+            return pghash.hash_sums(connection, relation, compared, work.dataset.key, unsigned_columns(work.dataset))
+
+    whole: Fingerprint
+    source, whole = both(ask_source, read_back)
+    copied = pghash.without_counts(whole)
+    if source != copied:  # a difference, to be named; or negative values that somebody let pass
+        source, copied = fingerprint_of(work.stores.warm, relation, work.dataset, columns, subject), whole
     prove_copy(subject, source, copied, work.record.bytes_after)
-    return source
+    return whole
 
 
 def written_unit(work: Work) -> UnitRecord:

@@ -131,6 +131,12 @@ def rules_of(dataset: Dataset) -> tuple[Rule, ...]:
     )
 
 
+def unsigned_columns(dataset: Dataset) -> frozenset[str]:
+    """Name the columns in which a unit that has passed its checkpoint has no negative value."""
+    rules = (rule for rule in rules_of(dataset) if rule.must in (Must.POSITIVE, Must.NON_NEGATIVE, Must.SHARE))
+    return frozenset(name for rule in rules for name in rule.columns)
+
+
 COMPARED_ROWS_MIN = 100
 """Below this a count says little: the first rows of a new dataset, a monthly series."""
 

@@ -4,13 +4,15 @@ Each value is hashed with the hash of its row's key as seed, and summed modulo 2
 rows does not matter, values swapped between rows do. Key columns all carry the sum of the key hashes.
 
 PostgreSQL's numeric hash ignores the sign and gives back the seed for NaN; its float hash makes -0 and 0 equal.
-So a negative numeric is hashed with the seed inverted, and floats by the bits they are sent in.
+So a negative numeric is hashed with the seed inverted, and floats by the bits they are sent in. Of a bigint or a
+timestamp it hashes the two halves joined by XOR: the same bits flipped in both are not seen.
 Source: the functions named here exist in PostgreSQL 14 and later.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
+from dataclasses import replace
 from typing import Any
 
 import numpy as np
@@ -20,7 +22,7 @@ from psycopg2.extensions import connection as Connection
 
 from tiering.errors import SchemaMismatch
 from tiering.model import Column, ColumnPrint, Fingerprint, Kind
-from tiering.stores.postgres.connection import fetch_one
+from tiering.stores.postgres.connection import fetch_one, names
 from tiering.stores.postgres.copy import hash_kernels as kernel
 from tiering.stores.postgres.copy.matrix import Matrix
 from tiering.stores.postgres.copy.read import Relation, identify
@@ -41,10 +43,12 @@ _SQL: dict[Kind, str] = {
     Kind.BYTES: "CASE WHEN {c} IS NOT NULL THEN hash_record_extended(ROW({c}), {k}) END",
     Kind.DATE: "CASE WHEN {c} IS NOT NULL THEN hash_record_extended(ROW({c}), {k}) END",
     Kind.TIMESTAMP: "timestamp_hash_extended({c}, {k})",
-    Kind.TIMESTAMPTZ: "timestamp_hash_extended({c}::timestamp, {k})",
+    # An offset is added, where a cast would look into the calendar: a third of the time.
+    Kind.TIMESTAMPTZ: "timestamp_hash_extended({c} AT TIME ZONE INTERVAL '0', {k})",
     Kind.UUID: "uuid_hash_extended({c}, {k})",
 }
-
+_UNSIGNED = "hash_numeric_extended(numeric_larger({c}, -1e-44), {k})"
+"""A decimal's hash, if it is not negative; else that of a number which has more places than any column of a copy."""
 
 _KERNEL: dict[Kind, int] = {
     **dict.fromkeys((Kind.BOOL, Kind.INT2, Kind.INT4, Kind.DATE), kernel.HASH_INT4),
@@ -64,26 +68,30 @@ def fingerprint_query(relation: Relation, columns: Sequence[Column], key: Sequen
         columns: those to compare, the key's among them.
         key: names of the columns that identify a row.
 
-
     Raises:
         SchemaMismatch: a key column is not among `columns`.
     """
-    keys = _key_columns(columns, key)
-    seeds: sql.Composable = sql.SQL("0")
-    for column in keys:
-        hashed = _hash_sql(column, seeds)
-        seeds = sql.SQL("COALESCE({}, {})").format(hashed, seeds) if column.nullable else hashed
-    names = [sql.Identifier(c.name) for c in columns]
-    prints: list[sql.Composable] = [sql.SQL("count(*)"), sql.SQL("sum(_seed)")]
+    prints: list[sql.Composable] = []
     for column in (c for c in columns if c.name not in key):
-        value = sql.Identifier(column.name)
-        prints += [sql.SQL("count({})").format(value), sql.SQL("sum({})").format(_hash_sql(column, sql.SQL("_seed")))]
-    prints += [sql.SQL("count({})").format(sql.Identifier(c.name)) for c in keys if c.nullable]
+        prints += [_count(column), _sum(_SQL[column.kind], column)]
+    return _scan(relation, columns, key, [*prints, *(_count(c) for c in _key_columns(columns, key) if c.nullable)])
 
+
+def _scan(
+    relation: Relation, columns: Sequence[Column], key: Sequence[str], aggregates: Sequence[sql.Composable]
+) -> sql.Composed:
+    """Make the query for the number of rows, the sum of their keys' hashes, and aggregates that take these as seeds."""
+    seeds: sql.Composable = sql.SQL("0")
+    for column in _key_columns(columns, key):
+        hashed = sql.SQL(_SQL[column.kind]).format(c=sql.Identifier(column.name), k=seeds)
+        seeds = sql.SQL("COALESCE({}, {})").format(hashed, seeds) if column.nullable else hashed
     # The volatile (but parallel-safe) call keeps the planner from pulling the subselect up, which would
-    # compute the seed again for every column; OFFSET 0 would too, but forbids a parallel scan.
-    return sql.SQL("SELECT {} FROM (SELECT {}, {} AS _seed, pg_is_in_recovery() FROM {}) AS rows").format(
-        sql.SQL(", ").join(prints), sql.SQL(", ").join(names), seeds, identify(relation)
+    # compute the seed again for every column; OFFSET 0 would too, but forbids a parallel scan. It is never made.
+    return sql.SQL("SELECT {} FROM (SELECT {}, {} AS _seed, false AND pg_is_in_recovery() FROM {}) AS rows").format(
+        sql.SQL(", ").join([sql.SQL("count(*), sum(_seed)"), *aggregates]),
+        names([c.name for c in columns]),
+        seeds,
+        identify(relation),
     )
 
 
@@ -106,6 +114,29 @@ def fingerprint(
     row = fetch_one(connection, fingerprint_query(relation, columns, key))
     assert row is not None, "an aggregate gives one row"
     return parse_fingerprint(row, columns, key)
+
+
+def hash_sums(
+    connection: Connection, relation: Relation, columns: Sequence[Column], key: Sequence[str], unsigned: Collection[str]
+) -> Fingerprint:
+    """Ask PostgreSQL for what proves a copy equal, in two thirds of the time: compare it with `without_counts` of that.
+
+    Values are not counted: one that turns NULL, or stops being so, changes its column's sum. Of the columns `unsigned`
+    no negative value is expected; with one, the sum is that of no copy. So what is equal here is equal, and where
+    anything differs `fingerprint` has the last word.
+    """
+    others = [column for column in columns if column.name not in key]
+    sums = [_sum(_UNSIGNED if c.kind is Kind.DECIMAL and c.name in unsigned else _SQL[c.kind], c) for c in others]
+    row = fetch_one(connection, _scan(relation, columns, key, sums))
+    assert row is not None, "an aggregate gives one row"
+    row_count, key_sum, *other_sums = (int(cell or 0) for cell in row)
+    by_name = {column.name: total for column, total in zip(others, other_sums, strict=True)}
+    return Fingerprint(row_count, tuple(_print(c.name, 0, by_name.get(c.name, key_sum)) for c in columns))
+
+
+def without_counts(whole: Fingerprint) -> Fingerprint:
+    """Keep of a fingerprint what `hash_sums` gives."""
+    return replace(whole, columns=tuple(replace(column, value_count=0) for column in whole.columns))
 
 
 def fingerprint_batches(
@@ -141,8 +172,12 @@ def _key_columns(columns: Sequence[Column], key: Sequence[str]) -> list[Column]:
     return [by_name[name] for name in key]
 
 
-def _hash_sql(column: Column, seed: sql.Composable) -> sql.Composable:
-    return sql.SQL(_SQL[column.kind]).format(c=sql.Identifier(column.name), k=seed)
+def _count(column: Column) -> sql.Composable:
+    return sql.SQL("count({})").format(sql.Identifier(column.name))
+
+
+def _sum(hashed: str, column: Column) -> sql.Composable:
+    return sql.SQL(f"sum({hashed})").format(c=sql.Identifier(column.name), k=sql.SQL("_seed"))
 
 
 def _print(name: str, count: int, hash_sum: int) -> ColumnPrint:

@@ -178,8 +178,9 @@ def test_the_checkpoint_makes_the_copy_that_counts(world: World) -> None:
     assert world.rows() == rows
 
 
-def test_a_bad_unit_is_not_stored_until_somebody_says_so(world: World) -> None:
-    spoil(world, "low = high + 1")
+@pytest.mark.parametrize("change", ["low = high + 1", "low = -low"])
+def test_a_bad_unit_is_not_stored_until_somebody_says_so(world: World, change: str) -> None:
+    spoil(world, change)
     rows, move_id = world.rows(), seal(world)
     record, report = lifecycle.check(world.stores, move_id, world.now, "test")
     assert record.state is State.QUARANTINED
@@ -197,6 +198,7 @@ def test_a_bad_unit_is_not_stored_until_somebody_says_so(world: World) -> None:
         ("low = low - 0.00000001", "low"),
         ("volume = volume + 1", "volume"),
         ("close = NULL", "close"),
+        ("close = -close", "close"),
         ("source = 'tesu'", "market"),
     ],
 )
