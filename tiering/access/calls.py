@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 import time
-from collections import Counter
-from collections.abc import Iterator
-from contextlib import contextmanager
+from collections import Counter, defaultdict
+from functools import cache
 
 from tiering import errors
 from tiering.access.metrics import Metrics
@@ -20,26 +19,24 @@ class Calls:
         self._metrics = metrics
         self._reads: dict[str, int] = {}
         self._errors: Counter[str] = Counter()
-        self._times: dict[str, Counter[int]] = {}
+        self._times: defaultdict[str, Counter[int]] = defaultdict(Counter)
+        self._histogram_of = cache(metrics.seconds.labels)
 
-    @contextmanager
-    def timed(self, path: str) -> Iterator[None]:
-        """Time a call, and count it where a store or the time fails it."""
-        began = time.perf_counter()
-        try:
-            yield
-        except errors.TransientError:
+    def timed(self, path: str) -> _TimedCall:
+        """Time the call in a `with` block, and count it where a store or the time fails it."""
+        return _TimedCall(self, path)
+
+    def note_call(self, path: str, seconds: float, problem: BaseException | None) -> None:
+        """Count a call that has ended."""
+        if isinstance(problem, errors.TransientError):
             self._errors[path] += 1
             self._metrics.errors.labels(path).inc()
-            raise
-        finally:
-            seconds = time.perf_counter() - began
-            self._metrics.seconds.labels(path).observe(seconds)
-            self.note(path, seconds)
+        self._histogram_of(path).observe(seconds)
+        self.note(path, seconds)
 
     def note(self, name: str, seconds: float) -> None:
         """Count how long something took."""
-        self._times.setdefault(name, Counter())[step_of(seconds)] += 1
+        self._times[name][step_of(seconds)] += 1
 
     def note_query(self, database: str, seconds: float) -> None:
         """Count how long a database took, its connection included."""
@@ -54,6 +51,21 @@ class Calls:
                     reads[sample.labels["outcome"]] += int(sample.value)
         new = {outcome: count - self._reads.get(outcome, 0) for outcome, count in reads.items()}
         self._reads = dict(reads)
-        report = Report({name: count for name, count in new.items() if count}, self._errors, self._times)
-        self._errors, self._times = Counter(), {}
+        report = Report({name: count for name, count in new.items() if count}, self._errors, dict(self._times))
+        self._errors, self._times = Counter(), defaultdict(Counter)
         return report if report.reads or report.times else None
+
+
+class _TimedCall:
+    """One call. Not a generator's context manager: writers of single rows come by the ten thousand a second."""
+
+    __slots__ = ("_began", "_calls", "_path")
+
+    def __init__(self, calls: Calls, path: str) -> None:
+        self._calls, self._path = calls, path
+
+    def __enter__(self) -> None:
+        self._began = time.perf_counter()
+
+    def __exit__(self, kind: object, problem: BaseException | None, trace: object) -> None:
+        self._calls.note_call(self._path, time.perf_counter() - self._began, problem)

@@ -6,6 +6,7 @@ from bisect import bisect_right
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
+from functools import cached_property
 from operator import itemgetter
 from typing import Any
 
@@ -28,7 +29,7 @@ _UNITS = """SELECT dataset, begin_at, end_at, tier, generation, storage_class FR
             WHERE tier <> 'expired' ORDER BY dataset, begin_at"""
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Shape:
     """A table as its catalog has it.
 
@@ -39,7 +40,7 @@ class Shape:
     columns: tuple[tuple[str, str], ...]
     key: tuple[str, ...]
 
-    @property
+    @cached_property
     def names(self) -> tuple[str, ...]:
         """The names of the columns."""
         return tuple(name for name, _ in self.columns)

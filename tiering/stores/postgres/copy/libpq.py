@@ -74,7 +74,7 @@ class CopyStream:
         """Describe the stream for the kernels of `receive.py`."""
         slots = np.zeros(receive.SOURCE_SIZE, np.int64)
         for slot, function in _CALLED.items():
-            slots[slot] = ctypes.cast(function, _pointer).value
+            slots[slot] = ctypes.cast(function, _pointer).value or 0
         slots[receive.CONNECTION], slots[receive.WATCHED] = self.address, self.socket | select.POLLIN << 32
         return slots
 
