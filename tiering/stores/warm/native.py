@@ -199,11 +199,10 @@ def unpacked(table: str, dataset: Dataset, columns: Sequence[Column]) -> sql.Com
         for c in columns
     ]
     aliased = [sql.SQL("{} AS {}").format(o, sql.Identifier(c.name)) for o, c in zip(out, columns, strict=True)]
-    return sql.SQL("SELECT {} FROM {} p CROSS JOIN LATERAL unnest({}) AS u({})").format(
-        sql.SQL(", ").join(aliased),
-        identifier(table),
-        names([c.name for c in packed], "p"),
-        names([c.name for c in packed]),
+    # In a SELECT's list the arrays are walked in step; in its FROM each is stored row by row first, in twice the time.
+    walked = [sql.SQL("unnest(p.{0}) AS {0}").format(sql.Identifier(c.name)) for c in packed]
+    return sql.SQL("SELECT {} FROM {} p CROSS JOIN LATERAL (SELECT {}) AS u").format(
+        sql.SQL(", ").join(aliased), identifier(table), sql.SQL(", ").join(walked)
     )
 
 
