@@ -267,7 +267,7 @@ async def _behind(access: Access, bare: Bare, slices: int) -> list[Row]:
         return BEHIND_ROWS / (time.perf_counter() - began)
 
     by_row, by_copies = [], []
-    for place in range(max(3, slices // 2) + 1):
+    for place in range(slices + 1):
         pair = await singly(), await one_by_one()
         other = await by_batch(), await by_copy()
         if place:
@@ -276,7 +276,7 @@ async def _behind(access: Access, bare: Bare, slices: int) -> list[Row]:
     one = f"{WRITERS} callers with a row each, until all {BEHIND_ROWS:,} are in the database, against {BY_ROW} INSERTs"
     two = f"{BEHIND_ROWS:,} rows in calls of {COPY_ROWS:,}, ours by way of the journal, until all are in the database"
     return [
-        higher("access.write_behind_rows", "rows/s", by_row, "INSERT row by row", 20.0, one),
+        higher("access.write_behind_rows", "rows/s", by_row, "INSERT row by row", 25.0, one),
         higher("access.write_behind_copy", "rows/s", by_copies, "COPY by hand", 0.8, two),
     ]
 

@@ -39,7 +39,7 @@ ROWS_PER_SCALE = 37_000
 """pgbench's scale for the bench's rows: 65, about 1 GB, for all of them."""
 
 BARMAN = "barman==3.19.1"
-PAIRS_RAW_MAX, PAIRS_BARMAN_MAX, INCREMENT_MAX = 1.5, 1.0, 1.3
+PAIRS_RAW_MAX, PAIRS_BARMAN_MAX, INCREMENT_MAX = 1.4, 1.0, 1.3
 CHURN = 0.02
 BLOCK_BYTES = 8192
 
@@ -53,7 +53,7 @@ def backups(ground: Ground) -> Iterator[Row]:
     ground.admin("VACUUM (FREEZE)", NAME)
     with place.streaming():
         ground.settle()
-        pairs = alternate(place.ours, place.raw, ground.repeats)
+        pairs = alternate(place.ours, place.raw, ground.pairs)
         yield lower("backup.full_vs_pg_basebackup", "s", pairs, "pg_basebackup -D", PAIRS_RAW_MAX, place.told())
         barman = alternate(place.ours_whole, place.barman, ground.repeats)
         note = "default: uploaded as it comes, neither compressed nor encrypted by it"

@@ -6,6 +6,8 @@ the whole process. Why VmHWM and not ru_maxrss: that one begins with what the pa
 
 from __future__ import annotations
 
+import gc
+import importlib.util
 import json
 import os
 import re
@@ -47,8 +49,6 @@ def export(values: dict[str, str], table: str, out: str) -> Found:
 
 def duckdb(environment: dict[str, str], table: str, out: str) -> Found:
     """DuckDB's own way from PostgreSQL to Parquet, with its defaults."""
-    import importlib.util
-
     import duckdb as engine
 
     spec = importlib.util.find_spec("duckdb_extension_postgres_scanner")
@@ -67,27 +67,74 @@ def duckdb(environment: dict[str, str], table: str, out: str) -> Found:
     return {"seconds": seconds, "rows": rows, "bytes": Path(out).stat().st_size}
 
 
-def move(values: dict[str, str]) -> Found:
+def move(values: dict[str, str], servers: dict[str, int]) -> Found:
     """The whole verified move of the one warm unit: plan, seal, check, copy, upload, read back, compare, commit."""
     from tests.bench.world import NOW, OWNER, YEAR, begin, carry_out, opened
+    from tiering.embedded.progress import measure_work
     from tiering.model import Transition
     from tiering.ops.lifecycle import checkpoints
     from tiering.ops.lifecycle import moves as lifecycle
 
+    def used() -> dict[str, float]:
+        return {"ours": time.process_time(), **{name: measure_work([pid])[0] for name, pid in servers.items()}}
+
     _warm_up()
     checkpoints.prepare()
+    importlib.import_module("tiering.stores.lake.tables")
+    gc.freeze()  # as in a flow run
     with opened(settings_of(values), YEAR) as (stores, dataset):
+        libraries_mb, before = peak_mb(), used()
         began = time.perf_counter()
         (move_id,) = begin(stores, dataset, Transition.WARM_TO_COLD)
         lifecycle.seal(stores, move_id, NOW, OWNER)
         _, report = lifecycle.check(stores, move_id, NOW, OWNER)
         (receipt,) = carry_out(stores, [move_id])
         seconds = time.perf_counter() - began
+        processor = {name: total - before[name] for name, total in used().items()}
     assert report is not None, "a unit that was sealed is judged"
     stages = dict(receipt.stage_seconds)
     # The checkpoint makes the copy: what it takes to judge is its own.
     stages |= {"check": report.seconds, "copy": stages["check"] + stages["copy"] - report.seconds}
-    return {"seconds": seconds, "rows": receipt.row_count, "bytes": receipt.bytes_after, "stages": stages}
+    found = {"seconds": seconds, "rows": receipt.row_count, "bytes": receipt.bytes_after}
+    return found | {"stages": stages, "processor": processor, "libraries_mb": libraries_mb}
+
+
+def parts(values: dict[str, str], table: str, size_bytes: int, program: str, environment: dict[str, str]) -> Found:
+    """The least that a proven move has to do: one COPY, one pass of hashing, so many bytes to disk, to S3 and back."""
+    import hashlib
+    import tempfile
+    import uuid
+
+    from tests.bench.world import YEAR, opened
+    from tiering.plan.lifecycle.checkpoints import unsigned_columns
+    from tiering.plan.lifecycle.columns import plan_columns
+    from tiering.stores.postgres.connection import identifier
+    from tiering.stores.postgres.fingerprint import hash_sums
+    from tiering.stores.postgres.partitions import described_columns
+
+    data, key, seconds = os.urandom(size_bytes), f"parts/{uuid.uuid4()}", {}
+    sha256 = hashlib.sha256(data).hexdigest()
+    copy = [program, "-X", "-o", os.devnull, "-c", f"COPY {table} TO STDOUT (FORMAT binary)"]
+    with (
+        opened(settings_of(values), YEAR) as (stores, dataset),
+        stores.warm.transaction("hash", table) as connection,
+        tempfile.TemporaryFile(dir=stores.scratch_dir) as file,
+    ):
+        columns = plan_columns(described_columns(connection, table))
+        list(stores.objects.list(key))  # its client is made once in a process
+        for name, part in {
+            "COPY": lambda: _run(copy, environment, "."),
+            "hashing": lambda: hash_sums(
+                connection, identifier(table), columns, dataset.key, unsigned_columns(dataset)
+            ),
+            "disk": lambda: file.write(data),
+            "upload": lambda: stores.objects.put_new(key, file, size_bytes, sha256),
+            "download": lambda: stores.objects.digest(key),
+        }.items():
+            began = time.perf_counter()
+            part()
+            seconds[name] = time.perf_counter() - began
+    return {"parts": seconds}
 
 
 def documents(values: dict[str, str]) -> Found:
@@ -431,7 +478,7 @@ def peak_mb() -> float:
 JOBS: dict[str, Callable[..., Found]] = {
     job.__name__: job
     for job in (
-        *(export, duckdb, move, documents, documents_copy, rivet, pandas, pump, pipe, backup, small_units),
+        *(export, duckdb, move, parts, documents, documents_copy, rivet, pandas, pump, pipe, backup, small_units),
         *(copy_csv, load_csv, adopt, tier),
     )
 }

@@ -7,7 +7,7 @@ import os
 import subprocess
 import sys
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 from datetime import datetime
 from pathlib import Path
@@ -58,6 +58,11 @@ class Ground:
     repeats: int
     say: Callable[[str], None]
     _warm: dict[str, str] = field(default_factory=dict)
+
+    @property
+    def pairs(self) -> int:
+        """Pairs of a close race: five, where others have three."""
+        return 2 * self.repeats - 1
 
     def place(self, name: str) -> Settings:
         """The settings of a database, and of a bucket of the same name."""
@@ -114,9 +119,10 @@ class Ground:
         self.say(f"{rows:,} bars in one warm unit after {time.monotonic() - began:.0f} s")
         return table
 
-    def child(self, job: str, **arguments: Any) -> dict[str, Any]:
+    def child(self, job: str, variables: Mapping[str, str] | None = None, **arguments: Any) -> dict[str, Any]:
         """Run one job of `child.py` in a process of its own; return what it measured, and the process's seconds."""
         began = time.monotonic()
+        variables = {**(VARIABLES if job in AS_USERS_RUN_THEM else {}), **(variables or {})}
         done = subprocess.run(
             [sys.executable, "-m", "tests.bench.child", job],
             # Connection strings hold passwords: they go by stdin, which nobody else can read.
@@ -124,7 +130,7 @@ class Ground:
             stdout=subprocess.PIPE,
             text=True,
             cwd=PROJECT,
-            env={**os.environ, "GX_ANALYTICS_ENABLED": "false", **(VARIABLES if job in AS_USERS_RUN_THEM else {})},
+            env={**os.environ, "GX_ANALYTICS_ENABLED": "false", **variables},
             check=False,
         )
         if done.returncode != 0:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import itertools
 import shutil
 import sys
+import tempfile
 from collections.abc import Iterator
 from pathlib import Path
 from statistics import median
@@ -14,7 +15,14 @@ from tests.bench.ground import BIG, Ground, as_values, libpq_environment
 from tests.bench.rows import Group, Row, alternate, at_most, higher, lower
 
 TRIPLE = "bench_triple"
-RSS_MB_MAX = 400
+RSS_MB_MAX, MOVE_MB_MAX = 400, 300
+COPY_MIN, MOVE_MIN, RIVET_MIN = 1.1, 0.75, 5.0
+WITHOUT_AVX512 = {
+    "NUMBA_CPU_NAME": "haswell",
+    "NUMBA_CPU_FEATURES": "",
+    "ARROW_USER_SIMD_LEVEL": "AVX2",
+    "NPY_DISABLE_CPU_FEATURES": "X86_V4 AVX512_ICL AVX512_SPR",
+}
 PANDAS_ROWS_MAX = 300_000
 """Enough for a rate: the whole table would take longer than everything else together."""
 
@@ -25,65 +33,82 @@ _numbers = itertools.count(1)
 
 def copy_stage(ground: Ground) -> Iterator[Row]:
     """The copy alone, beside DuckDB's."""
-    table = ground.big()
     ground.say("copy stage against DuckDB")
-    values, environment = _access(ground, BIG)
-    ours_file, peer_file = str(ground.directory / "ours.parquet"), str(ground.directory / "duckdb.parquet")
-    pairs = alternate(
-        lambda: ground.child("export", values=values, table=table, out=ours_file),
-        lambda: ground.child("duckdb", environment=environment, table=table, out=peer_file),
-        2 * ground.repeats + 1,  # seconds each, and the closest race of all
-    )
-    _demand_rows(ground, pairs)
+    pairs = _copies(ground, {})
     note = f"heap partition to Parquet in a local file, ours sorted; {INSIDE}"
-    yield higher("export_rows_per_s", "rows/s", _rates(pairs), "DuckDB COPY", 1.0, note)
+    yield higher("export_rows_per_s", "rows/s", _rates(pairs), "DuckDB COPY", COPY_MIN, note)
     sizes = [(ours["bytes"], peer["bytes"]) for ours, peer in pairs]
     yield lower("parquet_bytes", "bytes", sizes, "DuckDB COPY", 0.9, "the same rows, zstd both")
     ours_peak, peer_peak = (median(pair[side]["rss_mb"] for pair in pairs) for side in (0, 1))
     note = "peak of the whole process of the copy stage, interpreter and libraries included"
     yield at_most("export_peak_rss_mb", "MB", ours_peak, RSS_MB_MAX, note, peer_peak, "DuckDB COPY")
+    ground.say("the same without AVX-512")
+    pairs = _copies(ground, WITHOUT_AVX512 | {"NUMBA_CACHE_DIR": str(ground.directory / "kernels")})
+    note = "our kernels compiled for a Haswell; Arrow and NumPy held to AVX2"
+    yield higher("export_rows_per_s_avx2", "rows/s", _rates(pairs), "DuckDB COPY", COPY_MIN, note)
 
 
-def _against_rivet(ground: Ground, table: str) -> tuple[list[Found], list[Found]]:
-    ground.say("whole verified move against rivet --validate")
-    _, environment = _access(ground, BIG)
-    source = {"RIVET_SOURCE_URL": ground.stack.postgres.url(BIG)}
-    program = find_rivet()
-    out = ground.directory / "rivet"
-
-    def rivet() -> Found:
-        shutil.rmtree(out, ignore_errors=True)
-        out.mkdir()
-        found = ground.child(
-            "rivet", program=program, environment=environment | source, table=table, directory=str(out)
-        )
-        shutil.rmtree(out)
-        return found
-
-    pairs = alternate(lambda: move_once(ground, BIG), rivet, ground.repeats)
+def _copies(ground: Ground, variables: dict[str, str]) -> list[tuple[Found, Found]]:
+    table, values, out = ground.big(), _access(ground, BIG)[0], str(ground.directory / "ours.parquet")
+    pairs = alternate(
+        lambda: ground.child("export", variables, values=values, table=table, out=out),
+        lambda: _duckdb(ground, BIG, table),
+        2 * ground.repeats + 1,  # seconds each, and the closest race of all
+    )
     _demand_rows(ground, pairs)
-    return [ours for ours, _ in pairs], [peer for _, peer in pairs]
+    return pairs
+
+
+def _rivet(ground: Ground, table: str) -> Found:
+    environment = _access(ground, BIG)[1] | {"RIVET_SOURCE_URL": ground.stack.postgres.url(BIG)}
+    with tempfile.TemporaryDirectory(dir=ground.directory) as out:
+        return ground.child("rivet", program=find_rivet(), environment=environment, table=table, directory=out)
 
 
 def whole_move(ground: Ground) -> Iterator[Row]:
     """Plan to commit, beside tools that export and no more."""
     table = ground.big()
-    moves, rivets = _against_rivet(ground, table)
-    pairs = list(zip(moves, rivets, strict=True))
-    stages = {stage: median(found["stages"][stage] for found in moves) for stage in moves[0]["stages"]}
-    ground.say("seconds of the whole move: " + ", ".join(f"{stage} {took:.2f}" for stage, took in stages.items()))
-    note = "plan to commit with upload, read-back and comparison; rivet writes a local file; timed inside the process"
-    yield higher("verified_move_rows_per_s", "rows/s", _rates(pairs), "rivet run --validate", 3.0, note)
+    ground.say("whole verified move against DuckDB's copy and rivet --validate")
+    rounds = alternate(
+        lambda: (move_once(ground, BIG), _duckdb(ground, BIG, table)), lambda: _rivet(ground, table), ground.pairs
+    )
+    unproven, pairs = [pair for pair, _ in rounds], [(ours, rivet) for (ours, _), rivet in rounds]
+    _demand_rows(ground, unproven + pairs)
+    moves = [ours for ours, _ in pairs]
+    note = f"plan to commit with upload, read-back and comparison; seconds: {_medians(moves, 'stages')}"
+    yield higher("verified_move_rows_per_s", "rows/s", _rates(pairs), "rivet run --validate", RIVET_MIN, note)
+    note = f"beside a copy into a local file that nobody checks; processor seconds: {_medians(moves, 'processor')}"
+    yield higher("verified_move_rows_per_s_duckdb", "rows/s", _rates(unproven), "DuckDB COPY", MOVE_MIN, note)
     whole = [(o["rows"] / o["process_seconds"], p["rows"] / p["process_seconds"]) for o, p in pairs]
     note = "the same with interpreter start, imports and loading of compiled code: what one lone run costs"
     yield higher("verified_move_rows_per_s_whole_process", "rows/s", whole, "rivet run --validate", None, note)
     shares = [(found["stages"]["check"], found["stages"]["copy"]) for found in moves]
     note = "the checkpoint at SEALED beside the copy it guards, in the whole move"
     yield lower("checkpoint_share", "s", shares, "our copy stage", 0.5, note)
-    ours, peer = median(found["rss_mb"] for found in moves), _duckdb_memory(ground, BIG, table)
-    note = "peak of the whole process that does the whole verified move, Great Expectations included"
-    yield at_most("move_peak_rss_mb", "MB", ours, None, note, peer, "DuckDB COPY")
+    ours, peer = (median(pair[side]["rss_mb"] for pair in unproven) for side in (0, 1))
+    libraries = median(found["libraries_mb"] for found in moves)
+    note = f"peak of a process that does the whole verified move; {libraries:.0f} MB are there before the first row"
+    yield at_most("move_peak_rss_mb", "MB", ours, MOVE_MB_MAX, note, peer, "DuckDB COPY")
     yield _against_pandas(ground, table, moves)
+    yield _against_parts(ground, table, moves)
+
+
+def _medians(moves: list[Found], key: str) -> str:
+    return ", ".join(f"{name} {median(found[key][name] for found in moves):.2f}" for name in moves[0][key])
+
+
+def _against_parts(ground: Ground, table: str, moves: list[Found]) -> Row:
+    """What no move can do without, each part alone on the machine."""
+    ground.say("the parts of a move, each alone")
+    values, environment = _access(ground, BIG)
+    psql = {"program": str(ground.stack.postgres.bin / "psql"), "environment": environment}
+    parts = [
+        ground.child("parts", values=values, table=table, size_bytes=found["bytes"], **psql)
+        for found in moves[: ground.repeats]
+    ]
+    pairs = [(ours["seconds"], sum(alone["parts"].values())) for ours, alone in zip(moves, parts, strict=False)]
+    note = f"seconds of each: {_medians(parts, 'parts')}"
+    return lower("verified_move_seconds_of_parts", "s", pairs, "its parts, one by one", None, note)
 
 
 def _against_pandas(ground: Ground, table: str, moves: list[Found]) -> Row:
@@ -100,7 +125,7 @@ def triple_memory(ground: Ground) -> Iterator[Row]:
     """Memory once more on a unit of three times as many rows: it must not grow with them."""
     table = ground.warm_database(TRIPLE, 3 * ground.rows)
     ground.say("memory of the copy stage and of the whole move at 3x rows")
-    peer = _duckdb_memory(ground, TRIPLE, table)
+    peer = _duckdb(ground, TRIPLE, table)["rss_mb"]
     values, out = _access(ground, TRIPLE)[0], ground.directory / "ours.parquet"
     copied = ground.child("export", values=values, table=table, out=str(out))
     note = f"{copied['rows']:,} rows"
@@ -111,10 +136,9 @@ def triple_memory(ground: Ground) -> Iterator[Row]:
     ground.drop(TRIPLE)
 
 
-def _duckdb_memory(ground: Ground, name: str, table: str) -> float:
+def _duckdb(ground: Ground, name: str, table: str) -> Found:
     out = str(ground.directory / "duckdb.parquet")
-    found = ground.child("duckdb", environment=_access(ground, name)[1], table=table, out=out)
-    return float(found["rss_mb"])
+    return ground.child("duckdb", environment=_access(ground, name)[1], table=table, out=out)
 
 
 def move_once(ground: Ground, template: str) -> Found:
@@ -122,7 +146,9 @@ def move_once(ground: Ground, template: str) -> Found:
     name = f"bench_move_{next(_numbers)}"
     settings = ground.create(name, template)
     ground.settle()
-    found = ground.child("move", values=as_values(settings))
+    running = ground.stack.state.processes()
+    servers = {server: running[server].pid for server in ("postgres", "s3")}
+    found = ground.child("move", values=as_values(settings), servers=servers)
     ground.drop(name)
     return found
 
@@ -153,15 +179,17 @@ def _demand_rows(ground: Ground, pairs: list[tuple[Found, Found]]) -> None:
 WHOLE_MOVE = Group(
     (
         "verified_move_rows_per_s",
+        "verified_move_rows_per_s_duckdb",
         "verified_move_rows_per_s_whole_process",
         "checkpoint_share",
         "move_peak_rss_mb",
         "verified_move_rows_per_s_pandas",
+        "verified_move_seconds_of_parts",
     ),
     whole_move,
 )
 GROUPS = (
-    Group(("export_rows_per_s", "parquet_bytes", "export_peak_rss_mb"), copy_stage),
+    Group(("export_rows_per_s", "parquet_bytes", "export_peak_rss_mb", "export_rows_per_s_avx2"), copy_stage),
     WHOLE_MOVE,
     Group(("export_peak_rss_mb_3x", "move_peak_rss_mb_3x"), triple_memory),
 )
