@@ -20,6 +20,7 @@ from tiering.embedded.processes import Command, bare_environment, spawn, stop
 from tiering.embedded.state import choose_port, write_private
 from tiering.model.regions import Role
 from tiering.ops.backup.mongo.take import backup
+from tiering.ops.backup.mongo.window import read_window
 from tiering.ops.regions.look import see_mongo
 from tiering.ops.regions.mongo import promote
 from tiering.plan.recovery.heartbeat import first_beat
@@ -135,6 +136,41 @@ def test_the_log_is_the_primarys_whatever_the_url_prefers(regions):
     with MongoServer(url) as server, server.oplog().find() as entries:
         next(entries)
         assert entries.address == regions.client.primary
+
+
+def test_a_backup_has_all_of_its_log_though_its_cursor_stays_with_a_primary_that_was_replaced(regions, catalogue):
+    regions.client.zulu.command("insert", "last", documents=[{}], writeConcern={"w": 3})
+    old = regions.client.primary[1]
+    (new,) = set(regions.ports[:2]) - {old}
+    dumped, elected = threading.Event(), threading.Event()
+
+    def await_election(_, what):
+        if what == "zulu.last":
+            dumped.set()
+            elected.wait()
+
+    with ThreadPoolExecutor() as pool, ExitStack() as until_end:
+        until_end.callback(elected.set)
+        taking = pool.submit(backup, catalogue, url_of(regions.ports), "main", datetime.now(UTC), await_election)
+        wait_until(dumped.is_set, "the last collection is read")
+        wait_until(lambda: succeeds(regions.members([new]).foremost().server.client.admin.command, "replSetStepUp"))
+        wait_until(
+            lambda: succeeds(regions.client.zulu.command, "insert", "last", documents=[{}], writeConcern={"w": 3})
+        )
+        regions.west.foremost().command("replSetSyncFrom", f"127.0.0.1:{new}")
+        with regions.behind([old]):
+            regions.client.zulu.command("insert", "last", documents=[{"_id": "the end"}], writeConcern={"w": 2})
+            elected.set()
+            with suppress(TimeoutError):
+                taking.result(15)  # time for one that does not wait to find the new primary, and to end too early
+        assert any(b"the end" in entry for part in read_window(catalogue.vault, taking.result()) for _, entry in part)
+
+
+def test_who_may_not_read_the_log_is_told_the_role_for_it(regions, catalogue):
+    roles = {"roles": ["readWriteAnyDatabase"], "writeConcern": {"w": 3}}
+    regions.client.admin.command("createUser", "writer", pwd="of-a-test", **roles)
+    with pytest.raises(errors.AccessDenied, match="the role `backup`"):
+        backup(catalogue, url_of(regions.ports, "writer"), "main", datetime.now(UTC))
 
 
 def test_a_fence_holds_until_it_is_lifted(regions):

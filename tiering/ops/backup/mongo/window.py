@@ -91,7 +91,9 @@ class OplogWindow:
                     self._is_ready.set()
                 if goal is None:
                     continue
-                idle_since_goal += self._following.has_all
+                # Silence alone says nothing: a cursor stays with a primary that was replaced, and that may lag.
+                if self._following.through >= goal or self._server.is_embedded:
+                    idle_since_goal += self._following.has_all
                 # Once more than is needed: a transaction may come a little behind what is later.
                 if self._following.through > goal or idle_since_goal > 1:
                     return
