@@ -22,7 +22,7 @@ OPTIONS = ("--username", "tiering", "--auth", "trust", "--no-sync", "--encoding"
 
 
 @contextlib.contextmanager
-def older_postgres(major: int, parent: Path | None = None) -> Iterator[Callable[[str], str]]:
+def older_postgres(major: int, parent: Path | None = None, *options: str) -> Iterator[Callable[[str], str]]:
     """Start a server; yield a function that gives the URL of a database, which it makes if it is not there."""
     programs = find_programs(major)
     if programs is None:
@@ -35,6 +35,7 @@ def older_postgres(major: int, parent: Path | None = None) -> Iterator[Callable[
         run_tool(Command("initdb", [programs / "initdb", "-D", data, *OPTIONS], log, home, directory, True))
         settings = [f"port={port}", f"unix_socket_directories={directory}", "track_commit_timestamp=on", "fsync=off"]
         words = [programs / "postgres", "-D", data, *(word for setting in settings for word in ("-c", setting))]
+        words += options
         closing.callback(stop, spawn(Command("postgres", words, log, home, directory, True)), signal.SIGINT, 60.0)
 
         def ask(statement: str) -> bool:

@@ -38,6 +38,7 @@ RECOVER_SECONDS_MAX = 3600.0
 """Of processor time."""
 
 _REFUSAL = re.compile("the database system is (starting up|not (yet )?accepting)|[Hh]ot standby mode is disabled")
+_NO_LIBRARY = re.compile('FATAL: could not (access file|load library) "')
 # Nobody but us: the private directory is closed, and over TCP the password is one drawn for this server.
 HBA = "local all all trust\nhost all all 127.0.0.1/32 scram-sha-256\n"
 SETTINGS = {
@@ -133,9 +134,12 @@ class LocalScratchPostgres:
         progress = Progress(lambda: [process.pid], work_seconds_max=RECOVER_SECONDS_MAX)
         while not _is_promoted(private, port, superuser, password):
             if not is_running(process):
-                raise VerificationError(
-                    "start", "restored PostgreSQL", _last_words(log), "Nothing was opened on it; read its words."
-                )
+                words = _last_words(log)
+                if _NO_LIBRARY.search(words):  # this machine's fault, and not the backup's
+                    hint = "Install what the server has in shared_preload_libraries on this machine, too."
+                    raise SettingsError("start", "restored PostgreSQL", words, hint)
+                hint = "Nothing was opened on it; read its words."
+                raise VerificationError("start", "restored PostgreSQL", words, hint)
             if cause := progress.stalled():
                 raise VerificationError("start", "restored PostgreSQL", f"{cause}: {_last_words(log)}")
             progress.pause()

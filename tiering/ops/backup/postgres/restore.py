@@ -31,7 +31,7 @@ from tiering.plan.backup import wal as recovery
 from tiering.plan.backup.wal import Target
 from tiering.stores.postgres.server.base_tar import unpack
 from tiering.stores.postgres.server.manifest import verify_directory
-from tiering.stores.postgres.server.programs import PgTools, configure_recovery, forget_visibility
+from tiering.stores.postgres.server.programs import PgTools, configure_libraries, configure_recovery, forget_visibility
 
 CONFIGURATION = """
 # Written by `tiering restore`: a restored server recovers to its target and touches nothing of the old one.
@@ -125,6 +125,7 @@ def restore(
         ends = max(moment.beyond, scan.archive.covered_until(moment.stop) if not moment.beyond else 0)
         scan.deliver(into / "pg_wal", lsn_number(moment.links[-1].begins), ends, moment.timeline)
         configure_recovery(into, CONFIGURATION.format(stop=lsn_text(moment.stop), timeline=moment.timeline))
+        configure_libraries(into, str(moment.links[-1].facts.get("preload", "")), scan.tools)
     return RestoredDirectory(into, moment)
 
 

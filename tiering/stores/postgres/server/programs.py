@@ -12,6 +12,7 @@ import shutil
 import subprocess
 import threading
 from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from pathlib import Path
@@ -165,6 +166,13 @@ class PgTools:
         hint = f"Install PostgreSQL {wanted} on this machine, or put the directory of its programs first on PATH."
         raise SettingsError("read the log of", subject, cause, hint)
 
+    def has_library(self, name: str) -> bool:
+        """Say whether a server of these programs finds a library by that name; False where they cannot tell."""
+        with suppress(TieringError):
+            directory = Path(self.run("pg_config", "--pkglibdir", subject=name).strip())
+            return any((directory / f"{name}{suffix}").is_file() for suffix in ("", ".so", ".dylib"))
+        return False
+
     def records(self, directory: Path, timeline: int, begins: int, ends: int, *rmgrs: str) -> Iterator[WalRecord]:
         """Yield the records that begin in `[begins, ends)`, from segment files; ends quietly where the log does.
 
@@ -214,6 +222,17 @@ def forget_visibility(directory: Path) -> None:
     for file in directory.rglob("*_vm*"):
         if re.fullmatch(r"\d+_vm(\.\d+)?", file.name):
             file.unlink()
+
+
+def configure_libraries(directory: Path, preloaded: str, tools: PgTools) -> None:
+    """Have a data directory load those of its old server's libraries that are here, unless its own files name any.
+
+    Why: they may have been named outside it, and without its library TimescaleDB answers nothing.
+    """
+    names = [name.strip(' "').removeprefix("$libdir/") for name in preloaded.split(",")]
+    if found := [name for name in names if re.fullmatch(r"[\w.-]+", name) and tools.has_library(name)]:
+        file, line = directory / "postgresql.conf", f"shared_preload_libraries = '{','.join(found)}'"
+        file.write_bytes(f"{line}  # written by `tiering restore`; what follows wins\n".encode() + file.read_bytes())
 
 
 def configure_recovery(directory: Path, configuration: str) -> None:
