@@ -8,6 +8,8 @@ from datetime import datetime, timedelta
 import pytest
 
 from tests.ops.world import NOW, World, days_ago, open_world
+from tiering import errors
+from tiering.model import Transition
 from tiering.ops.lifecycle import install
 from tiering.ops.sweep import sweep
 from tiering.plan.spans import add
@@ -48,3 +50,16 @@ def test_partitions_that_stay_empty_are_swept_after_the_grace_period(world: Worl
     assert begins() == [days_ago(70), days_ago(50), days_ago(40), days_ago(0), days_ago(-1), days_ago(-2)]
     world.insert_day(days_ago(45))
     assert days_ago(45) in [unit.begin for unit in install.prepare_units(world.stores, world.dataset, over)]
+
+
+def test_what_cannot_be_dropped_keeps_nothing_else(world: World) -> None:
+    for days in (801, 800, 0):
+        world.insert_day(days_ago(days))
+    for transition in (Transition.HOT_TO_WARM, Transition.WARM_TO_COLD):
+        world.run(transition)
+    first, _ = world.stores.ledger.trash("market_bars")
+    with world.stores.warm.transaction("refer", "to the trash") as connection:
+        execute(connection, f"CREATE VIEW public.report AS SELECT * FROM {first.location}")
+    with pytest.raises(errors.PermanentError, match="depend on it"):
+        sweep(world.stores, NOW + timedelta(days=30), "test")
+    assert world.stores.ledger.trash("market_bars") == [first]

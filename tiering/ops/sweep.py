@@ -21,7 +21,7 @@ from datetime import datetime
 
 from psycopg2.extensions import connection as Connection
 
-from tiering.errors import CorruptCopy, ObjectLocked, TransientError
+from tiering.errors import CorruptCopy, ObjectLocked, PermanentError, TransientError
 from tiering.model import Dataset, Form, Unit
 from tiering.ops import rehydrate
 from tiering.ops.audit import note_head
@@ -80,11 +80,11 @@ def sweep(stores: Stores, now: datetime, actor: str, *, dry_run: bool = False) -
     jobs.append(functools.partial(_sweep_stage, stores, dry_run))
     jobs.append(functools.partial(_sweep_reads, stores, now, dry_run))
     swept: list[Swept] = []
-    problem: TransientError | None = None
+    problem: TransientError | PermanentError | None = None
     for job in jobs:
         try:
             swept += job()
-        except TransientError as exc:  # a reader holds one table: the rest need not wait for it
+        except (TransientError, PermanentError) as exc:  # a reader or a view holds one table: the rest need not wait
             problem = problem or exc
     try:
         copies = rehydrate.expire(stores, now, actor, dry_run=dry_run)
