@@ -31,6 +31,7 @@ class FaultyProxy:
         self.lead_to(target_url)
         self._listener = socket.create_server(("127.0.0.1", 0))
         self.url = f"http://127.0.0.1:{self._listener.getsockname()[1]}"
+        self.held_up: dict[bytes, float] = {}  # what has these words in it is passed on so many seconds late
         self._fault: Fault | None = None
         self._passed = {"up": 0, "down": 0}
         self._lock = threading.Lock()
@@ -75,6 +76,8 @@ class FaultyProxy:
     def _pump(self, source: socket.socket, sink: socket.socket, direction: str) -> None:
         with contextlib.suppress(OSError):
             while data := source.recv(_CHUNK_BYTES):
+                for words, seconds in self.held_up.items():
+                    threading.Event().wait(seconds if words in data else 0)
                 if (passing := self._passing(direction, len(data))) < len(data):
                     answer = self._fault.answer if self._fault else b""
                     if answer:

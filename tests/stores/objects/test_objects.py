@@ -201,6 +201,14 @@ def test_a_copy_whose_answer_was_cut_is_to_be_tried_again(
         shaky._copy_whole(key, head, "STANDARD_IA")
 
 
+def test_the_copy_of_a_large_object_may_take_longer_than_other_answers(bucket, shaky, proxy) -> None:
+    key = f"{uuid.uuid4().hex}/x"
+    put(bucket, key, bytes(65 << 20))
+    proxy.held_up[b"x-amz-copy-source"] = 6
+    changed = dataclasses.replace(shaky, answer_seconds=5).change_class(key, "STANDARD_IA", bucket.stat(key).etag)
+    assert changed.storage_class == "STANDARD_IA"
+
+
 def test_an_answer_is_whole_or_an_error_wherever_it_is_cut(bucket, shaky, proxy) -> None:
     key = f"{uuid.uuid4().hex}/x"
     put(bucket, key, b"data")
@@ -213,6 +221,12 @@ def test_an_answer_is_whole_or_an_error_wherever_it_is_cut(bucket, shaky, proxy)
                 assert ask(asked_once) == right, f"cut after {length} bytes"
                 break
         assert length > 200
+
+
+def test_a_store_without_the_class_says_what_to_take_out(shaky: S3Objects, proxy: FaultyProxy) -> None:
+    answer = http_answer("400 Bad Request", "InvalidStorageClass", "Invalid storage class.")
+    with proxy.fault(Fault(answer=answer)), pytest.raises(errors.Unsupported, match="take `storage` out"):
+        put(shaky, f"{uuid.uuid4().hex}/x", b"data")
 
 
 def test_a_lock_in_minios_words_is_a_refusal_and_no_failure(shaky, proxy) -> None:

@@ -24,6 +24,9 @@ from tiering.stores.ports import ObjectStat, RestoreState, RestoreStatus
 
 WHOLE_COPY_MAX = 5 << 30  # S3's own limit of a CopyObject
 _COPY_PART_BYTES = 1 << 30
+_QUICK_COPY_BYTES_MAX = 64 << 20
+_COPY_PATIENCE = 20
+"""So many times as long is a larger copy waited for: a server may be silent until it is done."""
 COPIED_FROM = "tiering-from-version"
 """Metadata of a copy that we made: the version it was made of, so that a later run can finish for a killed one."""
 
@@ -81,9 +84,11 @@ class ClassedBucket(VersionedBucket):
         if current.etag != if_etag:
             raise self._overwritten(key)
         source = head.get("VersionId", "")
+        patience = _COPY_PATIENCE if current.size > _QUICK_COPY_BYTES_MAX else 1
+        patient = replace(self, answer_seconds=patience * self.answer_seconds)
         try:
             with mapped("change class", self.location(key)):
-                copy = self._copy_parts if current.size > self.whole_copy_max else self._copy_whole
+                copy = patient._copy_parts if current.size > self.whole_copy_max else patient._copy_whole
                 made, etag = copy(key, head, storage_class)
         except AlreadyExists as exc:  # the condition did not hold
             raise self._overwritten(key) from exc
