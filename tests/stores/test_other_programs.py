@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 from packaging.requirements import Requirement
+from packaging.specifiers import SpecifierSet
 from pyiceberg.schema import Schema
 from pymongo.errors import OperationFailure
 
@@ -14,6 +15,8 @@ from tests.stores.test_lake import BARS, DAY
 from tiering import errors
 from tiering.stores.lake.schema import lake_schema, partition_spec, table_properties
 from tiering.stores.mongo.errors import translate
+
+PROJECT = tomllib.loads((Path(__file__).parents[2] / "pyproject.toml").read_text())["project"]
 
 
 def test_spark_is_told_to_read_without_its_vectorised_reader():
@@ -36,6 +39,9 @@ def test_an_overloaded_mongodb_is_tried_again(code):
     ids=["no conditional copy", "no UUID in Parquet"],
 )
 def test_versions_that_lack_what_we_use_cannot_be_installed(name, version):
-    project = tomllib.loads((Path(__file__).parents[2] / "pyproject.toml").read_text())["project"]
-    (required,) = (one for one in map(Requirement, project["dependencies"]) if one.name == name)
+    (required,) = (one for one in map(Requirement, PROJECT["dependencies"]) if one.name == name)
     assert version not in required.specifier
+
+
+def test_applications_on_a_newer_python_can_install_the_library():
+    assert list(SpecifierSet(PROJECT["requires-python"]).filter(["3.13", "3.14"])) == ["3.13", "3.14"]

@@ -12,6 +12,7 @@ from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
+import bson
 import pytest
 from pydantic import SecretStr
 
@@ -22,6 +23,7 @@ from tiering import errors
 from tiering.model.backup import Backup, BackupKind, BackupState, StoreName, decode_position, encode_position
 from tiering.ops.backup import lease as backup_lease
 from tiering.ops.backup.catalogue import Catalogue, new_backup_id
+from tiering.ops.backup.mongo import oplog
 from tiering.ops.epochs import past_epoch_names
 from tiering.settings import Settings
 from tiering.stores.objects.s3 import S3Objects
@@ -326,3 +328,7 @@ def test_a_bucket_that_locks_all_that_is_written_still_takes_turns() -> None:
             stored = catalogue.vault.put("spare", b"")
         catalogue.vault.discard([stored.name])
         assert objects.stat(stored.name), "it is locked, and goes later"
+        for second in range(1, 5):
+            entry = bson.encode({"op": "n", "ts": bson.Timestamp(second, 0)})
+            catalogue.put_log(MONGO, "main", "one", 0, f"{second},0", f"{second + 1},0", entry)
+        assert oplog.merge(catalogue, "main", "one", 2) == 3

@@ -275,7 +275,6 @@ def test_mongodbs_own_notations_are_carried_out(into: SecretStr) -> None:
         part(9, 2, 8, {"abortTransaction": 1}),
         big(12, 3, 0, {"applyOps": put(6), "count": 1}),
         big(13, 3, 12, {"applyOps": put(7)}),
-        entry(14, "c", "admin.$cmd", {"create": "system.roles"}),
         entry(10, "i", "t.system.views", {"_id": "t.v", "viewOn": "c", "pipeline": []}),
         entry(11, "c", "t.$cmd", index),
     ]
@@ -292,6 +291,33 @@ def test_mongodbs_own_notations_are_carried_out(into: SecretStr) -> None:
     assert list(client["t"]["c"].find()) == [changed, {"_id": 3}, {"_id": 2}, {"_id": 4}, {"_id": 6}, {"_id": 7}]
     assert list(client["t"]["v"].find({"_id": 3})) == [{"_id": 3}]
     assert client["t"]["c"].index_information()["z_1"]["unique"]
+
+
+def replay_all(url: SecretStr, entries: list[dict[str, Any]], *dumped: Shape) -> Client:
+    """Carry entries out after a dump of empty collections; return a client of that server."""
+    stamped = [(Position(5, n), bson.encode(entry | {"ts": Timestamp(5, n)})) for n, entry in enumerate(entries, 1)]
+    with MongoServer(url) as server:
+        replay = Replay(server)
+        for shape in dumped:
+            replay.begin(shape)
+        replay.apply(stamped, may_be_newer=False)
+        replay.finish()
+    return MongoClient(url.get_secret_value())
+
+
+def test_what_a_server_made_for_its_own_users_is_not_made_in_another(into: SecretStr) -> None:
+    with replay_all(into, [{"op": "c", "ns": "admin.$cmd", "o": {"create": "system.roles"}}]) as client:
+        assert "system.roles" not in client["admin"].list_collection_names()
+
+
+def test_an_index_that_was_dumped_while_it_was_built_in_vain_is_not_made(into: SecretStr) -> None:
+    index = {"v": 2, "key": {"a": 1}, "name": "a_1", "unique": True}
+    entries: list[dict[str, Any]] = [
+        *({"op": "i", "ns": "t.c", "o": {"_id": number, "a": 1}} for number in (1, 2)),
+        {"op": "c", "ns": "t.$cmd", "o": {"abortIndexBuild": "c", "indexes": [index]}},
+    ]
+    with replay_all(into, entries, Shape("t", "c", "collection", {}, (index,))) as client:
+        assert (client["t"]["c"].count_documents({}), list(client["t"]["c"].index_information())) == (2, ["_id_"])
 
 
 def test_a_time_series_in_the_log_is_refused_by_name_and_up_to_it_all_is_restored(into: SecretStr) -> None:

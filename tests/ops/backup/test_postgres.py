@@ -9,7 +9,7 @@ import signal
 import tempfile
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import IO
@@ -106,8 +106,10 @@ def test_a_joined_increment_assumes_nothing_to_be_visible(history: History, grou
 
 
 def test_programs_of_another_major_version_judge_nothing(history: History) -> None:
+    world, newer = history.world, replace(history.full, facts={**history.full.facts, "server_version": 990004})
     with pytest.raises(errors.SettingsError, match=r"is of PostgreSQL 99, and the programs in .* are of \d\d"):
-        history.world.tools.of_version(990004, "main")
+        prove_postgres.prove(world.catalogue, newer, datetime.now(UTC), world.tools, world.scratch)
+    assert world.catalogue.entry(newer.backup_id).state is not BackupState.FAILED
 
 
 def test_the_operator_is_shown_the_commits_beside_the_boundary(history: History, ground: Path) -> None:
@@ -154,6 +156,13 @@ def test_a_proof_starts_a_server_and_looks_everywhere(history: History) -> None:
     assert int(str(told["indexes"])) > 300
     assert world.catalogue.entry(history.increment.backup_id).state is BackupState.PROVEN
     assert history.increment.size_bytes < history.full.size_bytes / 3
+
+
+def test_a_backup_that_was_condemned_by_mistake_is_proven_again(history: History) -> None:
+    world = history.world
+    world.catalogue.mark(history.full, BackupState.FAILED, datetime.now(UTC), {}, "by mistake")
+    prove_postgres.prove(world.catalogue, history.full, datetime.now(UTC), world.tools, world.scratch)
+    assert world.catalogue.entry(history.full.backup_id).state is BackupState.PROVEN
 
 
 def test_two_backups_at_once_are_refused(history: History) -> None:

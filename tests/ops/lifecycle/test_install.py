@@ -188,6 +188,34 @@ def test_partitions_of_the_owners(fresh_settings: Settings) -> None:
         assert check == (True,)
 
 
+WATCH = """
+    CREATE TABLE public.scans (at_begin bigint, meanwhile bigint);
+    CREATE FUNCTION watch() RETURNS event_trigger LANGUAGE plpgsql AS $$
+    DECLARE so_far bigint := pg_stat_get_xact_numscans({table});
+    BEGIN
+        IF tg_event = 'ddl_command_start' THEN
+            INSERT INTO public.scans SELECT so_far FROM pg_locks
+            WHERE pid = pg_backend_pid() AND relation = 'hot.market_bars'::regclass AND mode = 'AccessExclusiveLock';
+        ELSE
+            UPDATE public.scans SET meanwhile = so_far - at_begin WHERE meanwhile IS NULL;
+        END IF;
+    END $$;
+    CREATE EVENT TRIGGER begins ON ddl_command_start WHEN TAG IN ('ALTER TABLE') EXECUTE FUNCTION watch();
+    CREATE EVENT TRIGGER ends ON ddl_command_end WHEN TAG IN ('ALTER TABLE') EXECUTE FUNCTION watch()"""
+"""Counts how often an ALTER TABLE reads a table while its session keeps everybody from the bars."""
+
+
+def test_a_partition_of_the_owners_is_not_read_while_everybody_waits(world: World, fresh_settings: Settings) -> None:
+    bounds = f"FROM ('{days_ago(30)}') TO ('{days_ago(29)}')"
+    ask(fresh_settings, f"CREATE TABLE hot.by_hand PARTITION OF hot.market_bars FOR VALUES {bounds}")
+    for days in (30, 0):
+        world.insert_day(days_ago(days))
+    ((table,),) = ask(fresh_settings, "SELECT 'hot.by_hand'::regclass::oid")
+    ask(fresh_settings, WATCH.format(table=table))
+    assert world.run(Transition.HOT_TO_WARM)
+    assert ask(fresh_settings, "SELECT sum(meanwhile) FROM scans") == [(0,)]
+
+
 @pytest.mark.parametrize(
     ("parts", "then", "cause"),
     [
