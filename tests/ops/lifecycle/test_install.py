@@ -244,19 +244,22 @@ def test_what_cannot_move_is_refused_by_name(
     assert ask(fresh_settings, "SELECT to_regclass('hot.market_bars_sealed')") == [(None,)], "nothing was made"
 
 
-def test_a_database_of_another_encoding_still_moves(stack: Stack, fresh_settings: Settings) -> None:
-    """As it did from the first release on, where its text is plain ASCII."""
+@pytest.mark.parametrize(("encoding", "name_of_source"), [("LATIN1", "Börse"), ("EUC_CN", "东方财富")])
+def test_a_database_of_another_encoding_moves(stack, fresh_settings, encoding, name_of_source):
     name = f"latin_{secrets.token_hex(3)}"
     with stack.postgres.connect("postgres") as connection, connection.cursor() as cursor:
         locale = "LOCALE_PROVIDER libc LOCALE 'C' TEMPLATE template0"
-        cursor.execute(f"CREATE DATABASE {name} ENCODING 'LATIN1' {locale}")
+        cursor.execute(f"CREATE DATABASE {name} ENCODING '{encoding}' {locale}")
         url = SecretStr(stack.postgres.url(name))
         with open_world(fresh_settings.model_copy(update={"hot_pg_url": url, "warm_pg_url": url})) as world:
             for days in (800, 0):
                 world.insert_day(days_ago(days))
+            with world.stores.hot.transaction("name", "the source") as hot, hot.cursor() as change:
+                change.execute("UPDATE hot.market_bars SET source = %s WHERE symbol = 'S1'", (name_of_source,))
             rows = world.rows()
+            assert name_of_source in str(rows)
             for transition in (Transition.HOT_TO_WARM, Transition.WARM_TO_COLD):
-                assert world.run(transition), transition
+                assert {receipt.state for receipt in world.run(transition)} == {"COMMITTED"}, transition
             assert world.rows() == rows
         cursor.execute(f"DROP DATABASE {name} WITH (FORCE)")
 

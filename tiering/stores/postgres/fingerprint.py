@@ -11,7 +11,7 @@ Source: the functions named here exist in PostgreSQL 14 and later.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
@@ -47,6 +47,8 @@ _SQL: dict[Kind, str] = {
     Kind.TIMESTAMPTZ: "timestamp_hash_extended({c} AT TIME ZONE INTERVAL '0', {k})",
     Kind.UUID: "uuid_hash_extended({c}, {k})",
 }
+_RECODED = "CASE WHEN {c} IS NOT NULL THEN hash_record_extended(ROW(convert_to({c}::text, 'UTF8')), {k}) END"
+"""A text's hash in a database that stores other bytes than the UTF-8 which it sends."""
 _UNSIGNED = "hash_numeric_extended(numeric_larger({c}, -1e-44), {k})"
 """A decimal's hash, if it is not negative; else that of a number which has more places than any column of a copy."""
 
@@ -58,7 +60,9 @@ _KERNEL: dict[Kind, int] = {
 }
 
 
-def fingerprint_query(relation: Relation, columns: Sequence[Column], key: Sequence[str]) -> sql.Composed:
+def fingerprint_query(
+    relation: Relation, columns: Sequence[Column], key: Sequence[str], hashes: Mapping[Kind, str] = _SQL
+) -> sql.Composed:
     """Make the one-scan query whose single row `parse_fingerprint` reads.
 
     Run it in a session made ready by `copy.prepare_session`: values are hashed as UTC and as text there.
@@ -67,23 +71,34 @@ def fingerprint_query(relation: Relation, columns: Sequence[Column], key: Sequen
         relation: table, view, or a subselect in parentheses with an alias.
         columns: those to compare, the key's among them.
         key: names of the columns that identify a row.
+        hashes: how each kind is hashed; default: as in a database of UTF-8.
 
     Raises:
         SchemaMismatch: a key column is not among `columns`.
     """
     prints: list[sql.Composable] = []
     for column in (c for c in columns if c.name not in key):
-        prints += [_count(column), _sum(_SQL[column.kind], column)]
-    return _scan(relation, columns, key, [*prints, *(_count(c) for c in _key_columns(columns, key) if c.nullable)])
+        prints += [_count(column), _sum(hashes[column.kind], column)]
+    prints += [_count(column) for column in _key_columns(columns, key) if column.nullable]
+    return _scan(relation, columns, key, hashes, prints)
+
+
+def _hashes_of(connection: Connection) -> Mapping[Kind, str]:
+    is_utf8 = connection.get_parameter_status("server_encoding") == "UTF8"
+    return _SQL if is_utf8 else _SQL | {Kind.TEXT: _RECODED, Kind.EXACT_TEXT: _RECODED}
 
 
 def _scan(
-    relation: Relation, columns: Sequence[Column], key: Sequence[str], aggregates: Sequence[sql.Composable]
+    relation: Relation,
+    columns: Sequence[Column],
+    key: Sequence[str],
+    hashes: Mapping[Kind, str],
+    aggregates: Sequence[sql.Composable],
 ) -> sql.Composed:
     """Make the query for the number of rows, the sum of their keys' hashes, and aggregates that take these as seeds."""
     seeds: sql.Composable = sql.SQL("0")
     for column in _key_columns(columns, key):
-        hashed = sql.SQL(_SQL[column.kind]).format(c=sql.Identifier(column.name), k=seeds)
+        hashed = sql.SQL(hashes[column.kind]).format(c=sql.Identifier(column.name), k=seeds)
         seeds = sql.SQL("COALESCE({}, {})").format(hashed, seeds) if column.nullable else hashed
     # The volatile (but parallel-safe) call keeps the planner from pulling the subselect up, which would
     # compute the seed again for every column; OFFSET 0 would too, but forbids a parallel scan. It is never made.
@@ -111,7 +126,7 @@ def fingerprint(
     connection: Connection, relation: Relation, columns: Sequence[Column], key: Sequence[str]
 ) -> Fingerprint:
     """Ask PostgreSQL itself for a relation's fingerprint: one scan in the caller's transaction."""
-    row = fetch_one(connection, fingerprint_query(relation, columns, key))
+    row = fetch_one(connection, fingerprint_query(relation, columns, key, _hashes_of(connection)))
     assert row is not None, "an aggregate gives one row"
     return parse_fingerprint(row, columns, key)
 
@@ -125,9 +140,9 @@ def hash_sums(
     no negative value is expected; with one, the sum is that of no copy. So what is equal here is equal, and where
     anything differs `fingerprint` has the last word.
     """
-    others = [column for column in columns if column.name not in key]
-    sums = [_sum(_UNSIGNED if c.kind is Kind.DECIMAL and c.name in unsigned else _SQL[c.kind], c) for c in others]
-    row = fetch_one(connection, _scan(relation, columns, key, sums))
+    others, hashes = [column for column in columns if column.name not in key], _hashes_of(connection)
+    sums = [_sum(_UNSIGNED if c.kind is Kind.DECIMAL and c.name in unsigned else hashes[c.kind], c) for c in others]
+    row = fetch_one(connection, _scan(relation, columns, key, hashes, sums))
     assert row is not None, "an aggregate gives one row"
     row_count, key_sum, *other_sums = (int(cell or 0) for cell in row)
     by_name = {column.name: total for column, total in zip(others, other_sums, strict=True)}
