@@ -72,7 +72,7 @@ services:
     healthcheck: {test: ["CMD", "pg_isready", "-U", "tiering", "-d", "trading"], interval: 2s, retries: 30}
     restart: unless-stopped
 
-  redis-1: {<<: *redis, command: &node [sh, -c, 'exec redis-server --port $$PORT --bind 127.0.0.1 --cluster-enabled yes --cluster-config-file nodes-$$PORT.conf --maxmemory 64mb --maxmemory-policy allkeys-lru --appendonly yes --appendfsync everysec --requirepass "$$REDIS_PASSWORD" --masterauth "$$REDIS_PASSWORD"'], environment: {PORT: 7001, REDIS_PASSWORD: "${REDIS_PASSWORD:?set REDIS_PASSWORD}"}}
+  redis-1: {<<: *redis, command: &node [sh, -c, 'exec redis-server --port $$PORT --bind 127.0.0.1 --cluster-enabled yes --cluster-config-file nodes-$$PORT.conf --maxmemory 64mb --maxmemory-policy volatile-lru --appendonly yes --appendfsync everysec --requirepass "$$REDIS_PASSWORD" --masterauth "$$REDIS_PASSWORD"'], environment: {PORT: 7001, REDIS_PASSWORD: "${REDIS_PASSWORD:?set REDIS_PASSWORD}"}}
   redis-2: {<<: *redis, command: *node, environment: {PORT: 7002, REDIS_PASSWORD: "${REDIS_PASSWORD}"}}
   redis-3: {<<: *redis, command: *node, environment: {PORT: 7003, REDIS_PASSWORD: "${REDIS_PASSWORD}"}}
   redis-4: {<<: *redis, command: *node, environment: {PORT: 7004, REDIS_PASSWORD: "${REDIS_PASSWORD}"}}

@@ -38,6 +38,8 @@ from tiering.ops import sessions
 from tiering.plan.cache.sessions import range_of, slot_of, tags
 from tiering.settings import Settings
 from tiering.stores.cache.entries import FENCE_SECONDS
+from tiering.stores.redis.heat import HeatCounters
+from tiering.stores.redis.sessions import put_command, remove_ended
 from tiering.stores.redis.slots import homes, unfinished
 from tiering.stores.redis.snapshot import Master, read_topology
 
@@ -114,6 +116,14 @@ def node(url: SecretStr, port: int) -> Iterator[Redis]:
 
 def password_in(url: SecretStr) -> str:
     return url.get_secret_value().split("@")[0].rpartition(":")[2]
+
+
+def test_ended_sessions_are_removed_from_every_master(url):
+    with contextlib.closing(HeatCounters(url, timeout_seconds=60)) as redis, redis.asking("put", "sessions") as raw:
+        for number in range(60):
+            raw.eval(*put_command(SESSION.key(f"ends-{number}").text, b"x", 1000 * (1 + number % 2))[1:])
+        now = time.time()
+        assert [remove_ended(redis, now + seconds) for seconds in (0, 1500, 1500, 2500)] == [0, 30, 0, 30]
 
 
 def test_a_slot_on_its_way(settings: Settings, url: SecretStr) -> None:

@@ -69,7 +69,7 @@ def test_redis_is_a_cluster_of_three_masters_with_a_replica_each(full: Stack) ->
     for number in range(100):
         cluster.set(f"key:{number}", number)
     policies = cluster.config_get("maxmemory-policy", target_nodes="primaries")
-    assert all("allkeys-lru" in str(policy) for policy in policies.values())
+    assert all("volatile-lru" in str(policy) for policy in policies.values())
     cluster.close()
 
 

@@ -149,7 +149,7 @@ def _redis(running: ExitStack, programs: Path, directory: Path, stack: Stack) ->
 
 def _start_redis(running: ExitStack, program: Path, directory: Path) -> SecretStr:
     port = choose_port(set())
-    options = {"port": port, "bind": "127.0.0.1", "dir": directory, "save": "", "maxmemory-policy": "volatile-ttl"}
+    options = {"port": port, "bind": "127.0.0.1", "dir": directory, "save": "", "maxmemory-policy": "volatile-lru"}
     words: list[str | Path] = [
         program,
         *(word for name, value in options.items() for word in (f"--{name}", str(value))),

@@ -11,7 +11,7 @@ HEALTHY = (
     judge_postgres("pg", PostgresFacts(180001, programs=18)),
     judge_mongo("mongo", MongoFacts("8.0.4")),
     judge_redis("redis", RedisFacts("Redis 7.2.5")),
-    judge_redis("redis", RedisFacts("Valkey 9.1.2", eviction="volatile-ttl", bytes_max=1 << 30)),
+    judge_redis("redis", RedisFacts("Valkey 9.1.2", eviction="volatile-lru", bytes_max=1 << 30)),
     judge_bucket("b", "lake", BucketFacts(True)),
     judge_bucket("b", "files", BucketFacts(True, is_versioned=True)),
 )
@@ -31,7 +31,7 @@ SICK = {
         judge_postgres("pg", PostgresFacts(180001, lost=("TimeZone",), programs=18)), Verdict.PROBLEM, "server itself",
     ),
     "LATIN1": (
-        judge_postgres("pg", PostgresFacts(180001, encoding="LATIN1", programs=18)), Verdict.PROBLEM, "ENCODING 'UTF8'",
+        judge_postgres("pg", PostgresFacts(180001, encoding="LATIN1", programs=18)), Verdict.LIMIT, "ENCODING 'UTF8'",
     ),
     "a lone mongod": (judge_mongo("mongo", MongoFacts("7.0.1", replica_set="")), Verdict.PROBLEM, "rs.initiate"),
     "Atlas": (judge_mongo("mongo", MongoFacts("8.0.4", oplog="not allowed")), Verdict.LIMIT, "role `backup`"),

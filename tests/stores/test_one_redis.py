@@ -3,16 +3,23 @@
 from __future__ import annotations
 
 import asyncio
+import re
+from dataclasses import replace
+from datetime import UTC, datetime, timedelta
 
+import pytest
 from pydantic import SecretStr
 from redis import Redis
 
 from tests.access.world import one_redis, run
+from tests.ops.world import open_world
 from tests.stores.faulty_proxy import FaultyProxy
 from tests.wait import wait_until
 from tiering.access import SESSION
 from tiering.access.metrics import Metrics
 from tiering.access.read.sessions import Sessions
+from tiering.embedded.redis_cluster import CONFIGURATION
+from tiering.ops.sweep import sweep
 from tiering.stores.cache.client import Cache
 
 PATIENT = 30.0
@@ -48,10 +55,13 @@ def test_a_primary_whose_address_moves_is_followed() -> None:
             proxy.close()
 
 
-def test_sessions_survive_a_cache_that_fills_where_the_server_gives_up_what_ends_first() -> None:
-    """With the policy that `tiering doctor` names: values live for hours at most, sessions for a day."""
+SHIPPED_POLICY = re.search(r"maxmemory-policy (\S+)", CONFIGURATION)[1]
+
+
+def test_sessions_survive_a_cache_that_fills() -> None:
+    """Under the policy that we ship, beside values that are younger, and that live longer."""
     with one_redis() as redis, Redis(port=redis.port) as server:
-        server.config_set("maxmemory-policy", "volatile-ttl")
+        server.config_set("maxmemory-policy", SHIPPED_POLICY)
         server.config_set("maxmemory", server.info("memory")["used_memory"] + (16 << 20))
 
         async def work() -> None:
@@ -60,13 +70,48 @@ def test_sessions_survive_a_cache_that_fills_where_the_server_gives_up_what_ends
             users = [SESSION.key(f"u-{number}") for number in range(40)]
             for user in users:
                 await sessions.put(user, {"of": user.text}, PATIENT)
-            for first in range(0, 4000, 200):
-                names = [f"inference:{number}" for number in range(first, first + 200)]
-                puts = (cache.ask(name, "SET", name, bytes(10_000), "EX", 3600, seconds=PATIENT) for name in names)
+            for first in range(0, 8000, 200):
+                names = [f"ohlcv:{number}" for number in range(first, first + 200)]
+                puts = (cache.ask(name, "SET", name, bytes(10_000), "EX", 10**6, seconds=PATIENT) for name in names)
                 await asyncio.gather(*puts)
-            assert server.info("stats")["evicted_keys"] > 1000
+            assert server.info("stats")["evicted_keys"] > 5000
             assert [await sessions.get(user, PATIENT) for user in users] == [{"of": user.text} for user in users]
             await sessions.close()
             await cache.close()
 
         run(work())
+
+
+@pytest.mark.parametrize("policy", [SHIPPED_POLICY, "allkeys-lru", "noeviction"])
+def test_a_session_ends_on_time_and_leaves_under_every_policy(fresh_settings, policy):
+    with one_redis() as redis, Redis(port=redis.port) as server:
+        server.config_set("maxmemory-policy", policy)
+        brief, lasting = replace(SESSION, seconds=1).key("u-1"), SESSION.key("u-2")
+        others = {"session:text": b"E, of another program", "session:short": b"E1"}
+        server.mset(others)
+        server.hset("session:hash", "of", "another program")
+
+        async def work() -> None:
+            cache = Cache(redis.url)
+            sessions = Sessions(cache, redis.url, Metrics())
+            for key in (brief, lasting):
+                await sessions.put(key, key.text, PATIENT)
+            while await sessions.get(brief, PATIENT) is not None:
+                await asyncio.sleep(0.05)
+            assert await sessions.get(lasting, PATIENT) == lasting.text
+            await sessions.close()
+            await cache.close()
+
+        run(work())
+        is_dated = policy == SHIPPED_POLICY
+        assert (server.ttl(lasting.text) == -1) is is_dated
+        with open_world(fresh_settings.model_copy(update={"redis_url": redis.url})) as world:
+            in_a_year = datetime.now(UTC) + timedelta(days=365)  # ends no session before its time
+            for dry_run in (True, False):
+                swept = [
+                    one.location
+                    for one in sweep(world.stores, in_a_year, "test", dry_run=dry_run)
+                    if one.store == "redis"
+                ]
+                assert swept == ["session:* (1)"] * is_dated
+        assert {key.decode() for key in server.keys("session:*")} == {lasting.text, "session:hash", *others}

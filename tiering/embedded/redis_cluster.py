@@ -46,7 +46,7 @@ dir "{directory}"
 requirepass {password}
 masterauth {password}
 maxmemory 64mb
-maxmemory-policy allkeys-lru
+maxmemory-policy volatile-lru
 save 300 100 60 10000
 appendonly yes
 appendfsync everysec

@@ -13,6 +13,7 @@ from __future__ import annotations
 import functools
 import itertools
 import logging
+import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
@@ -36,7 +37,7 @@ from tiering.stores.opening import Stores
 from tiering.stores.postgres import partitions as tables
 from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS, Postgres, execute, fetch, fetch_one
 from tiering.stores.postgres.empty import drop_empty, list_empty, note_empty
-from tiering.stores.redis import reads
+from tiering.stores.redis import reads, sessions
 
 log = logging.getLogger(__name__)
 
@@ -79,6 +80,7 @@ def sweep(stores: Stores, now: datetime, actor: str, *, dry_run: bool = False) -
             jobs.append(functools.partial(_sweep_empty, stores, dataset, now, dry_run))
     jobs.append(functools.partial(_sweep_stage, stores, dry_run))
     jobs.append(functools.partial(_sweep_reads, stores, now, dry_run))
+    jobs.append(functools.partial(_sweep_sessions, stores, now, dry_run))
     swept: list[Swept] = []
     problem: TransientError | PermanentError | None = None
     for job in jobs:
@@ -341,6 +343,18 @@ def _sweep_reads(stores: Stores, now: datetime, dry_run: bool) -> list[Swept]:
     if not dry_run:
         stores.objects.delete([stat.key for stat in old])
     return [Swept("reads", stores.location(stat.key), stat.size, "nobody learns from it any more") for stat in old]
+
+
+def _sweep_sessions(stores: Stores, now: datetime, dry_run: bool) -> list[Swept]:
+    """Remove sessions that have ended, by the run's clock and by this machine's. Nobody is given them any more."""
+    if stores.heat.url is None:
+        return []
+    try:
+        count = sessions.remove_ended(stores.heat, min(now.timestamp(), time.time()), dry_run=dry_run)
+    except (TransientError, PermanentError) as exc:  # a cache that is away fails no sweep
+        log.warning("ended sessions stay until the next sweep: %s", exc)
+        return []
+    return [Swept("redis", f"{sessions.KEYS} ({count:,})", 0, "they have ended")] if count else []
 
 
 def _reclaim(ledger: Connection, item: TrashRecord, actor: str) -> None:

@@ -54,6 +54,9 @@ def judge_postgres(server: str, facts: PostgresFacts) -> Iterator[Remark]:
         yield Remark(server, "moves", Verdict.PROBLEM, text, remedy)
     if not problems:
         yield Remark(server, "moves", Verdict.OK, "units can move")
+    if facts.encoding != "UTF8":
+        text = f"the database stores text as {facts.encoding}, and refuses the letters that this lacks"
+        yield Remark(server, "text", Verdict.LIMIT, text, "Restore a dump of it into one with ENCODING 'UTF8'.")
     limits = [*_against_backups(facts, major)]
     for text, remedy in limits:
         yield Remark(server, "backups", Verdict.LIMIT, text, remedy)
@@ -70,9 +73,6 @@ def _against_moves(facts: PostgresFacts) -> Iterator[tuple[str, str]]:
             f"a pooler keeps our settings from the server: {lost}",
             "Give the URL of the server itself: results and locks depend on these settings.",
         )
-    if facts.encoding != "UTF8":
-        text = f"the database stores text as {facts.encoding}: units with letters beyond ASCII are quarantined"
-        yield text, "Restore a dump of it into one with ENCODING 'UTF8'."
     if not facts.may_create:
         yield "our role may not create schemas", "GRANT CREATE ON DATABASE … TO …, as the database's owner."
 
@@ -146,7 +146,7 @@ def judge_redis(server: str, facts: RedisFacts) -> Iterator[Remark]:
         return
     yield Remark(server, "version", Verdict.OK, facts.version + (", a cluster" if facts.is_cluster else ""))
     if facts.eviction.startswith("allkeys") and facts.bytes_max:
-        remedy = "Set maxmemory-policy to volatile-ttl or noeviction, or give sessions a Redis of their own."
+        remedy = "Set maxmemory-policy to volatile-lru: then it drops only keys that have a time to live."
         text = f"when it is full, it drops sessions as well as cached values ({facts.eviction})"
         yield Remark(server, "sessions", Verdict.LIMIT, text, remedy)
     else:

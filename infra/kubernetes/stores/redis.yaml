@@ -20,7 +20,7 @@ spec:
             - -c
             - |
               printf 'requirepass %s\n' "$REDIS_PASSWORD" | exec redis-server - --dir /data --appendonly yes \
-                --maxmemory 768mb --maxmemory-policy allkeys-lru
+                --maxmemory 768mb --maxmemory-policy volatile-lru
           env:
             - name: REDIS_PASSWORD
               valueFrom: {secretKeyRef: {name: tiering, key: REDIS_PASSWORD}}

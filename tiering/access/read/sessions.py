@@ -7,6 +7,7 @@ master. The fences and leases of by_key.py are not needed: there is no database 
 
 from __future__ import annotations
 
+import time
 from typing import Any
 
 from pydantic import SecretStr
@@ -16,9 +17,7 @@ from tiering.access.codec import decode, encode
 from tiering.access.metrics import Metrics
 from tiering.plan.cache.keys import Key
 from tiering.stores.cache.client import Cache
-
-_SOLE = b"S"
-"""First byte of their values, unlike all that stands under other keys (stores/cache/entries.py)."""
+from tiering.stores.redis.sessions import put_command, value_of
 
 
 class Sessions:
@@ -40,13 +39,14 @@ class Sessions:
         except errors.StoreUnavailable:
             self._metrics.reads.labels(key.kind.name, "unavailable").inc()
             raise
-        self._metrics.reads.labels(key.kind.name, "hit" if raw else "miss").inc()
         # Applications without this client may write such keys as well: what we cannot read is no session of ours.
-        return decode(raw[1:]) if type(raw) is bytes and raw[:1] == _SOLE else None
+        value = value_of(raw, time.time())
+        self._metrics.reads.labels(key.kind.name, "miss" if value is None else "hit").inc()
+        return None if value is None else decode(value)
 
     async def put(self, key: Key, value: Any, seconds: float) -> bool:
         """Store the value for as long as its kind lives; tell whether a replica has it too. Raises as `get`."""
-        words = ("SET", key.text, _SOLE + encode(value), "EX", key.kind.seconds)
+        words = put_command(key.text, encode(value), key.kind.seconds)
         followed = await self._writes.ask(key.text, *words, seconds=seconds)
         return isinstance(followed, int) and followed > 0  # without a replica to wait for, SET's own answer
 
