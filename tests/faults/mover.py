@@ -209,10 +209,12 @@ def _be_child(settings: Settings, policies: Policies, job: Job, write: int, log:
     code = 4
     try:
         signal.signal(signal.SIGINT, signal.SIG_IGN)
+        signal.signal(signal.SIGTERM, signal.SIG_DFL)
         out = os.open(log, os.O_WRONLY | os.O_CREAT | os.O_APPEND)
         os.dup2(out, 1)
         os.dup2(out, 2)
-        faulthandler.dump_traceback_later(IDLE_SECONDS_MAX / 2, repeat=True, file=out)
+        # Only when it hangs: reading the stacks of threads that run can crash it.
+        faulthandler.register(signal.SIGTERM, file=out, chain=True)
         wire = Tripwire(lambda: _die(write, wire), statements=job.statements)
         wire_s3(settings, wire)
         with open_stores(mongo_through_wire(through_wire(settings, wire), wire), policies) as stores:
@@ -257,7 +259,7 @@ def wait(child: Child, kill_after: float | None = None) -> Outcome:
         cause = progress.stalled()
         if cause or not pause:
             with suppress(ProcessLookupError):
-                os.kill(child.pid, signal.SIGKILL)
+                os.kill(child.pid, signal.SIGTERM if cause else signal.SIGKILL)
             if cause:
                 os.waitpid(child.pid, 0)
                 where = child.log.read_text(errors="replace")[-LOG_TAIL:]

@@ -135,6 +135,9 @@ class TableGround:
         tier = Tier.COLD if call.startswith(OF_THE_LAKE) else Tier.WARM
         if work == SWEEP and call:
             send(self._merge_of(tier, dice))
+        if work == FINISH and call.endswith(" settle"):  # only a mover that died behind its commit leaves that to do
+            handover = self.job(Transition.HOT_TO_WARM)
+            send(replace(handover, at=1, call=(handover.work, "hot.begin settle")))
         job = self._merge_of(tier, dice) if work == Transition.MERGE else self.job(work)
         creates = work in (Transition.HOT_TO_WARM, Transition.COMPRESS)
         if call.endswith(" create") or (creates and call.endswith(" read unit of")):
