@@ -11,18 +11,18 @@ import functools
 import threading
 from collections.abc import Iterator
 from dataclasses import dataclass
-from datetime import datetime
-from typing import Any, cast
+from typing import Any
 
 import botocore.session
 from botocore.config import Config
 from botocore.credentials import Credentials, ReadOnlyCredentials
-from botocore.utils import determine_content_length, parse_timestamp
+from botocore.utils import determine_content_length
 from pydantic import SecretStr
 
 from tiering.errors import AccessDenied, AlreadyExists, NotFound, TieringError
 from tiering.stores.objects.answers import demand_whole_headers
 from tiering.stores.objects.errors import mapped
+from tiering.stores.objects.listing import parse_time, read_listings
 from tiering.stores.ports import ObjectStat
 
 ANSWER_SECONDS = 30
@@ -155,14 +155,6 @@ def describe(key: str, head: Any) -> ObjectStat:
     )
 
 
-def _parse_time(text: Any) -> datetime:
-    """Read a moment; botocore's own way, which knows every notation, takes two thirds of a long listing's time."""
-    try:
-        return datetime.fromisoformat(text)
-    except (TypeError, ValueError):
-        return cast(datetime, parse_timestamp(text))
-
-
 class _Keys(Credentials):  # type: ignore[misc]
     """The keys as botocore asks for them, for every attempt anew: they may be changed while it tries."""
 
@@ -214,7 +206,7 @@ def _make_client(
     """
     with mapped("open object store", endpoint_url):
         session = botocore.session.get_session()
-        session.get_component("response_parser_factory").set_parser_defaults(timestamp_parser=_parse_time)
+        session.get_component("response_parser_factory").set_parser_defaults(timestamp_parser=parse_time)
         session.register_component("credential_provider", _Found(_credentials(access_key, secret_key)))
         client = session.create_client(
             "s3",
@@ -225,6 +217,7 @@ def _make_client(
                 read_timeout=answer_seconds,
                 retries={"mode": "standard", "total_max_attempts": 3 if answer_seconds >= ANSWER_SECONDS else 1},
                 max_pool_connections=32,
+                user_agent=f"tiering Botocore/{botocore.__version__}",  # else it is put together for each request
                 # We give and check SHA-256 ourselves; botocore's own CRC would be a second pass over every byte.
                 request_checksum_calculation="when_required",
                 response_checksum_validation="when_required",
@@ -233,6 +226,7 @@ def _make_client(
         )
         client.meta.events.register_last("before-call.s3", _send_small_bodies_at_once)
         demand_whole_headers(client)
+        read_listings(client)
         return client
 
 

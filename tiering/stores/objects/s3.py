@@ -22,6 +22,7 @@ from tiering.errors import CorruptCopy, InDeepArchive, NotFound, PermanentError,
 from tiering.stores.objects.classes import COPIED_FROM, KNOWN_BY, ClassedBucket
 from tiering.stores.objects.client import describe
 from tiering.stores.objects.errors import mapped
+from tiering.stores.objects.listing import STATS
 from tiering.stores.ports import ObjectStat, RestoreState
 
 WHOLE_BYTES_MAX = 64 << 20
@@ -150,10 +151,10 @@ class S3Objects(ClassedBucket):
     def list(self, prefix: str = "", *, after: str = "") -> Iterator[ObjectStat]:
         """See `ObjectStore.list`."""
         for page in self._pages("list", "list_objects_v2", prefix, **({"StartAfter": after} if after else {})):
-            for entry in page.get("Contents", ()):
-                kept = entry.get("StorageClass", "STANDARD")
-                etag = entry["ETag"].strip('"')
-                yield ObjectStat(entry["Key"], entry["Size"], etag, entry["LastModified"], storage_class=kept)
+            if STATS not in page:
+                hint = "Is TIERING_S3_URL that of an object store? It is tried again."
+                raise StoreUnavailable("list", self.location(prefix), "the answer is no listing", hint)
+            yield from page[STATS]
 
     def drop_unfinished(self, older_than: datetime, *, prefix: str = "") -> int:
         """See `ObjectStore.drop_unfinished`: abort the multipart uploads that nobody completed."""
