@@ -25,6 +25,7 @@ from tiering.ops.backup import lease as backup_lease
 from tiering.ops.backup.catalogue import Catalogue, new_backup_id
 from tiering.ops.backup.mongo import oplog
 from tiering.ops.epochs import past_epoch_names
+from tiering.plan.backup.wal import merge_spans
 from tiering.settings import Settings
 from tiering.stores.objects.s3 import S3Objects
 from tiering.stores.ports import ObjectStore
@@ -175,6 +176,20 @@ def test_logs_are_known_by_their_names_in_order(catalogue: Catalogue, objects: O
     assert catalogue.vault.read(found[2].stored.name) == b"xx"
     [oplog] = catalogue.logs(MONGO, "main")
     assert (oplog.begins, oplog.ends) == ("1700000000,7", "1700000009,1")
+
+
+def test_what_the_log_covers_is_told_without_a_value_for_each_stretch(catalogue: Catalogue) -> None:
+    spans = [(1, at, at + 1) for at in (*range(20), *range(21, 30))] + [
+        (1, 3, 9),
+        (1, 25, 40),
+        (2, 40, 41),
+        (2, 41, 50),
+    ]
+    for timeline, begins, ends in spans:
+        catalogue.put_log(PG, "main", "7410", timeline, f"0/{begins:X}", f"0/{ends:X}", b"x")
+    covered = catalogue.covered(PG, "main", "7410")
+    assert merge_spans(covered) == merge_spans(catalogue.logs(PG, "main")) == {1: [(0, 20), (21, 40)], 2: [(40, 50)]}
+    assert len(covered) == 7
 
 
 def test_a_stretch_of_log_is_written_once(catalogue: Catalogue) -> None:

@@ -20,7 +20,7 @@ import time
 from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
-from dataclasses import asdict, dataclass, field
+from dataclasses import asdict, dataclass, field, replace
 from datetime import UTC, datetime, timedelta
 from typing import Any
 
@@ -51,6 +51,7 @@ from tiering.model.backup import (
 from tiering.ops.backup.lease import EXPIRES_AFTER, Lease, take
 from tiering.stores.ledger import catalogue as backup_rows
 from tiering.stores.limits import RECORD_RATIO_MAX, STORED_BYTES_MAX, parse_json, plain_limit, too_much
+from tiering.stores.ports import ObjectStat
 from tiering.stores.postgres.connection import Postgres
 from tiering.stores.vault.sealing import Vault
 
@@ -251,24 +252,25 @@ class Catalogue:
 
         Their `stored` knows neither size nor hash of the plain bytes: read with `vault.read(name)`, which checks all.
         """
-        return self._logs(store, source, _log_place(store, source, incarnation))
+        return [_log_range(store, source, stat) for stat in self.vault.names(_log_place(store, source, incarnation))]
 
     def logs_from(self, store: StoreName, source: str, incarnation: str, timeline: int, begins: str) -> list[LogRange]:
         """Return as `logs` those of one timeline that begin at a position or behind it, without listing the others."""
         place = f"{_log_place(store, source, incarnation)}{timeline:08x}/"
-        return self._logs(store, source, place, after=place + encode_position(begins))
+        stats = self.vault.names(place, after=place + encode_position(begins))
+        return [_log_range(store, source, stat) for stat in stats]
 
-    def _logs(self, store: StoreName, source: str, place: str, after: str = "") -> list[LogRange]:
-        ranges = []
-        for stat in self.vault.names(place, after=after):
-            _, _, _, history, timeline, positions = stat.key.split("/")
-            begins, _, ends = positions.partition("-")
-            stored = StoredObject(stat.key, 0, stat.size, "")
-            span = (decode_position(begins), decode_position(ends))
-            ranges.append(
-                LogRange(store, source, history, int(timeline, 16), *span, stored=stored, stored_at=stat.modified_at)
-            )
-        return ranges
+    def covered(self, store: StoreName, source: str, incarnation: str) -> list[LogRange]:
+        """Return as `logs`, with stretches that follow one another as one: to find holes by, not to read."""
+        runs: list[tuple[str, ObjectStat]] = []
+        for stat in self.vault.names(_log_place(store, source, incarnation)):
+            begins, _, ends = stat.key.rpartition("-")
+            first = runs.pop()[1] if runs and runs[-1][0] == begins else stat
+            runs.append((begins[: begins.rindex("/") + 1] + ends, first))
+        return [
+            replace(_log_range(store, source, first), ends=decode_position(reach.rpartition("/")[2]))
+            for reach, first in runs
+        ]
 
     @contextmanager
     def lease(self, store: StoreName, source: str, owner: str, now: datetime) -> Iterator[Lease]:
@@ -373,6 +375,13 @@ def _place(store: StoreName, source: str, backup_id: str) -> str:
 
 def _log_place(store: StoreName, source: str, incarnation: str | None) -> str:
     return f"log/{store}/{source}/" + (f"{incarnation}/" if incarnation else "")
+
+
+def _log_range(store: StoreName, source: str, stat: ObjectStat) -> LogRange:
+    _, _, _, history, timeline, positions = stat.key.split("/")
+    begins, _, ends = positions.partition("-")
+    stored, span = StoredObject(stat.key, 0, stat.size, ""), (decode_position(begins), decode_position(ends))
+    return LogRange(store, source, history, int(timeline, 16), *span, stored=stored, stored_at=stat.modified_at)
 
 
 def _listed(store: StoreName, source: str, backup_id: str, names: list[str]) -> Listed:

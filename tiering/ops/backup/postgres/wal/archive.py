@@ -208,7 +208,7 @@ def judge(catalogue: Catalogue, source: str, incarnation: str) -> recovery.LogRe
     """Look for holes in a source's log, from the bucket alone."""
     return recovery.judge_log(
         catalogue.entries(STORE, source),
-        catalogue.logs(STORE, source, incarnation),
+        catalogue.covered(STORE, source, incarnation),
         histories(catalogue, source, incarnation),
         incarnation,
     )
