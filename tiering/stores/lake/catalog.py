@@ -9,7 +9,9 @@ import hashlib
 import io
 import threading
 from collections.abc import Callable
-from typing import Any, BinaryIO
+from contextlib import suppress
+from datetime import datetime
+from typing import Any, BinaryIO, Self
 
 from cachetools import LRUCache
 from psycopg2.extensions import parse_dsn
@@ -21,11 +23,12 @@ from pyiceberg.io import FileIO, InputFile, OutputFile
 from pyiceberg.manifest import DataFile, ManifestFile
 from pyiceberg.serializers import FromInputFile
 from pyiceberg.table import CommitTableResponse, Table, Transaction
-from pyiceberg.table.metadata import TableMetadata
+from pyiceberg.table.metadata import TableMetadata, TableMetadataV2
 from pyiceberg.table.snapshots import Operation
 from pyiceberg.table.update import TableRequirement, TableUpdate
-from pyiceberg.table.update.snapshot import _OverwriteFiles
+from pyiceberg.table.update.snapshot import _MergeAppendFiles, _OverwriteFiles
 from pyiceberg.typedef import EMPTY_DICT, Identifier, Properties
+from pyiceberg.utils.datetime import datetime_to_millis
 from sqlalchemy import select
 from sqlalchemy.engine import URL, make_url
 from sqlalchemy.orm import Session
@@ -38,6 +41,12 @@ CATALOG = "tiering"
 
 NAMESPACE = "lake"
 CATALOG_SCHEMA = "tiering"
+
+FULL = 250
+"""Files in a manifest that takes no more: to add or remove one file, about so many entries are written at most."""
+
+_ENTRIES_KEPT = 200_000
+_OF_SNAPSHOTS = ("snapshots", "snapshot_log")
 
 
 def open_catalog(database_url: SecretStr, objects: S3Objects) -> StagingCatalog:
@@ -83,7 +92,7 @@ class StagingCatalog(SqlCatalog):
     def __init__(self, name: str, **properties: str) -> None:
         super().__init__(name, **properties)
         self._metadata: LRUCache[str, TableMetadata] = LRUCache(16)
-        self._data_files: LRUCache[str, tuple[DataFile, ...]] = LRUCache(256)
+        self._data_files: LRUCache[str, tuple[DataFile, ...]] = LRUCache(_ENTRIES_KEPT, lambda files: 1 + len(files))
         self._lock = threading.Lock()
 
     def commit_table(
@@ -106,6 +115,8 @@ class StagingCatalog(SqlCatalog):
             metadata = self._metadata.get(location)
         if metadata is None:
             metadata = FromInputFile.table_metadata(files.new_input(location))
+            if isinstance(metadata, TableMetadataV2):
+                metadata = _SharingMetadata.model_construct(metadata.model_fields_set, **dict(metadata))
             with self._lock:
                 self._metadata[location] = metadata
         return Table(Catalog.identifier_to_tuple(identifier), metadata, location, files, self)
@@ -131,13 +142,54 @@ class StagingCatalog(SqlCatalog):
             data_files = self._data_files.get(manifest.manifest_path)
         if data_files is None:
             data_files = tuple(entry.data_file for entry in manifest.fetch_manifest_entry(files, discard_deleted=True))
-            with self._lock:
+            with self._lock, suppress(ValueError):  # larger than all that is kept
                 self._data_files[manifest.manifest_path] = data_files
         return data_files
 
 
+def may_hold(table: Table, manifest: ManifestFile, file: DataFile) -> bool:
+    """Tell whether a manifest's partitions span that of a new file; True where its list does not say."""
+    summaries = manifest.partitions or []
+    if manifest.partition_spec_id != table.metadata.default_spec_id or len(summaries) != 1:
+        return True
+    bounds, value = (summaries[0].lower_bound, summaries[0].upper_bound), file.partition[0]
+    if not (isinstance(value, int) and bounds[0] and bounds[1]):
+        return True
+    low, high = (int.from_bytes(bound or b"", "little", signed=True) for bound in bounds)
+    return low <= value <= high
+
+
+def expire(table: Table, older_than: datetime) -> None:
+    """Commit a table without its snapshots of before an instant, but for the heads of its branches and tags.
+
+    Why in two steps: pyiceberg goes through all snapshots for each that it removes. It is left those that something
+    refers to, and the last, so that there is a change to commit.
+    """
+    metadata, before = table.metadata, datetime_to_millis(older_than)
+    heads = {ref.snapshot_id for ref in metadata.refs.values()}
+    old = [one.snapshot_id for one in metadata.snapshots if one.timestamp_ms < before and one.snapshot_id not in heads]
+    gone = set(old[:-1])
+    gone -= {one.parent_snapshot_id for one in metadata.snapshots if one.snapshot_id not in gone}
+    gone -= {file.snapshot_id for file in metadata.statistics}
+    kept = {name: [one for one in getattr(metadata, name) if one.snapshot_id not in gone] for name in _OF_SNAPSHOTS}
+    table.metadata = metadata.model_copy(update=kept)
+    table.maintenance.expire_snapshots().older_than(older_than).commit()
+
+
 def _response(metadata: TableMetadata, location: str) -> CommitTableResponse:
     return CommitTableResponse.model_validate({"metadata": metadata, "metadata-location": location})
+
+
+class _SharingMetadata(TableMetadataV2):
+    """Metadata whose copies share its snapshots, which never change.
+
+    Why: pyiceberg copies all of it several times in a commit, and a first move of ten years makes thousands in a day.
+    """
+
+    def __deepcopy__(self, memo: dict[int, Any] | None = None) -> Self:
+        shared = {name: list(getattr(self, name)) for name in (*_OF_SNAPSHOTS, "metadata_log")}
+        rest = self.model_copy(update={name: [] for name in shared})
+        return TableMetadataV2.__deepcopy__(rest, memo).model_copy(update=shared)
 
 
 class QuickTransaction(Transaction):
@@ -157,6 +209,20 @@ class QuickTransaction(Transaction):
         if self._known[0] != len(self._updates):
             self._known = (len(self._updates), super().table_metadata)
         return self._known[1]
+
+
+class Append(_MergeAppendFiles):
+    """A snapshot that adds files, and merges only manifests that are not full.
+
+    Why: the parent goes by bytes, and writes the entries of ten years anew at every twentieth commit.
+    """
+
+    def __init__(self, transaction: Transaction, io: FileIO) -> None:
+        super().__init__(Operation.APPEND, transaction, io)
+
+    def _process_manifests(self, manifests: list[ManifestFile]) -> list[ManifestFile]:
+        full = [one for one in manifests if (one.added_files_count or 0) + (one.existing_files_count or 0) >= FULL]
+        return super()._process_manifests([one for one in manifests if one not in full]) + full
 
 
 class Overwrite(_OverwriteFiles):

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import logging
 import uuid
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from datetime import datetime
@@ -35,7 +35,17 @@ from sqlalchemy.exc import DBAPIError, SQLAlchemyError
 from tiering.errors import AlreadyExists, CommitConflict, CorruptCopy, NotFound, SchemaMismatch, SettingsError
 from tiering.model import Column, Span
 from tiering.stores.arrow.types import EXACT_FIELD_ID
-from tiering.stores.lake.catalog import CATALOG, NAMESPACE, Overwrite, QuickTransaction, StagingCatalog, open_catalog
+from tiering.stores.lake.catalog import (
+    CATALOG,
+    NAMESPACE,
+    Append,
+    Overwrite,
+    QuickTransaction,
+    StagingCatalog,
+    expire,
+    may_hold,
+    open_catalog,
+)
 from tiering.stores.lake.file import LakeFile
 from tiering.stores.lake.schema import evolve_schema, lake_schema, partition_spec, table_properties
 from tiering.stores.objects.s3 import S3Objects
@@ -162,17 +172,22 @@ class IcebergLake:
             SchemaMismatch: a file to add has other columns than the table, or spans partitions.
         """
         table = self._table(dataset)
-        live = {data_file.file_path: data_file for data_file in self._live(table)} if table.current_snapshot() else {}
-        added = [self._describe(table, file, live) for file in {file.location: file for file in add}.values()]
-        removed = [_find(dataset, location, live) for location in remove]
+        added = [self._describe(table, file) for file in {file.location: file for file in add}.values()]
+        removed = self._find(table, list(remove))
+        # A name means one content, so one partition: the manifests of other years are not read.
+        there = self._live(table, lambda manifest: any(may_hold(table, manifest, file) for file in added))
+        if twice := {file.file_path for file in added} & {file.file_path for file in there}:
+            raise AlreadyExists("add to lake", min(twice), f"is in lake table {dataset} already")
         old_location = table.metadata_location
-        with _mapped("stage lake commit", dataset), QuickTransaction(table) as transaction:
-            update = transaction.update_snapshot()
-            with Overwrite(transaction, table.io) if removed else update.merge_append() as snapshot:
-                for data_file in added:
-                    snapshot.append_data_file(data_file)
-                for data_file in removed:
-                    snapshot.delete_data_file(data_file)
+        with (
+            _mapped("stage lake commit", dataset),
+            QuickTransaction(table) as transaction,
+            (Overwrite if removed else Append)(transaction, table.io) as snapshot,
+        ):
+            for data_file in added:
+                snapshot.append_data_file(data_file)
+            for data_file in removed:
+                snapshot.delete_data_file(data_file)
         return StagedCommit(dataset, old_location, table.metadata_location)
 
     def apply(self, target: Connection | Cursor, staged: StagedCommit) -> None:
@@ -258,7 +273,7 @@ class IcebergLake:
         table = self._table(dataset)
         old_location, count = table.metadata_location, len(table.metadata.snapshots)
         with _mapped("expire snapshots", dataset):
-            table.maintenance.expire_snapshots().older_than(older_than).commit()
+            expire(table, older_than)
         if table.metadata_location == old_location:
             return 0
         self.publish(StagedCommit(dataset, old_location, table.metadata_location))
@@ -312,22 +327,27 @@ class IcebergLake:
         with _mapped("open lake table", dataset):
             return self._catalog.load_table((NAMESPACE, dataset))
 
-    def _live(self, table: Table) -> Iterator[DataFile]:
-        """Yield the current snapshot's data files."""
+    def _live(self, table: Table, is_wanted: Callable[[ManifestFile], bool] = lambda _: True) -> Iterator[DataFile]:
+        """Yield the current snapshot's data files, of the manifests that are wanted."""
         snapshot = table.current_snapshot()
         with _mapped("read manifests", table.name()[-1]):
             for manifest in snapshot.manifests(table.io) if snapshot else ():
-                if manifest.content == ManifestContent.DATA:
+                if manifest.content == ManifestContent.DATA and is_wanted(manifest):
                     yield from self._catalog.data_files(manifest, table.io)
 
-    def _describe(self, table: Table, file: LakeFile, live: dict[str, DataFile]) -> DataFile:
+    def _find(self, table: Table, locations: Sequence[str]) -> list[DataFile]:
+        """Return the entries of files that are to be removed."""
+        live = {data_file.file_path: data_file for data_file in self._live(table)} if locations else {}
+        for location in locations:
+            if location not in live:
+                raise NotFound("remove from lake", location, f"is not in lake table {table.name()[-1]}")
+        return [live[location] for location in locations]
+
+    def _describe(self, table: Table, file: LakeFile) -> DataFile:
         """Read a new file's footer and compare it with what was said of the file."""
         # Here, for it brings 50 MB of pandas along, which a process that only copies must not pay for.
         from pyiceberg.io.pyarrow import parquet_file_to_data_file
 
-        dataset = table.name()[-1]
-        if file.location in live:
-            raise AlreadyExists("add to lake", file.location, f"is in lake table {dataset} already")
         try:
             try:
                 data_file = parquet_file_to_data_file(table.io, table.metadata, file.location)
@@ -376,12 +396,6 @@ def _drop_partial_bounds(table: Table, data_file: DataFile) -> None:
             if statistics is not None and not statistics.has_min_max and statistics.null_count != column.num_values:
                 for bounds in (data_file.lower_bounds, data_file.upper_bounds):
                     (bounds or {}).pop(ids[column.path_in_schema], None)
-
-
-def _find(dataset: str, location: str, live: dict[str, DataFile]) -> DataFile:
-    if location not in live:
-        raise NotFound("remove from lake", location, f"is not in lake table {dataset}")
-    return live[location]
 
 
 @contextmanager

@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from pyiceberg.io import FileIO, InputFile, OutputFile
+from pyiceberg.manifest import ManifestFile
 from pyiceberg.serializers import FromInputFile
 
 from tiering.errors import CorruptCopy, TieringError
@@ -72,16 +73,20 @@ def table_references(metadata_location: str, read: Read) -> list[Reference]:
         metadata = FromInputFile.table_metadata(files.new_input(metadata_location))
         for entry in metadata.metadata_log:
             references[entry.metadata_file] = Reference(entry.metadata_file, is_needed=False)
+        manifests, current = dict[str, ManifestFile](), set[str]()  # snapshots share most of them: each is read once
         for snapshot in metadata.snapshots:
             references[snapshot.manifest_list] = Reference(snapshot.manifest_list)
-            is_current = snapshot.snapshot_id == metadata.current_snapshot_id
-            for manifest in snapshot.manifests(files):
-                references[manifest.manifest_path] = Reference(manifest.manifest_path, manifest.manifest_length)
-                for manifest_entry in manifest.fetch_manifest_entry(files, discard_deleted=True):
-                    file = manifest_entry.data_file
-                    known = references.get(file.file_path)
-                    needed = is_current or (known is not None and known.is_needed)
-                    references[file.file_path] = Reference(file.file_path, file.file_size_in_bytes, is_needed=needed)
+            own = {manifest.manifest_path: manifest for manifest in snapshot.manifests(files)}
+            manifests |= own
+            if snapshot.snapshot_id == metadata.current_snapshot_id:
+                current = set(own)
+        for path, manifest in manifests.items():
+            references[path] = Reference(path, manifest.manifest_length)
+            for manifest_entry in manifest.fetch_manifest_entry(files, discard_deleted=True):
+                file = manifest_entry.data_file
+                known = references.get(file.file_path)
+                needed = path in current or (known is not None and known.is_needed)
+                references[file.file_path] = Reference(file.file_path, file.file_size_in_bytes, is_needed=needed)
     except TieringError:
         raise
     except (ValueError, KeyError, TypeError, EOFError, AssertionError) as exc:
