@@ -15,12 +15,14 @@ import pytest
 from pydantic import SecretStr
 
 import tiering.sql
+from tests.growth import calls
 from tests.ops.world import NOW, World, days_ago, open_world
 from tests.wait import wait_until
 from tiering import errors
 from tiering.embedded import Stack
 from tiering.model import Transition, Unit
 from tiering.ops.lifecycle import install
+from tiering.ops.lifecycle import moves as lifecycle
 from tiering.ops.query.ask import query
 from tiering.settings import Settings
 from tiering.stores.opening import open_stores
@@ -99,10 +101,23 @@ def test_a_list_of_partitions_has_sizes_only_where_they_are_asked_for(world: Wor
     parent, unit = tables.hot_parent(world.dataset.name), Unit(world.dataset.name, days_ago(0), days_ago(-1))
     with world.stores.hot.transaction("list", parent) as connection:
         assert {part.size_bytes for part in tables.partitions(connection, parent)} == {0}
-        assert all(part.size_bytes for part in tables.partitions(connection, parent, with_sizes=True))
+        sizes = {part.name: part.size_bytes for part in tables.partitions(connection, parent, with_sizes=True)}
         found = tables.find(connection, parent, unit)
     assert found is not None
-    assert found.size_bytes
+    assert 0.3 * found.size_bytes < sizes.pop(found.name) <= found.size_bytes
+    assert sizes[tables.hot_partition(Unit(unit.dataset, days_ago(-1), days_ago(-2)))] == 0, "it has no page"
+
+
+def test_a_move_reads_the_bounds_of_as_many_partitions_among_many_as_among_few(world: World) -> None:
+    def read(day: int) -> int:
+        world.insert_day(days_ago(day))
+        (move_id,) = world.begin(Transition.HOT_TO_WARM)
+        return calls(lambda: lifecycle.run_move(world.stores, move_id, NOW, "test"), "_bounds")
+
+    world.insert_day(days_ago(0))
+    among_few = read(20)
+    install.create_units(world.stores, world.dataset, [(days_ago(day + 1), days_ago(day)) for day in range(30, 50)])
+    assert read(21) == among_few
 
 
 COLUMNS = """symbol text {collation} NOT NULL, market text NOT NULL {reference}, timeframe text NOT NULL,

@@ -131,7 +131,7 @@ def late_units(connection: Connection, dataset: Dataset) -> list[tuple[Unit, int
 
 def _hot_units(stores: Stores, dataset: Dataset, parts: Sequence[tables.Partition]) -> list[Residence]:
     """List the hot partitions that hold rows, oldest first; an empty one is no unit yet."""
-    names, kept = [part.name for part in parts if part.is_bounded], set[str]()
+    names, kept = [part.name for part in parts if part.is_bounded and part.size_bytes], set[str]()
     for start in range(0, len(names), PARTITIONS_AT_ONCE):
         kept |= _unless_gone(stores, names[start : start + PARTITIONS_AT_ONCE], filled) or set()
     residences = [

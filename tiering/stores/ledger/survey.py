@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime
+from itertools import compress
 from typing import Any
 
 from psycopg2 import sql
@@ -48,20 +49,17 @@ def paged(connection: Connection, tables: Sequence[str]) -> list[str]:
 
 
 def filled(connection: Connection, tables: Sequence[str]) -> set[str]:
-    """Name those of the tables that hold a row. A table without a page is not even opened.
+    """Name those of the tables that hold a row.
 
     Raises:
         NotFound: (from the server) one has another name by now: look again.
     """
-    candidates = paged(connection, tables)
     filled_tables: set[str] = set()
-    for start in range(0, len(candidates), PROBES_MAX):
-        chunk = candidates[start : start + PROBES_MAX]
-        probes = [
-            sql.SQL("SELECT {} WHERE EXISTS (SELECT FROM {})").format(sql.Literal(at), identifier(table))
-            for at, table in enumerate(chunk)
-        ]
-        filled_tables |= {chunk[at] for (at,) in fetch(connection, sql.SQL(" UNION ALL ").join(probes))}
+    for start in range(0, len(tables), PROBES_MAX):
+        chunk = tables[start : start + PROBES_MAX]
+        probes = sql.SQL("), EXISTS (SELECT FROM ").join(map(identifier, chunk))
+        [(found,)] = fetch(connection, sql.SQL("SELECT ARRAY[EXISTS (SELECT FROM {})]").format(probes))
+        filled_tables.update(compress(chunk, found))
     return filled_tables
 
 

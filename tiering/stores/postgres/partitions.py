@@ -23,11 +23,15 @@ from tiering.stores.postgres.connection import execute, fetch, fetch_one, identi
 _FIRST, _LAST = (instant.replace(tzinfo=UTC) for instant in (datetime.min, datetime.max))
 _WITHOUT_BOUND = {"MINVALUE": _FIRST, "-infinity": _FIRST, "MAXVALUE": _LAST, "infinity": _LAST}
 
+_SIZE = """coalesce(nullif(pg_relation_size(c.oid), 0) + coalesce(pg_relation_size(nullif(c.reltoastrelid, 0)), 0)
+    + (SELECT coalesce(sum(pg_relation_size(indexrelid)), 0)::bigint FROM pg_index WHERE indrelid = c.oid), 0)"""
+"""Rows, long values and indexes. pg_total_relation_size adds their small maps, and asks for four times the files."""
+
 
 @dataclass(frozen=True, slots=True)
 class Partition:
     """One attached partition; `begin` and `end` None for the default one, the calendar's ends where it has no bound;
-    `size_bytes` 0 where nobody asked for it.
+    `size_bytes` 0 where nobody asked for it, and where it has no page of rows.
     """
 
     name: str
@@ -144,7 +148,7 @@ def partitions(connection: Connection, parent: str, name: str = "", *, with_size
     Bounds are read from the partition itself (true bounds), never from its name. Sizes take most of the time: the
     server asks the disk for each file. Without them it opens no table: pg_get_expr is given none.
     """
-    size = "coalesce(pg_total_relation_size(c.oid), 0)" if with_sizes else "0"
+    size = _SIZE if with_sizes else "0"
     rows = fetch(
         connection,
         f"""SELECT n.nspname || '.' || c.relname, pg_get_expr(c.relpartbound, 0),
