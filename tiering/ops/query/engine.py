@@ -119,6 +119,8 @@ def opened(stores: Stores, memory_limit: str, threads: int) -> Iterator[Any]:
                 engine.execute(f"SET temp_directory = '{spill.replace(chr(39), chr(39) * 2)}'")
                 # Else a misspelt table is looked up among this module's variables.
                 engine.execute("SET python_enable_replacements = false")
+                # Else the tiers are read in turn by one thread, and another spins while that waits for the lake.
+                engine.execute("SET preserve_insertion_order = false")
             yield engine
         finally:
             engine.close()
