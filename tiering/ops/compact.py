@@ -79,7 +79,7 @@ def compact(
     if not groups:
         return []
     columns = _columns(stores, dataset, actor)
-    known = {record.location: record for record in stores.ledger.units(dataset.name)}
+    known = {record.location: record for record in stores.ledger.units(dataset.name, fingerprints=False)}
     return [_join(stores, dataset, group, known, columns, actor) for group in groups]
 
 
@@ -88,7 +88,11 @@ def find_groups(stores: Stores, dataset: Dataset, target_bytes: int, small_bytes
     with stores.warm.transaction("list joined files of", dataset.name, read_only=True) as connection:
         joined = list_joined(connection, dataset.name)
     in_lake = {file.location for file in stores.lake.files(dataset.name)} | {p for file in joined for p in file.parts}
-    cold = [r for r in stores.ledger.units(dataset.name) if r.tier is Tier.COLD and r.location in in_lake]
+    cold = [
+        r
+        for r in stores.ledger.units(dataset.name, fingerprints=False)
+        if r.tier is Tier.COLD and r.location in in_lake
+    ]
     parts = [Part(r.unit, r.location, r.size_bytes, r.row_count) for r in cold]
     partition = stores.lake.partition(dataset.name)
     return plan_groups(

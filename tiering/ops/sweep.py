@@ -133,7 +133,11 @@ def _unproven(stores: Stores, dataset: Dataset, over: Sequence[TrashRecord]) -> 
     if not mirrors:
         return {}
     begins, lake = {item.begin for item in over}, stores.location("")
-    units = [u for u in stores.ledger.units(dataset.name) if u.unit.begin in begins and u.location.startswith(lake)]
+    units = [
+        u
+        for u in stores.ledger.units(dataset.name, fingerprints=False)
+        if u.unit.begin in begins and u.location.startswith(lake)
+    ]
 
     def lacks(record: UnitRecord) -> str:
         for region, mirror in mirrors.items():
@@ -226,10 +230,8 @@ def _sweep_lake(
     named = _named(stores, dataset)
     superseded = [t for t in over if t.store == "lake" and t.location not in named]
     old = min(subtract(now, stores.policies.grace), subtract(_server_time(stores.warm), stores.policies.grace))
-    waiting = {t.location for t in stores.ledger.trash(dataset.name)}
-    leftovers = [
-        o for o in [*listed, *metadata] if o.modified_at < old and stores.location(o.key) not in named | waiting
-    ]
+    named |= {t.location for t in stores.ledger.trash(dataset.name)}
+    leftovers = [o for o in [*listed, *metadata] if o.modified_at < old and stores.location(o.key) not in named]
     clock = min(now, old)
     places = [*(t.location for t in superseded), *(stores.location(o.key) for o in leftovers)]
     kept = _locked(stores, dataset, places, clock)
@@ -271,7 +273,7 @@ def _delete_superseded(stores: Stores, superseded: Iterable[TrashRecord], actor:
 
 def _named(stores: Stores, dataset: Dataset) -> set[str]:
     """List every object that a unit, an open move or a live snapshot names."""
-    units = {record.location for record in stores.ledger.units(dataset.name)}
+    units = {record.location for record in stores.ledger.units(dataset.name, fingerprints=False)}
     moves = {move.target for move in stores.ledger.moves(dataset.name, OPEN_STATES)}
     return units | moves | set(stores.lake.snapshot_files(dataset.name))
 

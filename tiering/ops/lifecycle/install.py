@@ -147,7 +147,7 @@ def prepare_units(stores: Stores, dataset: Dataset, now: datetime) -> list[Unit]
         waiting = late_units(connection, dataset)
         taken = _taken(connection, dataset)
     # Hot first, ledger second, as in `survey`: a unit that leaves the hot tier in between is then known.
-    gone = {record.unit.begin for record in stores.ledger.units(dataset.name)}
+    gone = {record.unit.begin for record in stores.ledger.units(dataset.name, fingerprints=False)}
     needed = {}
     begin, end = unit_of(now, dataset.unit)
     for _ in range(UNITS_AHEAD + 1):
@@ -170,7 +170,7 @@ def create_units(
     say: Callable[[str], None] = log.debug,
 ) -> None:
     """Create hot partitions for the given bounds ahead of a bulk load; those that exist are left alone."""
-    gone = {record.unit.begin for record in stores.ledger.units(dataset.name)}
+    gone = {record.unit.begin for record in stores.ledger.units(dataset.name, fingerprints=False)}
     with stores.hot.transaction("survey", dataset.name) as connection:
         taken = _taken(connection, dataset)
     missing = [(begin, end) for begin, end in begins if begin not in gone and not overlaps(begin, end, taken)]

@@ -178,7 +178,7 @@ def late_rows(stores: Stores, connection: Connection, dataset: Dataset, instants
     """Count the rows of units that have left the hot tier; none leaves it before the transaction ends."""
     # As a writer's lock, so that no unit is sealed between this look and the insert.
     tables.lock(connection, tables.hot_parent(dataset.name), "ROW EXCLUSIVE")
-    gone = {record.unit.begin for record in stores.ledger.units(dataset.name)}
+    gone = {record.unit.begin for record in stores.ledger.units(dataset.name, fingerprints=False)}
     gone |= {part.begin for part in tables.partitions(connection, tables.sealed_parent(dataset.name)) if part.begin}
     return sum(count for instant, count in instants.items() if unit_of(instant, dataset.unit)[0] in gone)
 

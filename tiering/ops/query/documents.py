@@ -41,12 +41,12 @@ def fetch(engine: Any, stores: Stores, scan: Scan, progress: Progress) -> list[d
     begin, end = _widened(scan)
     hot, warm = places.hot(stores, dataset), places.warm(stores, dataset)
     fill(engine, scan, "late", _rows(scan, hot, [(begin, end)]), progress)
-    before = stores.ledger.units(dataset.name)
+    before = stores.ledger.units(dataset.name, fingerprints=False)
     homes = [r.unit for r in before if r.tier in (Tier.WARM, Tier.COLD) and r.unit.end > begin and r.unit.begin < end]
     fill(engine, scan, "sealed", _rows(scan, warm, joined((unit.begin, unit.end) for unit in homes)), progress)
     fill(engine, scan, "hot", (), progress)
     fill(engine, scan, "warm", (), progress)
-    if stores.ledger.units(dataset.name) != before:
+    if stores.ledger.units(dataset.name, fingerprints=False) != before:
         raise NotFound("query", dataset.name, "units moved while they were read")
     cold = [r for r in before if r.tier is Tier.COLD and r.unit.end > begin and r.unit.begin < end]
     if scan.now:

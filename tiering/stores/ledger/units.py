@@ -253,10 +253,10 @@ class Ledger:
 
     # -- units ---------------------------------------------------------------------------------------------
 
-    def units(self, dataset: str) -> list[UnitRecord]:
-        """List every unit of a dataset that has left the hot tier, oldest first."""
+    def units(self, dataset: str, *, fingerprints: bool = True) -> list[UnitRecord]:
+        """List every unit of a dataset that has left the hot tier, oldest first; fingerprints take most of the time."""
         with self.database.transaction("list units of", dataset) as connection:
-            return units(connection, dataset)
+            return units(connection, dataset, fingerprints=fingerprints)
 
     def unit(self, dataset: str, begin: datetime) -> UnitRecord | None:
         """Read one unit, None while it is hot."""
@@ -401,15 +401,17 @@ def _fits(move: Move, unit: UnitRecord | None) -> bool:
     return is_same and unit.tier is Tier.WARM and not (move.transition is Transition.COMPRESS and unit.is_compressed)
 
 
-def units(connection: Connection, dataset: str, begin: datetime | None = None) -> list[UnitRecord]:
+def units(
+    connection: Connection, dataset: str, begin: datetime | None = None, *, fingerprints: bool = True
+) -> list[UnitRecord]:
     """Read units of a dataset inside the caller's snapshot, oldest first."""
     rows = fetch(
         connection,
-        """SELECT begin_at, end_at, generation, tier, location, is_compressed, row_count, size_bytes, fingerprint,
-                  coalesce(sha256, ''), storage_class
+        """SELECT begin_at, end_at, generation, tier, location, is_compressed, row_count, size_bytes,
+                  CASE WHEN %(fingerprints)s THEN fingerprint END, coalesce(sha256, ''), storage_class
            FROM tiering.unit WHERE dataset = %(dataset)s
              AND (%(begin)s::timestamptz IS NULL OR begin_at = %(begin)s) ORDER BY begin_at""",
-        {"dataset": dataset, "begin": begin},
+        {"dataset": dataset, "begin": begin, "fingerprints": fingerprints},
     )
     return [
         UnitRecord(

@@ -71,7 +71,9 @@ def survey_hot(stores: Stores, dataset: Dataset) -> tuple[list[Residence], list[
     newest = place.documents.newest(place.collection, place.time_field)
     waiting = {unit: place.count(unit) for unit in _units_with_documents(place, dataset)} if newest else {}
     residences = [Residence(unit, Tier.HOT, place.collection, row_count=count) for unit, count in waiting.items()]
-    cold = {r.unit.begin: r.unit.end for r in stores.ledger.units(dataset.name) if r.tier is Tier.COLD}
+    cold = {
+        r.unit.begin: r.unit.end for r in stores.ledger.units(dataset.name, fingerprints=False) if r.tier is Tier.COLD
+    }
     if cold:
         left = warm(stores, dataset)
         for unit in _units_with_documents(left, dataset, until=max(cold.values())):
