@@ -19,10 +19,11 @@ from rich.console import Console
 from rich.table import Table
 
 from deployments.interrupts import run_in_charge
-from tests.bench import access, backup, drill, growth, loading, mirror, monitor, regions, scaling, warming
+from tests.bench import access, backup, drill, loading, mirror, monitor, regions, scaling, warming
 from tests.bench.flow import commands, units, weekend
 from tests.bench.flow import runs as flow
 from tests.bench.ground import Ground
+from tests.bench.growth import history, lake, many, questions
 from tests.bench.moves import bars, compression, documents, erase, export, fidelity, metadata, plan, stream
 from tests.bench.rows import Group, Row
 from tiering.embedded import Stack
@@ -37,7 +38,8 @@ GROUPS = tuple(
     group
     for module in (
         *(export, stream, metadata, plan, compression, documents, erase, fidelity, backup, flow, drill, access),
-        *(units, warming, commands, weekend, scaling, mirror, regions, growth, monitor, loading),
+        *(units, warming, commands, weekend, scaling, mirror, regions, monitor, loading),
+        *(history, lake, many, questions),
     )
     for group in module.GROUPS
 )

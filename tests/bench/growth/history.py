@@ -5,21 +5,20 @@ In processor seconds of this process and of PostgreSQL together.
 
 from __future__ import annotations
 
-import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from datetime import timedelta
+from datetime import datetime, timedelta
 from functools import partial
 from itertools import pairwise
 from pathlib import Path
 
 from tests.bench.ground import Ground, fill, lay_out, reach
+from tests.bench.growth.cost import SIZES, cost, level, told
 from tests.bench.moves import bars
 from tests.bench.moves.compression import FIRST
 from tests.bench.rows import Group, Row, at_most
 from tests.bench.world import DATASET, DAY, NOW, begin, carry_out, opened
 from tests.plan.backup.test_wal import entry
-from tiering.embedded.progress import measure_work
 from tiering.model import Transition, Unit
 from tiering.model.backup import lsn_text
 from tiering.ops.backup.catalogue import Catalogue
@@ -31,15 +30,12 @@ from tiering.stores.opening import Stores
 from tiering.wiring.backup import gaps_of
 from tiering.wiring.vault import vault_of
 
-SIZES = (40, 400, 4_000)
 BACKUPS, RANGES_EACH, BACKUPS_BAR = (5, 50, 500), 100, 3.0
 READERS = 50
 SYMBOLS = ("600000", "000001", "300750")
 MOVED = 5
 BARS = {"load": 180.0, "query_symbol": 2.0, "query_count": 5.0, "plan": 3.0, "readers": 5.0, "move": None}
 """Processor seconds at the largest size; of readers for each; a move is judged by its growth."""
-
-FLAT = 1.5
 
 DAY_SYMBOLS = (500, 1_000, 10_000)
 TRANSITIONS = (Transition.HOT_TO_WARM, Transition.COMPRESS, Transition.WARM_TO_COLD)
@@ -55,39 +51,34 @@ def run(ground: Ground) -> Iterator[Row]:
     found = {days: measure_history(ground, days) for days in SIZES}
     *_, smaller, largest = SIZES
     for name, bar in BARS.items():
-        seconds = [found[days][name] for days in SIZES]
-        note = f"processor seconds at {', '.join(f'{days:,}' for days in SIZES)} daily units: " + ", ".join(
-            f"{one:.3g}" for one in seconds
-        )
-        if bar is not None:
-            yield at_most(f"growth.{name}_cpu_s", "s", seconds[-1], bar, note, seconds[-2], f"at {smaller:,} units")
-            continue
-        ratio = seconds[-1] / seconds[0]
-        yield Row(
-            f"growth.{name}_cpu_s",
-            "s",
-            seconds[-1],
-            seconds[0],
-            f"at {SIZES[0]} units",
-            ratio,
-            FLAT,
-            ratio <= FLAT,
-            note,
-        )
+        row, seconds = f"growth.{name}_cpu_s", {days: found[days][name] for days in SIZES}
+        if bar is None:
+            yield level(row, seconds, "daily units")
+        else:
+            note = told(seconds, "daily units")
+            yield at_most(row, "s", seconds[largest], bar, note, seconds[smaller], f"at {smaller:,} units")
 
 
 def run_day(ground: Ground) -> Iterator[Row]:
     """Carry one day of one-minute bars through its whole life: hot, warm, compressed, in the lake."""
     found = {symbols: measure_day(ground, symbols) for symbols in DAY_SYMBOLS}
     seconds = [sum(steps.values()) for steps, _ in found.values()]
-    told = (
+    notes = (
         f"{symbols:,} symbols: " + ", ".join(f"{step} {one:.3g} s" for step, one in steps.items()) + f", {sizes}"
         for symbols, (steps, sizes) in found.items()
     )
     ratio = seconds[-1] / seconds[-2]
     peer = f"at {DAY_SYMBOLS[-2]:,} symbols"
     yield Row(
-        "growth.day_cpu_s", "s", seconds[-1], seconds[-2], peer, ratio, DAY_GROWTH, ratio <= DAY_GROWTH, "; ".join(told)
+        "growth.day_cpu_s",
+        "s",
+        seconds[-1],
+        seconds[-2],
+        peer,
+        ratio,
+        DAY_GROWTH,
+        ratio <= DAY_GROWTH,
+        "; ".join(notes),
     )
 
 
@@ -110,15 +101,6 @@ def measure_day(ground: Ground, symbols: int) -> tuple[dict[str, float], str]:
             sizes.append(f"{record.size_bytes / 1e6:,.0f} MB")
     ground.drop(name)
     return steps, " → ".join(sizes)
-
-
-def cost(ground: Ground, action: Callable[[], object]) -> float:
-    """Count the processor seconds of an action."""
-    postgres = ground.stack.state.process("postgres")
-    assert postgres is not None, "the stack is up"
-    before = time.process_time() + measure_work([postgres.pid])[0]
-    action()
-    return time.process_time() + measure_work([postgres.pid])[0] - before
 
 
 def measure_history(ground: Ground, days: int) -> dict[str, float]:
@@ -184,11 +166,11 @@ def list_backups(catalogue: Catalogue, count: int) -> None:
     assert (len(entries), gaps_of(catalogue, entries)) == (count, [])
 
 
-def write_history(file: Path, days: int) -> Path:
-    """Write bars of the days before NOW, oldest first."""
+def write_history(file: Path, days: int, end: datetime = NOW) -> Path:
+    """Write bars of the days before `end`, oldest first."""
     lines = ["symbol,market,timeframe,ts,open,high,low,close,volume,source"]
     for number in range(days, 0, -1):
-        at = NOW.replace(hour=2) - timedelta(days=number)
+        at = end.replace(hour=2) - timedelta(days=number)
         lines += [f"{symbol}.SH,CN,1m,{at:%Y-%m-%dT%H:%M:%SZ},10.0,10.5,9.5,10.2,100,tushare" for symbol in SYMBOLS]
     file.write_text("\n".join(lines) + "\n")
     return file

@@ -1,0 +1,41 @@
+"""What growth is measured in: processor seconds of this process and of PostgreSQL together."""
+
+from __future__ import annotations
+
+import resource
+import time
+from collections.abc import Callable, Mapping
+
+from tests.bench.ground import Ground
+from tests.bench.rows import Row
+from tiering.embedded.progress import measure_work
+
+SIZES = (40, 400, 4_000)
+FLAT = 1.5
+
+
+def cost(ground: Ground, action: Callable[[], object], server: str = "postgres") -> float:
+    """Count the processor seconds of an action, here, in programs that it runs, and in a server."""
+    pids = ground.stack.pids(server)
+    assert pids, "the stack is up"
+
+    def used() -> float:
+        children = resource.getrusage(resource.RUSAGE_CHILDREN)
+        return time.process_time() + children.ru_utime + children.ru_stime + measure_work(pids)[0]
+
+    before = used()
+    action()
+    return used() - before
+
+
+def told(seconds: Mapping[int, float], what: str) -> str:
+    """Write the seconds at each size as a row's note."""
+    sizes, figures = ", ".join(f"{size:,}" for size in seconds), ", ".join(f"{one:.3g}" for one in seconds.values())
+    return f"processor seconds at {sizes} {what}: {figures}"
+
+
+def level(name: str, seconds: Mapping[int, float], what: str) -> Row:
+    """A cost that is to be the same at the largest size as at the smallest."""
+    least, most = seconds[min(seconds)], seconds[max(seconds)]
+    peer = f"at {min(seconds):,} {what}"
+    return Row(name, "s", most, least, peer, most / least, FLAT, most / least <= FLAT, told(seconds, what))

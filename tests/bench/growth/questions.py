@@ -1,0 +1,108 @@
+"""Questions over all tiers, beside DuckDB on the same Parquet files and psql on the same tables.
+
+A year of daily files in the lake, written directly; a month in PostgreSQL, moved and packed as the policies say.
+"""
+
+from __future__ import annotations
+
+import io
+import os
+import subprocess
+from collections.abc import Callable, Iterator
+from contextlib import closing
+from datetime import datetime, timedelta
+from functools import partial
+
+import pyarrow as pa
+
+from tests.bench.ground import OLD, Ground, fill, lay_out, libpq_environment
+from tests.bench.growth.cost import cost
+from tests.bench.moves import bars
+from tests.bench.rows import Group, Row, alternate, lower
+from tests.bench.world import DATASET, DAY, NOW, OWNER, begin, carry_out, opened
+from tiering.embedded.binaries import find_postgres_bin
+from tiering.model import EXACT_COLUMN, Dataset, Tier, Transition, Unit
+from tiering.ops.lifecycle.columns import record_layout
+from tiering.ops.query.ask import query
+from tiering.plan.lifecycle.lake_names import lake_key
+from tiering.plan.spans import unit_of
+from tiering.stores.arrow.types import arrow_schema
+from tiering.stores.lake import duck
+from tiering.stores.lake.file import LakeFile
+from tiering.stores.ledger.records import UnitRecord
+from tiering.stores.opening import Stores
+from tiering.stores.parquet.file import write_parquet
+
+NAME = "growth_questions"
+COLD_DAYS, NEAR_DAYS, MINUTES = 250, range(2, 42, 2), 10
+OF_SYMBOL = f"SELECT ts, close FROM {DATASET} WHERE symbol = '600007.SH'"
+SUMS = f"SELECT symbol, sum(volume), max(high) FROM {DATASET}"
+COLD, NEAR = "ts < '2023-01-01'", "ts >= '2023-01-01'"
+QUESTIONS = {
+    "access.query_cold_point_cpu_s": ("DuckDB", f"{OF_SYMBOL} AND ts = '{OLD + timedelta(days=100, minutes=1):%F %T}'"),
+    "access.query_cold_symbol_cpu_s": ("DuckDB", f"{OF_SYMBOL} AND {COLD}"),
+    "access.query_cold_scan_cpu_s": ("DuckDB", f"{SUMS} WHERE {COLD} GROUP BY symbol"),
+    "access.query_near_symbol_cpu_s": ("psql", f"{OF_SYMBOL} AND {NEAR}"),
+    "access.query_near_scan_cpu_s": ("psql", f"{SUMS} WHERE {NEAR} GROUP BY symbol"),
+}
+
+
+def run(ground: Ground) -> Iterator[Row]:
+    """Ask each question by turns with its peer, which opens a connection of its own as we do."""
+    ground.say(f"{COLD_DAYS} days in the lake and {len(NEAR_DAYS)} in PostgreSQL, {MINUTES * bars.SYMBOLS:,} bars each")
+    settings = ground.create(NAME)
+    with opened(settings, DAY) as (stores, dataset):
+        lay_out(stores, dataset)
+        files = fill_lake(stores, dataset, OLD, COLD_DAYS, MINUTES)
+        walk = bars.Walk(ground.seed)
+        for day in (NOW - timedelta(days=back) for back in NEAR_DAYS):
+            fill(stores, dataset, Unit(DATASET, *unit_of(day, DAY)), [walk.chunk(day, MINUTES)])
+        for step in (Transition.HOT_TO_WARM, Transition.COMPRESS):
+            carry_out(stores, begin(stores, dataset, step))
+        peers = {"DuckDB": partial(ask_duckdb, stores, files), "psql": partial(ask_psql, stores)}
+        for name, (peer, question) in QUESTIONS.items():
+            yield compare(ground, name, stores, question, peer, peers[peer])
+    ground.drop(NAME)
+
+
+def compare(ground: Ground, name: str, stores: Stores, question: str, peer: str, ask: Callable[[str], int]) -> Row:
+    """Measure one question, after both have answered it with as many rows."""
+    rows = query(stores, question).num_rows
+    assert 0 < rows == ask(question), question
+    ours, theirs = (partial(cost, ground, partial(way, question)) for way in (partial(query, stores), ask))
+    return lower(name, "s", alternate(ours, theirs, ground.repeats, warm_up=False), peer, None, question)
+
+
+def ask_duckdb(stores: Stores, files: list[str], question: str) -> int:
+    with closing(duck.duckdb_connection(stores.objects, extensions=duck.FILES)) as engine:
+        answer = engine.execute(question.replace(DATASET, f"read_parquet({files}, hive_partitioning = false)"))
+        return int(answer.to_arrow_table().num_rows)
+
+
+def ask_psql(stores: Stores, question: str) -> int:
+    command = [str(find_postgres_bin() / "psql"), "-XAtc", question.replace(DATASET, f"live.{DATASET}")]
+    environment = os.environ | libpq_environment(stores.warm.url.get_secret_value())
+    return subprocess.run(command, env=environment, capture_output=True, check=True).stdout.count(b"\n")
+
+
+def fill_lake(stores: Stores, dataset: Dataset, first: datetime, days: int, minutes: int) -> list[str]:
+    """Write days into the lake as their moves would, in one commit and without fingerprints; name the files."""
+    columns, walk, files = record_layout(stores, DATASET, OWNER).stored, bars.Walk(0), []
+    stores.lake.ensure_table(DATASET, columns, DAY, dataset.time_column)
+    schema = arrow_schema(columns)
+    with stores.warm.transaction("fill", "the lake") as connection:
+        for day in range(days):
+            unit, file = Unit(DATASET, *unit_of(first + timedelta(days=day), DAY)), io.BytesIO()
+            rows = walk.chunk(unit.begin, minutes)
+            rows = rows.append_column(EXACT_COLUMN, pa.nulls(len(rows), pa.string())).cast(schema)
+            made = write_parquet(rows.to_batches(), columns, dataset.sort, file)
+            key = lake_key(unit, DAY, made.sha256)
+            stores.objects.put_new(key, file, made.size_bytes, made.sha256)
+            files.append(LakeFile(stores.location(key), made.size_bytes, made.row_count))
+            record = UnitRecord(unit, Tier.COLD, files[-1].location, False, made.row_count, made.size_bytes)
+            stores.ledger.put_unit(connection, record)
+        stores.lake.apply(connection, stores.lake.stage(DATASET, add=files))
+    return [file.location for file in files]
+
+
+GROUPS = (Group(tuple(QUESTIONS), run),)
