@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import functools
 import hashlib
 import inspect
 import io
@@ -19,10 +20,12 @@ from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
+import botocore.session
 import pytest
 from botocore import exceptions as boto
 from pydantic import SecretStr
 
+from tests.growth import calls
 from tests.stores.faulty_proxy import Fault, FaultyProxy, http_answer
 from tests.stores.objects.contract_objects import ObjectStoreContract, fetched, put
 from tests.stores.objects.directory import DirectoryObjects
@@ -30,6 +33,7 @@ from tiering import errors
 from tiering.settings import Settings
 from tiering.stores.objects.client import ANSWER_SECONDS
 from tiering.stores.objects.errors import BY_CLASS, mapped, translate
+from tiering.stores.objects.listing import STATS
 from tiering.stores.objects.s3 import PART_BYTES, S3Objects
 
 # Mistakes of a caller or of a configuration file: nothing a running store can answer. A class that is new in botocore
@@ -272,6 +276,30 @@ with duckdb_connection(objects) as connection:
     environment = os.environ | given | {"AWS_EC2_METADATA_DISABLED": "true"}
     told = subprocess.run([sys.executable, "-c", program], env=environment, capture_output=True, text=True, check=True)
     assert told.stdout == 2 * "read with the machine's keys\n" + "bar False\n"
+
+
+def test_a_listing_is_what_botocore_reads_at_a_part_of_its_calls(bucket: S3Objects) -> None:
+    prefix = uuid.uuid4().hex
+    for name in ("a b", "a+b", "a%2Fb", "a%252Fb", "<Contents>&amp;", "行情/é", *map(str, range(60))):
+        put(bucket, f"{prefix}/{name}", name.encode())
+    key, secret = bucket.access_key.get_secret_value(), bucket.secret_key.get_secret_value()
+    plain = botocore.session.get_session().create_client(
+        "s3", bucket.region, endpoint_url=bucket.endpoint_url, aws_access_key_id=key, aws_secret_access_key=secret
+    )
+    ask = functools.partial(plain.list_objects_v2, Bucket=bucket.bucket, Prefix=prefix)
+    theirs = [(one["Key"], one["Size"], one["ETag"].strip('"'), one["LastModified"]) for one in ask()["Contents"]]
+    pages = list(bucket._pages("list", "list_objects_v2", prefix, PaginationConfig={"PageSize": 25}))
+    assert [len(page[STATS]) for page in pages] == [25, 25, 16]
+    assert [dataclasses.astuple(stat)[:4] for page in pages for stat in page[STATS]] == theirs
+    assert calls(lambda: list(bucket.list(prefix)), "_parse_shape") < 5 < len(theirs) < calls(ask, "_parse_shape")
+
+
+@pytest.mark.parametrize("body", ["", "<html>Sign in</html>", "<ListBucketResult><Contents><Key>a", "<Error></Error>"])
+def test_what_is_no_whole_listing_is_not_an_empty_one(shaky: S3Objects, proxy: FaultyProxy, body: str) -> None:
+    asked_once = dataclasses.replace(shaky, answer_seconds=ANSWER_SECONDS - 1)
+    answer = f"HTTP/1.1 200 OK\r\nConnection: close\r\n\r\n{body}".encode()
+    with proxy.fault(Fault(answer=answer)), pytest.raises(errors.StoreUnavailable):
+        list(asked_once.list("a"))
 
 
 def test_a_bucket_that_is_missing_is_named(settings: Settings) -> None:
