@@ -146,6 +146,17 @@ def test_rows_of_fixed_width_take_a_shorter_way_to_the_same_bytes(tmp_path: Path
     assert by_time["lot"].equals(pa.chunked_array([pa.array((numbers % 97).astype(np.int32), mask=numbers % 3 == 0)]))
 
 
+@pytest.mark.parametrize("after_fewer", [False, True], ids=["at once", "half way"])
+def test_more_words_than_the_shorter_way_can_code_change_nothing(tmp_path, after_fewer):
+    """As a lake file of 40,000 users comes back, to be written anew without one of them."""
+    quotes = make_quotes(50_000, 4, 40_000)
+    quotes = make_quotes(10_000, 5, 40)[:after_fewer] + quotes
+    plain = [batch.set_column(0, "name", batch.column(0).dictionary_decode()) for batch in quotes]
+    for name, batches in (("coded", quotes), ("plain", plain)):
+        write_parquet(batches, QUOTES, ("name", "ts"), tmp_path / name)
+    assert (tmp_path / "coded").read_bytes() == (tmp_path / "plain").read_bytes()
+
+
 def test_plain_text_in_the_middle_of_fixed_width_changes_nothing(tmp_path: Path) -> None:
     quotes = make_quotes(150_000, 3, 40)
     last = quotes.pop()

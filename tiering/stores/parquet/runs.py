@@ -79,7 +79,8 @@ class FixedRuns:
     @property
     def text_bytes(self) -> int:
         """Sum the lengths of all text values."""
-        lengths = {name: values_of(pc.binary_length(words.words)) for name, words in self.words.items()}
+        # A dictionary that has just overflowed has more words than any row was taken with.
+        lengths = {name: values_of(pc.binary_length(words.words))[:WORDS_MAX] for name, words in self.words.items()}
         return sum(
             int((self.counts[name][1 : len(word_lengths) + 1] * word_lengths).sum())
             for name, word_lengths in lengths.items()
