@@ -34,7 +34,7 @@ def test_our_own_servers_are_healthy_and_stay_as_they_are(fresh_settings: Settin
         before, found = everything(), remarks(settings)
         assert everything() == before
     limited = [place for place, one in found.items() if one.verdict is not Verdict.OK]
-    assert limited == [("redis/main", "sessions")], "caches and sessions share its memory"
+    assert limited == []
     assert {"postgresql/main", "mongodb/main", "redis/main", f"s3/{settings.lake_bucket}", "hot.market_bars"} <= {
         server for server, _ in found
     }
