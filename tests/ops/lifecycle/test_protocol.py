@@ -79,8 +79,8 @@ def test_a_unit_that_leaves_while_another_scheduler_prepares_is_not_made_again(w
     class Slow(Ledger):
         """A ledger whose first answer was read before everything else happened."""
 
-        def units(self, dataset: str) -> list[UnitRecord]:
-            found = first.units(dataset)
+        def units(self, dataset: str, *, fingerprints: bool = True) -> list[UnitRecord]:
+            found = first.units(dataset, fingerprints=fingerprints)
             if not found:
                 world.run(Transition.HOT_TO_WARM)
                 with world.stores.hot.transaction("correct", "a bar") as connection:
