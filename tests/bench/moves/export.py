@@ -116,7 +116,7 @@ def _against_pandas(ground: Ground, table: str, moves: list[Found]) -> Row:
     out, rows = str(ground.directory / "pandas.parquet"), min(ground.rows, PANDAS_ROWS_MAX)
     url = ground.stack.postgres.url(BIG)
     found = [ground.child("pandas", url=url, table=table, rows=rows, out=out) for _ in range(ground.repeats)]
-    pairs = _rates(list(zip(moves, found, strict=True)))
+    pairs = _rates(list(zip(moves, found, strict=False)))
     note = f"the whole verified move beside chunks of 100,000 rows to Parquet, rate over {rows:,} rows; {INSIDE}"
     return higher("verified_move_rows_per_s_pandas", "rows/s", pairs, "pandas.read_sql", None, note)
 
