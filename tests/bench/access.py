@@ -20,7 +20,7 @@ import asyncpg
 import msgpack
 import redis.asyncio
 
-from tests.access.world import EASY, OneRedis, bar, one_redis
+from tests.access.world import EASY, OneRedis, bar, one_redis, until_values_are_taken
 from tests.bench.ground import Ground
 from tests.bench.rows import Group, Row, higher, lower
 from tests.ops.world import POLICIES, open_world
@@ -86,6 +86,7 @@ async def opened(settings: Settings, server: OneRedis) -> AsyncIterator[tuple[Ac
 async def _measure(ground: Ground, settings: Settings, server: OneRedis, slices: int) -> list[Row]:
     found: list[Row] = []
     async with opened(settings, server) as (access, bare):
+        await until_values_are_taken(access)  # else the hits of its first seconds are misses
         for part in (_hits, _misses, _stampede, _through, _behind):
             ground.say(f"access: {part.__name__.strip('_')}")
             rows = await part(access, bare, slices)
