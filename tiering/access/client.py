@@ -15,7 +15,7 @@ import time
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
-from functools import partial
+from functools import lru_cache, partial
 from typing import Any, Literal
 
 from tiering import errors
@@ -387,7 +387,7 @@ class Access:
                 return await self._writing.write(definition, rows, seconds)
             if mode == "archival":
                 return Written(await self._archival.write(definition, rows, budget or ARCHIVAL_SECONDS))
-            return Written(await self._behind.write(definition, rows, seconds), is_durable=False, is_cached=False)
+            return _in_journal(await self._behind.write(definition, rows, seconds))
 
     async def flush(self, seconds: float = DRAIN_SECONDS) -> bool:
         """Wait until all analytical rows of this client are in their database; tell whether they are."""
@@ -435,3 +435,9 @@ class Access:
         await self.cache.close()
         for store in (self.hot, self.warm, self._bulk, self._hot_documents, self._warm_documents):
             await store.close()
+
+
+@lru_cache(maxsize=64)
+def _in_journal(row_count: int) -> Written:
+    """Answer an analytical write; callers with a row each share one answer."""
+    return Written(row_count, is_durable=False, is_cached=False)

@@ -106,7 +106,7 @@ class Directory:
         """
         if dataset.form is not Form.TABLE or dataset.state != "moves":
             return
-        names = (await self.shape(dataset, seconds)).names
+        names = (self._shapes.get(dataset.name) or await self.shape(dataset, seconds)).names
         if min(map(len, rows)) >= len(names):
             return
         homes = await self.homes(dataset.name, EARLIEST, LATEST, seconds)

@@ -27,6 +27,9 @@ class Form(StrEnum):
     FILES = "files"
 
 
+_FORM_BY_HOT_STORE = {"postgresql": Form.TABLE, "mongodb": Form.DOCUMENTS, "s3": Form.FILES}
+
+
 class Importance(StrEnum):
     """How much it hurts when a dataset is slow to read; a term of its placement score."""
 
@@ -275,7 +278,7 @@ class Dataset:
     @property
     def form(self) -> Form:
         """What the dataset is made of."""
-        return {"postgresql": Form.TABLE, "mongodb": Form.DOCUMENTS, "s3": Form.FILES}[self.hot]
+        return _FORM_BY_HOT_STORE[self.hot]
 
 
 @dataclass(frozen=True, slots=True)

@@ -82,12 +82,15 @@ def encode_rows(rows: Sequence[Sequence[Any]], types: Sequence[str]) -> bytes:
     return lines
 
 
-def decode_columns(lines: bytes) -> list[tuple[str | None, ...]]:
+def decode_columns(lines: bytes) -> Sequence[Sequence[str | None]]:
     """Read lines back as the texts of their columns; None is NULL."""
     text = lines.decode()
-    columns: list[tuple[str | None, ...]]
-    columns = list(zip(*[line.split("\t") for line in text[:-1].split("\n")], strict=True))
-    return [tuple(map(_unescaped, column)) for column in columns] if "\\" in text else columns
+    width = text.count("\t", 0, text.index("\n")) + 1
+    cells = text[:-1].replace("\n", "\t").split("\t")  # a list for each line would keep the garbage collector busy
+    columns = [cells[first::width] for first in range(width)]
+    if "\\" not in text:
+        return columns
+    return [list(map(_unescaped, column)) if "\\" in "".join(column) else column for column in columns]
 
 
 def split_lines(lines: bytes, count: int) -> tuple[bytes, bytes]:
