@@ -39,6 +39,7 @@ class Tripwire:
     Args:
         strike: what to do there.
         statements: count every SQL statement as a call too.
+        also_at: asked with work, name and phase of every call: whether to strike there, wherever it is armed for.
 
     Attributes:
         work: what the calls are made for, as whoever makes them says.
@@ -46,12 +47,18 @@ class Tripwire:
         struck: work, name and phase of the call that it strikes at, once it does.
     """
 
-    def __init__(self, strike: Callable[[], None] = kill_self, *, statements: bool = False) -> None:
+    def __init__(
+        self,
+        strike: Callable[[], None] = kill_self,
+        *,
+        statements: bool = False,
+        also_at: Callable[[str, str, str], bool] = lambda *_: False,
+    ) -> None:
         self.statements = statements
         self.work = ""
         self.calls: list[tuple[str, str]] = []
         self.struck: tuple[str, str, str] | None = None
-        self._strike = strike
+        self._strike, self._also_at = strike, also_at
         self._at: int | None = None
         self._after = False
         self._name: tuple[str, str] | None = None
@@ -80,10 +87,10 @@ class Tripwire:
                 strikes = len(self.calls) == self._at
             else:
                 strikes = call == self._name and self._counts[call] == self._at
-        if strikes and self._after:
-            return lambda: self._strike_at(*call, AFTER)
-        if strikes:
+        if (strikes and not self._after) or self._also_at(*call, BEFORE):
             self._strike_at(*call, BEFORE)
+        elif strikes or self._also_at(*call, AFTER):
+            return lambda: self._strike_at(*call, AFTER)
         return _nothing
 
     @contextmanager

@@ -2,6 +2,7 @@
 
 It aims at every kind of store call that any run showed, and ends when the kills asked for were made and a mover has
 died before and after each. What is aimed at is the n-th call of a name, so that a repetition does not shift the aim.
+At a call that is too rare to be aimed at, whichever mover makes it dies.
 """
 
 from __future__ import annotations
@@ -190,6 +191,8 @@ class Round:
             if self.campaign.problems:
                 return
             self.send(job)
+        if self.campaign.covers:
+            self.coverage.usual.setdefault(self.mode, set(self.coverage.occurrences))
 
     def play(self, shares: Mapping[str, int]) -> None:
         """Kill movers until each work has had its share, the first work first since it feeds the rest."""
@@ -233,17 +236,33 @@ class Round:
         return replace(job, at=at, after=kind.phase == AFTER, call=(kind.work, kind.call), owner="aimed")
 
     def _strike(self, work: str, jobs: list[Job], kind: Kind | None = None, delay: float | None = None) -> int:
-        outcomes = self._send_all(jobs, delay)
-        killed = [outcome for outcome in outcomes if outcome.ending == "killed"]
+        """Send movers, and look; return the kills made."""
+        rare = self.coverage.rare(self.mode)
+        outcomes = self._send_all([job if job.statements else replace(job, rare=rare) for job in jobs], delay)
+        kills = self._count(work, jobs, outcomes, kind)
+        for job, outcome in zip(jobs, outcomes, strict=True):
+            if not job.statements and outcome.died_at and rare.has(*outcome.died_at) and not self.campaign.problems:
+                # Who carries on is the likeliest to make that call again, and can die on its other side.
+                kills += self._strike(work, [replace(job, at=None, call=None, finish_first=False)])
+        return kills
+
+    def _count(self, work: str, jobs: list[Job], outcomes: list[Outcome], aimed: Kind | None) -> int:
+        """Note where movers died, and look; return how many did."""
+        kills = sum(outcome.ending == "killed" for outcome in outcomes)
         for outcome in outcomes:
-            self.coverage.note(kind, Kind(self.mode, *outcome.died_at) if outcome.died_at else None)
-        self.campaign.tally(self.mode, work).kills += len(killed)
+            self.coverage.note(aimed, Kind(self.mode, *outcome.died_at) if outcome.died_at else None)
+        self.campaign.tally(self.mode, work).kills += kills
         self.campaign.judge(self.mode, work, self.ground.look(), f"after {jobs}")
-        return len(killed)
+        return kills
 
     def send(self, job: Job) -> Outcome:
-        """Let a mover do a job unharmed."""
-        return self._send_all([job], None)[0]
+        """Have a job done; by another mover, where one died at a rare call."""
+        rare = self.coverage.rare(self.mode)
+        (outcome,) = self._send_all([replace(job, rare=rare)], None)
+        if outcome.died_at and rare.has(*outcome.died_at):
+            self._count(job.work, [job], [outcome], None)
+            return outcome if self.campaign.problems else self.send(replace(job, finish_first=False))
+        return outcome
 
     def _send_all(self, jobs: list[Job], delay: float | None) -> list[Outcome]:
         ground = self.ground

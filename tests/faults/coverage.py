@@ -12,6 +12,7 @@ from tests.fakes import AFTER, BEFORE
 TRIES_ANYWHERE = 4
 """Then a kind is aimed at where nothing has been moved yet as well: some calls are made once in a ground's life."""
 TRIES_MAX = 16
+TRIES_UNTIL_RARE = 2
 
 
 def phases(call: str) -> tuple[str, ...]:
@@ -34,6 +35,24 @@ class Kind:
         return f"{self.phase} {self.call!r} in {self.work}, {self.mode}"
 
 
+@dataclass(frozen=True)
+class RareCalls:
+    """Where any mover dies, whatever it is aimed at: some calls are made once in hundreds of moves.
+
+    Attributes:
+        wanted: work, call and phase of the kinds that were not struck when they were aimed at, or were seen late.
+        known: work and call of all kinds; a mover dies before any other call, too. Empty: nothing is known yet.
+    """
+
+    wanted: frozenset[tuple[str, str, str]] = frozenset()
+    known: frozenset[tuple[str, str]] = frozenset()
+
+    def has(self, work: str, call: str, phase: str) -> bool:
+        """Tell whether to die here."""
+        is_new = bool(self.known) and phase == BEFORE and (work, call) not in self.known
+        return is_new or (work, call, phase) in self.wanted
+
+
 @dataclass
 class Coverage:
     """The kinds of all modes.
@@ -42,11 +61,13 @@ class Coverage:
         occurrences: per kind, how often one move makes the call, roughly; in the order they were first seen.
         struck: how often a mover really died there.
         misses: how often one was aimed there and did not, since the last time one did.
+        usual: per mode, the kinds that one mover of each work showed, before any was killed.
     """
 
     occurrences: dict[Kind, int] = field(default_factory=dict)
     struck: Counter[Kind] = field(default_factory=Counter)
     misses: Counter[Kind] = field(default_factory=Counter)
+    usual: dict[str, set[Kind]] = field(default_factory=dict)
 
     def learn(self, mode: str, calls: Iterable[tuple[str, str]], moves: int) -> None:
         """Know every call that a run of so many moves shows."""
@@ -60,6 +81,17 @@ class Coverage:
             self.struck[died_at] += 1
         if aimed and aimed != died_at:
             self.misses[aimed] += 1
+
+    def rare(self, mode: str) -> RareCalls:
+        """Say where every mover of a mode is to die; nowhere until its usual kinds are known."""
+        if mode not in self.usual:
+            return RareCalls()
+        kinds = [kind for kind in self.occurrences if kind.mode == mode]
+        hard = [kind for kind in kinds if kind not in self.usual[mode] or self.misses[kind] >= TRIES_UNTIL_RARE]
+        return RareCalls(
+            frozenset((kind.work, kind.call, kind.phase) for kind in hard if not self.struck[kind]),
+            frozenset((kind.work, kind.call) for kind in kinds),
+        )
 
     def open(self, mode: str | None = None, work: str | None = None, *, early: bool = False) -> list[Kind]:
         """List the kinds not struck yet and not given up; `early`: those that need ground where nothing was moved."""

@@ -16,7 +16,7 @@ import time
 import traceback
 from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any, NoReturn
@@ -24,6 +24,7 @@ from typing import Any, NoReturn
 from tenacity import Retrying, retry_if_exception_type, stop_after_delay, wait_random_exponential
 
 from tests.fakes import Tripwire, kill_self, wired_databases
+from tests.faults.coverage import RareCalls
 from tests.faults.recovery.mongo_wire import mongo_through_wire
 from tests.faults.wire import through_wire, wire_s3
 from tiering import errors
@@ -63,6 +64,7 @@ class Job:
         statements: count SQL statements as calls.
         finish_first: complete what the one before left, unharmed; else the kill may strike there.
         moves_max: begin at most so many moves.
+        rare: where to die besides.
     """
 
     work: str
@@ -75,6 +77,7 @@ class Job:
     finish_first: bool = True
     moves_max: int = 1
     owner: str = "mover"
+    rare: RareCalls = field(default=RareCalls(), repr=False)
 
 
 @dataclass(frozen=True)
@@ -215,7 +218,7 @@ def _be_child(settings: Settings, policies: Policies, job: Job, write: int, log:
         os.dup2(out, 2)
         # Only when it hangs: reading the stacks of threads that run can crash it.
         faulthandler.register(signal.SIGTERM, file=out, chain=True)
-        wire = Tripwire(lambda: _die(write, wire), statements=job.statements)
+        wire = Tripwire(lambda: _die(write, wire), statements=job.statements, also_at=job.rare.has)
         wire_s3(settings, wire)
         with open_stores(mongo_through_wire(through_wire(settings, wire), wire), policies) as stores:
             dataset = lifecycle.dataset_named(stores, job.dataset)
