@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import argparse
 import ast
+import os
 import secrets
 import subprocess
 import sys
@@ -138,7 +139,7 @@ def run(campaign: Campaign, share: float, seed: int, out: Path) -> int:
         return run_printing(campaign.name, [*command, str(seed)], seed, out)
     with tempfile.TemporaryDirectory(prefix="tiering-rows-") as private:
         rows = Path(private) / "faults.json"
-        code = subprocess.run([*command, "--seed", str(seed), "--out", str(rows)], cwd=ROOT, check=False).returncode
+        code = run_reaping([*command, "--seed", str(seed), "--out", str(rows)])
         found = read(rows)
     if not found:
         found = [
@@ -147,6 +148,19 @@ def run(campaign: Campaign, share: float, seed: int, out: Path) -> int:
         code = code or 1
     merge(out, found)
     return code
+
+
+def run_reaping(command: Sequence[str]) -> int:
+    """Run a campaign, and take the exit codes of the orphans that it leaves to us; return its own.
+
+    Killed servers leave thousands, and whoever looks for a process would read them all.
+    """
+    campaign = subprocess.Popen(command, cwd=ROOT)
+    while campaign.returncode is None:
+        pid, status = os.wait()
+        if pid == campaign.pid:
+            campaign.returncode = os.waitstatus_to_exitcode(status)
+    return campaign.returncode
 
 
 def run_printing(name: str, command: Sequence[str], seed: int, out: Path) -> int:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import hashlib
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
+from functools import lru_cache
 from pathlib import Path
 from typing import Any
 
@@ -14,6 +15,7 @@ Version = tuple[int, int]
 """Time in milliseconds since 1970, and number: with the key, all that a document is made of. May come again."""
 
 
+@lru_cache(maxsize=1 << 16)
 def identity(key: str) -> Any:
     """Make the `_id` of a key: of one of three types."""
     digest = hashlib.sha256(key.encode()).digest()
@@ -37,6 +39,7 @@ def document(key: str, version: Version) -> dict[str, Any]:
     return {"_id": identity(key), **(found if number // 10 % 2 else dict(reversed(found.items())))}
 
 
+@lru_cache(maxsize=1 << 16)
 def written(key: str, version: Version) -> bytes:
     """Return the bytes of a document."""
     return bson.encode(document(key, version))
