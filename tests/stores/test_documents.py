@@ -17,6 +17,7 @@ from pymongo.errors import PyMongoError
 from tests.stores.bson.bson_torture import KEPT, document, double, element, int32, int64, string, torture
 from tests.stores.faulty_proxy import Fault, FaultyProxy
 from tiering import errors
+from tiering.plan.spans import EARLIEST, LATEST
 from tiering.settings import Settings
 from tiering.stores.bson.batches import RawBatch, ids, print_of
 from tiering.stores.mongo.documents import Documents
@@ -143,6 +144,16 @@ def test_a_scan_goes_from_date_to_date(store: Documents) -> None:
         found.append(at)
         at = store.first_at_or_after("news", "t", at + timedelta(microseconds=1))
     assert found == days
+
+
+def test_documents_are_counted_by_the_hour_at_both_ends_of_the_calendar(store: Documents) -> None:
+    hour, tick = timedelta(hours=1), timedelta(milliseconds=1)
+    hours = [EARLIEST, datetime(1969, 12, 31, 23, tzinfo=UTC), DAY, DAY + hour, datetime(9999, 12, 31, 23, tzinfo=UTC)]
+    times = [*(begin + later for begin in hours for later in (0 * tick, hour - tick)), [DAY], "2024-01-01", None]
+    documents = [bson.encode({"_id": number, "in": {"t": at}}) for number, at in enumerate(times)]
+    store.insert_missing("news", RawBatch.from_documents(documents))
+    assert store.count_by_hour("news", "in.t", EARLIEST, LATEST) == dict.fromkeys(hours, 2)
+    assert store.count_by_hour("news", "in.t", DAY + tick, DAY + hour + tick) == {DAY: 1, DAY + hour: 1}
 
 
 def test_what_is_there_is_never_overwritten(store: Documents, client: MongoClient[dict[str, object]]) -> None:

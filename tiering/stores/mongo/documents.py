@@ -36,7 +36,7 @@ if TYPE_CHECKING:
 _Document = Mapping[str, Any]
 
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
-_MS = timedelta(milliseconds=1)
+_MS, _HOUR = timedelta(milliseconds=1), timedelta(hours=1)
 _FIRST = -((_EPOCH - datetime(1, 1, 1, tzinfo=UTC)) // _MS)
 _END = (datetime(9999, 12, 31, 23, 59, 59, 999000, tzinfo=UTC) - _EPOCH) // _MS + 1
 """Dates that count, in milliseconds: years 1 to 9999, as Python, PostgreSQL and the units have them."""
@@ -177,6 +177,17 @@ class Documents:
         """Count the documents of `[begin, end)`."""
         with mapped("count", collection):
             return self._collection(collection).count_documents(_dated(time_field, to_ms(begin), to_ms(end)))
+
+    def count_by_hour(self, collection: str, time_field: str, begin: datetime, end: datetime) -> dict[datetime, int]:
+        """Count the documents of `[begin, end)` by the hour that they fall into; hours without any are left out."""
+        since_1970 = {"$subtract": [f"${time_field}", DatetimeMS(0)]}
+        pipeline: list[_Document] = [
+            {"$match": _dated(time_field, to_ms(begin), to_ms(end))},
+            {"$group": {"_id": {"$floor": {"$divide": [since_1970, _HOUR // _MS]}}, "count": {"$sum": 1}}},
+        ]
+        with mapped("count", collection):
+            hours = self._collection(collection).aggregate(pipeline)
+            return {_EPOCH + int(hour["_id"]) * _HOUR: hour["count"] for hour in hours}
 
     def undated(self, collection: str, time_field: str) -> int:
         """Count the documents that no unit will ever hold: no date in the field, or none of years 1 to 9999."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import random
 import threading
+from collections import Counter
 from collections.abc import Iterator
 from datetime import timedelta
 
@@ -12,10 +13,12 @@ import pytest
 
 from tests.ops.lifecycle.documents.document_world import DocumentWorld, open_documents, raw
 from tests.ops.world import NOW, days_ago
-from tiering.model import State, Tier, Transition
+from tiering.model import Span, State, Tier, Transition
 from tiering.ops.lifecycle import moves as lifecycle
+from tiering.ops.lifecycle.survey import survey
 from tiering.ops.sweep import sweep
-from tiering.plan.spans import add
+from tiering.plan.spans import add, unit_of
+from tiering.settings import Settings
 
 STEPS = (lifecycle.seal, lifecycle.check, lifecycle.copy, lifecycle.verify, lifecycle.commit)
 
@@ -197,3 +200,16 @@ def test_a_document_comes_back_from_cold_as_it_was(world: DocumentWorld) -> None
     world.run(Transition.WARM_TO_COLD)
     assert world.left(world.warm) == 0
     assert world.seen() == raw([strange])
+
+
+@pytest.mark.parametrize("unit", [Span(hours=4), Span(days=1), Span(months=1)], ids=str)
+def test_a_long_history_is_counted_to_the_document_whatever_its_unit(fresh_settings: Settings, unit: Span) -> None:
+    seed = random.randrange(1 << 30)
+    print(f"seed {seed}")
+    dice = random.Random(seed)
+    times = [days_ago(dice.choice((40, 900))) + timedelta(seconds=dice.randrange(35 * 86_400)) for _ in range(300)]
+    with open_documents(fresh_settings, unit=unit) as world:
+        world.insert([{"_id": number, "publish_time": at} for number, at in enumerate(times)])
+        residences, _ = survey(world.stores, world.dataset)
+    expected = Counter(unit_of(at, unit)[0] for at in [*times, NOW])  # the world has a document of now
+    assert {home.unit.begin: home.row_count for home in residences} == expected

@@ -5,20 +5,24 @@ Apart from collections.py: whoever only looks need not import what copies them.
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterator
 from dataclasses import dataclass
-from datetime import datetime
+from datetime import datetime, timedelta
 from typing import TYPE_CHECKING
 
 from tiering.model import Dataset, Residence, Tier, Unit
 from tiering.ops.lifecycle.documents.pipe import read_ahead
-from tiering.plan.spans import unit_of
+from tiering.plan.spans import LATEST, unit_of
 from tiering.stores.ledger.superseded import list_superseded
 from tiering.stores.mongo.documents import Documents
 from tiering.stores.opening import Stores
 
 if TYPE_CHECKING:
     from tiering.stores.bson.batches import RawBatch
+
+COUNTED_AT_ONCE = timedelta(days=10)
+"""By one question: one for each unit would be thousands, and one for all could outlast the time for an answer."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,28 +73,28 @@ def survey_hot(stores: Stores, dataset: Dataset) -> tuple[list[Residence], list[
     """
     place = hot(stores, dataset)
     newest = place.documents.newest(place.collection, place.time_field)
-    waiting = {unit: place.count(unit) for unit in _units_with_documents(place, dataset)} if newest else {}
+    waiting = _count_by_unit(place, dataset) if newest else Counter[Unit]()
     residences = [Residence(unit, Tier.HOT, place.collection, row_count=count) for unit, count in waiting.items()]
     cold = {
         r.unit.begin: r.unit.end for r in stores.ledger.units(dataset.name, fingerprints=False) if r.tier is Tier.COLD
     }
     if cold:
-        left = warm(stores, dataset)
-        for unit in _units_with_documents(left, dataset, until=max(cold.values())):
-            if unit.begin in cold:
-                waiting[unit] = waiting.get(unit, 0) + left.count(unit)
+        left = _count_by_unit(warm(stores, dataset), dataset, until=max(cold.values()))
+        waiting.update({unit: count for unit, count in left.items() if unit.begin in cold})
         with stores.warm.transaction("list superseded of", dataset.name, read_only=True) as connection:
             for entry in list_superseded(connection, dataset.name):
                 if entry.begin in cold:
-                    gone = Unit(dataset.name, entry.begin, entry.end)
-                    waiting[gone] = waiting.get(gone, 0) + 1
+                    waiting[Unit(dataset.name, entry.begin, entry.end)] += 1
     return residences, sorted(waiting.items()), newest
 
 
-def _units_with_documents(place: Place, dataset: Dataset, until: datetime | None = None) -> Iterator[Unit]:
-    """Jump through the time index from unit to unit, oldest first."""
+def _count_by_unit(place: Place, dataset: Dataset, until: datetime = LATEST) -> Counter[Unit]:
+    """Count the documents of each unit that has any, oldest first; times without any are jumped by the index."""
+    counts = Counter[Unit]()
     at = place.documents.first_at_or_after(place.collection, place.time_field, None)
-    while at is not None and (until is None or at < until):
-        begin, end = unit_of(at, dataset.unit)
-        yield Unit(dataset.name, begin, end)
+    while at is not None and at < until:
+        end = at + min(COUNTED_AT_ONCE, until - at)
+        for hour, count in sorted(place.documents.count_by_hour(place.collection, place.time_field, at, end).items()):
+            counts[Unit(dataset.name, *unit_of(hour, dataset.unit))] += count
         at = place.documents.first_at_or_after(place.collection, place.time_field, end)
+    return counts
