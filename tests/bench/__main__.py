@@ -23,7 +23,8 @@ from tests.bench import access, backup, drill, loading, mirror, monitor, regions
 from tests.bench.flow import commands, units, weekend
 from tests.bench.flow import runs as flow
 from tests.bench.ground import Ground
-from tests.bench.growth import history, lake, many, questions
+from tests.bench.growth import documents as hourly
+from tests.bench.growth import history, lake, many, persons, platform, questions, upkeep
 from tests.bench.moves import bars, compression, documents, erase, export, fidelity, metadata, plan, stream
 from tests.bench.rows import Group, Row
 from tiering.embedded import Stack
@@ -39,7 +40,7 @@ GROUPS = tuple(
     for module in (
         *(export, stream, metadata, plan, compression, documents, erase, fidelity, backup, flow, drill, access),
         *(units, warming, commands, weekend, scaling, mirror, regions, monitor, loading),
-        *(history, lake, many, questions),
+        *(history, platform, lake, upkeep, hourly, persons, many, questions),
     )
     for group in module.GROUPS
 )

@@ -19,6 +19,8 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+from tests.bench.growth.child import ask_and_plan
+
 Found = dict[str, Any]
 
 REST_LOOKS, IDLE_SECONDS_MAX = 6, 0.1
@@ -479,7 +481,7 @@ JOBS: dict[str, Callable[..., Found]] = {
     job.__name__: job
     for job in (
         *(export, duckdb, move, parts, documents, documents_copy, rivet, pandas, pump, pipe, backup, small_units),
-        *(copy_csv, load_csv, adopt, tier),
+        *(copy_csv, load_csv, adopt, tier, ask_and_plan),
     )
 }
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import resource
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 
 from tests.bench.ground import Ground
 from tests.bench.rows import Row
@@ -14,9 +14,9 @@ SIZES = (40, 400, 4_000)
 FLAT = 1.5
 
 
-def cost(ground: Ground, action: Callable[[], object], server: str = "postgres") -> float:
-    """Count the processor seconds of an action, here, in programs that it runs, and in a server."""
-    pids = ground.stack.pids(server)
+def cost(ground: Ground, action: Callable[[], object], servers: Sequence[str] = ("postgres",)) -> float:
+    """Count the processor seconds of an action, here, in programs that it runs, and in servers."""
+    pids = [pid for server in servers for pid in ground.stack.pids(server)]
     assert pids, "the stack is up"
 
     def used() -> float:
@@ -39,3 +39,11 @@ def level(name: str, seconds: Mapping[int, float], what: str) -> Row:
     least, most = seconds[min(seconds)], seconds[max(seconds)]
     peer = f"at {min(seconds):,} {what}"
     return Row(name, "s", most, least, peer, most / least, FLAT, most / least <= FLAT, told(seconds, what))
+
+
+def in_step(name: str, seconds: Mapping[int, float], what: str) -> Row:
+    """A cost that is to grow no faster than the size, from the last but one to the largest."""
+    *_, smaller, largest = sorted(seconds)
+    ratio, bar = seconds[largest] / seconds[smaller], FLAT * largest / smaller
+    peer = f"at {smaller:,} {what}"
+    return Row(name, "s", seconds[largest], seconds[smaller], peer, ratio, bar, ratio <= bar, told(seconds, what))

@@ -12,8 +12,8 @@ from functools import partial
 from itertools import pairwise
 from pathlib import Path
 
-from tests.bench.ground import Ground, fill, lay_out, reach
-from tests.bench.growth.cost import SIZES, cost, level, told
+from tests.bench.ground import Ground, as_values, fill, lay_out, reach
+from tests.bench.growth.cost import FLAT, SIZES, cost, level, told
 from tests.bench.moves import bars
 from tests.bench.moves.compression import FIRST
 from tests.bench.rows import Group, Row, at_most
@@ -33,7 +33,7 @@ from tiering.wiring.vault import vault_of
 BACKUPS, RANGES_EACH, BACKUPS_BAR = (5, 50, 500), 100, 3.0
 READERS = 50
 SYMBOLS = ("600000", "000001", "300750")
-MOVED = 5
+MOVED = 20
 BARS = {"load": 180.0, "query_symbol": 2.0, "query_count": 5.0, "plan": 3.0, "readers": 5.0, "move": None}
 """Processor seconds at the largest size; of readers for each; a move is judged by its growth."""
 
@@ -57,6 +57,9 @@ def run(ground: Ground) -> Iterator[Row]:
         else:
             note = told(seconds, "daily units")
             yield at_most(row, "s", seconds[largest], bar, note, seconds[smaller], f"at {smaller:,} units")
+    memory = [found[days]["memory"] for days in SIZES]
+    note = f"a process that plans and answers both questions, at {SIZES} units: {[round(one) for one in memory]}"
+    yield at_most("growth.peak_rss_mb", "MB", memory[-1], FLAT * memory[0], note, memory[0], f"at {SIZES[0]} units")
 
 
 def run_day(ground: Ground) -> Iterator[Row]:
@@ -115,11 +118,13 @@ def measure_history(ground: Ground, days: int) -> dict[str, float]:
         found = {"load": cost(ground, lambda: load_file(stores, file, DATASET))}
         ground.settle()
         questions = {
-            "query_symbol": f"ts, close {rows} WHERE symbol = '{SYMBOLS[0]}.SH'",
-            "query_count": f"count(*) {rows}",
+            "query_symbol": f"SELECT ts, close {rows} WHERE symbol = '{SYMBOLS[0]}.SH'",
+            "query_count": f"SELECT count(*) {rows}",
         }
         for kind, question in questions.items():
-            found[kind] = cost(ground, partial(query, stores, f"SELECT {question}"))
+            found[kind] = cost(ground, partial(query, stores, question))
+        asked = ground.child("ask_and_plan", values=as_values(settings), questions=list(questions.values()))
+        found["memory"] = asked["rss_mb"]
         found["readers"] = cost(ground, lambda: count_at_once(stores, days * len(SYMBOLS))) / READERS
         found["plan"] = cost(ground, lambda: plans.make(stores, [dataset], NOW))
         moves = begin(stores, dataset, Transition.HOT_TO_WARM, most=MOVED + 1)
@@ -177,7 +182,7 @@ def write_history(file: Path, days: int, end: datetime = NOW) -> Path:
 
 
 GROUPS = (
-    Group(tuple(f"growth.{name}_cpu_s" for name in BARS), run),
+    Group((*(f"growth.{name}_cpu_s" for name in BARS), "growth.peak_rss_mb"), run),
     Group(("growth.backups_cpu_s",), run_backups),
     Group(("growth.day_cpu_s",), run_day),
 )

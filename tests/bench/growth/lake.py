@@ -49,18 +49,18 @@ def measure(ground: Ground, days: int) -> float:
         carry_out(stores, begin(stores, dataset, Transition.HOT_TO_WARM))
         first, second, *moves = begin(stores, dataset, Transition.WARM_TO_COLD)
         carry_out(stores, [first])
-        lengthen(stores, days, random.Random(ground.seed))
+        lengthen(stores, days, random.Random(ground.seed), snapshots=days)
         carry_out(stores, [second])  # what is done once for all
         seconds = cost(ground, lambda: carry_out(stores, moves)) / len(moves)
     ground.drop(name)
     return seconds
 
 
-def lengthen(stores: Stores, days: int, dice: random.Random) -> None:
-    """Put days before the lake's only one, each like it."""
+def lengthen(stores: Stores, days: int, dice: random.Random, *, snapshots: int, size_bytes: int = 0) -> list[str]:
+    """Put days before the lake's first, each like it or of the given size, and earlier snapshots; name their files."""
     record, table = stores.ledger.units(DATASET)[0], stores.lake._table(DATASET)
-    (like,) = stores.lake._live(table)
-    old_location = table.metadata_location
+    record, like = replace(record, size_bytes=size_bytes or record.size_bytes), next(stores.lake._live(table))
+    old_location, locations = table.metadata_location, []
     with (
         stores.warm.transaction("lengthen", DATASET) as connection,
         table.transaction() as transaction,
@@ -71,13 +71,15 @@ def lengthen(stores: Stores, days: int, dice: random.Random) -> None:
             location = stores.location(lake_key(unit, DAY, dice.randbytes(8).hex()))
             stores.ledger.put_unit(connection, replace(record, unit=unit, location=location))
             snapshot.append_data_file(entry_of(table, like, unit, location, dice))
+            locations.append(location)
     first, last = table.metadata.snapshots
-    earlier = [first.model_copy(update={"snapshot_id": dice.getrandbits(62)}) for _ in range(days)]
+    earlier = [first.model_copy(update={"snapshot_id": dice.getrandbits(62)}) for _ in range(snapshots)]
     log = [table.metadata.snapshot_log[0].model_copy(update={"snapshot_id": one.snapshot_id}) for one in earlier]
     longer = {"snapshots": [*earlier, first, last], "snapshot_log": log + table.metadata.snapshot_log}
     location = table.metadata_location.replace(".metadata.json", "-long.metadata.json")
     ToOutputFile.table_metadata(table.metadata.model_copy(update=longer), table.io.new_output(location))
     stores.lake.publish(StagedCommit(DATASET, old_location, location))
+    return locations
 
 
 def entry_of(table: Table, like: DataFile, unit: Unit, location: str, dice: random.Random) -> DataFile:

@@ -1,23 +1,27 @@
-"""A day with 200 units of mixed size: to the warm tier and on to the lake, in groups as a flow takes them."""
+"""A day with 200 units of mixed size, of bars, of documents and of files: in groups, as a flow takes them."""
 
 from __future__ import annotations
 
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
-from datetime import timedelta
+from dataclasses import replace
+from datetime import datetime, timedelta
 from functools import partial
 
 from tests.bench.ground import OLD, Ground, fill, lay_out
 from tests.bench.growth.cost import cost
+from tests.bench.growth.documents import fill_hours, opened_hourly
 from tests.bench.moves import bars
 from tests.bench.rows import Group, Row, at_most
 from tests.bench.world import DATASET, DAY, NOW, OWNER, opened
 from tiering.model import Dataset, State, Transition, Unit
 from tiering.ops.lifecycle import moves as lifecycle
 from tiering.ops.lifecycle.steps import take_group
+from tiering.ops.lifecycle.survey import dataset_named
 from tiering.plan.lifecycle.steps import Step, group_moves
 from tiering.plan.spans import unit_of
+from tiering.stores.ledger.objects import ObjectRecord, put_objects
 from tiering.stores.opening import Stores
 
 NAME = "bench_many"
@@ -29,6 +33,8 @@ ROWS = {
     Transition.HOT_TO_WARM: "many_units_to_warm_seconds",
     Transition.WARM_TO_COLD: "many_units_to_cold_seconds",
 }
+OF_DOCUMENTS = {transition: f"documents.{name}" for transition, name in ROWS.items()}
+FILES, FILE_BYTES, OF_FILES = "chart_images", 128 << 10, "many_units_archived_seconds"
 
 
 def run(ground: Ground) -> Iterator[Row]:
@@ -42,11 +48,55 @@ def run(ground: Ground) -> Iterator[Row]:
             rows += fill(stores, dataset, unit, [walk.chunk(unit.begin, minutes)])
         ground.admin("ANALYZE", NAME)  # groups are cut by the server's estimates of rows
         for transition, name in ROWS.items():
-            began = time.perf_counter()
-            used = cost(ground, partial(move_all, stores, dataset, transition))
-            note = f"{len(MINUTES)} units, {rows:,} bars, {LANES} groups at once; {used:.3g} processor seconds"
-            yield at_most(name, "s", time.perf_counter() - began, None, note, None, "")
+            yield measure(ground, name, partial(move_all, stores, dataset, transition), f"{rows:,} bars", "postgres")
     ground.drop(NAME)
+
+
+def run_documents(ground: Ground) -> Iterator[Row]:
+    """As `run`, with ten documents for each minute of bars."""
+    counts = [10 * minutes for minutes in MINUTES]
+    with opened_hourly(ground, f"{NAME}_documents") as (stores, dataset):
+        fill_hours(stores, counts, NOW.replace(month=1))
+        for transition, name in OF_DOCUMENTS.items():
+            move = partial(move_all, stores, dataset, transition)
+            yield measure(ground, name, move, f"{sum(counts):,} documents", "postgres", "mongo")
+
+
+def run_files(ground: Ground) -> Iterator[Row]:
+    """Archive a file for each minute of bars."""
+    settings = ground.create(f"{NAME}_files")
+    bucket, client = settings.lake_bucket, ground.stack.s3.client()
+    client.put_bucket_versioning(Bucket=bucket, VersioningConfiguration={"Status": "Enabled"})
+    with opened(settings.model_copy(update={"files_bucket": bucket}), DAY) as (stores, of_bars):
+        lay_out(stores, of_bars)
+        dataset = dataset_named(stores, FILES)
+        dataset = replace(dataset, unit=DAY, storage=dataset.storage[:1])
+        stores = replace(stores, policies=replace(stores.policies, datasets=(dataset,)))
+        counts = {OLD + timedelta(days=day): count for day, count in enumerate(MINUTES)}
+        fill_files(ground, stores, dataset, counts | {NOW: 1}, bytes(FILE_BYTES))  # ages count from the newest
+        move = partial(move_all, stores, dataset, Transition.ARCHIVE)
+        yield measure(ground, OF_FILES, move, f"{sum(MINUTES):,} files", "postgres")
+    ground.drop(f"{NAME}_files")
+
+
+def fill_files(ground: Ground, stores: Stores, dataset: Dataset, counts: Mapping[datetime, int], body: bytes) -> None:
+    """Store so many files of each day, and tell the ledger their days: nobody can give an object a date."""
+    bucket, client, records = stores.files.bucket, ground.stack.s3.client(), []
+    for day, count in counts.items():
+        begin = unit_of(day, dataset.unit)[0]
+        for key in (f"{dataset.prefix}{day:%F}-{number}" for number in range(count)):
+            etag = client.put_object(Bucket=bucket, Key=key, Body=body)["ETag"].strip('"')
+            records.append(ObjectRecord(bucket, key, dataset.name, begin, etag, len(body), day, "STANDARD"))
+    with stores.warm.transaction("fill", "objects") as connection:
+        put_objects(connection, records)
+
+
+def measure(ground: Ground, name: str, move: Callable[[], None], what: str, *servers: str) -> Row:
+    """Take the seconds of all moves, by the clock and of processors."""
+    began = time.perf_counter()
+    used = cost(ground, move, servers)
+    note = f"{len(MINUTES)} units, {what}, {LANES} groups at once; {used:.3g} processor seconds"
+    return at_most(name, "s", time.perf_counter() - began, None, note, None, "")
 
 
 def move_all(stores: Stores, dataset: Dataset, transition: Transition) -> None:
@@ -64,4 +114,8 @@ def move_all(stores: Stores, dataset: Dataset, transition: Transition) -> None:
     assert states == [State.COMMITTED] * len(MINUTES), set(states)
 
 
-GROUPS = (Group(tuple(ROWS.values()), run),)
+GROUPS = (
+    Group(tuple(ROWS.values()), run),
+    Group(tuple(OF_DOCUMENTS.values()), run_documents),
+    Group((OF_FILES,), run_files),
+)

@@ -1,0 +1,52 @@
+"""What grows with the users: erasing one of them from every lake file, and a question that joins two datasets."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from datetime import timedelta
+
+from tests.bench.ground import Ground
+from tests.bench.growth.cost import cost, in_step
+from tests.bench.rows import Group, Row
+from tests.ops.erase.erase_world import PERSON, open_people
+from tests.ops.world import NOW, days_ago
+from tiering.ops.erase.person import erase
+from tiering.ops.query.ask import query
+from tiering.plan.erase import Person
+
+USERS = (1_000, 10_000, 100_000)
+COLD_DAYS = 3
+JOIN = "SELECT count(*) AS n FROM user_activity a JOIN audit_log l USING (user_id)"
+NAMES = ("growth.join_cpu_s", "growth.erase_cpu_s")
+
+
+def run(ground: Ground) -> Iterator[Row]:
+    """Ask and erase at each size."""
+    found = {users: measure(ground, users) for users in USERS}
+    for place, name in enumerate(NAMES):
+        yield in_step(name, {users: seconds[place] for users, seconds in found.items()}, "users")
+
+
+def measure(ground: Ground, users: int) -> tuple[float, float]:
+    """Give each user a row on some cold days and on a hot one, and one in the audit log."""
+    ground.say(f"{users:,} users")
+    name = f"growth_users_{users}"
+    with open_people(ground.create(name), compress=False) as people:
+        for day in (days_ago(0), *(days_ago(900) + timedelta(days=later) for later in range(COLD_DAYS))):
+            people.insert(day, users, 1)
+        people.insert(days_ago(0), users, 1, "audit_log")
+        people.run()
+
+        def join() -> None:
+            assert query(people.stores, JOIN)["n"][0].as_py() == users * (COLD_DAYS + 1)
+
+        def erase_one() -> None:
+            assert erase(people.stores, Person(PERSON), "bench", "bench", NOW)["complete"]
+
+        join()  # what is done once for all
+        seconds = cost(ground, join), cost(ground, erase_one)
+    ground.drop(name)
+    return seconds
+
+
+GROUPS = (Group(NAMES, run),)

@@ -1,0 +1,76 @@
+"""What keeps a lake in order, as it grows: the sweep, and joining small files. The long lake is that of `lake.py`."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
+from datetime import UTC, datetime, timedelta
+
+from tests.bench.ground import OLD, Ground, lay_out
+from tests.bench.growth.cost import SIZES, cost, in_step
+from tests.bench.growth.history import write_history
+from tests.bench.growth.lake import lengthen
+from tests.bench.growth.questions import fill_lake
+from tests.bench.rows import Group, Row
+from tests.bench.world import DATASET, DAY, OWNER, begin, carry_out, opened
+from tiering.model import Span, Transition
+from tiering.ops.compact import compact
+from tiering.ops.load.rows import load_file
+from tiering.ops.sweep import sweep
+from tiering.plan.lifecycle.compact import SMALL_BYTES
+
+OBJECTS = (1_000, 10_000, 100_000)
+JOINED_DAYS, JOINED_MONTHS = 90, 3
+
+
+def run_sweep(ground: Ground) -> Iterator[Row]:
+    """Sweep lakes in which all objects but one are needed."""
+    yield in_step("growth.sweep_cpu_s", {count: measure_sweep(ground, count) for count in OBJECTS}, "lake objects")
+
+
+def measure_sweep(ground: Ground, count: int) -> float:
+    """Count the processor seconds of a sweep; each earlier day has an object of one byte."""
+    ground.say(f"a lake of {count:,} objects")
+    name = f"growth_sweep_{count}"
+    settings, client = ground.create(name), ground.stack.s3.client()
+    with opened(settings, DAY) as (stores, dataset):
+        lay_out(stores, dataset)
+        load_file(stores, write_history(ground.directory / f"{name}.csv", 1, OLD), DATASET)
+        for transition in (Transition.HOT_TO_WARM, Transition.WARM_TO_COLD):
+            carry_out(stores, begin(stores, dataset, transition))
+        locations = lengthen(stores, count, random.Random(ground.seed), snapshots=0)
+        with ThreadPoolExecutor(4) as pool:
+            keys = [*map(stores.key, locations), f"lake/{DATASET}/left-over.parquet"]
+            list(pool.map(lambda key: client.put_object(Bucket=settings.lake_bucket, Key=key, Body=b"x"), keys))
+        at_once = replace(stores, policies=replace(stores.policies, grace=Span()))
+        seconds = cost(ground, lambda: sweep(at_once, datetime.now(UTC) + timedelta(days=3), OWNER))
+        left = sum(1 for _ in stores.objects.list(f"lake/{DATASET}/"))
+        assert left == count + 1, f"{left:,} objects are left of {count + 1:,} that are needed"
+    ground.drop(name)
+    return seconds
+
+
+def run_compact(ground: Ground) -> Iterator[Row]:
+    """Join the same months in a short lake and in a long one."""
+    seconds = {days: measure_compact(ground, days) for days in SIZES}
+    yield in_step("growth.compact_cpu_s", seconds, "units in the lake")
+
+
+def measure_compact(ground: Ground, days: int) -> float:
+    """Count the processor seconds of joining three months' files; the earlier ones are too large to be joined."""
+    ground.say(f"{JOINED_MONTHS} months to join in a lake of {days:,} days")
+    name = f"growth_compact_{days}"
+    with opened(ground.create(name), DAY) as (stores, dataset):
+        lay_out(stores, dataset)
+        fill_lake(stores, dataset, OLD, JOINED_DAYS, 1)
+        lengthen(stores, days, random.Random(ground.seed), snapshots=0, size_bytes=2 * SMALL_BYTES)
+        joined = []
+        seconds = cost(ground, lambda: joined.extend(compact(stores, dataset, OWNER)))
+        assert len(joined) == JOINED_MONTHS, joined
+    ground.drop(name)
+    return seconds
+
+
+GROUPS = (Group(("growth.sweep_cpu_s",), run_sweep), Group(("growth.compact_cpu_s",), run_compact))
