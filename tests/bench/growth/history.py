@@ -26,6 +26,7 @@ from tiering.ops.lifecycle import plans
 from tiering.ops.load.rows import load_file
 from tiering.ops.query.ask import query
 from tiering.plan.spans import unit_of
+from tiering.stores.kernels import warm_up
 from tiering.stores.opening import Stores
 from tiering.wiring.backup import gaps_of
 from tiering.wiring.vault import vault_of
@@ -48,6 +49,7 @@ DAY_GROWTH = 12.0
 
 def run(ground: Ground) -> Iterator[Row]:
     """Load, ask, plan and move at each size."""
+    warm_up()
     found = {days: measure_history(ground, days) for days in SIZES}
     *_, smaller, largest = SIZES
     for name, bar in BARS.items():

@@ -28,6 +28,7 @@ from tiering.ops.load.rows import load_file
 from tiering.ops.query.ask import query
 from tiering.plan.policies import parse_policies
 from tiering.stores.bson.batches import RawBatch
+from tiering.stores.kernels import warm_up
 from tiering.stores.opening import Stores, open_stores
 from tiering.stores.postgres import partitions as tables
 
@@ -39,6 +40,7 @@ VALUES = {"text": "x", "uuid": str(uuid.UUID(int=1)), "boolean": "true", "date":
 
 def run(ground: Ground) -> Iterator[Row]:
     """Load one dataset after the other, then count and plan each beside all others."""
+    warm_up()
     url, settings = SecretStr(ground.stack.mongo.url(NAME)), ground.create(NAME)
     changed = {"hot_mongo_url": url, "warm_mongo_url": url, "files_bucket": settings.lake_bucket}
     policies = parse_policies(POLICIES.read_text(), str(POLICIES))
