@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from tiering.stores.bson.batches import RawBatch
 
 COUNTED_AT_ONCE = timedelta(days=10)
-"""By one question: one for each unit would be thousands, and one for all could outlast the time for an answer."""
+"""By one question: one for each unit would be thousands, and one for all a single scan of any length."""
 
 
 @dataclass(frozen=True, slots=True)
