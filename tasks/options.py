@@ -38,8 +38,12 @@ PLAN: dict[str, Any] = {
 }
 """For tasks that read."""
 
-EFFECT: dict[str, Any] = PLAN | {"retries": 5, "retry_delay_seconds": exponential_backoff(backoff_factor=2)}
-"""For tasks that change something: a minute of patience, enough for a database to restart."""
+_PAUSES = [2, 4, 8, 16, 30, 45, 45]
+EFFECT: dict[str, Any] = PLAN | {"retries": len(_PAUSES), "retry_delay_seconds": _PAUSES}
+"""For tasks that change something: enough patience for a database to restart, and for what a killed run still holds.
+
+MongoDB ends a killed client's transaction after 90 s at most: it lives for 60, and is looked for every 30.
+"""
 
 CHAIN: dict[str, Any] = {"cache_policy": NO_CACHE}
 """For tasks that only call others: those have retries of their own."""

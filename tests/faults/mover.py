@@ -47,8 +47,8 @@ MOVING = [state for state in OPEN_STATES if state is not State.QUARANTINED]
 RUNS_MAX = 150
 IDLE_SECONDS_MAX = 120.0
 """A mover that does nothing for so long hangs: it tells where, and is killed. Its work may take any time."""
-PATIENCE_SECONDS = 75
-"""Longer than MongoDB keeps the transaction of a client that was killed: what it held is in the way so long."""
+PATIENCE_SECONDS = 150
+"""As long as a flow's step tries. MongoDB keeps the transaction of a client that was killed for up to 90 s."""
 
 
 @dataclass(frozen=True)

@@ -8,9 +8,11 @@ from typing import Any
 
 from prefect import flow
 from prefect.client.orchestration import get_client
+from prefect.utilities.math import lower_clamp_multiple
 
 from flows.lifecycle import hot_to_warm
 from tasks import lifecycle as tasks
+from tasks.options import EFFECT
 from tests.flows.world import artifact, ask, refuse_unit, run
 from tests.ops.world import NOW, World, days_ago
 from tests.wait import wait_until
@@ -104,3 +106,9 @@ def test_a_unit_that_fails_for_good_is_told_by_name_and_its_step_is_seen_as_fail
     assert (commit["state_type"], commit["run_count"]) == ("FAILED", 1)
     assert "refused by the test" in commit["state"]["message"]
     assert world.rows() == rows
+
+
+def test_a_step_outwaits_the_transaction_of_a_killed_run_whatever_the_jitter() -> None:
+    lifetime, looked_for_every = 60, 30  # MongoDB's transactionLifetimeLimitSeconds, and half of it
+    shortest = sum(EFFECT["retry_delay_seconds"]) * lower_clamp_multiple(1 + EFFECT["retry_jitter_factor"])
+    assert shortest > lifetime + looked_for_every

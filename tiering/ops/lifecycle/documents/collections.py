@@ -212,7 +212,7 @@ def displace(work: Work, place: Place, older: RawBatch) -> None:
 
     Raises:
         CommitConflict: some are still there. The transaction of a run that was killed holds what it was about to
-            remove for a minute; going on would make the older document visible again.
+            remove for up to 90 s; going on would make the older document visible again.
     """
     if not len(older):
         return
