@@ -8,11 +8,23 @@ import threading
 from collections.abc import Callable
 from typing import Any
 
+from tqdm import tqdm
+
 # An interpreter for each would import longer than it works, and most kills would strike the imports.
 _FORKS = multiprocessing.get_context("forkserver")
 _FORKS.set_forkserver_preload(["tests.preloaded"])
 
 GO, DONE = "go", "done"
+
+
+def share_no_lock_with_forks() -> None:
+    """Call before the first checkpoint of a process whose own forks are killed.
+
+    Great Expectations makes a progress bar even where it shows none, and tqdm's lock is one for a process and all its
+    forks: one that dies with it stops the others for good. tqdm's watching thread could hold it while we fork.
+    """
+    tqdm.set_lock(threading.RLock())
+    tqdm.monitor_interval = 0
 
 
 class Child:

@@ -20,6 +20,7 @@ from pydantic import SecretStr
 from pymongo import MongoClient
 from xdist.scheduler import LoadFileScheduling
 
+from tests.children import share_no_lock_with_forks
 from tests.logins import make_logins_cheap
 from tiering.embedded import Stack
 from tiering.settings import Settings
@@ -47,6 +48,7 @@ def pytest_xdist_make_scheduler(config: pytest.Config, log: Any) -> LoadFileSche
 def pytest_configure() -> None:
     """End as after Ctrl-C when somebody terminates the tests: fixtures stop their servers."""
     signal.signal(signal.SIGTERM, signal.default_int_handler)
+    share_no_lock_with_forks()
 
 
 MINUTES = ("tests/flows/", "tests/faults/", "tests/cli/", "tests/embedded/", "tests/ops/")

@@ -5,6 +5,7 @@ from __future__ import annotations
 import random
 from pathlib import Path
 
+from tests.children import share_no_lock_with_forks
 from tests.faults.documents import grounds as documents
 from tests.faults.files import grounds as files
 from tests.faults.ports import GroundKind
@@ -18,6 +19,7 @@ GROUNDS: tuple[GroundKind, ...] = (*bars.MODES, *documents.MODES, *files.MODES)
 
 def warm_up(stack: Stack, directory: Path, seed: int) -> None:
     """Go through every transition once in this process, so that its children find all code compiled and loaded."""
+    share_no_lock_with_forks()
     kernels.warm_up()
     with bars.open_ground(bars.BARS, True, stack, directory, seed, {}) as ground:
         bars.stop_writers(ground.writers)
