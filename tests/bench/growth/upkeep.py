@@ -9,7 +9,7 @@ from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 
 from tests.bench.ground import OLD, Ground, lay_out
-from tests.bench.growth.cost import SIZES, cost, in_step
+from tests.bench.growth.cost import SIZES, cost, in_step, level
 from tests.bench.growth.history import write_history
 from tests.bench.growth.lake import lengthen
 from tests.bench.growth.questions import fill_lake
@@ -55,7 +55,7 @@ def measure_sweep(ground: Ground, count: int) -> float:
 def run_compact(ground: Ground) -> Iterator[Row]:
     """Join the same months in a short lake and in a long one."""
     seconds = {days: measure_compact(ground, days) for days in SIZES}
-    yield in_step("growth.compact_cpu_s", seconds, "units in the lake")
+    yield level("growth.compact_cpu_s", seconds, "units in the lake")
 
 
 def measure_compact(ground: Ground, days: int) -> float:
