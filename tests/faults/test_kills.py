@@ -1,14 +1,20 @@
-"""A sample of `make faults`: real movers killed in every transition, PostgreSQL and S3 killed under them."""
+"""A sample of `make faults`: real movers killed in every transition, PostgreSQL and S3 killed under them.
+
+And how a whole campaign reaches calls that it cannot aim at: whichever mover makes one dies there, once on either side.
+"""
 
 from __future__ import annotations
 
 import json
 import secrets
 import sys
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
 
+from tests.fakes import AFTER, BEFORE, Tripwire
+from tests.faults.coverage import TRIES_UNTIL_RARE, Coverage, Kind
 from tests.wait import run_program
 
 ROUND_KILLS = 8
@@ -16,6 +22,7 @@ KILLS = 34
 """Of bars 8 on either ground; of the others one of each work at least."""
 
 ADOPT_KILLS = 5
+MODE, WORK = "one database", "merge"
 
 
 def test_movers_die_and_nothing_is_lost_doubled_or_changed(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
@@ -43,3 +50,49 @@ def test_whoever_follows_a_platform_dies_and_every_row_is_there_once(tmp_path: P
     assert done.returncode == 0, f"seed {seed}\n{done.stdout}\n{done.stderr}"
     (row,) = json.loads(out.read_text())
     assert (row["kills"], row["lost"], row["doubled"], row["changed"]) == (ADOPT_KILLS, 0, 0, 0)
+
+
+class Died(Exception):
+    pass
+
+
+def die() -> None:
+    raise Died
+
+
+def primed(*calls: str) -> Coverage:
+    coverage = Coverage()
+    coverage.learn(MODE, [(WORK, call) for call in calls], 1)
+    coverage.usual[MODE] = set(coverage.occurrences)
+    return coverage
+
+
+def send(coverage: Coverage, *calls: str) -> tuple[str, str] | None:
+    """Let a mover that is aimed at nothing make calls; return the one it died at, and on which side."""
+    wire = Tripwire(die, also_at=coverage.rare(MODE).has)
+    wire.work = WORK
+    wire.arm(None)
+    with suppress(Died):
+        for call in calls:
+            wire.enter(call)()
+    coverage.learn(MODE, wire.calls, 1)
+    coverage.note(None, Kind(MODE, *wire.struck) if wire.struck else None)
+    return wire.struck[1:] if wire.struck else None
+
+
+def test_nobody_dies_while_the_usual_calls_are_learned() -> None:
+    assert send(Coverage(), "s3.put", "s3.get") is None
+
+
+def test_a_call_that_is_seen_late_is_struck_once_on_either_side() -> None:
+    coverage = primed("s3.put")
+    deaths = [send(coverage, "s3.put", "s3.delete") for _ in range(3)]
+    assert deaths == [("s3.delete", BEFORE), ("s3.delete", AFTER), None]
+
+
+def test_a_usual_call_becomes_rare_when_aiming_at_it_fails() -> None:
+    coverage = primed("s3.put")
+    for _ in range(TRIES_UNTIL_RARE):
+        assert send(coverage, "s3.put") is None
+        coverage.note(Kind(MODE, WORK, "s3.put", AFTER), None)
+    assert [send(coverage, "s3.put") for _ in range(2)] == [("s3.put", AFTER), None]
