@@ -145,7 +145,7 @@ class SortedRows:
         if field.name not in self.words or not self.words[field.name].is_open:
             return column
         array = column.combine_chunks()
-        codes = values_of(array)
+        codes = values_of(array).astype(np.intp)  # else NumPy converts them for each look-up, and slowly
         used = np.zeros(len(self.words[field.name].words), bool)
         used[codes[valid_of(array)] if array.null_count else codes] = True
         own_codes = np.flatnonzero(used)
@@ -153,7 +153,7 @@ class SortedRows:
         order = pc.sort_indices(words)
         place = np.zeros(len(used), np.int32)
         place[own_codes[values_of(order)]] = np.arange(len(own_codes), dtype=np.int32)
-        indices = with_nulls(numbers(place[codes]), array)
+        indices = with_nulls(numbers(place.take(codes)), array)
         return pa.DictionaryArray.from_arrays(indices, words.take(order), safe=False)
 
     def decoded_type(self, field: pa.Field) -> pa.DataType:
