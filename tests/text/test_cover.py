@@ -42,7 +42,6 @@ EXCUSED = {
             "tiering/ops/preload/reads.py": ("_keep",),
             "tiering/stores/bson/typed.py": ("_text",),
             "tiering/stores/parquet/sort.py": ("_spill",),
-            "tiering/ops/adopt/tables.py": ("write_rows",),
         },
         "installs what makes lines of a log harmless": {"tasks/artifacts.py": ("",)},
     }.items()

@@ -10,7 +10,6 @@ from collections import defaultdict
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from functools import partial
-from pathlib import Path
 from typing import Any
 
 import pyarrow as pa
@@ -19,13 +18,11 @@ from tiering.model import Dataset, Form
 from tiering.ops.adopt import documents, record, state
 from tiering.ops.adopt.documents import NOT_SAME, Found
 from tiering.ops.adopt.reading import Count, Progress, Reader, digest_of, open_reader
-from tiering.ops.adopt.tables import compared, load_wanted, write_rows
+from tiering.ops.adopt.tables import compared, load_wanted
 from tiering.ops.lifecycle.survey import dataset_named
 from tiering.plan.adopt.routes import NEWS, ROUTES, Route
 from tiering.stores.mongo.platform import Platform
 from tiering.stores.opening import Stores
-from tiering.stores.postgres import partitions as tables
-from tiering.stores.temporary import temporary_directory
 
 
 @dataclass(frozen=True, slots=True)
@@ -157,18 +154,13 @@ def _documents(stores: Stores, dataset: Dataset, source: _Source, wanted: frozen
 
 
 def _rows(stores: Stores, dataset: Dataset, source: _Source, wanted: frozenset[Found]) -> Compared:
-    with stores.hot.transaction("describe", dataset.name, read_only=True) as connection:
-        columns = [name for name, _, _ in tables.described_columns(connection, tables.hot_parent(dataset.name))]
-    with temporary_directory("tiering-adopt-rows-", stores.scratch_dir) as private:
-        file = Path(private) / "rows.parquet"
-        write_rows(((_order(old), new) for _, old, new in source), columns, file)
-        with compared(stores, dataset, file) as comparison:
-            if wanted:
-                written = load_wanted(comparison, stores, dataset, is_replacing=Found.DIFFERENT in wanted)
-                return Compared(dataset.name, comparison.rows, 0, written=written)
-            differences = [comparison.differences() for _ in comparison.parts()]
-            missing, different = (sum(counts) for counts in zip((0, 0), *differences, strict=True))
-            return Compared(dataset.name, comparison.rows, missing, different)
+    with compared(stores, dataset, ((_order(old), new) for _, old, new in source)) as comparison:
+        if wanted:
+            written = load_wanted(comparison, stores, dataset, is_replacing=Found.DIFFERENT in wanted)
+            return Compared(dataset.name, comparison.rows, 0, written=written)
+        differences = [comparison.differences() for _ in comparison.parts()]
+        missing, different = (sum(counts) for counts in zip((0, 0), *differences, strict=True))
+        return Compared(dataset.name, comparison.rows, missing, different)
 
 
 def _order(document: dict[str, Any]) -> str:

@@ -5,14 +5,13 @@ So a copy that was killed is called again, and a later call brings what came sin
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from datetime import date, datetime
 from pathlib import Path
 from typing import Any
 
 import pyarrow as pa
-import pyarrow.parquet as pq
 
 from tiering.model import Dataset
 from tiering.ops.load.rows import load_file
@@ -21,44 +20,15 @@ from tiering.ops.query.engine import opened, quoted
 from tiering.plan.adopt.values import jsonb_text
 from tiering.stores.opening import Stores
 from tiering.stores.postgres import partitions as tables
+from tiering.stores.spool import Spool, open_spool
 from tiering.stores.temporary import temporary_directory
 
-ROWS_AT_ONCE, CHARACTERS_AT_ONCE = 5_000, 4 << 20
-INSTANTS_AT_ONCE = 10_000
 MEMORY, THREADS = "80MB", 1
-ORDER, SIZE, AT = "tiering_order", "tiering_size", "tiering_at"
-"""Of rows with one key the last written counts; how long a row is; its time."""
+ORDER = "tiering_order"
+"""Of rows with one key the last written counts."""
 
 PART_CHARACTERS = 4 << 20
-"""What is compared at once: some 35,000 bars, or 20 statements."""
-
-
-def write_rows(rows: Iterable[tuple[str, dict[str, Any]]], columns: Sequence[str], file: Path) -> int:
-    """Write rows as text, as a file of a person's would have them; return how many."""
-    fields = [(name, pa.string()) for name in (*columns, ORDER)]
-    schema, count = pa.schema([*fields, (SIZE, pa.int32())]), 0
-    with pq.ParquetWriter(file, schema, compression="zstd") as writer:
-        for part in _parts(rows, columns):
-            arrays = [pa.array(values, one.type) for values, one in zip(zip(*part, strict=True), schema, strict=True)]
-            writer.write_table(pa.Table.from_arrays(arrays, schema=schema))
-            count += len(part)
-    return count
-
-
-def _parts(rows: Iterable[tuple[str, dict[str, Any]]], columns: Sequence[str]) -> Iterator[list[list[Any]]]:
-    """Gather rows until there are many, or long ones: a statement has up to a quarter of a megabyte."""
-    part: list[list[Any]] = []
-    size = 0
-    for order, row in rows:
-        texts = [_text(row.get(name)) for name in columns]
-        length = sum(map(len, filter(None, texts)))
-        size += length
-        part.append([*texts, order, length])
-        if len(part) == ROWS_AT_ONCE or size > CHARACTERS_AT_ONCE:
-            yield part
-            part, size = [], 0
-    if part:
-        yield part
+"""What is compared at once: some 27,000 bars, or 20 statements."""
 
 
 def _text(value: Any) -> str | None:
@@ -76,19 +46,13 @@ def _text(value: Any) -> str | None:
 
 
 class Comparison:
-    """Rows that `write_rows` wrote, beside those that a dataset has in any tier."""
+    """Rows that were put aside, beside those that a dataset has in any tier; `types` are those of its columns."""
 
-    def __init__(self, engine: Any, stores: Stores, dataset: Dataset, file: Path) -> None:
-        self._engine, self._stores, self._dataset = engine, stores, dataset
-        with stores.hot.transaction("describe", dataset.name, read_only=True) as connection:
-            described = tables.described_columns(connection, tables.hot_parent(dataset.name))
-        self.types = {name: pg_type for name, pg_type, _ in described}
+    def __init__(self, engine: Any, stores: Stores, dataset: Dataset, types: dict[str, str], given: Spool) -> None:
+        self._engine, self._stores, self._dataset, self._given = engine, stores, dataset, given
+        self.types = types
         self.rows = 0
         """So many were in the parts gone through: one for each key."""
-        self._engine.execute(
-            f"CREATE TABLE given AS SELECT *, {quoted(dataset.time_column)}::TIMESTAMPTZ AS {AT} FROM read_parquet($1)",
-            [str(file)],
-        )
 
     def parts(self) -> Iterator[None]:
         """Go through the rows by their time, a part at once, beside those of the same time that are there already.
@@ -97,13 +61,13 @@ class Comparison:
         """
         time, names = quoted(self._dataset.time_column), ", ".join(map(quoted, self.types))
         key = ", ".join(map(quoted, self._dataset.key))
-        for first, last in self._spans():
+        for first, last, rows in self._given.parts(PART_CHARACTERS):
+            self._engine.register("given", rows)
             self._engine.execute(
-                f"""CREATE OR REPLACE TABLE part AS SELECT * EXCLUDE ({ORDER}, {SIZE}, {AT}) FROM given
-                    WHERE {AT} BETWEEN $1::TIMESTAMPTZ AND $2::TIMESTAMPTZ
-                    QUALIFY row_number() OVER (PARTITION BY {key} ORDER BY {ORDER} DESC) = 1""",
-                [first, last],
+                f"""CREATE OR REPLACE TABLE part AS SELECT * EXCLUDE ({ORDER}) FROM given
+                    QUALIFY row_number() OVER (PARTITION BY {key} ORDER BY {ORDER} DESC) = 1"""
             )
+            self._engine.unregister("given")
             self.rows += int(self._one("SELECT count(*) FROM part"))
             within = f"{time} >= '{first}' AND {time} <= '{last}'"
             found = query(
@@ -115,20 +79,8 @@ class Comparison:
             self._engine.register("there", found)
             yield
             self._engine.unregister("there")
-
-    def _spans(self) -> list[tuple[str, str]]:
-        """Part the time so that each part has not much more than PART_CHARACTERS: rows of one instant stay together."""
-        spans: list[tuple[str, str]] = []
-        size = PART_CHARACTERS
-        found = self._engine.execute(f"SELECT {AT}::VARCHAR, sum({SIZE}) FROM given GROUP BY {AT} ORDER BY {AT}")
-        while instants := found.fetchmany(INSTANTS_AT_ONCE):
-            for at, characters in instants:
-                if size >= PART_CHARACTERS:
-                    spans.append((at, at))
-                    size = 0
-                spans[-1] = spans[-1][0], at
-                size += characters
-        return spans
+            del found, rows
+            pa.default_memory_pool().release_unused()  # else the holes that parts leave add up to 100 MB
 
     def write_wanted(self, file: Path, *, is_replacing: bool) -> int:
         """Write the rows of a part that are not there into a file to load, and of those with other values ours.
@@ -179,10 +131,15 @@ class Comparison:
 
 
 @contextmanager
-def compared(stores: Stores, dataset: Dataset, file: Path) -> Iterator[Comparison]:
-    """Put rows that were written beside those of a dataset."""
-    with opened(stores, MEMORY, THREADS) as engine:
-        yield Comparison(engine, stores, dataset, file)
+def compared(stores: Stores, dataset: Dataset, rows: Iterable[tuple[str, dict[str, Any]]]) -> Iterator[Comparison]:
+    """Put rows aside as text, as a file of a person's would have them; each comes after its value of ORDER."""
+    with stores.hot.transaction("describe", dataset.name, read_only=True) as connection:
+        described = tables.described_columns(connection, tables.hot_parent(dataset.name))
+    types = {name: pg_type for name, pg_type, _ in described}
+    with open_spool([*types, ORDER], stores.scratch_dir) as given:
+        given.add((row[dataset.time_column], [*(_text(row.get(name)) for name in types), order]) for order, row in rows)
+        with opened(stores, MEMORY, THREADS) as engine:
+            yield Comparison(engine, stores, dataset, types, given)
 
 
 def load_wanted(comparison: Comparison, stores: Stores, dataset: Dataset, *, is_replacing: bool) -> int:
