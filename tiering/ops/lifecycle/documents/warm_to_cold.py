@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterable, Iterator
-from contextlib import suppress
+from contextlib import closing, suppress
 from typing import Any
 
 import pyarrow as pa
@@ -14,6 +14,7 @@ from tiering.ops.lifecycle import lake_file as export
 from tiering.ops.lifecycle.checkpoints import Refused
 from tiering.ops.lifecycle.documents import collections as documents
 from tiering.ops.lifecycle.documents.judge import Judge
+from tiering.ops.lifecycle.documents.pipe import read_ahead
 from tiering.ops.lifecycle.work import Work, copied_at_check
 from tiering.stores.bson.batches import RawBatch
 from tiering.stores.bson.columns import document_columns
@@ -32,12 +33,17 @@ def seal(work: Work) -> MoveRecord:
 def copy_judged(work: Work, judge: Judge) -> None:
     """Write the unit's documents as they are now into a Parquet object; it is not stored if they fail."""
     with suppress(Refused):
-        write_file(work, documents.warm_of(work).read(work.unit), judge)
+        _copy(work, judge)
 
 
 def copy(work: Work) -> MoveRecord:
     """Write the unit's documents as they are now into a Parquet object, unless the checkpoint has done so."""
-    return copied_at_check(work) or write_file(work, documents.warm_of(work).read(work.unit))
+    return copied_at_check(work) or _copy(work, None)
+
+
+def _copy(work: Work, judge: Judge | None) -> MoveRecord:
+    with closing(read_ahead(documents.warm_of(work).read(work.unit))) as coming:
+        return write_file(work, coming, judge)
 
 
 def write_file(work: Work, batches: Iterable[RawBatch], judge: Judge | None = None) -> MoveRecord:
