@@ -74,16 +74,13 @@ def move(values: dict[str, str], servers: dict[str, int]) -> Found:
     from tests.bench.world import NOW, OWNER, YEAR, begin, carry_out, opened
     from tiering.embedded.progress import measure_work
     from tiering.model import Transition
-    from tiering.ops.lifecycle import checkpoints
     from tiering.ops.lifecycle import moves as lifecycle
 
     def used() -> dict[str, float]:
         return {"ours": time.process_time(), **{name: measure_work([pid])[0] for name, pid in servers.items()}}
 
     _warm_up()
-    checkpoints.prepare()
-    importlib.import_module("tiering.stores.lake.tables")
-    gc.freeze()  # as in a flow run
+    _import_as_a_flow_run()
     with opened(settings_of(values), YEAR) as (stores, dataset):
         libraries_mb, before = peak_mb(), used()
         began = time.perf_counter()
@@ -143,9 +140,8 @@ def documents(values: dict[str, str]) -> Found:
     """Move the oldest due unit of news hot to warm and on to cold: the whole protocol, each way."""
     from tests.bench.world import opened_documents
     from tiering.model import Transition
-    from tiering.ops.lifecycle import checkpoints
 
-    checkpoints.prepare()
+    _import_as_a_flow_run()
     with opened_documents(settings_of(values)) as (stores, dataset):
         return {
             "warm": _move_documents(stores, dataset, Transition.HOT_TO_WARM),
@@ -433,6 +429,15 @@ def _warm_up() -> None:
     from tiering.stores.kernels import warm_up
 
     warm_up()
+
+
+def _import_as_a_flow_run() -> None:
+    """Import Great Expectations and pyiceberg, which a fork of the resident process has from the start."""
+    from tiering.ops.lifecycle import checkpoints
+
+    checkpoints.prepare()
+    importlib.import_module("tiering.stores.lake.tables")
+    gc.freeze()
 
 
 def _work(servers: list[int]) -> float:
