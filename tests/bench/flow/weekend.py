@@ -1,6 +1,7 @@
 """After a weekend's pause: how long until all that was due is done or marked as needless, and how many runs really ran.
 
-The pause is simulated: while Prefect's server is down, all that it has planned is moved back by its length.
+The pause is simulated: while Prefect's server is down, all that it has planned is moved back by its length. What would
+still lie ahead becomes due as well, in its order: so weekly and monthly runs count, on whatever day this is measured.
 """
 
 from __future__ import annotations
@@ -10,6 +11,7 @@ import time
 from collections import Counter
 from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta
+from typing import Any
 
 from deployments import bringup
 from deployments.demo import data as demo_data
@@ -26,8 +28,10 @@ MINUTES_MAX = 10.0
 WORK_SECONDS_MAX = 6 * 60 * MINUTES_MAX
 """Of all processes together: for a verdict even where it takes three times as long."""
 MOVE_BACK = """
-UPDATE flow_run SET expected_start_time = expected_start_time - %(pause)s,
-                    next_scheduled_start_time = next_scheduled_start_time - %(pause)s
+UPDATE flow_run SET (expected_start_time, next_scheduled_start_time) = (
+    SELECT due, due FROM least(expected_start_time - %(pause)s,
+                               now() - interval '1 hour' + (expected_start_time - now()) / 100000) AS due
+)
 WHERE state_type = 'SCHEDULED' AND auto_scheduled
 """
 WAITING = ["SCHEDULED", "PENDING", "RUNNING"]
@@ -61,16 +65,21 @@ def run(ground: Ground) -> Iterator[Row]:
         wait_until(lambda: not _waiting(api, instant), "all that was due to be done", WORK_SECONDS_MAX)
         minutes = (time.monotonic() - began) / 60
         ends = Counter(run["state_name"] for run in _due(api, instant))
+        failed = [
+            f"{run['name']}: {run['state']['message']}"
+            for run in _due(api, instant, "FAILED", "CRASHED")
+            if "drill" not in run["tags"] or run["state_type"] == "CRASHED"  # no heartbeat was there to measure by
+        ]
     finally:
         bringup.down(stack.directory)
-    assert not ends["Failed"] + ends["Crashed"], ends
+    assert not failed, "\n".join(failed)
     note = f"from `make up` until nothing is late: {', '.join(f'{n} {name}' for name, n in ends.most_common())}"
     yield at_most("flow.weekend_minutes", "min", minutes, MINUTES_MAX, note, None, "")
 
 
-def _due(api: Api, instant: datetime, *types: str) -> list[dict[str, str]]:
+def _due(api: Api, instant: datetime, *types: str) -> list[dict[str, Any]]:
     """List runs that were due by then, all pages of them."""
-    found: list[dict[str, str]] = []
+    found: list[dict[str, Any]] = []
     wanted: dict[str, object] = {"expected_start_time": {"before_": instant.isoformat()}}
     if types:
         wanted["state"] = {"type": {"any_": list(types)}}
