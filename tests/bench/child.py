@@ -7,12 +7,11 @@ the whole process. Why VmHWM and not ru_maxrss: that one begins with what the pa
 from __future__ import annotations
 
 import gc
-import importlib.util
+import importlib
 import json
 import os
 import re
 import resource
-import subprocess
 import sys
 import time
 from collections.abc import Callable
@@ -20,6 +19,7 @@ from pathlib import Path
 from typing import Any
 
 from tests.bench.growth.child import ask_and_plan
+from tests.bench.moves.peers import duckdb, pandas, pipe, rivet, run_program
 
 Found = dict[str, Any]
 
@@ -47,26 +47,6 @@ def export(values: dict[str, str], table: str, out: str) -> Found:
             "rows": written.row_count,
             "bytes": written.size_bytes,
         }
-
-
-def duckdb(environment: dict[str, str], table: str, out: str) -> Found:
-    """DuckDB's own way from PostgreSQL to Parquet, with its defaults."""
-    import duckdb as engine
-
-    spec = importlib.util.find_spec("duckdb_extension_postgres_scanner")
-    assert spec is not None, "install the bench extra"
-    assert spec.origin is not None, "install the bench extra"
-    place = Path(spec.origin).parent / "extensions" / f"v{engine.__version__}" / "postgres_scanner.duckdb_extension"
-    os.environ.update(environment)  # its libpq reads the password from here
-    connection = engine.connect(config={"autoinstall_known_extensions": False})
-    connection.execute(f"LOAD '{place}'")
-    schema, name = table.split(".")
-    began = time.perf_counter()
-    (rows,) = connection.execute(
-        f"COPY (SELECT * FROM postgres_scan('', '{schema}', '{name}')) TO '{out}' (FORMAT parquet, COMPRESSION zstd)"
-    ).fetchall()[0]
-    seconds = time.perf_counter() - began
-    return {"seconds": seconds, "rows": rows, "bytes": Path(out).stat().st_size}
 
 
 def move(values: dict[str, str], servers: dict[str, int]) -> Found:
@@ -122,7 +102,7 @@ def parts(values: dict[str, str], table: str, size_bytes: int, program: str, env
         columns = plan_columns(described_columns(connection, table))
         list(stores.objects.list(key))  # its client is made once in a process
         for name, part in {
-            "COPY": lambda: _run(copy, environment, "."),
+            "COPY": lambda: run_program(copy, environment, "."),
             "hashing": lambda: hash_sums(
                 connection, identifier(table), columns, dataset.key, unsigned_columns(dataset)
             ),
@@ -203,62 +183,6 @@ def documents_copy(values: dict[str, str], days: int) -> Found:
         return {"seconds": time.perf_counter() - began, "rows": tally.fingerprint.row_count}
 
 
-def rivet(program: str, environment: dict[str, str], table: str, directory: str) -> Found:
-    """`rivet run --validate`: the table to Parquet in a local directory, its own defaults for that."""
-    config = Path(directory) / "rivet.yaml"
-    config.write_text(RIVET.format(table=table, directory=directory))
-    began = time.perf_counter()
-    told = _run([program, "run", "--config", str(config), "--validate"], environment, directory)
-    seconds = time.perf_counter() - began
-    files = list(Path(directory).rglob("*.parquet"))
-    import pyarrow.parquet as pq
-
-    rows = sum(pq.ParquetFile(file).metadata.num_rows for file in files)
-    assert rows, f"rivet wrote no rows:\n{told}"
-    return {"seconds": seconds, "rows": rows, "bytes": sum(file.stat().st_size for file in files)}
-
-
-RIVET = """\
-source:
-  type: postgres
-  url_env: RIVET_SOURCE_URL
-exports:
-  - name: bars
-    table: {table}
-    mode: full
-    format: parquet
-    compression: zstd
-    destination:
-      type: local
-      path: {directory}/out
-"""
-
-
-def pandas(url: str, table: str, rows: int, out: str) -> Found:
-    """Chunked pandas.read_sql into one Parquet file: what people write first."""
-    import pandas as pd
-    import pyarrow as pa
-    import pyarrow.parquet as pq
-    import sqlalchemy
-
-    engine = sqlalchemy.create_engine(url.replace("postgresql://", "postgresql+psycopg2://", 1))
-    began = time.perf_counter()
-    writer, count = None, 0
-    with engine.connect().execution_options(stream_results=True, max_row_buffer=100_000) as connection:
-        for frame in pd.read_sql(sqlalchemy.text(f"SELECT * FROM {table} LIMIT {rows}"), connection, chunksize=100_000):
-            part = pa.Table.from_pandas(frame, preserve_index=False)
-            if writer is None:
-                # Each chunk's decimals would be as wide as its widest value, and no file may mix them.
-                wide = [f.with_type(pa.decimal128(18, f.type.scale)) if pa.types.is_decimal(f.type) else f
-                        for f in part.schema]  # fmt: skip
-                writer = pq.ParquetWriter(out, pa.schema(wide), compression="zstd")
-            writer.write_table(part.cast(writer.schema))
-            count += len(frame)
-    if writer is not None:
-        writer.close()
-    return {"seconds": time.perf_counter() - began, "rows": count, "bytes": Path(out).stat().st_size}
-
-
 def pump(source: str, source_table: str, target: str, target_table: str) -> Found:
     """Our streamed hand-over between two databases, commit included."""
     import psycopg2
@@ -275,26 +199,6 @@ def pump(source: str, source_table: str, target: str, target_table: str) -> Foun
     rows, size = pgcopy.stream_table(reading, identifier(source_table), writing, identifier(target_table), columns)
     writing.commit()
     return {"seconds": time.perf_counter() - began, "rows": rows, "bytes": size}
-
-
-def pipe(program: str, source: dict[str, str], source_table: str, target: dict[str, str], target_table: str) -> Found:
-    """`psql | psql`: binary COPY through a pipe of the kernel."""
-    quiet = [program, "-X", "-v", "ON_ERROR_STOP=1", "-c"]
-    began = time.perf_counter()
-    with subprocess.Popen(
-        [*quiet, f"COPY {source_table} TO STDOUT (FORMAT binary)"], env={**os.environ, **source}, stdout=subprocess.PIPE
-    ) as out:
-        told = subprocess.run(
-            [*quiet, f"COPY {target_table} FROM STDIN (FORMAT binary)"],
-            env={**os.environ, **target},
-            stdin=out.stdout,
-            capture_output=True,
-            text=True,
-            check=True,
-        )
-    seconds = time.perf_counter() - began
-    assert out.returncode == 0, "psql could not read"
-    return {"seconds": seconds, "rows": int(told.stdout.split()[-1])}
 
 
 def backup(url: str, store: dict[str, str], key: str, kind: str) -> Found:
@@ -463,14 +367,6 @@ def settings_of(values: dict[str, str]) -> Any:
     from tiering.settings import Settings
 
     return Settings(_env_file=None, **values)  # type: ignore[arg-type,call-arg]
-
-
-def _run(arguments: list[str], environment: dict[str, str], directory: str) -> str:
-    done = subprocess.run(
-        arguments, env={**os.environ, **environment}, cwd=directory, capture_output=True, text=True, check=False
-    )
-    assert done.returncode == 0, done.stdout + done.stderr
-    return done.stdout + done.stderr
 
 
 def peak_mb() -> float:
