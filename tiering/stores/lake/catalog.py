@@ -226,18 +226,18 @@ class Append(_MergeAppendFiles):
 
 
 class Overwrite(_OverwriteFiles):
-    """A snapshot that removes files.
+    """A snapshot that removes files, and opens only the manifests that the catalog knows to name one.
 
-    Why: the parent's threads share one evaluator, which keeps the manifest that it is judging. One is then judged by
-    another's months, and a file in it is called missing.
+    Why: the parent chooses manifests by their months, and decodes each twice. And its threads share one evaluator,
+    which keeps the manifest that it is judging: one is then judged by another's months, and a file called missing.
     """
 
-    def __init__(self, transaction: Transaction, io: FileIO) -> None:
+    def __init__(self, transaction: Transaction, io: FileIO, catalog: StagingCatalog) -> None:
         super().__init__(Operation.OVERWRITE, transaction, io)
+        self._catalog = catalog
 
-    def _build_manifest_evaluator(self, spec_id: int) -> Callable[[ManifestFile], bool]:
-        build = super()._build_manifest_evaluator
-        return lambda manifest: build(spec_id)(manifest)
+    def _build_manifest_evaluator(self, spec_id: int) -> Callable[[ManifestFile], bool]:  # noqa: ARG002
+        return lambda manifest: not self._deleted_data_files.isdisjoint(self._catalog.data_files(manifest, self._io))
 
 
 class ObjectFiles(FileIO):

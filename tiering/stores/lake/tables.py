@@ -182,7 +182,7 @@ class IcebergLake:
         with (
             _mapped("stage lake commit", dataset),
             QuickTransaction(table) as transaction,
-            (Overwrite if removed else Append)(transaction, table.io) as snapshot,
+            Overwrite(transaction, table.io, self._catalog) if removed else Append(transaction, table.io) as snapshot,
         ):
             for data_file in added:
                 snapshot.append_data_file(data_file)
