@@ -35,6 +35,8 @@ UPDATE flow_run SET (expected_start_time, next_scheduled_start_time) = (
 WHERE state_type = 'SCHEDULED' AND auto_scheduled
 """
 WAITING = ["SCHEDULED", "PENDING", "RUNNING"]
+WITHOUT_HEARTBEAT = "the primary was never described"
+"""Why drills fail on this stack; no other failure is let pass."""
 
 
 def run(ground: Ground) -> Iterator[Row]:
@@ -68,7 +70,7 @@ def run(ground: Ground) -> Iterator[Row]:
         failed = [
             f"{run['name']}: {run['state']['message']}"
             for run in _due(api, instant, "FAILED", "CRASHED")
-            if "drill" not in run["tags"] or run["state_type"] == "CRASHED"  # no heartbeat was there to measure by
+            if WITHOUT_HEARTBEAT not in (run["state"]["message"] or "")
         ]
     finally:
         bringup.down(stack.directory)
