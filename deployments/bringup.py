@@ -24,6 +24,7 @@ import certifi
 from deployments.pause import lift, paused
 from tiering import launch
 from tiering.embedded import SERVICES, Stack, find_given_services
+from tiering.embedded.ports import keep_port
 from tiering.embedded.processes import (
     Command,
     find_descendants,
@@ -35,7 +36,7 @@ from tiering.embedded.processes import (
     stop,
     wait_ready,
 )
-from tiering.embedded.state import keep_port, write_private
+from tiering.embedded.state import write_private
 from tiering.settings import load_recovery_settings
 
 PROJECT = Path(launch.PROJECT)

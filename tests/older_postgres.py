@@ -13,8 +13,8 @@ import psycopg2
 import pytest
 
 from tests.wait import wait_until
+from tiering.embedded.ports import choose_port
 from tiering.embedded.processes import Command, bare_environment, give_away, run_tool, spawn, stop
-from tiering.embedded.state import choose_port
 from tiering.stores.postgres.server.programs import find_programs
 
 MAJORS = (15, 16, 17)

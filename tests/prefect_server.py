@@ -15,8 +15,8 @@ from prefect.logging.handlers import APILogWorker
 
 from deployments.bringup import QUIET, SERVER_TUNING, trust_little
 from tiering.embedded import Stack
+from tiering.embedded.ports import choose_port
 from tiering.embedded.processes import Command, inherited_environment, spawn, stop, wait_ready
-from tiering.embedded.state import choose_port
 
 
 @dataclass(frozen=True)

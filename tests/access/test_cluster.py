@@ -31,9 +31,10 @@ from tiering import errors
 from tiering.access import PREFS, SESSION, Access
 from tiering.embedded import Stack
 from tiering.embedded.binaries import find_redis_server
+from tiering.embedded.ports import choose_port
 from tiering.embedded.processes import Command, bare_environment, spawn, stop
 from tiering.embedded.redis_cluster import CONFIGURATION, NODES
-from tiering.embedded.state import choose_port, write_private
+from tiering.embedded.state import write_private
 from tiering.ops import sessions
 from tiering.plan.cache.sessions import range_of, slot_of, tags
 from tiering.settings import Settings

@@ -6,8 +6,8 @@ import shutil
 import signal
 from pathlib import Path
 
+from tiering.embedded.ports import choose_port
 from tiering.embedded.processes import Command, bare_environment, spawn, stop
-from tiering.embedded.state import choose_port
 
 ETCD = shutil.which("etcd")
 

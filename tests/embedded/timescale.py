@@ -14,6 +14,7 @@ from pathlib import Path
 from types import TracebackType
 
 from tiering.embedded.errors import StackError, read_log_tail
+from tiering.embedded.ports import choose_port
 from tiering.embedded.processes import (
     Command,
     Process,
@@ -23,7 +24,6 @@ from tiering.embedded.processes import (
     stop,
     wait_ready,
 )
-from tiering.embedded.state import choose_port
 
 # The socket server imports `@electric-sql/pglite`: the alias makes that the build with TimescaleDB.
 PACKAGES = {

@@ -30,8 +30,8 @@ from tests.infra.checkers import INFRA
 from tests.prefect_server import serve
 from tests.wait import wait_until
 from tiering.embedded import Stack
+from tiering.embedded.ports import choose_port
 from tiering.embedded.processes import find_descendants
-from tiering.embedded.state import choose_port
 from tiering.plan.policies import parse_policies
 from tiering.settings import Settings
 from tiering.stores.opening import open_stores

@@ -28,8 +28,9 @@ from tests.older_postgres import older_postgres
 from tests.wait import wait_until
 from tiering.embedded import Stack
 from tiering.embedded.binaries import find_postgres_bin, find_redis_server, find_secantus, find_weed
+from tiering.embedded.ports import choose_port
 from tiering.embedded.processes import Command, bare_environment, give_away, spawn, stop
-from tiering.embedded.state import choose_port, write_private
+from tiering.embedded.state import write_private
 from tiering.settings import Settings
 from tiering.stores.postgres.server.programs import find_programs, major_of
 from tiering.wiring.vault import bucket_of

@@ -16,8 +16,9 @@ from pymongo.errors import PyMongoError
 
 from tests.wait import wait_until
 from tiering import errors
+from tiering.embedded.ports import choose_port
 from tiering.embedded.processes import Command, bare_environment, spawn, stop
-from tiering.embedded.state import choose_port, write_private
+from tiering.embedded.state import write_private
 from tiering.model.regions import Role
 from tiering.ops.backup.mongo.take import backup
 from tiering.ops.backup.mongo.window import read_window

@@ -16,8 +16,8 @@ import yaml
 from tests.embedded.etcd import run_server, start_etcd
 from tests.wait import wait_until
 from tiering.embedded.certificates import make_certificate
+from tiering.embedded.ports import choose_port
 from tiering.embedded.processes import give_away
-from tiering.embedded.state import choose_port
 
 APISERVER, NAMESPACE = shutil.which("kube-apiserver"), "tiering-stores"
 USERS = {"admin": "admin,1,system:masters", "east": "system:serviceaccount:tiering:operators,2", "stranger": "nobody,3"}

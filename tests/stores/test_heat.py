@@ -22,8 +22,8 @@ from tests.wait import wait_until
 from tiering import errors
 from tiering.embedded import Stack
 from tiering.embedded.binaries import find_redis_server
+from tiering.embedded.ports import choose_port
 from tiering.embedded.processes import Command, bare_environment, spawn, stop
-from tiering.embedded.state import choose_port
 from tiering.model import Heat
 from tiering.stores.redis import heat as module
 from tiering.stores.redis.heat import HeatCounters, Touch

@@ -18,7 +18,7 @@ from redis.exceptions import ConnectionError as NotUp
 from tests.wait import wait_until
 from tiering import errors
 from tiering.embedded.binaries import find_redis_server
-from tiering.embedded.state import choose_port
+from tiering.embedded.ports import choose_port
 from tiering.stores.redis import keys
 from tiering.stores.redis.by_type import PART
 

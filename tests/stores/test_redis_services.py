@@ -13,7 +13,7 @@ from tests.wait import wait_until
 from tiering import errors
 from tiering.embedded.binaries import find_redis_server
 from tiering.embedded.certificates import make_certificate
-from tiering.embedded.state import choose_port
+from tiering.embedded.ports import choose_port
 from tiering.stores.cache.client import Cache
 from tiering.stores.redis.snapshot import master_url, read_topology, snapshot
 from tiering.stores.servers.configuration import redis_settings

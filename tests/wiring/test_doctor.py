@@ -11,7 +11,7 @@ from pydantic import SecretStr
 from tests.cli.test_commands import environment
 from tests.ops.world import POLICIES, open_world
 from tests.wait import run_program
-from tiering.embedded.state import choose_port
+from tiering.embedded.ports import choose_port
 from tiering.plan.doctor import Remark, Verdict
 from tiering.plan.policies import parse_policies
 from tiering.settings import Settings

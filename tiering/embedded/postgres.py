@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import os
 import shutil
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
@@ -14,7 +13,7 @@ from psycopg2.extensions import encrypt_password
 
 from tiering.embedded.binaries import find_postgres_bin
 from tiering.embedded.errors import read_log_tail
-from tiering.embedded.processes import Command, bare_environment, give_away, run_tool
+from tiering.embedded.processes import Command, bare_environment, give_away, may_serve, run_tool
 from tiering.embedded.state import State, write_private
 
 USER = "tiering"
@@ -211,9 +210,8 @@ class Postgres:
         """Remove postmaster.pid when its pid now belongs to another program: PostgreSQL would believe it."""
         lock = self._data / "postmaster.pid"
         with contextlib.suppress(FileNotFoundError, ValueError):
-            pid = int(lock.read_text().splitlines()[0])
-            command_line = Path(f"/proc/{pid}/cmdline")
-            if not command_line.exists() or os.fsencode(self._data) not in command_line.read_bytes():
+            # A server in single-user mode writes its pid negated.
+            if not may_serve(abs(int(lock.read_text().partition("\n")[0])), self._data):
                 lock.unlink()
 
     def _command(self, name: str, arguments: Sequence[str | Path]) -> Command:

@@ -14,6 +14,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
+import psutil
+
 from tiering.embedded.errors import StackError, read_log_tail
 from tiering.embedded.progress import Progress
 
@@ -192,6 +194,22 @@ def find_server(data: Path) -> Process | None:
             if entry.read_bytes().endswith(words) and (started := read_start(pid)) is not None:
                 return Process(pid, started)
     return None
+
+
+def may_serve(pid: int, data: Path) -> bool:
+    """Return whether a pid may be the PostgreSQL server of a data directory; True if it cannot be inspected."""
+    try:
+        process = psutil.Process(pid)
+        if str(data) in process.cmdline():
+            return True
+        # Started with PGDATA or by another spelling of the path: a server's working directory is its data directory.
+        with contextlib.suppress(psutil.AccessDenied, OSError):
+            return data.samefile(process.cwd() or os.devnull)
+    except psutil.NoSuchProcess:
+        return False
+    except psutil.AccessDenied:
+        return True
+    return False
 
 
 def find_descendants(pid: int) -> list[Process]:

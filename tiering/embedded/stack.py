@@ -14,6 +14,7 @@ from typing import Any
 
 from tiering.embedded.errors import StackError, read_log_tail
 from tiering.embedded.mongo import Mongo
+from tiering.embedded.ports import is_port_free
 from tiering.embedded.postgres import Postgres
 from tiering.embedded.processes import (
     Command,
@@ -30,7 +31,7 @@ from tiering.embedded.redis_cluster import RedisCluster
 from tiering.embedded.replicas import Replica, Replicas
 from tiering.embedded.s3 import BUCKETS, REGION, S3
 from tiering.embedded.service import Service
-from tiering.embedded.state import State, env_line, is_port_free, write_private
+from tiering.embedded.state import State, env_line, write_private
 from tiering.settings import Settings, read_text
 
 STOP_SECONDS_MAX = 20.0

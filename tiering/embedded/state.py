@@ -4,14 +4,11 @@ from __future__ import annotations
 
 import base64
 import contextlib
-import errno
 import fcntl
 import json
 import os
-import random
 import re
 import secrets
-import socket
 import threading
 from collections.abc import Iterator
 from datetime import UTC, datetime
@@ -19,14 +16,8 @@ from pathlib import Path
 from typing import Any
 
 from tiering.embedded.errors import StackError
+from tiering.embedded.ports import choose_port
 from tiering.embedded.processes import Process
-
-# Below the kernel's ephemeral range (32768…), so that no outgoing connection can take a port while its server is down.
-PORTS = range(20000, 32000)
-CLAIMS_MAX = 200
-"""Of this process, on ports that it chose last: each is an open file."""
-
-_claims: dict[int, socket.socket] = {}
 
 
 class State:
@@ -49,8 +40,7 @@ class State:
         with self._guard:
             record = self._read()
             if name not in record["ports"]:
-                free = preferred is not None and is_port_free(preferred) and _claim(preferred)
-                record["ports"][name] = preferred if free else choose_port(set(record["ports"].values()))
+                record["ports"][name] = choose_port(set(record["ports"].values()), preferred)
                 self._write(record)
             return int(record["ports"][name])
 
@@ -190,44 +180,3 @@ def env_line(name: str, value: str) -> str:
         return f'{name}="' + re.sub(r'(["\\])', r"\\\1", value) + '"'
     cause = "its value has a quote beside a dollar sign, which shells and readers of .env take differently"
     raise StackError("write", name, cause, "Give the project's folder a plainer name.")
-
-
-def choose_port(taken: set[int]) -> int:
-    """Choose a free port at random, and claim it against others who choose one before its server listens."""
-    while True:
-        port = random.choice(PORTS)  # noqa: S311 - not a secret
-        if port not in taken and is_port_free(port) and _claim(port):
-            return port
-
-
-def keep_port(port: int) -> bool:
-    """Claim a port that was chosen earlier for the server that starts now; False: others have it, or will."""
-    return is_port_free(port) and (port in _claims or _claim(port))
-
-
-def _claim(port: int) -> bool:
-    """Hold a name that only one process can have, and that goes away with it; False: it is held already."""
-    claim = socket.socket(socket.AF_UNIX)
-    try:
-        claim.bind(f"\0tiering-port-{port}")
-    except OSError as exc:
-        claim.close()
-        if exc.errno != errno.EADDRINUSE:
-            raise
-        return False
-    _claims[port] = claim
-    while len(_claims) > CLAIMS_MAX:
-        _claims.pop(next(iter(_claims))).close()
-    return True
-
-
-def is_port_free(port: int) -> bool:
-    """Say whether a server could listen on the port now."""
-    with socket.socket() as sock:
-        # As servers do: otherwise a port stays "taken" for a minute after its server ended.
-        sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        try:
-            sock.bind(("127.0.0.1", port))
-        except OSError:
-            return False
-        return True

@@ -17,8 +17,8 @@ from tests.embedded.etcd import ETCD, run_server, start_etcd
 from tests.wait import wait_until
 from tiering import errors
 from tiering.embedded.binaries import find_postgres_bin
+from tiering.embedded.ports import choose_port
 from tiering.embedded.processes import give_away
-from tiering.embedded.state import choose_port
 from tiering.model.regions import Role
 from tiering.stores.operators.patroni import Patroni
 from tiering.stores.postgres.connection import Postgres, execute, fetch

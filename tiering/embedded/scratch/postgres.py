@@ -17,6 +17,7 @@ from psycopg2 import sql
 from pydantic import SecretStr
 
 from tiering.embedded.binaries import find_postgres_bin
+from tiering.embedded.ports import choose_port
 from tiering.embedded.processes import (
     Command,
     Process,
@@ -29,7 +30,7 @@ from tiering.embedded.processes import (
     wait_ended,
 )
 from tiering.embedded.progress import Progress
-from tiering.embedded.state import choose_port, write_private
+from tiering.embedded.state import write_private
 from tiering.errors import SettingsError, VerificationError
 from tiering.stores.servers.scratch import ScratchServer
 

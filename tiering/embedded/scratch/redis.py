@@ -20,10 +20,11 @@ from redis.retry import Retry
 
 from tiering.embedded.binaries import find_redis_server
 from tiering.embedded.errors import StackError
+from tiering.embedded.ports import choose_port
 from tiering.embedded.processes import Command, Process, bare_environment, spawn, stop, wait_ready
 from tiering.embedded.progress import Progress
 from tiering.embedded.redis_cluster import AGAIN_SECONDS
-from tiering.embedded.state import choose_port, write_private
+from tiering.embedded.state import write_private
 
 SLOTS = 16384
 

@@ -1,0 +1,61 @@
+"""Choose free TCP ports on loopback, and claim them until their servers listen.
+
+A claim is a UDP socket bound to the same port number. No server of the stack uses UDP, only one socket of any user
+can have the address, and the kernel releases it when the process ends. Nothing is sent or read through it.
+"""
+
+from __future__ import annotations
+
+import errno
+import random
+import socket
+
+# Below the kernel's ephemeral range (32768…), so that no outgoing connection can take a port while its server is down.
+PORTS = range(20000, 32000)
+CLAIMS_MAX = 200
+"""A process keeps only its latest claims: each is an open file."""
+
+_claims: dict[int, socket.socket] = {}
+
+
+def choose_port(taken: set[int], preferred: int | None = None) -> int:
+    """Choose and claim a free port: the preferred one if possible, otherwise a random one that is not in `taken`."""
+    if preferred is not None and is_port_free(preferred) and _claim(preferred):
+        return preferred
+    while True:
+        port = random.choice(PORTS)  # noqa: S311 - not a secret
+        if port not in taken and is_port_free(port) and _claim(port):
+            return port
+
+
+def keep_port(port: int) -> bool:
+    """Claim a port that was chosen earlier; return False if another process uses it or has claimed it."""
+    return is_port_free(port) and (port in _claims or _claim(port))
+
+
+def is_port_free(port: int) -> bool:
+    """Return whether a server could listen on the port now."""
+    with socket.socket() as sock:
+        # As servers do: otherwise a port stays "taken" for a minute after its server ended.
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        try:
+            sock.bind(("127.0.0.1", port))
+        except OSError:
+            return False
+        return True
+
+
+def _claim(port: int) -> bool:
+    """Claim a port; return False if it is claimed already."""
+    claim = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
+    try:
+        claim.bind(("127.0.0.1", port))
+    except OSError as exc:
+        claim.close()
+        if exc.errno != errno.EADDRINUSE:
+            raise
+        return False
+    _claims[port] = claim
+    while len(_claims) > CLAIMS_MAX:
+        _claims.pop(next(iter(_claims))).close()
+    return True
