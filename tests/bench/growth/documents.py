@@ -33,9 +33,6 @@ NAMES = PLAN, COUNT, MOVE = tuple(f"growth.documents_{name}_cpu_s" for name in (
 
 def run(ground: Ground) -> Iterator[Row]:
     """Plan, ask and move at each size."""
-    if not ground.stack.mongo.is_mongod:
-        ground.say("growth.documents_* are left out: no mongod on PATH")
-        return
     found = {hours: measure(ground, hours) for hours in SIZES}
     for name, judge in ((PLAN, in_step), (COUNT, in_step), (MOVE, level)):
         yield judge(name, {hours: seconds[name] for hours, seconds in found.items()}, "hourly units")

@@ -44,8 +44,7 @@ def run(ground: Ground) -> Iterator[Row]:
     url, settings = SecretStr(ground.stack.mongo.url(NAME)), ground.create(NAME)
     changed = {"hot_mongo_url": url, "warm_mongo_url": url, "files_bucket": settings.lake_bucket}
     policies = parse_policies(POLICIES.read_text(), str(POLICIES))
-    moving = [replace(d, unit=DAY, suite="") for d in policies.datasets if d.state == "moves"]
-    datasets = [d for d in moving if d.form is not Form.DOCUMENTS or ground.stack.mongo.is_mongod]
+    datasets = [replace(d, unit=DAY, suite="") for d in policies.datasets if d.state == "moves"]
     seconds: dict[str, dict[str, float]] = {kind: {} for kind in ROWS}
     measure = partial(cost, ground, servers=("postgres", "mongo"))
     with open_stores(settings.model_copy(update=changed), replace(policies, datasets=tuple(datasets))) as stores:
