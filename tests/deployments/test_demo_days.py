@@ -5,12 +5,12 @@ Each is played at one of the times of day that may matter. `make faults` plays a
 
 from __future__ import annotations
 
-import secrets
 import sys
 from datetime import timedelta
 from random import Random
 
 from tests.deployments.test_demo import DAYS, FIRST, check_story, instants
+from tests.seeds import choose_seed
 
 
 def play(days: int, seed: int) -> None:
@@ -26,8 +26,7 @@ def play(days: int, seed: int) -> None:
 
 
 def test_the_story_works_every_day() -> None:
-    seed = secrets.randbelow(100_000)
-    print(f"seed {seed}")
+    seed = choose_seed()
     play(DAYS // 5, seed)
 
 

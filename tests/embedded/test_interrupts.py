@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-import secrets
+import random
 import signal
 import socket
 import subprocess
@@ -14,6 +14,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.seeds import choose_seed
 from tests.wait import wait_until
 from tiering.embedded import Stack
 
@@ -56,7 +57,7 @@ def start(directory: Path, module: str, *more: str) -> subprocess.Popen[str]:
 
 def one_of(places: str) -> str:
     """Draw the place of this time: servers are stopped alike at all of them, and to come there takes seconds."""
-    words = secrets.choice(places.split("|"))
+    words = random.Random(choose_seed()).choice(places.split("|"))
     print(f"at {words}")
     return words
 

@@ -6,7 +6,6 @@ And how a whole campaign reaches calls that it cannot aim at: whichever mover ma
 from __future__ import annotations
 
 import json
-import secrets
 import sys
 from contextlib import suppress
 from pathlib import Path
@@ -15,6 +14,7 @@ import pytest
 
 from tests.fakes import AFTER, BEFORE, Tripwire
 from tests.faults.coverage import TRIES_UNTIL_RARE, Coverage, Kind
+from tests.seeds import choose_seed
 from tests.wait import run_program
 
 ROUND_KILLS = 8
@@ -27,7 +27,7 @@ MODE, WORK = "one database", "merge"
 
 def test_movers_die_and_nothing_is_lost_doubled_or_changed(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     """In a process of its own, since movers are forked from it, and this one may have threads and connections."""
-    seed, out = secrets.randbelow(100_000), tmp_path / "faults.json"
+    seed, out = choose_seed(), tmp_path / "faults.json"
     arguments = f"--sample --kills {KILLS} --round-kills {ROUND_KILLS} --seed {seed} --out {out}".split()
     done = run_program([sys.executable, "-m", "tests.faults", *arguments], Path(__file__).parents[2])
     assert done.returncode == 0, f"seed {seed}\n{done.stdout}\n{done.stderr}"
@@ -44,7 +44,7 @@ def test_movers_die_and_nothing_is_lost_doubled_or_changed(tmp_path: Path, capsy
 
 
 def test_whoever_follows_a_platform_dies_and_every_row_is_there_once(tmp_path: Path) -> None:
-    seed, out = secrets.randbelow(100_000), tmp_path / "faults.json"
+    seed, out = choose_seed(), tmp_path / "faults.json"
     arguments = f"--kills {ADOPT_KILLS} --seed {seed} --out {out}".split()
     done = run_program([sys.executable, "-m", "tests.faults.adopt_kills", *arguments], Path(__file__).parents[2])
     assert done.returncode == 0, f"seed {seed}\n{done.stdout}\n{done.stderr}"

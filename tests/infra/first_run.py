@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import os
 import re
-import secrets
 import shlex
 import shutil
 import subprocess
@@ -28,6 +27,7 @@ from tests.bench.flow.runs import Api
 from tests.faults.flow_kills import DEPLOYMENTS, Killing
 from tests.infra.checkers import INFRA
 from tests.prefect_server import serve
+from tests.seeds import choose_seed
 from tests.wait import wait_until
 from tiering.embedded import Stack
 from tiering.embedded.ports import choose_port
@@ -200,7 +200,7 @@ def hurry(api: Api) -> None:
 
 
 def test_nothing_is_lost_when_processes_of_the_worker_are_killed(running: Running, variables: dict[str, str]) -> None:
-    seed = secrets.randbelow(100_000)
+    seed = choose_seed()
     print(f"{KILLS} kills, seed {seed}", flush=True)
     hurry(running.api)
     policies = parse_policies((PROJECT / "deployments" / "policies.yaml").read_text(), "policies")

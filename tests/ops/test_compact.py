@@ -14,6 +14,7 @@ from tests.children import GO, kill_after
 from tests.growth import calls
 from tests.ops.lifecycle.documents.document_world import open_documents, raw
 from tests.ops.world import NOW, World, days_ago, open_world
+from tests.seeds import choose_seed
 from tests.stores.test_lake import outside_catalog
 from tiering import errors
 from tiering.model import State, Transition
@@ -175,8 +176,7 @@ def test_a_damaged_part_is_refused_and_nothing_changes(world: World) -> None:
 
 def test_killed_at_any_moment_the_rows_are_there_once(fresh_settings: Settings, world: World) -> None:
     before = rows(world)
-    seed = random.randrange(1 << 32)
-    print("seed", seed)
+    seed = choose_seed()
     dice = random.Random(seed)
     for _ in range(4):
         assert not kill_after(dice.uniform(0, 1.5), work_for_ever, fresh_settings)

@@ -12,6 +12,7 @@ import pytest
 from tests.children import GO, kill_after
 from tests.ops.lifecycle.test_archive import LOOKS, OLD, glacier, look, moto
 from tests.ops.world import NOW, World, days_ago, open_world
+from tests.seeds import choose_seed
 from tests.stores.test_lake import outside_catalog
 from tiering import errors
 from tiering.model import Form, Span, State, Tier, Transition
@@ -190,8 +191,7 @@ def test_deep_archive_is_asked_for_and_a_later_run_goes_on(glacier: World) -> No
 
 def test_killed_at_any_moment_it_leaves_nothing_half_done(settings: Settings, world: World) -> None:
     before = everything(world)
-    seed = random.randrange(1 << 32)
-    print("seed", seed)
+    seed = choose_seed()
     dice = random.Random(seed)
     for _ in range(5):
         assert not kill_after(dice.uniform(0, 1.5), work_for_ever, settings)

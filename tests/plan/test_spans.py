@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from tests.strategies import instants, spans, units_of_time
+from tests.plan.strategies import instants, spans, units_of_time
 from tiering.errors import PolicyError
 from tiering.model import Span
 from tiering.plan.spans import (

@@ -14,6 +14,7 @@ from pydantic import SecretStr
 from pymongo import MongoClient
 from pymongo.errors import PyMongoError
 
+from tests.seeds import choose_seed
 from tests.stores.bson.bson_torture import KEPT, document, double, element, int32, int64, string, torture
 from tests.stores.faulty_proxy import Fault, FaultyProxy
 from tiering import errors
@@ -241,8 +242,7 @@ class Updater(threading.Thread):
 def test_no_update_is_lost_to_a_removal_at_the_same_time(
     store: Documents, client: MongoClient[dict[str, object]], url: SecretStr, time_field: str | None
 ) -> None:
-    count, seed = 4000, random.randrange(2**32)
-    print("seed", seed)
+    count, seed = 4000, choose_seed()
     batch = make(count)
     store.insert_missing("news", batch)
     updaters = [Updater(url.get_secret_value(), count, seed + i) for i in range(2)]

@@ -18,6 +18,7 @@ from pydantic import SecretStr
 from redis import Redis, RedisCluster
 from redis.exceptions import RedisError
 
+from tests.seeds import choose_seed
 from tests.wait import wait_until
 from tiering import errors
 from tiering.embedded import Stack
@@ -70,8 +71,7 @@ def test_a_steady_rate_is_read_as_that_rate(counters: HeatCounters, name: str) -
 def test_counts_agree_with_the_sum_over_all_accesses_in_any_order_and_over_epochs(
     counters: HeatCounters, name: str
 ) -> None:
-    seed = secrets.randbelow(2**32)
-    print("seed", seed)
+    seed = choose_seed()
     dice = random.Random(seed)
     accesses = [(NOW - dice.random() * 40 * DAY, dice.choice([1, 2, 0.5])) for _ in range(300)]
     for at, weight in accesses:

@@ -8,6 +8,7 @@ from multiprocessing.connection import Connection
 from tests.children import DONE, GO, kill_after
 from tests.ops.erase.erase_world import PERSON, fill, open_people
 from tests.ops.world import NOW
+from tests.seeds import choose_seed
 from tiering.ops.audit import check_chain
 from tiering.ops.erase.person import erase, plan_erasure
 from tiering.ops.fsck import fsck
@@ -26,8 +27,7 @@ def erase_person(line: Connection, settings: Settings) -> None:
 
 
 def test_killed_at_any_point_it_is_finished_by_the_next_run(fresh_settings: Settings) -> None:
-    seed = random.randrange(1 << 32)
-    print("seed", seed)
+    seed = choose_seed()
     dice = random.Random(seed)
     with open_people(fresh_settings) as people:
         fill(people, users=10)

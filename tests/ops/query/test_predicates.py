@@ -27,6 +27,7 @@ from tests.ops.query.predicate_worlds import Expected, Source, Verdicts, choose_
 from tests.ops.query.predicates import Predicate, canonical, draw, lake_sql, truth_of
 from tests.ops.query.predicates_iceberg import NotExpressible, translate
 from tests.ops.world import NOW
+from tests.seeds import choose_seed
 from tests.stores.test_lake import outside_catalog
 from tiering.model import EXACT_COLUMN, Form, Kind, Transition
 from tiering.ops.lifecycle import install
@@ -65,8 +66,7 @@ def test_predicates_find_the_same_rows_before_and_after_the_move(
     name: str, databases: str, request: pytest.FixtureRequest
 ) -> None:
     settings = request.getfixturevalue("fresh_settings" if databases == "one" else "fresh_two_database_settings")
-    seed = random.randrange(1 << 30)
-    print(f"seed {seed}")
+    seed = choose_seed()
     dice = random.Random(seed)
     with open_source(settings, name, dice) as source:
         predicates = draw_all(source, dice)

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import random
-import secrets
 from datetime import UTC, date, datetime
 
 import pytest
 
+from tests.seeds import choose_seed
 from tiering.plan.cache.calendars import sessions_for
 from tiering.plan.cache.sessions import user_key
 from tiering.plan.cache.warming import (
@@ -164,8 +164,7 @@ def test_a_round_measures_first_and_takes_half_of_what_is_left() -> None:
 
 
 def test_whatever_is_guessed_the_budget_holds_and_nothing_better_is_left_out() -> None:
-    seed = secrets.randbits(32)
-    print(f"seed {seed}")
+    seed = choose_seed()
     dice = random.Random(seed)
     for _ in range(50):
         truth = {kind: dice.randint(50, 5000) for kind in ("price", "ohlcv", "news", "odd")}

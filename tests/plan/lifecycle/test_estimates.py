@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 
 from tests.builders import NOW, dataset, residence
-from tests.strategies import ledgers
+from tests.plan.strategies import ledgers
 from tiering.model import Dataset, Prices, Residence, Span, StorageClass, Tier, Transition
 from tiering.plan.lifecycle.estimates import GIB, Estimate, Estimator, Sample, learn
 from tiering.plan.lifecycle.moves import plan_moves

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from tests.builders import NOW, dataset, policy, residence, unit
 from tests.plan.lifecycle.test_moves import BARS, apply, plan_one
-from tests.strategies import ledgers, recent_instants
+from tests.plan.strategies import ledgers, recent_instants
 from tiering.model import Dataset, Move, Pin, Placement, Residence, Span, State, Stay, StorageClass, Tier, Transition
 from tiering.plan.lifecycle.moves import plan_moves
 from tiering.plan.lifecycle.placement import collect

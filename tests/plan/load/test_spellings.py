@@ -11,6 +11,7 @@ import numpy as np
 import pyarrow as pa
 import pytest
 
+from tests.seeds import choose_seed
 from tiering import errors
 from tiering.plan.load import dates, names, numbers
 from tiering.plan.load.values import Problems, Spelling, read_numbers
@@ -34,10 +35,8 @@ def form_of(day: date, *forms: str) -> str:
 
 
 @pytest.fixture
-def chance(request: pytest.FixtureRequest) -> random.Random:
-    seed = random.randrange(10**9)
-    request.node.add_report_section("call", "seed", f"seed = {seed}")
-    return random.Random(seed)
+def chance() -> random.Random:
+    return random.Random(choose_seed())
 
 
 @pytest.mark.parametrize("form", DATE_FORMS)

@@ -13,6 +13,7 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
 
+from tests.seeds import choose_seed
 from tiering.errors import AlreadyExists, CorruptCopy, NotFound, TieringError
 from tiering.stores.ports import ObjectStore
 
@@ -116,8 +117,7 @@ class ObjectStoreContract:
         put(store, f"{prefix}x", b"again")
 
     def test_an_open_object_can_be_read_in_any_order(self, store: ObjectStore, prefix: str) -> None:
-        seed = random.SystemRandom().randrange(2**32)
-        print("seed", seed)
+        seed = choose_seed()
         dice = random.Random(seed)
         data = dice.randbytes(3_000_000)
         put(store, f"{prefix}x", data)

@@ -13,6 +13,7 @@ import pytest
 
 from tests.ops.lifecycle.documents.document_world import DocumentWorld, open_documents, raw
 from tests.ops.world import NOW, days_ago
+from tests.seeds import choose_seed
 from tiering.model import Span, State, Tier, Transition
 from tiering.ops.lifecycle import moves as lifecycle
 from tiering.ops.lifecycle.survey import survey
@@ -50,8 +51,7 @@ def test_every_document_is_seen_once_and_unchanged_at_every_step(world: Document
 def test_documents_that_change_while_they_are_copied_stay_and_supersede(world: DocumentWorld) -> None:
     articles = world.news(days_ago(300), 300)
     world.insert(articles)
-    seed = random.randrange(1 << 30)
-    print(f"seed {seed}")
+    seed = choose_seed()
     for transition, collection in ((Transition.HOT_TO_WARM, world.hot), (Transition.WARM_TO_COLD, world.warm)):
         changed = random.Random(seed).sample(articles, 40)
         for move_id in world.begin(transition):
@@ -151,8 +151,7 @@ def test_expired_documents_are_out_of_sight_at_once_and_destroyed_after_the_undo
 
 
 def test_concurrent_updates_lose_nothing(world: DocumentWorld) -> None:
-    seed = random.randrange(1 << 30)
-    print(f"seed {seed}")
+    seed = choose_seed()
     articles = {d["_id"]: d for d in world.news(days_ago(300), 400, seed=seed)}
     world.insert(list(articles.values()))
     stop = threading.Event()
@@ -204,8 +203,7 @@ def test_a_document_comes_back_from_cold_as_it_was(world: DocumentWorld) -> None
 
 @pytest.mark.parametrize("unit", [Span(hours=4), Span(days=1), Span(months=1)], ids=str)
 def test_a_long_history_is_counted_to_the_document_whatever_its_unit(fresh_settings: Settings, unit: Span) -> None:
-    seed = random.randrange(1 << 30)
-    print(f"seed {seed}")
+    seed = choose_seed()
     dice = random.Random(seed)
     times = [days_ago(dice.choice((40, 900))) + timedelta(seconds=dice.randrange(35 * 86_400)) for _ in range(300)]
     with open_documents(fresh_settings, unit=unit) as world:

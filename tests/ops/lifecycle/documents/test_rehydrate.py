@@ -14,6 +14,7 @@ from pymongo.database import Database
 from tests.children import GO, kill_after
 from tests.ops.lifecycle.documents.document_world import DocumentWorld, open_documents, raw
 from tests.ops.world import NOW, days_ago
+from tests.seeds import choose_seed
 from tiering import errors
 from tiering.model import Span, State, Tier, Transition
 from tiering.ops import rehydrate
@@ -118,8 +119,7 @@ def test_a_damaged_object_leaves_nothing(world: DocumentWorld) -> None:
 
 def test_killed_at_any_moment_nothing_half_done_is_seen(settings: Settings, world: DocumentWorld) -> None:
     before = world.seen()
-    seed = random.randrange(1 << 32)
-    print("seed", seed)
+    seed = choose_seed()
     dice = random.Random(seed)
     for _ in range(5):
         assert not kill_after(dice.uniform(0, 1.5), work_for_ever, settings)

@@ -20,6 +20,7 @@ from pymongo.collection import Collection
 from tests.ops.lifecycle.documents.document_world import ANCHOR, DocumentWorld, open_documents
 from tests.ops.query.predicates import canonical
 from tests.ops.world import days_ago
+from tests.seeds import choose_seed
 from tests.stores.bson.bson_torture import KEPT, RAW_ONLY, document, element, int32, int64, string, torture
 from tests.stores.test_lake import outside_catalog
 from tiering.model import Field, Kind, State, Tier, Transition
@@ -92,8 +93,7 @@ def test_long_documents_are_told_apart_in_less_memory_than_they_take(opened: tup
 
 def test_torture_values_come_back_from_every_tier_byte_for_byte(opened: tuple[DocumentWorld, Settings]) -> None:
     world, settings = opened
-    seed = random.randrange(1 << 30)
-    print(f"seed {seed}")
+    seed = choose_seed()
     bodies = tortured(seed)
     insert(world, bodies)
     assert held(world.hot) == sorted(bodies), "the server keeps them as they are"
