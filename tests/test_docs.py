@@ -4,7 +4,7 @@ import re
 from pathlib import Path
 
 from tiering.cli.commands import COMMANDS
-from tiering.settings import RecoverySettings, Settings
+from tiering.settings import RecoverySettings, ServerSettings, Settings
 
 ROOT = Path(__file__).parents[1]
 ELSEWHERE = {"TIERING_STACK_DIR"}
@@ -13,7 +13,8 @@ ELSEWHERE = {"TIERING_STACK_DIR"}
 
 def test_the_page_of_settings_has_each_with_its_default():
     rows = dict(re.findall(r"^\| `(TIERING_\w+)` \| (.+?) \|", (ROOT / "docs/settings.md").read_text(), re.MULTILINE))
-    fields = {f"TIERING_{name.upper()}": field for name, field in Settings.model_fields.items()}
+    every = Settings.model_fields | ServerSettings.model_fields
+    fields = {f"TIERING_{name.upper()}": field for name, field in every.items() if not field.validation_alias}
     assert rows.keys() == fields.keys() | ELSEWHERE
     assert {f"TIERING_{name.upper()}" for name in RecoverySettings.model_fields} <= rows.keys()
     required = {name for name, field in fields.items() if field.is_required()}

@@ -6,6 +6,7 @@ Does not: open a connection. `stores/opening.py` takes a `Settings` apart and ha
 from __future__ import annotations
 
 import os
+import re
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
@@ -163,7 +164,36 @@ class RegionSettings(BaseSettings):
         return init_settings, dotenv_settings
 
 
-AnySettings = TypeVar("AnySettings", Settings, RecoverySettings, RegionSettings)
+class ServerSettings(BaseSettings):
+    """Where the embedded servers' programs come from, and where they are installed."""
+
+    model_config = SettingsConfigDict(env_prefix="TIERING_", extra="ignore", frozen=True, env_ignore_empty=True)
+
+    servers_dir: Path | None = Field(default=None, description="the cache; default: ~/.cache/tiering/servers")
+    servers_mirror: SecretStr | None = Field(default=None, description="the URL of a mirror of conda-forge")
+    servers_archives: Path | None = Field(default=None, description="install from this folder, without network")
+    servers_lock: Path | None = Field(default=None, description="a lock file to use instead of the shipped one")
+    servers_timeout_seconds: int = Field(default=30, ge=1, description="how long a download may receive nothing")
+    xdg_cache_home: Path | None = Field(default=None, validation_alias="XDG_CACHE_HOME")
+
+    @field_validator("servers_mirror")
+    @classmethod
+    def _check_mirror(cls, url: SecretStr | None) -> SecretStr | None:
+        if url and not re.fullmatch(r"https?://([^/@\s]+@)?([\w.-]+|\[[\w:]+])(:\d+)?(/\S*)?", url.get_secret_value()):
+            raise ValueError("write https://host/path/conda-forge")
+        return url
+
+
+AnySettings = TypeVar("AnySettings", Settings, RecoverySettings, RegionSettings, ServerSettings)
+
+
+def load_server_settings() -> ServerSettings:
+    """Read the installer's settings from the environment, then `.env`.
+
+    Raises:
+        SettingsError: a variable is malformed; the message names it.
+    """
+    return _load(ServerSettings, None, "Correct the variable (docs/settings.md).")
 
 
 def load_region_settings(own: Settings, name: str, is_own: bool) -> RegionSettings | None:

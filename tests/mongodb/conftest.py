@@ -1,4 +1,4 @@
-"""Tests of what only MongoDB itself can show; they need `mongod` on PATH."""
+"""Tests of what only MongoDB itself can show."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tiering.stores.vault.sealing import Keyring, Vault
 
 @pytest.fixture(scope="session", autouse=True)
 def mongod():
-    return find_mongod() or pytest.skip("needs mongod on PATH (conda-forge's package mongodb)")
+    return find_mongod()
 
 
 @pytest.fixture

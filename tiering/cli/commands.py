@@ -68,6 +68,7 @@ COMMANDS = {
     "preload": "cache.preload:app",
     "stream": "recovery.stream:app",
     "stack": "stack:app",
+    "servers": "servers:app",
 }
 """Name → module below this folder, and the function or group of commands in it."""
 

@@ -14,7 +14,6 @@ from pymongo import MongoClient
 from pymongo.errors import PyMongoError
 
 from tiering.embedded.binaries import find_mongod
-from tiering.embedded.errors import StackError
 from tiering.embedded.processes import Command, bare_environment
 from tiering.embedded.state import State, write_private
 
@@ -47,10 +46,7 @@ class Mongo:
 
     @cached_property
     def _program(self) -> Path:
-        program = find_mongod()
-        if program is None:
-            raise StackError("find", "mongod", "it is not on PATH", "Install MongoDB 6 or later.")
-        return program
+        return find_mongod()
 
     def url(self, database: str) -> str:
         """Build the URL of a database, password included."""

@@ -1,0 +1,11 @@
+"""PostgreSQL, Redis and MongoDB from conda-forge: installed by a lock into a per-user cache, without root.
+
+Only `install` and `download_to` use the network. Importing this package imports neither httpx nor py-rattler.
+"""
+
+from tiering.embedded.install.cache import find_installed
+from tiering.embedded.install.errors import Unavailable
+from tiering.embedded.install.installer import NOTICE, download_to, install, verify
+from tiering.embedded.install.machine import check_cpu
+
+__all__ = ["NOTICE", "Unavailable", "check_cpu", "download_to", "find_installed", "install", "verify"]

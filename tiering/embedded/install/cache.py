@@ -1,0 +1,137 @@
+"""The cache of installed servers: where it is, what is installed in it, and whether that is intact.
+
+    <cache>/<lock digest>/   the installation; it appears by one rename, with its manifest already in it
+    <cache>/archives/        downloaded packages, kept for repairs
+    <cache>/staging/         an installation in progress
+    <cache>/install.lock     held by whoever changes any of these
+
+The installation's path is written into its programs, so it cannot be moved.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import hashlib
+import json
+import os
+import sys
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+from pathlib import Path
+
+from tiering.embedded.errors import StackError
+from tiering.embedded.install.lock import Lock, find_lock
+from tiering.settings import ServerSettings, load_server_settings
+
+MANIFEST = "tiering-manifest.json"
+"""The SHA-256 of every installed file. It is written last, and marks the installation as complete."""
+
+INSTALLED_LOCK = "tiering-lock.json"
+"""The packages that were installed: they differ from the lock's if the mirror lacked one of those."""
+
+PROGRAMS = ("postgres", "initdb", "redis-server", "mongod")
+ELSEWHERE = "Set TIERING_SERVERS_DIR to a writable directory with 1.5 GB of free space."
+
+
+def find_installed() -> Path | None:
+    """Return the `bin` directory of the locked servers if they are completely installed. Never downloads."""
+    settings = load_server_settings()
+    lock = find_lock(settings)
+    prefix = lock and find_prefix(settings, lock)
+    return prefix / "bin" if prefix and is_complete(prefix) else None
+
+
+def list_caches(settings: ServerSettings) -> list[Path]:
+    """List the possible caches in order: the configured one alone, or the user's and then the Python environment's.
+
+    The latter serves when the home directory is read-only. Whoever can write there can already change our code.
+    """
+    if settings.servers_dir is not None:
+        return [Path(os.path.realpath(os.path.expanduser(settings.servers_dir)))]
+    homes = [settings.xdg_cache_home or "", os.path.expanduser("~/.cache")]
+    bases = [*[home for home in homes if os.path.isabs(home)][:1], Path(sys.prefix, "share")]
+    return [Path(os.path.realpath(Path(base, "tiering", "servers"))) for base in bases]
+
+
+def find_prefix(settings: ServerSettings, lock: Lock) -> Path | None:
+    """Find the directory that a lock was installed in, even if it is damaged. A complete one is preferred."""
+    found = [cache / lock.digest for cache in list_caches(settings) if os.path.isdir(cache / lock.digest)]
+    return max(found, key=is_complete, default=None)
+
+
+def is_complete(prefix: Path) -> bool:
+    """Check that the manifest and the servers' main programs exist."""
+    return all(os.path.exists(prefix / name) for name in (MANIFEST, *(f"bin/{program}" for program in PROGRAMS)))
+
+
+def choose_cache(settings: ServerSettings) -> Path:
+    """Create and return the first cache that is writable.
+
+    Raises:
+        StackError: none is.
+    """
+    failures = []
+    for cache in list_caches(settings):
+        try:
+            cache.mkdir(parents=True, exist_ok=True)
+            (cache / "install.lock").open("a").close()
+            return cache
+        except OSError as exc:
+            failures.append(f"{cache} ({exc.strerror})")
+    raise StackError("install", "servers", f"cannot write to {' or '.join(failures)}", ELSEWHERE)
+
+
+@contextmanager
+def locked(directory: Path, on_wait: Callable[[], None]) -> Iterator[int]:
+    """Exclude other threads and processes from a directory; yield the descriptor that holds the file lock."""
+    with (directory / "install.lock").open("a") as file:
+        try:
+            fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            on_wait()
+            fcntl.flock(file, fcntl.LOCK_EX)
+        yield file.fileno()
+
+
+def write_manifest(prefix: Path) -> None:
+    """Flush every file to disk, and then record their hashes."""
+    files = [path for path in prefix.rglob("*") if path.is_symlink() or path.is_file()]
+    with ThreadPoolExecutor(8) as pool:
+        digests = pool.map(lambda file: fingerprint(file, flush=True), files)
+        manifest = {str(file.relative_to(prefix)): digest for file, digest in zip(files, digests, strict=True)}
+    (prefix / MANIFEST).write_text(json.dumps(manifest, indent=0, sort_keys=True))
+    fingerprint(prefix / MANIFEST, flush=True)
+
+
+def read_manifest(prefix: Path) -> dict[str, str]:
+    """Read the installed files and their fingerprints; empty if the manifest is missing or damaged."""
+    try:
+        return dict(json.loads((prefix / MANIFEST).read_bytes()))
+    except (OSError, ValueError, TypeError):
+        return {}
+
+
+def find_damage(prefix: Path) -> list[str]:
+    """List the installed files that are missing or differ from the manifest."""
+    if not (manifest := read_manifest(prefix)):
+        return [MANIFEST]
+    return [name for name, digest in manifest.items() if not matches(prefix / name, digest)]
+
+
+def matches(path: Path, digest: str) -> bool:
+    """Check that a file can be read and has this fingerprint."""
+    try:
+        return fingerprint(path) == digest
+    except OSError:
+        return False
+
+
+def fingerprint(path: Path, flush: bool = False) -> str:
+    """Return a symbolic link's target, or a file's SHA-256 followed by `*` if it is executable."""
+    if path.is_symlink():
+        return f"-> {os.readlink(path)}"
+    with path.open("rb") as file:
+        if flush:
+            os.fsync(file.fileno())
+        return hashlib.file_digest(file, "sha256").hexdigest() + "*" * bool(path.stat().st_mode & 0o100)

@@ -1,0 +1,137 @@
+"""Download a lock's archives: resumed after an interruption, and given their names only with the right hash."""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import sys
+import threading
+from collections.abc import Callable, Sequence
+from concurrent.futures import ThreadPoolExecutor, as_completed
+from pathlib import Path
+
+import httpx
+
+from tiering.embedded.errors import StackError
+from tiering.embedded.install.conda import OTHER_SOURCE
+from tiering.embedded.install.errors import NotOnMirror, Unavailable
+from tiering.embedded.install.lock import Package
+
+CONNECTIONS = 4
+ATTEMPTS_WITHOUT_PROGRESS = 3
+RETRY_SECONDS = 0.5
+BAR_WIDTH = 20
+
+
+def is_intact(package: Package, file: Path) -> bool:
+    """Check that a file exists and is the package's archive."""
+    if not file.is_file() or file.stat().st_size != package.size:
+        return False
+    with file.open("rb") as opened:
+        return hashlib.file_digest(opened, "sha256").hexdigest() == package.sha256
+
+
+def download(packages: Sequence[Package], url: str, folder: Path, timeout: float, say: Callable[[str], None]) -> None:
+    """Download packages from the channel at `url`. The first failure stops the others; partial files are kept.
+
+    Raises:
+        NotOnMirror: the channel lacks one of them.
+        Unavailable: it cannot be reached, or sends nothing for `timeout` seconds several times in a row.
+        StackError: it sends a file with another hash.
+    """
+    try:
+        client = httpx.Client(follow_redirects=True, timeout=timeout, headers={"Accept-Encoding": "identity"})
+    except (OSError, ValueError, ImportError) as exc:
+        cause = f"the proxy or certificate settings cannot be used ({type(exc).__name__})"
+        raise Unavailable("download", "servers", cause, "Check HTTPS_PROXY, ALL_PROXY and SSL_CERT_FILE.") from None
+    with client, ThreadPoolExecutor(CONNECTIONS) as pool:
+        transfer = _Transfer(client, httpx.URL(url), folder, _Meter(sum(package.size for package in packages), say))
+        try:
+            largest_first = sorted(packages, key=lambda package: -package.size)
+            for future in as_completed([pool.submit(transfer.fetch, package) for package in largest_first]):
+                future.result()
+        finally:
+            transfer.cancelled.set()
+
+
+class _Meter:
+    """Reports the progress of all downloads: as a bar on a terminal, and in a few plain lines elsewhere."""
+
+    def __init__(self, total_bytes: int, say: Callable[[str], None]) -> None:
+        self._total_bytes, self._say = total_bytes, say
+        self._is_terminal = sys.stderr is not None and sys.stderr.isatty()
+        self._steps, self._reported = BAR_WIDTH if self._is_terminal else 5, 0
+        self._sizes: dict[str, int] = {}
+        self._lock = threading.Lock()
+
+    def update(self, package: Package, size: int) -> None:
+        with self._lock:
+            self._sizes[package.file] = min(size, package.size)
+            done = sum(self._sizes.values())
+            if (step := done * self._steps // self._total_bytes) > self._reported:
+                self._reported = step
+                bar = f"[{'#' * step:-<{BAR_WIDTH}}] " if self._is_terminal else ""
+                self._say(f"{bar}downloaded {done / 1e6:.0f} of {self._total_bytes / 1e6:.0f} MB")
+
+
+class _Transfer:
+    """The downloads from one channel into one folder."""
+
+    def __init__(self, client: httpx.Client, url: httpx.URL, folder: Path, meter: _Meter) -> None:
+        self._client, self._folder, self._meter = client, folder, meter
+        # httpx logs URLs, so the password goes apart.
+        self._auth = (url.username, url.password) if url.userinfo else None
+        self._url, self._host = str(url.copy_with(userinfo=b"")), url.netloc.decode()
+        self.cancelled = threading.Event()
+
+    def fetch(self, package: Package) -> None:
+        part = self._folder / f"{package.archive}.part"
+        for _ in range(2):  # the damage may be in the part that an earlier run left
+            self._complete(package, part)
+            if self.cancelled.is_set():
+                return
+            if is_intact(package, part):
+                os.replace(part, self._folder / package.archive)
+                return
+            part.unlink()
+        cause = f"{self._host} sent a file whose SHA-256 is not the one in the lock"
+        raise StackError("download", package.archive, cause, OTHER_SOURCE)
+
+    def _complete(self, package: Package, part: Path) -> None:
+        """Request the rest of a file again and again, for as long as it grows."""
+        part.touch()
+        failures, longest = 0, part.stat().st_size
+        while part.stat().st_size < package.size and not self.cancelled.is_set():
+            if not (cause := self._request(package, part)):
+                return
+            failures = 0 if part.stat().st_size > longest else failures + 1
+            longest = max(longest, part.stat().st_size)
+            if failures == ATTEMPTS_WITHOUT_PROGRESS:
+                raise Unavailable("download", package.archive, cause, f"Run the command again. {OTHER_SOURCE}")
+            self.cancelled.wait(RETRY_SECONDS * failures)
+
+    def _request(self, package: Package, part: Path) -> str:
+        """Append what one request delivers; return why it failed, or nothing if the response came to its end."""
+        size = part.stat().st_size
+        headers = {"Range": f"bytes={size}-"} if size else {}
+        try:
+            with self._client.stream("GET", f"{self._url}/{package.file}", headers=headers, auth=self._auth) as reply:
+                if reply.status_code in (404, 410):
+                    raise NotOnMirror("download", package.archive, f"{self._host} does not have it", OTHER_SOURCE)
+                if reply.status_code == 416:  # its file is shorter than ours: the hash check rejects it
+                    return ""
+                if not reply.is_success:
+                    return f"{self._host} answered {reply.status_code} {reply.reason_phrase}"
+                with part.open("ab" if reply.status_code == 206 else "wb") as file:
+                    for chunk in reply.iter_bytes():
+                        file.write(chunk)
+                        self._meter.update(package, file.tell())
+                        if file.tell() > package.size or self.cancelled.is_set():
+                            break
+        except httpx.TimeoutException:
+            return f"{self._host} sent nothing for {self._client.timeout.read:g} s"
+        except httpx.ConnectError as exc:
+            return f"cannot connect to {self._host} ({exc})"
+        except httpx.RequestError as exc:
+            return f"the connection to {self._host} failed ({exc})"
+        return ""

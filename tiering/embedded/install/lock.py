@@ -1,0 +1,116 @@
+"""A lock: the exact conda packages of the servers for one platform, with their hashes. It names no host."""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import platform
+import re
+import sys
+from dataclasses import asdict, dataclass
+from pathlib import Path
+from typing import Any
+
+from tiering.embedded.errors import StackError
+from tiering.settings import ServerSettings
+
+LOCKS = Path(__file__).with_name("locks")
+
+SPECS = ("postgresql 18.*", "redis-server >=8.2,<9", "mongodb 8.0.*")
+"""The versions that can open the data of existing stacks. In MongoDB, 8.0 is a major version and 8.3 is another."""
+
+OPTIONAL_SPECS = ("pgvector",)
+"""Included where the channel has them: databases of earlier releases may use the `vector` extension."""
+
+ARCHIVE = re.compile(r"[\w-]+/(?P<name>\w[\w.+-]*)-(?P<version>[\w.+!]+)-[\w.+]+\.(conda|tar\.bz2)")
+
+
+@dataclass(frozen=True)
+class Package:
+    """One archive; `file` is its path in the channel, such as `linux-64/zstd-1.5.7-hb78ec9c_7.conda`."""
+
+    file: str
+    sha256: str
+    size: int
+    license: str
+
+    def __post_init__(self) -> None:
+        if not (ARCHIVE.fullmatch(self.file) and re.fullmatch("[0-9a-f]{64}", self.sha256) and self.size > 0):
+            raise ValueError(f"{self.file} is not a conda package with a SHA-256 and a size")
+
+    @property
+    def archive(self) -> str:
+        """The archive's file name."""
+        return self.file.partition("/")[2]
+
+    @property
+    def name(self) -> str:
+        """The package's name."""
+        return self.archive.rsplit("-", 2)[0]
+
+    @property
+    def version(self) -> str:
+        """The package's version."""
+        return self.archive.rsplit("-", 2)[1]
+
+
+@dataclass(frozen=True)
+class Lock:
+    """A complete set of packages; `glibc` is the oldest version that they run on, empty if they do not need it."""
+
+    platform: str
+    glibc: str
+    packages: tuple[Package, ...]
+
+    @classmethod
+    def parse(cls, document: dict[str, Any]) -> Lock:
+        """Build a lock from its JSON document."""
+        return cls(document["platform"], document["glibc"], tuple(Package(**one) for one in document["packages"]))
+
+    @property
+    def digest(self) -> str:
+        """The name of the directory that this lock is installed in."""
+        return hashlib.sha256("".join(package.sha256 for package in self.packages).encode()).hexdigest()[:12]
+
+    @property
+    def size(self) -> int:
+        """The bytes to download."""
+        return sum(package.size for package in self.packages)
+
+    @property
+    def servers(self) -> list[Package]:
+        """The packages that were requested, without their dependencies."""
+        names = [spec.split()[0] for spec in (*SPECS, *OPTIONAL_SPECS)]
+        return [package for name in names for package in self.packages if package.name == name]
+
+    def text(self) -> str:
+        """Format the lock as JSON, one package per line."""
+        packages = ",\n".join(json.dumps(asdict(package)) for package in self.packages)
+        return f'{{"platform": "{self.platform}", "glibc": "{self.glibc}", "packages": [\n{packages}\n]}}\n'
+
+
+def current_platform() -> str:
+    """Return conda's name for this machine's platform, such as `linux-64` or `osx-arm64`."""
+    machine = platform.machine().lower()
+    return f"{'osx' if sys.platform == 'darwin' else sys.platform}-{'64' if machine == 'x86_64' else machine}"
+
+
+def find_lock(settings: ServerSettings) -> Lock | None:
+    """Read the configured lock, or else the one shipped for this platform; None if there is neither."""
+    shipped = LOCKS / f"{current_platform()}.json"
+    if settings.servers_lock is None and not shipped.exists():
+        return None
+    return read_lock(settings.servers_lock or shipped)
+
+
+def read_lock(file: Path) -> Lock:
+    """Read a lock file.
+
+    Raises:
+        StackError: it is missing or malformed.
+    """
+    try:
+        return Lock.parse(json.loads(file.read_bytes()))
+    except (OSError, ValueError, TypeError, KeyError) as exc:
+        cause = exc.strerror if isinstance(exc, OSError) else f"it is not a lock file ({exc})"
+        raise StackError("read", str(file), str(cause), "Create a lock with `tiering servers lock`.") from exc

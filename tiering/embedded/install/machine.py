@@ -1,0 +1,84 @@
+"""Checks that this machine can hold and run the locked servers, made before anything is downloaded."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import re
+import shutil
+from pathlib import Path
+
+from tiering.embedded.errors import StackError
+from tiering.embedded.install.errors import Unavailable
+from tiering.embedded.install.lock import Lock, current_platform
+
+PREFIX_BYTES_MAX = 200
+"""conda packages reserve 255 bytes for the installation's path in their programs."""
+
+UNPACKED_RATIO = 5
+"""Installed size over download size: measured 4.3, and files that hold the path exist twice for a while."""
+
+OWN_SERVERS = "Put PostgreSQL 17+, Redis 8+ and MongoDB 6+ on PATH, or set TIERING_*_URL to servers of your own."
+
+
+def check_cpu(cpuinfo: Path = Path("/proc/cpuinfo")) -> None:
+    """Check that MongoDB can run here: on x86-64 it needs AVX. The other servers do not.
+
+    Raises:
+        StackError: the CPU has no AVX.
+    """
+    flags = None
+    with contextlib.suppress(OSError):
+        flags = re.search(r"^flags\s*:(.*)$", cpuinfo.read_text(), re.MULTILINE)  # only x86 has this line
+    if flags and "avx" not in flags[1].split():
+        hint = (
+            "In a virtual machine, select the CPU type `host`; otherwise set TIERING_HOT_MONGO_URL to a MongoDB "
+            "on another machine."
+        )
+        raise StackError("start", "MongoDB", "this CPU has no AVX instructions, which mongod requires", hint)
+
+
+def check_system(lock: Lock) -> None:
+    """Check the platform and the C library.
+
+    Raises:
+        Unavailable: the packages would not run here.
+    """
+    if lock.platform != current_platform():
+        cause = f"the lock is for {lock.platform}, and this machine is {current_platform()}"
+        raise Unavailable("install", "servers", cause, "Set TIERING_SERVERS_LOCK to a lock for this platform.")
+    found = ""
+    with contextlib.suppress(OSError, ValueError):
+        found = os.confstr("CS_GNU_LIBC_VERSION") or ""
+    if _numbers(found) < _numbers(lock.glibc):
+        cause = f"they need glibc {lock.glibc} or later, and this system has {found or 'another C library'}"
+        raise Unavailable("install", "servers", cause, OWN_SERVERS)
+
+
+def check_prefix(prefix: Path) -> None:
+    """Check that programs can be installed in this directory and run from it.
+
+    Raises:
+        StackError: the path is too long, or its file system is mounted `noexec`.
+    """
+    if (length := len(os.fsencode(prefix))) > PREFIX_BYTES_MAX:
+        cause = f"the path {prefix} has {length} bytes, and the limit is {PREFIX_BYTES_MAX}"
+        raise StackError("install", "servers", cause, "Set TIERING_SERVERS_DIR to a shorter path.")
+    if os.statvfs(prefix.parent).f_flag & getattr(os, "ST_NOEXEC", 0):
+        cause = f"{prefix.parent} is on a file system that is mounted noexec"
+        raise StackError("install", "servers", cause, "Set TIERING_SERVERS_DIR to a directory on another one.")
+
+
+def check_space(directory: Path, needed_bytes: int) -> None:
+    """Check the free disk space.
+
+    Raises:
+        StackError: it is not enough.
+    """
+    if (free := shutil.disk_usage(directory).free) < needed_bytes:
+        cause = f"{directory} has {free / 1e6:,.0f} MB of free disk space, and {needed_bytes / 1e6:,.0f} MB are needed"
+        raise StackError("install", "servers", cause, "Free some space, or set TIERING_SERVERS_DIR to another disk.")
+
+
+def _numbers(version: str) -> list[int]:
+    return [int(number) for number in re.findall(r"\d+", version)]
