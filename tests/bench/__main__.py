@@ -1,7 +1,7 @@
-"""`python -m tests.bench [--rows N] [--only NAME …] [--quick]`: measure ourselves beside our peers, on one machine.
+"""`python -m tests.bench [--full] [--only NAME …] [--fresh]`: measure ourselves beside our peers, on one machine.
 
-Writes build/bench.json and prints a table. Ends with 0, with 3 when a bar was missed. Every comparison alternates
-ours, peer, ours, peer … after one round to warm up; the ratio is the median of the pairs' ratios.
+Writes build/bench.json and prints a table. Exits with 1 when a group failed, and with 3 when a target was missed.
+Every comparison alternates ours, peer, ours, peer …; the ratio is the median of the pairs' ratios.
 """
 
 from __future__ import annotations
@@ -9,10 +9,8 @@ from __future__ import annotations
 import argparse
 import json
 import sys
-import tempfile
-import time
-from collections.abc import Callable, Iterator
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 
 from rich.console import Console
@@ -22,16 +20,25 @@ from deployments.interrupts import run_in_charge
 from tests.bench import access, backup, drill, loading, mirror, monitor, regions, scaling, warming
 from tests.bench.flow import commands, units, weekend
 from tests.bench.flow import runs as flow
-from tests.bench.ground import Ground
 from tests.bench.growth import documents as hourly
 from tests.bench.growth import history, lake, many, persons, platform, questions, upkeep
-from tests.bench.moves import bars, compression, documents, erase, export, fidelity, metadata, plan, stream
+from tests.bench.moves import compression, documents, erase, export, fidelity, metadata, plan, stream
 from tests.bench.rows import Group, Row
-from tiering.embedded import Stack
+from tests.runner.groups import (
+    CPU_SECONDS_MAX,
+    FULL,
+    FULL_CPU_SECONDS_MAX,
+    SMALL,
+    Result,
+    Run,
+    describe_cost,
+    say,
+    write_atomically,
+)
 
 OUT = Path(__file__).parents[2] / "build" / "bench.json"
 PREFIX = "lifecycle."
-ROWS, QUICK_ROWS, SEED, REPEATS = 2_400_000, 120_000, 20, 3
+FULL_ROWS, SMALL_ROWS, SEED = 2_400_000, 120_000, 20
 CHECKS_FOUND_DIFFERENCES = 3
 
 
@@ -49,13 +56,15 @@ GROUPS = tuple(
 def main() -> int:
     """Measure, print, write; return the exit code."""
     parser = argparse.ArgumentParser(prog="python -m tests.bench", description=__doc__.splitlines()[0])
-    parser.add_argument("--rows", type=int, default=None, help=f"bars in the big unit (default {ROWS:,})")
+    sizes = parser.add_mutually_exclusive_group()
+    sizes.add_argument("--full", action="store_true", help="full size, with a verdict on every target; takes hours")
+    sizes.add_argument("--quick", action="store_true", help="small size (the default)")
+    parser.add_argument("--rows", type=int, help=f"bars in the big unit ({SMALL_ROWS:,}; with --full {FULL_ROWS:,})")
     parser.add_argument(
         "--only", nargs="+", metavar="NAME", default=[], help="rows that begin so; others stay as they are"
     )
-    parser.add_argument(
-        "--quick", action="store_true", help=f"{QUICK_ROWS:,} rows, one pair: whether it runs, not how fast"
-    )
+    parser.add_argument("--fresh", action="store_true", help="do not resume an interrupted run")
+    parser.add_argument("--out", type=Path, default=OUT, help="where the rows go")
     parser.add_argument("--skip-prefect", action="store_true", help="without the rows that need a Prefect server")
     arguments = parser.parse_args()
     wanted = tuple(arguments.only) or ("",)
@@ -64,31 +73,52 @@ def main() -> int:
         groups = [g for g in groups if g not in (*flow.GROUPS, *units.GROUPS, *weekend.GROUPS)]
     if not groups:
         parser.error(f"no such row; there are: {', '.join(name for g in GROUPS for name in g.names)}")
-    if export.WHOLE_MOVE in groups:
-        export.find_rivet()  # better now than after minutes
-    rows = arguments.rows or (QUICK_ROWS if arguments.quick else ROWS)
-    began = time.monotonic()
-    console = Console(highlight=False, width=None if sys.stdout.isatty() else 150)
-
-    def say(text: str) -> None:
-        console.print(f"[{time.monotonic() - began:5.0f} s] {text}", markup=False)
-
-    say(f"bench: {rows:,} bars of {bars.SYMBOLS} symbols, seed {SEED}; nothing else should run on this machine")
+    size = (FULL if arguments.full else SMALL) + (f", {arguments.rows:,} rows" if arguments.rows else "")
+    rows = arguments.rows or (FULL_ROWS if arguments.full else SMALL_ROWS)
+    by_name = {whole_name(group.names[0]): group for group in groups}
+    commands = {name: partial(command, group, rows, arguments.full) for name, group in by_name.items()}
+    limit = CPU_SECONDS_MAX if size == SMALL else FULL_CPU_SECONDS_MAX
+    say(f"bench: {rows:,} bars in the big unit; nothing else should run on this machine")
+    old = json.loads(arguments.out.read_text()) if arguments.only and arguments.out.exists() else []
     found: list[Row] = []
-    try:
-        for row in measure(groups, rows, 1 if arguments.quick else REPEATS, say):
-            if is_wanted(row.name, wanted):
-                found.append(row)
-    finally:
-        # What was measured is kept when a later group fails.
-        write(
-            [replace(row, name=whole_name(row.name)) for row in found],
-            keep=bool(arguments.only),
-        )
-        show(console, found)
-    missed = [row.name for row in found if not row.ok]
-    say(f"bars missed: {', '.join(missed)}" if missed else "bench: OK")
-    return CHECKS_FOUND_DIFFERENCES if missed else 0
+    results = []
+    for result in Run(commands, arguments.out, size, SEED, arguments.fresh, limit).results():
+        results.append(result)
+        found += [row for row in rows_of(by_name[result.name], result) if is_wanted(row.name, wanted)]
+        write(arguments.out, old, found, size)
+    show(found, size)
+    return conclude(results, found, size)
+
+
+def command(group: Group, rows: int, is_full: bool, seed: int, out: Path) -> list[str]:
+    """Build the command line of a group's process."""
+    options = ["--rows", str(rows), "--seed", str(seed), "--out", str(out), *(["--full"] if is_full else [])]
+    return [sys.executable, "-m", "tests.bench.group", group.run.__module__, group.names[0], *options]
+
+
+def rows_of(group: Group, result: Result) -> list[Row]:
+    """List a group's rows. One that it did not deliver has no value, and is not `ok` if the group failed."""
+    found = {row["name"]: Row(**row) for row in result.rows}
+    note = f"not measured: {result.problem or 'left out'}: {result.last_line}"
+    absent = Row("", "", None, None, "", None, None, not result.problem, note)
+    return [found.get(name) or replace(absent, name=name) for name in group.names]
+
+
+def conclude(results: list[Result], rows: list[Row], size: str) -> int:
+    """Print what failed, was missed or has no verdict; return the exit code."""
+    failed = [f"{result.name} ({result.problem})" for result in results if result.problem]
+    missed = [row.name for row in rows if row.ours is not None and not row.ok]
+    absent = [row.name for row in rows if row.ours is None]
+    met, withheld = sum(row.bar is not None and row.ok for row in rows), sum(row.full_bar is not None for row in rows)
+    say(f"{len(results)} groups at size {size} took {describe_cost(results)}; {met} targets met")
+    if withheld:
+        say(f"{withheld} targets (in parentheses) are evaluated only at full size: make bench FULL=1")
+    for title, names in (("not measured", absent), ("targets missed", missed), ("groups FAILED", failed)):
+        if names:
+            say(f"{title}: {', '.join(names)}")
+    if not failed and not missed:
+        say("bench: OK")
+    return 1 if failed else CHECKS_FOUND_DIFFERENCES if missed else 0
 
 
 def whole_name(name: str) -> str:
@@ -101,39 +131,25 @@ def is_wanted(name: str, wanted: tuple[str, ...]) -> bool:
     return name.startswith(wanted) or whole_name(name).startswith(wanted)
 
 
-def measure(groups: list[Group], rows: int, repeats: int, say: Callable[[str], None]) -> Iterator[Row]:
-    """Run the groups on servers of their own, in a directory that is gone afterwards."""
-    with tempfile.TemporaryDirectory(prefix="tiering-bench-") as temporary:
-        directory = Path(temporary)
-        directory.chmod(0o711)  # PostgreSQL runs as nobody below root
-        with Stack(directory / "stack", services={"postgres", "s3", "mongo"}) as stack:
-            ground = Ground(stack, directory, rows, SEED, repeats, say)
-            for group in groups:
-                for row in group.run(ground):
-                    verdict = "" if row.bar is None else (" ok" if row.ok else " MISSED")
-                    ratio = "" if row.ratio is None else f", ratio {row.ratio:.3g}"
-                    say(f"  {row.name}: {row.ours:,.4g} {row.unit}{ratio}{verdict}")
-                    yield row
+def write(out: Path, old: list[dict[str, object]], rows: list[Row], size: str) -> None:
+    """Write build/bench.json: the rows, after those of the old ones that they do not replace."""
+    new = [replace(row, name=whole_name(row.name)).as_json() | {"size": size} for row in rows]
+    measured = {row["name"] for row in new}
+    lines = [row for row in old if row["name"] not in measured] + new
+    write_atomically(out, "[\n" + ",\n".join(json.dumps(line) for line in lines) + "\n]\n")
 
 
-def write(rows: list[Row], keep: bool) -> None:
-    """Write build/bench.json; with `keep`, rows of other names stay in it."""
-    measured = {row.name for row in rows}
-    old = json.loads(OUT.read_text()) if keep and OUT.exists() else []
-    lines = [row for row in old if row["name"] not in measured] + [row.as_json() for row in rows]
-    OUT.parent.mkdir(exist_ok=True)
-    OUT.write_text("[\n" + ",\n".join(json.dumps(line) for line in lines) + "\n]\n")
-
-
-def show(console: Console, rows: list[Row]) -> None:
-    """Print the table, and below it how each number came about."""
-    table = Table(title="bench")
-    for title in ("lifecycle.", "unit", "ours", "peer", "peer's name", "ratio", "bar", "ok"):
-        table.add_column(title, justify="right" if title in ("ours", "peer", "ratio", "bar") else "left")
+def show(rows: list[Row], size: str) -> None:
+    """Print the table, and below it how each value was measured."""
+    console = Console(highlight=False, width=None if sys.stdout.isatty() else 150)
+    table = Table(title=f"bench, size {size}")
+    for title in ("lifecycle.", "unit", "ours", "peer", "peer's name", "ratio", "target", "ok"):
+        table.add_column(title, justify="right" if title in ("ours", "peer", "ratio", "target") else "left")
     for row in rows:
         numbers = ["–" if n is None else f"{n:,.4g}" if abs(n) < 1000 else f"{n:,.0f}" for n in (row.ours, row.peer)]
-        ratio, bar = ("–" if n is None else f"{n:.3g}" for n in (row.ratio, row.bar))
-        verdict = "" if row.bar is None else "yes" if row.ok else "[bold red]NO[/]"
+        ratio, bar = ("–" if n is None else f"{n:.4g}" for n in (row.ratio, row.bar))
+        bar = bar if row.full_bar is None else f"({row.full_bar:.4g})"
+        verdict = "[bold red]NO[/]" if not row.ok else "" if row.bar is None else "yes"
         table.add_row(row.name, row.unit, *numbers, row.peer_name, ratio, bar, verdict)
     console.print(table)
     for row in rows:

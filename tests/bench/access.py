@@ -55,7 +55,7 @@ class Bare:
 def run(ground: Ground) -> Iterator[Row]:
     """Measure everything in one run on servers of its own."""
     settings = ground.create(DATABASE)
-    slices = max(3, 2 * ground.repeats + 1)
+    slices = ground.size(3, 7)
     with one_redis() as server, open_world(settings) as world:
         journal = ground.directory / "journal"
         ours = settings.model_copy(update={"redis_url": server.url, "journal_dir": journal, "policies": POLICIES})

@@ -53,9 +53,9 @@ def backups(ground: Ground) -> Iterator[Row]:
     ground.admin("VACUUM (FREEZE)", NAME)
     with place.streaming():
         ground.settle()
-        pairs = alternate(place.ours, place.raw, ground.pairs)
+        pairs = alternate(place.ours, place.raw, ground.pairs, warm_up=ground.is_full)
         yield lower("backup.full_vs_pg_basebackup", "s", pairs, "pg_basebackup -D", PAIRS_RAW_MAX, place.told())
-        barman = alternate(place.ours_whole, place.barman, ground.repeats)
+        barman = alternate(place.ours_whole, place.barman, ground.repeats, warm_up=ground.is_full)
         note = "default: uploaded as it comes, neither compressed nor encrypted by it"
         yield lower("backup.full_vs_barman", "s", barman, "barman-cloud-backup", PAIRS_BARMAN_MAX, note)
         yield place.increment(scale)
@@ -189,9 +189,5 @@ class Place:
         return target
 
 
-GROUPS = (
-    Group(
-        ("backup.full_vs_pg_basebackup", "backup.full_vs_barman", "backup.increment_vs_changed_blocks"),
-        backups,
-    ),
-)
+NAMES = ("backup.full_vs_pg_basebackup", "backup.full_vs_barman", "backup.increment_vs_changed_blocks")
+GROUPS = (Group(NAMES, backups, full_only=NAMES),)

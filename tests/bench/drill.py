@@ -40,4 +40,4 @@ def run(ground: Ground) -> Iterator[Row]:
     yield row if report.passed else replace(row, ok=False)
 
 
-GROUPS = (Group(("backup.drill_tier1_seconds", "backup.first_answer_seconds"), run),)
+GROUPS = (Group(("backup.drill_tier1_seconds", "backup.first_answer_seconds"), run, services=()),)

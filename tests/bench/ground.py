@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 from datetime import datetime
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 from urllib.parse import urlsplit
 
 from psycopg2 import sql
@@ -27,6 +27,8 @@ from tiering.plan.spans import unit_of
 from tiering.settings import Settings
 from tiering.stores.opening import Stores
 from tiering.stores.postgres.connection import execute, identifier
+
+Size = TypeVar("Size")
 
 BIG = "bench_big"
 """The database with all the bench's rows in one warm unit."""
@@ -44,10 +46,10 @@ class Ground:
     """Where to measure and how much.
 
     Attributes:
-        stack: PostgreSQL and S3, of this run alone.
+        stack: the servers that the group asked for, of this group alone.
         directory: for files; on the same disk as the stack.
         rows: bars in the big unit.
-        repeats: pairs that count, after one that warms up.
+        is_full: measure at full size.
         say: told what is being done.
     """
 
@@ -55,13 +57,22 @@ class Ground:
     directory: Path
     rows: int
     seed: int
-    repeats: int
+    is_full: bool
     say: Callable[[str], None]
     _warm: dict[str, str] = field(default_factory=dict)
 
+    def size(self, small: Size, full: Size) -> Size:
+        """Choose by the size of this run."""
+        return full if self.is_full else small
+
+    @property
+    def repeats(self) -> int:
+        """Pairs that count; a round to warm up may come before them."""
+        return self.size(1, 3)
+
     @property
     def pairs(self) -> int:
-        """Pairs of a close race: five, where others have three."""
+        """Pairs of a close race: at full size five, where others have three."""
         return 2 * self.repeats - 1
 
     def place(self, name: str) -> Settings:

@@ -15,7 +15,7 @@ from pymongo import MongoClient
 
 import tiering.sql
 from tests.bench.ground import Ground, as_values
-from tests.bench.rows import Group, Row, alternate, at_most, higher
+from tests.bench.rows import WITH_MONGO, Group, Row, alternate, at_most, higher
 from tests.bench.world import YEAR, opened
 from tests.ops.adopt.platform_database import HOURS, identity
 from tiering.ops.adopt.ready import make_ready
@@ -26,8 +26,8 @@ from tiering.stores.mongo.platform import HOME
 from tiering.stores.postgres.connection import execute
 
 CSV_ROWS, BARS, REPORTS = 5_000_000, 1_250_000, 10_000
-QUICK = 25
-"""With --quick so many times less."""
+SMALLER = 50
+"""The small size divides these by so much."""
 
 RATIO_MIN, CSV_MB_MAX = 0.7, 400
 SECONDS_MAX, ADOPT_MB_MAX = 20 * 60 * 2, 500
@@ -48,7 +48,7 @@ A_DAY = {
 
 def measure_csv(ground: Ground) -> Iterator[Row]:
     """Load one file by turns, into the same table, empty each time."""
-    count = CSV_ROWS if ground.repeats > 1 else CSV_ROWS // QUICK
+    count = CSV_ROWS // ground.size(SMALLER, 1)
     file = ground.directory / "bars.csv"
     _write_csv(file, count, ground.seed)
     settings = ground.create("load_csv")
@@ -65,7 +65,7 @@ def measure_csv(ground: Ground) -> Iterator[Row]:
             memory.append(found["rss_mb"])
         return count / float(found["seconds"])
 
-    pairs = alternate(lambda: run("load_csv"), lambda: run("copy_csv"), ground.repeats)
+    pairs = alternate(lambda: run("load_csv"), lambda: run("copy_csv"), ground.repeats, warm_up=ground.is_full)
     note = f"{count:,} daily bars, {file.stat().st_size / 1e6:,.0f} MB; rows for each processor second"
     yield higher("load.csv_rows_per_cpu_s", "rows/s", pairs, "PostgreSQL's COPY", RATIO_MIN, note)
     yield at_most("load.csv_rss_mb", "MB", max(memory), CSV_MB_MAX, "the most memory of the process", None, "")
@@ -75,7 +75,7 @@ def measure_csv(ground: Ground) -> Iterator[Row]:
 
 def measure_adopt(ground: Ground) -> Iterator[Row]:
     """Copy a platform's year, compare all of it, and move what is due."""
-    times = 1 if ground.repeats > 1 else QUICK
+    times = ground.size(SMALLER, 1)
     settings = ground.create("load_adopt")
     _make_ready(settings)
     arguments = {"values": as_values(settings), "servers": _servers(ground, "postgres", "mongo", "s3")}
@@ -193,7 +193,8 @@ def _document(collection: str, at: datetime, number: int) -> dict[str, Any]:
     return by_collection[collection]
 
 
+CSV, ADOPT = ("load.csv_rows_per_cpu_s", "load.csv_rss_mb"), ("load.adopt_cpu_s", "load.adopt_rss_mb")
 GROUPS = (
-    Group(("load.csv_rows_per_cpu_s", "load.csv_rss_mb"), measure_csv),
-    Group(("load.adopt_cpu_s", "load.adopt_rss_mb"), measure_adopt),
+    Group(CSV, measure_csv, full_only=CSV, services=WITH_MONGO),
+    Group(ADOPT, measure_adopt, full_only=ADOPT, services=WITH_MONGO),
 )

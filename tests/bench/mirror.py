@@ -64,7 +64,7 @@ def running(mirror: Mirror, ground: Ground) -> Iterator[None]:
 
 def measure(ground: Ground) -> Iterator[Row]:
     """Write ten objects a second, and look when each is there; then lose one and flip one."""
-    settings, count = ground.stack.settings(), 300 if ground.repeats > 1 else 60
+    settings, count = ground.stack.settings(), ground.size(30, 300)
     source = S3Objects(settings.s3_url, "bench-home", settings.s3_access_key, settings.s3_secret_key)
     target = replace(source, bucket="bench-there")
     for bucket in (source, target):
@@ -104,4 +104,5 @@ def _note(target: S3Objects, seen: dict[str, float]) -> None:
         seen.setdefault(stat.key, time.monotonic())
 
 
-GROUPS = (Group(("regions.mirror_lag_p99_s", "regions.mirror_compared_per_s"), measure),)
+NAMES = ("regions.mirror_lag_p99_s", "regions.mirror_compared_per_s")
+GROUPS = (Group(NAMES, measure, full_only=NAMES[:1]),)

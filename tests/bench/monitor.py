@@ -9,7 +9,7 @@ from statistics import median
 from pydantic import SecretStr
 
 from tests.bench.ground import Ground, lay_out
-from tests.bench.rows import Group, Row, at_most
+from tests.bench.rows import WITH_MONGO, Group, Row, at_most
 from tests.bench.world import DAY, opened
 from tiering.embedded import Stack
 from tiering.ops.monitor.rounds import Rounds
@@ -53,4 +53,4 @@ def run(ground: Ground) -> Iterator[Row]:
     yield at_most("monitor.page_cpu_ms", "ms", median(took), PAGE_MS_MAX, note, None, "")
 
 
-GROUPS = (Group(("monitor.look_cpu_ms", "monitor.page_cpu_ms"), run),)
+GROUPS = (Group(("monitor.look_cpu_ms", "monitor.page_cpu_ms"), run, services=WITH_MONGO),)

@@ -3,42 +3,58 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from statistics import median
 from typing import TypeVar
 
 from tests.bench.ground import Ground
 
 Result = TypeVar("Result")
+WITH_MONGO = ("postgres", "s3", "mongo")
 
 
 @dataclass(frozen=True)
 class Row:
-    """One line. A row without a bar is for information and always `ok`; `note` says how it was measured."""
+    """One line. A row without a target (`bar`) is for information and `ok`; `note` says how it was measured.
+
+    `ours` is None if it was not measured. `full_bar` is a target that was not evaluated, as it needs full size.
+    """
 
     name: str
     unit: str
-    ours: float
+    ours: float | None
     peer: float | None
     peer_name: str
     ratio: float | None
     bar: float | None
     ok: bool
     note: str = ""
+    full_bar: float | None = None
+
+    def without_verdict(self) -> Row:
+        """The row for information only, measured at a size for which its target says nothing."""
+        return replace(self, bar=None, ok=True, full_bar=self.bar)
 
     def as_json(self) -> dict[str, object]:
         """The row as build/bench.json keeps it."""
         numbers = {"ours": rounded(self.ours), "peer": rounded(self.peer)}
         told = {"peer_name": self.peer_name, "ratio": rounded(self.ratio), "bar": self.bar, "ok": self.ok}
-        return {"name": self.name, "unit": self.unit, **numbers, **told}
+        return {"name": self.name, "unit": self.unit, **numbers, **told, "full_bar": self.full_bar, "note": self.note}
 
 
 @dataclass(frozen=True)
 class Group:
-    """Rows that are measured together, in this order."""
+    """Rows that are measured together, in this order, by one process.
+
+    Attributes:
+        full_only: the rows whose targets are evaluated only at full size.
+        services: the servers of `Ground.stack` that it needs.
+    """
 
     names: tuple[str, ...]
     run: Callable[[Ground], Iterator[Row]]
+    full_only: tuple[str, ...] = ()
+    services: tuple[str, ...] = ("postgres", "s3")
 
 
 def rounded(number: float | None) -> float | None:

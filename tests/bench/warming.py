@@ -110,4 +110,4 @@ def run(ground: Ground) -> Iterator[Row]:
         yield Row(f"access.warming_hit_ratio_{name}", "%", learned, theirs, peer, points, bar, ok, note)
 
 
-GROUPS = (Group(tuple(f"access.warming_hit_ratio_{name}" for name in PEERS), run),)
+GROUPS = (Group(tuple(f"access.warming_hit_ratio_{name}" for name in PEERS), run, services=()),)

@@ -15,6 +15,7 @@ import time
 from dataclasses import replace
 from pathlib import Path
 
+from deployments.interrupts import run_in_charge
 from tests.faults.campaign import ROUND_KILLS, Campaign, Tally
 from tests.faults.grounds import GROUNDS, warm_up
 from tests.logins import make_logins_cheap
@@ -31,6 +32,7 @@ def main() -> int:
     parser.add_argument("--kills", type=int, default=1000, help="processes to kill at least (default 1000)")
     parser.add_argument("--seed", type=int, default=None, help="of an earlier campaign, to repeat its choices")
     parser.add_argument("--sample", action="store_true", help="end with the kills, whatever was not struck by then")
+    parser.add_argument("--outages", type=int, default=SAMPLE_OUTAGES, help="in a sample: outages on each ground")
     parser.add_argument("--transition", default="", choices=["", *works], help="kill only in this one")
     modes = [ground.mode for ground in GROUNDS]
     parser.add_argument("--ground", action="append", choices=modes, help="only on this one; may be repeated")
@@ -52,7 +54,7 @@ def main() -> int:
             say(f"servers up and code warm after {time.monotonic() - began:.0f} s")
             campaign = Campaign(stack, directory, seed, grounds, arguments.transition, not arguments.sample)
             if arguments.sample:
-                campaign.outages_max = SAMPLE_OUTAGES
+                campaign.outages_max = arguments.outages
             campaign.say, campaign.tell = say, say if arguments.verbose else None
             campaign.run(arguments.kills, round_kills=arguments.round_kills)
     report(campaign, arguments.out, time.monotonic() - began)
@@ -99,4 +101,4 @@ def say(text: str) -> None:
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    sys.exit(run_in_charge("faults", main))

@@ -1,4 +1,4 @@
-"""`python -m tests.faults.flow_kills [--kills 300] [--seed N] [--out FILE]`: workers, the resident process, its forks
+"""`python -m tests.faults.flow_kills [--kills 300] [--sample] [--seed N]`: workers, the resident process, its forks
 and the pool's command are killed while deployments move history; then every run has to have ended, and every row to be
 there.
 
@@ -48,6 +48,8 @@ DEPLOYMENTS = [
     for flow in ("hot-to-warm", "warm-to-cold")
     for name in ("market-data", "news-data", "social-data", "analysis-results", "user-data", "audit-logs")
 ]
+SAMPLE = [name for name in DEPLOYMENTS if name.endswith(("/market-data", "/news-data"))]
+"""Both transitions, of tables and of documents."""
 ENDED = ("COMPLETED", "FAILED", "CRASHED", "CANCELLED")
 PAUSE_SECONDS_MAX = 1.5
 TOLD_EVERY = 25
@@ -91,6 +93,7 @@ class Killing(ABC):
 
     api: Api
     weights: Mapping[str, int]
+    deployments = DEPLOYMENTS
     at_once = 4
     """Runs under way."""
 
@@ -123,7 +126,7 @@ class Killing(ABC):
         while self.outcome.kills.total() < kills:
             self.submit()
             time.sleep(self.random.uniform(0, PAUSE_SECONDS_MAX))
-            victim = self.random.choices(list(self.weights), list(self.weights.values()))[0]
+            victim = self.choose()
             if (pid := self.find(victim)) is not None and (started := read_start(pid)) is not None:
                 kill(Process(pid, started))
                 self.outcome.kills[victim] += 1
@@ -131,10 +134,14 @@ class Killing(ABC):
                 if not self.outcome.kills.total() % TOLD_EVERY:
                     print(f"… {self.outcome.kills.total()} of {kills}", flush=True)
 
+    def choose(self) -> str:
+        """Choose the kind of process to kill next."""
+        return self.random.choices(list(self.weights), list(self.weights.values()))[0]
+
     def submit(self) -> None:
         """Keep some runs under way, each of another deployment."""
         self.has_ended()
-        rest = [name for name in DEPLOYMENTS if name not in self.open]
+        rest = [name for name in self.deployments if name not in self.open]
         for name in self.random.sample(rest, max(0, self.at_once - len(self.open))):
             deployment = self.api.get(f"/deployments/name/{name}")
             self.open[name] = self.api.post(f"/deployments/{deployment['id']}/create_flow_run", state=None)["id"]
@@ -150,7 +157,7 @@ class Killing(ABC):
     def finish(self) -> None:
         """Let everything be carried out that was interrupted, and look whether anything still seems to run."""
         wait_until(self.has_ended)
-        for name in DEPLOYMENTS:
+        for name in self.deployments:
             deployment = self.api.get(f"/deployments/name/{name}")
             self.open[name] = self.api.post(f"/deployments/{deployment['id']}/create_flow_run", state=None)["id"]
         wait_until(self.has_ended)
@@ -202,6 +209,11 @@ class Campaign(Killing):
                     found[int(entry.name)] = int((entry / "stat").read_text().rpartition(")")[2].split()[1])
         return {pid: parent for pid, parent in found.items() if resident is None or pid != resident.pid}
 
+    def choose(self) -> str:
+        """Kill each kind once before any twice, so that even five kills check every invariant."""
+        spared = [victim for victim in self.weights if not self.outcome.kills[victim]]
+        return self.random.choice(spared) if spared else super().choose()
+
     def find(self, victim: str) -> int | None:
         resident = self.stack.state.process(bringup.RESIDENT)
         forks = {pid: parent for pid, parent in self.forks().items() if pid not in self.worker}
@@ -248,10 +260,11 @@ def kill(process: Process) -> None:
     wait_until(lambda: not is_running(process))
 
 
-def carry_out(kills: int, seed: int) -> Outcome:
+def carry_out(kills: int, seed: int, deployments: list[str] = DEPLOYMENTS) -> Outcome:
     """Run a campaign in a stack of its own."""
     with tempfile.TemporaryDirectory(prefix="tiering-flow-kills-") as directory:
         campaign = Campaign(Path(directory), seed)
+        campaign.deployments = deployments
         try:
             campaign.bring_up()
             policies = parse_policies((Path(directory) / "deployments" / "policies.yaml").read_text(), "policies")
@@ -265,12 +278,13 @@ def main() -> int:
     """Run it; return the exit code."""
     parser = argparse.ArgumentParser(prog="python -m tests.faults.flow_kills", description=__doc__)
     parser.add_argument("--kills", type=int, default=300)
+    parser.add_argument("--sample", action="store_true", help=f"run only {len(SAMPLE)} of the deployments")
     parser.add_argument("--seed", type=int, default=None)
     parser.add_argument("--out", type=Path, default=OUT)
     arguments = parser.parse_args()
     seed = secrets.randbelow(100_000) if arguments.seed is None else arguments.seed
     print(f"flow kills: seed {seed}", flush=True)
-    outcome = carry_out(arguments.kills, seed)
+    outcome = carry_out(arguments.kills, seed, SAMPLE if arguments.sample else DEPLOYMENTS)
     merge(arguments.out, [outcome.row(seed)])
     print(outcome)
     return 0 if outcome.is_clean else 1

@@ -6,15 +6,16 @@ import json
 from collections.abc import Sequence
 from pathlib import Path
 
+from tests.runner.groups import write_atomically
+
 OUT = Path(__file__).parents[2] / "build" / "faults.json"
 
 
 def merge(out: Path, rows: Sequence[dict[str, object]]) -> None:
-    """Put rows into the file, in place of those of the same name."""
-    names = {row["name"] for row in rows}
-    old = read(out)
-    out.parent.mkdir(parents=True, exist_ok=True)
-    out.write_text(json.dumps([row for row in old if row["name"] not in names] + list(rows), indent=1) + "\n")
+    """Put rows into the file, in place of those of the same name or the same campaign."""
+    names, campaigns = {row["name"] for row in rows}, {row.get("campaign") for row in rows} - {None}
+    kept = [row for row in read(out) if row["name"] not in names and row.get("campaign") not in campaigns]
+    write_atomically(out, json.dumps([*kept, *rows], indent=1) + "\n")
 
 
 def read(out: Path) -> list[dict[str, object]]:

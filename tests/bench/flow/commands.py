@@ -14,7 +14,7 @@ from statistics import median
 from pydantic import SecretStr
 
 from tests.bench.ground import Ground, as_values
-from tests.bench.rows import Group, Row, alternate, at_most
+from tests.bench.rows import WITH_MONGO, Group, Row, alternate, at_most
 from tests.bench.world import PROJECT
 
 DATABASE = "bench_commands"
@@ -48,4 +48,4 @@ def _processor_seconds(directory: Path, variables: dict[str, str], code: str, co
     return after.ru_utime + after.ru_stime - before.ru_utime - before.ru_stime
 
 
-GROUPS = (Group(("flow.plan",), run),)
+GROUPS = (Group(("flow.plan",), run, services=WITH_MONGO),)

@@ -24,19 +24,19 @@ if TYPE_CHECKING:
 
 NAMES = ("flow.dry_run_cpu_s", "flow.idle_hour_cpu_s", "flow.resident_mb")
 DRY_RUN_SECONDS_MAX, IDLE_HOUR_SECONDS_MAX, RESIDENT_MB_MAX = 1.5, 60.0, 450.0
-IDLE_SECONDS = 90
 
 
 def measure(ground: Ground, stack: Stack, api: Api, dry_run: Callable[[], object]) -> Iterator[Row]:
     """Look at the processes of a stack that has just been used; at last without the resident process."""
-    ground.say(f"{IDLE_SECONDS} seconds without a run")
+    idle_seconds = ground.size(5, 90)
+    ground.say(f"{idle_seconds} seconds without a run")
     wait_until(lambda: not api.post("/flow_runs/filter", flow_runs=BUSY), "runs to end")
     resident, worker = (stack.state.process(name) for name in (bringup.RESIDENT, bringup.WORKER))
     assert resident is not None, "the stack is up"
     assert worker is not None, "the stack is up"
     before, _ = measure_work([resident.pid, worker.pid])
-    time.sleep(IDLE_SECONDS)
-    idle = (measure_work([resident.pid, worker.pid])[0] - before) / IDLE_SECONDS * 3600
+    time.sleep(idle_seconds)
+    idle = (measure_work([resident.pid, worker.pid])[0] - before) / idle_seconds * 3600
     ours = [resident.pid, worker.pid, *(child.pid for child in find_descendants(resident.pid))]
     memory = sum(_proportional_mb(pid) for pid in ours)
 
@@ -47,7 +47,9 @@ def measure(ground: Ground, stack: Stack, api: Api, dry_run: Callable[[], object
     note = "hot-to-warm/market-data with dry_run: the run's processes, without Prefect's server"
     yield at_most("flow.dry_run_cpu_s", "s", warm, DRY_RUN_SECONDS_MAX, note, cold, "python -m prefect.engine")
     due = _runs_of_an_hour(api)
-    note = f"services and worker, {idle:.0f} s; {due} scheduled runs of an hour, as dry runs"
+    note = (
+        f"services and worker, {idle:.0f} s (from {idle_seconds} s idle); {due} scheduled runs of an hour, as dry runs"
+    )
     yield at_most("flow.idle_hour_cpu_s", "s", idle + due * warm, IDLE_HOUR_SECONDS_MAX, note, None, "")
     note = "resident process, services and worker: proportional set size"
     yield at_most("flow.resident_mb", "MB", memory, RESIDENT_MB_MAX, note, None, "")

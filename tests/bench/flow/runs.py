@@ -20,7 +20,6 @@ from tests.bench.rows import Group, Row, at_most
 from tests.bench.world import DATASET, DAY, NOW, opened
 from tests.wait import wait_until
 from tiering.embedded import Stack
-from tiering.embedded.errors import StackError
 from tiering.model import State, Unit
 from tiering.plan.spans import unit_of
 
@@ -71,13 +70,9 @@ def run(ground: Ground) -> Iterator[Row]:
         shutil.copy(file, project / "deployments")
     ground.say("Prefect: server, deployments, worker")
     try:
-        try:
-            # A port of its own: the well-known one may be another stack's at any moment.
-            Stack(project / ".stack").state.port(bringup.SERVER)
-            timings = bringup.up(project / ".stack", project, guarded=False)
-        except StackError as exc:
-            ground.say(f"no rows of flow_overhead: {' '.join(str(exc).split())[:300]}")
-            return
+        # A port of its own: the well-known one may be another stack's at any moment.
+        Stack(project / ".stack").state.port(bringup.SERVER)
+        timings = bringup.up(project / ".stack", project, guarded=False)
         ground.say(f"up: {timings}")
         yield from _measure(ground, Stack(project / ".stack"))
     finally:
@@ -143,4 +138,5 @@ def _task_seconds(api: Api, run_id: str) -> float | None:
     return sum(run["total_run_time"] for run in ended) if units == UNITS else None
 
 
-GROUPS = (Group(("flow_overhead_seconds", "flow_overhead_per_unit_seconds", *resident.NAMES), run),)
+NAMES = ("flow_overhead_seconds", "flow_overhead_per_unit_seconds", *resident.NAMES)
+GROUPS = (Group(NAMES, run, full_only=("flow.idle_hour_cpu_s",), services=()),)

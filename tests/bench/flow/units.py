@@ -14,18 +14,18 @@ from tests.prefect_server import serve
 from tiering.model import Unit
 from tiering.plan.spans import add, unit_of
 
-UNITS, WARM_UP = 80, 3
+WARM_UP = 3
 MINUTES = 20
 SECONDS_MAX = 0.2
 
 
 def run(ground: Ground) -> Iterator[Row]:
     """Move a few units, then many, by the flow itself, in a process that has all its imports."""
-    settings = ground.create("small_units")
+    settings, units = ground.create("small_units"), ground.size(10, 80)
     with opened(settings, DAY) as (stores, dataset):
         lay_out(stores, dataset)
         walk = bars.Walk(ground.seed)
-        for number in range(WARM_UP + UNITS):
+        for number in range(WARM_UP + units):
             unit = Unit(DATASET, *unit_of(OLD + timedelta(days=number), DAY))
             fill(stores, dataset, unit, [walk.chunk(unit.begin, MINUTES)])
         assert dataset.policy.hot_to_warm is not None, "the bars move by age"
@@ -33,7 +33,7 @@ def run(ground: Ground) -> Iterator[Row]:
     postgres = ground.stack.state.process("postgres")
     assert postgres is not None, "the stack is up"
     with serve(ground.stack) as server:
-        ground.say(f"{UNITS} small units through Prefect")
+        ground.say(f"{units} small units through Prefect")
         found = ground.child(
             "small_units",
             environment=server.client | environment(settings),
@@ -41,11 +41,12 @@ def run(ground: Ground) -> Iterator[Row]:
             instants=[first.isoformat(), NOW.isoformat()],
             servers=[server.pid, postgres.pid],
         )
-    assert found["told"] == f"{UNITS} units done", found["told"]
-    own, servers = found["seconds"] / UNITS, found["server_seconds"] / UNITS
+    assert found["told"] == f"{units} units done", found["told"]
+    own, servers = found["seconds"] / units, found["server_seconds"] / units
     shares = f"{own:.3f} s the run's process, {servers:.3f} s Prefect's server and PostgreSQL"
-    note = f"hot → warm, {UNITS} days of {MINUTES * bars.SYMBOLS:,} bars: {shares}"
+    note = f"hot → warm, {units} days of {MINUTES * bars.SYMBOLS:,} bars: {shares}"
     yield at_most("flow.unit_cpu_s", "s", own + servers, SECONDS_MAX, note, None, "")
 
 
-GROUPS = (Group(("flow.unit_cpu_s",), run),)
+NAMES = ("flow.unit_cpu_s",)
+GROUPS = (Group(NAMES, run, full_only=NAMES),)

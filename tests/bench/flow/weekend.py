@@ -2,6 +2,7 @@
 
 The pause is simulated: while Prefect's server is down, all that it has planned is moved back by its length. What would
 still lie ahead becomes due as well, in its order: so weekly and monthly runs count, on whatever day this is measured.
+At the small size only the runs of a few deployments are moved back.
 """
 
 from __future__ import annotations
@@ -33,7 +34,9 @@ UPDATE flow_run SET (expected_start_time, next_scheduled_start_time) = (
                                now() - interval '1 hour' + (expected_start_time - now()) / 100000) AS due
 )
 WHERE state_type = 'SCHEDULED' AND auto_scheduled
+  AND (%(is_full)s OR deployment_id IN (SELECT id FROM deployment WHERE name = ANY(%(few)s)))
 """
+FEW = ["social-data", "configuration-on-change"]
 WAITING = ["SCHEDULED", "PENDING", "RUNNING"]
 WITHOUT_HEARTBEAT = "the primary was never described"
 """Why drills fail on this stack; no other failure is let pass."""
@@ -58,8 +61,9 @@ def run(ground: Ground) -> Iterator[Row]:
         bringup.down(stack.directory)
         stack.up()
         with stack.postgres.connect("prefect") as connection, connection.cursor() as cursor:
-            cursor.execute(MOVE_BACK, {"pause": PAUSE})
+            cursor.execute(MOVE_BACK, {"pause": PAUSE, "is_full": ground.is_full, "few": FEW})
             planned = cursor.rowcount
+        assert planned, "no run was scheduled"
         began, instant = time.monotonic(), datetime.now(UTC)
         bringup.up(stack.directory, project, guarded=False)
         api = Api.of(stack)
@@ -94,4 +98,5 @@ def _waiting(api: Api, instant: datetime) -> list[dict[str, str]]:
     return _due(api, instant, *WAITING)
 
 
-GROUPS = (Group(("flow.weekend_minutes",), run),)
+NAMES = ("flow.weekend_minutes",)
+GROUPS = (Group(NAMES, run, full_only=NAMES, services=()),)

@@ -10,8 +10,12 @@ from tests.bench.ground import Ground
 from tests.bench.rows import Row
 from tiering.embedded.progress import measure_work
 
-SIZES = (40, 400, 4_000)
 FLAT = 1.5
+
+
+def unit_counts(ground: Ground) -> tuple[int, ...]:
+    """List the numbers of units at which growth is measured."""
+    return ground.size((40, 120), (40, 400, 4_000))
 
 
 def cost(ground: Ground, action: Callable[[], object], servers: Sequence[str] = ("postgres",)) -> float:

@@ -1,7 +1,4 @@
-"""What grows with a history of documents in units of an hour: a plan, a count, a move.
-
-Only with a `mongod` on PATH: the embedded server reads a whole collection to find the first document of a unit.
-"""
+"""What grows with a history of documents in units of an hour: a plan, a count, a move."""
 
 from __future__ import annotations
 
@@ -15,8 +12,8 @@ from pydantic import SecretStr
 
 import tiering.sql
 from tests.bench.ground import Ground
-from tests.bench.growth.cost import SIZES, cost, in_step, level
-from tests.bench.rows import Group, Row
+from tests.bench.growth.cost import cost, in_step, level, unit_counts
+from tests.bench.rows import WITH_MONGO, Group, Row
 from tests.bench.world import NOW, POLICIES, begin, carry_out
 from tiering.model import Dataset, Span, Transition
 from tiering.ops.lifecycle import install, plans
@@ -33,7 +30,7 @@ NAMES = PLAN, COUNT, MOVE = tuple(f"growth.documents_{name}_cpu_s" for name in (
 
 def run(ground: Ground) -> Iterator[Row]:
     """Plan, ask and move at each size."""
-    found = {hours: measure(ground, hours) for hours in SIZES}
+    found = {hours: measure(ground, hours) for hours in unit_counts(ground)}
     for name, judge in ((PLAN, in_step), (COUNT, in_step), (MOVE, level)):
         yield judge(name, {hours: seconds[name] for hours, seconds in found.items()}, "hourly units")
 
@@ -78,4 +75,4 @@ def fill_hours(stores: Stores, counts: list[int], first: datetime) -> None:
     stores.hot_documents.insert_missing(DATASET, RawBatch.from_documents(documents))
 
 
-GROUPS = (Group(NAMES, run),)
+GROUPS = (Group(NAMES, run, full_only=NAMES, services=WITH_MONGO),)

@@ -13,7 +13,7 @@ from itertools import pairwise
 from pathlib import Path
 
 from tests.bench.ground import Ground, as_values, fill, lay_out, reach
-from tests.bench.growth.cost import FLAT, SIZES, cost, level, told
+from tests.bench.growth.cost import FLAT, cost, level, told, unit_counts
 from tests.bench.moves import bars
 from tests.bench.moves.compression import FIRST
 from tests.bench.rows import Group, Row, at_most
@@ -31,14 +31,11 @@ from tiering.stores.opening import Stores
 from tiering.wiring.backup import gaps_of
 from tiering.wiring.vault import vault_of
 
-BACKUPS, RANGES_EACH, BACKUPS_BAR = (5, 50, 500), 100, 3.0
-READERS = 50
+RANGES_EACH, BACKUPS_BAR = 100, 3.0
 SYMBOLS = ("600000", "000001", "300750")
-MOVED = 20
 BARS = {"load": 180.0, "query_symbol": 2.0, "query_count": 5.0, "plan": 3.0, "readers": 5.0, "move": None}
 """Processor seconds at the largest size; of readers for each; a move is judged by its growth."""
 
-DAY_SYMBOLS = (500, 1_000, 10_000)
 TRANSITIONS = (Transition.HOT_TO_WARM, Transition.COMPRESS, Transition.WARM_TO_COLD)
 LATER = timedelta(days=3 * 365)
 """By then a unit that is warm today is due for the lake."""
@@ -50,30 +47,32 @@ DAY_GROWTH = 12.0
 def run(ground: Ground) -> Iterator[Row]:
     """Load, ask, plan and move at each size."""
     warm_up()
-    found = {days: measure_history(ground, days) for days in SIZES}
-    *_, smaller, largest = SIZES
+    sizes = unit_counts(ground)
+    found = {days: measure_history(ground, days) for days in sizes}
+    *_, smaller, largest = sizes
     for name, bar in BARS.items():
-        row, seconds = f"growth.{name}_cpu_s", {days: found[days][name] for days in SIZES}
+        row, seconds = f"growth.{name}_cpu_s", {days: found[days][name] for days in sizes}
         if bar is None:
             yield level(row, seconds, "daily units")
         else:
             note = told(seconds, "daily units")
             yield at_most(row, "s", seconds[largest], bar, note, seconds[smaller], f"at {smaller:,} units")
-    memory = [found[days]["memory"] for days in SIZES]
-    note = f"a process that plans and answers both questions, at {SIZES} units: {[round(one) for one in memory]}"
-    yield at_most("growth.peak_rss_mb", "MB", memory[-1], FLAT * memory[0], note, memory[0], f"at {SIZES[0]} units")
+    memory = [found[days]["memory"] for days in sizes]
+    note = f"a process that plans and answers both questions, at {sizes} units: {[round(one) for one in memory]}"
+    yield at_most("growth.peak_rss_mb", "MB", memory[-1], FLAT * memory[0], note, memory[0], f"at {sizes[0]} units")
 
 
 def run_day(ground: Ground) -> Iterator[Row]:
     """Carry one day of one-minute bars through its whole life: hot, warm, compressed, in the lake."""
-    found = {symbols: measure_day(ground, symbols) for symbols in DAY_SYMBOLS}
+    counts = ground.size((500, 1_000), (500, 1_000, 10_000))
+    found = {symbols: measure_day(ground, symbols) for symbols in counts}
     seconds = [sum(steps.values()) for steps, _ in found.values()]
     notes = (
         f"{symbols:,} symbols: " + ", ".join(f"{step} {one:.3g} s" for step, one in steps.items()) + f", {sizes}"
         for symbols, (steps, sizes) in found.items()
     )
     ratio = seconds[-1] / seconds[-2]
-    peer = f"at {DAY_SYMBOLS[-2]:,} symbols"
+    peer = f"at {counts[-2]:,} symbols"
     yield Row(
         "growth.day_cpu_s",
         "s",
@@ -111,7 +110,7 @@ def measure_day(ground: Ground, symbols: int) -> tuple[dict[str, float], str]:
 def measure_history(ground: Ground, days: int) -> dict[str, float]:
     """Make a history of so many days in a database of its own, and use it."""
     ground.say(f"{days:,} days of bars")
-    name = f"growth_{days}"
+    name, readers, moved = f"growth_{days}", ground.size(4, 50), ground.size(4, 20)
     settings = ground.create(name)
     with opened(settings, DAY) as (stores, dataset):
         lay_out(stores, dataset)
@@ -127,20 +126,20 @@ def measure_history(ground: Ground, days: int) -> dict[str, float]:
             found[kind] = cost(ground, partial(query, stores, question))
         asked = ground.child("ask_and_plan", values=as_values(settings), questions=list(questions.values()))
         found["memory"] = asked["rss_mb"]
-        found["readers"] = cost(ground, lambda: count_at_once(stores, days * len(SYMBOLS))) / READERS
+        found["readers"] = cost(ground, lambda: count_at_once(stores, days * len(SYMBOLS), readers)) / readers
         found["plan"] = cost(ground, lambda: plans.make(stores, [dataset], NOW))
-        moves = begin(stores, dataset, Transition.HOT_TO_WARM, most=MOVED + 1)
+        moves = begin(stores, dataset, Transition.HOT_TO_WARM, most=moved + 1)
         carry_out(stores, moves[:1])  # what is done once for all
-        found["move"] = cost(ground, lambda: carry_out(stores, moves[1:])) / MOVED
+        found["move"] = cost(ground, lambda: carry_out(stores, moves[1:])) / moved
     ground.drop(name)
     return found
 
 
-def count_at_once(stores: Stores, rows: int) -> None:
+def count_at_once(stores: Stores, rows: int, readers: int) -> None:
     """Let many readers count the whole history at the same time; each has to find every row."""
-    with ThreadPoolExecutor(READERS) as pool:
+    with ThreadPoolExecutor(readers) as pool:
         question = f"SELECT count(*) AS n FROM {DATASET} WHERE ts < '{NOW:%Y-%m-%d}'"
-        counts = {answer["n"][0].as_py() for answer in pool.map(partial(query, stores), [question] * READERS)}
+        counts = {answer["n"][0].as_py() for answer in pool.map(partial(query, stores), [question] * readers)}
     assert counts == {rows}, f"counted {counts} of {rows} rows"
 
 
@@ -148,15 +147,15 @@ def run_backups(ground: Ground) -> Iterator[Row]:
     """List the backups of a growing bucket and look for gaps in its log, as `tiering backups` does."""
     settings = ground.create("growth_backups")
     vault = vault_of(settings.model_copy(update={"backup_bucket": settings.lake_bucket}))
-    seconds = []
-    for before, count in pairwise((0, *BACKUPS)):
+    seconds, counts = [], ground.size((1, 5), (5, 50, 500))
+    for before, count in pairwise((0, *counts)):
         ground.say(f"{count:,} backups, {count * RANGES_EACH:,} ranges of log")
         with ThreadPoolExecutor(4) as pool:
             list(pool.map(partial(store_backup, Catalogue(vault)), range(before, count)))
         seconds.append(cost(ground, partial(list_backups, Catalogue(vault), count)))
     ground.drop("growth_backups")
-    note = f"processor seconds at {BACKUPS} backups: " + ", ".join(f"{one:.3g}" for one in seconds)
-    yield at_most("growth.backups_cpu_s", "s", seconds[-1], BACKUPS_BAR, note, seconds[-2], f"at {BACKUPS[-2]}")
+    note = f"processor seconds at {counts} backups: " + ", ".join(f"{one:.3g}" for one in seconds)
+    yield at_most("growth.backups_cpu_s", "s", seconds[-1], BACKUPS_BAR, note, seconds[-2], f"at {counts[-2]}")
 
 
 def store_backup(catalogue: Catalogue, number: int) -> None:
@@ -183,8 +182,8 @@ def write_history(file: Path, days: int, end: datetime = NOW) -> Path:
     return file
 
 
-GROUPS = (
-    Group((*(f"growth.{name}_cpu_s" for name in BARS), "growth.peak_rss_mb"), run),
-    Group(("growth.backups_cpu_s",), run_backups),
-    Group(("growth.day_cpu_s",), run_day),
+HISTORY = (*(f"growth.{name}_cpu_s" for name in BARS), "growth.peak_rss_mb")
+GROUPS = tuple(
+    Group(names, measure, full_only=names)
+    for names, measure in ((HISTORY, run), (("growth.backups_cpu_s",), run_backups), (("growth.day_cpu_s",), run_day))
 )

@@ -19,7 +19,7 @@ from pyiceberg.typedef import Record
 from pyiceberg.types import TimestamptzType
 
 from tests.bench.ground import OLD, Ground, lay_out
-from tests.bench.growth.cost import SIZES, cost, level
+from tests.bench.growth.cost import cost, level, unit_counts
 from tests.bench.growth.history import write_history
 from tests.bench.rows import Group, Row
 from tests.bench.world import DATASET, DAY, begin, carry_out, opened
@@ -35,7 +35,7 @@ MOVED = 20
 
 def run(ground: Ground) -> Iterator[Row]:
     """Move the same days into a short lake and into a long one."""
-    sizes = (SIZES[0], SIZES[-1])
+    sizes = (min(unit_counts(ground)), max(unit_counts(ground)))
     yield level("growth.move_to_lake_cpu_s", {days: measure(ground, days) for days in sizes}, "units in the lake")
 
 
@@ -45,7 +45,7 @@ def measure(ground: Ground, days: int) -> float:
     name = f"growth_lake_{days}"
     with opened(ground.create(name), DAY) as (stores, dataset):
         lay_out(stores, dataset)
-        load_file(stores, write_history(ground.directory / f"{name}.csv", MOVED + 2, OLD), DATASET)
+        load_file(stores, write_history(ground.directory / f"{name}.csv", ground.size(3, MOVED) + 2, OLD), DATASET)
         carry_out(stores, begin(stores, dataset, Transition.HOT_TO_WARM))
         first, second, *moves = begin(stores, dataset, Transition.WARM_TO_COLD)
         carry_out(stores, [first])
@@ -103,4 +103,5 @@ def entry_of(table: Table, like: DataFile, unit: Unit, location: str, dice: rand
     return entry
 
 
-GROUPS = (Group(("growth.move_to_lake_cpu_s",), run),)
+NAMES = ("growth.move_to_lake_cpu_s",)
+GROUPS = (Group(NAMES, run, full_only=NAMES),)

@@ -13,7 +13,7 @@ from tests.bench.ground import OLD, Ground, fill, lay_out
 from tests.bench.growth.cost import cost
 from tests.bench.growth.documents import fill_hours, opened_hourly
 from tests.bench.moves import bars
-from tests.bench.rows import Group, Row, at_most
+from tests.bench.rows import WITH_MONGO, Group, Row, at_most
 from tests.bench.world import DATASET, DAY, NOW, OWNER, opened
 from tiering.model import Dataset, State, Transition, Unit
 from tiering.ops.lifecycle import moves as lifecycle
@@ -25,9 +25,6 @@ from tiering.stores.ledger.objects import ObjectRecord, put_objects
 from tiering.stores.opening import Stores
 
 NAME = "bench_many"
-MINUTES = (1,) * 180 + (10,) * 18 + (120,) * 2
-"""Of each unit, with 500 bars a minute."""
-
 LANES = 2
 ROWS = {
     Transition.HOT_TO_WARM: "many_units_to_warm_seconds",
@@ -37,28 +34,36 @@ OF_DOCUMENTS = {transition: f"documents.{name}" for transition, name in ROWS.ite
 FILES, FILE_BYTES, OF_FILES = "chart_images", 128 << 10, "many_units_archived_seconds"
 
 
+def unit_minutes(ground: Ground) -> tuple[int, ...]:
+    """List the minutes of each unit, with 500 bars a minute."""
+    return ground.size((1,) * 10 + (10,) * 2, (1,) * 180 + (10,) * 18 + (120,) * 2)
+
+
 def run(ground: Ground) -> Iterator[Row]:
     """Fill the units, the small ones first, and move them all twice."""
-    ground.say(f"{len(MINUTES)} units of {min(MINUTES) * bars.SYMBOLS:,} to {max(MINUTES) * bars.SYMBOLS:,} bars")
+    sizes = unit_minutes(ground)
+    ground.say(f"{len(sizes)} units of {min(sizes) * bars.SYMBOLS:,} to {max(sizes) * bars.SYMBOLS:,} bars")
     with opened(ground.create(NAME), DAY) as (stores, dataset):
         lay_out(stores, dataset)
         walk, rows = bars.Walk(ground.seed), 0
-        for day, minutes in enumerate(MINUTES):
+        for day, minutes in enumerate(sizes):
             unit = Unit(DATASET, *unit_of(OLD + timedelta(days=day), DAY))
             rows += fill(stores, dataset, unit, [walk.chunk(unit.begin, minutes)])
         ground.admin("ANALYZE", NAME)  # groups are cut by the server's estimates of rows
         for transition, name in ROWS.items():
-            yield measure(ground, name, partial(move_all, stores, dataset, transition), f"{rows:,} bars", "postgres")
+            yield measure(
+                ground, name, partial(move_all, ground, stores, dataset, transition), f"{rows:,} bars", "postgres"
+            )
     ground.drop(NAME)
 
 
 def run_documents(ground: Ground) -> Iterator[Row]:
     """As `run`, with ten documents for each minute of bars."""
-    counts = [10 * minutes for minutes in MINUTES]
+    counts = [10 * minutes for minutes in unit_minutes(ground)]
     with opened_hourly(ground, f"{NAME}_documents") as (stores, dataset):
         fill_hours(stores, counts, NOW.replace(month=1))
         for transition, name in OF_DOCUMENTS.items():
-            move = partial(move_all, stores, dataset, transition)
+            move = partial(move_all, ground, stores, dataset, transition)
             yield measure(ground, name, move, f"{sum(counts):,} documents", "postgres", "mongo")
 
 
@@ -72,10 +77,10 @@ def run_files(ground: Ground) -> Iterator[Row]:
         dataset = dataset_named(stores, FILES)
         dataset = replace(dataset, unit=DAY, storage=dataset.storage[:1])
         stores = replace(stores, policies=replace(stores.policies, datasets=(dataset,)))
-        counts = {OLD + timedelta(days=day): count for day, count in enumerate(MINUTES)}
+        counts = {OLD + timedelta(days=day): count for day, count in enumerate(unit_minutes(ground))}
         fill_files(ground, stores, dataset, counts | {NOW: 1}, bytes(FILE_BYTES))  # ages count from the newest
-        move = partial(move_all, stores, dataset, Transition.ARCHIVE)
-        yield measure(ground, OF_FILES, move, f"{sum(MINUTES):,} files", "postgres")
+        move = partial(move_all, ground, stores, dataset, Transition.ARCHIVE)
+        yield measure(ground, OF_FILES, move, f"{sum(counts.values()):,} files", "postgres")
     ground.drop(f"{NAME}_files")
 
 
@@ -95,11 +100,11 @@ def measure(ground: Ground, name: str, move: Callable[[], None], what: str, *ser
     """Take the seconds of all moves, by the clock and of processors."""
     began = time.perf_counter()
     used = cost(ground, move, servers)
-    note = f"{len(MINUTES)} units, {what}, {LANES} groups at once; {used:.3g} processor seconds"
+    note = f"{len(unit_minutes(ground))} units, {what}, {LANES} groups at once; {used:.3g} processor seconds"
     return at_most(name, "s", time.perf_counter() - began, None, note, None, "")
 
 
-def move_all(stores: Stores, dataset: Dataset, transition: Transition) -> None:
+def move_all(ground: Ground, stores: Stores, dataset: Dataset, transition: Transition) -> None:
     """Plan one transition and carry it out; every unit has to arrive."""
     plan = lifecycle.plan_dataset(stores, dataset, NOW, [transition])
     ids = dict(zip(plan.moves, lifecycle.begin_moves(stores, plan), strict=True))
@@ -111,11 +116,11 @@ def move_all(stores: Stores, dataset: Dataset, transition: Transition) -> None:
     with ThreadPoolExecutor(LANES) as pool:
         list(pool.map(take, ([ids[move] for move in group] for group in group_moves(plan.moves, LANES))))
     states = [receipt.state for receipt in lifecycle.receipts(stores, list(ids.values()))]
-    assert states == [State.COMMITTED] * len(MINUTES), set(states)
+    assert states == [State.COMMITTED] * len(unit_minutes(ground)), set(states)
 
 
 GROUPS = (
     Group(tuple(ROWS.values()), run),
-    Group(tuple(OF_DOCUMENTS.values()), run_documents),
+    Group(tuple(OF_DOCUMENTS.values()), run_documents, services=WITH_MONGO),
     Group((OF_FILES,), run_files),
 )

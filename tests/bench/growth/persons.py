@@ -7,14 +7,13 @@ from datetime import timedelta
 
 from tests.bench.ground import Ground
 from tests.bench.growth.cost import cost, in_step
-from tests.bench.rows import Group, Row
+from tests.bench.rows import WITH_MONGO, Group, Row
 from tests.ops.erase.erase_world import PERSON, open_people
 from tests.ops.world import NOW, days_ago
 from tiering.ops.erase.person import erase
 from tiering.ops.query.ask import query
 from tiering.plan.erase import Person
 
-USERS = (1_000, 10_000, 100_000)
 COLD_DAYS = 3
 JOIN = "SELECT count(*) AS n FROM user_activity a JOIN audit_log l USING (user_id)"
 NAMES = ("growth.join_cpu_s", "growth.erase_cpu_s")
@@ -22,7 +21,7 @@ NAMES = ("growth.join_cpu_s", "growth.erase_cpu_s")
 
 def run(ground: Ground) -> Iterator[Row]:
     """Ask and erase at each size."""
-    found = {users: measure(ground, users) for users in USERS}
+    found = {users: measure(ground, users) for users in ground.size((1_000, 3_000), (1_000, 10_000, 100_000))}
     for place, name in enumerate(NAMES):
         yield in_step(name, {users: seconds[place] for users, seconds in found.items()}, "users")
 
@@ -49,4 +48,4 @@ def measure(ground: Ground, users: int) -> tuple[float, float]:
     return seconds
 
 
-GROUPS = (Group(NAMES, run),)
+GROUPS = (Group(NAMES, run, full_only=NAMES, services=WITH_MONGO),)

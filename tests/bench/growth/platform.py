@@ -1,7 +1,4 @@
-"""Ten years of every dataset of the policy file at once, each in daily units: what the dearest of them costs.
-
-Documents only with a `mongod` on PATH (see `documents.py`).
-"""
+"""Ten years of every dataset of the policy file at once, each in daily units: what the dearest of them costs."""
 
 from __future__ import annotations
 
@@ -20,7 +17,7 @@ from tests.bench.ground import Ground
 from tests.bench.growth.cost import cost
 from tests.bench.growth.history import BARS
 from tests.bench.growth.many import fill_files
-from tests.bench.rows import Group, Row, at_most
+from tests.bench.rows import WITH_MONGO, Group, Row, at_most
 from tests.bench.world import DAY, NOW, POLICIES
 from tiering.model import Dataset, Form
 from tiering.ops.lifecycle import plans
@@ -32,7 +29,7 @@ from tiering.stores.kernels import warm_up
 from tiering.stores.opening import Stores, open_stores
 from tiering.stores.postgres import partitions as tables
 
-NAME, DAYS = "growth_platform", 3_650
+NAME = "growth_platform"
 ROWS = {kind: f"growth.all_datasets_{kind}_cpu_s" for kind in ("load", "query_count", "plan")}
 VALUES = {"text": "x", "uuid": str(uuid.UUID(int=1)), "boolean": "true", "date": "2020-01-02"}
 """For the columns that need a value, by their type."""
@@ -45,27 +42,28 @@ def run(ground: Ground) -> Iterator[Row]:
     changed = {"hot_mongo_url": url, "warm_mongo_url": url, "files_bucket": settings.lake_bucket}
     policies = parse_policies(POLICIES.read_text(), str(POLICIES))
     datasets = [replace(d, unit=DAY, suite="") for d in policies.datasets if d.state == "moves"]
+    days = ground.size(20, 3_650)
     seconds: dict[str, dict[str, float]] = {kind: {} for kind in ROWS}
     measure = partial(cost, ground, servers=("postgres", "mongo"))
     with open_stores(settings.model_copy(update=changed), replace(policies, datasets=tuple(datasets))) as stores:
         install(stores, NOW)
         for dataset in datasets:
-            ground.say(f"{DAYS:,} days of {dataset.name}")
-            seconds["load"][dataset.name] = measure(partial(load, ground, stores, dataset))
+            ground.say(f"{days:,} days of {dataset.name}")
+            seconds["load"][dataset.name] = measure(partial(load, ground, stores, dataset, days))
         ground.settle()
         for dataset in datasets:
             seconds["plan"][dataset.name] = measure(partial(plans.make, stores, [dataset], NOW))
             if dataset.form is not Form.FILES:
-                seconds["query_count"][dataset.name] = measure(partial(count, stores, dataset))
+                seconds["query_count"][dataset.name] = measure(partial(count, stores, dataset, days))
     ground.drop(NAME)
     for kind, name in ROWS.items():
         each = ", ".join(f"{dataset} {one:.3g}" for dataset, one in seconds[kind].items())
-        yield at_most(name, "s", max(seconds[kind].values()), BARS[kind], f"the most of: {each}", None, "")
+        yield at_most(name, "s", max(seconds[kind].values()), BARS[kind], f"{days:,} days: {each}", None, "")
 
 
-def load(ground: Ground, stores: Stores, dataset: Dataset) -> None:
+def load(ground: Ground, stores: Stores, dataset: Dataset, day_count: int) -> None:
     """Give a dataset a row, a document or a file for each day."""
-    days = [NOW - timedelta(days=back) for back in range(DAYS, 0, -1)]
+    days = [NOW - timedelta(days=back) for back in range(day_count, 0, -1)]
     if dataset.form is Form.TABLE:
         load_file(stores, write_rows(stores, dataset, days, ground.directory / f"{NAME}.csv"), dataset.name)
     elif dataset.form is Form.DOCUMENTS:
@@ -85,8 +83,8 @@ def write_rows(stores: Stores, dataset: Dataset, days: list[datetime], file: Pat
     return file
 
 
-def count(stores: Stores, dataset: Dataset) -> None:
-    assert query(stores, f"SELECT count(*) AS n FROM {dataset.name}")["n"][0].as_py() == DAYS
+def count(stores: Stores, dataset: Dataset, days: int) -> None:
+    assert query(stores, f"SELECT count(*) AS n FROM {dataset.name}")["n"][0].as_py() == days
 
 
-GROUPS = (Group(tuple(ROWS.values()), run),)
+GROUPS = (Group(tuple(ROWS.values()), run, full_only=tuple(ROWS.values()), services=WITH_MONGO),)

@@ -34,12 +34,12 @@ from tiering.stores.opening import Stores
 from tiering.stores.parquet.file import write_parquet
 
 NAME = "growth_questions"
-COLD_DAYS, NEAR_DAYS, MINUTES = 250, range(2, 42, 2), 10
+MINUTES = 10
 OF_SYMBOL = f"SELECT ts, close FROM {DATASET} WHERE symbol = '600007.SH'"
 SUMS = f"SELECT symbol, sum(volume), max(high) FROM {DATASET}"
 COLD, NEAR = "ts < '2023-01-01'", "ts >= '2023-01-01'"
 QUESTIONS = {
-    "access.query_cold_point_cpu_s": ("DuckDB", f"{OF_SYMBOL} AND ts = '{OLD + timedelta(days=100, minutes=1):%F %T}'"),
+    "access.query_cold_point_cpu_s": ("DuckDB", f"{OF_SYMBOL} AND ts = '{OLD + timedelta(days=10, minutes=1):%F %T}'"),
     "access.query_cold_symbol_cpu_s": ("DuckDB", f"{OF_SYMBOL} AND {COLD}"),
     "access.query_cold_scan_cpu_s": ("DuckDB", f"{SUMS} WHERE {COLD} GROUP BY symbol"),
     "access.query_near_symbol_cpu_s": ("psql", f"{OF_SYMBOL} AND {NEAR}"),
@@ -49,13 +49,14 @@ QUESTIONS = {
 
 def run(ground: Ground) -> Iterator[Row]:
     """Ask each question by turns with its peer, which opens a connection of its own as we do."""
-    ground.say(f"{COLD_DAYS} days in the lake and {len(NEAR_DAYS)} in PostgreSQL, {MINUTES * bars.SYMBOLS:,} bars each")
+    cold_days, near_days = ground.size(20, 250), range(2, 42, ground.size(10, 2))
+    ground.say(f"{cold_days} days in the lake and {len(near_days)} in PostgreSQL, {MINUTES * bars.SYMBOLS:,} bars each")
     settings = ground.create(NAME)
     with opened(settings, DAY) as (stores, dataset):
         lay_out(stores, dataset)
-        files = fill_lake(stores, dataset, OLD, COLD_DAYS, MINUTES)
+        files = fill_lake(stores, dataset, OLD, cold_days, MINUTES)
         walk = bars.Walk(ground.seed)
-        for day in (NOW - timedelta(days=back) for back in NEAR_DAYS):
+        for day in (NOW - timedelta(days=back) for back in near_days):
             fill(stores, dataset, Unit(DATASET, *unit_of(day, DAY)), [walk.chunk(day, MINUTES)])
         for step in (Transition.HOT_TO_WARM, Transition.COMPRESS):
             carry_out(stores, begin(stores, dataset, step))

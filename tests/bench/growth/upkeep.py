@@ -9,7 +9,7 @@ from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 
 from tests.bench.ground import OLD, Ground, lay_out
-from tests.bench.growth.cost import SIZES, cost, in_step, level
+from tests.bench.growth.cost import cost, in_step, level, unit_counts
 from tests.bench.growth.history import write_history
 from tests.bench.growth.lake import lengthen
 from tests.bench.growth.questions import fill_lake
@@ -21,13 +21,13 @@ from tiering.ops.load.rows import load_file
 from tiering.ops.sweep import sweep
 from tiering.plan.lifecycle.compact import SMALL_BYTES
 
-OBJECTS = (1_000, 10_000, 100_000)
 JOINED_DAYS, JOINED_MONTHS = 90, 3
 
 
 def run_sweep(ground: Ground) -> Iterator[Row]:
     """Sweep lakes in which all objects but one are needed."""
-    yield in_step("growth.sweep_cpu_s", {count: measure_sweep(ground, count) for count in OBJECTS}, "lake objects")
+    counts = ground.size((30, 300), (1_000, 10_000, 100_000))
+    yield in_step("growth.sweep_cpu_s", {count: measure_sweep(ground, count) for count in counts}, "lake objects")
 
 
 def measure_sweep(ground: Ground, count: int) -> float:
@@ -54,7 +54,7 @@ def measure_sweep(ground: Ground, count: int) -> float:
 
 def run_compact(ground: Ground) -> Iterator[Row]:
     """Join the same months in a short lake and in a long one."""
-    seconds = {days: measure_compact(ground, days) for days in SIZES}
+    seconds = {days: measure_compact(ground, days) for days in unit_counts(ground)}
     yield level("growth.compact_cpu_s", seconds, "units in the lake")
 
 
@@ -73,4 +73,5 @@ def measure_compact(ground: Ground, days: int) -> float:
     return seconds
 
 
-GROUPS = (Group(("growth.sweep_cpu_s",), run_sweep), Group(("growth.compact_cpu_s",), run_compact))
+SWEEP, COMPACT = ("growth.sweep_cpu_s",), ("growth.compact_cpu_s",)
+GROUPS = (Group(SWEEP, run_sweep, full_only=SWEEP), Group(COMPACT, run_compact, full_only=COMPACT))

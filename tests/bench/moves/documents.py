@@ -19,7 +19,7 @@ from pymongo import MongoClient
 
 import tiering.sql
 from tests.bench.ground import Ground, as_values
-from tests.bench.rows import Group, Row, alternate, at_most, higher
+from tests.bench.rows import WITH_MONGO, Group, Row, alternate, at_most, higher
 from tests.bench.world import NOW, opened_documents
 from tiering.ops.lifecycle import install
 from tiering.settings import Settings
@@ -31,9 +31,6 @@ BARS_FOR_EACH = 100
 """One document for so many of the bench's bars: documents are larger, and their server is slower."""
 
 RSS_MB_MAX = 400.0
-IDS_AT_ONCE = 50
-"""The embedded server compares every document with every `_id` asked for: more at once is slower."""
-
 PEER = "raw cursor + raw insert"
 
 
@@ -73,15 +70,14 @@ def run(ground: Ground) -> Iterator[Row]:
     values, moved = as_values(settings), []
 
     def ours() -> None:
-        # One unit at a time: to plan, the embedded server scans whatever is there.
         _fill(settings, spare - timedelta(days=300 + len(moved)), count, ground.seed)
         moved.append(ground.child("documents", values=values))
 
     def peer() -> tuple[float, float, float]:
         return copy_raw(settings, spare, spare + timedelta(days=1))
 
-    pairs = alternate(ours, peer, ground.repeats)
-    moves = [(found, times) for found, (_, times) in zip(moved[1:], pairs, strict=True)]
+    pairs = alternate(ours, peer, ground.repeats, warm_up=ground.is_full)
+    moves = [(found, times) for found, (_, times) in zip(moved[-len(pairs) :], pairs, strict=True)]
     note = f"{count:,} documents of 1.5 KB; "
     until = note + "sealed, copied and judged, read back in full, compared, committed: from then on the copy counts"
     for way, name in (("warm", "hot_to_warm"), ("cold", "warm_to_cold")):
@@ -132,9 +128,7 @@ def copy_raw(settings: Settings, begin: datetime, end: datetime) -> tuple[float,
             database["peer"].insert_many(rows, ordered=False)
         inserted = time.perf_counter()
         for batch in batches:
-            for start in range(0, len(batch), IDS_AT_ONCE):
-                part = batch.part(start, min(start + IDS_AT_ONCE, len(batch)))
-                database["peer"].delete_many(with_ids(ids(part)))
+            database["peer"].delete_many(with_ids(ids(batch)))
         return read - began, inserted - read, time.perf_counter() - inserted
 
 
@@ -160,4 +154,5 @@ NAMES = (
     "copy_peak_rss_mb_3x",
     "move_peak_rss_mb",
 )
-GROUPS = (Group(tuple(f"documents.{name}" for name in NAMES), run),)
+ROWS = tuple(f"documents.{name}" for name in NAMES)
+GROUPS = (Group(ROWS, run, full_only=ROWS, services=WITH_MONGO),)

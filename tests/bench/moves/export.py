@@ -13,6 +13,7 @@ from typing import Any
 
 from tests.bench.ground import BIG, Ground, as_values, libpq_environment
 from tests.bench.rows import Group, Row, alternate, at_most, higher, lower
+from tests.bench.world import PROJECT
 
 TRIPLE = "bench_triple"
 RSS_MB_MAX, MOVE_MB_MAX = 400, 300
@@ -35,7 +36,7 @@ def copy_stage(ground: Ground) -> Iterator[Row]:
     """The copy alone, beside DuckDB's."""
     ground.say("copy stage against DuckDB")
     pairs = _copies(ground, {})
-    note = f"heap partition to Parquet in a local file, ours sorted; {INSIDE}"
+    note = f"{ground.rows:,} rows, heap partition to Parquet in a local file, ours sorted; {INSIDE}"
     yield higher("export_rows_per_s", "rows/s", _rates(pairs), "DuckDB COPY", COPY_MIN, note)
     sizes = [(ours["bytes"], peer["bytes"]) for ours, peer in pairs]
     yield lower("parquet_bytes", "bytes", sizes, "DuckDB COPY", 0.9, "the same rows, zstd both")
@@ -43,7 +44,7 @@ def copy_stage(ground: Ground) -> Iterator[Row]:
     note = "peak of the whole process of the copy stage, interpreter and libraries included"
     yield at_most("export_peak_rss_mb", "MB", ours_peak, RSS_MB_MAX, note, peer_peak, "DuckDB COPY")
     ground.say("the same without AVX-512")
-    pairs = _copies(ground, WITHOUT_AVX512 | {"NUMBA_CACHE_DIR": str(ground.directory / "kernels")})
+    pairs = _copies(ground, WITHOUT_AVX512 | {"NUMBA_CACHE_DIR": str(PROJECT / "build" / "kernels-avx2")})
     note = "our kernels compiled for a Haswell; Arrow and NumPy held to AVX2"
     yield higher("export_rows_per_s_avx2", "rows/s", _rates(pairs), "DuckDB COPY", COPY_MIN, note)
 
@@ -53,7 +54,8 @@ def _copies(ground: Ground, variables: dict[str, str]) -> list[tuple[Found, Foun
     pairs = alternate(
         lambda: ground.child("export", variables, values=values, table=table, out=out),
         lambda: _duckdb(ground, BIG, table),
-        2 * ground.repeats + 1,  # seconds each, and the closest race of all
+        ground.size(1, 7),  # seconds each, and the closest race of all
+        warm_up=ground.is_full,
     )
     _demand_rows(ground, pairs)
     return pairs
@@ -70,7 +72,10 @@ def whole_move(ground: Ground) -> Iterator[Row]:
     table = ground.big()
     ground.say("whole verified move against DuckDB's copy and rivet --validate")
     rounds = alternate(
-        lambda: (move_once(ground, BIG), _duckdb(ground, BIG, table)), lambda: _rivet(ground, table), ground.pairs
+        lambda: (move_once(ground, BIG), _duckdb(ground, BIG, table)),
+        lambda: _rivet(ground, table),
+        ground.pairs,
+        warm_up=ground.is_full,
     )
     unproven, pairs = [pair for pair, _ in rounds], [(ours, rivet) for (ours, _), rivet in rounds]
     _demand_rows(ground, unproven + pairs)
@@ -176,20 +181,19 @@ def _demand_rows(ground: Ground, pairs: list[tuple[Found, Found]]) -> None:
     assert counts == {ground.rows}, f"rows written: {counts}, not {ground.rows}"
 
 
-WHOLE_MOVE = Group(
-    (
-        "verified_move_rows_per_s",
-        "verified_move_rows_per_s_duckdb",
-        "verified_move_rows_per_s_whole_process",
-        "checkpoint_share",
-        "move_peak_rss_mb",
-        "verified_move_rows_per_s_pandas",
-        "verified_move_seconds_of_parts",
-    ),
-    whole_move,
+COPY = ("export_rows_per_s", "parquet_bytes", "export_peak_rss_mb", "export_rows_per_s_avx2")
+WHOLE_MOVE = (
+    "verified_move_rows_per_s",
+    "verified_move_rows_per_s_duckdb",
+    "verified_move_rows_per_s_whole_process",
+    "checkpoint_share",
+    "move_peak_rss_mb",
+    "verified_move_rows_per_s_pandas",
+    "verified_move_seconds_of_parts",
 )
+MEMORY = ("export_peak_rss_mb_3x", "move_peak_rss_mb_3x")
 GROUPS = (
-    Group(("export_rows_per_s", "parquet_bytes", "export_peak_rss_mb", "export_rows_per_s_avx2"), copy_stage),
-    WHOLE_MOVE,
-    Group(("export_peak_rss_mb_3x", "move_peak_rss_mb_3x"), triple_memory),
+    Group(COPY, copy_stage, full_only=COPY),
+    Group(WHOLE_MOVE, whole_move, full_only=WHOLE_MOVE),
+    Group(MEMORY, triple_memory, full_only=MEMORY),
 )

@@ -33,7 +33,7 @@ from pymongo import MongoClient
 
 from tests.bench.ground import Ground, libpq_environment
 from tests.bench.moves.export import find_rivet
-from tests.bench.rows import Group, Row
+from tests.bench.rows import WITH_MONGO, Group, Row
 from tests.bench.world import PROJECT
 from tests.stores.bson.bson_torture import KEPT, document, element, int32
 from tiering.model import Dataset, Field, Kind, Policy, Span
@@ -393,7 +393,7 @@ def short(text: str) -> str:
     return line if len(line) <= CUT else line[:CUT] + "…"
 
 
-GROUPS = (Group(("fidelity_exact_kinds", "fidelity_exact_kinds_rivet"), run),)
+GROUPS = (Group(("fidelity_exact_kinds", "fidelity_exact_kinds_rivet"), run, services=WITH_MONGO),)
 
 if __name__ == "__main__":
     duckdb_child(Path(sys.argv[1]))

@@ -22,7 +22,7 @@ WARM_UNITS = UNITS // 2
 """Of each size: those that expire from the warm tier; the others go to the lake first."""
 
 SMALL_SHARE = 40
-"""A unit of 1× has a fortieth of the bench's rows, one of 10× a quarter."""
+"""At full size, a unit of 1× has a fortieth of the bench's rows, one of 10× a quarter."""
 
 GROWTH_MAX = 1.5
 STAGES = ("seal", "copy", "verify", "commit")
@@ -31,7 +31,7 @@ STAGES = ("seal", "copy", "verify", "commit")
 def run(ground: Ground) -> Iterator[Row]:
     """Load units of two sizes in turn, hand them over, send the older half to the lake, and let all expire."""
     settings = ground.create(DATABASE)
-    minutes = min(144, max(1, ground.rows // SMALL_SHARE // bars.SYMBOLS))
+    minutes = ground.size(1, min(144, max(1, ground.rows // SMALL_SHARE // bars.SYMBOLS)))
     sizes = f"{minutes * bars.SYMBOLS:,} and {10 * minutes * bars.SYMBOLS:,} rows"
     warm_up()
     checkpoints.prepare()
@@ -72,4 +72,5 @@ def _by_size(receipts: Sequence[Receipt], stages: Sequence[str]) -> tuple[list[f
     return seconds[::2], seconds[1::2]
 
 
-GROUPS = (Group(("handover_seconds_10x", "expiry_seconds_10x", "expiry_warm_seconds_10x"), run),)
+NAMES = ("handover_seconds_10x", "expiry_seconds_10x", "expiry_warm_seconds_10x")
+GROUPS = (Group(NAMES, run, full_only=NAMES),)

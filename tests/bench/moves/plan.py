@@ -18,7 +18,7 @@ from tiering.stores.postgres.connection import execute
 
 DATABASE = "bench_plan"
 UNITS, HOT_UNITS = 10_000, 1_000
-SECONDS_MAX = 1.0
+SECONDS_MAX, REPEATS = 1.0, 3
 COLUMNS = 11
 """Fingerprinted columns of every unit in the ledger, as bars have them."""
 
@@ -32,7 +32,7 @@ def run(ground: Ground) -> Iterator[Row]:
         lay_out_units(stores, dataset)
         ground.settle()
         took, surveys, memory = [], [], resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
-        for _ in range(ground.repeats + 1):
+        for _ in range(REPEATS + 1):
             began = time.perf_counter()
             planned = plans.make(stores, [dataset], NOW)
             took.append(time.perf_counter() - began)
@@ -41,7 +41,7 @@ def run(ground: Ground) -> Iterator[Row]:
         assert len(plan.moves) + len(plan.stays) == UNITS, (len(plan.moves), len(plan.stays))
         memory = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss - memory
         note = (
-            f"median of {ground.repeats}: {len(plan.moves):,} moves with estimates and {len(plan.stays):,} reasons; "
+            f"median of {REPEATS}: {len(plan.moves):,} moves with estimates and {len(plan.stays):,} reasons; "
             f"{median(surveys[1:]):.3f} s of it reading; {memory / 1024:.0f} MB more"
         )
         yield at_most("plan_10000_units_seconds", "s", median(took[1:]), SECONDS_MAX, note, None, "")

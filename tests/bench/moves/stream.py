@@ -30,7 +30,7 @@ def run(ground: Ground) -> Iterator[Row]:
         found = ground.child("pipe", program=program, source_table=table, target_table=TABLE, **sides)
         return _rate(ground, found)
 
-    pairs = alternate(pump, pipe, ground.repeats)
+    pairs = alternate(pump, pipe, ground.repeats, warm_up=ground.is_full)
     note = "binary COPY into a table with its primary key, commit included; our imports excluded"
     yield higher("hot_to_warm_stream_rows_per_s", "rows/s", pairs, "psql | psql", 0.8, note)
     ground.drop(TARGET)
@@ -54,4 +54,5 @@ def _rate(ground: Ground, found: dict[str, float]) -> float:
     return found["rows"] / found["seconds"]
 
 
-GROUPS = (Group(("hot_to_warm_stream_rows_per_s",), run),)
+NAMES = ("hot_to_warm_stream_rows_per_s",)
+GROUPS = (Group(NAMES, run, full_only=NAMES),)

@@ -3,7 +3,7 @@ again, beside applications that insert, update, delete and change tables.
 
 Nothing is broken here. So whatever calls something broken is a false alarm: a run that fails, a backup whose proof
 fails, a gap in a log, an alert that rings, a finding of `fsck`. At the end every row has to be there as the
-applications left it.
+applications left it. `--sample` runs two backups, two moves and two other deployments, once each.
 """
 
 from __future__ import annotations
@@ -57,8 +57,12 @@ WRITER = "writer"
 BARS_SINCE = timedelta(days=12)
 """Some bars are of days that are in the warm tier already, or go there meanwhile."""
 WRITES_PER_SECOND = 20.0
-ALTERED_EVERY = 180.0
+ALTERED_EVERY, SAMPLE_ALTERED_EVERY = 180.0, 20.0
 LOOK_EVERY = 15.0
+SAMPLE = ("backup/postgresql-full", "backup/mongodb-full", "hot-to-warm/market-data", "hot-to-warm/news-data")
+SAMPLE_OTHERS = 2
+NOT_SAMPLED = ("dr-drill/", "region-drill/")
+"""A drill needs a backup of every store."""
 ENDED = ("COMPLETED", "FAILED", "CRASHED", "CANCELLED")
 LOG_LATE = timedelta(minutes=10)
 
@@ -110,8 +114,8 @@ class Application(threading.Thread):
 class Bars:
     """Bars in PostgreSQL; `rows` is what was acknowledged: (symbol, time) → price."""
 
-    def __init__(self, settings: Settings) -> None:
-        self.url = settings.hot_pg_url.get_secret_value()
+    def __init__(self, settings: Settings, altered_every: float) -> None:
+        self.url, self.altered_every = settings.hot_pg_url.get_secret_value(), altered_every
         self.connection = self.connect()
         self.rows: dict[tuple[str, datetime], int] = {}
         self.altered_at = time.monotonic()
@@ -125,7 +129,7 @@ class Bars:
         return connection
 
     def write(self, dice: random.Random) -> str:
-        if time.monotonic() - self.altered_at > ALTERED_EVERY:
+        if time.monotonic() - self.altered_at > self.altered_every:
             return self.alter()
         kind = dice.choices(("inserted", "updated", "deleted"), (6, 3, 1))[0] if self.rows else "inserted"
         price = dice.randint(1, 10**6)
@@ -251,9 +255,9 @@ class Charts:
 
 
 class Campaign:
-    """One platform in a directory of its own."""
+    """One platform in a directory of its own. Without `minutes` it runs a sample of the deployments."""
 
-    def __init__(self, project: Path, seed: int, minutes: float) -> None:
+    def __init__(self, project: Path, seed: int, minutes: float | None) -> None:
         self.project, self.seed, self.outcome = project, seed, Outcome()
         self.stack = Stack(project / ".stack")
         self.minutes = minutes
@@ -267,14 +271,17 @@ class Campaign:
             history.install(stores, datetime.now(UTC))
             history.seed(stores, datetime.now(UTC))
             old_rows = count_others(stores)
-            bars, news = Bars(settings), News(settings)
+            bars, news = Bars(settings, ALTERED_EVERY if self.minutes else SAMPLE_ALTERED_EVERY), News(settings)
             writers = {"PostgreSQL": bars, "MongoDB": news, "Redis": Cache(settings), "files": Charts(stores)}
             applications = [Application(name, one.write, self.seed, self.stop) for name, one in writers.items()]
             watch = threading.Thread(target=self.watch_alerts, daemon=True)
             for thread in (*applications, watch):
                 thread.start()
             try:
-                self.run_schedules()
+                if self.minutes:
+                    self.run_schedules(self.minutes)
+                else:
+                    self.run_sample()
             finally:
                 self.stop.set()
                 for thread in (*applications, watch):
@@ -302,39 +309,53 @@ class Campaign:
         bringup.up(self.stack.directory, self.project)
         self.api = Api.of(self.stack)
 
-    def run_schedules(self) -> None:
+    def list_scheduled(self) -> dict[str, Any]:
+        """Fetch the deployments that have a schedule, by `flow/name`."""
+        flows = {flow["id"]: flow["name"] for flow in self.api.post("/flows/filter", limit=200)}
+        found = self.api.post("/deployments/filter", limit=200)
+        return {f"{flows[one['flow_id']]}/{one['name']}": one for one in found if one["schedules"]}
+
+    def run_sample(self) -> None:
+        """Run the sample's deployments and a few drawn by the seed, one after the other."""
+        scheduled, dice = self.list_scheduled(), random.Random(self.seed)
+        others = sorted(name for name in scheduled if name not in SAMPLE and not name.startswith(NOT_SAMPLED))
+        for name in (*SAMPLE, *dice.sample(others, SAMPLE_OTHERS)):
+            self.run(name, scheduled[name], dice)
+
+    def run_schedules(self, minutes: float) -> None:
         """Run all that has a schedule, one after the other, and rest as long as each took.
 
         Backups come first, and that of the lake before each drill, as every hour has one: that there is none, or an old
         one, would be no false alarm.
         """
-        scheduled = [one for one in self.api.post("/deployments/filter", limit=200) if one["schedules"]]
-        flows = {flow["id"]: flow["name"] for flow in self.api.post("/flows/filter", limit=200)}
-        dice, ends_at = random.Random(self.seed), time.monotonic() + 60 * self.minutes
+        scheduled = self.list_scheduled()
+        dice, ends_at = random.Random(self.seed), time.monotonic() + 60 * minutes
         round_number = 0
         while time.monotonic() < ends_at:
             round_number += 1
-            order = dice.sample(scheduled, len(scheduled))
+            order = dice.sample(sorted(scheduled), len(scheduled))
             if round_number == 1:
-                order.sort(key=lambda one: flows[one["flow_id"]] != "backup")
-            for place in reversed([at for at, one in enumerate(order) if flows[one["flow_id"]] == "dr-drill"]):
-                order.insert(place, next(one for one in scheduled if one["name"] == "lake-full"))
-            for deployment in order:
+                order.sort(key=lambda name: not name.startswith("backup/"))
+            for place in reversed([at for at, name in enumerate(order) if name.startswith("dr-drill/")]):
+                order.insert(place, "backup/lake-full")
+            for name in order:
                 if time.monotonic() > ends_at:
                     break
-                began, name = time.monotonic(), f"{flows[deployment['flow_id']]}/{deployment['name']}"
-                parameters = dice.choice(deployment["schedules"])["parameters"]
-                self.run(name, deployment["id"], parameters)
+                began = time.monotonic()
+                self.run(name, scheduled[name], dice)
                 time.sleep(time.monotonic() - began)
             left = max(0.0, ends_at - time.monotonic()) / 60
             print(f"round {round_number}: {self.outcome.runs.total()} runs, {left:.0f} minutes left", flush=True)
 
-    def run(self, name: str, deployment: str, parameters: dict[str, object]) -> None:
-        path = f"/deployments/{deployment}/create_flow_run"
+    def run(self, name: str, deployment: Any, dice: random.Random) -> None:
+        """Run a deployment to its end, with the parameters of one of its schedules."""
+        path = f"/deployments/{deployment['id']}/create_flow_run"
+        parameters = dice.choice(deployment["schedules"])["parameters"]
         run = self.api.post(path, state=None, parameters=parameters)["id"]
         wait_until(lambda: self.api.get(f"/flow_runs/{run}")["state"]["type"] in ENDED, name)
         state = self.api.get(f"/flow_runs/{run}")["state"]
         self.outcome.runs[name] += 1
+        print(f"{name}: {state['name']}", flush=True)
         if state["type"] != "COMPLETED":
             self.alarm(f"{name} {parameters or ''}: {state['name']}: {state['message']}")
 
@@ -398,13 +419,14 @@ def main() -> int:
     """Run it; return the exit code."""
     parser = argparse.ArgumentParser(prog="python -m tests.faults.flows.schedules", description=__doc__)
     parser.add_argument("--minutes", type=float, default=60)
+    parser.add_argument("--sample", action="store_true", help="a few deployments once, however long that takes")
     parser.add_argument("--seed", type=int, default=None)
     parser.add_argument("--out", type=Path, default=OUT)
     arguments = parser.parse_args()
     seed = secrets.randbelow(100_000) if arguments.seed is None else arguments.seed
     print(f"schedules: seed {seed}", flush=True)
     with tempfile.TemporaryDirectory(prefix="tiering-schedules-") as directory:
-        campaign = Campaign(Path(directory), seed, arguments.minutes)
+        campaign = Campaign(Path(directory), seed, None if arguments.sample else arguments.minutes)
         try:
             outcome = campaign.carry_out()
         finally:

@@ -7,7 +7,7 @@ All 12 incident × tier cases must pass, and every planted defect must end as a 
 from __future__ import annotations
 
 import argparse
-import json
+import random
 import secrets
 import sys
 import tempfile
@@ -16,18 +16,20 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from itertools import count
 from pathlib import Path
+from typing import TypeVar
 
 from tests.faults.recovery.drill_defects import DEFECTS, Defect, Planting
+from tests.faults.rows import OUT, merge
 from tests.ops.recovery.drill_world import DrillWorld, open_drill_world
 from tiering.embedded import Stack
 from tiering.model.recovery import DrillReport, Incident
 from tiering.ops.recovery.drill import run_drill
 from tiering.plan.recovery.report import codes_of
 
-OUT = Path(__file__).parents[3] / "build" / "faults.json"
 CASES = [(tier, incident) for tier in (1, 2, 3) for incident in Incident]
 _numbers = count(1)
 
+Item = TypeVar("Item")
 Say = Callable[[str], None]
 
 
@@ -88,6 +90,8 @@ def main() -> int:
     parser.add_argument("--seed", type=int, default=None, help="of an earlier campaign")
     parser.add_argument("--only", nargs="+", default=[], help="defects whose names begin so")
     parser.add_argument("--no-cases", action="store_true", help="only planted defects")
+    parser.add_argument("--cases", type=int, default=len(CASES), help="the first case, and others drawn by the seed")
+    parser.add_argument("--defects", type=int, default=len(DEFECTS), help="so many defects, drawn by the seed")
     parser.add_argument("--out", type=Path, default=OUT)
     arguments = parser.parse_args()
     seed = secrets.randbelow(100_000) if arguments.seed is None else arguments.seed
@@ -97,25 +101,33 @@ def main() -> int:
         print(f"[{time.monotonic() - began:5.0f} s] {text}", flush=True)
 
     chosen = [d for d in DEFECTS if not arguments.only or d.name.startswith(tuple(arguments.only))]
-    say(f"drills: {0 if arguments.no_cases else len(CASES)} cases, {len(chosen)} planted defects, seed {seed}")
+    chosen = draw(chosen, arguments.defects, seed)
+    cases = [] if arguments.no_cases else [*CASES[:1], *draw(CASES[1:], arguments.cases - 1, seed)][: arguments.cases]
+    say(f"drills: {len(cases)} cases, {len(chosen)} planted defects, seed {seed}")
     rows: list[dict[str, object]] = []
     with tempfile.TemporaryDirectory(prefix="tiering-drills-") as temporary:
         directory = Path(temporary)
         directory.chmod(0o711)  # PostgreSQL runs as nobody below root
         with Stack(directory / "stack") as stack, open_drill_world(stack) as world:
             world.beat_on(10)
-            if not arguments.no_cases:
-                rows.append(_cases(world, seed, say))
+            if cases:
+                rows.append(_cases(world, cases, seed, say))
             rows.append(_planted(world, chosen, seed, say))
-    write(arguments.out, rows)
+    merge(arguments.out, rows)
     bad = [row for row in rows if not row["ok"]]
     say(f"drills: {'FAILED' if bad else 'OK'}")
     return 1 if bad else 0
 
 
-def _cases(world: DrillWorld, seed: int, say: Say) -> dict[str, object]:
+def draw(items: Sequence[Item], number: int, seed: int) -> list[Item]:
+    """Choose up to so many items at random, and keep their order."""
+    places = random.Random(seed).sample(range(len(items)), max(0, min(number, len(items))))
+    return [items[place] for place in sorted(places)]
+
+
+def _cases(world: DrillWorld, cases: Sequence[tuple[int, Incident]], seed: int, say: Say) -> dict[str, object]:
     failed, seconds = [], []
-    for tier, incident in CASES:
+    for tier, incident in cases:
         report = run_case(world, tier, incident, seed)
         took = (report.ended_at - report.began_at).total_seconds()
         seconds += [took] if (tier, incident) == CASES[0] else []
@@ -123,7 +135,7 @@ def _cases(world: DrillWorld, seed: int, say: Say) -> dict[str, object]:
         if not report.passed:
             failed.append(f"tier {tier} {incident}: {', '.join(codes_of(report))}")
     return {
-        "name": "recovery.drill", "seed": seed, "cases": len(CASES), "passed": len(CASES) - len(failed),
+        "name": "recovery.drill", "seed": seed, "cases": len(cases), "passed": len(cases) - len(failed),
         "tier1_seconds": seconds[0], "failed": failed, "ok": not failed,
     }  # fmt: skip
 
@@ -139,14 +151,6 @@ def _planted(world: DrillWorld, defects: Sequence[Defect], seed: int, say: Say) 
         "name": "recovery.planted", "seed": seed, "defects": len(defects), "found": len(defects) - len(missed),
         "missed": missed, "ok": not missed,
     }  # fmt: skip
-
-
-def write(file: Path, rows: Sequence[dict[str, object]]) -> None:
-    """Put rows into the file, in the place of those of the same names."""
-    known = json.loads(file.read_text()) if file.exists() else []
-    names = {row["name"] for row in rows}
-    file.parent.mkdir(exist_ok=True)
-    file.write_text(json.dumps([*(row for row in known if row["name"] not in names), *rows], indent=1) + "\n")
 
 
 if __name__ == "__main__":
