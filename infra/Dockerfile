@@ -6,7 +6,8 @@ ARG PYTHON=python:3.11.14-slim-bookworm
 FROM ${PYTHON} AS build
 # The oldest processor that the machine code is for; x86-64-v3 is Intel's of 2013 and AMD's of 2015. Elsewhere: generic.
 ARG CPU=x86-64-v3
-# `embedded` brings PostgreSQL 18, Redis and others, which prove backups and run drills.
+# `embedded` adds PostgreSQL 18, Redis 8 and MongoDB 8.0, which verify backups and run drills. To publish such an image
+# is to distribute them under their own licences (docs/servers.md).
 ARG EXTRAS=
 ENV PIP_DISABLE_PIP_VERSION_CHECK=1 \
     PIP_ROOT_USER_ACTION=ignore \
@@ -21,6 +22,10 @@ RUN python requirements.py "${EXTRAS}" > requirements.txt \
 
 COPY . .
 RUN pip install --no-cache-dir --no-deps -c constraints.txt .
+# The servers are installed here or never: a running container downloads nothing.
+ARG TIERING_SERVERS_MIRROR=
+ENV TIERING_SERVERS_DIR=/opt/tiering/servers
+RUN case ",${EXTRAS}," in *,embedded,*) tiering servers install && rm -r "${TIERING_SERVERS_DIR}/archives" ;; esac
 # As in the final stage: machine code is kept by the processor that it was made for.
 ENV NUMBA_CPU_NAME=${CPU} \
     NUMBA_CPU_FEATURES=
@@ -43,6 +48,7 @@ ENV PATH=/opt/tiering/bin:$PATH \
     NUMBA_CPU_NAME=${CPU} \
     NUMBA_CPU_FEATURES= \
     HOME=/tmp \
+    TIERING_SERVERS_DIR=/opt/tiering/servers \
     PREFECT_HOME=/tmp/prefect \
     PREFECT_UI_STATIC_DIRECTORY=/tmp/prefect/ui \
     PREFECT_SERVER_ANALYTICS_ENABLED=false \

@@ -5,7 +5,7 @@
 name: tiering
 
 x-redis: &redis
-  image: &redis-image redis:8.2.3
+  image: &redis-image redis:8.8.0
   network_mode: host # a cluster tells clients its nodes' addresses: they must be the same inside and outside
   restart: unless-stopped
 

@@ -11,18 +11,16 @@ from redis import Redis
 from tests.access.world import one_redis, run
 from tests.wait import wait_until
 from tiering import errors
-from tiering.embedded.binaries import find_redis_server
 from tiering.embedded.certificates import make_certificate
 from tiering.embedded.ports import choose_port
 from tiering.stores.cache.client import Cache
-from tiering.stores.redis.snapshot import master_url, read_topology, snapshot
+from tiering.stores.redis.snapshot import _sizes, master_url, read_topology, snapshot
 from tiering.stores.servers.configuration import redis_settings
 from tiering.stores.servers.facts import redis_facts
 
 
 @pytest.fixture
 def valkey():
-    """The embedded Redis is built without TLS."""
     return shutil.which("valkey-server") or pytest.skip("needs valkey-server on PATH")
 
 
@@ -32,7 +30,7 @@ def count_keys(url):
     return about.keys
 
 
-def test_a_cluster_with_its_own_authority_and_client_certificates_is_used_and_copied(valkey, tmp_path):
+def test_a_cluster_with_its_own_authority_and_client_certificates_is_used_and_copied(tmp_path):
     certificate, key = tmp_path / "crt", tmp_path / "key"
     for file, text in zip((certificate, key), make_certificate("redis"), strict=True):
         file.write_text(text)
@@ -48,7 +46,7 @@ def test_a_cluster_with_its_own_authority_and_client_certificates_is_used_and_co
         await cache.ask("price", "SET", "price", "1", seconds=30)
         await cache.close()
 
-    with one_redis(*files, *cluster.split(), program=valkey) as server, Redis(port=server.port) as plain:
+    with one_redis(*files, *cluster.split()) as server, Redis(port=server.port) as plain:
         plain.execute_command("CLUSTER", "ADDSLOTSRANGE", 0, 16383)
         wait_until(lambda: plain.cluster("info")["cluster_state"] == "ok")
         run(write())
@@ -80,8 +78,16 @@ def test_hashes_that_valkey_keeps_to_itself_are_named(valkey):
 
 
 def test_data_of_a_module_is_refused_by_its_name():
-    module = next(find_redis_server().parent.glob("falkordb*.so"), None) or pytest.skip("needs the embedded Redis")
-    with one_redis("--loadmodule", module, "--repl-diskless-sync-delay", "0") as server, Redis(port=server.port) as one:
-        one.execute_command("GRAPH.QUERY", "holdings", "CREATE (:Fund)")
-        with pytest.raises(errors.Unsupported, match="module graph"):
-            count_keys(server.url)
+    """The beginning of a snapshot, recorded from Redis 8.2.3 with FalkorDB loaded; our Redis has no such module."""
+    head = (
+        b"REDIS0012\xfa\tredis-ver\x058.2.3\xfa\nredis-bits\xc0@\xfa\x05ctime\xc2\xfd\xac/k\xfa\x08used-mem\xc2\xb0L/\x00"
+        b"\xfa\x08aof-base\xc0\x00\xf7\x81\x82\xb6\xa9\x85\xd6\xadh\x12\x02\x01\x02\x00\x00\xfe\x00\xfb\x01\x00"
+    )
+    with pytest.raises(errors.Unsupported, match="module graphdata"):
+        _sizes(head, "Redis")
+
+
+def test_data_of_the_built_in_module_is_backed_up():
+    with one_redis("--repl-diskless-sync-delay", "0") as server, Redis(port=server.port) as one:
+        one.execute_command("VADD", "funds", "VALUES", 2, 1, 2, "growth")
+        assert (one.type("funds"), count_keys(server.url)) == (b"vectorset", 1)

@@ -52,6 +52,16 @@ def test_each_server_that_cannot_is_named_and_the_others_are_looked_at(fresh_set
     assert found["hot.market_bars", "table"].verdict is Verdict.OK
 
 
+def test_missing_programs_are_a_limit_with_the_command_that_installs_them(fresh_settings, tmp_path, monkeypatch):
+    monkeypatch.setenv("TIERING_SERVERS_DIR", str(tmp_path))
+    monkeypatch.setenv("PATH", str(tmp_path))
+    found = remarks(fresh_settings)
+    assert found["mongodb/main", "programs"].verdict is Verdict.LIMIT
+    assert "tiering servers install" in found["mongodb/main", "programs"].remedy
+    assert found["postgresql/main", "moves"].verdict is Verdict.OK
+    assert not list(tmp_path.iterdir())
+
+
 def test_the_command_says_it_by_its_exit_code(fresh_settings: Settings, tmp_path: Path) -> None:
     """Before `tiering install`: buckets and servers are there, tables are not, and nothing is wrong with that."""
     command = [sys.executable, "-m", "tiering.cli", "doctor", "--json"]

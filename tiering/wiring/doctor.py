@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 
 from pydantic import SecretStr
 
 from tiering import errors
-from tiering.embedded.binaries import find_postgres_bin
+from tiering.embedded.binaries import find_mongod, find_postgres_bin, find_redis_server
+from tiering.embedded.errors import StackError
 from tiering.model import Dataset, Form, Policies
 from tiering.model.backup import StoreName
 from tiering.ops.lifecycle.hot_table import misfits
@@ -26,11 +28,16 @@ from tiering.wiring.sources import sources_of
 
 def examine(settings: Settings, policies: Policies) -> Iterator[Remark]:
     """Ask servers, buckets and hot tables one after the other; one that does not answer is a remark like others."""
-    kinds = ((StoreName.POSTGRESQL, _postgres), (StoreName.MONGODB, _mongo), (StoreName.REDIS, _redis))
-    for store, judged in kinds:
+    kinds = (
+        (StoreName.POSTGRESQL, _postgres, find_postgres_bin),
+        (StoreName.MONGODB, _mongo, find_mongod),
+        (StoreName.REDIS, _redis, find_redis_server),
+    )
+    for store, judged, find_program in kinds:
         for source, url in sources_of(settings, store).items():
             name = f"{store}/{source}"
             yield from _answers(name, partial(judged, name, url))
+            yield from _missing_program(name, find_program)
     with open_stores(settings, policies) as stores:
         uses = {"lake": settings.lake_bucket, "backup": settings.backup_bucket, "files": settings.files_bucket}
         for use, bucket in uses.items():
@@ -46,9 +53,19 @@ def _answers(server: str, ask: Callable[[], Iterable[Remark]]) -> list[Remark]:
         return [Remark(server, "answer", Verdict.PROBLEM, exc.cause, exc.hint)]
 
 
+def _missing_program(server: str, find: Callable[[], object]) -> Iterator[Remark]:
+    try:
+        find()
+    except StackError as exc:
+        text = f"backups cannot be verified, restored or drilled on this machine: {exc.subject}: {exc.cause}"
+        yield Remark(server, "programs", Verdict.LIMIT, text, exc.hint)
+
+
 def _postgres(name: str, url: SecretStr) -> Iterable[Remark]:
     facts = postgres_facts(url, name)
-    major, ours = facts.version // 10_000, find_postgres_bin()
+    major, ours = facts.version // 10_000, None
+    with suppress(StackError):  # reported by _missing_program
+        ours = find_postgres_bin()
     return judge_postgres(name, replace(facts, programs=major if find_programs(major, ours) else major_of(ours)))
 
 

@@ -13,7 +13,7 @@ spec:
       securityContext: {runAsNonRoot: true, runAsUser: 999, runAsGroup: 999, fsGroup: 999, seccompProfile: {type: RuntimeDefault}}
       containers:
         - name: redis
-          image: redis:8.2.3
+          image: redis:8.8.0
           # The password comes by stdin: a command line is there for everybody to read.
           command:
             - sh

@@ -61,8 +61,9 @@ def find_prefix(settings: ServerSettings, lock: Lock) -> Path | None:
 
 
 def is_complete(prefix: Path) -> bool:
-    """Check that the manifest and the servers' main programs exist."""
-    return all(os.path.exists(prefix / name) for name in (MANIFEST, *(f"bin/{program}" for program in PROGRAMS)))
+    """Check that our own records and the servers' main programs exist."""
+    names = (MANIFEST, INSTALLED_LOCK, *(f"bin/{program}" for program in PROGRAMS))
+    return all(os.path.exists(prefix / name) for name in names)
 
 
 def choose_cache(settings: ServerSettings) -> Path:
