@@ -42,6 +42,7 @@ def run(command: str, place: Path) -> str:
     """Run a line as a person would type it, in the environment that the first line made."""
     print(f"$ {command}", flush=True)
     variables = {name: value for name, value in os.environ.items() if not name.startswith(("TIERING_", "PREFECT_"))}
+    variables |= {name: value for name, value in os.environ.items() if name.startswith("TIERING_SERVERS_")}
     variables |= {"UV_CONSTRAINT": str(PROJECT / "constraints.txt"), "PYTHONPATH": ""}
     line = f"[ ! -e env/bin/activate ] || . env/bin/activate; {command}"
     done = subprocess.run(["bash", "-c", line], cwd=place, env=variables, capture_output=True, text=True, check=False)
@@ -68,6 +69,7 @@ def test_the_first_steps_of_the_page(place: Path) -> None:
         run("tiering down", place)
     assert "S00000" in told["query"]
     assert "Completed" in told["deployment"]
+    assert "files, 0 damaged" in told["servers"]
     assert {".env", ".stack"} <= {path.name for path in place.iterdir()}
     new = {path for path in (place / "env").rglob("*") if "__pycache__" not in path.parts} - installed
     assert not new, f"written into the installation: {new}"

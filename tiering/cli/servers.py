@@ -34,6 +34,8 @@ def install(
     """Download and install the locked servers, unless they are installed.
 
     `tiering up` does this on first use. Backups, drills and restores never download anything.
+
+    Example: `tiering servers install --download-to /media/usb/servers`
     """
     from tiering.embedded import install as installer
     from tiering.embedded.install.cache import INSTALLED_LOCK
@@ -53,7 +55,10 @@ def verify(
     repair: Annotated[bool, typer.Option("--repair", help="Replace the files that are missing or changed.")] = False,
     as_json: Json = False,
 ) -> None:
-    """Compare every installed file with its SHA-256; exit code 3 if one is missing or changed."""
+    """Compare every installed file with its SHA-256; exit code 3 if one is missing or changed.
+
+    Example: `tiering servers verify --repair`
+    """
     from tiering.embedded import install as installer
 
     with _progress() as report:
@@ -74,7 +79,10 @@ def lock(
     platform: Annotated[str | None, typer.Option(help=f"One of {', '.join(PLATFORMS)}. Default: this one.")] = None,
     as_json: Json = False,
 ) -> None:
-    """Write a lock with the newest packages of the supported major versions, for TIERING_SERVERS_LOCK."""
+    """Write a lock with the newest packages of the supported major versions, for TIERING_SERVERS_LOCK.
+
+    Example: `tiering servers lock osx-arm64.json --platform osx-arm64`
+    """
     from tiering.embedded.install.conda import solve
     from tiering.embedded.install.lock import current_platform
     from tiering.settings import load_server_settings

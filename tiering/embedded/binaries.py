@@ -103,7 +103,7 @@ def find_secantus() -> Path:
     """
     if found := _script("secantusd-py"):
         return found
-    hint = f"Install the extra `legacy`: {pip_command('legacy')}"
+    hint = f"Install the extra `legacy`, which needs Python 3.13 or older: {pip_command('legacy')}"
     raise StackError("find", "SecantusDB", "the wheel secantusdb is not installed", hint)
 
 
