@@ -23,7 +23,6 @@ from tiering.model.regions import Role
 from tiering.ops.backup.mongo.take import backup
 from tiering.ops.backup.mongo.window import read_window
 from tiering.ops.regions.look import see_mongo
-from tiering.ops.regions.mongo import promote
 from tiering.plan.recovery.heartbeat import first_beat
 from tiering.stores.mongo.documents import Documents
 from tiering.stores.mongo.server.connection import MongoServer, position_of
@@ -203,7 +202,7 @@ def test_a_switch_and_the_way_back_lose_nothing_that_one_member_acknowledged(reg
         old.shut()
         drain_members(old, new)
         for _ in range(2):
-            promote(new)
+            new.take_over()
         assert (new.foremost().is_primary, old.foremost().is_primary) == (True, False)
     await_writes()
     stopping.set()
@@ -216,7 +215,7 @@ def test_the_minority_takes_over_from_a_lost_region_which_comes_back_as_a_copy(r
     for port in regions.ports[:2]:
         regions.kill(port)
     assert see_mongo(NAME, regions.west).role is Role.COPY
-    promote(regions.west)
+    regions.west.take_over()
     regions.west.foremost().server.collection("trading.fills").insert_one({"_id": 2})
     for port in regions.ports[:2]:
         regions.start(port)

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from pymongo import MongoClient
-from pymongo.errors import PyMongoError
+from pymongo.errors import OperationFailure, PyMongoError
 
 from tiering.embedded.binaries import find_mongod
 from tiering.embedded.processes import Command, bare_environment
@@ -30,6 +30,10 @@ PARAMETERS = {
     "shutdownTimeoutMillisForSignaledShutdown": "0",
 }
 
+_INVALID_CONFIG, _NOT_INITIATED, _ELECTION_FAILED = 93, 94, 125
+
+Client = MongoClient[dict[str, Any]]
+
 
 class Mongo:
     """A `mongod` that initiates a replica set of its own.
@@ -42,7 +46,7 @@ class Mongo:
     def __init__(self, state: State, name: str = "mongo") -> None:
         self._state, self.name, self.port_names = state, name, (name,)
         self._directory = state.directory / name
-        self._key_file = self._directory / "members.key"
+        self.key_file = self._directory / "members.key"
 
     @cached_property
     def _program(self) -> Path:
@@ -53,24 +57,30 @@ class Mongo:
         return self._url(self._state.secret("mongo"), database)
 
     def _url(self, password: str, database: str) -> str:
-        return f"mongodb://{USER}:{password}@{self._host}/{database}?authSource=admin"
+        # Without directConnection a driver would leave for the primary's address in the replica set configuration,
+        # which with two regions is a port of the link between them.
+        return f"mongodb://{USER}:{password}@{self.host}/{database}?authSource=admin&directConnection=true"
 
     @property
-    def _host(self) -> str:
+    def host(self) -> str:
+        """Return the address that the server listens on."""
         return f"127.0.0.1:{self._state.port(self.name)}"
 
     def prepare(self) -> None:
         """Create the key file, then the data directory: `data` without a key file marks a SecantusDB directory."""
         self._directory.mkdir(mode=0o700, exist_ok=True)
         if not (self._directory / "data").exists():
-            write_private(self._key_file, secrets.token_hex(32))
+            write_private(self.key_file, self._choose_key())
             (self._directory / "data").mkdir()
+
+    def _choose_key(self) -> str:
+        return secrets.token_hex(32)
 
     def commands(self) -> Sequence[Command]:
         """Start `mongod`; the key file turns authentication on."""
         arguments: list[str | Path] = [self._program, "--bind_ip", "127.0.0.1", "--nounixsocket", "--quiet"]
         arguments += ["--port", str(self._state.port(self.name)), "--dbpath", self._directory / "data"]
-        arguments += ["--replSet", REPLICA_SET, "--keyFile", self._key_file, "--wiredTigerCacheSizeGB", "0.25"]
+        arguments += ["--replSet", REPLICA_SET, "--keyFile", self.key_file, "--wiredTigerCacheSizeGB", "0.25"]
         arguments += ["--oplogSize", "990", "--oplogMinRetentionHours", str(OPLOG_HOURS)]
         # Journal files are preallocated, two at every start, and have 100 MB each by default.
         arguments += ["--wiredTigerEngineConfigString", "log=(file_max=16MB)"]
@@ -78,15 +88,16 @@ class Mongo:
         log = self._state.directory / "logs" / f"{self.name}.log"
         return [Command(self.name, arguments, log, bare_environment(self._state.directory), self._directory)]
 
+    def is_listening(self) -> bool:
+        """Check the port. The driver would wait half a second after a refused connection."""
+        with socket.socket() as probe:
+            return probe.connect_ex(("127.0.0.1", self._state.port(self.name))) == 0
+
     def is_ready(self) -> bool:
-        """Check that the server is the primary and accepts the password; a new one is initiated and gets its user."""
-        with socket.socket() as probe:  # the driver would wait half a second before it tries again
-            if probe.connect_ex(("127.0.0.1", self._state.port(self.name))) != 0:
-                return False
-        with contextlib.suppress(PyMongoError), self._connect_as_member() as client:
-            if self._become_primary(client):
-                self._create_user(client)
-                return self._working_url() is not None
+        """Check that the server serves, after bringing it one step closer to that."""
+        if self.is_listening():
+            with contextlib.suppress(PyMongoError), self.connect_as_member() as client:
+                return self._advance(client, client.admin.command("hello"))
         return False
 
     def adopt(self, tell_clients: Callable[[], None]) -> None:
@@ -105,25 +116,34 @@ class Mongo:
     def settle(self) -> None:
         """Nothing: databases and collections come into being when written to."""
 
-    def _connect_as_member(self) -> MongoClient[dict[str, Any]]:
+    def connect_as_member(self) -> Client:
         """Log in as replica set members do, with the key file: that works before there is a user."""
-        key = self._key_file.read_text()
-        return _connect(f"mongodb://__system:{key}@{self._host}/?authSource=local&authMechanism=SCRAM-SHA-256")
+        key = self.key_file.read_text()
+        return _connect(f"mongodb://__system:{key}@{self.host}/?authSource=local&authMechanism=SCRAM-SHA-256")
 
-    def _become_primary(self, client: MongoClient[dict[str, Any]]) -> bool:
-        """Return whether the server is the primary; configure the set if it is new or the port has changed."""
-        hello = client.admin.command("hello")
-        if "setName" in hello:
-            return bool(hello["isWritablePrimary"])
-        wanted = {"_id": REPLICA_SET, "members": [{"_id": 0, "host": self._host}]}
-        known = client.local["system.replset"].find_one()
-        if known is None:
-            client.admin.command("replSetInitiate", wanted)
-        elif known["members"][0]["host"] != self._host:
-            client.admin.command("replSetReconfig", known | wanted, force=True)
+    def _advance(self, client: Client, hello: dict[str, Any]) -> bool:
+        """Configure the set, get elected, create the user: whichever is next. Return whether all is done."""
+        if hello["isWritablePrimary"]:
+            self._create_user(client)
+            return self._working_url() is not None
+        if hello.get("secondary") and hello.get("passives"):
+            return not _step_up(client)  # a fenced server is up, like a read-only PostgreSQL
+        if is_outside_set(client):
+            self._configure_alone(client)
         return False
 
-    def _create_user(self, client: MongoClient[dict[str, Any]]) -> None:
+    def _configure_alone(self, client: Client) -> None:
+        """Make the server the only member: it is new, or its port has changed, or the link to another region is down.
+
+        The other region's member is added again when that region starts.
+        """
+        known = read_config(client)
+        if known is None:
+            client.admin.command("replSetInitiate", {"_id": REPLICA_SET, "members": [{"_id": 0, "host": self.host}]})
+        else:
+            client.admin.command("replSetReconfig", known | {"members": [voter_at(known, self.host)]}, force=True)
+
+    def _create_user(self, client: Client) -> None:
         marker = self._directory / "has-user"
         if not marker.exists():
             # The user exists already if an earlier start was killed before it wrote the marker.
@@ -132,7 +152,37 @@ class Mongo:
             marker.touch()
 
 
-def _connect(url: str) -> MongoClient[dict[str, Any]]:
+def read_config(client: Client) -> dict[str, Any] | None:
+    """Read the replica set configuration that a server has stored; None if it is new."""
+    return client.local["system.replset"].find_one()
+
+
+def voter_at(config: dict[str, Any], host: str) -> dict[str, Any]:
+    """Return the one voting member of a configuration, moved to another address."""
+    return {**next(member for member in config["members"] if member["votes"]), "host": host}
+
+
+def is_outside_set(client: Client) -> bool:
+    """Check whether a server has no configuration or is not in it, as opposed to still loading it."""
+    try:
+        client.admin.command("replSetGetStatus")
+    except OperationFailure as exc:
+        return exc.code == _INVALID_CONFIG or (exc.code == _NOT_INITIATED and read_config(client) is None)
+    return False
+
+
+def _step_up(client: Client) -> bool:
+    """Call an election now instead of after the election timeout; False if the server may not be elected."""
+    try:
+        client.admin.command("replSetStepUp")
+    except OperationFailure as exc:
+        if exc.code != _ELECTION_FAILED:
+            raise
+        return False
+    return True
+
+
+def _connect(url: str) -> Client:
     return MongoClient(url, directConnection=True, serverSelectionTimeoutMS=300, connectTimeoutMS=1000)
 
 

@@ -5,8 +5,6 @@ A drill that passes on one of them lies. Every defect says what the drill has to
 
 from __future__ import annotations
 
-import os
-import signal
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
@@ -92,16 +90,14 @@ def standby_stopped(world: World) -> Iterator[None]:
 
 
 @contextmanager
-def follower_hangs(world: World) -> Iterator[None]:
-    pids = world.west.pids("follower")
-    with guarded(world):
-        for pid in pids:
-            os.kill(pid, signal.SIGSTOP)
+def secondary_locked(world: World) -> Iterator[None]:
+    """It answers, is a secondary, and applies nothing."""
+    with guarded(world), world.west.mongo.connect_as_member() as client:
+        client.admin.command("fsync", lock=True)
         try:
             yield
         finally:
-            for pid in pids:
-                os.kill(pid, signal.SIGCONT)
+            client.admin.command("fsyncUnlock")
 
 
 @contextmanager
@@ -189,7 +185,7 @@ DEFECTS = (
     Defect("nobody guards", nobody_guards, "no_guard", EAST),
     Defect("a lease that nobody renews", lease_not_renewed, "guard_silent", EAST),
     Defect("a standby that silently stopped", standby_stopped, "copy_stands_still", f"{WEST}, postgresql/main"),
-    Defect("an oplog follower that hangs", follower_hangs, "copy_stands_still", f"{WEST}, mongodb/main"),
+    Defect("a MongoDB secondary left locked", secondary_locked, "copy_stands_still", f"{WEST}, mongodb/main"),
     Defect("a Redis copy that does not follow", redis_copy_refused, "copy_stands_still", f"{WEST}, redis/main"),
     Defect("a missing object", object_missing, "object_missing", f"{WEST}, lake"),
     Defect("a flipped object", object_flipped, "object_differs", f"{WEST}, lake"),

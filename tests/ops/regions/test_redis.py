@@ -18,7 +18,7 @@ from tiering.stores.servers.redis_region import STAY, RegionRedis
 @pytest.fixture
 def regions(stack_directory):
     with Stack(stack_directory / "redis-regions", {"redis"}) as east:
-        west = RegionStack(east, "west", [])
+        west = RegionStack(east, "west")
         west.up()
         yield east, west
         for stack in (east, west):

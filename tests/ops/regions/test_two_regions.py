@@ -11,7 +11,7 @@ from datetime import UTC, datetime, timedelta
 import pytest
 from psycopg2 import errors as pg_errors
 from pymongo import MongoClient
-from pymongo.errors import DuplicateKeyError
+from pymongo.errors import DuplicateKeyError, NotPrimaryError
 from redis import RedisCluster
 from redis.backoff import NoBackoff
 from redis.exceptions import TimeoutError as RedisTimeout
@@ -80,7 +80,7 @@ def test_a_cut_line_is_told_and_nothing_is_missing_afterwards(world: World) -> N
             users = client["trading"]["users"]
             users.insert_one({"_id": 1, "name": "one"})
             users.delete_one({"_id": 1})
-            users.insert_one({"_id": 2, "name": "one"})  # in one piece of the log both have the name
+            users.insert_one({"_id": 2, "name": "one"})
 
         def told() -> bool:
             problems = "\n".join(world.look().problems)
@@ -165,7 +165,7 @@ def test_a_lost_region_is_replaced_though_the_failover_is_killed_after_every_ste
         cursor.execute("INSERT INTO public.orders VALUES (2)")
         cursor.execute("SELECT n FROM public.orders ORDER BY n")
         assert cursor.fetchall() == [(1,), (2,)]
-    refused = pytest.raises(DuplicateKeyError)  # its unique index came with the promotion
+    refused = pytest.raises(DuplicateKeyError)
     with MongoClient[dict[str, object]](world.west.mongo.url("admin")) as client, refused:
         client["trading"]["users"].insert_one({"_id": 3, "name": "one"})
     tenure = one.lease.look()
@@ -209,7 +209,7 @@ def test_the_lost_region_comes_back_as_a_copy_and_takes_over_again_without_loss(
 
 
 def test_a_guard_fences_the_region_whose_lease_was_ended(world: World) -> None:
-    """The command, as a service runs it: what an application writes to PostgreSQL is refused, and to Redis waits."""
+    """The command, as a service runs it: writes to PostgreSQL and MongoDB are refused, and those to Redis wait."""
     log = world.env.with_name("guard.log")
     with log.open("w") as told:
         guard = subprocess.Popen(command_of("tiering.cli", "guard"), cwd=world.env.parent, stderr=told)
@@ -226,6 +226,8 @@ def test_a_guard_fences_the_region_whose_lease_was_ended(world: World) -> None:
             cursor.execute("SELECT count(*) FROM tiering.heartbeat")
             with pytest.raises(pg_errors.ReadOnlySqlTransaction):
                 cursor.execute("DELETE FROM tiering.heartbeat")
+        with MongoClient[dict[str, object]](world.east.mongo.url("admin")) as client, pytest.raises(NotPrimaryError):
+            client["trading"]["users"].insert_one({"name": "fenced"})
         assert cache.get("order:0") is None
         with pytest.raises(RedisTimeout):
             cache.set("order:0", 0)

@@ -36,15 +36,15 @@ class Line:
         words = json.loads(self._file.read_text()) if self._file.exists() else {"delay_ms": 0, "is_cut": False}
         if self._targets:
             words["ports"] = [[self.port(service), target()] for service, target in self._targets.items()]
+            words["mongo_ports"] = [self.port("mongo")] if "mongo" in self._targets else []
         words |= {} if delay_ms is None else {"delay_ms": delay_ms}
         words |= {} if is_cut is None else {"is_cut": is_cut}
         write_private(self._file, json.dumps(words) + "\n")
 
-    def redirect(self, left: int, taken: int) -> None:
-        """Lead to where a server has moved."""
-        words = json.loads(self._file.read_text())
-        words["ports"] = [[port, taken if target == left else target] for port, target in words["ports"]]
-        write_private(self._file, json.dumps(words) + "\n")
+    @property
+    def is_cut(self) -> bool:
+        """Return whether the link is cut."""
+        return bool(json.loads(self._file.read_text())["is_cut"])
 
     def prepare(self) -> None:
         """Write down where it leads today."""

@@ -2,6 +2,10 @@
 
 The file says which ports lead where, how long a byte takes, and whether the line is cut: then it neither passes
 anything on nor hangs up, as a broken cable does. It is read again whenever it changes.
+
+A MongoDB primary is known to its replica set by a port of the link. On such a port only connections of other members
+are delayed and cut. The primary also connects to it, to find itself in the configuration, and so do drivers that
+discover the set: neither crosses from one region to the other.
 """
 
 from __future__ import annotations
@@ -14,6 +18,8 @@ import time
 from typing import Any
 
 LOOK_SECONDS = 0.05
+MEMBER_HANDSHAKE = b"internalClient"
+"""A field of the first message that one replica set member sends to another."""
 
 
 class Relay:
@@ -25,6 +31,7 @@ class Relay:
         self._whole = asyncio.Event()
         self._servers: dict[int, Any] = {}
         self._targets: dict[int, int] = {}
+        self._mongo_ports: list[int] = []
 
     async def run(self) -> None:
         """Listen, and follow the file."""
@@ -38,6 +45,7 @@ class Relay:
     async def _obey(self, words: dict[str, Any]) -> None:
         self._delay_seconds = words["delay_ms"] / 1000
         (self._whole.clear if words["is_cut"] else self._whole.set)()
+        self._mongo_ports = words.get("mongo_ports", [])
         for port, target in words["ports"]:
             self._targets[port] = target
             if port not in self._servers:
@@ -46,24 +54,30 @@ class Relay:
                 )
 
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, port: int) -> None:
-        await self._whole.wait()
         try:
+            first = await _read_mongo_message(reader) if port in self._mongo_ports else b""
+            is_remote = not first or MEMBER_HANDSHAKE in first
+            if is_remote:
+                await self._whole.wait()
             back, forth = await asyncio.open_connection("127.0.0.1", self._targets[port])
-        except OSError:
+        except (OSError, EOFError):
             writer.close()
             return
-        await asyncio.gather(self._pass(reader, forth), self._pass(back, writer), return_exceptions=True)
+        forth.write(first)
+        directions = self._pass(reader, forth, is_remote), self._pass(back, writer, is_remote)
+        await asyncio.gather(*directions, return_exceptions=True)
 
-    async def _pass(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    async def _pass(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, is_remote: bool) -> None:
         """Deliver each piece when it is due, in order; an end is delivered as well."""
         under_way: asyncio.Queue[tuple[float, bytes]] = asyncio.Queue(64)
 
         async def deliver() -> None:
             while True:
                 due, data = await under_way.get()
-                if (pause := due - time.monotonic()) > 0:
-                    await asyncio.sleep(pause)
-                await self._whole.wait()
+                if is_remote:
+                    if (pause := due - time.monotonic()) > 0:
+                        await asyncio.sleep(pause)
+                    await self._whole.wait()
                 if not data:
                     writer.close()
                     return
@@ -78,6 +92,12 @@ class Relay:
             pass  # the other side is gone: that is its end
         await under_way.put((time.monotonic() + self._delay_seconds, b""))
         await delivery
+
+
+async def _read_mongo_message(reader: asyncio.StreamReader) -> bytes:
+    """Read one message of MongoDB's wire protocol, which begins with its length; of a long one, the first 64 KiB."""
+    length = await reader.readexactly(4)
+    return length + await reader.readexactly(min(max(int.from_bytes(length, "little") - 4, 0), 1 << 16))
 
 
 if __name__ == "__main__":

@@ -3,23 +3,26 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from pathlib import Path
 
 from typing_extensions import override
 
 from tiering.embedded.errors import StackError
+from tiering.embedded.mongo import Mongo
 from tiering.embedded.redis_cluster import RedisCluster
-from tiering.embedded.regions.follower import Follower
 from tiering.embedded.regions.line import Line
+from tiering.embedded.regions.mongo import MongoMember
 from tiering.embedded.regions.redis import RedisCopies
 from tiering.embedded.service import Service
 from tiering.embedded.stack import REGIONS, Report, Stack, _say_nothing
 from tiering.embedded.standby import Standby
 
 WITNESS_BUCKET = "tiering-witness"
-FOLLOWING = ("follower", "line")
-"""Services that only a region has which follows another one."""
+OPLOG_FOLLOWER = "follower"
+"""A process with which earlier releases copied MongoDB. It may still be running after an upgrade."""
+FOLLOWING = (OPLOG_FOLLOWER, "line")
+"""Processes that run only in a region that replicates another one."""
 
 
 class RegionStack(Stack):
@@ -28,19 +31,11 @@ class RegionStack(Stack):
     Args:
         home: the stack that takes writes; it is up when this one comes up for the first time.
         name: of the region.
-        follow: the command that lets the MongoDB here follow the one there; it gets both addresses by its environment.
         report: as of `Stack`.
         directory: of a stack that took writes before `home` did; else one below that of `home`.
     """
 
-    def __init__(
-        self,
-        home: Stack,
-        name: str,
-        follow: Sequence[str],
-        report: Report = _say_nothing,
-        directory: Path | None = None,
-    ) -> None:
+    def __init__(self, home: Stack, name: str, report: Report = _say_nothing, directory: Path | None = None) -> None:
         place = directory or home.directory / REGIONS / name
         super().__init__(place, report=lambda service, news: report(f"{name} {service}", news))
         self.name, self._home = name, home
@@ -59,9 +54,9 @@ class RegionStack(Stack):
             self.redis = RedisCopies(self.state, home.redis, home.state)
         else:  # its nodes are members already, and follow whoever took over from them
             self.redis = RedisCluster(self.state, is_passive=True)
-        self.follower = Follower(self.state, follow, self.mongo, self.line)
-        every: tuple[Service, ...] = (self.line, self.postgres, self.redis, self.mongo, self.s3, self.follower)
-        wanted = {"line", *home._services, *(["follower"] if "mongo" in home._services else [])}
+        self.mongo = MongoMember(self.state, home.mongo, self.line)
+        every: tuple[Service, ...] = (self.line, self.postgres, self.redis, self.mongo, self.s3)
+        wanted = {"line", *home._services}
         self._services = {service.name: service for service in every if service.name in wanted}
 
     def lead(self) -> None:
@@ -70,6 +65,9 @@ class RegionStack(Stack):
             self.stop(service)
         self._services = {name: one for name, one in self._services.items() if name not in FOLLOWING}
         self.redis.is_passive = False
+        self.mongo = Mongo(self.state)
+        if "mongo" in self._services:
+            self._services["mongo"] = self.mongo
 
     def put_aside(self, epoch: int) -> None:
         """Keep what this region had as the primary in directories of their own: at the next `up` it is copied anew.
@@ -87,9 +85,13 @@ class RegionStack(Stack):
 
     @override
     def up(self, tell_clients: Callable[[], None] = lambda: None) -> None:
-        """Start the line first: what follows needs it."""
+        """Start the link, then the replicas. A MongoDB that cannot replicate the primary's is synced anew."""
+        member = self._services.get("mongo")
         try:
             with self.state.locked():
+                self.stop(OPLOG_FOLLOWER)
+                if isinstance(member, MongoMember) and member.is_foreign():
+                    self._resync(member, "is not a member of the primary's replica set")
                 if "line" in self._services:
                     self._start(self.line)
         except BaseException:
@@ -97,6 +99,15 @@ class RegionStack(Stack):
                 self.undo()
             raise
         super().up(tell_clients)
+        if isinstance(member, MongoMember) and member.is_stale():
+            with self.state.locked():
+                self._resync(member, "is too far behind the primary's oplog")
+            super().up(tell_clients)
+
+    def _resync(self, member: MongoMember, reason: str) -> None:
+        self.stop(member.name)
+        kept = member.move_aside()
+        self._report(member.name, f"{reason}: starting an initial sync; the old data is kept in {kept}")
 
 
 class WitnessStack(Stack):

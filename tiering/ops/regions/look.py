@@ -13,7 +13,6 @@ from datetime import datetime
 
 from tiering import errors
 from tiering.model.regions import Picture, RegionPolicy, Role
-from tiering.ops.regions import mongo
 from tiering.plan.regions.picture import Seen, judge_regions
 from tiering.stores.mongo.documents import Documents
 from tiering.stores.mongo.server.members import RegionMembers, why_not_elected
@@ -74,11 +73,11 @@ def see_postgres(name: str, database: Postgres, promoter: Promoter | None = None
 
 
 def see_mongo(name: str, members: RegionMembers) -> Seen:
-    """Look at a MongoDB: a member of a replica set, or one that follows by our own means."""
+    """Inspect the members of a MongoDB replica set that are in one region."""
     member = members.foremost()
-    state = mongo.state_of(member.server)
-    role = Role.PRIMARY if member.is_primary and state in ("", mongo.PROMOTED) else Role.COPY
-    problem = "it is being copied" * (state == mongo.COPYING) if member.is_primary else why_not_elected(member)
+    if not (member.is_primary or member.hello.get("secondary")):
+        return Seen(name, Role.COPY, problem="it is not a secondary: in initial sync, recovering or removed")
+    role, problem = (Role.PRIMARY, "") if member.is_primary else (Role.COPY, why_not_elected(member))
     with closing(Documents(member.url, name)) as documents:
         ledger = MongoBeats(name, documents)
         return Seen(name, role, ledger.read(BEATS), ledger.every, None, problem)

@@ -69,11 +69,8 @@ def judge_automatic(policy: RegionPolicy, plan: SwitchPlan, silent_since: dateti
 
 
 def _answers(picture: Picture, region: str) -> bool:
-    """Tell whether a region lives: then its writers can be stopped, and its copies get everything.
-
-    A MongoDB may be silent: a switch that was cut off has left it where only that switch finds it.
-    """
-    roles = {copy.role for copy in _copies(picture, region) if not copy.store.startswith("mongodb")}
+    """Tell whether a region lives: then its writers can be stopped, and its copies get everything."""
+    roles = {copy.role for copy in _copies(picture, region)}
     return bool(roles) and Role.SILENT not in roles
 
 

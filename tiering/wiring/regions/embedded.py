@@ -12,7 +12,6 @@ from tiering.embedded.regions import RegionStack, WitnessStack
 from tiering.embedded.regions.stack import FOLLOWING, WITNESS_BUCKET
 from tiering.embedded.s3 import REGION
 from tiering.embedded.stack import REGIONS, Report
-from tiering.launch import command_of
 from tiering.model.regions import RegionPolicy
 from tiering.ops.regions.lease import RegionLease, Tenure
 from tiering.plan.regions.policy import parse_regions
@@ -43,7 +42,7 @@ def start_embedded_regions(home: Stack, policy: RegionPolicy, env: Path, report:
     else:
         backup.lead()
         backup.up()
-        home = RegionStack(backup, policy.primary, _follow(), report, home.directory)
+        home = RegionStack(backup, policy.primary, report, home.directory)
         home.put_aside(tenure.epoch)
         home.up()
     home.write_env(env)
@@ -58,7 +57,7 @@ def start_embedded_regions(home: Stack, policy: RegionPolicy, env: Path, report:
 
 def open_embedded_region(home: Stack, name: str, report: Report = _say_nothing) -> RegionStack:
     """Open the stack of a region that keeps copies of another one's stores."""
-    return RegionStack(home, name, _follow(), report)
+    return RegionStack(home, name, report)
 
 
 def demand_lead(home: Stack, env: Path, report: Report = _say_nothing) -> None:
@@ -87,7 +86,3 @@ def ask_witness(home: Stack, policy: RegionPolicy, report: Report = _say_nothing
     key, secret = witness.s3.credentials
     bucket = S3Objects(witness.s3.url, WITNESS_BUCKET, SecretStr(key), SecretStr(secret), REGION)
     return RegionLease(PlainRecords(bucket), {}).look()
-
-
-def _follow() -> list[str]:
-    return command_of("tiering.wiring.regions.follow_mongo")

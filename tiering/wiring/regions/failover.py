@@ -13,7 +13,6 @@ from tiering import errors
 from tiering.model.regions import RegionPolicy, Role, Switch, SwitchPlan
 from tiering.ops.recovery.notify import Notice
 from tiering.ops.recovery.notify import tell as tell_people
-from tiering.ops.regions import mongo
 from tiering.ops.regions.failover import Candidate, Failover
 from tiering.ops.regions.lease import LIFE, RegionLease
 from tiering.settings import RegionSettings, Settings
@@ -76,7 +75,7 @@ def open_candidate(
             ledgers.append(PostgresBeats(name, database))
         for source, url in servers_of(region.hot_mongo_url, region.warm_mongo_url, mongo_places).items():
             members = until_end.enter_context(closing(RegionMembers(url, name := f"mongodb/{source}")))
-            steps[name] = partial(mongo.promote, members)
+            steps[name] = members.take_over
             ledgers.append(MongoBeats(name, until_end.enter_context(closing(Documents(url, name)))))
         if region.redis_url is not None:
             steps["redis/main"] = partial(_take_over, region, region.redis_url, is_planned)

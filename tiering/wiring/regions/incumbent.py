@@ -9,29 +9,19 @@ from dataclasses import replace
 from datetime import UTC, datetime
 from functools import partial
 from typing import TypeVar
-from urllib.parse import urlsplit
-
-from pydantic import SecretStr
 
 from tiering import errors
-from tiering.embedded import Stack
-from tiering.embedded.regions.line import Line
-from tiering.embedded.state import State
 from tiering.model.regions import RegionPolicy
 from tiering.ops.regions.failover import Incumbent
 from tiering.ops.regions.mirror import Mirror
-from tiering.plan.recovery.heartbeat import first_beat
 from tiering.plan.spans import subtract
-from tiering.settings import RegionSettings, Settings
-from tiering.stores.mongo.documents import Documents
+from tiering.settings import Settings
 from tiering.stores.mongo.server.connection import places_of as mongo_places
 from tiering.stores.mongo.server.members import RegionMembers
 from tiering.stores.postgres.connection import Postgres
 from tiering.stores.postgres.server.wal import WalServer
 from tiering.stores.postgres.server.wal import places_of as postgres_places
 from tiering.stores.postgres.standby import replayed
-from tiering.stores.redis.use import find_stack
-from tiering.stores.servers.heartbeat import MongoBeats
 from tiering.wiring.regions.look import region_settings
 from tiering.wiring.regions.mirror import read_regions
 from tiering.wiring.regions.operators import elasticache_of, postgres_fence, promoter_of, redis_fence
@@ -68,11 +58,13 @@ def open_incumbent(settings: Settings, policy: RegionPolicy, old: str, to: str) 
         for source, url in servers_of(here.hot_mongo_url, here.warm_mongo_url, mongo_places).items():
             name = f"mongodb/{source}"
             ours, theirs = (until_end.enter_context(closing(RegionMembers(at, name))) for at in (url, copies[source]))
-            if theirs.has_others(theirs.foremost()):
-                hold[name], drain[name] = ours.shut, partial(drain_members, ours, theirs)
-            else:
-                server = _EmbeddedMongo(name, url, copies[source], here, there)
-                hold[name], drain[name] = server.hold, server.drain
+            if not theirs.has_others(theirs.foremost()):
+                hint = (
+                    "In each region's URL name the replica set members of that region, and no others."
+                    " For the embedded stack, run `tiering stack up --regions 2`."
+                )
+                raise errors.HeldError("switch", name, f"its replica set in {to} has no member elsewhere", hint)
+            hold[name], drain[name] = ours.shut, partial(drain_members, ours, theirs)
         mirrors = mirrors_of(settings, old, to)
         drain |= {f"bucket {mirror.pair.name}": mirror.catch_up for mirror in mirrors}
 
@@ -93,38 +85,6 @@ def drain_members(old: RegionMembers, copies: RegionMembers) -> None:
     """Wait until a member over there has all that the fenced ones have."""
     ends = old.foremost().reached
     _wait_level(copies.name, lambda: copies.foremost().reached, lambda at: at >= ends)
-
-
-class _EmbeddedMongo:
-    """A MongoDB that cannot be made read-only: it goes on at a port that no application knows, until it is copied."""
-
-    def __init__(self, name: str, url: SecretStr, copy: SecretStr, here: RegionSettings, there: RegionSettings) -> None:
-        places = [find_stack(region.redis_url) if region.redis_url else None for region in (here, there)]
-        self.name, self._url, self._copy = name, urlsplit(url.get_secret_value()), copy
-        if places[0] is None or places[1] is None:
-            hint = "In the URL of each region name the members of the replica set that stand there, and no others."
-            raise errors.HeldError("switch", name, "applications write to it, and nothing here can stop them", hint)
-        self._stack, self._follower = Stack(places[0], {"mongo"}), State(places[1])
-
-    def hold(self) -> None:
-        """Move the server, once."""
-        state, known = self._stack.state, self._url.port
-        if known is None or state.port("mongo") != known:
-            return
-        self._stack.stop("mongo")
-        state.drop_ports("mongo")
-        self._stack.up()
-        Line(self._follower, {}).redirect(known, state.port("mongo"))
-
-    def drain(self) -> None:
-        """Write a mark behind everything, and wait until it has arrived."""
-        database = self._url.path.strip("/") or "admin"
-        mark = first_beat(f"switch-{time.time_ns()}", datetime.now(UTC).replace(microsecond=0))
-        url = SecretStr(self._stack.mongo.url(database))
-        with closing(Documents(url, self.name)) as old, closing(Documents(self._copy, self.name)) as new:
-            MongoBeats(self.name, old).append([mark])
-            copy = MongoBeats(self.name, new)
-            _wait_level(self.name, lambda: copy.read(NEWEST), lambda beats: mark in beats)
 
 
 def mirrors_of(settings: Settings, old: str, to: str) -> list[Mirror]:

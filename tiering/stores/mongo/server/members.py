@@ -2,8 +2,6 @@
 
 They are the hosts that the region's URL names. Each is asked by itself: left alone, the driver would go to the primary,
 wherever that is.
-
-Does not: know a server that follows by our own means (`ops/regions/mongo.py`).
 """
 
 from __future__ import annotations

@@ -1,0 +1,108 @@
+"""The MongoDB of a second region: a member of the primary region's replica set, with priority 0 and no vote.
+
+Without a vote it does not count towards the majority, so the primary takes writes whatever happens to it or to the
+link. The configuration names the primary by a port of the link, so the oplog is fetched over the link.
+"""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+from bson import Timestamp
+from pymongo.errors import PyMongoError
+from typing_extensions import override
+
+from tiering.embedded.mongo import Client, Mongo, is_outside_set, read_config, voter_at
+from tiering.embedded.regions.line import Line
+from tiering.embedded.state import State
+
+SETTINGS = {
+    # An initial sync begins after two heartbeats, and a lifted fence ends with the election timeout.
+    "heartbeatIntervalMillis": 500,
+    "electionTimeoutMillis": 2000,
+    # A new primary would wait for the other member's heartbeat, which a cut link does not deliver.
+    "catchUpTimeoutMillis": 0,
+}
+_NOTHING = Timestamp(0, 0)
+"""The optime of a member whose initial sync has not ended."""
+
+
+class MongoMember(Mongo):
+    """A secondary that is filled by initial sync. Once promoted, it behaves as `Mongo`.
+
+    Args:
+        state: of its own region.
+        primary: the server whose replica set it joins.
+        line: the link to that server.
+    """
+
+    def __init__(self, state: State, primary: Mongo, line: Line) -> None:
+        super().__init__(state)
+        self._primary, self._line = primary, line
+
+    def is_foreign(self) -> bool:
+        """Check whether the directory holds data of another replica set: members of one set share their key."""
+        if not (self._directory / "data").exists():
+            return False
+        return not self.key_file.exists() or self.key_file.read_text() != self._primary.key_file.read_text()
+
+    def is_stale(self) -> bool:
+        """Check whether the primary's oplog begins after the newest entry here, so that this one cannot catch up."""
+        if self._primary.is_listening():
+            with suppress(PyMongoError), self.connect_as_member() as here, self._primary.connect_as_member() as there:
+                hello = here.admin.command("hello")
+                oldest = there.local["oplog.rs"].find_one({}, {"ts": 1}, sort=[("$natural", 1)])
+                if oldest and hello.get("passive") and "lastWrite" in hello:
+                    return bool(_NOTHING < hello["lastWrite"]["opTime"]["ts"] < oldest["ts"])
+        return False
+
+    def move_aside(self) -> Path:
+        """Rename the directory of the stopped server, and return its new path. The next start is an initial sync."""
+        paths = (self._directory.with_name(f"{self.name}.before-sync-{number}") for number in itertools.count(1))
+        return self._directory.rename(next(path for path in paths if not path.exists()))
+
+    @override
+    def adopt(self, tell_clients: Callable[[], None]) -> None:
+        """Do nothing on a secondary: the password is replicated."""
+        with self.connect_as_member() as client:
+            if client.admin.command("hello")["isWritablePrimary"]:
+                super().adopt(tell_clients)
+
+    @override
+    def _choose_key(self) -> str:
+        return self._primary.key_file.read_text()
+
+    @override
+    def _advance(self, client: Client, hello: dict[str, Any]) -> bool:
+        """Join the set; return whether this is a secondary with the current configuration, if that can reach it."""
+        if "setName" in hello and not hello.get("passive"):
+            return super()._advance(client, hello)
+        if not self._primary.is_listening():
+            return bool(hello.get("secondary"))
+        if "setName" not in hello and not is_outside_set(client):
+            return False  # it is loading its configuration, and may turn out to have been promoted
+        is_current = self._join() == hello.get("setVersion") or self._line.is_cut
+        return is_current and (bool(hello.get("secondary")) or self.is_stale())
+
+    def _join(self) -> int | None:
+        """Put both members' addresses into the primary's configuration; return its version if they were there."""
+        with self._primary.connect_as_member() as client:
+            config = read_config(client)
+            if config is None:
+                return None
+            primary = voter_at(config, f"127.0.0.1:{self._line.port('mongo')}")
+            members = [primary, {"_id": 1 - primary["_id"], "host": self.host, "votes": 0, "priority": 0}]
+            if _addresses(members) == _addresses(config["members"]):
+                return int(config["version"])
+            # Forced, because the primary may be fenced. The one voter stays the same, so no write is at risk.
+            wanted = config | {"members": members, "settings": config["settings"] | SETTINGS}
+            client.admin.command("replSetReconfig", wanted, force=True)
+        return None
+
+
+def _addresses(members: list[dict[str, Any]]) -> dict[int, str]:
+    return {member["_id"]: member["host"] for member in members}
