@@ -8,6 +8,7 @@ import resource
 import shutil
 import signal
 import subprocess
+import sys
 import threading
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -17,7 +18,7 @@ from typing import Any
 import psutil
 
 from tiering.embedded.errors import StackError, read_log_tail
-from tiering.embedded.progress import Progress
+from tiering.embedded.progress import Progress, list_family, read_stat
 
 NOBODY = 65534
 
@@ -30,7 +31,7 @@ _limiting = threading.Lock()
 
 @dataclass(frozen=True)
 class Process:
-    """A process for good: `started` is the machine's boot and the clock tick at which the pid began."""
+    """The identity of a process: `started` (see `read_start`) tells it from a later one with the same pid."""
 
     pid: int
     started: str
@@ -38,7 +39,7 @@ class Process:
 
 @dataclass(frozen=True)
 class Command:
-    """What to run and how: arguments never carry a secret, since everybody can read them under /proc."""
+    """What to run and how: arguments never carry a secret, since everybody can read them with ps."""
 
     name: str
     arguments: Sequence[str | Path]
@@ -58,7 +59,9 @@ def inherited_environment() -> dict[str, str]:
 
 def bare_environment(home: Path) -> dict[str, str]:
     """Build a server's environment from nothing, so that no PGHOST or AWS_PROFILE of the user reaches it."""
-    return {"PATH": os.defpath, "HOME": str(home), "LC_ALL": "C.UTF-8", "TZ": "UTC"}
+    # PostgreSQL on macOS needs a valid locale to start, and C.UTF-8 exists there only since version 15.
+    locale = "en_US.UTF-8" if sys.platform == "darwin" else "C.UTF-8"
+    return {"PATH": os.defpath, "HOME": str(home), "LC_ALL": locale, "TZ": "UTC"}
 
 
 def spawn(command: Command) -> Process:
@@ -117,19 +120,40 @@ def run_tool(command: Command) -> str:
 
 
 def read_start(pid: int) -> str | None:
-    """Read when a pid began, or None when there is no such live process (a zombie is not alive)."""
+    """Return a token for the start of a pid, or None if there is no such live process (a zombie is not alive).
+
+    The token is stored in stack.json. It does not change when the system clock is set.
+    """
     child = _children.get(pid)
     if child is not None and child.poll() is not None:
         del _children[pid]
         return None
+    started, is_zombie = _inspect_linux(pid) if sys.platform == "linux" else inspect_portably(pid)
+    # A killed process is a zombie while its other threads still close its sockets; of a child, poll() knows the end.
+    return None if is_zombie and child is None else started
+
+
+def _inspect_linux(pid: int) -> tuple[str | None, bool]:
+    """Return "boot id/start tick", and whether the process is a zombie.
+
+    Not through psutil: its start time moves with the system clock, and it has no boot id.
+    """
+    if not (fields := read_stat(str(pid))):
+        return None, False
+    boot = Path("/proc/sys/kernel/random/boot_id").read_text().strip()
+    return f"{boot}/{fields[19]}", fields[0] in "ZX"
+
+
+def inspect_portably(pid: int) -> tuple[str | None, bool]:
+    """Return psutil's identity of a process, and whether it is a zombie.
+
+    The hash covers the pid and the start time as the kernel recorded it; create_time() is adjusted to clock changes.
+    """
     try:
-        fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
-        boot = Path("/proc/sys/kernel/random/boot_id").read_text().strip()
-    except (FileNotFoundError, ProcessLookupError):
-        return None
-    state, ticks = fields[0], fields[19]
-    # A killed process shows Z while its other threads still close its sockets; of a child, poll() knows the end.
-    return None if state in "ZX" and child is None else f"{boot}/{ticks}"
+        process = psutil.Process(pid)
+        return f"{hash(process):x}", process.status() == psutil.STATUS_ZOMBIE
+    except psutil.Error:
+        return None, False
 
 
 def is_running(process: Process | None) -> bool:
@@ -173,25 +197,19 @@ def stop(process: Process, how: signal.Signals, grace_seconds: float) -> None:
 
 def is_listening(process: Process, port: int) -> bool:
     """Tell whether it is this process, or a child of it, that listens on a TCP port, and not a stranger."""
-    listening = "0A"
-    rows = [line.split() for line in Path("/proc/net/tcp").read_text().splitlines()[1:]]
-    sockets = {f"socket:[{row[9]}]" for row in rows if row[3] == listening and row[1].endswith(f":{port:04X}")}
-    for pid in (process.pid, *(child.pid for child in find_descendants(process.pid))):
-        with contextlib.suppress(OSError):
-            for link in Path(f"/proc/{pid}/fd").iterdir():
-                with contextlib.suppress(OSError):
-                    if os.readlink(link) in sockets:
-                        return True
+    for member in list_family(process.pid):
+        with contextlib.suppress(psutil.Error):
+            sockets = member.net_connections("tcp4")
+            if any(one.status == psutil.CONN_LISTEN and one.laddr.port == port for one in sockets):
+                return True
     return False
 
 
 def find_server(data: Path) -> Process | None:
     """Find the PostgreSQL server of a directory by its arguments."""
-    words = b"\0-D\0" + os.fsencode(data) + b"\0"
-    for entry in Path("/proc").glob("[0-9]*/cmdline"):
-        with contextlib.suppress(OSError):
-            pid = int(entry.parent.name)
-            if entry.read_bytes().endswith(words) and (started := read_start(pid)) is not None:
+    for pid in psutil.pids():
+        with contextlib.suppress(psutil.Error):
+            if psutil.Process(pid).cmdline()[-2:] == ["-D", str(data)] and (started := read_start(pid)) is not None:
                 return Process(pid, started)
     return None
 
@@ -214,18 +232,8 @@ def may_serve(pid: int, data: Path) -> bool:
 
 def find_descendants(pid: int) -> list[Process]:
     """Find children, their children and so on: what SIGKILL of the parent alone would leave behind."""
-    children: dict[int, list[int]] = {}
-    for entry in Path("/proc").glob("[0-9]*/stat"):
-        with contextlib.suppress(FileNotFoundError, ProcessLookupError):
-            parent = int(entry.read_text().rpartition(")")[2].split()[1])
-            children.setdefault(parent, []).append(int(entry.parent.name))
-    found, todo = [], [pid]
-    while todo:
-        for child in children.get(todo.pop(), []):
-            todo.append(child)
-            if (started := read_start(child)) is not None:
-                found.append(Process(child, started))
-    return found
+    descendants = [child.pid for child in list_family(pid)[1:]]
+    return [Process(child, started) for child in descendants if (started := read_start(child)) is not None]
 
 
 def _drop_root(command: Command) -> tuple[list[str | Path], dict[str, Any]]:

@@ -12,20 +12,19 @@ import threading
 import time
 from collections.abc import Callable, Iterable
 from contextlib import suppress
-from pathlib import Path
+
+import psutil
 
 IDLE_SECONDS_MAX = 60.0
 WORK_SECONDS_MAX = 600.0
 LOOK_SECONDS = 1.0
-"""Looking at /proc costs milliseconds: not at every turn of a loop."""
+"""Inspecting processes costs milliseconds: not at every turn of a loop."""
 
 PAUSE_SECONDS, PAUSE_SECONDS_MAX, PAUSE_GROWTH = 0.03, 0.5, 1.05
 """Asking makes who is asked work as well: it becomes rarer, or a server that hangs would look busy."""
 
 WORK_WEIGHT = 2.0
 """A second of work makes up for so many idle ones: servers that only tick use less than a third of a processor."""
-
-TICKS_PER_SECOND = os.sysconf("SC_CLK_TCK")
 
 
 def _no_signs() -> None:
@@ -87,44 +86,50 @@ class Progress:
 
 
 def measure_work(pids: Iterable[int]) -> tuple[float, bool]:
-    """Measure the processor seconds that processes and their descendants have used, but for the thread that asks.
+    """Measure the CPU seconds that processes and their descendants have used, except the calling thread's.
 
     Returns:
-        The seconds, ended children included; and whether one of the threads runs now, or would if it had a processor
-        or its disk had answered: on a crowded machine work that hardly gets on is still work.
+        The seconds, and whether a thread is runnable or waits for its disk: on an overloaded machine, slow work is
+        still work. Only Linux reports thread states and the CPU seconds of children that have ended.
     """
-    everybody: dict[int, list[str]] = {}
-    children: dict[int, list[int]] = {}
-    for entry in Path("/proc").glob("[0-9]*"):
-        if fields := _read_stat(entry):
-            everybody[int(entry.name)] = fields
-            children.setdefault(int(fields[1]), []).append(int(entry.name))
-    ticks, is_busy, todo, seen = 0, False, list(pids), set[int]()
-    me = (os.getpid(), threading.get_native_id())
-    while todo:
-        pid = todo.pop()
-        if pid in seen or pid not in everybody:
-            continue
-        seen.add(pid)
-        todo += children.get(pid, [])
-        ticks += sum(map(int, everybody[pid][11:15]))
-        for thread in _list_threads(pid):
-            fields = _read_stat(thread)
-            if (pid, int(thread.name)) == me:
-                ticks -= sum(map(int, fields[11:13]))
-            elif fields and fields[0] in "RD":
-                is_busy = True
-    return ticks / TICKS_PER_SECOND, is_busy
+    family: dict[int, psutil.Process] = {}
+    for pid in pids:
+        if pid not in family:
+            family |= {process.pid: process for process in list_family(pid)}
+    seconds = -time.thread_time() if os.getpid() in family else 0.0
+    for process in family.values():
+        with suppress(psutil.Error):
+            used = process.cpu_times()
+            seconds += used.user + used.system + used.children_user + used.children_system
+    return max(0.0, seconds), any(map(_is_busy, family))
 
 
-def _list_threads(pid: int) -> list[Path]:
-    with suppress(OSError):
-        return list(Path(f"/proc/{pid}/task").iterdir())
+def list_family(pid: int) -> list[psutil.Process]:
+    """List a process and its descendants, parents before their children; empty if there is no such process."""
+    try:
+        root = psutil.Process(pid)
+        return [root, *root.children(recursive=True)]
+    except psutil.NoSuchProcess:
+        return []
+    except psutil.AccessDenied:
+        # children() gives up at the first process that it may not inspect, as with /proc mounted hidepid=1.
+        visible = list(psutil.process_iter(["ppid"]))
+        family = [process for process in visible if process.pid == pid]
+        for parent in family:
+            family += [child for child in visible if child.info["ppid"] == parent.pid and child not in family]
+        return family
+
+
+def read_stat(entry: str) -> list[str]:
+    """Read the fields of Linux's /proc/ENTRY/stat from the state on; empty if it is gone or may not be read."""
+    with suppress(OSError), open(f"/proc/{entry}/stat", "rb", buffering=0) as file:
+        return file.read().rpartition(b")")[2].decode().split()
     return []
 
 
-def _read_stat(entry: Path) -> list[str]:
-    """Read a process's or a thread's state and counts, from its state on; nothing when it has ended."""
+def _is_busy(pid: int) -> bool:
+    """Return whether a thread other than the caller is runnable or in disk wait. psutil has no thread states."""
     with suppress(OSError):
-        return (entry / "stat").read_text().rpartition(")")[2].split()
-    return []
+        threads = set(os.listdir(f"/proc/{pid}/task")) - {str(threading.get_native_id())}
+        return any(read_stat(f"{pid}/task/{thread}")[:1] in (["R"], ["D"]) for thread in threads)
+    return False

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import signal
 import time
 from collections.abc import Callable, Iterator
@@ -15,7 +16,7 @@ from deployments import bringup
 from tests.bench.rows import Row, at_most
 from tests.wait import wait_until
 from tiering.embedded.processes import find_descendants, stop
-from tiering.embedded.progress import TICKS_PER_SECOND, measure_work
+from tiering.embedded.progress import measure_work
 
 if TYPE_CHECKING:
     from tests.bench.flow.runs import Api
@@ -73,7 +74,7 @@ def _ended_seconds(ours: list[int]) -> float:
         with suppress(OSError):
             fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
             ticks += int(fields[13]) + int(fields[14])
-    return ticks / TICKS_PER_SECOND
+    return ticks / os.sysconf("SC_CLK_TCK")
 
 
 def _proportional_mb(pid: int) -> float:

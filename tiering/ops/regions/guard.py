@@ -16,6 +16,7 @@ import math
 import os
 import select
 import struct
+import sys
 import threading
 import time
 from collections.abc import Callable, Sequence
@@ -76,7 +77,9 @@ class Ground:
 
 def seconds_up() -> float:
     """Return the machine's age, which goes on while it sleeps."""
-    return time.clock_gettime(time.CLOCK_BOOTTIME)
+    if sys.platform == "linux":
+        return time.clock_gettime(time.CLOCK_BOOTTIME)
+    return time.clock_gettime(time.CLOCK_MONOTONIC_RAW)  # on macOS this one counts sleep; time.monotonic() does not
 
 
 class Guard:
