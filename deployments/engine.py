@@ -5,7 +5,8 @@ With arguments it runs Prefect's command with them instead: the worker itself, w
 A flow run spends three quarters of its processor time on imports. So the run goes to the resident process
 (`deployments/preloaded.py`), which has imported everything and forks; this one hands over its environment, directory
 and streams, passes signals on, and ends as the run ends. Where no resident process answers, the run starts here, as
-`python -m prefect.engine` would, and a line on stderr says so once.
+`python -m prefect.engine` would, and a line on stderr says so once. Without the fork server (`has_fork_server`) every
+run starts here.
 
 Imports the standard library only, and little of it: it is started for every run.
 """
@@ -15,10 +16,12 @@ from __future__ import annotations
 import contextlib
 import json
 import os
+import runpy
 import select
 import signal
 import socket
 import sys
+import time
 from typing import NoReturn
 
 from tiering.launch import command_of
@@ -27,6 +30,7 @@ SOCKET = "engine.sock"
 HELLO = b"\x01"
 """The resident process takes the run. Anything else, an end included, means that the run has to start here."""
 SILENCE_SECONDS_MAX = 60.0
+PARENT_POLL_SECONDS = 0.2
 SLOW = (
     "No resident process answers, so every flow run imports everything anew, for seconds of processor time. "
     "`make up` starts one."
@@ -36,14 +40,34 @@ SLOW = (
 def main() -> None:
     """Hand the run over, or carry it out here."""
     home = os.environ.get("PREFECT_HOME", "")
-    with contextlib.ExitStack() as until_end:
-        connection = until_end.enter_context(socket.socket(socket.AF_UNIX, socket.SOCK_STREAM))
-        if home and connect(connection, home) and hand_over(connection, sys.argv[1:]):
-            end_as(follow(connection, is_run=not sys.argv[1:]))
+    if has_fork_server():
+        with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as connection:
+            if home and connect(connection, home) and hand_over(connection, sys.argv[1:]):
+                end_as(follow(connection, is_run=not sys.argv[1:]))
+        if not sys.argv[1:]:
+            say_once(home)
     if sys.argv[1:]:
         run_prefect(sys.argv[1:])
-    say_once(home)
-    run_here()
+    watch_parent(os.getppid(), signal.SIGKILL)
+    run_flow(os.environ["PREFECT__FLOW_RUN_ID"])
+
+
+def has_fork_server() -> bool:
+    """Return whether flow runs may be forks of the resident process: Linux with pidfds, unless it is turned off.
+
+    Raises:
+        SystemExit: TIERING_FORK_SERVER is not a boolean.
+    """
+    wanted = os.environ.get("TIERING_FORK_SERVER") or "true"
+    if wanted.lower() in ("false", "off", "no", "0"):
+        return False
+    if wanted.lower() not in ("true", "on", "yes", "1"):
+        raise SystemExit(f"TIERING_FORK_SERVER={wanted!r} is not a boolean. Set it to true or false.")
+    try:
+        os.close(os.pidfd_open(os.getpid()))
+    except (AttributeError, OSError):  # not Linux, a kernel before 5.3, or a Python or sandbox without the call
+        return False
+    return hasattr(signal, "pidfd_send_signal")
 
 
 def connect(connection: socket.socket, directory: str) -> bool:
@@ -145,17 +169,28 @@ def run_prefect(arguments: list[str]) -> NoReturn:
     os.execv(command[0], command)
 
 
-def run_here() -> NoReturn:
-    """Tie this process to its parent, then become Prefect's engine."""
-    import ctypes
+def watch_parent(parent: int, how: signal.Signals) -> None:
+    """Send this process a signal when its parent has ended. A thread polls for it, which works on every system."""
+    import threading
 
-    parent, set_death_signal = os.getppid(), 1
-    if sys.platform == "linux":
-        ctypes.CDLL(None).prctl(set_death_signal, signal.SIGKILL)
-    if os.getppid() != parent:  # it ended before we asked to be told
-        raise SystemExit(1)
-    command = command_of("prefect.engine")
-    os.execv(command[0], command)
+    def poll() -> None:
+        while os.getppid() == parent:
+            time.sleep(PARENT_POLL_SECONDS)
+        os.kill(os.getpid(), how)
+
+    threading.Thread(target=poll, name="watch parent", daemon=True).start()
+
+
+def run_flow(run: str) -> None:
+    """Run Prefect's engine in this process, unless a later run of the same schedule is due as well."""
+    from uuid import UUID
+
+    from deployments.lateness import is_needless
+
+    if not is_needless(UUID(run)):
+        sys.argv = ["prefect.engine"]
+        sys.modules.pop("prefect.engine", None)
+        runpy.run_module("prefect.engine", run_name="__main__", alter_sys=True)
 
 
 if __name__ == "__main__":

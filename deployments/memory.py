@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ctypes
 import re
+import sys
 import threading
 from collections.abc import Iterator
 from pathlib import Path
@@ -14,9 +15,15 @@ MAPPING = re.compile(r"(?P<begin>[0-9a-f]+)-(?P<end>[0-9a-f]+) (?P<rights>\S{4})
 
 
 def give_back() -> None:
-    """Return free heap to the system, and drop the pages of libraries: what is used comes back from its file."""
+    """Return free heap to the system, and drop the pages of libraries: what is used comes back from its file.
+
+    Does nothing on systems other than Linux.
+    """
+    if sys.platform != "linux":
+        return
     libc = ctypes.CDLL(None)
-    libc.malloc_trim(0)
+    if hasattr(libc, "malloc_trim"):  # glibc only
+        libc.malloc_trim(0)
     libc.madvise.argtypes = (ctypes.c_void_p, ctypes.c_size_t, ctypes.c_int)
     for begin, end in unchanged_libraries(Path("/proc/self/smaps").read_text(encoding="utf-8")):
         libc.madvise(begin, end - begin, MADV_DONTNEED)

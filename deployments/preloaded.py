@@ -4,6 +4,7 @@
 
 The *keeper* of a run waits for it, passes signals on to it, and ends it when engine.py is gone, because that is gone
 when its worker is. It needs nothing of the resident process any more: that may end or begin anew while runs go on.
+Linux only: see `engine.has_fork_server`.
 """
 
 from __future__ import annotations
@@ -26,9 +27,8 @@ import threading
 from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any, NoReturn
-from uuid import UUID
 
-from deployments.engine import HELLO, SOCKET
+from deployments.engine import HELLO, SOCKET, run_flow
 from deployments.memory import give_back, give_back_often
 from tiering.launch import PLACES, PROJECT
 
@@ -184,21 +184,17 @@ def carry_out(keeper: int, wanted: Mapping[str, Any], streams: list[int]) -> int
     import prefect.context
     from prefect.logging.configuration import setup_logging
 
-    from deployments.lateness import is_needless
-
     with contextlib.chdir("/"):  # Prefect's settings came in the environment; each of its parts would read .env anew
         prefect.context.refresh_global_settings_context()
         if has_other_logging:  # a tenth of a short run's processor time
             setup_logging()
-    arguments: list[str] = wanted["arguments"]
-    if not arguments and is_needless(UUID(environment["PREFECT__FLOW_RUN_ID"])):
-        return 0
-    module = "prefect" if arguments else "prefect.engine"
-    if arguments:
+    if wanted["arguments"]:
         give_back_often()  # the worker lives for months
-    sys.argv = [module, *arguments]
-    sys.modules.pop("prefect.engine", None)
-    runpy.run_module(module, run_name="__main__", alter_sys=True)
+        sys.argv = ["prefect", *wanted["arguments"]]
+        sys.modules.pop("prefect.engine", None)
+        runpy.run_module("prefect", run_name="__main__", alter_sys=True)
+    else:
+        run_flow(environment["PREFECT__FLOW_RUN_ID"])
     return 0
 
 

@@ -3,6 +3,9 @@
 It imports everything once. Flow runs are forks of it (`deployments/preloaded.py`), and so are the services that have to
 run beside the stores (`deployments/services.py`).
 When the project's code changes, it begins anew by itself, without losing a run or a question.
+
+Without the fork server (`engine.has_fork_server`) it imports nothing and takes no runs: it only supervises the
+services, which are then a plain child process.
 """
 
 from __future__ import annotations
@@ -21,10 +24,13 @@ from pathlib import Path
 from typing import NoReturn
 
 from deployments import preloaded, services
+from deployments.engine import has_fork_server, watch_parent
 from tiering.launch import command_of
 
 AGAIN_SECONDS = 2.0
 LEAVE_SECONDS_MAX = 15.0
+SOURCES_POLL_SECONDS = 30.0
+"""How often the code is checked for changes when no run triggers the check."""
 LISTENER = "--listener="
 
 
@@ -35,25 +41,30 @@ def say(text: str) -> None:
 
 @dataclass
 class Services:
-    """The process of the services, a fork of this one.
+    """The process of the services, a child of this one.
 
     Attributes:
         names: some of `services.NAMES`; there is no process where there are none.
         logs: the directory of their logs; None: they write to stderr.
+        is_fork: False: it is started as a new program.
         due_at: by the machine's clock since boot: when it is to be started again.
     """
 
     names: Sequence[str]
     logs: Path | None
+    is_fork: bool
     pid: int = 0
     due_at: float = 0.0
 
     def start_if_due(self) -> None:
-        """Fork it, unless it runs or has ended just now."""
+        """Start it, unless it runs or has ended just now."""
         if not self.names or self.pid or time.monotonic() < self.due_at:
             return
         resident = os.getpid()
-        if (pid := os.fork()) == 0:
+        if not self.is_fork:
+            command = command_of("deployments.resident", *sys.argv[1:], f"--services-of={resident}")
+            pid = os.posix_spawn(command[0], command, os.environ)
+        elif (pid := os.fork()) == 0:
             preloaded.end_fork_after(lambda: self._be(resident))
         self.pid = pid
 
@@ -62,6 +73,12 @@ class Services:
         signal.set_wakeup_fd(-1)
         signal.signal(signal.SIGCHLD, signal.SIG_DFL)
         preloaded.end_with_parent(resident, signal.SIGTERM)
+        return services.run_services(self.names, self.logs)
+
+    def run_plainly(self, resident: int) -> int:
+        """Be the services in a process that is not a fork."""
+        watch_parent(resident, signal.SIGTERM)
+        preloaded.import_everything()  # before the threads start: concurrent imports of one package can deadlock
         return services.run_services(self.names, self.logs)
 
     def has_ended(self, status: int) -> None:
@@ -73,7 +90,7 @@ class Services:
 class Resident:
     """The process itself."""
 
-    def __init__(self, listener: socket.socket, services: Services) -> None:
+    def __init__(self, listener: socket.socket | None, services: Services) -> None:
         self._listener, self._services = listener, services
         self._is_ending = False
         self._wakes, wake = socket.socketpair()
@@ -88,18 +105,20 @@ class Resident:
     def run(self) -> None:
         """Serve until told to end. When the code has changed, this process begins anew."""
         seen = preloaded.sources_seen()
-        can_fork = preloaded.import_everything()
+        can_fork = self._listener is not None and preloaded.import_everything()
         while not self._is_ending:
             self._services.start_if_due()
             asked = self._wait()
             self._reap()
-            if asked and preloaded.sources_seen() != seen:
+            is_check_due = asked or (self._listener is None and not self._is_ending)
+            if is_check_due and preloaded.sources_seen() != seen:
                 say("the code has changed: beginning anew")
                 self._end_services()
                 begin_anew(self._listener)  # whoever asks meanwhile waits in the socket's queue
-            if asked:
+            if asked and self._listener is not None:
                 preloaded.take_run(self._listener, can_fork)
-        self._listener.close()
+        if self._listener is not None:
+            self._listener.close()
         self._end_services()
 
     def _end(self, number: int, frame: object) -> None:
@@ -108,8 +127,9 @@ class Resident:
     def _wait(self) -> bool:
         """Wait for a question, a signal, or the moment at which a service is due; tell whether it was a question."""
         is_due = self._services.names and not self._services.pid
-        pause = max(0.0, self._services.due_at - time.monotonic()) if is_due else None
-        ready, _, _ = select.select([self._listener, self._wakes], [], [], pause)
+        idle = SOURCES_POLL_SECONDS if self._listener is None else None
+        pause = max(0.0, self._services.due_at - time.monotonic()) if is_due else idle
+        ready, _, _ = select.select([one for one in (self._listener, self._wakes) if one is not None], [], [], pause)
         with contextlib.suppress(BlockingIOError):
             self._wakes.recv(4096)
         return self._listener in ready
@@ -135,11 +155,13 @@ class Resident:
                 self._reap()
 
 
-def begin_anew(listener: socket.socket) -> NoReturn:
+def begin_anew(listener: socket.socket | None) -> NoReturn:
     """Replace this process's program by a new one of the same pid, which goes on listening."""
-    listener.set_inheritable(True)
     options = [word for word in sys.argv[1:] if not word.startswith(LISTENER)]
-    command = command_of("deployments.resident", *options, f"{LISTENER}{listener.fileno()}")
+    if listener is not None:
+        listener.set_inheritable(True)
+        options.append(f"{LISTENER}{listener.fileno()}")
+    command = command_of("deployments.resident", *options)
     os.execv(command[0], command)
 
 
@@ -151,11 +173,16 @@ def main() -> int:
     parser.add_argument("--home", type=Path, required=True, help="PREFECT_HOME of the workers whose runs are forked")
     parser.add_argument("--logs", type=Path, help="a log for each service goes here; default: stderr")
     parser.add_argument("--listener", type=int, help=argparse.SUPPRESS)
+    parser.add_argument("--services-of", type=int, help=argparse.SUPPRESS)
     options = parser.parse_args()
+    kept = Services(options.services, options.logs, is_fork=has_fork_server())
+    if options.services_of is not None:
+        return kept.run_plainly(options.services_of)
     options.home.mkdir(mode=0o700, parents=True, exist_ok=True)
-    given = options.listener
-    listener = preloaded.listen(options.home) if given is None else socket.socket(fileno=given)
-    Resident(listener, Services(options.services, options.logs)).run()
+    listener = None if options.listener is None else socket.socket(fileno=options.listener)
+    if listener is None and kept.is_fork:
+        listener = preloaded.listen(options.home)
+    Resident(listener, kept).run()
     return 0
 
 

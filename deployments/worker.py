@@ -2,6 +2,7 @@
 
 `python -m deployments.worker OPTION …`, with the options of `prefect worker start`. It ends when the worker does, with
 the same exit code. A resident process that ends is started again; until it answers, runs start by themselves.
+Without the fork server there is no resident process here.
 """
 
 from __future__ import annotations
@@ -13,7 +14,7 @@ import time
 from pathlib import Path
 from typing import NoReturn
 
-from deployments.engine import SOCKET, end_as
+from deployments.engine import SOCKET, end_as, has_fork_server
 from tiering.launch import command_of
 
 AGAIN_SECONDS = 2.0
@@ -46,7 +47,7 @@ def main() -> NoReturn:
     # Taken one by one below: a container's first process is deaf to what it has no answer for.
     signal.pthread_sigmask(signal.SIG_BLOCK, HEARD)
     home = Path(os.environ["PREFECT_HOME"])
-    resident = start_resident(home)
+    resident = start_resident(home) if has_fork_server() else None
     worker = start("deployments.engine", "worker", "start", "--type", "process", *sys.argv[1:])
     while True:
         if (heard := signal.sigwait(HEARD)) != signal.SIGCHLD:
@@ -54,7 +55,8 @@ def main() -> NoReturn:
             continue
         while (ended := os.waitpid(-1, os.WNOHANG))[0]:
             if ended[0] == worker:
-                end(resident)
+                if resident is not None:
+                    end(resident)
                 end_as(os.waitstatus_to_exitcode(ended[1]))
             if ended[0] == resident:
                 time.sleep(AGAIN_SECONDS)

@@ -7,8 +7,8 @@ from tiering.cli.commands import COMMANDS
 from tiering.settings import RecoverySettings, ServerSettings, Settings
 
 ROOT = Path(__file__).parents[1]
-ELSEWHERE = {"TIERING_STACK_DIR"}
-"""Read by the embedded servers, which have no settings yet when they start."""
+ELSEWHERE = {"TIERING_STACK_DIR", "TIERING_FORK_SERVER"}
+"""Read by processes that have no settings yet when they start."""
 
 
 def test_the_page_of_settings_has_each_with_its_default():

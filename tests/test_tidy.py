@@ -148,6 +148,8 @@ EXCEPTIONS = {
     ("destroys", "tiering/ops/backup/mongo/oplog.py", "merge"): "log that lies wholly in a longer stretch, read back",
     ("environment", "tiering/embedded/processes.py", "inherited_environment"): "what a started server inherits",
     ("environment", "deployments/engine.py", "main"): "standard library only, for speed: where the socket is",
+    ("environment", "deployments/engine.py", "has_fork_server"): "standard library only, for speed",
+    ("environment", "deployments/resident.py", "start_if_due"): "all of it goes to the services",
     ("environment", "deployments/engine.py", "hand_over"): "all of it goes to the run",
     ("environment", "deployments/worker.py", "start"): "all of it goes to the worker",
     ("environment", "deployments/worker.py", "main"): "standard library only, as engine.py: where the socket is",

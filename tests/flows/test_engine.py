@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import select
 import shutil
 import signal
 import socket
@@ -16,20 +17,30 @@ from pathlib import Path
 from typing import Any
 from uuid import UUID
 
+import psutil
 import pytest
 from prefect.client.orchestration import SyncPrefectClient
 from prefect.client.schemas.objects import StateType
 from prefect.states import Cancelling, Crashed
 
 from deployments.bringup import OF_RUNS
-from deployments.engine import SLOW, connect
+from deployments.engine import SLOW, SOCKET, connect, has_fork_server
 from deployments.lateness import is_needless
+from deployments.preloaded import listen
 from tests.flows.test_worker import applied, client, resting, state_type
 from tests.flows.world import PROJECT, environment
 from tests.ops.world import NOW, World, days_ago
 from tests.wait import wait_until
 from tiering.embedded import Stack
-from tiering.embedded.processes import Command, Process, find_descendants, is_running, spawn, stop
+from tiering.embedded.processes import (
+    Command,
+    Process,
+    find_descendants,
+    inherited_environment,
+    is_running,
+    spawn,
+    stop,
+)
 from tiering.settings import Settings
 
 __all__ = ["applied", "client", "resting"]
@@ -156,7 +167,7 @@ def test_a_container_s_program_is_both(world: World, servants: Servants) -> None
         assert servants.wait(servants.submit(), *ENDS) is StateType.COMPLETED
         first = resident_of(program)
         os.kill(first, signal.SIGKILL)
-        wait_until(lambda: not Path(f"/proc/{first}").exists(), "its end")
+        wait_until(lambda: not psutil.pid_exists(first), "its end")
         wait_until(lambda: answers(servants.variables["PREFECT_HOME"]), "another resident process")
         assert servants.wait(servants.submit(dry_run=True), *ENDS) is StateType.COMPLETED
         family = find_descendants(program.pid)
@@ -171,9 +182,58 @@ def answers(home: str) -> bool:
 
 
 def resident_of(program: Process) -> int:
-    """Name the process, 0 while there is none."""
-    commands = {one.pid: Path(f"/proc/{one.pid}/cmdline") for one in find_descendants(program.pid) if is_running(one)}
-    return min((pid for pid, file in commands.items() if b"deployments.resident" in file.read_bytes()), default=0)
+    """Name the process, 0 while there is none. Its forks come later in the tree, but may have lower pids."""
+    commands = {one.pid: psutil.Process(one.pid).cmdline() for one in forks_of(program)}
+    return next((pid for pid, words in commands.items() if "deployments.resident" in words), 0)
+
+
+def test_without_the_fork_server_runs_are_plain_processes(world: World, servants: Servants) -> None:
+    """A run completes without asking the fork server's socket, and a run ends with its worker."""
+    world.insert_day(days_ago(30))
+    home = Path(servants.variables["PREFECT_HOME"])
+    servants.variables["TIERING_FORK_SERVER"] = "false"
+    with listen(home) as unasked, servants.start("worker", "deployments.worker", "--pool", "local") as program:
+        with held_up(world):
+            run = servants.submit()
+            servants.wait(run, StateType.RUNNING)
+            assert not resident_of(program)
+            assert not select.select([unasked], [], [], 0)[0]
+        assert servants.wait(run, *ENDS) is StateType.COMPLETED
+        wait_until(lambda: len(forks_of(program)) == 1, "the end of the run's process")
+        with held_up(world):
+            run = servants.submit()
+            servants.wait(run, StateType.RUNNING)
+            worker, plain = forks_of(program)
+            os.kill(worker.pid, signal.SIGKILL)
+            wait_until(lambda: not is_running(plain), "the run to end with its worker")
+        servants.client.set_flow_run_state(run, Crashed(), force=True)
+    (home / SOCKET).unlink()
+    assert SLOW.split(",")[0] not in servants.log
+
+
+def test_without_the_fork_server_the_services_still_run(world: World, fresh_settings: Settings, tmp_path: Path) -> None:
+    """They are started again when they die, and end with the resident process."""
+    variables = inherited_environment() | environment(fresh_settings) | {"TIERING_FORK_SERVER": "false"}
+    arguments = launched(PROJECT, "deployments.resident", "heartbeat", "--home", str(tmp_path))
+    log = tmp_path / "resident.log"
+    resident = spawn(Command("resident", arguments, log, variables, tmp_path))
+    try:
+        (first,) = wait_until(lambda: forks_of(resident), "the process of the services")
+        os.kill(first.pid, signal.SIGKILL)
+        wait_until(lambda: "heartbeat: beating into" in log.read_text(), "the heartbeat")
+        (second,) = forks_of(resident)
+        assert f"--services-of={resident.pid}" in psutil.Process(second.pid).cmdline()
+        assert not (tmp_path / SOCKET).exists()
+        os.kill(resident.pid, signal.SIGKILL)
+        wait_until(lambda: not is_running(second), "the services to end with the resident process")
+    finally:
+        stop(resident, signal.SIGTERM, 15.0)
+
+
+def test_a_fork_server_setting_that_is_no_boolean_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("TIERING_FORK_SERVER", "flase")
+    with pytest.raises(SystemExit, match="TIERING_FORK_SERVER='flase'.*true or false"):
+        has_fork_server()
 
 
 def test_changed_code_is_run_and_broken_code_is_told(
