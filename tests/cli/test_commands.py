@@ -40,6 +40,7 @@ GROUPS = (
     "preload",
     "scale",
     "secrets",
+    "servers",
     "sessions",
     "stack",
     "stream",
