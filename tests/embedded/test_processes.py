@@ -18,6 +18,7 @@ from tests.wait import run_program, wait_until
 from tiering.embedded import Stack
 from tiering.embedded.ports import choose_port, is_port_free, keep_port
 from tiering.embedded.processes import (
+    Command,
     Process,
     find_descendants,
     find_server,
@@ -26,6 +27,7 @@ from tiering.embedded.processes import (
     is_running,
     may_serve,
     read_start,
+    spawn,
 )
 from tiering.embedded.progress import measure_work
 
@@ -130,3 +132,17 @@ def test_the_lock_file_of_a_live_postgres_stays_and_a_stale_one_goes(stack: Stac
         lock.write_text(f"{pid}\n")
         Stack(tmp_path / "other", services={"postgres"}).postgres.prepare()
         assert not lock.exists()
+
+
+def test_a_program_runs_only_after_it_has_been_recorded(tmp_path):
+    recorded = []
+
+    def fail(process):
+        recorded.append(process)
+        raise OSError("the record cannot be written")
+
+    with pytest.raises(OSError, match="record"):
+        spawn(Command("touch", ["/usr/bin/touch", tmp_path / "unrecorded"], tmp_path / "log"), fail)
+    spawn(Command("touch", ["/usr/bin/touch", tmp_path / "recorded"], tmp_path / "log"), recorded.append)
+    wait_until(lambda: not any(map(is_running, recorded)), "both to end")
+    assert sorted(file.name for file in tmp_path.iterdir()) == ["log", "recorded"]

@@ -21,6 +21,8 @@ from tiering.embedded.errors import StackError, read_log_tail
 from tiering.embedded.progress import Progress, list_family, read_stat
 
 NOBODY = 65534
+_GATE = ("/bin/sh", "-c", 'read -r line && exec "$@" </dev/null', "sh")
+"""Becomes the program, with the same pid, when it reads a line; exits when its input is closed without one."""
 
 # Children of this very process: they stay zombies, and would look alive, until polled.
 _children: dict[int, subprocess.Popen[bytes]] = {}
@@ -64,13 +66,17 @@ def bare_environment(home: Path) -> dict[str, str]:
     return {"PATH": os.defpath, "HOME": str(home), "LC_ALL": locale, "TZ": "UTC"}
 
 
-def spawn(command: Command) -> Process:
-    """Start a server in a session of its own (the terminal's Ctrl-C must not reach it), output into its log."""
+def spawn(command: Command, record: Callable[[Process], None] | None = None) -> Process:
+    """Start a server in a session of its own (the terminal's Ctrl-C must not reach it), output into its log.
+
+    With `record`, the program runs only after that call has returned. If we are killed before, it does not run at all,
+    so no server holds a data directory without being recorded.
+    """
     arguments, identity = _drop_root(command) if command.unprivileged else (list(command.arguments), {})
     with command.log.open("ab") as log, _no_cores():
         child = subprocess.Popen(
-            [str(argument) for argument in arguments],
-            stdin=subprocess.DEVNULL,
+            [*(_GATE if record else ()), *(str(argument) for argument in arguments)],
+            stdin=subprocess.PIPE if record else subprocess.DEVNULL,
             stdout=log,
             stderr=log,
             env=dict(command.environment),
@@ -79,7 +85,12 @@ def spawn(command: Command) -> Process:
             **identity,
         )
     _children[child.pid] = child
-    return Process(child.pid, read_start(child.pid) or "ended at once")
+    process = Process(child.pid, read_start(child.pid) or "ended at once")
+    if record and child.stdin:
+        with child.stdin as gate:
+            record(process)
+            gate.write(b"\n")
+    return process
 
 
 @contextlib.contextmanager
