@@ -3,10 +3,8 @@
 from __future__ import annotations
 
 import argparse
-import base64
 import contextlib
 import os
-import secrets
 import shlex
 import shutil
 import signal
@@ -21,7 +19,7 @@ from pathlib import Path
 
 import certifi
 
-from deployments.pause import lift, paused
+from deployments.pause import lift
 from tiering import launch
 from tiering.embedded import SERVICES, Stack, find_given_services
 from tiering.embedded.ports import keep_port
@@ -37,7 +35,7 @@ from tiering.embedded.processes import (
     wait_ready,
 )
 from tiering.embedded.state import write_private
-from tiering.settings import load_recovery_settings
+from tiering.wiring.migration import back_up_migrated
 
 PROJECT = Path(launch.PROJECT)
 """What comes along: prefect.yaml, policies, automations."""
@@ -137,6 +135,9 @@ def up(stack_dir: Path, project: Path, report: Report = lambda name, news: None,
     given = find_given_services()
     services = [name for name in SERVICES if name == "postgres" or name not in given]
     stack = Stack(stack_dir, services=services, report=report)
+    if stack.changed_programs():  # their clients may be of the previous release, too
+        for name in STOPPED_FIRST:
+            _end(stack, name, report)
     if stack.regions():
         from tiering.wiring.regions.embedded import demand_lead
 
@@ -145,6 +146,7 @@ def up(stack_dir: Path, project: Path, report: Report = lambda name, news: None,
     marks.append(time.monotonic())
     _start_server(stack, report)
     stack.write_env(project / ".env", more=client_environment(stack), given=given)
+    back_up_migrated(stack, project / ".env", report)
     marks.append(time.monotonic())
     guards = [name for name, servers in GUARDS.items() if guarded and not servers & set(given)]
     _start_resident(stack, project, guards, report)  # it imports while the rest is applied
@@ -173,47 +175,7 @@ def undo(stack_dir: Path, report: Report) -> None:
     stack.undo()
 
 
-def change_secrets(names: Collection[str], stack_dir: Path, project: Path, report: Report) -> None:
-    """Change secrets while everything runs. Cut off anywhere, another call (or `up`) carries on.
-
-    Each stands in `.env` a moment before its server refuses the old one: whoever reads it there goes on. Flow runs
-    cannot follow a new login of Prefect: those under way end first.
-
-    `names` are some of SECRETS; `project` is the directory with `.env`.
-
-    Raises:
-        StackError: nothing runs, or a server did not come up again.
-    """
-    given = find_given_services()
-    stack = Stack(stack_dir, services=[name for name in SERVICES if name == "postgres" or name not in given])
-    has_prefect = stack.state.process(SERVER) is not None
-
-    def tell_clients() -> None:
-        stack.write_env(project / ".env", client_environment(stack) if has_prefect else {}, given)
-
-    with stack.state.locked("secrets.lock"), contextlib.ExitStack() as until_end:
-        stack.up(tell_clients)  # what was cut off is carried on
-        if "prefect" in names and has_prefect and not _has_old_login(stack):
-            news = partial(report, "prefect")
-            until_end.enter_context(paused(lambda: client_environment(stack), news))
-        for name in names:
-            if name in SERVICES:
-                stack.change_secret(name, tell_clients)
-            elif name == "backup":
-                older = load_recovery_settings(project / ".env").backup_key.get_secret_value()
-                newest = base64.b64encode(secrets.token_bytes(32)).decode()
-                stack.state.change_secret(name, f"{newest},{older}")
-                tell_clients()
-                stack.state.forget_former(name)
-            else:
-                for part in OF_SERVER:
-                    stack.state.change_secret(part)
-                if has_prefect:
-                    up(stack_dir, project, report)
-            report(name, "changed")
-
-
-def _has_old_login(stack: Stack) -> bool:
+def has_old_login(stack: Stack) -> bool:
     """Say whether Prefect's server was started with a login, or a password for its database, that was changed since."""
     return any(stack.state.former_secret(name) is not None for name in OF_SERVER)
 
@@ -267,7 +229,7 @@ def _monitor_port(stack: Stack, *, is_new: bool = False) -> int:
 
 
 def _start_server(stack: Stack, report: Report) -> None:
-    if _has_old_login(stack):
+    if has_old_login(stack):
         for name in (WORKER, RESIDENT, SERVER):
             _end(stack, name, report)
     if is_running(stack.state.process(SERVER)):

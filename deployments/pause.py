@@ -20,10 +20,13 @@ LOOK_SECONDS = 1.0
 
 
 @contextmanager
-def paused(environment: Callable[[], Mapping[str, str]], say: Callable[[str], None]) -> Iterator[None]:
+def paused(
+    environment: Callable[[], Mapping[str, str]], say: Callable[[str], None], check: Callable[[], None]
+) -> Iterator[None]:
     """Wait until no flow run is under way; carry out the body; let them begin again.
 
-    `environment` returns what a Prefect client needs, which the body may change.
+    `environment` returns what a Prefect client needs, which the body may change. `check` is called while waiting, and
+    may raise to give up.
     """
     before = environment()
     if not _ask(before, "GET", POOL)["is_paused"]:  # else somebody wants it so
@@ -35,6 +38,7 @@ def paused(environment: Callable[[], Mapping[str, str]], say: Callable[[str], No
             if names != told:
                 say(f"waiting for flow runs to end: {', '.join(names)}")
             told = names
+            check()
             time.sleep(LOOK_SECONDS)
         yield
     finally:

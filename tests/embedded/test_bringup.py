@@ -25,6 +25,7 @@ from tests.bench.flow.runs import Api
 from tests.embedded.canary import cores, leaks, secrets_of
 from tests.embedded.programs import running_programs
 from tests.embedded.stranger import as_stranger, open_files, open_ports, ports_of
+from tests.seeds import choose_seed
 from tests.wait import wait_until
 from tiering import errors
 from tiering.embedded import Stack
@@ -205,8 +206,7 @@ def test_a_run_brings_no_command_of_its_own(project: Path, tmp_path: Path) -> No
 
 def test_every_secret_is_changed_under_programs_that_go_on(project: Path, tmp_path: Path) -> None:
     """The change is killed somewhere and called again; who has only the old ones is refused everywhere."""
-    seed = random.randrange(10**6)
-    print(f"seed {seed}")
+    seed = choose_seed()
     command = [sys.executable, "-m", "tiering.cli"]
     subprocess.run([*command, "install"], cwd=project, capture_output=True, check=True)
     stack, old_file = Stack(project / ".stack"), tmp_path / "old.env"

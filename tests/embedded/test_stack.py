@@ -23,6 +23,7 @@ from pymongo.errors import OperationFailure
 from redis.cluster import RedisCluster
 
 from tiering.embedded import SERVICES, Stack
+from tiering.embedded.binaries import find_postgres_bin
 from tiering.embedded.errors import StackError
 from tiering.embedded.processes import NOBODY, Command, Process, is_open_to_all, is_running, read_start, run_tool
 
@@ -218,11 +219,14 @@ def test_a_normal_user_can_run_it() -> None:
     """)
     # The interpreter may lie below root's closed home: lend the way to it.
     lend = ["setpriv", "--inh-caps=+dac_override", "--ambient-caps=+dac_override", "--reuid", str(NOBODY)]
-    reach = [] if is_open_to_all(Path(sys.executable)) else [*lend, "--clear-groups", "--"]
+    lend += ["--securebits=+no_setuid_fixup", "--clear-groups", "--"]
+    servers = find_postgres_bin()
+    reach = [] if is_open_to_all(Path(sys.executable)) and is_open_to_all(servers) else lend
     done = subprocess.run(
         [*reach, sys.executable, "-c", script, str(directory)],
         user=None if reach else NOBODY,
-        env={"PATH": os.defpath, "HOME": "/nonexistent", "PYTHONPATH": str(PROJECT), "PYTHONDONTWRITEBYTECODE": "1"},
+        env={"PATH": os.defpath, "HOME": "/nonexistent", "PYTHONPATH": str(PROJECT), "PYTHONDONTWRITEBYTECODE": "1"}
+        | {"TIERING_SERVERS_DIR": str(servers.parents[1])},
         cwd=directory,
         capture_output=True,
         text=True,

@@ -162,8 +162,7 @@ def move(life: Life) -> None:
 
 def look(life: Life) -> dict[str, Any]:
     before = json.loads((life.directory / "live.json").read_text(encoding="utf-8"))
-    life.run("stack down")
-    life.must("stack up")
+    life.must("stack up")  # the old servers still run, as after `git pull`
     life.must("install", *AT)
     found: dict[str, Any] = {"rows": life.rows(), "views": views()}
     life.run("fsck --deep", *AT)

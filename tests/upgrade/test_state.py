@@ -1,4 +1,4 @@
-"""What the first release stored opens whole: its code makes a state that has everything, today's code lives on in it.
+"""What each release stored opens whole: its code makes a state that has everything, today's code lives on in it.
 
 Both run in processes of their own (live.py), on one stack. The old code comes from the history of this checkout.
 """
@@ -25,10 +25,15 @@ from tests.upgrade.answers import command_of, lost_keys
 from tests.upgrade.compare import lost
 from tests.upgrade.test_offered import HERE, PROJECT, RECORD, offered_by
 
-RELEASE = "7ade208"
+FIRST_RELEASE = "7ade208"
+RELEASES = (FIRST_RELEASE, "647879d")
 CODE = ("tiering", "tasks", "flows", "deployments", "infra", "Makefile", "prefect.yaml", "pyproject.toml")
 STORES = {"postgresql", "mongodb", "redis", "application_data", "configuration", "lake"}
 ANSWERED: dict[str, Any] = yaml.safe_load((HERE / "answered.yaml").read_text(encoding="utf-8"))
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.skipif(sys.version_info >= (3, 14), reason="the releases' servers have no wheels for this Python"),
+]
 
 
 @dataclass(frozen=True)
@@ -40,15 +45,14 @@ class Upgrade:
     look: dict[str, Any]
 
 
-@pytest.fixture(scope="module")
-def release() -> Path:
-    """The released code, in a place where what it compiles is found again."""
-    place = PROJECT / "build" / "upgrade" / RELEASE
+def check_out(commit: str) -> Path:
+    """Unpack released code, in a place where what it compiles is found again."""
+    place = PROJECT / "build" / "upgrade" / commit
     if not place.exists():
-        done = subprocess.run(["git", "archive", RELEASE, *CODE], cwd=PROJECT, capture_output=True, check=False)
+        done = subprocess.run(["git", "archive", commit, *CODE], cwd=PROJECT, capture_output=True, check=False)
         if done.returncode != 0:
             why = done.stderr.decode().strip()
-            pytest.fail(f"needs commit {RELEASE}: clone fully, or run `git fetch --unshallow`. Git says: {why}")
+            pytest.fail(f"needs commit {commit}: clone fully, or run `git fetch --unshallow`. Git says: {why}")
         place.parent.mkdir(parents=True, exist_ok=True)
         unfinished = Path(tempfile.mkdtemp(dir=place.parent))
         with tarfile.open(fileobj=io.BytesIO(done.stdout)) as archive:
@@ -57,27 +61,29 @@ def release() -> Path:
     return place
 
 
-def test_the_record_is_what_the_release_offered(release: Path) -> None:
+def test_the_record_is_what_the_release_offered() -> None:
     """Nobody mends the record instead of the code."""
-    assert offered_by(release) == RECORD
+    assert offered_by(check_out(FIRST_RELEASE)) == RECORD
 
 
 def run_live(what: str, project: Path, directory: Path) -> dict[str, Any]:
     """Run live.py with the code of a project."""
     kept = {name: value for name, value in os.environ.items() if not name.startswith("TIERING_")}
+    kept |= {name: value for name, value in os.environ.items() if name.startswith("TIERING_SERVERS_")}
+    kept["PATH"] = os.defpath  # the releases run on their wheels, unless PATH has other servers
     command = [sys.executable, str(HERE / "live.py"), what, str(project), str(directory)]
     done = subprocess.run(command, env=kept | {"PYTHONPATH": str(project)}, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stderr[-5000:]
     return dict(json.loads((directory / f"{what}.json").read_text(encoding="utf-8")))
 
 
-@pytest.fixture(scope="module")
-def upgrade(release: Path) -> Iterator[Upgrade]:
+@pytest.fixture(scope="module", params=RELEASES)
+def upgrade(request: pytest.FixtureRequest) -> Iterator[Upgrade]:
     # Not pytest's own directory, which is closed to the user that PostgreSQL runs as.
     directory = Path(tempfile.mkdtemp(prefix="tiering-upgrade-"))
     directory.chmod(0o755)
     try:
-        lived = run_live("live", release, directory)
+        lived = run_live("live", check_out(request.param), directory)
         yield Upgrade(directory, lived, run_live("look", PROJECT, directory))
     finally:
         subprocess.run([sys.executable, "-m", "tiering.cli", "stack", "down"], cwd=directory, check=False)
@@ -95,6 +101,18 @@ def test_the_state_had_everything(upgrade: Upgrade) -> None:
     assert answers["run merge --dataset market_bars"]["receipts"]
     assert {backup["store"] for backup in answers["backups"]["backups"]} == STORES
     assert [name for name, rows in upgrade.live["rows"].items() if not rows] == ["index_bars"]  # no seed makes them
+
+
+def test_the_servers_of_the_wheels_were_replaced_and_mongodb_has_a_new_backup(upgrade: Upgrade) -> None:
+    stack = upgrade.directory / ".stack"
+    programs = json.loads((stack / "stack.json").read_text())["programs"]
+    assert {name for name, one in programs.items() if one["origin"] == "conda-forge"} == {"postgres", "redis", "mongo"}
+    assert (stack / "mongo.secantusdb" / "data").is_dir()
+    before, after = (
+        {one["backup_id"]: one for one in seen["answers"]["backups"]["backups"]}
+        for seen in (upgrade.live, upgrade.look)
+    )
+    assert [(after[new]["store"], after[new]["state"]) for new in after.keys() - before] == [("mongodb", "PROVEN")]
 
 
 def test_every_row_is_there_unchanged(upgrade: Upgrade) -> None:

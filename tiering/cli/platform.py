@@ -142,7 +142,7 @@ def change_secrets(
             hint = "Change it at your server (docs/security.md), or work in a shell without that variable."
             raise errors.BadArgument("change", name, "the environment sets it, so it is yours", hint)
     _state(directory)
-    bringup.change_secrets(list(dict.fromkeys(chosen)), directory, Path.cwd(), _say)
+    _ours("rotation").change_secrets(list(dict.fromkeys(chosen)), directory, Path.cwd(), _say)
     if "backup" in chosen:
         out.note("TIERING_BACKUP_KEY in .env begins with a new key: copy the line to where you keep the old one.")
     if as_json:
@@ -173,20 +173,13 @@ def _state(directory: Path) -> Any:
 
 
 def demo(
-    full: Annotated[
-        bool, typer.Option("--full", help="The long demo: all six data classes, faults, erasure, scaling and failover.")
-    ] = False,
-    keep: Annotated[bool, typer.Option("--keep", help="Leave everything running; print addresses and login.")] = False,
-    stop: Annotated[bool, typer.Option("--stop", help="Only stop what an earlier `--keep` left running.")] = False,
-    at: Annotated[str, typer.Option(help="Run as of this future time, e.g. 2028-02-29T12:00Z.")] = "",
+    keep: Annotated[bool, typer.Option("--keep", help="Leave servers and data up; `--stop` ends them.")] = False,
+    stop: Annotated[bool, typer.Option("--stop", help="Only stop what an earlier `--keep` left.")] = False,
+    at: Annotated[str, typer.Option(help="Pretend that it is this instant, e.g. 2028-02-29T12:00Z.")] = "",
 ) -> None:
-    """Move S&P 500 bars through all tiers, query, back up, run a PITR and a drill; needs the extra `demo`.
-
-    It starts servers of its own in build/demo, and stops them at the end.
-    """
+    """Run everything once, on seeded and real data, in build/demo; print a report and stop. Needs the extra `demo`."""
     from tiering.launch import command_of
 
-    flags = {"--full": full, "--keep": keep, "--stop": stop}
-    options = [*(flag for flag, is_set in flags.items() if is_set), *(["--at", at] if at else [])]
+    options = [*(["--keep"] if keep else []), *(["--stop"] if stop else []), *(["--at", at] if at else [])]
     command = command_of("deployments.demo", *options)
-    os.execv(command[0], command)  # the demo handles Ctrl-C itself
+    os.execv(command[0], command)  # it answers Ctrl-C itself

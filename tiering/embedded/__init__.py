@@ -1,4 +1,4 @@
-"""The embedded stack: real servers from wheels, all their state in one directory, no root and no Docker needed."""
+"""The embedded stack: real servers, all their state in one directory, no root and no Docker needed."""
 
 from tiering.embedded.stack import SERVICES, Stack, find_given_services
 

@@ -6,15 +6,14 @@ import contextlib
 import secrets
 import socket
 from collections.abc import Callable, Sequence
-from functools import cached_property
 from pathlib import Path
 from typing import Any
 
 from pymongo import MongoClient
 from pymongo.errors import OperationFailure, PyMongoError
 
-from tiering.embedded.binaries import find_mongod
 from tiering.embedded.processes import Command, bare_environment
+from tiering.embedded.programs import program_path
 from tiering.embedded.state import State, write_private
 
 USER = "tiering"
@@ -48,10 +47,6 @@ class Mongo:
         self._directory = state.directory / name
         self.key_file = self._directory / "members.key"
 
-    @cached_property
-    def _program(self) -> Path:
-        return find_mongod()
-
     def url(self, database: str) -> str:
         """Build the URL of a database, password included."""
         return self._url(self._state.secret("mongo"), database)
@@ -78,7 +73,8 @@ class Mongo:
 
     def commands(self) -> Sequence[Command]:
         """Start `mongod`; the key file turns authentication on."""
-        arguments: list[str | Path] = [self._program, "--bind_ip", "127.0.0.1", "--nounixsocket", "--quiet"]
+        arguments: list[str | Path] = [program_path(self._state, "mongo"), "--quiet"]
+        arguments += ["--bind_ip", "127.0.0.1", "--nounixsocket"]
         arguments += ["--port", str(self._state.port(self.name)), "--dbpath", self._directory / "data"]
         arguments += ["--replSet", REPLICA_SET, "--keyFile", self.key_file, "--wiredTigerCacheSizeGB", "0.25"]
         arguments += ["--oplogSize", "990", "--oplogMinRetentionHours", str(OPLOG_HOURS)]

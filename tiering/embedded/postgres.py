@@ -11,9 +11,9 @@ import psycopg2
 from psycopg2 import sql
 from psycopg2.extensions import encrypt_password
 
-from tiering.embedded.binaries import find_postgres_bin
 from tiering.embedded.errors import read_log_tail
 from tiering.embedded.processes import Command, bare_environment, give_away, may_serve, run_tool
+from tiering.embedded.programs import program_path
 from tiering.embedded.state import State, write_private
 
 USER = "tiering"
@@ -80,7 +80,11 @@ class Postgres:
         self._state, self.name, self.port_names = state, name, (name,)
         self._data = state.directory / name
         self._log = state.directory / "logs" / f"{name}.log"
-        self.bin = find_postgres_bin()
+
+    @property
+    def bin(self) -> Path:
+        """The directory of PostgreSQL's programs."""
+        return program_path(self._state, "postgres").parent
 
     def url(self, database: str) -> str:
         """Build the URL of a database, password included."""
@@ -140,8 +144,7 @@ class Postgres:
     def adopt(self, tell_clients: Callable[[], None]) -> None:
         """Change the password of the data's role. Who is connected stays so."""
         with self.connect("postgres") as connection:
-            tell_clients()
-            _set_password(connection, USER, self._state.secret("postgres"))
+            _set_password(connection, USER, self._state.secret("postgres"), tell_clients)
 
     def blames_leftovers(self) -> bool:
         """Say whether the server ended only because children of its killed predecessor had not gone yet."""
@@ -219,8 +222,11 @@ class Postgres:
         return Command(name, arguments, self._log, environment, self._state.directory, unprivileged=True)
 
 
-def _set_password(connection: psycopg2.extensions.connection, role: str, password: str) -> None:
-    """Give the server what it checks a password by, and not the password: statements end in logs."""
+def _set_password(
+    connection: psycopg2.extensions.connection, role: str, password: str, before: Callable[[], None] = lambda: None
+) -> None:
+    """Send the server the SCRAM verifier and not the password, because statements may be logged."""
     verifier = encrypt_password(password, role, connection, "scram-sha-256")
+    before()
     with connection.cursor() as cursor:
         cursor.execute(sql.SQL("ALTER ROLE {} PASSWORD %s").format(sql.Identifier(role)), (verifier,))

@@ -18,9 +18,9 @@ from redis.backoff import NoBackoff
 from redis.exceptions import AuthenticationError, RedisError
 from redis.retry import Retry
 
-from tiering.embedded.binaries import find_redis_server
 from tiering.embedded.errors import StackError
 from tiering.embedded.processes import Command, bare_environment
+from tiering.embedded.programs import program_path
 from tiering.embedded.progress import Progress
 from tiering.embedded.state import State, write_private
 
@@ -158,7 +158,7 @@ class RedisCluster:
 
     def commands(self) -> Sequence[Command]:
         """Start six servers."""
-        server, environment = find_redis_server(), bare_environment(self._state.directory)
+        server, environment = program_path(self._state, "redis"), bare_environment(self._state.directory)
         logs = self._state.directory / "logs"
         return [
             Command(node, [server, self._directory(node) / "redis.conf"], logs / f"{node}.log", environment)
@@ -173,9 +173,11 @@ class RedisCluster:
             return False
 
     def adopt(self, tell_clients: Callable[[], None]) -> None:
-        """Change the password of every node, first the one that it shows the others. Who is connected stays so."""
+        """Change the password of every node; both are valid while clients are notified. Connections stay open."""
         self._write_configurations()
         password, nodes = self._state.secret("redis"), [self.connect(node) for node in self._nodes]
+        for node in nodes:
+            node.execute_command("ACL", "SETUSER", "default", f">{password}")  # type: ignore[no-untyped-call]
         for node in nodes:
             node.config_set("masterauth", password)
         tell_clients()

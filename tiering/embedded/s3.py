@@ -12,9 +12,9 @@ import boto3
 from botocore.config import Config
 from botocore.exceptions import BotoCoreError, ClientError
 
-from tiering.embedded.binaries import find_weed
 from tiering.embedded.certificates import make_certificate
 from tiering.embedded.processes import Command, bare_environment
+from tiering.embedded.programs import program_path
 from tiering.embedded.state import State, write_private
 
 LAKE = "tiering-lake"
@@ -82,7 +82,7 @@ class S3:
         # Every bucket claims several volumes of its own; they cost nothing until written, so let there be many.
         size = ["-volume.max=5000"]
         arguments: list[str | Path] = [
-            find_weed(),
+            program_path(self._state, "s3"),
             "-logtostderr",
             "mini",
             f"-dir={self._data}",

@@ -8,11 +8,15 @@ import signal
 import time
 from collections.abc import Callable, Collection, Iterable, Mapping
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from pathlib import Path
 from types import TracebackType
 from typing import Any
 
+from tiering.embedded.binaries import find_secantus
 from tiering.embedded.errors import StackError, read_log_tail
+from tiering.embedded.install import check_cpu
+from tiering.embedded.migration.secantus import migrate, needs_migration
 from tiering.embedded.mongo import Mongo
 from tiering.embedded.ports import is_port_free
 from tiering.embedded.postgres import Postgres
@@ -26,12 +30,13 @@ from tiering.embedded.processes import (
     stop,
     wait_ended,
 )
+from tiering.embedded.programs import EXECUTABLES, choose_program
 from tiering.embedded.progress import Progress
 from tiering.embedded.redis_cluster import RedisCluster
 from tiering.embedded.replicas import Replica, Replicas
 from tiering.embedded.s3 import BUCKETS, REGION, S3
 from tiering.embedded.service import Service
-from tiering.embedded.state import State, env_line, write_private
+from tiering.embedded.state import Origin, Program, State, env_line, write_private
 from tiering.settings import Settings, read_text
 
 STOP_SECONDS_MAX = 20.0
@@ -67,16 +72,24 @@ class Stack:
     Args:
         directory: where ports, passwords, data and logs live; made when missing, kept by `down`.
         services: which of SERVICES to run; default: all.
-        report: told (service, news) as things happen, from several threads.
+        report: called with (service, news) as things happen, from several threads.
+        may_download: let `up` install the server programs if they are missing.
     """
 
-    def __init__(self, directory: Path, services: Collection[str] = SERVICES, report: Report = _say_nothing) -> None:
+    def __init__(
+        self,
+        directory: Path,
+        services: Collection[str] = SERVICES,
+        report: Report = _say_nothing,
+        *,
+        may_download: bool = True,
+    ) -> None:
         if unknown := set(services) - set(SERVICES):
             raise StackError("start", ", ".join(sorted(unknown)), "no such service", f"Known: {', '.join(SERVICES)}.")
         self.directory = directory.resolve()
         self._open_directory()
         self.state = State(self.directory)
-        self._report = report
+        self._report, self._may_download = report, may_download
         self.postgres = Postgres(self.state)
         self.replicas = Replicas(self.state, self.postgres)
         self.s3 = S3(self.state)
@@ -99,7 +112,9 @@ class Stack:
         self.down()
 
     def up(self, tell_clients: Callable[[], None] = lambda: None) -> None:
-        """Start what does not run yet. Running servers are left alone; leftovers of a crash are cleared.
+        """Start what does not run yet, and clear the leftovers of a crash.
+
+        Missing programs are installed first. A running server is restarted only if its program has changed.
 
         All or nothing: interrupted, or when one does not come up, it stops those that it started.
 
@@ -111,6 +126,8 @@ class Stack:
         """
         try:
             with self.state.locked(), ThreadPoolExecutor(len(self._services)) as pool:
+                for name, program in self.changed_programs().items():
+                    self._switch_program(name, program)
                 for started in [pool.submit(self._start, service, tell_clients) for service in self._services.values()]:
                     started.result()
                 self._start_replicas()
@@ -118,6 +135,24 @@ class Stack:
             with contextlib.suppress(StackError, OSError, ValueError):  # the disk is full, say: the first error counts
                 self.undo()
             raise
+
+    def changed_programs(self) -> dict[str, Program]:
+        """Install what is missing; return the services that `up` will run on another program than the recorded one.
+
+        Raises:
+            StackError: a program cannot be had, or cannot open its data. Nothing in the stack has been changed.
+        """
+        chosen = {name: self._choose(name, self._may_download) for name in self._services if name in EXECUTABLES}
+        if "mongo" in chosen and chosen["mongo"].origin is Origin.CONDA:
+            check_cpu()
+        is_migrated = "mongo" in chosen and needs_migration(self.state)
+        if is_migrated:
+            find_secantus()
+        return {
+            name: program
+            for name, program in chosen.items()
+            if program != self.state.program(name) or (name == "mongo" and is_migrated)
+        }
 
     def down(self) -> None:
         """Stop every recorded process of the directory and its regions, whatever services this object was made with."""
@@ -286,8 +321,21 @@ class Stack:
                 (self.directory / name).mkdir(exist_ok=True)
                 (self.directory / name).chmod(0o700)
 
+    def _choose(self, service: str, may_download: bool) -> Program:
+        is_region = self.directory.parent.name == REGIONS
+        home = State(self.directory.parents[1]) if is_region else None
+        return choose_program(self.state, service, self._report, may_download=may_download, home=home)
+
+    def _switch_program(self, service: str, program: Program) -> None:
+        """Stop all servers of a service before recording its program: nodes of two versions must not mix."""
+        processes = self._find(service) | (self._find("replica") if service == "postgres" else {})
+        self._stop({name: process for name, process in processes.items() if is_running(process)})
+        self.state.record_program(service, program)
+
     def _start(self, service: Service, tell_clients: Callable[[], None] = lambda: None) -> None:
         began = time.monotonic()
+        if service.name in EXECUTABLES and self.state.program(service.name) is None:
+            self._switch_program(service.name, self._choose(service.name, may_download=False))
         is_changing = self.state.former_secret(service.name) is not None
         if is_changing and service is self.s3:  # it reads its keys when it starts
             self._stop(self._find(service.name))
@@ -297,6 +345,8 @@ class Stack:
             self._report(service.name, "starting")
             if len(missing) == len(service.commands()):
                 self.state.drop_ports(*(name for name in service.port_names if not is_port_free(self.state.port(name))))
+            if service is self.mongo:
+                migrate(self.state, partial(self._report, service.name))
             service.prepare()
             names = {command.name for command in missing}
             self._spawn(command for command in service.commands() if command.name in names)
@@ -334,7 +384,7 @@ class Stack:
         for command in commands:
             if command.log.exists():
                 command.log.replace(command.log.with_suffix(".previous.log"))
-            self.state.record_process(command.name, spawn(command))
+            spawn(command, partial(self.state.record_process, command.name))
 
     def _wait_ready(self, service: Service) -> None:
         """Probe until the service serves; a process that ends meanwhile is an error, told with its log."""

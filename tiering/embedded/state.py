@@ -1,4 +1,4 @@
-"""The record of one stack: its ports, its passwords, its processes. One JSON file, readable by its owner only."""
+"""The record of one stack: ports, passwords, programs and processes. One JSON file, readable by its owner only."""
 
 from __future__ import annotations
 
@@ -11,13 +11,36 @@ import re
 import secrets
 import threading
 from collections.abc import Iterator
+from dataclasses import asdict, dataclass
 from datetime import UTC, datetime
+from enum import StrEnum
 from pathlib import Path
 from typing import Any
 
 from tiering.embedded.errors import StackError
 from tiering.embedded.ports import choose_port
 from tiering.embedded.processes import Process
+
+
+class Origin(StrEnum):
+    """Where a server program comes from."""
+
+    CONDA = "conda-forge"
+    WHEEL = "wheel"
+    PATH = "PATH"
+
+
+@dataclass(frozen=True)
+class Program:
+    """The server program that writes a data directory. Of an unrecorded one, `version` and `path` may be empty."""
+
+    product: str
+    version: tuple[int, ...]
+    path: str
+    origin: Origin
+
+    def __str__(self) -> str:
+        return f"{self.product} {'.'.join(map(str, self.version))}".strip()
 
 
 class State:
@@ -121,6 +144,21 @@ class State:
         with self._guard:
             at: str | None = self._read().get("changed", {}).get(name)
             return at
+
+    def program(self, service: str) -> Program | None:
+        """Return the program that writes a service's directory; None if it has not been recorded yet."""
+        with self._guard:
+            found = self._read().get("programs", {}).get(service)
+        if found is None:
+            return None
+        return Program(found["product"], tuple(found["version"]), found["path"], Origin(found["origin"]))
+
+    def record_program(self, service: str, program: Program) -> None:
+        """Record the program that writes a service's directory from now on."""
+        with self._guard:
+            record = self._read()
+            record.setdefault("programs", {})[service] = asdict(program)
+            self._write(record)
 
     def process(self, name: str) -> Process | None:
         """Return the process last started under this name; it may have ended since."""

@@ -39,7 +39,7 @@ def scratch_objects(parent: Path | None = None) -> Iterator[tuple[str, SecretStr
 def _scratch(parent: Path | None, service: str) -> Iterator[Stack]:
     directory = Path(tempfile.mkdtemp(prefix="tiering-scratch-", dir=parent))
     try:
-        with Stack(directory, services={service}) as stack:
+        with Stack(directory, services={service}, may_download=False) as stack:
             yield stack
     finally:
         shutil.rmtree(directory, ignore_errors=True)

@@ -1,0 +1,79 @@
+"""`tiering secrets change`, killed at each step: `.env` works with every store, and nobody has to run it again."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import signal
+import subprocess
+import sys
+import tempfile
+from pathlib import Path
+
+import psutil
+import pytest
+
+from tests.embedded.programs import running_programs
+from tests.wait import run_program, wait_until
+from tiering.embedded import SERVICES, Stack
+
+STEPS = ("drawn", "written")
+
+
+@pytest.fixture(scope="module")
+def running():
+    """A stack, its `.env`, and programs that use every store all the time."""
+    project = Path(tempfile.mkdtemp(prefix="tiering-rotation-"))
+    project.chmod(0o755)
+    with Stack(project / ".stack") as stack:
+        stack.write_env(project / ".env")
+        assert run_program([sys.executable, "-m", "tiering.cli", "install"], project).returncode == 0
+        with running_programs(project / ".env") as programs:
+            yield stack, project / ".env", programs
+    shutil.rmtree(project)
+
+
+def start_change(stack, env, service, step):
+    """Start the command, and return the moment that a step has been taken. No sleep: steps are milliseconds apart."""
+    before, text = stack.state.secret(service), env.read_text()
+    words = [sys.executable, "-m", "tiering.cli", "secrets", "change", service]
+    command = subprocess.Popen(words, cwd=env.parent, stderr=subprocess.DEVNULL, start_new_session=True)
+    wait_until(lambda: psutil.Process(command.pid).children() or command.poll() is not None, "the worker")
+    is_taken = {"drawn": lambda: stack.state.secret(service) != before, "written": lambda: env.read_text() != text}
+    while not is_taken[step]():
+        assert command.poll() is None or is_taken[step]()
+        os.sched_yield()
+    return command, before
+
+
+def assert_changed(running, service, before):
+    stack, env, programs = running
+    wait_until(lambda: stack.state.former_secret(service) is None, "the change to be completed")
+    with stack.state.locked("secrets.lock"):
+        assert before not in env.read_text()
+        assert stack.state.secret(service) in env.read_text()
+    programs.demand_progress()
+
+
+@pytest.mark.parametrize(
+    ("service", "step"),
+    [
+        pytest.param(service, step, marks=() if (service, step) == ("s3", "written") else pytest.mark.slow)
+        for service in SERVICES
+        for step in STEPS
+    ],
+)
+def test_a_change_is_completed_although_the_command_is_killed(running, service, step):
+    command, before = start_change(*running[:2], service, step)
+    os.killpg(command.pid, signal.SIGKILL)
+    command.wait()
+    assert_changed(running, service, before)
+
+
+@pytest.mark.slow
+def test_a_change_is_completed_although_the_worker_is_killed(running):
+    command, before = start_change(*running[:2], "s3", "written")  # S3 is stopped now
+    (worker,) = psutil.Process(command.pid).children()
+    worker.kill()
+    assert command.wait() == 0
+    assert_changed(running, "s3", before)

@@ -1,0 +1,124 @@
+"""Copy everything from an idle SecantusDB server to an empty MongoDB server, and compare the two.
+
+The database `tiering_recovery` is left behind. The new server has a new oplog, so it begins a new backup history.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import time
+from collections.abc import Callable, Iterator, Mapping
+from typing import Any
+
+from pydantic import SecretStr
+
+from tiering.embedded.errors import StackError
+from tiering.embedded.mongo import USER
+from tiering.errors import TieringError
+from tiering.stores.bson import edit
+from tiering.stores.mongo.errors import mapped
+from tiering.stores.mongo.server import dump
+from tiering.stores.mongo.server.connection import MongoServer, Shape
+
+REPORT_SECONDS = 5.0
+HINT = "Nothing was switched, and the previous release still opens this stack. See docs/upgrading.md."
+_INDEX_METADATA = ("v", "ns", "entryFormat", "background")
+"""Fields of an index description that describe the server, not the index."""
+
+
+def copy_and_compare(source_url: SecretStr, target_url: SecretStr, report: Callable[[str], None]) -> str:
+    """Copy collections, views, indexes and users; return a summary.
+
+    Raises:
+        StackError: MongoDB refused something, or holds something else than the source.
+    """
+    with MongoServer(source_url, "SecantusDB") as source, MongoServer(target_url, "MongoDB") as target:
+        try:
+            shapes = sorted(source.shapes(), key=lambda shape: shape.kind == "view")
+            documents = sum(_copy_collection(source, target, shape, report) for shape in shapes)
+            _compare_shapes(shapes, {shape.namespace: shape for shape in target.shapes()})
+            _copy_users(source, target, report)
+        except StackError:
+            raise
+        except TieringError as exc:
+            raise StackError("migrate", exc.subject, f"{exc.operation}: {exc.cause}", HINT) from exc
+    return f"{documents:,} documents in {len(shapes)} collections with {sum(len(s.indexes) for s in shapes)} indexes"
+
+
+def _copy_collection(source: MongoServer, target: MongoServer, shape: Shape, report: Callable[[str], None]) -> int:
+    namespace, copied, reported_at = shape.namespace, 0, time.monotonic()
+    dump.create(target, namespace, shape.options)
+    if shape.kind == "view":
+        return 0
+    for batch in dump.documents(source, namespace):
+        dump.insert(target, namespace, batch)
+        copied += len(batch)
+        if time.monotonic() - reported_at > REPORT_SECONDS:
+            report(f"{namespace}: {copied:,} documents copied")
+            reported_at = time.monotonic()
+    # Before the indexes are built: a TTL index starts deleting at once.
+    expected, found = _digest(source, namespace), _digest(target, namespace)
+    if expected != found:
+        cause = f"the copy differs: {found[0]:,} documents for {expected[0]:,}, or other bytes"
+        raise StackError("migrate", namespace, cause, HINT)
+    dump.create_indexes(target, namespace, shape.indexes, shape.options)
+    dump.set_late_options(target, namespace, shape.options)
+    return copied
+
+
+def _digest(server: MongoServer, namespace: str) -> tuple[int, int]:
+    """Read a collection; return its count and the sum of its documents' SHA-256, which no order changes."""
+    count = total = 0
+    for document in _documents(server, namespace):
+        count, total = count + 1, total + int.from_bytes(hashlib.sha256(document).digest())
+    return count, total
+
+
+def _documents(server: MongoServer, namespace: str) -> Iterator[bytes]:
+    """Yield raw documents with `_id` first, where MongoDB always stores it."""
+    for batch in dump.documents(server, namespace):
+        for document in batch.documents():
+            if document[5:9] != b"_id\0":
+                fields = edit.split(document)
+                document = edit.join({b"_id": fields.pop(b"_id"), **fields})
+            yield document
+
+
+def _compare_shapes(expected: list[Shape], found: Mapping[str, Shape]) -> None:
+    for shape in expected:
+        copy = found.get(shape.namespace)
+        if copy is None or copy.kind != shape.kind or not _contains(copy.options, shape.options):
+            raise StackError("migrate", shape.namespace, "the copy is missing or has other options", HINT)
+        built = {index["name"]: index for index in copy.indexes}
+        for index in shape.indexes:
+            if not _is_same_index(built.get(index["name"]), index):
+                raise StackError("migrate", shape.namespace, f"the copy of index {index['name']} differs", HINT)
+
+
+def _is_same_index(copy: Mapping[str, Any] | None, index: Mapping[str, Any]) -> bool:
+    if copy is None:
+        return False
+    has_same_key = list(copy["key"].items()) == list(index["key"].items())
+    options = {name: value for name, value in index.items() if name not in ("key", *_INDEX_METADATA)}
+    return has_same_key and _contains(copy, options)
+
+
+def _contains(found: Any, expected: Any) -> bool:
+    """Compare options, allowing for the defaults that MongoDB adds (to a collation) or omits (`unique: false`)."""
+    if isinstance(expected, Mapping) and isinstance(found, Mapping):
+        return all(_contains(found.get(name, False), value) for name, value in expected.items())
+    return bool(found == expected)
+
+
+def _copy_users(source: MongoServer, target: MongoServer, report: Callable[[str], None]) -> None:
+    """Copy the logins that applications created, with their password hashes and roles."""
+    with mapped("copy", "users"):
+        for database in {"admin", *source.databases()}:
+            for role in source.database(database).command("rolesInfo", 1, showPrivileges=True)["roles"]:
+                definition = {name: role[name] for name in ("role", "db", "privileges", "roles")}
+                target.collection("admin.system.roles").insert_one({"_id": f"{database}.{role['role']}", **definition})
+            for user in source.database(database).command("usersInfo", 1, showCredentials=True)["users"]:
+                if (database, user["user"]) != ("admin", USER):
+                    login = {name: user[name] for name in ("user", "db", "credentials", "roles")}
+                    target.collection("admin.system.users").insert_one({"_id": f"{database}.{user['user']}", **login})
+                    report(f"user {user['user']} of {database} copied")

@@ -1,0 +1,143 @@
+"""Migrate a MongoDB directory that SecantusDB wrote to `mongod`, which cannot open it.
+
+    1. copy `mongo` into `mongo.new`; both servers listen on ports that no application knows
+    2. compare every document byte for byte, then the indexes and options
+    3. write the marker, rename `mongo` to `mongo.secantusdb`, and `mongo.new` to `mongo`
+
+Killed before the first rename, the migration starts over; killed between the renames, it does the second one.
+The marker stays in the new directory until a full backup has been taken (wiring/migration.py).
+"""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+import os
+import shutil
+import signal
+from collections.abc import Callable, Iterator
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+from pydantic import SecretStr
+from pymongo import MongoClient
+from pymongo.errors import PyMongoError
+
+from tiering.embedded.binaries import find_secantus
+from tiering.embedded.mongo import USER, Mongo
+from tiering.embedded.processes import Command, bare_environment, spawn, stop, wait_ready
+from tiering.embedded.state import State, write_private
+
+NEEDS_BACKUP = "needs-backup"
+OLD, NEW, KEPT = "mongo.old", "mongo.new", "mongo.secantusdb"
+STOP_SECONDS_MAX = 30.0
+# A document that expired between the copy and the comparison would look like a difference.
+CONFIGURATION = "[storage]\nttl_sweep_seconds = 0\n"
+
+
+def needs_migration(state: State) -> bool:
+    """Return whether the stack's MongoDB directory was written by SecantusDB: `mongod` always has a key file."""
+    directory = state.directory / "mongo"
+    return (directory / "data").exists() and not (directory / "members.key").exists()
+
+
+def needs_backup(state: State) -> bool:
+    """Return whether the directory was migrated and has not been backed up since."""
+    return (state.directory / "mongo" / NEEDS_BACKUP).exists()
+
+
+def record_backup(state: State) -> None:
+    """Record that the migrated directory has a full backup."""
+    (state.directory / "mongo" / NEEDS_BACKUP).unlink(missing_ok=True)
+
+
+def migrate(state: State, report: Callable[[str], None]) -> None:
+    """Migrate the directory if it needs it, or finish a migration that was killed. Its server must be stopped.
+
+    Raises:
+        StackError: the copy failed or differs. The old directory is still in place.
+    """
+    current, new = state.directory / "mongo", state.directory / NEW
+    if needs_migration(state):
+        program = find_secantus()
+        for name in (OLD, NEW):  # left by a migration that was killed
+            _stop(state, name)
+        shutil.rmtree(new, ignore_errors=True)
+        report("migrating from SecantusDB to MongoDB")
+        summary = _copy(state, program, report)
+        write_private(new / NEEDS_BACKUP, "")
+        names = itertools.chain([KEPT], (f"{KEPT}.{number}" for number in itertools.count(2)))
+        kept = next(path for name in names if not (path := state.directory / name).exists())
+        _rename(current, kept)
+        _rename(new, current)
+        report(f"migrated {summary}, all equal; the old files are kept in {kept}")
+    elif (new / NEEDS_BACKUP).exists() and not (current / "data").exists():
+        _rename(new, current)
+
+
+def _copy(state: State, program: Path, report: Callable[[str], None]) -> str:
+    from tiering.embedded.migration.copying import copy_and_compare  # imports NumPy and Numba
+
+    target = Mongo(state, NEW)
+    state.drop_ports(OLD, NEW)
+    target.prepare()
+    source = _secantus_command(state, program)
+    with (
+        _running(state, source, lambda: _find_url(state) is not None),
+        _running(state, target.commands()[0], target.is_ready),
+    ):
+        # A password change that was cut off has left the old server with either password.
+        summary = copy_and_compare(SecretStr(_find_url(state) or ""), SecretStr(target.url("admin")), report)
+    state.drop_ports(OLD, NEW)
+    return summary
+
+
+def _secantus_command(state: State, program: Path) -> Command:
+    directory, configuration = state.directory / "mongo", state.directory / NEW / "secantusd.toml"
+    configuration.write_text(CONFIGURATION)
+    arguments: list[str | Path] = [program, "--config", configuration, "--storage-path", directory / "data"]
+    arguments += ["--host", "127.0.0.1", "--port", str(state.port(OLD)), "--cache-size", "256M"]
+    # A first start that was killed may not have created the user, and then it stored nothing.
+    arguments += ["--auth"] if (directory / "has-user").exists() else []
+    return Command(
+        OLD, arguments, state.directory / "logs" / f"{OLD}.log", bare_environment(state.directory), directory
+    )
+
+
+def _find_url(state: State) -> str | None:
+    """Find the URL that the old server accepts; None while it does not answer."""
+    passwords = [state.secret("mongo"), state.former_secret("mongo")]
+    logins = [f"{USER}:{password}@" for password in passwords if password]
+    for login in logins if (state.directory / "mongo" / "has-user").exists() else [""]:
+        url = f"mongodb://{login}127.0.0.1:{state.port(OLD)}/admin?directConnection=true"
+        with contextlib.suppress(PyMongoError), MongoClient[dict[str, Any]](url, timeoutMS=2000) as client:
+            client.list_database_names()
+            return url
+    return None
+
+
+@contextlib.contextmanager
+def _running(state: State, command: Command, is_ready: Callable[[], bool]) -> Iterator[None]:
+    process = spawn(command, partial(state.record_process, command.name))
+    try:
+        wait_ready(command.name, process, command.log, is_ready)
+        yield
+    finally:
+        _stop(state, command.name)
+
+
+def _stop(state: State, name: str) -> None:
+    if process := state.process(name):
+        stop(process, signal.SIGTERM, STOP_SECONDS_MAX)
+        state.record_process(name, None)
+
+
+def _rename(old: Path, new: Path) -> None:
+    """Rename a directory durably; an empty one at the new name is replaced."""
+    old.rename(new)
+    descriptor = os.open(new.parent, os.O_RDONLY)
+    try:
+        os.fsync(descriptor)
+    finally:
+        os.close(descriptor)

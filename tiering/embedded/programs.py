@@ -1,0 +1,132 @@
+"""Choose the server program of each data directory, and record it in stack.json.
+
+A directory stays with the kind of program that wrote it. The locked servers follow the lock as long as they can open
+the data; a program from PATH is taken only for new data, and only where the locked servers cannot be had.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import shutil
+from collections.abc import Callable
+from pathlib import Path
+
+from tiering.embedded import binaries
+from tiering.embedded.errors import StackError
+from tiering.embedded.install import Unavailable, find_installed, install
+from tiering.embedded.install.conda import pip_command
+from tiering.embedded.state import Origin, Program, State
+from tiering.embedded.writers import detect_writer
+
+EXECUTABLES = {"postgres": "postgres", "redis": "redis-server", "mongo": "mongod", "s3": "weed"}
+_FINDERS: dict[str, Callable[[], Path]] = {
+    "postgres": lambda: binaries.find_postgres_bin() / "postgres",
+    "redis": binaries.find_redis_server,
+    "mongo": binaries.find_mongod,
+    "s3": binaries.find_weed,
+}
+
+
+def program_path(state: State, service: str) -> Path:
+    """Return the executable recorded for a service; before its first start, the likely one. Never downloads."""
+    if recorded := state.program(service):
+        return Path(recorded.path)
+    with contextlib.suppress(StackError):  # `status` and `down` work without any server installed
+        return _FINDERS[service]()
+    return Path(EXECUTABLES[service])
+
+
+def choose_program(
+    state: State, service: str, report: Callable[[str, str], None], *, may_download: bool, home: State | None = None
+) -> Program:
+    """Choose the program that runs a service from now on. Changes nothing in the stack.
+
+    Args:
+        state: of the stack.
+        service: one of EXECUTABLES.
+        report: receives the progress of a download.
+        may_download: install the locked servers if they are needed and missing.
+        home: of the primary region, whose programs a new replica region takes.
+
+    Raises:
+        StackError: no available program can open the data.
+    """
+    writer = state.program(service) or detect_writer(state.directory, service) or (home and home.program(service))
+    if writer and writer.origin is Origin.PATH and os.access(writer.path, os.X_OK):
+        return _demand_compatible(state, service, writer, _describe(Path(writer.path), Origin.PATH))
+    try:
+        ours = _find_ours(service, report, may_download)
+    except Unavailable as exc:
+        if writer is None:
+            return _fall_back_to_path(service, exc, report, may_download)
+        if writer.origin is not Origin.PATH and os.access(writer.path, os.X_OK) and state.program(service):
+            return writer  # the servers of an earlier lock are still in the cache
+        raise
+    if writer and writer.path == str(ours) and writer.origin is Origin.CONDA:
+        return writer  # the path contains the hash of the lock, so the version is the same
+    chosen = _describe(ours, Origin.WHEEL if service == "s3" else Origin.CONDA)
+    if writer is None or can_open(chosen, writer):
+        return chosen
+    # Released versions preferred PATH, and left no record of where the program was.
+    found = None if state.program(service) else shutil.which(EXECUTABLES[service])
+    earlier = found or (writer.path if os.access(writer.path, os.X_OK) else None)
+    if earlier:
+        chosen = _describe(Path(earlier), Origin.PATH if found else writer.origin)
+    return _demand_compatible(state, service, writer, chosen)
+
+
+def can_open(program: Program, writer: Program) -> bool:
+    """Return whether a program can open the files that another one wrote, without a manual upgrade."""
+    if program.product != writer.product:
+        return False
+    match program.product:
+        case "PostgreSQL":
+            return program.version[0] == writer.version[0]
+        case "MongoDB":  # another release series needs setFeatureCompatibilityVersion first
+            return program.version[:2] == writer.version[:2] or not writer.version
+        case "SeaweedFS":  # the wheel is a large-disk build, whose volumes differ from those of other builds
+            return program.origin is writer.origin and program.version >= writer.version
+        case _:
+            return program.version[:2] >= writer.version[:2]
+
+
+def _find_ours(service: str, report: Callable[[str, str], None], may_download: bool) -> Path:
+    """Find the locked server, or SeaweedFS in its pinned wheel.
+
+    Raises:
+        Unavailable: it is not installed and cannot be downloaded now.
+    """
+    name = EXECUTABLES[service]
+    if service == "s3":
+        if script := binaries.find_script(name):
+            return script
+        raise Unavailable("find", name, "its wheel is not installed", f"Run `{pip_command('embedded')}`.")
+    if directory := install(report) if may_download else find_installed():
+        return directory / name
+    raise Unavailable("find", name, "the servers are not installed", "Run `tiering servers install`.")
+
+
+def _fall_back_to_path(
+    service: str, reason: Unavailable, report: Callable[[str, str], None], is_reported: bool
+) -> Program:
+    try:
+        program = _describe(_FINDERS[service](), Origin.PATH)
+    except StackError:
+        raise reason from None
+    if is_reported:
+        report(service, f"using {program} at {program.path}, because {reason.cause}")
+    return program
+
+
+def _describe(path: Path, origin: Origin) -> Program:
+    return Program(*binaries.read_version(path), str(path.absolute()), origin)
+
+
+def _demand_compatible(state: State, service: str, writer: Program, chosen: Program) -> Program:
+    if can_open(chosen, writer):
+        return chosen
+    cause = f"its data was written by {writer}, and {chosen} at {chosen.path} cannot open it"
+    where = f"at {writer.path}" if writer.path else "on PATH"
+    record = f", or correct programs.{service}.path in {state.directory / 'stack.json'}" * bool(state.program(service))
+    raise StackError("start", service, cause, f"Put {writer} back {where}{record}.")
