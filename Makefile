@@ -1,17 +1,17 @@
-# Every target makes the virtual environment by itself: needs Python 3.11, 3.12 or 3.13, nothing else. `make help` lists them.
+# Every target makes the virtual environment by itself: needs Python 3.11 to 3.14, nothing else. `make help` lists them.
 SHELL := /bin/bash
 .SHELLFLAGS := -euo pipefail -c
 .DEFAULT_GOAL := help
-.PHONY: help demo up down status test check format bench faults matrix lowest engines installed image clean moved
+.PHONY: help demo up down status test test-all test-slow check format bench faults matrix lowest engines installed image clean moved
 
 VENV := .venv
 STAMP := $(VENV)/.installed
 PY := $(VENV)/bin/python
 EXTRAS := embedded,demo,test,bench
-# Which Python the environment is made of; empty: the first that will do. Newer ones have no wheels of the servers yet.
+# Which Python the environment is made of; empty: the first that will do.
 PYTHON ?=
-PYTHONS := python3.11 python3.12 python3.13 python3 $(wildcard /usr/local/bin/python3.1[123] $(HOME)/.pyenv/versions/3.1[123].*/bin/python3)
-WILL_DO := import sys, venv, ensurepip; sys.exit(not (3, 11) <= sys.version_info[:2] <= (3, 13))
+PYTHONS := python3.11 python3.12 python3.13 python3.14 python3 $(wildcard /usr/local/bin/python3.1[1234] $(HOME)/.pyenv/versions/3.1[1234].*/bin/python3)
+WILL_DO := import sys, venv, ensurepip; sys.exit(not (3, 11) <= sys.version_info[:2] <= (3, 14))
 # What the environment takes on the disk.
 SPACE_MB := 2500
 export PIP_DISABLE_PIP_VERSION_CHECK := 1
@@ -19,14 +19,19 @@ export PIP_NO_INPUT := 1
 export PIP_ROOT_USER_ACTION := ignore
 # A hundred processes of the tests and the demo import the same modules: compiled once, not by each.
 unexport PYTHONDONTWRITEBYTECODE
-# Kills of movers in `make faults`, all else in proportion to 1000; empty: the whole campaigns.
+# Not empty: `make demo` shows every scene; `make bench` and `make faults` run at full size, which takes hours.
+FULL ?=
+# Not empty: `make demo` leaves everything running.
+KEEP ?=
+# Kills of movers in `make faults`, all else in proportion to 1000; empty: the default size.
 N ?=
+# Minutes after which `make test-slow` starts no further test.
+BUDGET ?= 10
 PURE := tests/test_tidy.py tests/text/test_cover.py tests/test_docs.py tests/plan tests/wiring tests/upgrade/test_offered.py
-# What `make test` runs instead of everything: a path, or an expression as pytest's -k takes it.
+# Narrows the test targets to a path, or to a feature or any other expression as pytest's -k takes it.
 T ?=
 export T
-# Processes that share the tests, a file at a time. Each imports everything and has servers of its own: on two processors
-# JOBS=2 saves 30 s of one, as .ci/run does.
+# Processes that share the tests, a file at a time. Each imports everything and has servers of its own.
 JOBS ?= 3
 # `make check test` has run the pure tests once when it comes to the others.
 CHECKED := $(if $(filter check,$(MAKECMDGOALS)),$(addprefix --ignore=,$(PURE)))
@@ -35,6 +40,10 @@ MEMORY := $(shell df -Pk /dev/shm 2>/dev/null | awk 'NR == 2 && $$4 > 8000000 {p
 
 help: ## this list
 	@awk -F ':.*## ' '/^[a-z]+:.*## /{printf "  make %-9s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
+
+ifeq ($(filter oneshell,$(.FEATURES)),)
+$(error this needs GNU Make 3.82 or later; on macOS: brew install make, then use gmake)
+endif
 
 # An environment knows its own path: in a project that was moved it is made anew. Data is elsewhere, in .stack.
 ifneq ($(shell [ ! -s $(STAMP) ] || [ "$$(cat $(STAMP))" = "$$(pwd -P)" ] || echo moved),)
@@ -48,7 +57,7 @@ $(STAMP): pyproject.toml constraints.txt
 	[ "$$(cat $@ 2>/dev/null)" = "$$(pwd -P)" ] || grep -qsF "$$(pwd -P)/" $(VENV)/bin/activate || rm -rf $(VENV)
 	if [ ! -x $(PY) ]; then
 	  for python in $(or $(PYTHON),$(PYTHONS)) none; do "$$python" -c '$(WILL_DO)' 2>/dev/null && break; done
-	  [ "$$python" != none ] || { echo "make: found no Python 3.11, 3.12 or 3.13 with its venv module; install one" \
+	  [ "$$python" != none ] || { echo "make: found no Python 3.11 to 3.14 with its venv module; install one" \
 	    "(Debian, Ubuntu: python3-venv), or name it: make PYTHON=/path/to/python3.13" >&2; exit 1; }
 	  free=$$(df -Pm . | awk 'NR == 2 {print $$4}')
 	  [ "$$free" -ge $(SPACE_MB) ] || { echo "make: too little room in $$PWD: $$free MB are free, and the installation" \
@@ -70,8 +79,8 @@ moved:
 
 .ONESHELL:
 
-demo: $(STAMP) ## everything, once, on seeded and real data; prints a report and stops
-	@$(PY) -m deployments.demo
+demo: $(STAMP) ## real data through every tier, a query, a backup, a PITR and a drill (KEEP=1, FULL=1)
+	@$(PY) -m deployments.demo $(if $(FULL),--full) $(if $(KEEP),--keep)
 
 up: $(STAMP) ## databases, Prefect server, pool, worker, deployments; they stay up
 	@$(VENV)/bin/tiering up
@@ -93,41 +102,59 @@ format: $(STAMP) ## put the code into shape
 	@$(PY) -m ruff check --quiet --fix . || true
 	$(PY) -m ruff format --quiet .
 
-test: $(STAMP) ## all tests, on real servers, with a sample of the fault campaigns; a part: T=path_or_-k_expression
-	@export TMPDIR="$${TMPDIR:-$(MEMORY)}"
-	if [ -z "$$T" ]; then set -- --durations=10 -n $(JOBS) --no-loadscope-reorder $(CHECKED)
-	elif [ -e "$${T%%::*}" ]; then set -- "$$T"
-	else set -- -k "$$T"
-	fi
-	$(PY) -m pytest -q "$$@"
+# The tests download nothing: the servers are installed first.
+define PYTEST
+export TMPDIR="$${TMPDIR:-$(MEMORY)}"
+$(VENV)/bin/tiering servers install >/dev/null
+if [ -z "$$T" ]; then set -- --durations=10 -n $(JOBS) --no-loadscope-reorder $(CHECKED)
+elif [ -e "$${T%%::*}" ]; then set -- "$$T"
+else set -- -k "$$T"
+fi
+$(PY) -m pytest -q "$$@"
+endef
 
-bench: $(STAMP) ## measure ourselves beside our peers; writes build/bench.json
-	@$(PY) -m tests.bench
+test: $(STAMP) ## every feature and promise once, on real servers, with fixed seeds; a part: T=path_or_feature
+	@[ -e "$${T%%::*}" ] && marks= || marks='not slow'  # a path that is named runs whole
+	$(PYTEST) -m "$$marks"
 
-faults: $(STAMP) ## all fault campaigns (N=… kills of 1000, all else in proportion); writes build/faults.json
-	@export TMPDIR="$${TMPDIR:-$(MEMORY)}"
-	$(PY) -m tests.faults.all $(if $(N),--n $(N))
+test-all: $(STAMP) ## all tests, the slow ones too, with fresh seeds; one feature's share: T=backup
+	@export SEED="$${SEED:-random}"
+	$(PYTEST)
+
+test-slow: $(STAMP) ## slow tests for BUDGET minutes, those of recently changed features first; lists the rest
+	@$(PYTEST) -m slow --budget $(BUDGET)
+
+bench: $(STAMP) ## every benchmark beside its peer (FULL=1: full size); resumes; writes build/bench.json
+	@$(VENV)/bin/tiering servers install >/dev/null
+	$(PY) -m tests.bench $(if $(FULL),--full)
+
+faults: $(STAMP) ## every fault campaign (FULL=1: full size; N=… kills); resumes; writes build/faults.json
+	@export TMPDIR="$${TMPDIR:-$(MEMORY)}" SEED="$${SEED:-random}"
+	$(VENV)/bin/tiering servers install >/dev/null
+	$(PY) -m tests.faults.all $(if $(FULL),--full) $(if $(N),--n $(N))
 
 matrix: $(STAMP) ## every kind of server that is on this machine, and what works there; writes build/matrix.json
 	@export TMPDIR="$${TMPDIR:-$(MEMORY)}"
+	$(VENV)/bin/tiering servers install >/dev/null
 	$(PY) -m tests.matrix
 
 lowest: $(STAMP) ## moves, backups, the client and the command with the oldest libraries that pyproject.toml allows
 	@export TMPDIR="$${TMPDIR:-$(MEMORY)}" NUMBA_CACHE_DIR="$$PWD/build/lowest/numba"
 	$(PY) -m uv venv --quiet --clear --python $(PY) build/lowest
 	$(PY) -m uv pip install --quiet --python build/lowest --resolution lowest-direct -e '.[embedded]' 'pytest>=9' 'hypothesis>=6.100'
+	build/lowest/bin/tiering servers install >/dev/null
 	build/lowest/bin/tiering load --help >/dev/null
 	build/lowest/bin/python -m tests.matrix --only "PostgreSQL 18" "Redis 8"
 
-# Programs that no wheel brings. Only these go on PATH: their packages have more.
+# Programs that only some tests need. Only these go on PATH: their packages have more.
 ENGINES := build/engines
-$(ENGINES)/mongod:
+$(ENGINES)/etcd:
 	@command -v micromamba >/dev/null || { echo "make: this needs micromamba, which installs conda-forge's packages" >&2; exit 1; }
-	micromamba create --quiet --yes --prefix "$$PWD/$(ENGINES)/packages" --channel conda-forge mongodb=8.0 etcd valkey-server=9
-	ln -sf packages/bin/{etcd,valkey-server,mongod} $(ENGINES)
+	micromamba create --quiet --yes --prefix "$$PWD/$(ENGINES)/packages" --channel conda-forge etcd valkey-server=9
+	ln -sf packages/bin/{etcd,valkey-server} $(ENGINES)
 
 # Without what it depends on: the programs of a node.
-$(ENGINES)/kube-apiserver: | $(ENGINES)/mongod
+$(ENGINES)/kube-apiserver: | $(ENGINES)/etcd
 	@micromamba create --quiet --yes --prefix "$$PWD/$(ENGINES)/kubernetes" --channel conda-forge --no-deps kubernetes-server=1.34
 	ln -sf kubernetes/bin/kube-apiserver $(ENGINES)
 
@@ -140,10 +167,11 @@ $(ENGINES)/promtool:
 	"$${apt[@]}" download promtool 2>/dev/null || "$${apt[@]}" download prometheus
 	dpkg --extract prom*.deb debian && ln -sf debian/usr/bin/promtool .
 
-engines: $(STAMP) $(ENGINES)/mongod $(ENGINES)/kube-apiserver $(ENGINES)/promtool ## the tests that need MongoDB itself, Valkey, Patroni, Kubernetes or Prometheus; fetches these into build/
+engines: $(STAMP) $(ENGINES)/etcd $(ENGINES)/kube-apiserver $(ENGINES)/promtool ## the tests that need Valkey, Patroni, Kubernetes or Prometheus; fetches these into build/
 	@export TMPDIR="$${TMPDIR:-$(MEMORY)}" PATH="$$PWD/$(ENGINES):$$PATH"
+	$(VENV)/bin/tiering servers install >/dev/null
 	$(PY) -m pip install --quiet -c constraints.txt -r <($(PY) infra/requirements.py ha,operators)
-	$(PY) -m pytest -q -n 2 tests/mongodb tests/ops/regions/test_patroni.py tests/plan/monitor/test_rules.py \
+	$(PY) -m pytest -q -n 2 tests/ops/regions/test_patroni.py tests/plan/monitor/test_rules.py \
 	  tests/infra/test_monitoring.py tests/operators/test_kubernetes.py tests/stores/test_redis_services.py
 
 installed: $(STAMP) ## build the wheel, install it elsewhere, and take its first steps as docs/installed.md has them

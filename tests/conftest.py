@@ -13,7 +13,6 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-import hypothesis
 import pytest
 from psycopg2 import sql
 from pydantic import SecretStr
@@ -22,14 +21,14 @@ from xdist.scheduler import LoadFileScheduling
 
 from tests.children import share_no_lock_with_forks
 from tests.logins import make_logins_cheap
+from tests.seeds import load_hypothesis_profile
 from tiering.embedded import Stack
 from tiering.settings import Settings
 
+pytest_plugins = ["tests.budget"]
 _numbers = itertools.count(1)
 
-# A busy machine is slow at everything: how long an example took says nothing of the property.
-hypothesis.settings.register_profile("patient", deadline=None, suppress_health_check=[hypothesis.HealthCheck.too_slow])
-hypothesis.settings.load_profile("patient")
+load_hypothesis_profile()
 
 
 class _FilesAndFlows(LoadFileScheduling):
