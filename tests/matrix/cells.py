@@ -10,16 +10,13 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
-import bson
 import psycopg2
 from psycopg2.extras import execute_values
-from pymongo import MongoClient
 from redis import Redis
 
 from tests.access.world import TODAY, bar, client, installed, run, until_values_are_taken
 from tests.faults.recovery.mongo_pitr import Archiver
 from tests.faults.tables.shapes import AUDIT, BARS, Shape
-from tests.matrix.oplog import ENTRIES, LEFT
 from tests.mongodb import changes
 from tests.ops.backup.postgres_world import DATABASE, MEMORY, PgWorld
 from tests.ops.backup.test_redis import contents, fill
@@ -38,8 +35,6 @@ from tiering.ops.sweep import sweep
 from tiering.plan.spans import add
 from tiering.settings import Settings
 from tiering.stores.mongo.server.connection import MongoServer
-from tiering.stores.mongo.server.entries import Position
-from tiering.stores.mongo.server.replay import Replay
 from tiering.stores.postgres.server.programs import find_programs
 from tiering.wiring import backup as kit
 from tiering.wiring.port import LATEST, RestoreOrder
@@ -195,21 +190,6 @@ def dumps(place: Place) -> None:
         for name in changes.CHANGES:
             assert changes.contents(target.database(name)) == changes.contents(source.database(name)), name
     _take(place, catalogue, StoreName.MONGODB)
-
-
-def oplog(place: Place) -> None:
-    """MongoDB: the log as servers of version 8 write it, carried out on an empty server."""
-    with scratch_mongo(MEMORY) as url, MongoServer(url) as server:
-        replay = Replay(server)
-        replay.apply([(Position(e["ts"].time, e["ts"].inc), bson.encode(e)) for e in ENTRIES], may_be_newer=False)
-        replay.finish()
-        assert replay.differences() == []
-        with MongoClient[dict[str, Any]](url.get_secret_value()) as mongo:
-            names = [name for name in mongo.list_database_names() if name not in ("admin", "config", "local")]
-            found = {
-                f"{n}.{c}": sorted(mongo[n][c].find(), key=str) for n in names for c in mongo[n].list_collection_names()
-            }
-        assert found == LEFT
 
 
 def _take(place: Place, catalogue: Catalogue, store: StoreName, kind: BackupKind = BackupKind.FULL) -> Backup:

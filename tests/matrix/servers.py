@@ -8,6 +8,7 @@ import re
 import signal
 import socket
 import subprocess
+import tempfile
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing, contextmanager, suppress
 from dataclasses import dataclass, field
@@ -27,15 +28,17 @@ from tests.matrix.cells import Place
 from tests.older_postgres import older_postgres
 from tests.wait import wait_until
 from tiering.embedded import Stack
-from tiering.embedded.binaries import find_postgres_bin, find_redis_server, find_secantus, find_weed
+from tiering.embedded.binaries import find_mongod, find_postgres_bin, find_redis_server, find_weed, read_version
 from tiering.embedded.ports import choose_port
 from tiering.embedded.processes import Command, bare_environment, give_away, spawn, stop
 from tiering.embedded.state import write_private
 from tiering.settings import Settings
+from tiering.stores.mongo.server.connection import MongoServer
 from tiering.stores.postgres.server.programs import find_programs, major_of
 from tiering.wiring.vault import bucket_of
 
 STOP_SECONDS = 10.0
+INSTALLED = "the servers: `tiering servers install`"
 Check = Callable[[Place], None]
 
 
@@ -83,6 +86,8 @@ class Server:
 @contextmanager
 def places_of(server: Server, programs: Path, directory: Path) -> Iterator[Callable[[str], Place]]:
     """Start a column's server, and ours for all else; yield what makes an empty place on them for a row."""
+    if server.start is _mongo and programs != find_mongod():
+        _prefer(programs, directory)
     with ExitStack() as running:
         stack = running.enter_context(Stack(directory / "stack", services={"postgres", "mongo", "s3"}))
         started = server.start(running, programs, directory, stack)
@@ -135,6 +140,20 @@ def _make_bucket(settings: Settings, use: str, locks_for: int) -> None:
 
 def _ours(running: ExitStack, programs: Path, directory: Path, stack: Stack) -> Started:
     return Started()
+
+
+def _mongo(running: ExitStack, programs: Path, directory: Path, stack: Stack) -> Started:
+    with MongoServer(SecretStr(stack.mongo.url(""))) as server:
+        version = ".".join(map(str, read_version(programs)[1]))
+        assert server.facts()["version"] == version, f"the stack does not run {programs}"
+    return Started()
+
+
+def _prefer(mongod: Path, directory: Path) -> None:
+    """Make this process start another mongod than the installed one: without a cache, programs come from PATH."""
+    os.environ["PATH"] = os.pathsep.join([str(mongod.parent), str(find_postgres_bin()), *os.get_exec_path()])
+    for name in ("TIERING_SERVERS_DIR", "TIERING_SERVERS_ARCHIVES"):
+        os.environ[name] = tempfile.mkdtemp(dir=directory)
 
 
 def _older(major: int) -> Start:
@@ -212,11 +231,6 @@ def _postgres_programs(major: int) -> Path | None:
     return find_programs(major, next(on_path, None))
 
 
-def _mongo_programs(major: int) -> Path | None:
-    program = _program("mongod", major)
-    return program and program.parent
-
-
 def _program(name: str, major: int = 0) -> Path | None:
     """Find a program on PATH or among the administrator's; of a major version, if one is given."""
     for directory in [*os.get_exec_path(), "/usr/sbin", "/usr/local/sbin"]:
@@ -240,7 +254,7 @@ OF_REDIS: dict[str, Check] = {"backups": cells.snapshots, "access": cells.access
 SERVERS = (
     Server("PostgreSQL 15", "postgresql-15", partial(_postgres_programs, 15), _older(15), OF_POSTGRES),
     Server("PostgreSQL 17", "postgresql-17", partial(_postgres_programs, 17), _older(17), OF_POSTGRES),
-    Server("PostgreSQL 18", "the extra embedded", find_postgres_bin, _ours, OF_POSTGRES),
+    Server("PostgreSQL 18", INSTALLED, find_postgres_bin, _ours, OF_POSTGRES),
     Server("PgBouncer", "pgbouncer", partial(_program, "pgbouncer"), partial(_pgbouncer, ""), OF_POSTGRES),
     Server(
         "PgBouncer that ignores our settings",
@@ -250,10 +264,10 @@ SERVERS = (
         OF_POSTGRES,
     ),
     Server("Redis 7", "redis-server", partial(_program, "redis-server", 7), _redis, OF_REDIS),
-    Server("Redis 8", "the extra embedded", find_redis_server, _redis, OF_REDIS),
+    Server("Redis 8", INSTALLED, find_redis_server, _redis, OF_REDIS),
     Server("Valkey", "valkey-server", partial(_program, "valkey-server"), _redis, OF_REDIS),
     Server("S3 with locks and KMS (moto)", "the extra test", partial(_wheel, "moto"), _moto, OF_S3),
     Server("SeaweedFS", "the extra embedded", find_weed, _ours, OF_S3),
-    *(Server(f"MongoDB {major}", "mongodb", partial(_mongo_programs, major), _ours, OF_MONGO) for major in (6, 7, 8)),
-    Server("MongoDB 8 (its log)", "the extra embedded", find_secantus, _ours, {"backups": cells.oplog}),
+    *(Server(f"MongoDB {major}", "mongodb", partial(_program, "mongod", major), _mongo, OF_MONGO) for major in (6, 7)),
+    Server("MongoDB 8", INSTALLED, find_mongod, _mongo, OF_MONGO),
 )

@@ -1,4 +1,4 @@
-"""What people do to a MongoDB, of which the embedded server knows nothing or logs otherwise."""
+"""Every kind of change to a MongoDB database that a restore must reproduce."""
 
 from __future__ import annotations
 
@@ -6,9 +6,11 @@ from contextlib import suppress
 from datetime import datetime
 
 from bson import Binary, Code, DBRef, Timestamp
-from bson.raw_bson import DEFAULT_RAW_BSON_OPTIONS
+from bson.raw_bson import DEFAULT_RAW_BSON_OPTIONS, RawBSONDocument
 from gridfs import GridFSBucket
 from pymongo.errors import OperationFailure
+
+from tests.stores.bson.bson_torture import STORED, torture
 
 CHANGES = {}
 LONG = "x" * 500
@@ -160,6 +162,13 @@ def odd_fields(database):
     database.c.update_one({"_id": 1}, [{"$replaceWith": {"$literal": {"_id": 1, "$set": {"x": 1}}}}])
     database.plain.update_one({"_id": 0}, {"$set": {"updatedFields": 1, "list.5": 1, "list.1.3": 0, "diff": {}}})
     database.plain.update_one({"_id": 1}, [{"$set": {"list": {"$slice": ["$list", 1]}, "b": Binary(b"12")}}])
+
+
+@change
+def values_that_python_cannot_hold(database):
+    database.c.insert_many(map(RawBSONDocument, torture(STORED, 0)))
+    database.create_collection("between")
+    database.c.update_many({"n": {"$ne": "twice"}}, {"$set": {"more": 1}})
 
 
 @change

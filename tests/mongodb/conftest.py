@@ -1,4 +1,4 @@
-"""Tests of what only MongoDB itself can show."""
+"""Two MongoDB servers for the tests of this package, and a backup catalogue in a directory."""
 
 from __future__ import annotations
 
@@ -9,15 +9,24 @@ from pydantic import SecretStr
 
 from tests.stores.objects.directory import DirectoryObjects
 from tiering.embedded.binaries import find_mongod
+from tiering.embedded.scratch.servers import scratch_mongo
 from tiering.ops.backup.catalogue import Catalogue
 from tiering.stores.vault.sealing import Keyring, Vault
 
 
-@pytest.fixture(scope="session", autouse=True)
+@pytest.fixture(scope="session")
 def mongod():
     return find_mongod()
 
 
+@pytest.fixture(scope="package")
+def urls():
+    """A server to back up, and one to restore into."""
+    with scratch_mongo() as source, scratch_mongo() as target:
+        yield source, target
+
+
 @pytest.fixture
 def catalogue(tmp_path):
-    return Catalogue(Vault(DirectoryObjects(tmp_path), Keyring(SecretStr(b64encode(bytes(32)).decode()))))
+    keys = Keyring(SecretStr(b64encode(bytes(32)).decode()))
+    return Catalogue(Vault(DirectoryObjects(tmp_path / "objects"), keys))

@@ -3,30 +3,24 @@
 from __future__ import annotations
 
 import os
+from contextlib import nullcontext
+from dataclasses import replace
 from datetime import UTC, datetime
 
 import pytest
-from pydantic import SecretStr
 
 from tests.faults.recovery.mongo_pitr import Archiver
 from tests.mongodb.changes import CHANGES, contents
 from tests.wait import wait_until
 from tiering import errors
-from tiering.embedded import Stack
-from tiering.embedded.scratch.servers import scratch_mongo
 from tiering.model.backup import BackupState
 from tiering.ops.backup.mongo.prove import prove
 from tiering.ops.backup.mongo.restore import restore
 from tiering.ops.backup.mongo.take import backup
 from tiering.ops.backup.mongo.window import PART_BYTES
-from tiering.stores.mongo.server.connection import MongoServer
+from tiering.stores.mongo.server.connection import MongoServer, Shape
 from tiering.stores.mongo.server.dump import clear
-
-
-@pytest.fixture(scope="module")
-def urls():
-    with scratch_mongo() as source, scratch_mongo() as target:
-        yield source, target
+from tiering.stores.mongo.server.layout import shapes_to_json
 
 
 @pytest.mark.parametrize("name", CHANGES)
@@ -67,27 +61,20 @@ def test_the_log_of_a_long_dump_is_stored_while_the_dump_goes_on(urls, catalogue
         assert contents(target.database("trading")) == contents(source.database("trading"))
 
 
-def test_what_the_embedded_server_cannot_hold_condemns_no_backup(urls, catalogue, monkeypatch):
-    with MongoServer(urls[0]) as source:
+@pytest.mark.parametrize(
+    ("facts", "hint"), [({"version": "99.0.0"}, "mongod of its version"), ({"embedded": "0.7"}, "new full backup")]
+)
+def test_what_only_another_kind_of_server_can_hold_condemns_no_backup(urls, catalogue, facts, hint):
+    with MongoServer(urls[0]) as source, MongoServer(urls[1]) as target:
         clear(source)
-        for name in ("indexes", "odd_fields", "empty_timestamps"):
-            CHANGES[name](source.database(name))
-    taken = backup(catalogue, urls[0], "main", datetime.now(UTC))
-    with monkeypatch.context() as changed:
-        changed.setenv("PATH", "")
-        with pytest.raises(errors.Unsupported, match="Put a mongod of its version on PATH"):
-            prove(catalogue, taken, scratch_mongo, datetime.now(UTC))
-    assert catalogue.entry(taken.backup_id).state is BackupState.UPLOADED
-    prove(catalogue, taken, scratch_mongo, datetime.now(UTC))
-    assert catalogue.entry(taken.backup_id).state is BackupState.PROVEN
-
-
-@pytest.mark.parametrize("begins_with_mongod", [True, False])
-def test_a_stack_stays_with_its_program_under_another_path_and_port(mongod, tmp_path, monkeypatch, begins_with_mongod):
-    for start, has_mongod in enumerate((begins_with_mongod, not begins_with_mongod), 1):
-        monkeypatch.setenv("PATH", str(mongod.parent) if has_mongod else "")
-        with Stack(tmp_path, {"mongo"}) as stack, MongoServer(SecretStr(stack.mongo.url(""))) as server:
-            server.collection("trading.starts").insert_one({})
-            assert server.collection("trading.starts").count_documents({}) == start
-            assert server.is_embedded is not begins_with_mongod
-        stack.state.drop_ports("mongo")
+        taken = backup(catalogue, urls[0], "main", datetime.now(UTC))
+        unknown = Shape("unknown", "c", indexes=({"key": {"a": "no such kind"}, "name": "a"},))
+        shapes = catalogue.vault.put("shapes.json", shapes_to_json([unknown]))
+        for name, more, state in (("other", facts, BackupState.UPLOADED), ("same", {}, BackupState.FAILED)):
+            objects = (shapes, *taken.objects[1:])
+            changed = replace(taken, backup_id=taken.backup_id + name, objects=objects, facts={**taken.facts, **more})
+            catalogue.publish(changed)
+            clear(target)
+            with pytest.raises(errors.PermanentError, match=hint if more else "no such kind"):
+                prove(catalogue, changed, lambda: nullcontext(urls[1]), datetime.now(UTC))
+            assert catalogue.entry(changed.backup_id).state is state

@@ -15,7 +15,7 @@ from pymongo import MongoClient
 from pymongo.errors import PyMongoError
 
 from tests.seeds import choose_seed
-from tests.stores.bson.bson_torture import KEPT, document, double, element, int32, int64, string, torture
+from tests.stores.bson.bson_torture import STORED, document, double, element, int32, int64, string, torture
 from tests.stores.faulty_proxy import Fault, FaultyProxy
 from tiering import errors
 from tiering.plan.spans import EARLIEST, LATEST
@@ -68,13 +68,13 @@ def everything(store: Documents, collection: str = "news") -> list[bytes]:
 
 
 def test_the_torture_set_goes_through_the_wire_byte_for_byte(store: Documents) -> None:
-    raw = torture(KEPT, DAY_MS)
+    raw = torture(STORED, DAY_MS)
     batch = RawBatch.from_documents(raw)
     assert store.insert_missing("news", batch) == len(raw)
     got = list(store.read("news", "t", DAY, DAY + SECOND, batch_bytes=100_000))
     assert [d for part in got for d in part.documents()] == raw
     assert print_of(got) == print_of([batch])
-    assert store.find("news", ids(batch)).documents() != []
+    store.put("news", batch)
     assert sorted(store.find("news", ids(batch)).documents()) == sorted(raw)
     assert [key for part in store.read_ids("news", "t", DAY, DAY + SECOND) for key in part] == ids(batch)
     assert store.remove_unchanged("news", batch, "t") == len(raw)
@@ -102,6 +102,14 @@ def test_ids_of_every_type_are_found_and_removed(store: Documents, time_field: s
     assert store.remove_unchanged("news", batch, time_field) == len(keys) - 7
 
 
+@pytest.mark.parametrize("time_field", [None, "t"])
+def test_ids_that_exceed_one_command_together_are_found_and_removed(store: Documents, time_field: str | None) -> None:
+    batch = RawBatch.from_documents([bson.encode({"_id": f"{i:02}" + "x" * 1_000_000, "t": DAY}) for i in range(20)])
+    store.insert_missing("news", batch)
+    assert sorted(store.find("news", ids(batch)).documents()) == batch.documents()
+    assert store.remove_unchanged("news", batch, time_field) == 20
+
+
 def test_only_dates_of_the_range_are_read_counted_and_removed(store: Documents) -> None:
     times = {
         "first": element(9, "t", int64(DAY_MS)),
@@ -117,6 +125,9 @@ def test_only_dates_of_the_range_are_read_counted_and_removed(store: Documents) 
         "document": element(3, "t", document(element(9, "0", int64(DAY_MS)))),
         "year_1": element(9, "t", int64(-62_135_596_800_000)),
         "year_9999": element(9, "t", int64(253_402_300_799_999)),
+        "year_0": element(9, "t", int64(-62_135_596_800_001)),
+        "year_10000": element(9, "t", int64(253_402_300_800_000)),
+        "empty_array": element(4, "t", document()),
     }
     raw = {name: document(element(2, "_id", string(name.encode())), value) for name, value in times.items()}
     store.insert_missing("news", RawBatch.from_documents(list(raw.values())))
@@ -124,7 +135,7 @@ def test_only_dates_of_the_range_are_read_counted_and_removed(store: Documents) 
     assert got == [raw["first"], raw["last"]]
     assert store.count("news", "t", DAY, DAY + SECOND) == 2
     assert store.count("news", "t", DAY + SECOND, DAY) == 0
-    assert store.undated("news", "t") == 7
+    assert store.undated("news", "t") == 10
     assert store.newest("news", "t") == datetime(9999, 12, 31, 23, 59, 59, 999000, tzinfo=UTC)
     assert store.first_at_or_after("news", "t", None) == datetime(1, 1, 1, tzinfo=UTC)
     assert len(everything(store)) == 6

@@ -14,12 +14,10 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
-import numpy as np
 from numba import types
 
 from tiering.model import Dataset, Field, Kind, Policy, Span
-from tiering.stores.bson import kernels as bson_kernels
-from tiering.stores.bson.batches import RawBatch, locate, print_of
+from tiering.stores.bson.batches import RawBatch, print_of
 from tiering.stores.bson.typed import typed
 from tiering.stores.native import compiled
 from tiering.stores.parquet import radix as parquet_radix
@@ -89,8 +87,6 @@ def warm_documents() -> None:
     ageless = Policy("", None, None, None, None)
     typed(batch, Dataset("", ageless, "mongodb", "mongodb", "at", ("_id",), Span(days=1), fields=fields))
     print_of([batch])
-    cells, chosen = locate(batch, ["at"]), np.zeros(1, np.bool_)
-    bson_kernels.within(batch.bytes_view, cells.kinds[0], cells.starts[0], 0, 1, chosen)
 
 
 def warm_cutting() -> None:

@@ -296,10 +296,9 @@ def _create(stack: Stack, names: list[str], bucket: str) -> Settings:
 
 
 def _drop(stack: Stack, names: list[str], bucket: str) -> None:
-    """Drop all but the documents, which go with the stack.
-
-    Why not them: the embedded server waits for ever for the transaction of a client that was killed just before.
-    """
+    with MongoClient[dict[str, Any]](stack.mongo.url("admin")) as client:
+        for name in names:
+            client.drop_database(name)
     with stack.postgres.connect("postgres") as connection, connection.cursor() as cursor:
         for name in names:
             cursor.execute(sql.SQL("DROP DATABASE {} WITH (FORCE)").format(sql.Identifier(name)))

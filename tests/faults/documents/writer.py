@@ -6,12 +6,10 @@ tries and after the server acknowledged; SIGTERM ends it between two documents.
 
 from __future__ import annotations
 
-import contextlib
 import json
 import random
 import signal
 import sys
-import threading
 import time
 from collections.abc import Sequence
 from typing import Any, TextIO
@@ -43,18 +41,6 @@ def save(collections: Sequence[Collection[dict[str, Any]]], key: str, version: V
         if collection.replace_one({"_id": identity(key)}, made).matched_count:
             return
     collections[0].insert_one(made)
-
-
-def reap(url: str) -> None:
-    """Use a transaction every few seconds: it is then that the embedded server ends those that are a minute old.
-
-    MongoDB does by itself. Without it, whoever writes what a killed client's transaction holds would wait for ever.
-    """
-    client = MongoClient[dict[str, Any]](url, serverSelectionTimeoutMS=2000)
-    while not stopping:
-        with contextlib.suppress(PyMongoError), client.start_session() as session, session.start_transaction():
-            client.get_default_database()["news"].find_one({"_id": "nothing"}, session=session)
-        time.sleep(5)
 
 
 class Writer:
@@ -115,7 +101,6 @@ class Writer:
 def main() -> None:
     signal.signal(signal.SIGTERM, stop)
     orders = json.load(sys.stdin)
-    threading.Thread(target=reap, args=orders["urls"][:1], daemon=True).start()
     with open(orders["log"], "a") as log, open(orders["log"] + ".errors", "a") as errors:
         Writer(orders).write(log, errors)
 

@@ -17,8 +17,6 @@ from pymongo import MongoClient
 from pymongo.collection import Collection
 from pymongo.errors import OperationFailure
 
-from tiering.stores.bson.edit import ARRAY, DOCUMENT, array, items, join, split
-
 DATABASES = ("trading", "journal")
 COLLECTIONS = ("orders", "fills", "notes.deep")
 IDS = 30
@@ -156,11 +154,7 @@ class Load:
 
 
 def state_of(client: MongoClient[dict[str, Any]]) -> State:
-    """Read everything that the users have, byte for byte.
-
-    But for what the embedded server does not tell its oplog: that it made a collection which has no documents yet, and
-    the order of fields that one update added.
-    """
+    """Read everything that the users have, byte for byte."""
     found: State = {}
     for database in DATABASES:
         for listed in client[database].list_collections():
@@ -170,22 +164,10 @@ def state_of(client: MongoClient[dict[str, Any]]) -> State:
             if listed["type"] == "collection":
                 source = client[database][name]
                 with closing(source.with_options(codec_options=_RAW).find()) as cursor:
-                    documents = sorted(_in_order(bytes(document.raw)) for document in cursor)
+                    documents = sorted(bytes(document.raw) for document in cursor)
                 indexes = tuple(sorted(source.index_information()))
-            if documents or len(indexes) != 1:
-                found[f"{database}.{name}"] = (tuple(documents), indexes)
+            found[f"{database}.{name}"] = (tuple(documents), indexes)
     return found
-
-
-def _in_order(document: bytes) -> bytes:
-    """Sort a document's fields by their names, and those of documents in it."""
-    return join({name: _value_in_order(value) for name, value in sorted(split(document).items())})
-
-
-def _value_in_order(value: bytes) -> bytes:
-    if value[0] == DOCUMENT:
-        return value[:1] + _in_order(value[1:])
-    return array([_value_in_order(item) for item in items(value)]) if value[0] == ARRAY else value
 
 
 def differences(expected: State, found: State, *, with_indexes: bool = True) -> list[str]:

@@ -143,6 +143,25 @@ def test_a_log_that_rolled_over_is_a_gap_told_aloud_and_not_crossed(
     assert restore_mongo.restore(catalogue, again.ends, into, now=now()).documents == 2
 
 
+def test_another_entry_at_the_archived_position_is_a_gap_that_no_restore_crosses(
+    source: SecretStr, into: SecretStr, catalogue: Catalogue
+) -> None:
+    backup = backup_mongo.backup(catalogue, source, "main", now())
+    with MongoServer(source) as server:
+        server.collection("trading.t").insert_one({"_id": 1})
+        at = server.now()
+        other = bson.encode({"op": "n", "ns": "", "o": {}, "ts": _timestamp(at)})
+        begins = Position.parse(backup.ends).following
+        catalogue.put_log(StoreName.MONGODB, "main", backup.incarnation, 0, str(begins), str(at.following), other)
+        with Archiver(catalogue, source) as archiver:
+            server.collection("trading.t").insert_many([{"_id": 2}, {"_id": 3}])
+            server.collection("trading.t").insert_one({"_id": 4})
+            wait_until(lambda: archiver.has(server.now()), what="the archive goes on")
+    assert [gap.reason for gap in archiver.gaps] == ["the oplog has another entry there"]
+    with pytest.raises(errors.NotFound, match="gap"):
+        restore_mongo.restore(catalogue, "latest", into, now=now())
+
+
 def test_a_restored_server_begins_another_history(source: SecretStr, into: SecretStr, catalogue: Catalogue) -> None:
     client: Client = MongoClient(source.get_secret_value())
     client["trading"]["t"].insert_one({"_id": 1})
@@ -235,8 +254,8 @@ def test_of_a_server_that_is_gone_seconds_are_lost_at_most(catalogue: Catalogue,
     assert max(losses.seconds) <= 5
 
 
-def test_mongodbs_own_notations_are_carried_out(into: SecretStr) -> None:
-    """What the embedded server never logs: deltas, transactions as `applyOps`, large and prepared ones, views."""
+def test_entries_that_a_current_replica_set_does_not_write_are_replayed(into: SecretStr) -> None:
+    """Updates of MongoDB 4.4, prepared transactions of a shard, and a transaction whose first part is missing."""
 
     def entry(second: int, kind: str, namespace: str, change: dict[str, Any], **more: Any) -> tuple[Position, bytes]:
         document = {"op": kind, "ns": namespace, "o": change, "ts": Timestamp(second, 1), "v": 2} | more
@@ -247,36 +266,17 @@ def test_mongodbs_own_notations_are_carried_out(into: SecretStr) -> None:
         before = {"ts": Timestamp(previous, 1 if previous else 0), "t": 1}
         return entry(second, "c", "admin.$cmd", change, **session, prevOpTime=before)
 
-    def big(second: int, number: int, previous: int, change: dict[str, Any]) -> tuple[Position, bytes]:
-        """A piece of a large insertMany: as MongoDB 8 logs it, each stands alone."""
-        position, data = part(second, number, previous, change)
-        return position, bson.encode(bson.decode(data) | {"multiOpType": 1})
-
     def put(identity: int) -> list[dict[str, Any]]:
         return [{"op": "i", "ns": "t.c", "o": {"_id": identity}}]
 
-    delta = {
-        "d": {"a": False},
-        "i": {"z": 1},
-        "slist": {"a": True, "l": 3, "u1": 9},
-        "sin": {"u": {"x": 5}, "i": {"n": 1}},
-    }
-    whole = {"_id": 1, "a": 1, "list": [1, 2, 3, 4], "in": {"x": 1, "y": 2}}
-    index = {"createIndexes": "c", "v": 2, "key": {"z": 1}, "name": "z_1", "unique": True, "sparse": True}
     entries = [
-        entry(1, "c", "t.$cmd", {"create": "c"}),
-        entry(2, "i", "t.c", whole, o2={"_id": 1}),
-        entry(3, "u", "t.c", {"$v": 2, "diff": delta}, o2={"_id": 1}),
+        entry(2, "i", "t.c", {"_id": 1, "in": {"x": 1, "y": 2}}, o2={"_id": 1}),
         entry(4, "u", "t.c", {"$v": 1, "$set": {"in.x": 6}, "$unset": {"in.y": True}}, o2={"_id": 1}),
         part(5, 1, 0, {"applyOps": put(2), "partialTxn": True}),
         entry(6, "i", "t.c", {"_id": 3}),
         part(7, 1, 5, {"applyOps": put(4), "count": 2}),
         part(8, 2, 0, {"applyOps": put(5), "prepare": True}),
         part(9, 2, 8, {"abortTransaction": 1}),
-        big(12, 3, 0, {"applyOps": put(6), "count": 1}),
-        big(13, 3, 12, {"applyOps": put(7)}),
-        entry(10, "i", "t.system.views", {"_id": "t.v", "viewOn": "c", "pipeline": []}),
-        entry(11, "c", "t.$cmd", index),
     ]
     with MongoServer(into) as server:
         replay = Replay(server)
@@ -287,10 +287,7 @@ def test_mongodbs_own_notations_are_carried_out(into: SecretStr) -> None:
         with pytest.raises(errors.CorruptCopy, match="beginning of a transaction"):
             replay.apply([broken], may_be_newer=False)
     client: Client = MongoClient(into.get_secret_value())
-    changed = {"_id": 1, "list": [1, 9, 3], "in": {"x": 6, "n": 1}, "z": 1}
-    assert list(client["t"]["c"].find()) == [changed, {"_id": 3}, {"_id": 2}, {"_id": 4}, {"_id": 6}, {"_id": 7}]
-    assert list(client["t"]["v"].find({"_id": 3})) == [{"_id": 3}]
-    assert client["t"]["c"].index_information()["z_1"]["unique"]
+    assert list(client["t"]["c"].find()) == [{"_id": 1, "in": {"x": 6}}, {"_id": 3}, {"_id": 2}, {"_id": 4}]
 
 
 def replay_all(url: SecretStr, entries: list[dict[str, Any]], *dumped: Shape) -> Client:

@@ -52,7 +52,7 @@ def _nested(depth: int) -> bytes:
 OBJECT_ID = bytes(range(12))
 YEAR_MS = 31_556_952_000
 
-# What the embedded server keeps byte for byte, as MongoDB does.
+# Values that pymongo can decode.
 KEPT: dict[str, bytes] = {
     "object_id": element(7, "v", OBJECT_ID),
     "int32": element(16, "v", int32(-(2**31))),
@@ -114,7 +114,7 @@ KEPT: dict[str, bytes] = {
     "path": element(3, "sub", document(element(1, "x", double(2.5)), element(2, "x2", string(b"no")))),
 }
 
-# What MongoDB itself may hold, and the embedded server refuses or writes anew.
+# Malformed, deprecated or out-of-range values: pymongo cannot decode them, or encodes them differently.
 RAW_ONLY: dict[str, bytes] = {
     "string_bad_utf8": element(2, "v", string(b"\xff")),
     "string_surrogate": element(2, "v", string(b"\xed\xa0\x80")),
@@ -133,6 +133,9 @@ RAW_ONLY: dict[str, bytes] = {
     "bool_two": element(8, "v", b"\2"),
     "decimal_not_canonical": element(19, "v", b"\xff" * 16),
 }
+
+STORED = KEPT | {name: value for name, value in RAW_ONLY.items() if name != "bool_two"}
+"""What mongod stores byte for byte: all but a boolean that is neither 0 nor 1."""
 
 
 def torture(values: dict[str, bytes], time_ms: int) -> list[bytes]:

@@ -1,7 +1,7 @@
 """Change a document as an entry of MongoDB's oplog says, on its BSON bytes: what is not touched stays byte for byte.
 
 Two notations are known: the deltas of MongoDB 5 and later (`{u, i, d, s<field>}`), and lists of dotted paths, as
-MongoDB up to 4.4 (`$set`, `$unset`) and the embedded server (`updatedFields`, …) log them.
+MongoDB up to 4.4 (`$set`, `$unset`) logs them and as backups taken from SecantusDB hold them (`updatedFields`, …).
 
 Does not: know the oplog; that is `stores/mongo/server/entries.py`.
 

@@ -399,14 +399,3 @@ def mark_quoted(data, kinds, starts, lengths, states):
                 digits += 48 <= byte <= 57 or 97 <= (byte | 32) <= 102
             if digits == 24:
                 states[row] = UNTYPED
-
-
-@compiled
-def within(data, kinds, starts, first, last, chosen):
-    """Mark the documents whose value is a date in `[first, last)` milliseconds."""
-    base = np.int64(data.ctypes.data)
-    for row in range(kinds.size):
-        chosen[row] = False
-        if kinds[row] == DATE:
-            instant = _load_i64(base + starts[row])
-            chosen[row] = first <= instant < last

@@ -20,8 +20,8 @@ def look_at_mongo(server: MongoServer, name: str) -> Look:
     values = {}
     with mapped("look at", name):
         connections = server.client.admin.command("serverStatus").get("connections", {})
-    if available := connections.get("available"):  # the embedded server has no limit, and says 0
-        share = connections["current"] / (connections["current"] + available)
+    if "available" in connections:
+        share = connections["current"] / (connections["current"] + connections["available"])
         values[Series("connection_pool_utilization", name)] = share
     with suppress(PyMongoError):  # a single server has no members, and not everybody may ask
         members = server.client.admin.command("replSetGetStatus").get("members", [])

@@ -20,13 +20,12 @@ LOGIN_SECONDS = 1.0
 
 
 def ask_mean_bytes(collection: Collection[Any]) -> int:
-    """Ask how long a collection's documents are; 0 where the server does not tell, or would read all of them for it.
+    """Return the mean size of a collection's documents; 0 if it is empty or its statistics cannot be read.
 
     Why: a cursor's batches are counted in documents, and one of 16 MiB takes a hundred on its way through the driver.
     """
     with suppress(OperationFailure):
-        if "secantusVersion" not in collection.database.command("buildInfo"):
-            return int(collection.database.command("collStats", collection.name).get("avgObjSize", 0))
+        return int(collection.database.command("collStats", collection.name).get("avgObjSize", 0))
     return 0
 
 

@@ -2,10 +2,6 @@
 
 Does not: know a unit or a tier. Needs MongoDB 4.4; with a replica set, removal is in transactions.
 
-What the embedded server (SecantusDB) does otherwise, all of it harmless to a document that it holds: it keeps the
-last of fields with the same name, takes no dates beyond year 9999 and no broken Unicode, and looks through a whole
-range to find the first document of it.
-
 Modules that work on batches are imported where they are called: NumPy and Numba take half a second to import, and many
 callers only ask a server for numbers.
 """
@@ -45,8 +41,6 @@ _BATCH_BYTES = 3 << 19
 _ASSUMED_BYTES = 1536
 """A document's size before any was read, where the server does not tell. None sends more than 16 MiB at once."""
 _INSERT_DOCUMENTS, _INSERT_BYTES = 4000, 8 << 20
-_IDS_AT_ONCE = 50  # the embedded server compares every document with every one of them
-_WINDOW_MS = 86_400_000
 _CODEC: CodecOptions[dict[str, Any]] = CodecOptions(datetime_conversion=DatetimeConversion.DATETIME_MS)
 _WRITE = WriteConcern("majority", wtimeout=60_000)
 
@@ -132,40 +126,18 @@ class Documents:
                     target.create_index(keys, name=name)
 
     def newest(self, collection: str, time_field: str) -> datetime | None:
-        """Find the newest date in the field, of years 1 to 9999; values of other types never count.
-
-        Why in growing windows, from the server's time back: see `first_at_or_after`.
-        """
-        with mapped("ask", self.name):
-            if self._collection(collection).find_one({}, {"_id": 1}) is None:
-                return None  # forty windows would be looked through
-            hello = self._kept.get().admin.command("hello")
-        end, begin, window = _END, to_ms(hello["localTime"].replace(tzinfo=UTC)), _WINDOW_MS
-        while end > _FIRST:
-            if (newest := self._edge(collection, time_field, begin, end, DESCENDING)) is not None:
-                return newest
-            begin, end, window = max(begin - window, _FIRST), begin, window * 2
-        return None
+        """Find the newest date in the field, of years 1 to 9999; values of other types never count."""
+        return self._edge(collection, time_field, _FIRST, DESCENDING)
 
     def first_at_or_after(self, collection: str, time_field: str, instant: datetime | None) -> datetime | None:
-        """Find the oldest date at or after an instant (None: of all).
+        """Find the oldest date at or after an instant (None: of all)."""
+        return self._edge(collection, time_field, _FIRST if instant is None else to_ms(instant), ASCENDING)
 
-        Why in growing windows: a scan from unit to unit then costs what it finds, also on the embedded server,
-        which looks through all of a range for its first document.
-        """
-        begin, window = _FIRST if instant is None else to_ms(instant), _WINDOW_MS
-        while begin < _END:
-            end = min(begin + window, _END)
-            if (oldest := self._edge(collection, time_field, begin, end, ASCENDING)) is not None:
-                return oldest
-            begin, window = end, window * 2
-        return None
-
-    def _edge(self, collection: str, time_field: str, begin: int, end: int, direction: int) -> datetime | None:
+    def _edge(self, collection: str, time_field: str, begin: int, direction: int) -> datetime | None:
         fields = {"_id": 0, time_field: 1}
         with mapped("look for", collection):
             value: Any = self._collection(collection).find_one(
-                _dated(time_field, begin, end), fields, sort=[(time_field, direction)]
+                _dated(time_field, begin, _END), fields, sort=[(time_field, direction)]
             )
         if value is None:
             return None
@@ -222,21 +194,19 @@ class Documents:
         from tiering.stores.bson.batches import RawBatch
         from tiering.stores.mongo.remove import raw
 
-        first, last = max(to_ms(begin), _FIRST), min(to_ms(end), _END)
         with mapped("read", collection):
             if collection not in self._mean_bytes:
                 self._mean_bytes[collection] = ask_mean_bytes(self._collection(collection)) or _ASSUMED_BYTES
             size = batch_bytes // self._mean_bytes[collection]
             cursor = self._collection(collection).find_raw_batches(
-                # Dates in an array are looked for by us: the embedded server takes thrice as long when it must.
-                {time_field: _between(first, last)},
+                _dated(time_field, to_ms(begin), to_ms(end)),
                 fields,
                 sort=[(time_field, ASCENDING)],
                 batch_size=min(max(size, 16), 10_000),
             )
             with closing(cursor):
                 for data in raw(cursor):
-                    batch = _only_dated(RawBatch.from_bytes(data), time_field, first, last)
+                    batch = RawBatch.from_bytes(data)
                     if len(batch):
                         if fields is None:
                             self._mean_bytes[collection] = max(64, batch.size_bytes // len(batch))
@@ -245,13 +215,13 @@ class Documents:
     def find(self, collection: str, ids: Sequence[bytes]) -> RawBatch:
         """Read those of the documents with these `_id`s that are there, whatever their date."""
         from tiering.stores.bson.batches import RawBatch
-        from tiering.stores.mongo.remove import raw, with_ids
+        from tiering.stores.mongo.remove import id_groups, raw, with_ids
 
         pieces: list[bytes] = []
         with mapped("read", collection):
             source = self._collection(collection)
-            for i in range(0, len(ids), _IDS_AT_ONCE):
-                with closing(source.find_raw_batches(with_ids(ids[i : i + _IDS_AT_ONCE]))) as cursor:
+            for group in id_groups(ids):
+                with closing(source.find_raw_batches(with_ids(group))) as cursor:
                     pieces += list(raw(cursor))
         return RawBatch.from_bytes(b"".join(pieces))
 
@@ -280,17 +250,20 @@ class Documents:
         Raises:
             AlreadyExists: another unique index refuses a document.
         """
+        from tiering.stores.bson.batches import ids
+        from tiering.stores.mongo.remove import Replacement, with_id
+
         with mapped("write", collection):
             target = self._collection(collection)
             for part in batch.parts(_INSERT_DOCUMENTS, _INSERT_BYTES):
-                written = [RawBSONDocument(document) for document in part.documents()]
-                target.bulk_write([ReplaceOne({"_id": one["_id"]}, one, upsert=True) for one in written], ordered=False)
+                pairs = zip(map(with_id, ids(part)), map(Replacement, part.documents()), strict=True)
+                target.bulk_write([ReplaceOne(key, body, upsert=True) for key, body in pairs], ordered=False)
 
     def remove_unchanged(self, collection: str, batch: RawBatch, time_field: str | None = None) -> int:
         """Remove the documents whose stored bytes are those of the batch at this moment; return how many.
 
         A document that somebody changes meanwhile stays. In transactions, which conflict with every other writer. With
-        a `time_field` they are found by the index on time: thrice as fast on the embedded server.
+        a `time_field` they are found by the index on time, which is faster than by `_id`.
 
         Why a standalone server is less exact: it has no transactions, so that the filter must compare, and for a
         filter an integer, a double and a decimal of the same value are equal. The document's size must agree too.
@@ -309,19 +282,11 @@ class Documents:
 
     def size_bytes(self, collection: str, count: int | None = None) -> int:
         """Estimate the bytes of `count` documents (None: of all), uncompressed, by their mean size."""
-        if count is None:
-            with mapped("count", collection):
-                count = self._collection(collection).estimated_document_count()
-        return count * self._document_bytes(collection) if count else 0
-
-    def _document_bytes(self, collection: str) -> int:
-        """Look at a hundred documents: the embedded server's own statistics tell something else."""
-        from tiering.stores.bson.batches import RawBatch
-        from tiering.stores.mongo.remove import raw
-
-        with mapped("measure", collection), closing(self._collection(collection).find_raw_batches(limit=100)) as cursor:
-            batch = RawBatch.from_bytes(b"".join(raw(cursor)))
-        return batch.size_bytes // len(batch) if len(batch) else 0
+        with mapped("measure", collection):
+            source = self._collection(collection)
+            if count is None:
+                count = source.estimated_document_count()
+            return count * (ask_mean_bytes(source) or _ASSUMED_BYTES) if count else 0
 
     def rename(self, old: str, new: str) -> None:
         """Give a collection another name; NotFound where there is none, AlreadyExists where the name is taken."""
@@ -340,34 +305,11 @@ def to_ms(instant: datetime) -> int:
 
 
 def _dated(time_field: str, begin: int, end: int) -> dict[str, Any]:
-    """Filter the documents whose field is a date in `[begin, end)`; an array that holds one is none.
-
-    Why not `$type`: with it the embedded server ignores the index. Of what has a date in the range, only an array
-    has an element 0.
-    """
+    """Filter the documents whose field is a date in `[begin, end)` and of years 1 to 9999, outside of any array."""
     names = time_field.split(".")
-    no_arrays: dict[str, Any] = {".".join(names[:i]): {"$not": {"$type": "array"}} for i in range(1, len(names))}
-    return {time_field: _between(begin, end), f"{time_field}.0": {"$exists": False}, **no_arrays}
-
-
-def _between(begin: int, end: int) -> dict[str, Any]:
-    """Compare with dates of years 1 to 9999 only: the embedded server knows no others."""
-    first, last = max(begin, _FIRST), min(end, _END) - 1
-    if first > last:
-        first, last = 0, -1
-    return {"$gte": DatetimeMS(first), "$lte": DatetimeMS(last)}
-
-
-def _only_dated(batch: RawBatch, time_field: str, first: int, last: int) -> RawBatch:
-    import numpy as np
-
-    from tiering.stores.bson import kernels as kernel
-    from tiering.stores.bson.batches import locate
-
-    cells = locate(batch, [time_field])
-    chosen = np.zeros(len(batch), np.bool_)
-    kernel.within(batch.bytes_view, cells.kinds[0], cells.starts[0], first, last, chosen)
-    return batch if chosen.all() else batch.take(np.flatnonzero(chosen))
+    query: dict[str, Any] = {".".join(names[: i + 1]): {"$not": {"$type": "array"}} for i in range(len(names))}
+    query[time_field] |= {"$gte": DatetimeMS(max(begin, _FIRST)), "$lt": DatetimeMS(min(end, _END))}
+    return query
 
 
 def _inserted(exc: BulkWriteError) -> int:

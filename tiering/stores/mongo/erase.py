@@ -1,6 +1,6 @@
 """One person's documents in MongoDB: count them by time, remove them, and look through every collection for the name.
 
-Does not: know a unit. Removal is by the declared path alone; the embedded server and MongoDB agree on that.
+Does not: know a unit. Removal is by the declared path alone.
 """
 
 from __future__ import annotations

@@ -35,6 +35,7 @@ _BY_CODE: dict[int, tuple[_Family, str]] = {
     14031: (errors.StoreFull, "Free space on the MongoDB server's disk."),
     10334: (errors.PermanentError, "A document is larger than the server takes."),
     211: (errors.StoreUnavailable, _AGAIN),  # a member that has just started has not read the keys of its set yet
+    136: (errors.StoreUnavailable, "The oplog or capped collection overwrote what was being read; it is tried again."),
     112: (errors.CommitConflict, "Another transaction was in the way; it is tried again."),
     **dict.fromkeys((24, 50, 239, 246, 251, 262), (errors.CommitConflict, _AGAIN)),
     **dict.fromkeys(

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import closing
 from typing import Any
 
@@ -20,8 +20,16 @@ from tiering.stores.bson import edit
 from tiering.stores.bson.batches import RawBatch, ids, locate
 
 _DOCUMENTS_MAX, _BYTES_MAX = 500, 8 << 20
-_IDS_AT_ONCE = 50
+_IDS_MAX, _IDS_BYTES_MAX = 1000, 4 << 20
+"""Per query. A command is one BSON document of at most 16 MiB, and a single `_id` may be nearly that long."""
 _TRIES = 5
+
+
+class Replacement(RawBSONDocument):
+    """A document for `ReplaceOne`, which would decode it to test its truth, and fail on what Python cannot hold."""
+
+    def __bool__(self) -> bool:
+        return True
 
 
 class Removal:
@@ -95,7 +103,10 @@ class Removal:
             return removed
 
     def _by_range(self, session: ClientSession, expected: dict[bytes, bytes], times: list[int]) -> int | None:
-        """Remove by a range of time, sparing what else is in it; None when that is more than what is to go."""
+        """Remove by a range of time, sparing what else is in it; None when that is more than what is to go.
+
+        Why: one scan of the index on time takes little more than half the CPU time of a lookup for each `_id`.
+        """
         assert self._time_field is not None
         between = {self._time_field: {"$gte": DatetimeMS(times[0]), "$lte": DatetimeMS(times[-1])}}
         unchanged: list[bytes] = []
@@ -107,7 +118,7 @@ class Removal:
                 present = RawBatch.from_bytes(data)
                 for key, document in zip(ids(present), present.documents(), strict=True):
                     (unchanged if expected.get(key) == document else others).append(key)
-                if len(others) > min(len(expected), _IDS_AT_ONCE):
+                if len(others) > len(expected) or sum(map(len, others)) > _IDS_BYTES_MAX:
                     return None
         if not unchanged:
             return 0
@@ -117,13 +128,13 @@ class Removal:
 
     def _by_ids(self, session: ClientSession, expected: dict[bytes, bytes]) -> int:
         keys, unchanged = list(expected), []
-        for group in _groups(keys):
+        for group in id_groups(keys):
             with closing(self._collection.find_raw_batches(with_ids(group), session=session)) as cursor:
                 present = RawBatch.from_bytes(b"".join(raw(cursor)))
             unchanged += [k for k, d in zip(ids(present), present.documents(), strict=True) if expected.get(k) == d]
         if not unchanged:
             return 0
-        deletes = [DeleteMany(with_ids(group)) for group in _groups(unchanged)]
+        deletes = [DeleteMany(with_ids(group)) for group in id_groups(unchanged)]
         done = self._collection.bulk_write(deletes, ordered=False, session=session)
         return self._checked(done.deleted_count, unchanged)
 
@@ -136,10 +147,8 @@ class Removal:
     def by_filter(self, batch: RawBatch) -> int:
         """Remove one by one, by filters that compare the whole document, where there are no transactions."""
         removed = 0
-        keys = ids(batch)
-        for begin in range(0, len(batch), _IDS_AT_ONCE):
-            rows = range(begin, min(begin + _IDS_AT_ONCE, len(batch)))
-            deletes = [DeleteOne(_equal(keys[row], batch.document(row))) for row in rows]
+        for part in batch.parts(_DOCUMENTS_MAX, _BYTES_MAX):
+            deletes = [DeleteOne(_equal(*pair)) for pair in zip(ids(part), part.documents(), strict=True)]
             removed += self._collection.bulk_write(deletes, ordered=False).deleted_count
         return removed
 
@@ -155,11 +164,26 @@ def with_ids(keys: Sequence[bytes], operator: str = "$in") -> RawBSONDocument:
     return RawBSONDocument(edit.join({b"_id": bytes([edit.DOCUMENT]) + test}))
 
 
+def with_id(key: bytes) -> RawBSONDocument:
+    """Filter one document. Why with $eq: a regular expression as an `_id` would be taken for a pattern."""
+    return RawBSONDocument(edit.join({b"_id": bytes([edit.DOCUMENT]) + edit.join({b"$eq": key})}))
+
+
+def id_groups(keys: Sequence[bytes]) -> Iterator[list[bytes]]:
+    """Split `_id`s into groups that each fit into one query."""
+    group: list[bytes] = []
+    size = 0
+    for key in keys:
+        if group and (len(group) == _IDS_MAX or size + len(key) > _IDS_BYTES_MAX):
+            yield group
+            group, size = [], 0
+        group.append(key)
+        size += len(key)
+    if group:
+        yield group
+
+
 def _equal(key: bytes, document: bytes) -> dict[str, Any]:
     same_size = {"$eq": [{"$bsonSize": "$$ROOT"}, len(document)]}
     same_value = {"$eq": ["$$ROOT", {"$literal": RawBSONDocument(document)}]}
     return {"$and": [with_ids([key]), {"$expr": {"$and": [same_size, same_value]}}]}
-
-
-def _groups(keys: Sequence[bytes]) -> Iterable[Sequence[bytes]]:
-    return (keys[i : i + _IDS_AT_ONCE] for i in range(0, len(keys), _IDS_AT_ONCE))

@@ -21,7 +21,7 @@ from tests.ops.lifecycle.documents.document_world import ANCHOR, DocumentWorld, 
 from tests.ops.query.predicates import canonical
 from tests.ops.world import days_ago
 from tests.seeds import choose_seed
-from tests.stores.bson.bson_torture import KEPT, RAW_ONLY, document, element, int32, int64, string, torture
+from tests.stores.bson.bson_torture import KEPT, RAW_ONLY, STORED, document, element, int32, int64, string, torture
 from tests.stores.test_lake import outside_catalog
 from tiering.model import Field, Kind, State, Tier, Transition
 from tiering.ops.lifecycle.documents.collections import raw_of
@@ -29,6 +29,7 @@ from tiering.ops.query.ask import query
 from tiering.settings import Settings
 from tiering.stores.bson.batches import RawBatch
 from tiering.stores.bson.columns import document_columns
+from tiering.stores.bson.edit import split
 from tiering.stores.bson.typed import typed
 from tiering.stores.lake.duck import duckdb_connection
 from tiering.stores.parquet.file import read_parquet_batches, write_parquet
@@ -51,12 +52,12 @@ def opened(request: pytest.FixtureRequest) -> Iterator[tuple[DocumentWorld, Sett
 
 def tortured(seed: int) -> list[bytes]:
     """Make a document of each value that the server keeps, the time under the dataset's own name."""
-    names = list(KEPT)
+    names = list(STORED)
     random.Random(seed).shuffle(names)
     return [
         document(
             element(2, "_id", string(name.encode())),
-            KEPT[name],
+            STORED[name],
             element(9, "publish_time", int64(AT_MS + number)),
             element(16, "z", int32(number)),
             element(1, "a", b"\0" * 8),
@@ -106,11 +107,11 @@ def test_torture_values_come_back_from_every_tier_byte_for_byte(opened: tuple[Do
     assert seen(world) == sorted(bodies)
 
     late = tortured(seed + 1)[: len(bodies) // 2]
-    names = {bson.decode(body, bson.CodecOptions(document_class=RawBSONDocument))["_id"] for body in late}
+    names = {split(body)[b"_id"] for body in late}
     insert(world, late)
     assert [r.state for r in world.run(Transition.MERGE)] == [State.COMMITTED]
     assert held(world.hot) == []
-    kept = [body for body in bodies if RawBSONDocument(body)["_id"] not in names]
+    kept = [body for body in bodies if split(body)[b"_id"] not in names]
     assert seen(world) == sorted(kept + late)
     assert [(r.tier, r.unit.generation) for r in world.stores.ledger.units("news")] == [(Tier.COLD, 2)]
     others_read_the_same(world, settings, kept + late)
@@ -145,10 +146,9 @@ def bits(table: pa.Table, names: list[str]) -> Counter[tuple[Any, ...]]:
     return Counter(zip(*columns, strict=True))
 
 
-def test_what_only_mongodb_itself_holds_comes_back_from_a_lake_file(
+def test_even_what_mongod_refuses_comes_back_from_a_lake_file(
     opened: tuple[DocumentWorld, Settings], tmp_path: Path
 ) -> None:
-    """Bad UTF-8, far dates, keys twice: the embedded server takes none of them, so they meet the writer alone."""
     world, _ = opened
     bodies = torture(KEPT | RAW_ONLY, AT_MS)
     rows, untyped = typed(RawBatch.from_bytes(b"".join(bodies)), world.dataset)

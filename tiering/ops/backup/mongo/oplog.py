@@ -23,6 +23,7 @@ from pydantic import SecretStr
 from tiering.errors import AlreadyExists, CommitConflict, CorruptCopy, StoreUnavailable, TransientError
 from tiering.model.backup import BackupState, StoreName
 from tiering.ops.backup.catalogue import Catalogue
+from tiering.ops.backup.mongo.restore import reach_of
 from tiering.ops.backup.mongo.take import ensure_incarnation
 from tiering.ops.backup.mongo.window import read_window
 from tiering.plan.backup.wal import choose_run
@@ -40,7 +41,7 @@ RETRY_SECONDS, PATIENCE_SECONDS = 0.5, 1.0
 _SIGN_OF_LIFE_BYTES = 300
 _READERS = 8
 LAST_ROUNDS = 6
-"""After it is told to stop, it waits for at most so many batches until the server holds nothing back."""
+"""When it is stopped, the archiver reads at most this many more batches to catch up with the server."""
 
 Clock = Callable[[], datetime]
 
@@ -67,12 +68,14 @@ class Archived:
     """How far the archive is, told after every range.
 
     Attributes:
+        incarnation: the history that is being archived.
         through: the last position in the vault.
         written_at: when the last entry was written, by the server's clock.
         stored_at: when the vault had it.
     """
 
     source: str
+    incarnation: str
     through: str
     entries: int
     written_at: datetime | None
@@ -122,6 +125,17 @@ def stream(
             stop.wait(RETRY_SECONDS)
 
 
+def needs_backup(catalogue: Catalogue, archived: Archived) -> bool:
+    """Return whether no usable backup reaches this point of the archive without a gap."""
+    entries = catalogue.entries(StoreName.MONGODB, archived.source)
+    logs = catalogue.logs(StoreName.MONGODB, archived.source, archived.incarnation)
+    return not any(
+        reach_of(entry.backup, logs) >= Position.parse(archived.through)
+        for entry in reversed(entries)
+        if entry.backup.incarnation == archived.incarnation and entry.state is not BackupState.FAILED
+    )
+
+
 def merge(catalogue: Catalogue, source: str, incarnation: str, count: int = SMALL_COUNT) -> int:
     """Make one object of `count` or more small ranges that follow one another; return how many are gone.
 
@@ -139,7 +153,7 @@ def merge(catalogue: Catalogue, source: str, incarnation: str, count: int = SMAL
         entries = merged(pool.map(lambda span: catalogue.vault.read(span.stored.name, ratio=LOG_RATIO_MAX), run))
     ends = max((span.ends for span in run), key=Position.parse)
     if any((span.begins, span.ends) == (run[0].begins, ends) for span in run):
-        return 0  # the others are late ones within it, and its name is taken: they wait for what follows
+        return 0  # the others lie within it (archives of SecantusDB), and its name is taken
     data = joined(entries)
     made = catalogue.put_log(StoreName.MONGODB, source, incarnation, 0, run[0].begins, ends, data)
     if catalogue.vault.read(made.stored.name, ratio=LOG_RATIO_MAX) != data:
@@ -168,9 +182,11 @@ class _Archiver:
         """
         incarnation = ensure_incarnation(self.server, self.clock()).name
         archived = self._resume(incarnation)
-        with Following(self.server, archived.at if archived else self.server.now()) as following:
+        ends = self.server.now()
+        if archived is not None and ends < archived.at:
+            self.server.await_majority()  # a new primary may have the entry and not yet know that a majority does
+        with Following(self.server, archived.at if archived else ends) as following:
             waiting: list[RawEntry] = []
-            ends = following.through
             if archived is not None:
                 waiting, ends = self._overlapping(following, archived, incarnation)
             elif self.catalogue.logs(StoreName.MONGODB, self.source):
@@ -183,7 +199,7 @@ class _Archiver:
                     waiting += following.take(BATCH_SECONDS)
                 except TransientError:
                     # The server may be gone for good: store what it gave last.
-                    if waiting := waiting + following.rest():
+                    if waiting:
                         self._store(incarnation, ends, waiting)
                     raise
                 is_quiet = all(_is_sign_of_life(raw) for _, raw in waiting)
@@ -229,7 +245,7 @@ class _Archiver:
         """Demand that the last entry archived is still there; return what follows it, and from where."""
         entries: list[RawEntry] = []
         while not entries and not following.has_all:
-            entries = following.take(0.1)
+            entries = following.take(0)
         at_last = [raw for position, raw in entries if position == archived.at]
         if at_last == archived.last and (at_last or self.server.oldest() <= archived.at):
             return [entry for entry in entries if entry[0] > archived.at], archived.ends
@@ -237,15 +253,12 @@ class _Archiver:
         has_last = bool(entries) and entries[0][0] == archived.at
         reason = "the oplog has another entry there" if has_last else "the oplog no longer reaches back to it"
         self.on_gap(Gap(self.source, incarnation, str(archived.at), str(resumes), reason))
-        return entries, max(resumes, archived.ends)
+        # The next range must not touch the last one, or a restore would replay across the gap.
+        return entries, max(resumes, archived.ends.following)
 
     def _store(self, incarnation: str, ends: Position, entries: list[RawEntry]) -> Position:
         """Put entries into the vault; return where the archive ends then."""
-        late = [entry for entry in entries if entry[0] < ends]
         entries = [entry for entry in entries if entry[0] >= ends]
-        if late:
-            # They belong into a range that is stored already; whoever reads both puts them in their place.
-            self._put(incarnation, late[0][0], late[-1][0].following, late)
         if not entries:
             return ends
         kept = list(takewhile(lambda entry: not self._is_other_history(entry[1], incarnation), entries))
@@ -270,7 +283,7 @@ class _Archiver:
             raise CommitConflict("archive", self.source, f"range {begins} is there already", hint) from exc
         self.stored += 1
         wall = wall_of_raw(entries[-1][1])
-        self.on_archived(Archived(self.source, str(ends), len(entries), wall, self.clock()))
+        self.on_archived(Archived(self.source, incarnation, str(ends), len(entries), wall, self.clock()))
         return ends
 
 

@@ -34,6 +34,7 @@ Scratch = Callable[[], AbstractContextManager[SecretStr]]
 
 _SUM = 2**64
 _BEATS_MAX = 200_000
+_OWN_MONGOD = "Put a mongod of its version on PATH, and set TIERING_SERVERS_DIR to an empty directory."
 
 
 def verify(
@@ -90,11 +91,13 @@ def _blaming_another_kind(backup: Backup, url: SecretStr) -> Iterator[None]:
         if here == there or type(exc) not in (PermanentError, FingerprintMismatch):
             raise
         cause = f"it is of {there}, and {here} cannot hold it: {exc.subject}: {exc.cause}"
-        raise Unsupported("prove", backup.backup_id, cause, "Put a mongod of its version on PATH.") from exc
+        hint = "Take a new full backup." if "embedded" in backup.facts else _OWN_MONGOD
+        raise Unsupported("prove", backup.backup_id, cause, hint) from exc
 
 
 def _kind_of(facts: Mapping[str, object]) -> str:
-    return "the embedded server" if "embedded" in facts else f"MongoDB {str(facts['version']).partition('.')[0]}"
+    """Name the kind of server; earlier releases set the fact `embedded` in backups of SecantusDB."""
+    return "SecantusDB" if "embedded" in facts else f"MongoDB {str(facts['version']).partition('.')[0]}"
 
 
 def _verify_collection(catalogue: Catalogue, backup: Backup, dumped: Dumped, progress: Progress) -> None:

@@ -8,8 +8,7 @@ Objects: `shapes.json` (options and indexes), `dump/<database>/<collection>.bson
 
 Does not: restore (`restore.py`), prove (`prove.py`), or choose when (`plan/backup/schedule.py`).
 
-Why no snapshot read: MongoDB keeps the past for five minutes, which a large dump outlasts, and the embedded server
-only says that it reads one.
+Why no snapshot read: MongoDB keeps the past for five minutes, which a large dump outlasts.
 """
 
 from __future__ import annotations

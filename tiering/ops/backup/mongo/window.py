@@ -7,21 +7,18 @@ from __future__ import annotations
 
 import io
 import threading
-import time
 from collections.abc import Iterator
 from datetime import datetime
 
-from tiering.errors import CommitConflict, StoreUnavailable, TieringError
+from tiering.errors import StoreUnavailable, TieringError
 from tiering.model.backup import Backup, StoredObject
 from tiering.stores.mongo.server import layout
 from tiering.stores.mongo.server.connection import MongoServer
 from tiering.stores.mongo.server.entries import Position, is_command, joined, merged, parse, wall_of_raw
-from tiering.stores.mongo.server.oplog import HOLD_SECONDS, Following, RawEntry
+from tiering.stores.mongo.server.oplog import Following, RawEntry
 from tiering.stores.vault.sealing import Vault
 
 PART_BYTES = 16 << 20
-_LATE_SECONDS = 2
-"""So much of the newest stays in memory: the embedded server may log a transaction behind what is later."""
 _WAIT_SECONDS = 60.0
 
 
@@ -38,10 +35,9 @@ class OplogWindow:
         self._following = Following(server, since)
         self._waiting: list[RawEntry] = []
         self._waiting_bytes = 0
-        self._stored_through = since.preceding
         self._goal: Position | None = None
         self._problem: TieringError | None = None
-        self._is_given_up, self._is_ready, self._is_ending = threading.Event(), threading.Event(), threading.Event()
+        self._is_given_up, self._is_ending = threading.Event(), threading.Event()
         self._thread = threading.Thread(target=self._collect, name="oplog window", daemon=True)
         self.objects: list[StoredObject] = []
         self.count = 0
@@ -49,9 +45,8 @@ class OplogWindow:
         self.renamed, self.dropped = set[str](), set[str]()
 
     def __enter__(self) -> OplogWindow:
-        """Begin, and wait a moment: what was being committed under an earlier position is to be in the dump."""
+        self._read()  # a missing privilege fails here, not after the dump
         self._thread.start()
-        self._is_ready.wait(_WAIT_SECONDS)
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -74,42 +69,28 @@ class OplogWindow:
                 raise StoreUnavailable("read oplog", str(ends), f"nothing came for {_WAIT_SECONDS:.0f} s")
         if self._problem is not None:
             raise self._problem
-        self._store(ends)
+        self._store([entry for entry in self._waiting if entry[0] <= ends])
         return ends
 
     def _collect(self) -> None:
-        idle_since_goal, begun = 0, time.monotonic()
         try:
-            while not self._is_given_up.is_set():
-                goal = self._goal
-                entries = self._following.take(0.1)
-                self._waiting += entries
-                self._waiting_bytes += sum(len(raw) for _, raw in entries)
-                if entries and self._waiting_bytes >= PART_BYTES and not self._is_ending.is_set():
-                    self._store(Position(self._following.through.seconds - _LATE_SECONDS, 0))
-                if time.monotonic() - begun > HOLD_SECONDS:
-                    self._is_ready.set()
-                if goal is None:
-                    continue
-                # Silence alone says nothing: a cursor stays with a primary that was replaced, and that may lag.
-                if self._following.through >= goal or self._server.is_embedded:
-                    idle_since_goal += self._following.has_all
-                # Once more than is needed: a transaction may come a little behind what is later.
-                if self._following.through > goal or idle_since_goal > 1:
-                    return
+            # An idle cursor proves nothing: it stays with a primary that was replaced, and that member may lag.
+            while not self._is_given_up.is_set() and (self._goal is None or self._following.through < self._goal):
+                self._read()
         except TieringError as exc:
             self._problem = exc
-        finally:
-            self._is_ready.set()
 
-    def _store(self, through: Position) -> None:
-        part = sorted((entry for entry in self._waiting if self._since <= entry[0] <= through), key=lambda one: one[0])
+    def _read(self) -> None:
+        entries = self._following.take(0)
+        self._waiting += entries
+        self._waiting_bytes += sum(len(raw) for _, raw in entries)
+        if self._waiting_bytes >= PART_BYTES and not self._is_ending.is_set():
+            self._store(self._waiting)
+            self._waiting, self._waiting_bytes = [], 0
+
+    def _store(self, part: list[RawEntry]) -> None:
         if not part:
             return
-        if part[0][0] <= self._stored_through:
-            raise CommitConflict("back up", self._server.name, "its oplog came out of order", "Try again.")
-        self._waiting = [entry for entry in self._waiting if entry[0] > through]
-        self._waiting_bytes = sum(len(raw) for _, raw in self._waiting)
         for position, raw in part:
             if position > self._since and is_command(raw, b"renameCollection"):
                 self.renamed.add(parse(raw).database)
@@ -118,7 +99,7 @@ class OplogWindow:
         prefix = f"{self._prefix}{layout.OPLOG}.{f'{len(self.objects):05d}.' if self.objects else ''}"
         self.objects += self._vault.put_stream(prefix, io.BytesIO(joined(part)))
         self.count += len(part)
-        self._stored_through, self.written_at = part[-1][0], wall_of_raw(part[-1][1])
+        self.written_at = wall_of_raw(part[-1][1])
 
 
 def read_window(vault: Vault, backup: Backup) -> Iterator[list[RawEntry]]:

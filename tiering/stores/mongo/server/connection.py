@@ -10,7 +10,6 @@ import time
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from datetime import datetime
-from functools import cached_property
 from types import TracebackType
 from typing import Any
 from urllib.parse import urlsplit, urlunsplit
@@ -121,20 +120,12 @@ class MongoServer:
         database, name = split_namespace(namespace)
         return self.database(database)[name]
 
-    @cached_property
-    def is_embedded(self) -> bool:
-        """Say whether it is the server that the project brings."""
-        return "embedded" in self.facts()
-
     def facts(self) -> dict[str, object]:
-        """Return what a restore wants to know of the server: version and kind."""
+        """Return what a restore wants to know of the server: its version and its replica set."""
         with mapped("ask", self.name):
             built = self.client.admin.command("buildInfo")
             hello = self.client.admin.command("hello")
-        facts: dict[str, object] = {"version": built["version"], "replica_set": str(hello.get("setName", ""))}
-        if "secantusVersion" in built:
-            facts["embedded"] = built["secantusVersion"]
-        return facts
+        return {"version": built["version"], "replica_set": str(hello.get("setName", ""))}
 
     def now(self) -> Position:
         """Return the newest position that a majority has, so that no election takes it back.

@@ -20,12 +20,11 @@ from tiering.stores.bson import edit
 from tiering.stores.bson.batches import RawBatch, ids
 from tiering.stores.bson.edit import Element
 from tiering.stores.mongo.errors import DUPLICATE_KEY, mapped
-from tiering.stores.mongo.remove import raw, with_ids
+from tiering.stores.mongo.remove import Replacement, id_groups, raw, with_id, with_ids
 from tiering.stores.mongo.server.connection import MAJORITY, MongoServer, split_namespace
 
 BATCH_DOCUMENTS = 2000
 _WRITE_DOCUMENTS, _WRITE_BYTES = 1000, 16 << 20
-_IDS_AT_ONCE = 50
 _GONE = (26, 43, 175, 237)
 """Codes of a server whose cursor lost its collection: no such namespace, cursor not found or killed, plan killed."""
 
@@ -33,6 +32,8 @@ AT_THE_END = ("validator", "validationLevel", "validationAction", "expireAfterSe
 """Options that would refuse, remove or copy documents while they are loaded."""
 _SERVERS_OWN = ("uuid", "autoIndexId", "temp", "recordIdsReplicated")
 """What a server says of a collection, and does not take when one is made."""
+_INDEX_NOTES = ("ns", "background", "entryFormat", "multikey")
+"""The same for an index. The last two are in oplog archives written from SecantusDB."""
 
 _EMPTY_TIMESTAMP = bytes([edit.TIMESTAMP]) + bytes(8)
 """In a document that is inserted or replaced, MongoDB puts its own time in the place of a field with this value."""
@@ -85,7 +86,7 @@ def insert(server: MongoServer, namespace: str, batch: RawBatch) -> list[Element
 def write(server: MongoServer, namespace: str, puts: Mapping[Element, bytes], removed: Sequence[Element]) -> None:
     """Make documents what they are to be, whatever they were, and remove others."""
     target = server.collection(namespace).with_options(codec_options=DEFAULT_RAW_BSON_OPTIONS)
-    removals: list[Any] = [DeleteOne(_is(identity)) for identity in removed]
+    removals: list[Any] = [DeleteOne(with_id(identity)) for identity in removed]
     requests = removals + [_replacement(identity, document) for identity, document in puts.items()]
     with mapped("replay", namespace):
         for i in range(0, len(requests), _WRITE_DOCUMENTS):
@@ -97,9 +98,8 @@ def find(server: MongoServer, namespace: str, wanted: Sequence[Element]) -> dict
     by_id: dict[Element, bytes] = {}
     source = server.collection(namespace)
     with mapped("read", namespace):
-        for i in range(0, len(wanted), _IDS_AT_ONCE):
-            part = wanted[i : i + _IDS_AT_ONCE]
-            query = _is(part[0]) if len(part) == 1 else with_ids(part)
+        for part in id_groups(wanted):
+            query = with_id(part[0]) if len(part) == 1 else with_ids(part)
             with closing(source.find_raw_batches(query)) as cursor:
                 for data in raw(cursor):
                     batch = RawBatch.from_bytes(data)
@@ -152,18 +152,11 @@ def create_indexes(
     """Build indexes, as a server lists them, of a collection with these options."""
     if indexes:
         database, name = split_namespace(namespace)
-        # What a server says of an index, and does not take when one is made.
-        specs = [{k: v for k, v in index.items() if k not in ("ns", "entryFormat", "background")} for index in indexes]
+        specs = [{k: v for k, v in index.items() if k not in _INDEX_NOTES} for index in indexes]
         if "collation" in options:  # listed without one it compares bytes; made without one it gets the collection's
             specs = [{"collation": {"locale": "simple"}} | spec for spec in specs]
         with mapped("build indexes", namespace):
             server.database(database).command("createIndexes", name, indexes=specs)
-
-
-def drop_index(server: MongoServer, namespace: str, index: str) -> None:
-    """Remove an index."""
-    with mapped("remove index", namespace):
-        server.collection(namespace).drop_index(index)
 
 
 def set_late_options(server: MongoServer, namespace: str, options: Mapping[str, Any]) -> None:
@@ -183,17 +176,12 @@ def _replacement(identity: Element, document: bytes) -> ReplaceOne[RawBSONDocume
     """Replace a document. A pipeline is slower, and alone takes names that begin with $ and empty timestamps."""
     has_dollar = b"$" in document and any(name.startswith(b"$") for name in edit.split(document))
     if has_dollar or _has_empty_timestamp(document):
-        return UpdateOne(_is(identity), [{"$replaceWith": {"$literal": RawBSONDocument(document)}}], upsert=True)
-    return ReplaceOne(_is(identity), RawBSONDocument(document), upsert=True)
+        return UpdateOne(with_id(identity), [{"$replaceWith": {"$literal": RawBSONDocument(document)}}], upsert=True)
+    return ReplaceOne(with_id(identity), Replacement(document), upsert=True)
 
 
 def _has_empty_timestamp(document: bytes) -> bool:
     return bool(_MAYBE_EMPTY_TIMESTAMP.search(document)) and _EMPTY_TIMESTAMP in edit.split(document).values()
-
-
-def _is(identity: Element) -> RawBSONDocument:
-    """Filter one document. Why with $eq: a regular expression as an `_id` would be taken for a pattern."""
-    return RawBSONDocument(edit.join({b"_id": bytes([edit.DOCUMENT]) + edit.join({b"$eq": identity})}))
 
 
 def _known(exc: BulkWriteError, part: Sequence[bytes]) -> list[Element]:

@@ -2,9 +2,9 @@
 
 Does not: read them from a server (`oplog.py`) or carry them out (`replay.py`).
 
-What the embedded server (SecantusDB) logs otherwise: every statement of a transaction is an entry of its own under one
-common `ts` (MongoDB: one `applyOps`), a transaction's `ts` may be a little less than that of an entry before it, an
-update lists dotted paths, and `collMod` of a view or of an index's `hidden` leaves no trace of what was changed.
+Archives that earlier releases wrote from SecantusDB differ from mongod's, and must stay readable: each statement of a
+transaction is an entry of its own under one common `ts` (mongod writes one `applyOps`), a transaction may be stored
+after entries with a later `ts`, and an update lists dotted paths.
 """
 
 from __future__ import annotations

@@ -5,7 +5,8 @@ at the end, by what the entries say of them: in between, documents may break a u
 
 Does not: read the log or choose where to stop; that is `ops/backup/mongo/restore.py`.
 
-Why not the server's own `applyOps`: the embedded server has none, and MongoDB's is for its administrators only.
+Why not the server's own `applyOps`: it is an internal command that needs privileges beyond `root`, and it does not know
+the entries of archives written from SecantusDB.
 """
 
 from __future__ import annotations
@@ -46,7 +47,6 @@ class Content:
         options: as `create` takes them.
         indexes: by name, without the one on `_id`.
         total: the sum of their hashes, as `print_of` has it.
-        built: the indexes that are on the server already.
     """
 
     kind: str = "collection"
@@ -54,7 +54,6 @@ class Content:
     indexes: dict[str, Mapping[str, Any]] = field(default_factory=dict)
     count: int = 0
     total: int = 0
-    built: set[str] = field(default_factory=set)
 
     @classmethod
     def of(cls, shape: Shape) -> Content:
@@ -95,9 +94,6 @@ class Replay:
         self.contents[shape.namespace] = Content.of(shape)
         if shape.kind == "collection":
             dump.create(self._server, shape.namespace, shape.options)
-            if self._server.is_embedded:
-                # It takes a millisecond for each document that is there when an index is built.
-                self._build(shape.namespace, [index for index in shape.indexes if not _may_refuse(index)])
 
     def load(self, namespace: str, batch: RawBatch) -> list[Element]:
         """Insert documents of a dump; return the `_id`s that came a second time and were left out."""
@@ -145,7 +141,7 @@ class Replay:
         self.flush()
         for namespace, content in self.contents.items():
             if content.kind == "collection":
-                self._build(namespace, [i for name, i in content.indexes.items() if name not in content.built])
+                dump.create_indexes(self._server, namespace, list(content.indexes.values()), content.options)
                 dump.set_late_options(self._server, namespace, content.options)
         for namespace, content in self.contents.items():
             if content.kind == "view":
@@ -280,17 +276,10 @@ class Replay:
             # Made by what creates an index on a collection that is not there yet.
             self._exist(namespace).indexes[str(spec["name"])] = dict(spec)
 
-    def _build(self, namespace: str, indexes: list[Mapping[str, Any]]) -> None:
-        dump.create_indexes(self._server, namespace, indexes, self.contents[namespace].options)
-        self.contents[namespace].built |= {str(index["name"]) for index in indexes}
-
     def _unindex(self, namespace: str, which: object) -> None:
         content = self._content(namespace)
         for name in list(content.indexes) if which == "*" else [str(which)]:
             content.indexes.pop(name, None)
-            if name in content.built:
-                dump.drop_index(self._server, namespace, name)
-                content.built.discard(name)
 
     def _modify(self, namespace: str, words: Mapping[str, Any]) -> None:
         content = self._exist(namespace)
@@ -298,7 +287,6 @@ class Replay:
             if key == "index":
                 index = content.indexes.get(str(value.get("name")))
                 if index is not None:
-                    self._unindex(namespace, value["name"])
                     content.indexes[str(value["name"])] = _modified(index, value)
             elif key in _CAPS:  # at once: they decide which of the next documents stay
                 content.options[_CAPS[key]] = value
@@ -389,7 +377,7 @@ class Replay:
         content = self.contents[namespace]
         for documents, sign in ((gone, -1), (come, 1)):
             if documents:
-                fingerprint = print_of([RawBatch.from_documents(documents)])
+                fingerprint = print_of([RawBatch.from_documents(list(map(_id_first, documents)))])
                 content.count += sign * fingerprint.row_count
                 content.total = (content.total + sign * fingerprint.columns[0].hash_sum) % _SUM
 
@@ -424,9 +412,12 @@ def _modified(index: Mapping[str, Any], change: Mapping[str, Any]) -> dict[str, 
     return modified
 
 
-def _may_refuse(index: Mapping[str, Any]) -> bool:
-    """Say whether an index would refuse or remove documents while they are loaded."""
-    return bool(index.get("unique")) or "expireAfterSeconds" in index
+def _id_first(document: bytes) -> bytes:
+    """Return a document as mongod stores it. SecantusDB logged inserts with `_id` wherever the client had put it."""
+    if document[5:9] == b"_id\0":
+        return document
+    fields = edit.split(document)
+    return edit.join({b"_id": fields.pop(b"_id"), **fields}) if b"_id" in fields else document
 
 
 def _without(batch: RawBatch, again: list[Element]) -> RawBatch:
