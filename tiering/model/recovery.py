@@ -115,6 +115,7 @@ class Window:
     Attributes:
         moments: the only ones there are; empty: every moment between, the log reaches all.
         gap: what is missing in the log between the moments or behind them; empty: nothing.
+        holes: open intervals that cannot be restored, each between the end of an archive and the next backup.
     """
 
     store: StoreName
@@ -123,6 +124,7 @@ class Window:
     ends: datetime
     moments: tuple[datetime, ...] = ()
     gap: str = ""
+    holes: tuple[tuple[datetime, datetime], ...] = ()
 
 
 @dataclass(frozen=True, slots=True)

@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable
 from datetime import UTC, datetime
 
 from tiering import errors
-from tiering.model.backup import BackupState, StoreName
+from tiering.model.backup import StoreName
 from tiering.ops.backup.catalogue import Catalogue
 from tiering.ops.backup.mongo import oplog
 from tiering.ops.backup.mongo.take import backup
@@ -22,15 +21,20 @@ AGAIN_SECONDS = 30.0
 class MongoLog(Service):
     """Archives what a majority has, within a second or two.
 
-    With `full` it takes a full backup by itself where there is none, or when the log has a hole.
+    With `full` it takes a full backup whenever none leads to the archive's end: at first, after a gap, and after the
+    server was restored or replaced.
     """
 
-    def __init__(self, tell: Tell, source: str | None = None, full: bool = True) -> None:
-        self._tell, self._full = tell, full
+    def __init__(
+        self, tell: Tell, source: str | None = None, full: bool = True, again_seconds: float = AGAIN_SECONDS
+    ) -> None:
+        self._tell, self._full, self._again_seconds = tell, full, again_seconds
         self.source, self._url = choose_source(load_settings(), StoreName.MONGODB, source)
         self._catalogue = Catalogue(vault_of(load_recovery_settings()))
         self._archived: oplog.Archived | None = None
         self._gaps = 0
+        self._is_check_due = full
+        self._checking = threading.Lock()
         self._trouble = ""
 
     def run(self, stop: threading.Event) -> None:
@@ -38,9 +42,10 @@ class MongoLog(Service):
         self._tell(f"archiving the oplog of MongoDB {self.source}; end with Ctrl-C")
 
         def on_archived(archived: oplog.Archived) -> None:
-            if self._full and self._archived is None:  # only now: an older backup would not reach to the archive
-                _in_background(lambda: self._take_first(stop))
             self._archived = archived
+            if self._is_check_due:  # only now: a backup taken earlier would not reach the archive
+                self._is_check_due = False
+                threading.Thread(target=self._ensure_backup, args=[stop], name="full backup", daemon=True).start()
 
         oplog.stream(
             self._catalogue, self._url, self.source, clock=lambda: datetime.now(UTC), stop=stop,
@@ -61,35 +66,24 @@ class MongoLog(Service):
     def _on_gap(self, gap: oplog.Gap) -> None:
         self._gaps += 1
         self._tell(f"ALARM {self.source}: a hole in the archive after {gap.after or 'its end'}: {gap.reason}")
-        if self._full:
-            _in_background(self._take_full)
+        self._is_check_due = self._full
 
     def _on_trouble(self, error: errors.TransientError) -> None:
         if str(error) != self._trouble:
             self._trouble = str(error)
             self._tell(f"{self.source}: {error}")
 
-    def _take_full(self) -> None:
-        try:
-            taken = backup(self._catalogue, self._url, self.source, datetime.now(UTC))
-        except errors.TieringError as exc:
-            self._tell(f"ALARM {self.source}: no full backup could be taken: {exc}")
-        else:
-            self._tell(f"{self.source}: took full backup {taken.backup_id}")
-
-    def _take_first(self, stop: threading.Event) -> None:
-        """Take a full backup where there is none, however often it takes: the log alone brings nothing back."""
-        while not stop.is_set():
-            try:
-                entries = self._catalogue.entries(StoreName.MONGODB, self.source)
-                if any(entry.state is not BackupState.FAILED for entry in entries):
+    def _ensure_backup(self, stop: threading.Event) -> None:
+        """Take a full backup if one is needed, and retry until there is one: the oplog alone restores nothing."""
+        with self._checking:
+            while not stop.is_set():
+                try:
+                    if self._archived and oplog.needs_backup(self._catalogue, self._archived):
+                        taken = backup(self._catalogue, self._url, self.source, datetime.now(UTC))
+                        self._tell(f"{self.source}: took full backup {taken.backup_id}")
                     return
-                self._take_full()
-            except errors.TieringError as exc:
-                self._tell(f"{self.source}: cannot tell whether there is a backup: {exc}")
-            stop.wait(AGAIN_SECONDS)
-
-
-def _in_background(action: Callable[[], None]) -> None:
-    """Run it beside the archiving; when that ends, it is not waited for."""
-    threading.Thread(target=action, name="full backup", daemon=True).start()
+                except errors.LeaseHeld as exc:
+                    self._tell(f"{self.source}: the full backup has to wait: {exc}")
+                except errors.TieringError as exc:
+                    self._tell(f"ALARM {self.source}: no full backup could be taken: {exc}")
+                stop.wait(self._again_seconds)

@@ -108,6 +108,19 @@ def test_points_are_the_latest_a_random_and_the_oldest_that_all_logs_reach() -> 
     assert points[1] != drills.choose_points(windows, 8)[1]
 
 
+def test_no_point_lies_in_a_hole_of_any_store() -> None:
+    hours = [NOON + timedelta(hours=number) for number in range(8)]
+    holes = ((hours[0], hours[2]), (hours[3], hours[4]), (hours[5], hours[7]))
+    windows = [
+        Window(StoreName.POSTGRESQL, "main", hours[1], hours[6]),
+        Window(StoreName.MONGODB, "main", hours[0], hours[7], holes=holes),
+    ]
+    for seed in range(30):
+        points = [point.at for point in drills.choose_points(windows, seed)]
+        assert (points[0], points[-1]) == (hours[5], hours[2])
+        assert all(hours[2] <= at <= hours[3] or hours[4] <= at <= hours[5] for at in points)
+
+
 def test_windows_that_do_not_meet_have_no_point() -> None:
     early = Window(StoreName.POSTGRESQL, "main", NOON - timedelta(days=3), NOON - timedelta(days=2))
     late = Window(StoreName.MONGODB, "main", NOON - timedelta(days=1), NOON)

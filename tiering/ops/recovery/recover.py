@@ -17,7 +17,7 @@ from tiering.model.backup import StoreName
 from tiering.model.text import markdown
 from tiering.ops.backup.recoverer import Recoverer
 from tiering.plan.instants import EXAMPLE, parse_instant
-from tiering.plan.recovery.drill import choose_points
+from tiering.plan.recovery.drill import choose_points, find_hole
 
 log = logging.getLogger(__name__)
 
@@ -105,6 +105,9 @@ def plan_recovery(recoverers: Sequence[Recoverer], to: str, into: Mapping[str, s
     if not oldest <= at <= newest:
         cause = f"all these stores reach from {oldest.isoformat()} to {newest.isoformat()}"
         raise errors.BadArgument("recover to", to, cause, "Choose a moment between; or fewer stores.")
+    if hole := find_hole(windows, at):
+        cause = f"the archived oplog has a gap from {hole[0].isoformat()} to {hole[1].isoformat()}"
+        raise errors.BadArgument("recover to", to, cause, "Choose a moment before or after it; or fewer stores.")
     steps = tuple(
         Step(
             recoverer.store,

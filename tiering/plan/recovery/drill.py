@@ -189,15 +189,26 @@ def choose_points(windows: Sequence[Window], seed: int) -> tuple[RecoveryPoint, 
     if not logged:
         return ()
     begins, ends = earliest(windows), min(window.ends for window in logged)
+    while hole := find_hole(windows, begins):
+        begins = hole[1]
+    while hole := find_hole(windows, ends):
+        ends = hole[0]
     if begins > ends:
         return ()
     span = int((ends - begins) / timedelta(milliseconds=1))
     between = begins + timedelta(milliseconds=choose(seed, "random point", span + 1))
+    while hole := find_hole(windows, between):
+        between = hole[1]
     picks = ((Pick.LATEST, ends), (Pick.RANDOM, between), (Pick.OLDEST, begins))
     points: dict[datetime, RecoveryPoint] = {}
     for pick, at in picks:
         points.setdefault(at, RecoveryPoint(pick, at))
     return tuple(points.values())
+
+
+def find_hole(windows: Sequence[Window], at: datetime) -> tuple[datetime, datetime] | None:
+    """Return an interval around `at` that some store cannot be restored to; None if there is none."""
+    return next((hole for window in windows for hole in window.holes if hole[0] < at < hole[1]), None)
 
 
 def earliest(windows: Sequence[Window]) -> datetime:

@@ -2,22 +2,24 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, closing, contextmanager
 from dataclasses import dataclass
 from datetime import datetime, timedelta
+from itertools import pairwise
 from urllib.parse import urlsplit
 
 from pydantic import SecretStr
 
-from tiering.model.backup import StoreName
+from tiering.model.backup import Backup, LogRange, StoreName
 from tiering.model.recovery import Beat, Defect, Window
 from tiering.ops.backup.catalogue import Catalogue
 from tiering.ops.backup.mongo import restore as restore_mongo
 from tiering.ops.backup.recoverer import Recoverer, Restored
 from tiering.stores.mongo.documents import Documents
 from tiering.stores.mongo.server.connection import MongoServer, with_database
-from tiering.stores.mongo.server.entries import wall_of_raw
+from tiering.stores.mongo.server.entries import Position, wall_of_raw
 from tiering.stores.servers.heartbeat import MongoBeats
 from tiering.stores.servers.shapes import mongo_shape
 
@@ -39,16 +41,25 @@ class MongoRecoverer(Recoverer):
 
     def window(self) -> Window:
         """See `Recoverer.window`: from the end of the oldest backup to the last archived operation."""
-        usable = self.catalogue.usable(self.store, self.source)
-        walls = [datetime.fromisoformat(str(entry.backup.facts["ends_wall"])) for entry in usable]
-        ends = max(walls)
-        ranges = self.catalogue.logs(self.store, self.source, usable[-1].backup.incarnation)
-        if ranges:
-            entries = restore_mongo.read_newest(self.catalogue, ranges)
-            archived = [wall for _, raw in entries if (wall := wall_of_raw(raw)) is not None]
-            # The operation at the end itself tells that the moment before it is complete.
-            ends = max([ends, *(wall - timedelta(milliseconds=1) for wall in archived)])
-        return Window(self.store, self.source, min(walls), ends)
+        backups = sorted((entry.backup for entry in self.catalogue.usable(self.store, self.source)), key=_ends_wall)
+        logs = defaultdict[str, list[LogRange]](list)
+        for span in self.catalogue.logs(self.store, self.source):
+            logs[span.incarnation].append(span)
+        holes = []
+        for older, newer in pairwise(backups):
+            reach = restore_mongo.reach_of(older, logs[older.incarnation])
+            if newer.incarnation != older.incarnation or reach <= Position.parse(newer.ends):
+                reached = [span for span in logs[older.incarnation] if Position.parse(span.ends) == reach]
+                holes.append((self._last_moment(older, reached), _ends_wall(newer)))
+        ends = self._last_moment(backups[-1], logs[backups[-1].incarnation])
+        return Window(self.store, self.source, _ends_wall(backups[0]), ends, holes=tuple(holes))
+
+    def _last_moment(self, backup: Backup, ranges: Sequence[LogRange]) -> datetime:
+        """Return the last instant that a backup and these ranges of the archive cover."""
+        entries = restore_mongo.read_newest(self.catalogue, ranges) if ranges else []
+        walls = [wall for _, raw in entries if (wall := wall_of_raw(raw)) is not None]
+        # An entry proves only that the instant before it is complete.
+        return max([_ends_wall(backup), *(wall - timedelta(milliseconds=1) for wall in walls)])
 
     @contextmanager
     def restore(self, at: datetime) -> Iterator[Restored]:
@@ -103,14 +114,14 @@ class MongoRecoverer(Recoverer):
 
     def _restore(self, at: datetime, url: SecretStr, *, is_approved: bool) -> restore_mongo.Restored:
         target = at.isoformat()
-        exact = [
-            e
-            for e in self.catalogue.usable(self.store, self.source)
-            if datetime.fromisoformat(str(e.backup.facts["ends_wall"])) == at
-        ]
+        exact = [entry for entry in self.catalogue.usable(self.store, self.source) if _ends_wall(entry.backup) == at]
         if exact:
             target = exact[-1].backup.ends  # needs no log
         return restore_mongo.restore(self.catalogue, target, url, now=at, source=self.source, is_approved=is_approved)
+
+
+def _ends_wall(backup: Backup) -> datetime:
+    return datetime.fromisoformat(str(backup.facts["ends_wall"]))
 
 
 def database_of(url: SecretStr) -> str:
