@@ -155,6 +155,11 @@ def test_regions_of_an_earlier_release_join_fail_over_and_keep_what_was_not_repl
         earlier.state.take_secrets(east.state)
         earlier.up()
         write(earlier, "of the old copy")
+        with MongoClient(earlier.mongo.url("admin")) as client, members(earlier) as there:
+            client.tiering_recovery.follower.insert_one({"_id": "current", "state": "promoted"})
+            assert see_mongo("mongodb/main", there).role is Role.PRIMARY
+            client.tiering_recovery.follower.update_one({}, {"$set": {"state": "following"}})
+            assert "tiering stack up --regions 2" in see_mongo("mongodb/main", there).problem
         follower = spawn(Command("follower", [shutil.which("sleep"), "infinity"], tmp_path / "logs" / "follower.log"))
         earlier.state.record_process("follower", follower)
         with MongoClient(east.mongo.url("trading")) as client:

@@ -15,6 +15,8 @@ from tiering import errors
 from tiering.model.regions import Picture, RegionPolicy, Role
 from tiering.plan.regions.picture import Seen, judge_regions
 from tiering.stores.mongo.documents import Documents
+from tiering.stores.mongo.errors import mapped
+from tiering.stores.mongo.server.connection import RECOVERY, MongoServer
 from tiering.stores.mongo.server.members import RegionMembers, why_not_elected
 from tiering.stores.operators.elasticache import ElastiCache
 from tiering.stores.operators.port import Promoter
@@ -78,9 +80,17 @@ def see_mongo(name: str, members: RegionMembers) -> Seen:
     if not (member.is_primary or member.hello.get("secondary")):
         return Seen(name, Role.COPY, problem="it is not a secondary: in initial sync, recovering or removed")
     role, problem = (Role.PRIMARY, "") if member.is_primary else (Role.COPY, why_not_elected(member))
+    if member.is_primary and not members.has_others(member) and _was_fed_by_follower(member.server):
+        role, problem = Role.COPY, "it is an earlier release's copy: run `tiering stack up --regions 2`"
     with closing(Documents(member.url, name)) as documents:
         ledger = MongoBeats(name, documents)
         return Seen(name, role, ledger.read(BEATS), ledger.every, None, problem)
+
+
+def _was_fed_by_follower(server: MongoServer) -> bool:
+    """Recognize a copy that an earlier release filled from the oplog: until promoted, it has no unique indexes."""
+    with mapped("inspect", server.name):
+        return server.database(RECOVERY)["follower"].find_one({"state": {"$ne": "promoted"}}, {"_id": 1}) is not None
 
 
 def see_redis(name: str, redis: RegionRedis, group: ElastiCache | None = None) -> Seen:
