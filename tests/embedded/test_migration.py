@@ -134,14 +134,15 @@ def test_a_running_secantusdb_is_replaced_with_documents_indexes_views_and_users
 
 
 def test_a_copy_that_mongodb_refuses_switches_nothing(stack):
-    process, url = start_secantus(stack.state)
+    _, url = start_secantus(stack.state)
     with MongoClient(url) as client:
         client.other.bad.insert_one({"_id": 1, "n": 1})
         for number in range(64):  # MongoDB allows 64 indexes, with the one on _id
             client.other.bad.create_index(f"field{number}")
     with pytest.raises(StackError, match=r"migrate other\.bad.*Nothing was switched"):
-        stack.up()
+        Stack(stack.directory).up()
     assert needs_migration(stack.state)
+    assert not any((stack.directory / "redis").iterdir()), "no other directory was given to a new program"
     assert not any(stack.status().values())
 
 

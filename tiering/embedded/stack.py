@@ -16,7 +16,7 @@ from typing import Any
 from tiering.embedded.binaries import find_secantus
 from tiering.embedded.errors import StackError, read_log_tail
 from tiering.embedded.install import check_cpu
-from tiering.embedded.migration.secantus import migrate, needs_migration
+from tiering.embedded.migration.secantus import is_unfinished, migrate, needs_migration
 from tiering.embedded.mongo import Mongo
 from tiering.embedded.ports import is_port_free
 from tiering.embedded.postgres import Postgres
@@ -126,7 +126,8 @@ class Stack:
         """
         try:
             with self.state.locked(), ThreadPoolExecutor(len(self._services)) as pool:
-                for name, program in self.changed_programs().items():
+                # MongoDB first: if its migration fails, no new program has written to any directory.
+                for name, program in sorted(self.changed_programs().items(), key=lambda item: item[0] != "mongo"):
                     self._switch_program(name, program)
                 for started in [pool.submit(self._start, service, tell_clients) for service in self._services.values()]:
                     started.result()
@@ -145,13 +146,12 @@ class Stack:
         chosen = {name: self._choose(name, self._may_download) for name in self._services if name in EXECUTABLES}
         if "mongo" in chosen and chosen["mongo"].origin is Origin.CONDA:
             check_cpu()
-        is_migrated = "mongo" in chosen and needs_migration(self.state)
-        if is_migrated:
+        if "mongo" in chosen and needs_migration(self.state):
             find_secantus()
         return {
             name: program
             for name, program in chosen.items()
-            if program != self.state.program(name) or (name == "mongo" and is_migrated)
+            if program != self.state.program(name) or not self._is_recorded(name)
         }
 
     def down(self) -> None:
@@ -326,15 +326,21 @@ class Stack:
         home = State(self.directory.parents[1]) if is_region else None
         return choose_program(self.state, service, self._report, may_download=may_download, home=home)
 
+    def _is_recorded(self, service: str) -> bool:
+        """Return whether the service's directory belongs to the recorded program."""
+        return self.state.program(service) is not None and not (service == "mongo" and is_unfinished(self.state))
+
     def _switch_program(self, service: str, program: Program) -> None:
         """Stop all servers of a service before recording its program: nodes of two versions must not mix."""
         processes = self._find(service) | (self._find("replica") if service == "postgres" else {})
         self._stop({name: process for name, process in processes.items() if is_running(process)})
         self.state.record_program(service, program)
+        if service == "mongo":
+            migrate(self.state, partial(self._report, service))
 
     def _start(self, service: Service, tell_clients: Callable[[], None] = lambda: None) -> None:
         began = time.monotonic()
-        if service.name in EXECUTABLES and self.state.program(service.name) is None:
+        if service.name in EXECUTABLES and not self._is_recorded(service.name):  # started without `up`
             self._switch_program(service.name, self._choose(service.name, may_download=False))
         is_changing = self.state.former_secret(service.name) is not None
         if is_changing and service is self.s3:  # it reads its keys when it starts
@@ -345,8 +351,6 @@ class Stack:
             self._report(service.name, "starting")
             if len(missing) == len(service.commands()):
                 self.state.drop_ports(*(name for name in service.port_names if not is_port_free(self.state.port(name))))
-            if service is self.mongo:
-                migrate(self.state, partial(self._report, service.name))
             service.prepare()
             names = {command.name for command in missing}
             self._spawn(command for command in service.commands() if command.name in names)

@@ -42,6 +42,12 @@ def needs_migration(state: State) -> bool:
     return (directory / "data").exists() and not (directory / "members.key").exists()
 
 
+def is_unfinished(state: State) -> bool:
+    """Return whether `migrate` has work to do: all of it, or the second rename."""
+    is_between = (state.directory / NEW / NEEDS_BACKUP).exists() and not (state.directory / "mongo" / "data").exists()
+    return is_between or needs_migration(state)
+
+
 def needs_backup(state: State) -> bool:
     """Return whether the directory was migrated and has not been backed up since."""
     return (state.directory / "mongo" / NEEDS_BACKUP).exists()
@@ -72,7 +78,7 @@ def migrate(state: State, report: Callable[[str], None]) -> None:
         _rename(current, kept)
         _rename(new, current)
         report(f"migrated {summary}, all equal; the old files are kept in {kept}")
-    elif (new / NEEDS_BACKUP).exists() and not (current / "data").exists():
+    elif is_unfinished(state):
         _rename(new, current)
 
 
