@@ -20,6 +20,8 @@ USER = "tiering"
 REPLICA_SET = "tiering"
 OPLOG_HOURS = 24
 """How long the oplog archiver may be down without leaving a gap."""
+CACHE_GB = 1
+"""A limit, not an allocation. With 0.25, one write of three 15 MB documents was rolled back to free the cache."""
 
 PARAMETERS = {
     # The stack logs in with the key file, so not even a server without users lets anybody else in.
@@ -76,7 +78,7 @@ class Mongo:
         arguments: list[str | Path] = [program_path(self._state, "mongo"), "--quiet"]
         arguments += ["--bind_ip", "127.0.0.1", "--nounixsocket"]
         arguments += ["--port", str(self._state.port(self.name)), "--dbpath", self._directory / "data"]
-        arguments += ["--replSet", REPLICA_SET, "--keyFile", self.key_file, "--wiredTigerCacheSizeGB", "0.25"]
+        arguments += ["--replSet", REPLICA_SET, "--keyFile", self.key_file, "--wiredTigerCacheSizeGB", str(CACHE_GB)]
         arguments += ["--oplogSize", "990", "--oplogMinRetentionHours", str(OPLOG_HOURS)]
         # Journal files are preallocated, two at every start, and have 100 MB each by default.
         arguments += ["--wiredTigerEngineConfigString", "log=(file_max=16MB)"]
