@@ -173,6 +173,7 @@ class ServerSettings(BaseSettings):
     servers_mirror: SecretStr | None = Field(default=None, description="the URL of a mirror of conda-forge")
     servers_archives: Path | None = Field(default=None, description="install from this folder, without network")
     servers_lock: Path | None = Field(default=None, description="a lock file to use instead of the shipped one")
+    servers_prefer_path: bool = Field(default=False, description="new data and scratch servers run on PATH's programs")
     servers_timeout_seconds: int = Field(default=30, ge=1, description="how long a download may receive nothing")
     xdg_cache_home: Path | None = Field(default=None, validation_alias="XDG_CACHE_HOME")
 

@@ -28,6 +28,7 @@ from tiering.embedded.migration.secantus import KEPT, NEEDS_BACKUP, NEW, OLD, ne
 from tiering.embedded.processes import Command, bare_environment, is_running, spawn, stop
 from tiering.embedded.state import State
 
+pytestmark = pytest.mark.skipif(sys.version_info >= (3, 14), reason="SecantusDB has no wheel for this Python")
 PROJECT = Path(__file__).parents[2]
 UP = "import sys, pathlib; from tiering.embedded import Stack; Stack(pathlib.Path(sys.argv[1]), {'mongo'}).up()"
 VALUES = [1, Int64(1), 1.0, -0.0, float("nan"), Decimal128("1.10"), "贵州茅台", Binary(b"\0\xff", 5), None, [1, [2]]]

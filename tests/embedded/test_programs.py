@@ -62,6 +62,14 @@ def test_a_new_stack_takes_the_locked_servers_although_path_has_others(stack, st
     assert not [one for one in chosen.values() if one.origin is Origin.PATH]
 
 
+def test_path_comes_first_on_request_and_only_for_new_data(stack, strays, tmp_path, monkeypatch):
+    monkeypatch.setenv("TIERING_SERVERS_PREFER_PATH", "true")
+    chosen = Stack(tmp_path / "new").changed_programs()
+    assert {name for name, one in chosen.items() if one.origin is Origin.PATH} == {"postgres", "redis", "mongo"}
+    assert find_postgres_bin() == strays
+    assert Stack(stack.directory, {"postgres", "mongo"}).changed_programs() == {}
+
+
 def test_offline_a_new_stack_runs_on_path_and_stays_there(offline, tmp_path, monkeypatch):
     (tmp_path / "bin").mkdir()
     (tmp_path / "bin" / "mongod").symlink_to(offline / "mongod")

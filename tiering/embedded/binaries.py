@@ -18,6 +18,7 @@ from tiering.embedded.errors import StackError
 from tiering.embedded.install import check_cpu, find_installed
 from tiering.embedded.install.conda import pip_command
 from tiering.embedded.processes import bare_environment
+from tiering.settings import load_server_settings
 
 # 17 is the first with the builtin C.UTF-8 locale and summarize_wal (incremental backups).
 POSTGRES_VERSION_MIN = 17
@@ -25,6 +26,13 @@ POSTGRES_VERSION_MIN = 17
 REDIS_VERSION_MIN = 8
 # The oldest whose oplog is restored.
 MONGODB_VERSION_MIN = 6
+SUITABLE = {
+    "postgres": [("PostgreSQL", POSTGRES_VERSION_MIN)],
+    "redis-server": [("Redis", REDIS_VERSION_MIN), ("Redis", 0), ("Valkey", 0)],
+    "mongod": [("MongoDB", MONGODB_VERSION_MIN)],
+    "weed": [("SeaweedFS", 0)],
+}
+"""Program → the products and lowest major versions that will do, the best first."""
 
 DEBIAN_POSTGRES = Path("/usr/lib/postgresql")
 """Debian and Ubuntu keep each major version in `<this>/<N>/bin`, which is not on PATH."""
@@ -44,14 +52,7 @@ def find_postgres_bin() -> Path:
     Raises:
         StackError: there is none.
     """
-    if installed := find_installed():
-        return installed
-    debian = sorted(DEBIAN_POSTGRES.glob("[1-9][0-9]/bin/postgres"), reverse=True)
-    for program in (*_on_path("postgres"), *debian):
-        directory = program.resolve().parent
-        if (directory / "initdb").exists() and _is_suitable(program, "PostgreSQL", POSTGRES_VERSION_MIN):
-            return directory
-    raise _not_installed(f"PostgreSQL {POSTGRES_VERSION_MIN} or later")
+    return _find("postgres", f"PostgreSQL {POSTGRES_VERSION_MIN} or later").parent
 
 
 def find_redis_server() -> Path:
@@ -60,13 +61,7 @@ def find_redis_server() -> Path:
     Raises:
         StackError: there is none.
     """
-    if installed := find_installed():
-        return installed / "redis-server"
-    for product, version_min in (("Redis", REDIS_VERSION_MIN), ("Redis", 0), ("Valkey", 0)):
-        for program in _on_path("redis-server"):
-            if _is_suitable(program, product, version_min):
-                return program
-    raise _not_installed("Redis")
+    return _find("redis-server", "Redis")
 
 
 def find_mongod() -> Path:
@@ -75,12 +70,17 @@ def find_mongod() -> Path:
     Raises:
         StackError: there is none.
     """
-    if installed := find_installed():
-        return installed / "mongod"
-    for program in _on_path("mongod"):
-        if _is_suitable(program, "MongoDB", MONGODB_VERSION_MIN):
-            return program
-    raise _not_installed(f"MongoDB {MONGODB_VERSION_MIN} or later")
+    return _find("mongod", f"MongoDB {MONGODB_VERSION_MIN} or later")
+
+
+def find_on_system(name: str) -> Path | None:
+    """Find the first suitable program of this name on PATH; PostgreSQL also where Debian installs it."""
+    programs = list(_on_path(name))
+    if name == "postgres":
+        debian = sorted(DEBIAN_POSTGRES.glob("[1-9][0-9]/bin/postgres"), reverse=True)
+        programs = [one.resolve() for one in (*programs, *debian) if one.resolve().with_name("initdb").exists()]
+    suitable = (program for wanted in SUITABLE[name] for program in programs if _is_suitable(program, *wanted))
+    return next(suitable, None)
 
 
 def find_weed() -> Path:
@@ -133,6 +133,16 @@ def read_version(program: Path) -> tuple[str, tuple[int, ...]]:
     raise StackError("read the version of", str(program), cause, hint)
 
 
+def _find(name: str, subject: str) -> Path:
+    installed = find_installed()
+    if (installed is None or load_server_settings().servers_prefer_path) and (program := find_on_system(name)):
+        return program
+    if installed is None:
+        hint = "Run `tiering servers install`; it needs the extra `embedded`."
+        raise StackError("find", subject, "it is neither installed in the servers' cache nor on PATH", hint)
+    return installed / name
+
+
 def _is_suitable(program: Path, product: str, version_min: int) -> bool:
     with contextlib.suppress(StackError):
         found, version = read_version(program)
@@ -151,8 +161,3 @@ def find_script(name: str) -> Path | None:
     """Find a program that a wheel installed beside our interpreter."""
     directories = (Path(sys.executable).parent, Path(sys.prefix) / "bin")
     return next((directory / name for directory in directories if (directory / name).exists()), None)
-
-
-def _not_installed(subject: str) -> StackError:
-    hint = "Run `tiering servers install`; it needs the extra `embedded`."
-    return StackError("find", subject, "it is neither installed in the servers' cache nor on PATH", hint)

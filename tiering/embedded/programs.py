@@ -1,12 +1,12 @@
 """Choose the server program of each data directory, and record it in stack.json.
 
 A directory stays with the kind of program that wrote it. The locked servers follow the lock as long as they can open
-the data; a program from PATH is taken only for new data, and only where the locked servers cannot be had.
+the data; a program from PATH is taken only for new data, where the locked servers cannot be had or
+TIERING_SERVERS_PREFER_PATH asks for it.
 """
 
 from __future__ import annotations
 
-import contextlib
 import os
 import shutil
 from collections.abc import Callable
@@ -18,23 +18,16 @@ from tiering.embedded.install import Unavailable, find_installed, install
 from tiering.embedded.install.conda import pip_command
 from tiering.embedded.state import Origin, Program, State
 from tiering.embedded.writers import detect_writer
+from tiering.settings import load_server_settings
 
 EXECUTABLES = {"postgres": "postgres", "redis": "redis-server", "mongo": "mongod", "s3": "weed"}
-_FINDERS: dict[str, Callable[[], Path]] = {
-    "postgres": lambda: binaries.find_postgres_bin() / "postgres",
-    "redis": binaries.find_redis_server,
-    "mongo": binaries.find_mongod,
-    "s3": binaries.find_weed,
-}
 
 
 def program_path(state: State, service: str) -> Path:
-    """Return the executable recorded for a service; before its first start, the likely one. Never downloads."""
+    """Return the executable recorded for a service. Every start records one first."""
     if recorded := state.program(service):
         return Path(recorded.path)
-    with contextlib.suppress(StackError):  # `status` and `down` work without any server installed
-        return _FINDERS[service]()
-    return Path(EXECUTABLES[service])
+    return (find_installed() or Path()) / EXECUTABLES[service]  # `status` and `down` need only a name
 
 
 def choose_program(
@@ -55,6 +48,9 @@ def choose_program(
     writer = state.program(service) or detect_writer(state.directory, service) or (home and home.program(service))
     if writer and writer.origin is Origin.PATH and os.access(writer.path, os.X_OK):
         return _demand_compatible(state, service, writer, _describe(Path(writer.path), Origin.PATH))
+    is_path_preferred = writer is None and service != "s3" and load_server_settings().servers_prefer_path
+    if is_path_preferred and (preferred := binaries.find_on_system(EXECUTABLES[service])):
+        return _describe(preferred, Origin.PATH)
     try:
         ours = _find_ours(service, report, may_download)
     except Unavailable as exc:
@@ -110,10 +106,9 @@ def _find_ours(service: str, report: Callable[[str, str], None], may_download: b
 def _fall_back_to_path(
     service: str, reason: Unavailable, report: Callable[[str, str], None], is_reported: bool
 ) -> Program:
-    try:
-        program = _describe(_FINDERS[service](), Origin.PATH)
-    except StackError:
-        raise reason from None
+    if (path := binaries.find_on_system(EXECUTABLES[service])) is None:
+        raise reason
+    program = _describe(path, Origin.PATH)
     if is_reported:
         report(service, f"using {program} at {program.path}, because {reason.cause}")
     return program
