@@ -27,6 +27,8 @@ FIRST, DAYS, HELD_OUT = date(2026, 3, 2), 26, 3
 ENTRIES = 8000
 """Of some 13,500 keys that there are."""
 
+SMALL_ENTRIES, SMALL_DESK = 320, {"symbols": 60, "people": 16, "sectors": 4, "news_a_day": 1}
+
 FLOW_SLOTS = (48, 57, 72, 99)
 """08:00, 09:30, 12:00 and 16:30: when the warming flows run."""
 
@@ -51,7 +53,7 @@ class Played:
     loads: int
 
 
-def play(seed: int, **desk_options: int) -> Played:
+def play(seed: int, entries: int, **desk_options: int) -> Played:
     """Make a desk, train on its first weeks, and replay its last days."""
     desk = Desk(seed, **desk_options)  # type: ignore[arg-type]
     days = list(desk.days(FIRST, DAYS))
@@ -64,25 +66,25 @@ def play(seed: int, **desk_options: int) -> Played:
     assert not judge(scores), judge(scores)
     held_out = days[first:]
     known = foresee(habits, held_out, lives, model)
-    learned = replay(held_out, Lru(ENTRIES), lambda slot: known[slot].sure if slot in known else ())
+    learned = replay(held_out, Lru(entries), lambda slot: known[slot].sure if slot in known else ())
     loads = sum(learned.loads.values())
 
     def by_frequency(weights: Mapping[Slot, float]) -> float:
         budget = _spread(loads, weights)
-        return replay(held_out, Lru(ENTRIES), lambda s: known[s].frequent if s in known else (), budget).ratio
+        return replay(held_out, Lru(entries), lambda s: known[s].frequent if s in known else (), budget).ratio
 
     coming = foreseen(held_out)
     needed = _spread(loads, {slot: float(len(coming(slot))) for slot in known})
 
     return Played(
         learned=learned.ratio,
-        lru=replay(held_out, Lru(ENTRIES)).ratio,
+        lru=replay(held_out, Lru(entries)).ratio,
         frequency=max(
             by_frequency(dict.fromkeys(known, 1.0)),
             by_frequency({slot: 1.0 for slot in known if slot[1] in FLOW_SLOTS}),
         ),
         timed=by_frequency({slot: one.usual for slot, one in known.items()}),
-        belady=replay(held_out, Belady(ENTRIES, Future(held_out)), coming, needed).ratio,
+        belady=replay(held_out, Belady(entries, Future(held_out)), coming, needed).ratio,
         loads=loads // HELD_OUT,
     )
 
@@ -95,13 +97,13 @@ def _spread(loads: int, weights: Mapping[Slot, float]) -> dict[Slot, int]:
 
 def run(ground: Ground) -> Iterator[Row]:
     """Play as many desks as there are repeats; report medians, and by how many points of hit ratio we are better."""
-    played = []
+    played, entries = [], ground.size(SMALL_ENTRIES, ENTRIES)
     for seed in range(1, ground.repeats + 1):  # docs/preloading.md quotes these
-        played.append(play(seed))
+        played.append(play(seed, entries, **ground.size(SMALL_DESK, {})))
         ground.say(f"  {played[-1]}")
     learned, loads = median(one.learned for one in played), median(one.loads for one in played)
     note = (
-        f"ratio: points between; {ENTRIES:,} entries, {loads:,.0f} loads a day; days held out; median of {len(played)}"
+        f"ratio: points between; {entries:,} entries, {loads:,.0f} loads a day; days held out; median of {len(played)}"
     )
     for name, (peer, bar) in PEERS.items():
         points = median(one.learned - getattr(one, name) for one in played)
@@ -110,4 +112,5 @@ def run(ground: Ground) -> Iterator[Row]:
         yield Row(f"access.warming_hit_ratio_{name}", "%", learned, theirs, peer, points, bar, ok, note)
 
 
-GROUPS = (Group(tuple(f"access.warming_hit_ratio_{name}" for name in PEERS), run, services=()),)
+NAMES = tuple(f"access.warming_hit_ratio_{name}" for name in PEERS)
+GROUPS = (Group(NAMES, run, full_only=NAMES, services=()),)
