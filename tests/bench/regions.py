@@ -20,13 +20,13 @@ from tiering.wiring.regions.failover import open_failover, switch
 
 LAGS_MAX = {"postgresql": 1.0, "mongodb": 2.0, "redis": 1.0}
 FAILOVER_MAX, WAY_BACK_MAX = 15.0, 10.0
-WRITES, LOOK_SECONDS = 1000, 0.05
+LOOK_SECONDS = 0.05
 
 
 def measure(ground: Ground) -> Iterator[Row]:
     with open_pair() as pair:
         writers = [Writer(store(pair.stacks[pair.leader]), 0.02) for store in (Rows, Documents, Keys)]
-        for (store, bar), lags in zip(LAGS_MAX.items(), _lags(pair, writers), strict=True):
+        for (store, bar), lags in zip(LAGS_MAX.items(), _lags(pair, writers, ground.size(100, 1000)), strict=True):
             note = f"from sending to being read in the copy, {len(lags)} writes; half within {median(lags):.2f} s"
             note += "; its nodes reach each other without the line" * (store == "redis")
             yield at_most(f"regions.{store}_lag_p99_s", "s", sorted(lags)[len(lags) * 99 // 100], bar, note, None, "")
@@ -50,7 +50,7 @@ def measure(ground: Ground) -> Iterator[Row]:
         )
 
 
-def _lags(pair: Pair, writers: list[Writer]) -> list[list[float]]:
+def _lags(pair: Pair, writers: list[Writer], writes: int) -> list[list[float]]:
     """Read what applications write to PostgreSQL and MongoDB; of Redis a stream, which a region tells."""
     copy = pair.stacks[pair.follower]
     with (
@@ -61,19 +61,19 @@ def _lags(pair: Pair, writers: list[Writer]) -> list[list[float]]:
     ):
         copies.learn()
         of_redis = []
-        for number in range(WRITES):
+        for number in range(writes):
             stream, sent_at = f"lag:{number}", time.monotonic()
             masters.xadd(stream, {"n": number})
             while not copies.xrevrange(stream, 1):
                 time.sleep(LOOK_SECONDS / 10)
             of_redis.append(time.monotonic() - sent_at)
-        return [_watch(writers[0], rows.read), _watch(writers[1], documents.read), of_redis]
+        return [_watch(writers[0], rows.read, writes), _watch(writers[1], documents.read, writes), of_redis]
 
 
-def _watch(writer: Writer, read: Callable[[int], set[int]]) -> list[float]:
+def _watch(writer: Writer, read: Callable[[int], set[int]], writes: int) -> list[float]:
     writer.await_writes(1)
     newest, seen_at = max(writer.journal.copy()), dict[int, float]()
-    while len(seen_at) < WRITES:
+    while len(seen_at) < writes:
         time.sleep(LOOK_SECONDS)
         seen_at |= dict.fromkeys(read(max(seen_at, default=newest) + 1), time.monotonic())
     writer.await_writes(1)
@@ -81,4 +81,4 @@ def _watch(writer: Writer, read: Callable[[int], set[int]]) -> list[float]:
 
 
 NAMES = (*(f"regions.{store}_lag_p99_s" for store in LAGS_MAX), "regions.failover_s", "regions.way_back_s")
-GROUPS = (Group(NAMES, measure),)
+GROUPS = (Group(NAMES, measure, full_only=NAMES[: len(LAGS_MAX)], services=()),)

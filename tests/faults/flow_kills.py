@@ -23,7 +23,6 @@ from abc import ABC, abstractmethod
 from collections import Counter
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 
@@ -33,7 +32,7 @@ from prefect.settings import PREFECT_API_AUTH_STRING, PREFECT_API_URL, temporary
 from deployments import apply, bringup
 from deployments.demo import data as history
 from deployments.interrupts import run_in_charge
-from tests.bench.flow.runs import Api
+from tests.bench.flow.runs import Api, install_history
 from tests.faults.rows import OUT, merge
 from tests.wait import wait_until
 from tiering.embedded import Stack
@@ -93,13 +92,18 @@ class Killing(ABC):
 
     api: Api
     weights: Mapping[str, int]
-    deployments = DEPLOYMENTS
+    is_sample = False
     at_once = 4
     """Runs under way."""
 
     def __init__(self, seed: int) -> None:
         self.random, self.outcome = random.Random(seed), Outcome()
         self.open: dict[str, str] = {}
+
+    @property
+    def deployments(self) -> list[str]:
+        """Those that are run."""
+        return SAMPLE if self.is_sample else DEPLOYMENTS
 
     @abstractmethod
     def find(self, victim: str) -> int | None:
@@ -111,9 +115,7 @@ class Killing(ABC):
 
     def carry_out(self, stores: Stores, kills: int) -> Outcome:
         """Kill while history moves, and judge what became of it."""
-        now = datetime.now(UTC)
-        history.install(stores, now)
-        history.seed(stores, now)
+        install_history(stores, is_small=self.is_sample)
         before = history.take_inventory(stores).groups
         self.kill_until(kills)
         self.finish()
@@ -260,11 +262,11 @@ def kill(process: Process) -> None:
     wait_until(lambda: not is_running(process))
 
 
-def carry_out(kills: int, seed: int, deployments: list[str] = DEPLOYMENTS) -> Outcome:
+def carry_out(kills: int, seed: int, *, is_sample: bool = False) -> Outcome:
     """Run a campaign in a stack of its own."""
     with tempfile.TemporaryDirectory(prefix="tiering-flow-kills-") as directory:
         campaign = Campaign(Path(directory), seed)
-        campaign.deployments = deployments
+        campaign.is_sample = is_sample
         try:
             campaign.bring_up()
             policies = parse_policies((Path(directory) / "deployments" / "policies.yaml").read_text(), "policies")
@@ -278,13 +280,13 @@ def main() -> int:
     """Run it; return the exit code."""
     parser = argparse.ArgumentParser(prog="python -m tests.faults.flow_kills", description=__doc__)
     parser.add_argument("--kills", type=int, default=300)
-    parser.add_argument("--sample", action="store_true", help=f"run only {len(SAMPLE)} of the deployments")
+    parser.add_argument("--sample", action="store_true", help=f"a small history and {len(SAMPLE)} deployments")
     parser.add_argument("--seed", type=int, default=None)
     parser.add_argument("--out", type=Path, default=OUT)
     arguments = parser.parse_args()
     seed = secrets.randbelow(100_000) if arguments.seed is None else arguments.seed
     print(f"flow kills: seed {seed}", flush=True)
-    outcome = carry_out(arguments.kills, seed, SAMPLE if arguments.sample else DEPLOYMENTS)
+    outcome = carry_out(arguments.kills, seed, is_sample=arguments.sample)
     merge(arguments.out, [outcome.row(seed)])
     print(outcome)
     return 0 if outcome.is_clean else 1

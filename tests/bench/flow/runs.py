@@ -13,6 +13,7 @@ from statistics import median
 from typing import Any
 
 from deployments import bringup
+from deployments.demo import data as demo_data
 from tests.bench.flow import resident
 from tests.bench.ground import OLD, Ground, fill, lay_out
 from tests.bench.moves import bars
@@ -21,7 +22,9 @@ from tests.bench.world import DATASET, DAY, NOW, opened
 from tests.wait import wait_until
 from tiering.embedded import Stack
 from tiering.model import State, Unit
+from tiering.ops.seed import history
 from tiering.plan.spans import unit_of
+from tiering.stores.opening import Stores
 
 DEPLOYMENT = "hot-to-warm/market-data"
 UNITS = 12
@@ -59,6 +62,16 @@ class Api:
         request = urllib.request.Request(self.url + path, data, head, method=method)
         with urllib.request.urlopen(request, timeout=30) as answer:
             return json.loads(answer.read() or "null")
+
+
+def install_history(stores: Stores, *, is_small: bool) -> None:
+    """Install every dataset, and seed the demo's history or a small one."""
+    now = datetime.now(UTC)
+    demo_data.install(stores, now)
+    if is_small:
+        history.seed(stores, now, history.Scale(symbols=3, days=1))
+    else:
+        demo_data.seed(stores, now)
 
 
 def run(ground: Ground) -> Iterator[Row]:

@@ -15,8 +15,7 @@ from datetime import UTC, datetime, timedelta
 from typing import Any
 
 from deployments import bringup
-from deployments.demo import data as demo_data
-from tests.bench.flow.runs import Api
+from tests.bench.flow.runs import Api, install_history
 from tests.bench.ground import Ground
 from tests.bench.rows import Group, Row, at_most
 from tests.wait import wait_until
@@ -36,7 +35,9 @@ UPDATE flow_run SET (expected_start_time, next_scheduled_start_time) = (
 WHERE state_type = 'SCHEDULED' AND auto_scheduled
   AND (%(is_full)s OR deployment_id IN (SELECT id FROM deployment WHERE name = ANY(%(few)s)))
 """
-FEW = ["social-data", "configuration-on-change"]
+FEW = ["social-data"]
+STARTED = "SELECT id::text FROM flow_run WHERE state_type <> 'SCHEDULED'"
+"""Runs from before the pause: one that was running then has crashed, as it should."""
 WAITING = ["SCHEDULED", "PENDING", "RUNNING"]
 WITHOUT_HEARTBEAT = "the primary was never described"
 """Why drills fail on this stack; no other failure is let pass."""
@@ -55,14 +56,15 @@ def run(ground: Ground) -> Iterator[Row]:
         bringup.up(stack.directory, project, guarded=False)
         policies = parse_policies((project / "deployments" / "policies.yaml").read_text(), "policies")
         with open_stores(stack.settings(), policies) as stores:
-            demo_data.install(stores, datetime.now(UTC))
-            demo_data.seed(stores, datetime.now(UTC))
+            install_history(stores, is_small=not ground.is_full)
         ground.say(f"down for {PAUSE}")
         bringup.down(stack.directory)
         stack.up()
         with stack.postgres.connect("prefect") as connection, connection.cursor() as cursor:
             cursor.execute(MOVE_BACK, {"pause": PAUSE, "is_full": ground.is_full, "few": FEW})
             planned = cursor.rowcount
+            cursor.execute(STARTED)
+            earlier = {run_id for (run_id,) in cursor.fetchall()}
         assert planned, "no run was scheduled"
         began, instant = time.monotonic(), datetime.now(UTC)
         bringup.up(stack.directory, project, guarded=False)
@@ -74,7 +76,7 @@ def run(ground: Ground) -> Iterator[Row]:
         failed = [
             f"{run['name']}: {run['state']['message']}"
             for run in _due(api, instant, "FAILED", "CRASHED")
-            if WITHOUT_HEARTBEAT not in (run["state"]["message"] or "")
+            if run["id"] not in earlier and WITHOUT_HEARTBEAT not in (run["state"]["message"] or "")
         ]
     finally:
         bringup.down(stack.directory)

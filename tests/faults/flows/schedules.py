@@ -40,7 +40,7 @@ from redis.exceptions import RedisError
 from deployments import bringup
 from deployments.demo import data as history
 from deployments.interrupts import run_in_charge
-from tests.bench.flow.runs import Api
+from tests.bench.flow.runs import Api, install_history
 from tests.faults.rows import OUT, merge
 from tests.wait import wait_until
 from tiering import errors
@@ -268,8 +268,7 @@ class Campaign:
         policies = parse_policies((self.project / "deployments" / "policies.yaml").read_text(), "policies")
         settings = self.stack.settings()
         with open_stores(settings, policies) as stores:
-            history.install(stores, datetime.now(UTC))
-            history.seed(stores, datetime.now(UTC))
+            install_history(stores, is_small=not self.minutes)
             old_rows = count_others(stores)
             bars, news = Bars(settings, ALTERED_EVERY if self.minutes else SAMPLE_ALTERED_EVERY), News(settings)
             writers = {"PostgreSQL": bars, "MongoDB": news, "Redis": Cache(settings), "files": Charts(stores)}

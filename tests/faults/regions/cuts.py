@@ -227,9 +227,12 @@ def main() -> int:
     parser.add_argument("--out", type=Path, default=OUT)
     arguments = parser.parse_args()
     with open_campaign(arguments.seed) as campaign:
-        for _ in range(arguments.events // 2):
+        for number in range(arguments.events // 2):
             fault = campaign.dice.choice(FAULTS)
             is_synchronous, fails_over = fault == PAUSE or campaign.dice.random() < 0.3, campaign.dice.random() < 0.5
+            if number < 2:  # a failover in each commit mode, so that the shortest campaign checks every invariant
+                is_synchronous, fails_over = number == 0, True
+                fault = CUT if fault == PAUSE and not is_synchronous else fault
             campaign.play(fault, is_synchronous=is_synchronous, fails_over=fails_over)
             print(f"{fault}{', failover' * fails_over}: {dict(campaign.counts)}", flush=True)
     merge(arguments.out, [{"name": "regions.cuts", "seed": arguments.seed, **campaign.counts, "ok": campaign.is_clean}])
