@@ -416,7 +416,7 @@ deployments:
     description: Brings PostgreSQL, Redis and the trading API back from the backups alone, beside the primary; measures RTO and RPO, tells the truth.
     tags: [recovery, drill]
     entrypoint: flows.drill.dr_drill
-    parameters: {tier: 1, incident: complete_outage, seed: null, at: null, check: null}
+    parameters: {tier: 1, incident: complete_outage, seed: null, at: null, check: null, quick: false}
     work_pool: *work_pool
     concurrency_limit: *one_at_a_time
     schedules:
@@ -426,7 +426,7 @@ deployments:
     description: Brings MongoDB, the analytics API and the user interface back from the backups alone, beside the primary; measures RTO and RPO, tells the truth.
     tags: [recovery, drill]
     entrypoint: flows.drill.dr_drill
-    parameters: {tier: 2, incident: complete_outage, seed: null, at: null, check: null}
+    parameters: {tier: 2, incident: complete_outage, seed: null, at: null, check: null, quick: false}
     work_pool: *work_pool
     concurrency_limit: *one_at_a_time
     schedules:
@@ -436,7 +436,7 @@ deployments:
     description: Brings reports, batch jobs and the archive back from the backups alone, beside the primary; measures RTO and RPO, tells the truth.
     tags: [recovery, drill]
     entrypoint: flows.drill.dr_drill
-    parameters: {tier: 3, incident: complete_outage, seed: null, at: null, check: null}
+    parameters: {tier: 3, incident: complete_outage, seed: null, at: null, check: null, quick: false}
     work_pool: *work_pool
     concurrency_limit: *one_at_a_time
     schedules:

@@ -24,6 +24,7 @@ def dr_drill(
     seed: int | None = None,
     at: AwareDatetime | None = None,
     check: str | None = None,
+    quick: bool = False,
 ) -> State[None]:
     """Bring a tier back from the backups alone, on servers of its own; measure, judge, sign, tell.
 
@@ -35,9 +36,10 @@ def dr_drill(
             objective's clock starts there, so that waiting for a worker counts.
         check: of data corruption: one SELECT that returns rows only where data is wrong; default: the corruption is
             assumed, from a random second on.
+        quick: restore only the latest recovery point, not also a random one and the oldest.
     """
     now = run_now(at)
-    return conclude(tasks.run_drill(tier, incident, now.toordinal() if seed is None else seed, now, check))
+    return conclude(tasks.run_drill(tier, incident, now.toordinal() if seed is None else seed, now, check, quick))
 
 
 def conclude(report: DrillReport) -> State[None]:

@@ -24,12 +24,14 @@ ONCE: dict[str, Any] = {"cache_policy": NO_CACHE}
 
 
 @task(name="drill", task_run_name="drill tier {tier}: {incident}", **ONCE)
-def run_drill(tier: int, incident: Incident, seed: int, incident_at: datetime, check: str | None) -> DrillReport:
+def run_drill(
+    tier: int, incident: Incident, seed: int, incident_at: datetime, check: str | None, quick: bool
+) -> DrillReport:
     """Bring the tier back from the backup bucket, on servers of its own; whatever is wrong is in the report."""
     from tiering.wiring import recovery as cli_kit
 
     logging.getLogger("tiering").setLevel(logging.INFO)
-    return cli_kit.drill(tier, incident, seed, incident_at, check)
+    return cli_kit.drill(tier, incident, seed, incident_at, check, is_quick=quick)
 
 
 @task(name="keep evidence", **ONCE)

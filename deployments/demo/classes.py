@@ -1,4 +1,4 @@
-"""The demo's deeds and proofs beyond market data: documents, user activity, the audit log, files, and one erasure."""
+"""The full demo beyond market data: documents, user activity, the audit log, files, and one erasure."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ from collections import Counter
 from datetime import datetime, timedelta
 from typing import Any
 
+from deployments.demo import terminal
 from deployments.demo.expectations import AUDIT, CHARTS, NEWS, Expected
 from deployments.demo.report import Broken
 from tiering.model import StorageClass, Tier, Unit
@@ -38,7 +39,7 @@ def _insert(stores: Stores, unit: Unit, document: dict[str, Any], name: bytes) -
 
 
 def ask_cold_news(stores: Stores) -> str:
-    """Ask one SQL over documents that are Parquet in the lake now."""
+    """Run one SQL query over documents that are Parquet in the lake now."""
     cold = [record for record in stores.ledger.units(NEWS) if record.tier is Tier.COLD]
     begin, end = cold[0].unit.begin, cold[-1].unit.end
     answer = query(
@@ -77,19 +78,15 @@ def demand_classes(stores: Stores, expected: Counter[StorageClass]) -> str:
     return ", ".join(f"{count} {name}" for name, count in sorted(found.items()))
 
 
-def table_of_classes(stores: Stores) -> list[tuple[str, str, Counter[str], int]]:
-    """List per data class: its datasets, its units by tier, and the rows that left the hot tier."""
-    found = []
+def show_tiers(stores: Stores) -> None:
+    """Print per data class its units by tier, and the rows that left the hot tier."""
+    lines = []
     for policy in stores.policies.classes:
-        tiers: Counter[str] = Counter()
-        rows = 0
-        datasets = stores.policies.of_class(policy.name)
-        for dataset in datasets:
-            homes, _ = lifecycle.survey(stores, dataset)
-            tiers.update(str(home.tier) for home in homes)
-            rows += sum(home.row_count for home in homes if home.tier in (Tier.WARM, Tier.COLD))
-        found.append((policy.name, ", ".join(d.name for d in datasets), tiers, rows))
-    return found
+        homes = [home for d in stores.policies.of_class(policy.name) for home in lifecycle.survey(stores, d)[0]]
+        units = Counter(home.tier for home in homes)
+        rows = sum(home.row_count for home in homes if home.tier in (Tier.WARM, Tier.COLD))
+        lines.append((policy.name, *(units[tier] for tier in Tier), f"{rows:,}"))
+    terminal.table(("units of", *Tier, "rows in warm and cold"), lines)
 
 
 def erase_person(stores: Stores, expected: Expected, now: datetime) -> tuple[str, str]:

@@ -1,17 +1,10 @@
-"""The demo's deeds and proofs: what it puts into the tables, and what must be true of everything afterwards.
-
-Market data's part; classes.py has what only the other classes have.
-"""
+"""What the demo writes to the tables, and the checks on them afterwards; classes.py has those of the other classes."""
 
 from __future__ import annotations
 
-import csv
-import importlib
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from datetime import datetime, timedelta
-from decimal import Decimal
-from pathlib import Path
+from datetime import date, datetime, timedelta
 
 from psycopg2 import sql
 
@@ -22,19 +15,13 @@ from tiering.model import Dataset, Form, Receipt, Tier, Unit
 from tiering.ops.fsck import fsck
 from tiering.ops.lifecycle import install as ops_install
 from tiering.ops.lifecycle import moves as lifecycle
-from tiering.ops.load.rows import load_file
 from tiering.ops.query.ask import query
 from tiering.ops.seed import history as ops_seed
 from tiering.stores.opening import Stores
 from tiering.stores.postgres import partitions as tables
 from tiering.stores.postgres.connection import execute, fetch, fetch_one, identifier
 
-INDEX = "index_bars"
-SOURCE = "arch"
 HOUR = "%Y-%m-%dT%H"
-PRICES = ("Open", "High", "Low", "Close")
-Series = dict[tuple[str, str], tuple[Decimal, ...]]
-"""(symbol, day) → open, high, low, close, volume."""
 
 
 @dataclass(frozen=True)
@@ -76,28 +63,7 @@ def seed(stores: Stores, now: datetime) -> list[ops_seed.Seeded]:
     ]
 
 
-def load_series(stores: Stores, series: Mapping[str, str], directory: Path, now: datetime) -> Series:
-    """Write the package's frames as CSV, each float as the text that reads back equal, and load that file."""
-    path, source = directory / "index_bars.csv", Series()
-    head = ["symbol", "market", "timeframe", "ts", "open", "high", "low", "close", "volume", "source"]
-    with path.open("w", newline="") as file:
-        writer = csv.writer(file)
-        writer.writerow(head)
-        for symbol, module in series.items():
-            frame = importlib.import_module(f"arch.data.{module}").load()
-            columns = [frame[name].tolist() for name in (*PRICES, "Volume")]
-            for day, *values in zip(frame.index.strftime("%Y-%m-%d"), *columns, strict=True):
-                texts = [*map(repr, values[:4]), str(int(values[4]))]
-                writer.writerow([symbol, "US", "1d", day, *texts, SOURCE])
-                source[symbol, day] = tuple(map(Decimal, texts))
-        writer.writerow(["^DEMO", "US", "1d", f"{now:%Y-%m-%d}", 1, 1, 1, 1, 0, "demo"])
-    loaded = load_file(stores, path, INDEX)
-    if loaded.inserted != len(source) + 1:
-        raise Broken(f"{loaded.inserted} bars loaded of {len(source) + 1}")
-    return source
-
-
-# -- trouble ----------------------------------------------------------------------------------------------------
+# -- faults -----------------------------------------------------------------------------------------------------
 
 
 def spoil(stores: Stores, unit: Unit) -> None:
@@ -136,7 +102,7 @@ def release(stores: Stores, unit: Unit, reason: str) -> None:
     lifecycle.release(stores, unit, "demo", reason)
 
 
-# -- proofs -----------------------------------------------------------------------------------------------------
+# -- checks -----------------------------------------------------------------------------------------------------
 
 
 def take_inventory(stores: Stores) -> Inventory:
@@ -198,24 +164,11 @@ def demand_settled(stores: Stores, now: datetime) -> None:
         raise Broken(f"still due after every transition ran: {', '.join(map(str, due[:5]))}")
 
 
-def demand_series(stores: Stores, source: Series) -> int:
-    """The series is in the cold tier, and every bar of it is the source's, to the last digit."""
-    last = max(day for _, day in source)
-    homes = {r.tier for r in stores.ledger.units(INDEX) if f"{r.unit.begin:%Y-%m-%d}" <= last}
+def demand_cold(stores: Stores, dataset: str, last: date) -> None:
+    """All units of a dataset up to a day are in the cold tier."""
+    homes = {record.tier for record in stores.ledger.units(dataset) if record.unit.begin.date() <= last}
     if homes != {Tier.COLD}:
-        raise Broken(f"the series is in {', '.join(sorted(homes)) or 'the hot tier'}, not in the cold tier alone")
-    answer = query(
-        stores,
-        f"""SELECT symbol, strftime(ts, '%Y-%m-%d') AS day, open, high, low, close, volume
-            FROM {INDEX} WHERE source = '{SOURCE}'""",
-    )
-    found = [((r["symbol"], r["day"]), (*(r[c.lower()] for c in PRICES), r["volume"])) for r in answer.to_pylist()]
-    if len(found) != len(source) or dict(found).keys() != source.keys():
-        raise Broken(f"{len(found)} bars came back of {len(source)}")
-    for key, values in found:
-        if tuple(map(Decimal, values)) != source[key]:
-            raise Broken(f"{key} is {values}, and {source[key]} in the source")
-    return len(found)
+        raise Broken(f"{dataset} is in {', '.join(sorted(homes)) or 'the hot tier'}, not in the cold tier alone")
 
 
 def demand_nothing_lost(stores: Stores, before: Inventory, expected: Inventory) -> tuple[int, int]:
@@ -265,8 +218,8 @@ def demand_sound(stores: Stores, now: datetime) -> str:
     )
     if checked.objects != cold:
         raise Broken(f"{checked.objects} lake objects for {cold} cold units")
-    seen = f"{checked.units} units, {checked.objects} lake objects, {checked.rows:,} rows counted or read again"
-    return f"{seen}: no differences"
+    seen = f"{checked.units} units, {checked.objects} lake objects, {checked.rows:,} rows checked"
+    return f"{seen}, no differences"
 
 
 # -- the ledger's account of a run ------------------------------------------------------------------------------

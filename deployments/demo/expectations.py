@@ -1,6 +1,6 @@
-"""What the demo seeds, and what must therefore become of it: all from seed, date and policies.
+"""What the full demo seeds, and what must therefore become of it: all from seed, date and policies.
 
-Ages are judged here by the policy alone, not by the planner that the demo tries out.
+Ages are evaluated here by the policy alone, not by the planner that the demo checks.
 Does not: read a clock, or reach a store; tests/deployments/test_demo.py goes through every day of years with it.
 """
 
@@ -13,6 +13,7 @@ from datetime import datetime
 from functools import lru_cache
 from typing import Any
 
+from deployments.demo.report import Broken
 from tiering.model import Dataset, Form, Policies, StorageClass, Tier, Unit
 from tiering.ops.erase.documents import subject_path
 from tiering.ops.seed import documents, users
@@ -40,7 +41,7 @@ RELEASED = (
 BARS, NEWS, POSTS, AUDIT, CHARTS = "market_bars", "news", "social_posts", "audit_log", "chart_images"
 
 
-class Impossible(Exception):
+class Impossible(Broken):
     """The seeded history has nothing that the demo's story could use: a fault of its seeds."""
 
 

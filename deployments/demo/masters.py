@@ -1,4 +1,4 @@
-"""The demo's Redis Cluster gets a master more, and gives it up again, while sessions are written and read."""
+"""The full demo adds a master to the Redis Cluster and removes it again, while sessions are written and read."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ class Sessions:
 
 
 def scale_redis(settings: Settings) -> Iterator[str]:
-    """Add a master and take it away; tell of both."""
+    """Add a master and remove it; yield a line for each."""
     policies = parse_policies(read_policies(settings.policies), str(settings.policies))
     with open_sync_access(settings, policies=policies) as access, ThreadPoolExecutor(1, "sessions") as pool:
         sessions = Sessions(access)
@@ -53,10 +53,10 @@ def scale_redis(settings: Settings) -> Iterator[str]:
             for wanted in (masters + 1, masters):
                 change_to(settings, wanted, datetime.now(UTC))
                 written = max(sessions.written.values(), default=0)
-                yield f"{wanted} masters share the keys; sessions were written {written:,} times by now"
+                yield f"{wanted} masters share the keys; sessions were written {written:,} times so far"
         finally:
             sessions.stopping.set()
         work.result()
         for user in sessions.written:
             sessions.check(user)
-        yield "every session is as it was written last, and no call failed"
+        yield "every session has its last written value, and no call failed"

@@ -1,4 +1,4 @@
-"""The demo's lost region: killed under an application, replaced by another one, and back as its copy."""
+"""The full demo's failover: a region is killed during writes, another takes over, the first returns as a replica."""
 
 from __future__ import annotations
 
@@ -95,7 +95,7 @@ def lose_region(place: Path) -> Iterator[str]:
         home.write_env(env, {"TIERING_REGIONS_DIR": str(place), "TIERING_POLICIES": str(file)})
         start_embedded_regions(home, policy, env)
         settings = load_settings(env)
-        yield f"{OLD} takes writes, {NEW} has a copy of every store, {policy.witness} the witness"
+        yield f"{OLD} takes writes, {NEW} has a replica of every store, {policy.witness} is the witness"
         orders = Orders(settings)
         application = threading.Thread(target=orders.take, daemon=True)
         with (
@@ -115,7 +115,7 @@ def lose_region(place: Path) -> Iterator[str]:
         seconds = sum(taken for _, taken in switch.seconds)
         survivor = Orders(open_embedded_region(home, NEW).settings())
         yield f"{NEW} takes writes after {seconds:.1f} s"
-        yield f"of the orders there are in {_count(orders, survivor, switch)}"
+        yield f"orders that survived: {_count(orders, survivor, switch)}"
         try:
             demand_lead(home, env)
         except HeldError as refused:
@@ -124,7 +124,7 @@ def lose_region(place: Path) -> Iterator[str]:
             raise Broken(f"{OLD} came back as a second primary")
         start_embedded_regions(home, policy, env)
         _await_copies(load_settings(env), policy, OLD)
-        yield f"started as a copy, {OLD} has everything that {NEW} has, and could take over again"
+        yield f"restarted as a replica, {OLD} has everything that {NEW} has, and could take over again"
 
 
 def _fail_over(settings: Settings, policy: RegionPolicy) -> Switch:
@@ -143,13 +143,13 @@ def _count(orders: Orders, survivor: Orders, switch: Switch) -> str:
     for store, lost in survivor.lacks(orders).items():
         taken, until = orders.taken[store], reached[store]
         if until is None or any(taken[number] <= until for number in lost):
-            raise Broken(f"{store} was said to have everything until {until}, and lacks earlier orders")
+            raise Broken(f"{store} lacks orders from before {until}, the point that the failover reported")
         told.append(f"{store} {len(taken) - len(lost)} of {len(taken)}")
     return ", ".join(told)
 
 
 def _await_copies(settings: Settings, policy: RegionPolicy, region: str) -> None:
-    """Wait until a region has a copy of every store that could take over."""
+    """Wait until a region has a replica of every store that could take over."""
 
     def waits() -> list[tuple[str, str]]:
         copies = [copy for copy in look(settings, policy).of(region).copies if copy.store in STORES]
@@ -164,5 +164,5 @@ def _wait(is_done: Callable[[], bool], moves: Callable[[], object], what: str) -
     progress = Progress(list, lambda: [moves()])
     while not is_done():
         if cause := progress.stalled():
-            raise Broken(f"waited for this in vain, {cause}: {what}")
+            raise Broken(f"gave up waiting until {what}: {cause}")
         progress.pause()

@@ -1,21 +1,17 @@
-"""What the demo says at its end: per transition units, rows, bytes, seconds of the data and of the framework."""
+"""The demo's failure, and the summary of the full demo: units, rows, bytes and seconds per transition."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 
-from rich.console import Console
-from rich.table import Table
-
+from deployments.demo import terminal
 from tiering.cli.output import bytes_shown
-from tiering.model import Receipt, Tier
-
-TIERS = tuple(map(str, Tier))
+from tiering.model import Receipt
 
 
 class Broken(Exception):
-    """A promise that was not kept, or a demo that cannot go on."""
+    """A check failed, or the demo cannot continue."""
 
 
 @dataclass
@@ -37,7 +33,6 @@ class Line:
 class Report:
     """Collects receipts by transition, and the runs' own times by flow."""
 
-    console: Console
     lines: dict[str, Line] = field(default_factory=dict)
 
     def note_run(self, flow: str, wall_s: float, start_s: float) -> None:
@@ -55,51 +50,39 @@ class Report:
             line.bytes_after += receipt.bytes_after
             line.data_s += receipt.seconds
             line.checkpoints += receipt.checkpoints_passed
-        self.console.print(f"   {len(receipts)} units, {sum(r.row_count for r in receipts):,} rows", style="dim")
 
     def note_sweep(self, copies: int, size_bytes: int, data_s: float) -> None:
         """Add what the sweep destroyed."""
         line = self.lines.setdefault("sweep", Line())
         line.units, line.bytes_before, line.data_s = line.units + copies, line.bytes_before + size_bytes, data_s
 
-    def show_classes(self, classes: Sequence[tuple[str, str, Mapping[str, int], int]]) -> None:
-        """Print where the units of each data class are now."""
-        table = Table(title="\nwhere it is", title_justify="left", header_style="bold")
-        for head in ("data class", "datasets"):
-            table.add_column(head)
-        for head in (*TIERS, "rows in warm and cold"):
-            table.add_column(head, justify="right")
-        for name, datasets, units, rows in classes:
-            table.add_row(name, datasets, *(str(units.get(tier, 0)) for tier in TIERS), f"{rows:,}")
-        self.console.print(table)
-
     def show(self) -> None:
         """Print the table."""
-        table = Table(title="\nwhat moved", title_justify="left", header_style="bold")
-        table.add_column("transition")
-        heads = ("units", "rows", "before", "after", "ratio", "data s", "checkpoints", "runs", "framework s", "runs s")
-        for head in heads:
-            table.add_column(head, justify="right")
-        for name, line in self.lines.items():
-            # A merge's "before" is the late rows alone: dividing by it says nothing.
-            has_ratio = line.bytes_before and line.bytes_after and name != "merge"
-            ratio = f"{line.bytes_after / line.bytes_before:.2f}" if has_ratio else "–"
-            table.add_row(
-                name,
-                f"{line.units:,}",
-                f"{line.rows:,}",
-                bytes_shown(line.bytes_before),
-                bytes_shown(line.bytes_after),
-                ratio,
-                f"{line.data_s:.1f}",
-                str(line.checkpoints),
-                str(line.runs or "–"),
-                f"{line.start_s / line.runs:.1f}" if line.runs else "–",
-                f"{line.wall_s:.1f}" if line.runs else "–",
-            )
-        self.console.print(table)
-        self.console.print(
-            "data s: in the stores, all lanes together · framework s: from submit to the flow's first line, per run · "
-            "runs s: from submit to end, all runs · merges run inside hot-to-warm · sweep: units are copies destroyed",
-            style="dim",
+        head = (
+            "transition",
+            "units",
+            "rows",
+            "before",
+            "after",
+            "ratio",
+            "data s",
+            "checks",
+            "runs",
+            "start s",
+            "run s",
         )
+        terminal.table(head, ((name, *_cells(name, line)) for name, line in self.lines.items()))
+        terminal.say(
+            "data s: time in the stores, summed over workers. checks: checkpoints passed. start s: mean time from "
+            "submitting a run to its start. run s: from submitting to the end, summed over runs. Merges run inside "
+            "hot-to-warm. The sweep's units are the copies that it destroyed."
+        )
+
+
+def _cells(name: str, line: Line) -> tuple[object, ...]:
+    # A merge's "before" counts only the late rows, so its ratio would mean nothing.
+    has_ratio = line.bytes_before and line.bytes_after and name != "merge"
+    ratio = f"{line.bytes_after / line.bytes_before:.2f}" if has_ratio else "-"
+    sizes = (bytes_shown(line.bytes_before), bytes_shown(line.bytes_after), ratio)
+    runs = (line.runs, f"{line.start_s / line.runs:.1f}", f"{line.wall_s:.1f}") if line.runs else ("-", "-", "-")
+    return (f"{line.units:,}", f"{line.rows:,}", *sizes, f"{line.data_s:.1f}", line.checkpoints, *runs)

@@ -1,24 +1,32 @@
-"""Run deployments side by side and wait for their ends, for as long as anything moves."""
+"""The running platform as the scenes use it: open stores, and deployments that are run and waited for."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterator, Mapping
+import time
+from collections.abc import Collection, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass
+from datetime import datetime
+from pathlib import Path
 from typing import Any
 from uuid import UUID
 
 from deployments import bringup
+from deployments.demo import data, terminal
 from deployments.demo.report import Broken
 from tiering.embedded import Stack
 from tiering.embedded.errors import read_log_tail
 from tiering.embedded.processes import is_running
 from tiering.embedded.progress import Progress
+from tiering.plan.policies import parse_policies
+from tiering.settings import Settings, read_policies
+from tiering.stores.opening import Stores, open_stores
 
 IDLE_SECONDS_MAX = 180.0
-"""Longer than a task rests before it is tried again."""
+"""Longer than the delay before a task's retry."""
 
 WORK_SECONDS_MAX = 3600.0
+POLL_SECONDS = 1.0
 ENDED = ["COMPLETED", "FAILED", "CANCELLED", "CRASHED"]
 
 
@@ -32,63 +40,80 @@ class Ended:
     state: str
 
 
+@dataclass(frozen=True)
+class Demo:
+    """What the scenes share.
+
+    Attributes:
+        place: the directory of the demo.
+        prefect: a client of its Prefect server.
+        now: the time from which ages are counted.
+    """
+
+    place: Path
+    stack: Stack
+    settings: Settings
+    stores: Stores
+    prefect: Any
+    now: datetime
+
+    def run(self, wanted: Mapping[str, Mapping[str, Any]]) -> list[Ended]:
+        """Run deployments concurrently and wait for all; `wanted` has the parameters of each `flow/deployment`.
+
+        Raises:
+            Broken: a run did not complete, the worker ended, or there is no progress.
+        """
+        from prefect.deployments import run_deployment
+
+        names: dict[UUID, str] = {}
+        for name, parameters in wanted.items():
+            terminal.say(f"prefect deployment run {name}")
+            submitted: Any = run_deployment(name, parameters=dict(parameters), timeout=0, as_subflow=False)
+            names[submitted.id] = name
+
+        def signs() -> object:
+            return self._count_ended("task_runs", names.keys()), data.read_progress(self.stores)
+
+        progress = Progress(lambda: _pids(self.stack), signs, IDLE_SECONDS_MAX, WORK_SECONDS_MAX)
+        ended: dict[UUID, Ended] = {}
+        while waiting := names.keys() - ended.keys():
+            if self._count_ended("flow_runs", waiting):
+                for flow_run in waiting:
+                    if (found := self.prefect.read_flow_run(flow_run)).state.is_final():
+                        run = ended[flow_run] = _account_for(names[flow_run], found)
+                        terminal.progress(run.deployment, run.state)
+                continue
+            has_worker = is_running(self.stack.state.process(bringup.WORKER))
+            if cause := progress.stalled() if has_worker else "its worker ended":
+                log = read_log_tail(self.stack.directory / "logs" / f"{bringup.WORKER}.log")
+                still = ", ".join(sorted(names[flow_run] for flow_run in waiting))
+                raise Broken(f"{still} did not end: {cause}. The worker's log says: {log}")
+            time.sleep(POLL_SECONDS)
+        return list(ended.values())
+
+    def _count_ended(self, kind: str, flow_runs: Collection[UUID]) -> int:
+        """Count with one request: reading a run costs the Prefect server as much as a small move."""
+        chosen: dict[str, Any] = {"flow_runs": {"id": {"any_": [str(flow_run) for flow_run in flow_runs]}}}
+        chosen.setdefault(kind, {})["state"] = {"type": {"any_": ENDED}}
+        return int(self.prefect.request("POST", f"/{kind}/count", json=chosen).json())
+
+
 @contextmanager
-def connected(stack: Stack) -> Iterator[Any]:
-    """Log in to the stack's Prefect server; for as long as that lasts, whatever Prefect does here is done there."""
+def open_demo(stack: Stack, place: Path, now: datetime) -> Iterator[Demo]:
+    """Open the stores, and direct all Prefect calls of this process to the stack's server."""
     from prefect.client.orchestration import get_client
     from prefect.settings import PREFECT_API_AUTH_STRING, PREFECT_API_URL, temporary_settings
 
+    file = place / "deployments" / "policies.yaml"
+    settings = stack.settings().model_copy(update={"policies": file, "journal_dir": place / "journal"})
     environment = bringup.client_environment(stack)
     login = {setting: environment[setting.name] for setting in (PREFECT_API_URL, PREFECT_API_AUTH_STRING)}
-    with temporary_settings(login), get_client(sync_client=True) as client:
-        yield client
-
-
-def run(
-    stack: Stack,
-    client: Any,
-    wanted: Mapping[str, Mapping[str, Any]],
-    read_signs: Callable[[], object],
-    say: Callable[[str], None],
-) -> list[Ended]:
-    """Run deployments to their ends.
-
-    `wanted` has the parameters of each `flow/deployment`; `read_signs` reads what changes in the stores as runs get on.
-
-    Raises:
-        Broken: one did not complete, the worker ended, or nothing moves any more.
-    """
-    from prefect.deployments import run_deployment
-
-    names: dict[UUID, str] = {}
-    for name, parameters in wanted.items():
-        submitted: Any = run_deployment(name, parameters=dict(parameters), timeout=0, as_subflow=False)
-        names[submitted.id] = name
-
-    # Counts, and one for all runs: to read a run costs Prefect's server as much as to carry out a small move.
-    def count_ended(kind: str, flow_runs: Collection[UUID]) -> int:
-        chosen: dict[str, Any] = {"flow_runs": {"id": {"any_": [str(flow_run) for flow_run in flow_runs]}}}
-        chosen.setdefault(kind, {})["state"] = {"type": {"any_": ENDED}}
-        return int(client.request("POST", f"/{kind}/count", json=chosen).json())  # type: ignore[arg-type]
-
-    def signs() -> object:
-        return count_ended("task_runs", names.keys()), read_signs()
-
-    progress = Progress(lambda: _pids(stack), signs, IDLE_SECONDS_MAX, WORK_SECONDS_MAX)
-    ended: dict[UUID, Ended] = {}
-    while waiting := names.keys() - ended.keys():
-        if count_ended("flow_runs", waiting):
-            for flow_run in waiting:
-                if (found := client.read_flow_run(flow_run)).state.is_final():
-                    ended[flow_run] = _account_for(names[flow_run], found)
-                    say(f"{names[flow_run]}: {ended[flow_run].state}")
-        elif cause := progress.stalled() if is_running(stack.state.process(bringup.WORKER)) else "its worker ended":
-            log = read_log_tail(stack.directory / "logs" / f"{bringup.WORKER}.log")
-            still = ", ".join(sorted(names[flow_run] for flow_run in waiting))
-            raise Broken(f"{still} did not end: {cause}. The worker's log says: {log}")
-        else:
-            progress.pause()
-    return list(ended.values())
+    with (
+        temporary_settings(login),
+        get_client(sync_client=True) as client,
+        open_stores(settings, parse_policies(read_policies(file), str(file))) as stores,
+    ):
+        yield Demo(place, stack, settings, stores, client, now)
 
 
 def _account_for(name: str, flow_run: Any) -> Ended:
@@ -106,5 +131,5 @@ def _account_for(name: str, flow_run: Any) -> Ended:
 
 
 def _pids(stack: Stack) -> list[int]:
-    """List who works on runs: not Prefect's server, which is busy with itself when nothing runs."""
+    """List the processes that work on runs: not the Prefect server, which uses CPU even when idle."""
     return [process.pid for name, process in stack.state.processes().items() if name != bringup.SERVER]

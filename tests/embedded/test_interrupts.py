@@ -62,13 +62,13 @@ def one_of(places: str) -> str:
     return words
 
 
-@pytest.mark.parametrize("places", ["bringing servers", "postgres: starting|postgres: up"])
+@pytest.mark.parametrize("places", ["Start PostgreSQL", "postgres: starting|postgres: up"])
 def test_ctrl_c_pressed_twice_ends_the_demo_and_leaves_no_server(tmp_path: Path, places: str) -> None:
     words = one_of(places)
     with start(tmp_path, "deployments.demo") as demo:
         seen = list(lines_until(demo, words))
         os.killpg(demo.pid, signal.SIGINT)
-        seen += lines_until(demo, "stopping everything")
+        seen += lines_until(demo, "Stopping all servers")
         os.killpg(demo.pid, signal.SIGINT)
         seen += lines_until(demo, "never said")
     assert seen[-1] == "demo: FAILED interrupted\n", "".join(seen)

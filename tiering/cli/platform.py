@@ -173,13 +173,20 @@ def _state(directory: Path) -> Any:
 
 
 def demo(
-    keep: Annotated[bool, typer.Option("--keep", help="Leave servers and data up; `--stop` ends them.")] = False,
-    stop: Annotated[bool, typer.Option("--stop", help="Only stop what an earlier `--keep` left.")] = False,
-    at: Annotated[str, typer.Option(help="Pretend that it is this instant, e.g. 2028-02-29T12:00Z.")] = "",
+    full: Annotated[
+        bool, typer.Option("--full", help="The long demo: all six data classes, faults, erasure, scaling and failover.")
+    ] = False,
+    keep: Annotated[bool, typer.Option("--keep", help="Leave everything running; print addresses and login.")] = False,
+    stop: Annotated[bool, typer.Option("--stop", help="Only stop what an earlier `--keep` left running.")] = False,
+    at: Annotated[str, typer.Option(help="Run as of this future time, e.g. 2028-02-29T12:00Z.")] = "",
 ) -> None:
-    """Run everything once, on seeded and real data, in build/demo; print a report and stop. Needs the extra `demo`."""
+    """Move S&P 500 bars through all tiers, query, back up, run a PITR and a drill; needs the extra `demo`.
+
+    It starts servers of its own in build/demo, and stops them at the end.
+    """
     from tiering.launch import command_of
 
-    options = [*(["--keep"] if keep else []), *(["--stop"] if stop else []), *(["--at", at] if at else [])]
+    flags = {"--full": full, "--keep": keep, "--stop": stop}
+    options = [*(flag for flag, is_set in flags.items() if is_set), *(["--at", at] if at else [])]
     command = command_of("deployments.demo", *options)
-    os.execv(command[0], command)  # it answers Ctrl-C itself
+    os.execv(command[0], command)  # the demo handles Ctrl-C itself

@@ -94,7 +94,9 @@ def opened_copies(site: Mapping[str, str], copies: Sequence[Restored]) -> Iterat
 # -- what commands and tasks do ------------------------------------------------------------------------------------
 
 
-def drill(tier: int, incident: Incident, seed: int, incident_at: datetime, check: str | None) -> DrillReport:
+def drill(
+    tier: int, incident: Incident, seed: int, incident_at: datetime, check: str | None, *, is_quick: bool = False
+) -> DrillReport:
     """Run one drill with the kit of this machine.
 
     Where this machine reaches the primary, it is described meanwhile: a table that was changed since the last time, as
@@ -103,7 +105,9 @@ def drill(tier: int, incident: Incident, seed: int, incident_at: datetime, check
     kit = kit_of(load_recovery_settings())
     with ThreadPoolExecutor(1, "describe") as beside:
         beside.submit(_describe_if_there)
-        return run_drill(kit, tier, incident, seed=seed, incident_at=incident_at, check=_check(check))
+        return run_drill(
+            kit, tier, incident, seed=seed, incident_at=incident_at, check=_check(check), is_quick=is_quick
+        )
 
 
 def _describe_if_there() -> None:

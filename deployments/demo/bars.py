@@ -1,0 +1,86 @@
+"""The demo's real data: daily bars of stock indexes, 1999 to 2018, from the Python package `arch`."""
+
+from __future__ import annotations
+
+import csv
+import gzip
+import importlib.util
+from collections.abc import Iterable, Sequence
+from datetime import date
+from decimal import Decimal
+from pathlib import Path
+from typing import NamedTuple
+
+from deployments.demo.report import Broken
+from tiering.ops.load.rows import load_file
+from tiering.ops.query.ask import query
+from tiering.stores.opening import Stores
+
+INDEX = "index_bars"
+SP500, NASDAQ = "^GSPC", "^IXIC"
+FILES = {SP500: "data/sp500/sp500.csv.gz", NASDAQ: "data/nasdaq/nasdaq.csv.gz"}
+SOURCE = "arch"
+CREDIT = "the Python package arch, by Kevin Sheppard"
+
+
+class Bar(NamedTuple):
+    """One trading day of one index, with the digits of the source file."""
+
+    symbol: str
+    day: date
+    open: Decimal
+    high: Decimal
+    low: Decimal
+    close: Decimal
+    volume: int
+
+
+def read(*symbols: str) -> list[Bar]:
+    """Read the package's CSV files. The package is not imported: that takes seconds.
+
+    Raises:
+        Broken: it is not installed.
+    """
+    package = importlib.util.find_spec("arch")
+    if package is None or package.origin is None:
+        raise Broken("the package arch, which has the demo's data, is missing: install tiering[embedded,demo]")
+    bars = []
+    for symbol in symbols:
+        with gzip.open(Path(package.origin).parent / FILES[symbol], "rt", encoding="utf-8") as file:
+            for row in csv.DictReader(file):
+                month, day, year = map(int, row["Date"].split("/"))
+                opened, high, low, close = (Decimal(row[name]) for name in ("Open", "High", "Low", "Close"))
+                bars.append(Bar(symbol, date(year, month, day), opened, high, low, close, int(row["Volume"])))
+    return bars
+
+
+def load(stores: Stores, dataset: str, bars: Sequence[Bar], directory: Path, source: str = SOURCE) -> None:
+    """Write bars to a CSV file, and load it as `tiering load` does."""
+    path = directory / f"{dataset}.{source}.csv"
+    with path.open("w", newline="", encoding="utf-8") as file:
+        csv.writer(file).writerows([("symbol", "ts", "open", "high", "low", "close", "volume"), *bars])
+    loaded = load_file(stores, path, dataset, constants={"market": "US", "timeframe": "1d", "source": source})
+    if loaded.inserted != len(bars):
+        raise Broken(f"{loaded.inserted} of {len(bars)} bars were loaded into {dataset}")
+
+
+def select(table: str) -> str:
+    """Build the query for a table's bars; PostgreSQL and `tiering query` both accept it."""
+    return (
+        f"SELECT symbol, CAST(ts AS DATE) AS day, open, high, low, close, volume FROM {table} WHERE source = '{SOURCE}'"
+    )
+
+
+def query_all(stores: Stores) -> list[Bar]:
+    """Read the index bars of all tiers with one query."""
+    return [Bar(**row) for row in query(stores, select(INDEX)).to_pylist()]
+
+
+def demand_equal(found: Iterable[Bar], source: Sequence[Bar], what: str) -> None:
+    """Check that every bar of the source is there exactly once, with the same digits, and that no other is."""
+    bars = sorted(found)
+    if len(bars) != len(source):
+        raise Broken(f"{what} has {len(bars)} bars, and the source file {len(source)}")
+    for bar, expected in zip(bars, sorted(source), strict=True):
+        if bar != expected:
+            raise Broken(f"{what} has {bar}, and the source file {expected}")

@@ -1,0 +1,46 @@
+"""The demo's output: numbered steps and their results, at most 100 columns wide."""
+
+from __future__ import annotations
+
+import itertools
+import shutil
+import textwrap
+from collections.abc import Iterable, Sequence
+
+from rich.console import Console
+
+COLUMNS = max(60, min(100, shutil.get_terminal_size((100, 24)).columns))
+INDENT = "   "
+
+out = Console(highlight=False, markup=False, emoji=False, width=COLUMNS)
+_numbers = itertools.count(1)
+
+
+def step(title: str) -> None:
+    """Begin the next step."""
+    out.print()
+    _wrap(f"{next(_numbers)}. {title}", "", "bold")
+
+
+def say(text: str) -> None:
+    """Print a result of the current step."""
+    _wrap(text, INDENT, "")
+
+
+def progress(name: str, news: str) -> None:
+    """Print what a server, an installation or a flow run is doing; a `bringup.Report`."""
+    _wrap(f"{name}: {news}", INDENT, "dim")
+
+
+def table(head: Sequence[str], rows: Iterable[Sequence[object]]) -> None:
+    """Print rows in columns: the first aligned left, the others right."""
+    cells = [list(head), *([str(value) for value in row] for row in rows)]
+    first, *others = (max(map(len, column)) for column in zip(*cells, strict=True))
+    for row in cells:
+        line = "  ".join([row[0].ljust(first), *map(str.rjust, row[1:], others)])
+        out.print(f"{INDENT}  {line}", style="underline" if row is cells[0] else "", soft_wrap=True)
+
+
+def _wrap(text: str, indent: str, style: str) -> None:
+    wrapper = textwrap.TextWrapper(COLUMNS, indent, indent + INDENT, break_long_words=False, break_on_hyphens=False)
+    out.print("\n".join(map(wrapper.fill, text.splitlines())), style=style, soft_wrap=True)

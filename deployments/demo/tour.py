@@ -1,0 +1,155 @@
+"""The default demo: S&P 500 bars through all tiers, one query, a backup, a PITR and a drill.
+
+Every result is compared with the source file. Ages count back from a dataset's newest row, here 31 December 2018, so
+the same years end in the same tiers on any date.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Sequence
+from datetime import UTC, datetime
+
+from deployments.demo import bars, data, recovery, terminal
+from deployments.demo.bars import INDEX, Bar
+from deployments.demo.report import Broken
+from deployments.demo.runs import Demo
+from deployments.demo.terminal import say, step
+from tiering.cli.output import bytes_shown
+from tiering.model import Tier
+from tiering.model.backup import BackupState, StoreName
+from tiering.ops.lifecycle import moves as lifecycle
+from tiering.stores.postgres.connection import Postgres, execute, fetch
+
+HOT_FROM, WARM_FROM = 2018, 2016
+"""The first years that are still hot (7 days) and warm (2 years); a unit is a year, and its age is that of its end."""
+
+LIVE = "market_bars"
+"""The dataset that the trading API reads, and that the drill queries."""
+WRITTEN = 3
+
+DEPLOYMENTS = (
+    "hot-to-warm/market-data",
+    "warm-to-cold/market-data",
+    "backup/postgresql-full",
+    "backup/redis-full",
+    "dr-drill/tier-1",
+)
+"""Only these are deployed for it: all the others would take a tenth of its time."""
+
+
+def play(demo: Demo) -> None:
+    """Run the scenes.
+
+    Raises:
+        Broken: a result differs from what was expected.
+    """
+    source = bars.read(bars.SP500)
+    _move(demo, source)
+    _query(demo, source)
+    with recovery.guarded(demo.stores, demo.settings, with_oplog=False) as guard:
+        _back_up(demo, guard)
+        _restore(demo, guard, source[-WRITTEN:])
+        _drill(demo, guard, source[-WRITTEN:])
+
+
+def _move(demo: Demo, source: Sequence[Bar]) -> None:
+    step("Load the daily bars of the S&P 500 into the hot tier (PostgreSQL)")
+    data.install(demo.stores, demo.now)
+    bars.load(demo.stores, INDEX, source, demo.place)
+    say(f"{len(source):,} bars from {source[0].day} to {source[-1].day}. Source: {bars.CREDIT}.")
+    _demand_tiers(demo, source, hot_from=0, warm_from=0)
+
+    parameters = {"dataset": INDEX, "at": demo.now.isoformat()}
+    step("Hot -> warm: move the years that ended more than 7 days before the newest bar")
+    demo.run({"hot-to-warm/market-data": parameters})
+    _demand_tiers(demo, source, HOT_FROM, warm_from=0)
+
+    step("Warm -> cold: export the years older than 2 years to the lake (Parquet and Iceberg on S3)")
+    demo.run({"warm-to-cold/market-data": parameters})
+    _demand_tiers(demo, source, HOT_FROM, WARM_FROM)
+    say(f"fsck --deep: {data.demand_sound(demo.stores, demo.now)}.")
+
+
+def _demand_tiers(demo: Demo, source: Sequence[Bar], hot_from: int, warm_from: int) -> None:
+    """Check that each year is in the tier of its age, with as many bars as the source has; print where they are."""
+    counts = Counter(bar.day.year for bar in source)
+    expected = {
+        year: Tier.HOT if year >= hot_from else Tier.WARM if year >= warm_from else Tier.COLD for year in counts
+    }
+    homes, _ = lifecycle.survey(demo.stores, lifecycle.dataset_named(demo.stores, INDEX))
+    found = {home.unit.begin.year: home for home in homes}
+    for year, tier in expected.items():
+        if year not in found or found[year].tier is not tier:
+            raise Broken(f"the bars of {year} are not in the {tier} tier")
+        if tier is not Tier.HOT and found[year].row_count != counts[year]:  # of a hot unit there is only an estimate
+            raise Broken(f"the {tier} tier has {found[year].row_count} of the {counts[year]} bars of {year}")
+    parts = []
+    for tier in (Tier.HOT, Tier.WARM, Tier.COLD):
+        years = [year for year in counts if expected[year] is tier]
+        span = "-".join(map(str, sorted({*years[:1], *years[-1:]})))
+        parts.append(f"{tier}: {sum(counts[year] for year in years):,} bars ({span})" if years else f"{tier}: empty")
+    say(" | ".join(parts))
+
+
+def _query(demo: Demo, source: Sequence[Bar]) -> None:
+    step("Read all three tiers with one SQL query")
+    say(bars.select(INDEX).partition(" WHERE")[0])
+    found = sorted(bars.query_all(demo.stores))
+    bars.demand_equal(found, source, "the query result")
+    tiers = (Tier.COLD, Tier.WARM, Tier.HOT)
+    firsts = [next(bar for bar in found if bar.day.year >= year) for year in (0, WARM_FROM, HOT_FROM)]
+    terminal.table(["tier", *Bar._fields], ([tier, *_shown(bar)] for tier, bar in zip(tiers, firsts, strict=True)))
+    say(f"{len(found):,} rows, each equal to the source file to the last digit (shown: the first of each tier).")
+
+
+def _back_up(demo: Demo, guard: recovery.Guarded) -> None:
+    step("Back up PostgreSQL and Redis to S3, encrypted; verify each backup by a test restore")
+    demo.run({"backup/postgresql-full": {}, "backup/redis-full": {}})
+    for store in (StoreName.POSTGRESQL, StoreName.REDIS):
+        proven = [entry.backup for entry in guard.catalogue.entries(store) if entry.state is BackupState.PROVEN]
+        if not proven:
+            raise Broken(f"the backup catalogue has no verified backup of {store}")
+        say(f"{store}: {bytes_shown(proven[-1].size_bytes)}, stored as {bytes_shown(proven[-1].stored_bytes)}, PROVEN")
+
+
+def _restore(demo: Demo, guard: recovery.Guarded, written: Sequence[Bar]) -> None:
+    step("Point-in-time recovery (PITR): undo a DELETE")
+    hot = demo.stores.hot
+    bars.load(demo.stores, LIVE, written, demo.place)
+    target = data.database_time(demo.stores)
+    say(f"Wrote {len(written)} bars to {LIVE} after the backup. The time is {target.astimezone(UTC):%T.%f} UTC.")
+    with hot.transaction("delete from", LIVE) as connection:
+        deleted = execute(connection, f"DELETE FROM hot.{LIVE}")
+    bars.demand_equal(_read_live(hot), [], "the table after the DELETE")
+    say(f"DELETE FROM hot.{LIVE}: {deleted} rows deleted, none left.")
+
+    say("Restoring the backup on a temporary server, and replaying the archived WAL up to that time:")
+    guard.await_archived()
+    with recovery.restored(guard.catalogue, demo.settings, target) as past:
+        found = _read_live(past)
+    bars.demand_equal(found, written, "the restored table")
+    terminal.table(Bar._fields, map(_shown, found))
+    bars.load(demo.stores, LIVE, found, demo.place)
+    bars.demand_equal(_read_live(hot), written, "the repaired table")
+    say(f"All {len(found)} equal the source file. They are copied back to the primary.")
+
+
+def _drill(demo: Demo, guard: recovery.Guarded, written: Sequence[Bar]) -> None:
+    step("Disaster recovery drill: rebuild PostgreSQL and Redis from the backup bucket alone")
+    guard.await_archived()
+    demo.run({"dr-drill/tier-1": {"at": datetime.now(UTC).isoformat(), "quick": True}})
+    measured = recovery.show_drill(guard.catalogue, demo.settings)
+    answer = f"{len(written)} bars of {bars.SP500}, the last at {written[-1].close}"
+    if not any(answer in one["text"] for one in measured):
+        raise Broken(f"the drill's restored server did not return {answer}: {[one['text'] for one in measured]}")
+    say(f"The restored server returned {answer}.")
+
+
+def _read_live(database: Postgres) -> list[Bar]:
+    with database.transaction("read", LIVE, read_only=True) as connection:
+        return sorted(Bar(*row) for row in fetch(connection, bars.select(f"hot.{LIVE}")))
+
+
+def _shown(bar: Bar) -> list[object]:
+    return [bar.symbol, bar.day, *(f"{price:.6f}" for price in (bar.open, bar.high, bar.low, bar.close)), bar.volume]
