@@ -17,6 +17,7 @@ from urllib.parse import unquote, urlsplit
 from pydantic import SecretStr
 from redis import Redis
 from redis.backoff import NoBackoff
+from redis.exceptions import ResponseError
 from redis.retry import Retry
 
 from tiering import errors
@@ -64,14 +65,23 @@ def measuring(url: SecretStr, topology: Topology) -> Iterator[bool]:
     try:
         for master in topology.masters:
             with connected_to(url, master) as node:
-                before[master] = node.config_get(_STATISTICS).get(_STATISTICS)
-                if before[master] == "no":
-                    node.config_set(_STATISTICS, "yes")
+                before[master] = was = node.config_get(_STATISTICS).get(_STATISTICS)
+                if was and not _counts_cpu(was):
+                    try:
+                        # Newer versions take a list of statistics. Their "yes" includes memory, which needs a restart.
+                        node.config_set(_STATISTICS, "cpu" if was == "no" else f"{was} cpu")
+                    except ResponseError:
+                        node.config_set(_STATISTICS, "yes")
         yield all(before.values())
     finally:
-        for master in (master for master, was in before.items() if was == "no"):
-            with suppress(errors.TieringError), connected_to(url, master) as node:
-                node.config_set(_STATISTICS, "no")
+        for master, was in before.items():
+            if was and not _counts_cpu(was):
+                with suppress(errors.TieringError), connected_to(url, master) as node:
+                    node.config_set(_STATISTICS, was)
+
+
+def _counts_cpu(statistics: str) -> bool:
+    return bool({"yes", "cpu"} & set(statistics.split()))
 
 
 def microseconds(url: SecretStr, topology: Topology) -> list[int]:
