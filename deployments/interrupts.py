@@ -62,12 +62,12 @@ def end_children() -> None:
 
 
 def say_cost(began: float) -> str:
-    """Tell seconds by the clock since `began`, and those of processors in this process and all that have ended."""
+    """Describe the time elapsed since `began`, and the CPU seconds of this process and its ended descendants."""
     _bury_children()
     used = [resource.getrusage(who) for who in (resource.RUSAGE_SELF, resource.RUSAGE_CHILDREN)]
     user, system = sum(one.ru_utime for one in used), sum(one.ru_stime for one in used)
     return (
-        f"{time.monotonic() - began:.0f} s by the clock; {user + system:.0f} processor seconds of all its processes "
+        f"{time.monotonic() - began:.0f} s elapsed; {user + system:.0f} CPU seconds in all processes "
         f"({user:.0f} user, {system:.0f} system)"
     )
 

@@ -72,7 +72,7 @@ def test_ctrl_c_pressed_twice_ends_the_demo_and_leaves_no_server(tmp_path: Path,
         os.killpg(demo.pid, signal.SIGINT)
         seen += lines_until(demo, "never said")
     assert seen[-1] == "demo: FAILED interrupted\n", "".join(seen)
-    assert "processor seconds" in seen[-2]
+    assert "CPU seconds" in seen[-2]
     assert not [line for line in seen if "Traceback" in line]
     assert left_in(tmp_path) == []
 

@@ -141,7 +141,7 @@ class Talker(Service):
 
 @covers(
     "tiering/cli/output.py:progress",
-    "tiering/cli/stack.py:_progress",
+    "tiering/cli/stack.py:show_progress",
     "tiering/cli/recovery/stream.py:_tell_progress",
 )
 def test_what_moves_on_a_terminal_does_nothing_to_it() -> None:
@@ -149,8 +149,9 @@ def test_what_moves_on_a_terminal_does_nothing_to_it() -> None:
     with terminal() as written:
         with out.progress(text) as advance:
             advance(1, text)
-        with stack._progress() as report:
+        with stack.show_progress() as report:
             report("server", text)
+            report("notice", text)
         run_in_foreground(Talker(text))
     shown = b"".join(written)
     assert b"egnp.exe" in shown or b"gnp.exe" in shown

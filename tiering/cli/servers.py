@@ -2,9 +2,6 @@
 
 from __future__ import annotations
 
-import sys
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -13,7 +10,7 @@ import typer
 from tiering import errors
 from tiering.cli import output as out
 from tiering.cli.common import Json
-from tiering.model.text import one_line
+from tiering.cli.stack import show_progress
 
 if TYPE_CHECKING:
     from tiering.embedded.install.lock import Lock
@@ -41,7 +38,7 @@ def install(
     from tiering.embedded.install.cache import INSTALLED_LOCK
     from tiering.embedded.install.lock import read_lock
 
-    with _progress() as report:
+    with show_progress() as report:
         if download_to:
             directory, lock = download_to.absolute(), installer.download_to(download_to, report)
         else:
@@ -61,7 +58,7 @@ def verify(
     """
     from tiering.embedded import install as installer
 
-    with _progress() as report:
+    with show_progress() as report:
         found = installer.verify(report, repair)
     if as_json:
         out.emit(found, as_json)
@@ -89,7 +86,7 @@ def lock(
 
     if (platform := platform or current_platform()) not in PLATFORMS:
         raise errors.BadArgument("lock", platform, "not a supported platform", f"Use one of {', '.join(PLATFORMS)}.")
-    with _progress() as report:
+    with show_progress() as report:
         report("servers", f"solving for {platform}")
         solved = solve(load_server_settings(), platform)
     try:
@@ -105,19 +102,3 @@ def _show(lock: Lock, key: str, path: Path, as_json: bool) -> None:
     out.emit(document, as_json, out.table_of("", ["package", "version", "licence"], [[*row.values()] for row in rows]))
     if not as_json:
         out.say(str(path))
-
-
-@contextmanager
-def _progress() -> Iterator[Callable[[str, str], None]]:
-    """Report on stderr. On a terminal, progress is one changing line and notices stay above it."""
-    if not sys.stderr.isatty():
-        yield lambda kind, text: out.note(f"{kind}: {text}")
-        return
-    from rich.console import Console
-    from rich.text import Text
-
-    from tiering.embedded.install import NOTICE
-
-    console = Console(stderr=True)
-    with console.status("servers") as line:
-        yield lambda kind, text: (console.print if kind == NOTICE else line.update)(Text(one_line(text)))

@@ -42,7 +42,7 @@ def up(
     from tiering.wiring.migration import back_up_migrated
 
     external = find_given_services()
-    with _progress() as report:
+    with show_progress() as report:
         stack = Stack(directory, services=[name for name in SERVICES if name not in external], report=report)
         if regions > 1:
             _start_regions(stack, env, external, report)
@@ -62,7 +62,7 @@ def down(directory: Directory = DEFAULT_DIRECTORY, as_json: Json = False) -> Non
     """Stop the servers; their data stays."""
     from tiering.embedded import Stack
 
-    with _progress() as report:
+    with show_progress() as report:
         stack = Stack(directory, report=report)
         stack.down()
     _show(stack, as_json)
@@ -91,7 +91,7 @@ def _start_regions(stack: Stack, env: Path, external: Collection[str], report: C
 
 
 @contextmanager
-def _progress() -> Iterator[Callable[[str, str], None]]:
+def show_progress() -> Iterator[Callable[[str, str], None]]:
     """Show each service's news on stderr: as one changing line on a terminal, as lines elsewhere."""
     if not sys.stderr.isatty():
         yield lambda service, text: out.note(f"{service}: {text}")

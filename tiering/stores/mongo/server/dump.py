@@ -107,13 +107,6 @@ def find(server: MongoServer, namespace: str, wanted: Sequence[Element]) -> dict
     return by_id
 
 
-def exists(server: MongoServer, namespace: str) -> bool:
-    """Say whether there is such a collection."""
-    database, name = split_namespace(namespace)
-    with mapped("look for", namespace):
-        return bool(server.database(database).list_collection_names(filter={"name": name}))
-
-
 def create(server: MongoServer, namespace: str, options: Mapping[str, Any]) -> None:
     """Make a collection or view; what would refuse or remove documents is left for later."""
     database, name = split_namespace(namespace)
