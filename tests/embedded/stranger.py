@@ -24,6 +24,7 @@ from tiering.embedded.processes import find_descendants
 
 STRANGER = 54321
 SECONDS_MAX = 5.0
+MONGOD_NOTICE = b"It looks like you are trying to access MongoDB over HTTP on the native driver port.\r\n"
 PREFECT = (
     "POST /api/deployments/filter",
     "POST /api/flow_runs/filter",
@@ -104,7 +105,8 @@ def _answers(port: int) -> Iterator[str]:
             asked.data, asked.headers = b"{}", {"Content-type": "application/json"}
         with contextlib.suppress(OSError, urllib.error.HTTPError, ValueError, EOFError), _open(asked) as answer:
             page = answer.read(200)
-            if b"<!DOCTYPE html>" not in page:  # the shell of Prefect's UI, which asks for the login
+            # The shell of Prefect's UI, which asks for the login; and the one sentence that mongod answers HTTP with.
+            if b"<!DOCTYPE html>" not in page and page != MONGOD_NOTICE:
                 yield f"{port}: {request}: {answer.status} {page!r}"
     with contextlib.suppress(psycopg2.Error):
         psycopg2.connect(host="127.0.0.1", port=port, user="tiering", dbname="trading", connect_timeout=3).close()

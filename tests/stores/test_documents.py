@@ -345,7 +345,7 @@ def by_proxy(url: SecretStr) -> Iterator[tuple[Documents, FaultyProxy]]:
     there = url.get_secret_value().split("@")[1].split("/")[0]
     proxy = FaultyProxy(f"http://{there}")
     here = url.get_secret_value().replace(there, proxy.url.removeprefix("http://"))
-    store = Documents(SecretStr(f"{here}&directConnection=true"), "MongoDB by proxy")
+    store = Documents(SecretStr(here), "MongoDB by proxy")
     try:
         yield store, proxy
     finally:

@@ -13,13 +13,14 @@ import socket
 import struct
 import threading
 from collections.abc import Callable
-from urllib.parse import urlsplit, urlunsplit
+from urllib.parse import parse_qsl, urlencode, urlsplit, urlunsplit
 
 import bson
 from pydantic import SecretStr
 
 from tests.fakes import Tripwire
 from tiering.settings import Settings
+from tiering.stores.mongo.server.connection import CODEC
 
 _HEAD = struct.Struct("<iiii")
 _MESSAGE = 2013
@@ -54,7 +55,7 @@ def direct(url: str, port: int) -> str:
     """Point a URL to a port of this machine, and nowhere else."""
     parts = urlsplit(url)
     login = f"{parts.netloc.rpartition('@')[0]}@" if "@" in parts.netloc else ""
-    query = "&".join(filter(None, (parts.query, "directConnection=true")))
+    query = urlencode(dict(parse_qsl(parts.query)) | {"directConnection": "true"})
     return urlunsplit(parts._replace(netloc=f"{login}127.0.0.1:{port}", query=query))
 
 
@@ -134,7 +135,7 @@ def _name(message: bytes) -> str:
     if _HEAD.unpack_from(message)[3] != _MESSAGE or message[20] != 0:
         return ""
     size = int.from_bytes(message[21:25], "little")
-    command = bson.decode(message[21 : 21 + size])
+    command = bson.decode(message[21 : 21 + size], CODEC)
     verb = next(iter(command))
     if verb not in _EFFECTS:
         return ""
