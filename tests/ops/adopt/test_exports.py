@@ -34,7 +34,8 @@ def as_text(value: Any) -> Any:
 
 def every_collection(adoption: Adoption) -> dict[str, list[dict[str, Any]]]:
     databases = [adoption.client[name] for name in (HOME, adoption.other)]
-    return {name: list(one[name].find()) for one in databases for name in one.list_collection_names()}
+    named = ((one, name) for one in databases for name in one.list_collection_names())
+    return {name: list(one[name].find()) for one, name in named if not name.startswith("system.")}
 
 
 def test_an_export_becomes_what_its_database_does(
