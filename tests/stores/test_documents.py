@@ -5,7 +5,7 @@ from __future__ import annotations
 import random
 import threading
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import closing, contextmanager, suppress
 from datetime import UTC, datetime, timedelta
 
 import bson
@@ -23,6 +23,7 @@ from tiering.settings import Settings
 from tiering.stores.bson.batches import RawBatch, ids, print_of
 from tiering.stores.mongo.documents import Documents
 from tiering.stores.mongo.remove import Removal
+from tiering.stores.servers.shapes import mongo_shape
 
 DAY = datetime(2024, 3, 1, tzinfo=UTC)
 DAY_MS = int(DAY.timestamp() * 1000)
@@ -375,3 +376,12 @@ def test_an_insert_that_is_cut_off_is_carried_on(store: Documents, url: SecretSt
         assert fault.struck
         through.insert_missing("news", batch)
     assert everything(store) == sorted(batch.documents())
+
+
+def test_views_and_system_collections_are_not_listed(fresh_settings: Settings) -> None:
+    """Erasures read every listed collection and drills list its indexes; MongoDB refuses both for these."""
+    with closing(Documents(fresh_settings.hot_mongo_url, "hot")) as store:
+        store._database.news.insert_one({"n": 1})
+        store._database.command("create", "latest", viewOn="news", pipeline=[])
+        assert store.collections() == ["news"]
+        assert "collection news" in mongo_shape(store)

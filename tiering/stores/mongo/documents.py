@@ -102,9 +102,10 @@ class Documents:
             self._database.list_collection_names(filter={"name": ""})
 
     def collections(self) -> list[str]:
-        """List the database's collections by name."""
+        """List the collections that store users' documents: no views, and none of the server's own."""
         with mapped("list collections", self.name):
-            return sorted(self._database.list_collection_names())
+            names = self._database.list_collection_names(filter={"type": {"$ne": "view"}})
+        return sorted(name for name in names if not name.startswith("system."))
 
     def exists(self, collection: str) -> bool:
         """Say whether there is such a collection."""

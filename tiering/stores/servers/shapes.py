@@ -65,9 +65,7 @@ def mongo_shape(database: Documents) -> dict[str, str]:
     """Describe the collections of one database and their indexes; `ttl` for an index that lets documents expire."""
     shape: dict[str, str] = {}
     with mapped("describe", database.name):
-        for name in database._database.list_collection_names():
-            if name.startswith("system."):
-                continue
+        for name in database.collections():
             shape[f"collection {name}"] = ""
             for index in database._collection(name).list_indexes():
                 spec = {key: index[key] for key in ("key", "unique", "sparse") if key in index}
