@@ -30,6 +30,7 @@ from tiering.embedded.state import State
 
 pytestmark = pytest.mark.skipif(sys.version_info >= (3, 14), reason="SecantusDB has no wheel for this Python")
 PROJECT = Path(__file__).parents[2]
+KILLS = 20
 UP = "import sys, pathlib; from tiering.embedded import Stack; Stack(pathlib.Path(sys.argv[1]), {'mongo'}).up()"
 VALUES = [1, Int64(1), 1.0, -0.0, float("nan"), Decimal128("1.10"), "贵州茅台", Binary(b"\0\xff", 5), None, [1, [2]]]
 VALUES += [{"z": 1, "a": 2}, Regex("^a", "i"), Timestamp(7, 1), datetime(1969, 12, 31, 23, 59, 59, 999000)]
@@ -157,8 +158,8 @@ def test_without_the_old_wheel_the_error_names_the_command(stack, tmp_path):
     assert needs_migration(stack.state)
 
 
-@pytest.mark.parametrize("kills", [2, pytest.param(20, marks=pytest.mark.slow)])
-def test_a_killed_migration_loses_nothing(original, stack, kills):
+@pytest.mark.slow
+def test_a_killed_migration_loses_nothing(original, stack):
     """Each kill comes shortly after a step has begun; every other one takes the servers along, as a power failure."""
     chance, directory = random.Random(choose_seed()), stack.directory
     steps = [
@@ -170,7 +171,7 @@ def test_a_killed_migration_loses_nothing(original, stack, kills):
         lambda: (directory / KEPT).exists(),
     ]
     chance.shuffle(steps)
-    for number in range(kills):
+    for number in range(KILLS):
         with subprocess.Popen([sys.executable, "-c", UP + "; input()", directory], stdin=subprocess.PIPE) as up:
             step = steps[number % len(steps)]
             wait_until(lambda step=step, up=up: step() or (directory / KEPT).exists() or up.poll() is not None)
@@ -179,7 +180,7 @@ def test_a_killed_migration_loses_nothing(original, stack, kills):
         assert up.returncode == -signal.SIGKILL
         for name in stack.state.processes() if number % 2 else ():
             stack.kill(name)
-        if not needs_migration(stack.state) or number == kills - 1:
+        if not needs_migration(stack.state) or number == KILLS - 1:
             Stack(directory, {"mongo"}).up()
             assert_migrated(stack)
             stack.down()

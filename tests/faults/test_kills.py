@@ -43,6 +43,16 @@ def test_movers_die_and_nothing_is_lost_doubled_or_changed(tmp_path: Path, capsy
     assert KILLS // 2 < total["kinds_struck"] < total["kinds"]
 
 
+def test_a_mover_dies_in_each_transition_of_bars(tmp_path: Path) -> None:
+    seed, out = choose_seed(), tmp_path / "faults.json"
+    arguments = [*f"--sample --kills 6 --outages 0 --seed {seed}".split(), "--ground", MODE, "--out", str(out)]
+    done = run_program([sys.executable, "-m", "tests.faults", *arguments], Path(__file__).parents[2])
+    assert done.returncode == 0, f"seed {seed}\n{done.stdout}\n{done.stderr}"
+    (total,) = [row for row in json.loads(out.read_text()) if row["name"] == "lifecycle.kill"]
+    assert total["kills"] >= 6
+    assert (total["lost"], total["doubled"], total["changed"]) == (0, 0, 0)
+
+
 def test_whoever_follows_a_platform_dies_and_every_row_is_there_once(tmp_path: Path) -> None:
     seed, out = choose_seed(), tmp_path / "faults.json"
     arguments = f"--kills {ADOPT_KILLS} --seed {seed} --out {out}".split()

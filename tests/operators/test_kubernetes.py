@@ -5,6 +5,8 @@ from __future__ import annotations
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from datetime import UTC, datetime, timedelta
+from importlib import import_module
+from importlib.util import find_spec
 
 import psycopg2
 import pytest
@@ -24,8 +26,11 @@ from tiering.stores.operators.opening import open_postgres_operator
 from tiering.wiring.regions.operators import postgres_fence, promoter_of
 from tiering.wiring.scaling import postgres, redis
 
-kube_config = pytest.importorskip("kubernetes.config.kube_config", reason="needs the extra operators")
-pytestmark = pytest.mark.skipif(not (APISERVER and ETCD), reason="needs kube-apiserver and etcd on PATH")
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.skipif(not find_spec("kubernetes"), reason="needs the extra operators"),
+    pytest.mark.skipif(not (APISERVER and ETCD), reason="needs kube-apiserver and etcd on PATH"),
+]
 
 NOW, MINUTE = datetime(2026, 12, 22, 9, tzinfo=UTC), timedelta(minutes=1)
 POSTGRES, REDIS = f"cnpg:{NAMESPACE}/postgres@east", f"opstree:{NAMESPACE}/redis@east"
@@ -41,6 +46,7 @@ def manifests(name):
 def api():
     with open_apiserver() as server, pytest.MonkeyPatch.context() as environment:
         # The client reads KUBECONFIG into this when it is imported.
+        kube_config = import_module("kubernetes.config.kube_config")
         environment.setitem(vars(kube_config), "KUBE_CONFIG_DEFAULT_LOCATION", str(server.kubeconfig))
         environment.delenv("KUBERNETES_SERVICE_HOST", raising=False)
         for right in manifests("rights.yaml"):

@@ -61,7 +61,10 @@ DATASETS = (
 )
 
 
-@pytest.mark.parametrize(("name", "databases"), DATASETS)
+@pytest.mark.parametrize(
+    ("name", "databases"),
+    [pytest.param(*one, marks=() if one[0] == "technical_indicators" else pytest.mark.slow) for one in DATASETS],
+)
 def test_predicates_find_the_same_rows_before_and_after_the_move(
     name: str, databases: str, request: pytest.FixtureRequest
 ) -> None:

@@ -6,6 +6,7 @@ import sys
 import tempfile
 from contextlib import ExitStack, closing, suppress
 from dataclasses import dataclass
+from importlib.util import find_spec
 from pathlib import Path
 
 import httpx
@@ -26,8 +27,11 @@ from tiering.stores.postgres.standby import promote, role_of
 from tiering.stores.servers.fence import PostgresFence
 
 PASSWORD = "of-a-test"
-pytest.importorskip("patroni", reason="needs the extra ha")
-pytestmark = pytest.mark.skipif(ETCD is None, reason="needs etcd on PATH")
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.skipif(not find_spec("patroni"), reason="needs the extra ha"),
+    pytest.mark.skipif(ETCD is None, reason="needs etcd on PATH"),
+]
 
 
 @dataclass

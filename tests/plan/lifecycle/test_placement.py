@@ -10,7 +10,8 @@ import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
-from tests import builders, strategies
+from tests import builders
+from tests.plan import strategies
 from tiering.model import (
     Dataset,
     Heat,
