@@ -70,6 +70,7 @@ def test_packages_of_the_same_names_do_no_harm_and_stay_within_reach(tmp_path: P
     assert done.stdout.splitlines() == [*ours, str(theirs / "flows" / "own.py")]
 
 
+@pytest.mark.slow
 def test_two_projects_that_start_at_once_choose_two_ports(tmp_path: Path) -> None:
     with socket.socket() as found:
         found.bind(("127.0.0.1", 0))

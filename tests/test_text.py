@@ -52,6 +52,7 @@ def test_hostile_text_is_shown_as_it_is(text: str) -> None:
     assert not re.search(r"https?://|www\.", markdown(text)), "readers make links of these by themselves"
 
 
+@pytest.mark.slow
 @seed(20261221)
 @settings(max_examples=500, deadline=None)
 @given(MARKS | st.text(max_size=20))
@@ -59,6 +60,7 @@ def test_any_text_is_shown_as_it_is(text: str) -> None:
     assert read(markdown(text)) == " ".join(one_line(text).split())
 
 
+@pytest.mark.slow
 @seed(20261221)
 @settings(max_examples=300, deadline=None)
 @given(st.text(max_size=20))
@@ -68,6 +70,7 @@ def test_no_character_acts_on_a_terminal(text: str) -> None:
     assert "\n" not in one_line(text)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "text", ["market_bars/2026-09-08", "苹果公司 übernimmt", "می‌خواهم", "👩‍💻", "3.5 % of 1,200", "a/b-c (d)"]
 )

@@ -387,6 +387,7 @@ def _children(folder: str) -> dict[str, set[str]]:
     return graph
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("folder", sorted({str(f.parent.relative_to(ROOT)) for f in (ROOT / "tiering").rglob("*.py")}))
 def test_no_room_is_in_a_circle(folder: str) -> None:
     graph = _children(folder)

@@ -39,6 +39,7 @@ def count(world: World, table: str) -> int:
     return int(row[0])
 
 
+@pytest.mark.slow
 def test_the_quick_start(place: Place) -> None:
     async def work() -> None:
         async with client(place[1]) as access:
@@ -53,6 +54,7 @@ def test_the_quick_start(place: Place) -> None:
     run(work())
 
 
+@pytest.mark.slow
 def test_a_write_changes_what_was_cached_before_it(place: Place) -> None:
     async def work() -> None:
         async with client(place[1]) as one, client(place[1]) as other:
@@ -80,6 +82,7 @@ def configuration(user: str, **settings: Any) -> dict[str, Any]:
     return {"user_id": user, "settings": settings, "updated_at": datetime.now(UTC)}
 
 
+@pytest.mark.slow
 def test_one_of_ten_thousand_asks(place: Place) -> None:
     asked = 0
 
@@ -182,6 +185,7 @@ def test_a_stale_value_is_given_while_one_renews_it(place: Place) -> None:
     run(work())
 
 
+@pytest.mark.slow
 def test_batches_and_values_without_a_source(place: Place) -> None:
     async def work() -> None:
         async with client(place[1]) as access:
@@ -258,6 +262,7 @@ def test_units_that_move_are_noticed(place: Place) -> None:
     run(work())
 
 
+@pytest.mark.slow
 def test_two_databases(fresh_two_database_settings: Settings, redis_url: SecretStr, tmp_path: Path) -> None:
     with installed(fresh_two_database_settings, tmp_path, redis_url) as (world, settings):
         for day in (30, 1):
@@ -337,6 +342,7 @@ def test_what_the_database_refuses_holds_nothing_up(place: Place, tmp_path: Path
     assert rejected.read_text().count("\n") == 1
 
 
+@pytest.mark.slow
 def test_documents(place: Place) -> None:
     async def work() -> None:
         async with client(place[1]) as access:

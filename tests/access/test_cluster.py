@@ -119,6 +119,7 @@ def password_in(url: SecretStr) -> str:
     return url.get_secret_value().split("@")[0].rpartition(":")[2]
 
 
+@pytest.mark.slow
 def test_ended_sessions_are_removed_from_every_master(url):
     with contextlib.closing(HeatCounters(url, timeout_seconds=60)) as redis, redis.asking("put", "sessions") as raw:
         for number in range(60):
@@ -194,6 +195,7 @@ async def _play(access: Access, users: list[str], dice: random.Random, numbers: 
         await asyncio.sleep(0.002)
 
 
+@pytest.mark.slow
 def test_ranges_are_evened_out_while_sessions_are_used(settings: Settings, url: SecretStr) -> None:
     print(f"seed {SEED}")
     dice = random.Random(SEED)
@@ -324,6 +326,7 @@ def test_a_master_dies(settings: Settings, url: SecretStr, cluster: Stack) -> No
         run(work())
 
 
+@pytest.mark.slow
 def test_a_node_on_another_port_takes_a_masters_place(settings: Settings, url: SecretStr, tmp_path: Path) -> None:
     others = [
         master for master in read_topology(url).masters if not url.get_secret_value().endswith(f":{master.port}/0")

@@ -42,6 +42,7 @@ def test_torture_values_come_back(value: Any) -> None:
     assert decode(encode({"in": [value, {"deep": value}]})) == {"in": [value, {"deep": value}]}
 
 
+@pytest.mark.slow
 @given(VALUES)
 def test_any_value_comes_back(value: Any) -> None:
     assert decode(encode(value)) == value

@@ -53,6 +53,7 @@ def test_the_checker_finds_what_is_wrong() -> None:
     assert "no order" in explain([Operation(0, inf, True, 1), Operation(5, 6, False, 1), Operation(7, 8, False, None)])
 
 
+@pytest.mark.slow
 def test_a_slow_filler_does_not_bring_back_the_past(settings: Settings) -> None:
     async def work() -> None:
         async with client(settings) as one, client(settings) as other:
@@ -82,6 +83,7 @@ def test_a_slow_filler_does_not_bring_back_the_past(settings: Settings) -> None:
     run(work())
 
 
+@pytest.mark.slow
 def test_two_writers_of_one_key_leave_the_last_in_the_cache(settings: Settings) -> None:
     async def work() -> None:
         async with client(settings) as one, client(settings) as other:
@@ -126,6 +128,7 @@ def test_who_drops_a_key_leaves_the_fence_of_its_writer(redis: OneRedis) -> None
     run(work())
 
 
+@pytest.mark.slow
 def test_a_redis_that_forgot_a_fence_takes_no_value_while_its_writer_may_be_at_work(
     settings: Settings, redis: OneRedis
 ) -> None:
@@ -156,6 +159,7 @@ def test_a_redis_that_forgot_a_fence_takes_no_value_while_its_writer_may_be_at_w
     run(work())
 
 
+@pytest.mark.slow
 def test_who_asks_while_a_connection_opens_gets_no_value_of_the_server_before(redis: OneRedis) -> None:
     """What stood there when Redis was killed, stands there again; only its own process could say that it counts."""
 
@@ -241,6 +245,7 @@ async def _disturb(redis: OneRedis, dice: random.Random, ends_at: float, dies: b
         redis.process.send_signal(signal.SIGCONT)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("trouble", "seconds"), [("none", 3), ("hangs", 6), ("dies", FENCE_SECONDS + 3)])
 def test_histories_are_linearizable(settings: Settings, redis: OneRedis, trouble: str, seconds: float) -> None:
     print(f"seed {SEED}")

@@ -73,6 +73,7 @@ def test_every_path_has_its_histogram_and_evictions_are_counted(settings: Settin
     run(work())
 
 
+@pytest.mark.slow
 @covers("tiering/access/tracing.py:call")
 def test_spans_tell_what_was_done_and_no_secret(settings: Settings) -> None:
     spans = InMemorySpanExporter()

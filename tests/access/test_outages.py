@@ -101,6 +101,7 @@ def test_redis_away(settings: Settings, redis: OneRedis) -> None:
     run(work())
 
 
+@pytest.mark.slow
 def test_a_database_that_went_back_in_time_is_not_answered_for_by_the_cache(settings: Settings, own: Stack) -> None:
     """After a recovery to an earlier moment the cache still has what was undone."""
     key = PREFS.key("undone")
@@ -129,6 +130,7 @@ def test_a_database_that_went_back_in_time_is_not_answered_for_by_the_cache(sett
     run(look())
 
 
+@pytest.mark.slow
 def test_redis_hangs(settings: Settings, redis: OneRedis) -> None:
     async def work() -> None:
         async with client(settings, HASTY) as access:
@@ -200,6 +202,7 @@ def test_postgresql_away(settings: Settings, own: Stack) -> None:
     run(work())
 
 
+@pytest.mark.slow
 def test_postgresql_hangs(settings: Settings, own: Stack) -> None:
     async def work() -> None:
         async with client(settings, HASTY) as access:

@@ -92,6 +92,7 @@ def sentiment(symbol: str, at: datetime, score: float) -> dict[str, Any]:
     return {"_id": f"{symbol} {at}", "symbol": symbol, "platform": "weibo", "ts": at, "score": score, "post_count": 10}
 
 
+@pytest.mark.slow
 def test_sentiment_and_price_in_one_call(place: tuple[World, Settings]) -> None:
     world, settings = place
     social = lifecycle.dataset_named(world.stores, "social_sentiment")

@@ -51,6 +51,7 @@ def test_threads_share_it_and_the_pages_example_works(access: SyncAccess) -> Non
     assert names["get_historical_data"](access, "600000", "2026-03-03", "2026-03-08") is None  # type: ignore[operator]
 
 
+@pytest.mark.slow
 def test_values_errors_and_the_reader_pass_the_border(access: SyncAccess) -> None:
     access.put(SESSION.key("u-1"), {"cart": [Decimal("1.50")]})
     assert access.get(SESSION.key("u-1")) == {"cart": [Decimal("1.50")]}

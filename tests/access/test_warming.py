@@ -174,6 +174,7 @@ def test_the_budget_holds_and_a_full_redis_gives_up_only_what_nobody_reads(
         assert warm(settings, Mode.POPULAR).loaded
 
 
+@pytest.mark.slow
 def test_a_server_that_is_away_is_an_error_that_may_be_tried_again(
     desk: tuple[World, Settings], redis: OneRedis
 ) -> None:

@@ -142,6 +142,7 @@ def test_rows_may_name_their_columns_in_any_order(place: Place) -> None:
     run(work())
 
 
+@pytest.mark.slow
 def test_what_cannot_be_written_is_refused_to_its_caller_alone(place: Place) -> None:
     async def work() -> None:
         async with client(place[1]) as access:
@@ -165,6 +166,7 @@ def test_what_cannot_be_written_is_refused_to_its_caller_alone(place: Place) -> 
     run(work())
 
 
+@pytest.mark.slow
 def test_a_call_with_very_many_rows_is_many_records_and_is_taken_whole_or_not_at_all(place: Place) -> None:
     async def work() -> None:
         async with client(place[1]) as access:

@@ -20,6 +20,8 @@ from tiering.settings import Settings
 from tiering.stores.mongo.server.connection import MongoServer
 from tiering.stores.postgres.connection import Postgres, execute, fetch
 
+pytestmark = pytest.mark.slow
+
 KEY = b64encode(b"cli" + bytes(29)).decode()
 CANARY = "c4n4ry-secret"
 Run = Callable[..., "subprocess.CompletedProcess[str]"]

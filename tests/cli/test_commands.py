@@ -161,6 +161,7 @@ def test_every_command_explains_itself_with_an_example(tmp_path: Path) -> None:
     assert "stack" in done.stdout
 
 
+@pytest.mark.slow
 def test_readers_of_another_catalog_see_the_lake_once_it_is_registered(
     run: Run, fresh_settings: Settings, tmp_path: Path
 ) -> None:
@@ -231,6 +232,7 @@ def test_a_whole_life_by_command(run: Run, tmp_path: Path) -> None:
     assert document(done)["clean"]
 
 
+@pytest.mark.slow
 def test_load_and_query_keep_digits(run: Run, tmp_path: Path) -> None:
     run("install")
     file = tmp_path / "bars.csv"
@@ -268,6 +270,7 @@ def test_a_quarantined_unit_exits_with_3_and_is_released(run: Run, tmp_path: Pat
     assert run("run", "hot-to-warm", "--at", AT).returncode == 0
 
 
+@pytest.mark.slow
 def test_a_dataset_that_fails_does_not_hide_what_the_others_did(run: Run, fresh_settings: Settings) -> None:
     run("install", "--at", AT)
     run("seed", "--symbols", "1", "--days", "1", "--at", AT)
@@ -320,6 +323,7 @@ def test_wrong_input_is_one_line_and_an_exit_code(run: Run, arguments: tuple[str
     assert "error" in document(done)
 
 
+@pytest.mark.slow
 def test_without_mongodb_the_classes_in_postgresql_live_on(fresh_settings: Settings, tmp_path: Path) -> None:
     given = {name: value for name, value in environment(fresh_settings).items() if "MONGO" not in name}
     done = call(given, tmp_path, "install")
@@ -330,6 +334,7 @@ def test_without_mongodb_the_classes_in_postgresql_live_on(fresh_settings: Setti
         assert done.returncode == 0, done.stderr
 
 
+@pytest.mark.slow
 def test_wrong_settings_name_the_variable_and_no_secret(fresh_settings: Settings, tmp_path: Path) -> None:
     good = environment(fresh_settings)
     missing = {name: value for name, value in good.items() if name != "TIERING_S3_URL"}

@@ -56,6 +56,7 @@ def test_help_of_one_command_imports_no_other(tmp_path: Path) -> None:
     }
 
 
+@pytest.mark.slow
 def test_what_only_looks_imports_nothing_that_copies(
     run: Run,  # noqa: F811
     fresh_settings: Settings,
@@ -94,6 +95,7 @@ main()
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("module", "where"),
     [

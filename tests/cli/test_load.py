@@ -30,6 +30,7 @@ def rows_of(run: Run) -> list[list[Any]]:  # noqa: F811
     return list(document(run("query", text, "--json"))["rows"])
 
 
+@pytest.mark.slow
 def test_files_of_several_sources_at_once(run: Run, folder: Path) -> None:  # noqa: F811
     run("install")
     polygon = folder / "2024-01-05.csv.gz"
@@ -68,6 +69,7 @@ def test_a_folder_with_one_bad_file_loads_nothing(run: Run, folder: Path) -> Non
     assert rows_of(run) == []
 
 
+@pytest.mark.slow
 def test_what_can_be_read_in_two_ways_is_refused_with_what_decides(run: Run, tmp_path: Path) -> None:  # noqa: F811
     run("install")
     file = tmp_path / "bars.csv"
@@ -95,6 +97,7 @@ def test_a_dry_run_shows_what_is_understood_and_writes_nothing(run: Run, folder:
     assert rows_of(run) == []
 
 
+@pytest.mark.slow
 def test_rows_that_a_checkpoint_will_hold_are_told(run: Run) -> None:  # noqa: F811
     run("install")
     done = run("load", str(SAMPLES / "qfq.csv"))
@@ -102,6 +105,7 @@ def test_rows_that_a_checkpoint_will_hold_are_told(run: Run) -> None:  # noqa: F
     assert "6 rows break the rule «open, high, low and close are above zero and finite» (lines 2, 4, 6" in done.stderr
 
 
+@pytest.mark.slow
 @covers("tiering/cli/output.py:note", "tiering/cli/output.py:say_error")
 def test_difficult_text_does_nothing_on_the_terminal(run: Run, tmp_path: Path) -> None:  # noqa: F811
     run("install")

@@ -49,6 +49,7 @@ def test_a_plan_is_sealed_applied_and_applied_already(seeded: Run, tmp_path: Pat
     assert "tiering plan --out" in done.stderr
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("arguments", "code", "told"),
     [
@@ -62,6 +63,7 @@ def test_what_cannot_be_planned_says_so(seeded: Run, arguments: tuple[str, ...],
     assert (done.returncode, told in done.stderr) == (code, True), done.stderr
 
 
+@pytest.mark.slow
 def test_explain_writes_out_every_rule_and_what_placement_decided(seeded: Run, fresh_settings: Settings) -> None:
     units = document(seeded("explain", "market_bars", "--at", AT, "--json"))["units"]
     young = next(unit for unit in units if unit["reasons"] and unit["reasons"][0]["code"] == "young")

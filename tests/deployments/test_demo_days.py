@@ -9,8 +9,12 @@ import sys
 from datetime import timedelta
 from random import Random
 
+import pytest
+
 from tests.deployments.test_demo import DAYS, FIRST, check_story, instants
 from tests.seeds import choose_seed
+
+pytestmark = pytest.mark.slow
 
 
 def play(days: int, seed: int) -> None:

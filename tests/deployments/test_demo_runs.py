@@ -44,6 +44,7 @@ def answers(url: str, login: str) -> bool:
         return False
 
 
+@pytest.mark.slow
 def test_a_kept_demo_can_be_used_and_stopped_as_it_says(tmp_path: Path) -> None:
     try:
         output = tiering(tmp_path, "demo", "--keep")
@@ -63,6 +64,7 @@ def test_a_kept_demo_can_be_used_and_stopped_as_it_says(tmp_path: Path) -> None:
     assert left_in(tmp_path) == []
 
 
+@pytest.mark.slow
 def test_the_full_demo_passes_and_leaves_nothing(tmp_path: Path) -> None:
     output = tiering(tmp_path, "demo", "--full")
     print(output)

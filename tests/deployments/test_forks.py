@@ -9,6 +9,8 @@ import pytest
 
 from tests.wait import run_program
 
+pytestmark = pytest.mark.slow
+
 RESIDENT = "from deployments.preloaded import import_everything; assert import_everything()"
 CHECKPOINT = """
 from tiering.ops.lifecycle.checkpoints import Metric, check_metrics

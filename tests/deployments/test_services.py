@@ -77,6 +77,7 @@ def test_only_what_a_file_still_holds_is_given_back():
     assert [begin for begin, _ in unchanged_libraries(SMAPS)] == [0x7F0000000000, 0x7F0000008000]
 
 
+@pytest.mark.slow
 def test_a_process_goes_on_after_it_gave_memory_back():
     program = """if True:
         import pyarrow, pyarrow.compute as pc, sqlite3, ssl

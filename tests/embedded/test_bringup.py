@@ -39,6 +39,8 @@ from tiering.stores.postgres.connection import Postgres
 from tiering.stores.servers.heartbeat import PostgresBeats
 from tiering.wiring.vault import vault_of
 
+pytestmark = pytest.mark.slow
+
 FLOW = """\
 import os
 import time

@@ -18,6 +18,8 @@ from tests.seeds import choose_seed
 from tests.wait import wait_until
 from tiering.embedded import Stack
 
+pytestmark = pytest.mark.slow
+
 PROJECT = Path(__file__).resolve().parents[2]
 
 

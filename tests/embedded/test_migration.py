@@ -135,6 +135,7 @@ def test_a_running_secantusdb_is_replaced_with_documents_indexes_views_and_users
     assert_migrated(stack)
 
 
+@pytest.mark.slow
 def test_a_copy_that_mongodb_refuses_switches_nothing(stack):
     _, url = start_secantus(stack.state)
     with MongoClient(url) as client:

@@ -15,6 +15,7 @@ from tiering.embedded.mongo import Mongo
 from tiering.embedded.processes import spawn, wait_ready
 
 
+@pytest.mark.slow
 def test_glibc_tunables_do_not_reach_mongod_and_a_taken_port_is_replaced(tmp_path, monkeypatch):
     monkeypatch.setenv("GLIBC_TUNABLES", "glibc.pthread.rseq=0")  # with it, mongod 8.0 refuses Linux 6.19 and later
     with Stack(tmp_path, {"mongo"}) as stack:

@@ -53,6 +53,7 @@ def test_a_server_recorded_by_an_earlier_release_is_recognised(child) -> None:
     assert not is_running(Process(child.pid, f"{boot}/{ticks - 1}"))
 
 
+@pytest.mark.slow
 def test_the_portable_identity_is_the_same_in_another_process(child) -> None:
     code = f"from tiering.embedded.processes import inspect_portably; print(inspect_portably({child.pid})[0])"
     assert inspect_portably(child.pid) == (run_program([sys.executable, "-c", code], PROJECT).stdout.strip(), False)
@@ -83,6 +84,7 @@ def test_only_the_owner_of_a_listening_socket_is_listening(child) -> None:
         assert not is_listening(identify(child.pid), port)
 
 
+@pytest.mark.slow
 def test_the_work_of_the_calling_thread_is_not_counted() -> None:
     code = f"from {__name__} import measure_threads; measure_threads()"
     done = run_program([sys.executable, "-c", code], PROJECT)
@@ -107,6 +109,7 @@ def measure_threads() -> None:
     assert measure_work([os.getpid()])[0] - seconds > 0.25
 
 
+@pytest.mark.slow
 def test_a_claimed_port_is_free_for_its_server_and_refused_to_other_processes() -> None:
     port = choose_port(set())
     assert is_port_free(port)

@@ -57,6 +57,7 @@ def test_a_process_that_hangs_is_given_up(processes: list[subprocess.Popen[bytes
     assert "nothing has moved" in _cause(Progress(lambda: [processes[0].pid], idle_seconds_max=2), 600)
 
 
+@pytest.mark.slow
 def test_a_child_that_works_counts_though_nothing_is_to_be_seen(
     processes: list[subprocess.Popen[bytes]], tmp_path: Path
 ) -> None:
@@ -65,6 +66,7 @@ def test_a_child_that_works_counts_though_nothing_is_to_be_seen(
     assert _cause(Progress(lambda: [processes[0].pid], idle_seconds_max=2), 8) == ""
 
 
+@pytest.mark.slow
 def test_one_that_works_for_ever_is_given_up_by_its_own_seconds(
     processes: list[subprocess.Popen[bytes]], tmp_path: Path
 ) -> None:
@@ -93,6 +95,7 @@ while not Path("ready").exists():
 """
 
 
+@pytest.mark.slow
 def test_a_machine_that_was_paused_is_no_reason_to_give_up(
     processes: list[subprocess.Popen[bytes]], tmp_path: Path
 ) -> None:

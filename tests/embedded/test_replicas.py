@@ -89,6 +89,7 @@ def test_they_come_and_go_under_writes(running: Stack) -> None:
         ask(first, "INSERT INTO written VALUES (-1) RETURNING number")
 
 
+@pytest.mark.slow
 def test_they_come_back_with_the_stack_and_go_with_it(running: Stack) -> None:
     running.set_replicas(1)
     (replica,) = running.replicas.wanted()
@@ -106,6 +107,7 @@ def test_they_come_back_with_the_stack_and_go_with_it(running: Stack) -> None:
     assert running.replicas.are_settled(), "it knows the new password"
 
 
+@pytest.mark.slow
 def test_a_replica_without_its_slot_is_copied_anew(running: Stack) -> None:
     running.set_replicas(1)
     (replica,) = running.replicas.wanted()
@@ -140,6 +142,7 @@ REMOVED: dict[str, Callable[[Stack], object]] = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("moment", ADDED)
 def test_killed_while_one_comes(running: Stack, moment: str) -> None:
     child = Child(_change, running.directory, 1)
@@ -155,6 +158,7 @@ def test_killed_while_one_comes(running: Stack, moment: str) -> None:
     assert not list(running.directory.glob("replica-1.*"))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("moment", REMOVED)
 def test_killed_while_one_goes(running: Stack, moment: str) -> None:
     running.set_replicas(1)

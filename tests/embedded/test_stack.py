@@ -74,6 +74,7 @@ def test_redis_is_a_cluster_of_three_masters_with_a_replica_each(full: Stack) ->
     cluster.close()
 
 
+@pytest.mark.slow
 def test_redis_survives_the_loss_of_a_master(full: Stack) -> None:
     full.kill("redis-2")
     assert full.pids("redis-2") == []
@@ -127,6 +128,7 @@ def test_what_was_acknowledged_survives_sigkill_of_everything(full: Stack) -> No
     assert len(full.s3.client().get_object(Bucket="tiering-lake", Key="kept")["Body"].read()) == 100_000
 
 
+@pytest.mark.slow
 def test_a_port_taken_meanwhile_is_replaced(full: Stack) -> None:
     full.stop("s3")
     full.stop("redis")
@@ -179,6 +181,7 @@ def test_a_pid_used_again_is_not_taken_for_our_server() -> None:
     assert not is_running(Process(mine, "another boot/1"))
 
 
+@pytest.mark.slow
 def test_a_server_that_dies_says_why(tmp_path_factory: pytest.TempPathFactory) -> None:
     directory = Path(tempfile.mkdtemp(prefix="tiering-stack-"))
     stack = Stack(directory, services={"postgres"})
@@ -192,6 +195,7 @@ def test_a_server_that_dies_says_why(tmp_path_factory: pytest.TempPathFactory) -
     shutil.rmtree(directory)
 
 
+@pytest.mark.slow
 def test_a_server_that_dies_takes_its_neighbours_along(tmp_path: Path) -> None:
     stack = Stack(tmp_path, services={"mongo", "s3"})
     (tmp_path / "s3").rmdir()
@@ -206,6 +210,7 @@ def test_an_unknown_service_is_named(tmp_path: Path) -> None:
         Stack(tmp_path, services={"oracle"})
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(os.geteuid() != 0, reason="not root: every other test here is already the one for a normal user")
 def test_a_normal_user_can_run_it() -> None:
     directory = Path(tempfile.mkdtemp(prefix="tiering-stack-"))
@@ -237,6 +242,7 @@ def test_a_normal_user_can_run_it() -> None:
     assert done.stdout.strip() == "9"
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root hands PostgreSQL to another user")
 def test_root_can_keep_it_below_a_closed_directory() -> None:
     closed = Path(tempfile.mkdtemp(prefix="tiering-closed-"))  # 0700, as root's home is

@@ -25,6 +25,7 @@ ADOPT_KILLS = 5
 MODE, WORK = "one database", "merge"
 
 
+@pytest.mark.slow
 def test_movers_die_and_nothing_is_lost_doubled_or_changed(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     """In a process of its own, since movers are forked from it, and this one may have threads and connections."""
     seed, out = choose_seed(), tmp_path / "faults.json"
@@ -53,6 +54,7 @@ def test_a_mover_dies_in_each_transition_of_bars(tmp_path: Path) -> None:
     assert (total["lost"], total["doubled"], total["changed"]) == (0, 0, 0)
 
 
+@pytest.mark.slow
 def test_whoever_follows_a_platform_dies_and_every_row_is_there_once(tmp_path: Path) -> None:
     seed, out = choose_seed(), tmp_path / "faults.json"
     arguments = f"--kills {ADOPT_KILLS} --seed {seed} --out {out}".split()

@@ -22,16 +22,16 @@ from tiering.embedded import Stack
 from tiering.settings import Settings
 
 
-@pytest.fixture(scope="session")
+@pytest.fixture(scope="package")
 def prefect_environment(stack: Stack) -> Iterator[dict[str, str]]:
-    """A Prefect server for the session; yields the variables that a process needs to be its client."""
+    """A Prefect server, stopped after these tests because it polls while idle; yields its clients' variables."""
     with serve(stack) as server:
         yield server.client
 
 
 @pytest.fixture
 def prefect(prefect_environment: dict[str, str]) -> Iterator[None]:
-    """Make this process a client of the session's Prefect server."""
+    """Make this process a client of that Prefect server."""
     with temporary_settings(
         {
             PREFECT_API_URL: prefect_environment["PREFECT_API_URL"],

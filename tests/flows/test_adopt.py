@@ -15,6 +15,8 @@ from tests.ops.adopt.adoption import Adoption, demand_all, open_adoption
 from tests.ops.adopt.platform_database import LATE
 from tiering.settings import Settings
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def adoption(

@@ -39,6 +39,8 @@ from tiering.stores.ports import RestoreState
 from tiering.stores.postgres.connection import execute
 from tiering.wiring.backup import LogGap
 
+pytestmark = pytest.mark.slow
+
 NOON = datetime(2026, 11, 23, 12, tzinfo=UTC)
 SHORT = [text for text in TEXTS.values() if len(text) < 1000]
 

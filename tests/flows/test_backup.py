@@ -66,6 +66,7 @@ def test_a_backup_is_taken_proven_mirrored_and_shown(catalogue: Catalogue, fresh
     assert "kept for 90 d" in row["why"]
 
 
+@pytest.mark.slow
 def test_on_change_nothing_is_taken_until_something_changed(catalogue: Catalogue, tmp_path: Path) -> None:
     for text, count in (("one", 1), ("one", 1), ("other", 2)):
         (tmp_path / "data" / "0.txt").write_text(text)
@@ -74,6 +75,7 @@ def test_on_change_nothing_is_taken_until_something_changed(catalogue: Catalogue
         assert [entry.state for entry in catalogue.entries()] == [BackupState.PROVEN] * count
 
 
+@pytest.mark.slow
 def test_what_cannot_be_backed_up_ends_as_failed(catalogue: Catalogue, tmp_path: Path) -> None:
     for path in (tmp_path / "data").iterdir():
         path.unlink()
@@ -84,6 +86,7 @@ def test_what_cannot_be_backed_up_ends_as_failed(catalogue: Catalogue, tmp_path:
     assert catalogue.entries() == []
 
 
+@pytest.mark.slow
 def test_a_log_is_looked_after_once_there_is_a_backup_for_it_to_go_on_from(
     catalogue: Catalogue, fresh_settings: Settings
 ) -> None:
@@ -97,6 +100,7 @@ def test_a_log_is_looked_after_once_there_is_a_backup_for_it_to_go_on_from(
     assert "mongodb/main: nothing was archived since" in (state.message or "")
 
 
+@pytest.mark.slow
 def test_backups_that_vanished_from_the_bucket_are_no_new_installation(
     catalogue: Catalogue, fresh_settings: Settings
 ) -> None:

@@ -18,6 +18,8 @@ from tiering.embedded.ports import choose_port
 from tiering.embedded.processes import Command, inherited_environment, spawn, stop
 from tiering.settings import Settings
 
+pytestmark = pytest.mark.slow
+
 WAIT_SECONDS_MAX = 120
 
 

@@ -14,6 +14,8 @@ from tests.flows.world import PROJECT
 from tiering.embedded.processes import inherited_environment
 from tiering.launch import command_of
 
+pytestmark = pytest.mark.slow
+
 NAME = "hot-to-warm/market-data"
 # What is drawn anew for every deployment, or follows from what else happens on the server.
 ITS_OWN = {"id", "created", "updated", "flow_id", "deployment_id", "labels", "last_polled", "status"}

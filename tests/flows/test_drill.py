@@ -19,6 +19,8 @@ from tiering.model.recovery import Incident
 from tiering.stores.postgres.connection import execute
 from tiering.wiring import recovery as cli_kit
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(scope="module")
 def world() -> Iterator[DrillWorld]:

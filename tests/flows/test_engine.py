@@ -43,6 +43,8 @@ from tiering.embedded.processes import (
 )
 from tiering.settings import Settings
 
+pytestmark = pytest.mark.slow
+
 __all__ = ["applied", "client", "resting"]
 DEPLOYMENT = "hot-to-warm/market-data"
 ENDS = (StateType.COMPLETED, StateType.FAILED, StateType.CRASHED)

@@ -59,6 +59,7 @@ def test_each_flow_moves_what_is_due_and_shows_it(world: World) -> None:
     assert len(artifact("sweep")) > 0
 
 
+@pytest.mark.slow
 def test_classes_of_documents_tables_and_files_live_their_lives_through_the_same_flows(world: World) -> None:
     for name in ("news_data", "user_data", "analysis_results"):
         for dataset in world.stores.policies.of_class(name):
@@ -76,6 +77,7 @@ def test_classes_of_documents_tables_and_files_live_their_lives_through_the_same
     assert run(expire, dataset="chart_images").message == "1 units done"
 
 
+@pytest.mark.slow
 def test_a_run_is_named_by_what_it_moves(world: World) -> None:
     ended = run(warm_to_cold, data_class="market_data", dataset=BARS, dry_run=True)
     assert ended.state_details.flow_run_id
@@ -142,6 +144,7 @@ def test_a_bad_unit_is_quarantined_visibly_until_it_is_released(world: World) ->
     assert run(hot_to_warm, dataset=BARS).message == "1 units done"
 
 
+@pytest.mark.slow
 def test_a_failing_unit_fails_the_run_by_name_and_stops_no_other(world: World) -> None:
     for days in (30, 31, 32, 0):
         world.insert_day(days_ago(days))
@@ -164,6 +167,7 @@ def test_a_transient_error_is_tried_again(world: World) -> None:
     assert run(hot_to_warm, dataset=BARS).message == "1 units done"
 
 
+@pytest.mark.slow
 def test_a_dataset_that_cannot_be_prepared_stops_no_other(world: World) -> None:
     for days in (30, 0):
         world.insert_day(days_ago(days))
@@ -190,6 +194,7 @@ def test_two_runs_at_once_move_every_unit_once(world: World) -> None:
     assert world.rows() == rows
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("parameters", "told"),
     [
@@ -209,6 +214,7 @@ def test_wrong_parameters_are_refused(world: World, parameters: dict[str, str], 
     assert told in message
 
 
+@pytest.mark.slow
 def test_the_flow_of_a_late_row_merges_it(world: World) -> None:
     for days in (30, 0):
         world.insert_day(days_ago(days))

@@ -51,6 +51,7 @@ def test_a_run_pins_what_is_read_and_the_next_lifecycle_run_leaves_it(heated: Wo
     assert any("pinned: hot-to-warm at 2024-06-22 02:00Z" in why for why in whys)
 
 
+@pytest.mark.slow
 def test_without_redis_a_run_completes_and_changes_nothing(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("TIERING_REDIS_URL", "redis://127.0.0.1:1/0")
     for day in (READ, days_ago(0)):
@@ -61,6 +62,7 @@ def test_without_redis_a_run_completes_and_changes_nothing(world: World, monkeyp
     assert run(hot_to_warm, dataset=BARS).message == "1 units done"
 
 
+@pytest.mark.slow
 def test_a_dataset_that_fails_is_named_and_the_others_are_placed(heated: World) -> None:
     with heated.stores.warm.transaction("arrange", "a fault") as connection:
         execute(connection, sql.SQL("ALTER TABLE tiering.pin ADD CHECK (dataset <> {})").format(sql.Literal(BARS)))

@@ -31,6 +31,8 @@ from tiering.settings import Settings
 from tiering.stores.ledger.objects import put_objects
 from tiering.stores.opening import open_stores
 
+pytestmark = pytest.mark.slow
+
 LOOKS = 40
 
 

@@ -6,6 +6,7 @@ from collections import Counter
 from datetime import datetime
 from typing import Any
 
+import pytest
 from prefect import flow
 from prefect.client.orchestration import get_client
 from prefect.utilities.math import lower_clamp_multiple
@@ -50,6 +51,7 @@ def spoil(world: World, day: datetime) -> None:
         execute(connection, "UPDATE hot.market_bars SET low = high + 1 WHERE ts = %s", (day,))
 
 
+@pytest.mark.slow
 def test_in_one_group_each_trouble_is_its_own_units(world: World) -> None:
     for days in (*DAYS, 0):
         world.insert_day(days_ago(days))
@@ -90,6 +92,7 @@ def test_in_one_group_each_trouble_is_its_own_units(world: World) -> None:
     assert len(world.rows()) == len(rows)
 
 
+@pytest.mark.slow
 def test_a_unit_that_fails_for_good_is_told_by_name_and_its_step_is_seen_as_failed(world: World) -> None:
     for days in (*DAYS, 0):
         world.insert_day(days_ago(days))

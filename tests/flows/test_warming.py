@@ -17,6 +17,8 @@ from tiering.access import PRICE
 from tiering.stores.redis import reads
 from tiering.stores.redis.heat import HeatCounters, Touch
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def desk(world: World, redis_url: SecretStr, monkeypatch: pytest.MonkeyPatch) -> World:

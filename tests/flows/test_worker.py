@@ -33,6 +33,8 @@ from tiering.embedded.processes import Command, inherited_environment, spawn, st
 from tiering.model.watched import Series
 from tiering.settings import Settings
 
+pytestmark = pytest.mark.slow
+
 DEPLOYMENTS = sorted(f"{flow_of(entry).name}/{entry['name']}" for entry in ENTRIES)
 
 

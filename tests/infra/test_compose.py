@@ -40,10 +40,12 @@ def check(file: Path) -> int:
     return run("check-jsonschema", "--builtin-schema", "vendor.compose-spec", file).returncode
 
 
+@pytest.mark.slow
 def test_the_checker_finds_nothing() -> None:
     assert check(COMPOSE) == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", FAULTS)
 def test_the_checker_finds_a_planted_fault(fault: str, tmp_path: Path) -> None:
     assert check(planted(COMPOSE, *FAULTS[fault], tmp_path)) != 0

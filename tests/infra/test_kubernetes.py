@@ -73,6 +73,7 @@ def check(folder: Path, directory: Path) -> tuple[bool, str]:
     return done.returncode == 0, done.stdout + done.stderr
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("folder", [".", "base", "stores"])
 def test_the_checkers_find_nothing(folder: str, tmp_path: Path) -> None:
     is_well, said = check(MANIFESTS / folder, tmp_path)
@@ -80,11 +81,13 @@ def test_the_checkers_find_nothing(folder: str, tmp_path: Path) -> None:
     assert set(re.findall(r"schema for kind (\w+)", said)) == (OPERATORS if folder == "stores" else set())
 
 
+@pytest.mark.slow
 def test_the_checkers_find_nothing_in_the_components(tmp_path: Path) -> None:
     is_well, said = check(copied(tmp_path), tmp_path)
     assert is_well, said
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", FAULTS)
 def test_the_checkers_find_a_planted_fault(name: str, tmp_path: Path) -> None:
     copy = copied(tmp_path)
@@ -140,6 +143,7 @@ def packages(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return place
 
 
+@pytest.mark.slow
 def test_a_long_export_becomes_a_job_that_a_cluster_takes(
     built: list[dict[str, Any]], packages: Path, tmp_path: Path
 ) -> None:
@@ -178,6 +182,7 @@ def test_a_long_export_becomes_a_job_that_a_cluster_takes(
     assert ours["args"] == ["prefect", "flow-run", "execute"]
 
 
+@pytest.mark.slow
 def test_what_manifests_name_is_there(built: list[dict[str, Any]]) -> None:
     """Keys of files and ports by name: no schema knows them, and a pod would wait for them for ever."""
     files = {one["metadata"]["name"]: one["data"].keys() for one in built if one["kind"] == "ConfigMap"}

@@ -37,17 +37,20 @@ def copied(directory: Path) -> None:
     (directory / "alerts.yaml").write_text((INFRA / "prometheus" / "alerts.yaml").read_text())
 
 
+@pytest.mark.slow
 def test_the_checker_finds_nothing() -> None:
     is_well, said = check(PROMETHEUS)
     assert is_well, said
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", FAULTS)
 def test_the_checker_finds_a_planted_fault(fault: str, tmp_path: Path) -> None:
     copied(tmp_path)
     assert not check(planted(PROMETHEUS, *FAULTS[fault], tmp_path))[0]
 
 
+@pytest.mark.slow
 def test_a_planted_fault_in_the_rules_is_found(tmp_path: Path) -> None:
     assert run("promtool", "check", "rules", RULES).returncode == 0
     assert run("promtool", "check", "rules", planted(RULES, "expr: ", "expr: sum(", tmp_path)).returncode
@@ -73,6 +76,7 @@ def test_grafana_knows_every_key_of_the_dashboard(tmp_path: Path) -> None:
         assert unknown_to_grafana(planted(DASHBOARD, key, key.lower(), tmp_path))
 
 
+@pytest.mark.slow
 def test_prometheus_reads_every_query_of_the_dashboard(tmp_path: Path) -> None:
     def are_read(file: Path) -> bool:
         queries = [target["expr"] for panel in json.loads(file.read_text())["panels"] for target in panel["targets"]]

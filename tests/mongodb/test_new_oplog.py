@@ -30,6 +30,8 @@ from tiering.stores.mongo.server.entries import Position
 from tiering.wiring.mongo_log import MongoLog
 from tiering.wiring.vault import vault_of
 
+pytestmark = pytest.mark.slow
+
 MONGODB, ORDERS = StoreName.MONGODB, "trading.orders"
 
 

@@ -31,6 +31,8 @@ from tiering.stores.mongo.server.members import RegionMembers
 from tiering.stores.servers.heartbeat import MongoBeats
 from tiering.wiring.regions.incumbent import drain_members
 
+pytestmark = pytest.mark.slow
+
 NAME = "mongodb/main"
 OF_BACKUPS = ["backup", {"role": "readWrite", "db": "tiering_recovery"}]
 

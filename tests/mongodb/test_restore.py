@@ -22,6 +22,8 @@ from tiering.stores.mongo.server.connection import MongoServer, Shape
 from tiering.stores.mongo.server.dump import clear
 from tiering.stores.mongo.server.layout import shapes_to_json
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize("name", CHANGES)
 def test_it_comes_back(urls, catalogue, name):

@@ -65,6 +65,7 @@ def like(found, expected):
     return {name: like(found.get(name, False), value) for name, value in expected.items()}
 
 
+@pytest.mark.slow
 def test_every_recorded_point_is_restored(points, catalogue, urls):
     first = catalogue.entries(StoreName.MONGODB)[0].backup
     for point in points.values():
@@ -83,6 +84,7 @@ def test_every_backup_is_verified_by_a_test_restore(points, catalogue, urls):
     assert [entry.state for entry in catalogue.entries(StoreName.MONGODB)] == [BackupState.PROVEN] * 2
 
 
+@pytest.mark.slow
 def test_a_transaction_that_was_archived_after_later_entries_is_replayed_in_order(points, catalogue, urls):
     """SecantusDB could log a transaction late; the archiver stored it as a range inside one that it had written."""
     first, late = catalogue.entries(StoreName.MONGODB)[0].backup, 0

@@ -51,6 +51,7 @@ def hold_to_model(client, request):
     return request.parameters
 
 
+@pytest.mark.slow
 def test_readers_come_in_the_writers_size_and_only_those_go_again(aws):
     rds = aws.client("rds")
     name, arn = create_cluster(rds, readers=1)

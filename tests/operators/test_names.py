@@ -15,6 +15,7 @@ CONTEXTS = st.text("az09@:/._-", max_size=20)
 """Those of EKS are ARNs, and those of kubeadm have an @."""
 
 
+@pytest.mark.slow
 @seed(20)
 @given(LABELS, LABELS, CONTEXTS)
 def test_a_name_is_read_as_it_was_written(place, name, context):

@@ -130,6 +130,7 @@ def test_nobody_changes_trail_or_chain_by_statement(world: World, statement: str
     assert found(world) == []
 
 
+@pytest.mark.slow
 def test_eight_writers_at_once_make_one_chain(world: World) -> None:
     with ThreadPoolExecutor(8) as pool:
         list(pool.map(lambda name: write(world, 40, f"writer {name}"), range(8)))
@@ -138,6 +139,7 @@ def test_eight_writers_at_once_make_one_chain(world: World) -> None:
     assert found(world) == []
 
 
+@pytest.mark.slow
 def test_writers_that_hold_other_locks_do_not_meet_in_a_deadlock(world: World) -> None:
     """Commits that hold the publish lock or the hold table, as export and expire do, in either order."""
     publish = "SELECT pg_advisory_xact_lock(hashtextextended('tiering.publish.market_bars', 0))"
@@ -165,6 +167,7 @@ def test_a_rolled_back_row_leaves_no_gap(world: World) -> None:
     assert found(world) == []
 
 
+@pytest.mark.slow
 def test_writers_killed_at_commit_leave_whole_links(world: World, fresh_settings: Settings) -> None:
     for _ in range(3):
         writers = []
@@ -186,6 +189,7 @@ def test_writers_killed_at_commit_leave_whole_links(world: World, fresh_settings
     assert found(world) == []
 
 
+@pytest.mark.slow
 def test_a_ledger_from_before_there_was_a_chain_is_adopted(world: World) -> None:
     tamper(
         world,
@@ -210,6 +214,7 @@ def test_a_ledger_from_before_there_was_a_chain_is_adopted(world: World) -> None
         assert fetch(connection, "SELECT count(*), max(position) FROM tiering.audit_chain") == [(10, 10)]
 
 
+@pytest.mark.slow
 def test_the_chain_does_not_depend_on_who_writes(world: World) -> None:
     """Time zone and date style of a session change the text of an instant, and must not change its hash."""
     with world.stores.warm.transaction("write", "audit") as connection:

@@ -86,6 +86,7 @@ def test_first_and_next_generation(world: World) -> None:
     assert closes(world, OLD) == {"10.5": 3, "11": 2}
 
 
+@pytest.mark.slow
 def test_units_wherever_they_are(world: World) -> None:
     """Hot, warm and with late rows: all of them end in the lake, each row once."""
     hot, warm, late = days_ago(901), days_ago(902), days_ago(903)
@@ -100,6 +101,7 @@ def test_units_wherever_they_are(world: World) -> None:
     assert [sum(closes(world, day).values()) for day in (hot, warm, late)] == [8, 8, 11]
 
 
+@pytest.mark.slow
 def test_refused_before_anything_is_written(world: World) -> None:
     with pytest.raises(errors.PermanentError, match="belongs into the lake from"):
         write(world, lines(OLD), lines(days_ago(3)))
@@ -108,6 +110,7 @@ def test_refused_before_anything_is_written(world: World) -> None:
     assert closes(world, OLD) == {}
 
 
+@pytest.mark.slow
 def test_what_a_checkpoint_refuses_is_seen_and_said(world: World) -> None:
     with pytest.raises(errors.VerificationError, match="tiering release"):
         write(world, lines(OLD, "-1"))
@@ -121,6 +124,7 @@ def _die(settings: Settings, world: World, day: datetime, at: int, after: bool) 
         write(world, lines(day), stores=wired(stores, wire))
 
 
+@pytest.mark.slow
 def test_killed_anywhere_all_or_nothing_is_seen(world: World, fresh_settings: Settings) -> None:
     wire = Tripwire()
     wire.arm(None)

@@ -84,6 +84,7 @@ def test_small_files_become_one_and_every_reader_sees_the_same_rows(world: World
     assert fsck(world.stores, NOW, deep=True).is_clean
 
 
+@pytest.mark.slow
 def test_the_ledger_is_read_as_often_for_two_groups_as_for_one(world: World) -> None:
     largest = max(file.size_bytes for file in world.stores.lake.files("market_bars"))
     groups = []
@@ -93,6 +94,7 @@ def test_the_ledger_is_read_as_often_for_two_groups_as_for_one(world: World) -> 
     assert [group.files for group in groups] == [2, 2, 4]
 
 
+@pytest.mark.slow
 def test_a_merge_takes_the_file_apart_and_the_next_run_joins_again(world: World, fresh_settings: Settings) -> None:
     join(world)
     late_row(world, 802)
@@ -107,6 +109,7 @@ def test_a_merge_takes_the_file_apart_and_the_next_run_joins_again(world: World,
     assert rows(world) == before
 
 
+@pytest.mark.slow
 def test_a_unit_expires_to_the_day(world: World, fresh_settings: Settings) -> None:
     join(world)
     first = days_ago(803) + timedelta(days=1)
@@ -123,6 +126,7 @@ def test_a_unit_expires_to_the_day(world: World, fresh_settings: Settings) -> No
     assert in_iceberg(fresh_settings) == 180
 
 
+@pytest.mark.slow
 def test_files_of_different_ages_of_the_table_are_joined(world: World, fresh_settings: Settings) -> None:
     from tiering.ops.lifecycle import install
 
@@ -146,6 +150,7 @@ def test_files_of_different_ages_of_the_table_are_joined(world: World, fresh_set
     assert found == [["X"], [Decimal("1.25")]]
 
 
+@pytest.mark.slow
 def test_documents_are_joined_too(fresh_settings: Settings) -> None:
     with open_documents(fresh_settings) as world:
         wanted = [article for age in (400, 399, 398) for article in world.news(days_ago(age), 40)]
@@ -162,6 +167,7 @@ def test_documents_are_joined_too(fresh_settings: Settings) -> None:
         assert compact(world.stores, world.dataset, "test") == []
 
 
+@pytest.mark.slow
 def test_a_damaged_part_is_refused_and_nothing_changes(world: World) -> None:
     record = world.stores.ledger.units("market_bars")[1]
     key = world.stores.key(record.location)
@@ -174,6 +180,7 @@ def test_a_damaged_part_is_refused_and_nothing_changes(world: World) -> None:
     assert published(world) == 4
 
 
+@pytest.mark.slow
 def test_killed_at_any_moment_the_rows_are_there_once(fresh_settings: Settings, world: World) -> None:
     before = rows(world)
     seed = choose_seed()

@@ -91,6 +91,7 @@ def test_a_wrong_password_of_postgres(world: World, fresh_settings: Settings) ->
     assert "very-secret" not in str(caught.value)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("changed", "error"),
     [
@@ -118,6 +119,7 @@ FULL = http_answer("507 Insufficient Storage", "QuotaExceeded", "bucket is full"
 ILL = http_answer("500 Internal Server Error", "InternalError", "try later")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("fault", "expected"),
     [
@@ -173,6 +175,7 @@ def change(world: World, statement: str) -> None:
         execute(connection, statement)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mode", ["fresh_settings", "fresh_two_database_settings"])
 def test_a_column_added_to_the_source_is_followed(mode: str, request: pytest.FixtureRequest) -> None:
     with open_world(request.getfixturevalue(mode)) as world:
@@ -201,6 +204,7 @@ def test_a_column_added_to_the_source_is_followed(mode: str, request: pytest.Fix
 # --- two at once, and a server that restarts --------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_two_runs_at_once_share_the_moves_and_do_each_once(world: World) -> None:
     for day in range(30, 36):
         world.insert_day(days_ago(day))
@@ -243,6 +247,7 @@ def own_stack() -> Iterator[Stack]:
             yield stack
 
 
+@pytest.mark.slow
 def test_postgres_that_restarts_in_the_middle_of_a_step(own_stack: Stack) -> None:
     """Killed at the fourth store call of each step, and up again before the next: the step fails or goes on."""
     with open_world(own_stack.settings()) as world:
@@ -299,6 +304,7 @@ CHANGES: dict[str, tuple[str, str, type[errors.TieringError] | None, str]] = {
 }
 
 
+@pytest.mark.slow
 def test_a_server_that_changes_under_way_is_named_with_the_remedy_and_the_move_goes_on(
     stack: Stack, fresh_settings: Settings
 ) -> None:

@@ -40,6 +40,7 @@ def overwrite(world: World, record: UnitRecord, data: bytes) -> None:
     client.put_object(Bucket=world.stores.lake_bucket, Key=world.stores.key(record.location), Body=data)
 
 
+@pytest.mark.slow
 def test_a_sound_world_has_no_findings(world: World) -> None:
     checked = fsck(world.stores, NOW, deep=True)
     assert checked.findings == ()
@@ -47,6 +48,7 @@ def test_a_sound_world_has_no_findings(world: World) -> None:
     assert (checked.units, checked.objects, checked.rows) == (3, 1, 180)
 
 
+@pytest.mark.slow
 def test_a_sound_world_of_two_databases_has_none_either(fresh_two_database_settings: Settings) -> None:
     with open_world(fresh_two_database_settings) as opened:
         for days in (0, 30, 900):
@@ -75,6 +77,7 @@ def test_a_flipped_bit_is_found_by_the_deep_check(world: World) -> None:
     assert codes(world, deep=True) == {Code.WRONG_HASH}
 
 
+@pytest.mark.slow
 def test_a_warm_partition_that_was_detached_and_one_that_nobody_knows(world: World) -> None:
     with world.stores.warm.transaction("break", "a partition") as connection:
         warm = next(r for r in world.stores.ledger.units(world.dataset.name) if r.tier == "warm")
@@ -86,6 +89,7 @@ def test_a_warm_partition_that_was_detached_and_one_that_nobody_knows(world: Wor
     assert codes(world) == {Code.MISSING_TABLE, Code.UNKNOWN_PARTITION}
 
 
+@pytest.mark.slow
 def test_rows_deleted_behind_our_back_are_counted_by_the_deep_check(world: World) -> None:
     warm = next(r for r in world.stores.ledger.units(world.dataset.name) if r.tier == "warm")
     with world.stores.warm.transaction("break", "a partition") as connection:
@@ -95,6 +99,7 @@ def test_rows_deleted_behind_our_back_are_counted_by_the_deep_check(world: World
     assert codes(world, deep=True) == {Code.WRONG_ROWS}
 
 
+@pytest.mark.slow
 def test_a_file_that_only_iceberg_or_only_the_ledger_knows(world: World) -> None:
     record = cold(world)
     world.stores.lake.publish(world.stores.lake.stage(world.dataset.name, remove=[record.location]))
@@ -105,6 +110,7 @@ def test_a_file_that_only_iceberg_or_only_the_ledger_knows(world: World) -> None
     assert fsck(world.stores, NOW).is_clean
 
 
+@pytest.mark.slow
 def test_a_stale_move_and_overdue_trash(world: World) -> None:
     world.insert_day(days_ago(40))
     install.prepare_units(world.stores, world.dataset, NOW)
@@ -114,6 +120,7 @@ def test_a_stale_move_and_overdue_trash(world: World) -> None:
     assert found == {Code.STALE_MOVE, Code.OVERDUE_TRASH}
 
 
+@pytest.mark.slow
 def test_a_column_that_the_warm_table_lacks(world: World) -> None:
     with world.stores.hot.transaction("drift", "the hot table") as connection:
         execute(connection, "ALTER TABLE hot.market_bars ADD COLUMN vwap numeric(18, 8)")

@@ -13,6 +13,8 @@ from tiering.ops.fsck import fsck
 from tiering.plan.fsck import Code
 from tiering.settings import Settings
 
+pytestmark = pytest.mark.slow
+
 
 def codes(world: DocumentWorld) -> list[tuple[Code, str]]:
     return [(finding.code, finding.subject) for finding in fsck(world.stores, NOW, deep=True).findings]

@@ -142,6 +142,7 @@ def test_a_model_that_would_have_to_be_unpickled_is_refused(world: Stores) -> No
         preload._get(world, "preload/object.npz.gz", digest)
 
 
+@pytest.mark.slow
 def test_a_worse_model_is_not_deployed_and_the_one_before_goes_on(world: Stores, trained: preload.Trained) -> None:
     """Reads without any habit: no model can be sure of anything, and one that is not is not used."""
     assert trained.scores is not None
@@ -184,6 +185,7 @@ def test_the_sweep_keeps_what_is_in_use(world: Stores) -> None:
     assert left == used
 
 
+@pytest.mark.slow
 def test_arrays_say_what_the_trees_said() -> None:
     dice = np.random.default_rng(7)
     features = dice.random((3000, len(FEATURES))).astype(np.float32)

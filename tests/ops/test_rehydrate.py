@@ -95,6 +95,7 @@ def test_a_range_comes_back_and_is_seen_once_by_everybody(world: World, settings
     assert [r.rehydrated_until for r in residences if r.tier is Tier.COLD] == [None] + [NOW + timedelta(days=7)] * 2
 
 
+@pytest.mark.slow
 def test_again_extends_and_never_shortens(world: World) -> None:
     bring(world, SECOND, THIRD)
     assert [b.state for b in bring(world, FIRST, THIRD, at=NOW + timedelta(days=2))] == ["copied", "extended"]
@@ -102,6 +103,7 @@ def test_again_extends_and_never_shortens(world: World) -> None:
     assert (short.state, short.until) == ("extended", NOW + timedelta(days=9))
 
 
+@pytest.mark.slow
 def test_it_goes_by_itself(world: World) -> None:
     before = everything(world)
     bring(world, FIRST, THIRD - 1)
@@ -117,6 +119,7 @@ def test_it_goes_by_itself(world: World) -> None:
     assert in_warm(world) == 0
 
 
+@pytest.mark.slow
 def test_a_merge_drops_the_copy_of_the_old_generation_in_its_own_commit(world: World) -> None:
     bring(world, FIRST, THIRD - 1)
     with world.stores.hot.transaction("late", "row") as connection:
@@ -140,6 +143,7 @@ def test_a_merge_drops_the_copy_of_the_old_generation_in_its_own_commit(world: W
     assert fsck(world.stores, NOW, deep=True).findings == ()
 
 
+@pytest.mark.slow
 def test_an_expiry_drops_the_copy(world: World) -> None:
     bring(world, FIRST, THIRD - 1)
     years_later = NOW + timedelta(days=365 * 9)
@@ -155,6 +159,7 @@ def test_an_expiry_drops_the_copy(world: World) -> None:
     assert copies(world) == [THIRD]
 
 
+@pytest.mark.slow
 def test_a_damaged_object_is_refused_and_leaves_nothing(world: World) -> None:
     record = world.stores.ledger.unit("market_bars", days_ago(SECOND))
     assert record is not None
@@ -168,12 +173,14 @@ def test_a_damaged_object_is_refused_and_leaves_nothing(world: World) -> None:
     assert copies(world) == []
 
 
+@pytest.mark.slow
 def test_an_empty_range_and_a_hot_one(world: World) -> None:
     with pytest.raises(errors.PermanentError, match="an empty range"):
         bring(world, THIRD, SECOND)
     assert [b.state for b in bring(world, 0, -1)] == ["as it is"]
 
 
+@pytest.mark.slow
 def test_deep_archive_is_asked_for_and_a_later_run_goes_on(glacier: World) -> None:
     range_of = (glacier.stores, glacier.dataset, OLD, OLD + timedelta(days=1))
     look(glacier, LOOKS)
@@ -189,6 +196,7 @@ def test_deep_archive_is_asked_for_and_a_later_run_goes_on(glacier: World) -> No
     assert (done.state, done.row_count) == ("copied", 60)
 
 
+@pytest.mark.slow
 def test_killed_at_any_moment_it_leaves_nothing_half_done(settings: Settings, world: World) -> None:
     before = everything(world)
     seed = choose_seed()
@@ -212,6 +220,7 @@ def work_for_ever(line: Connection, settings: Settings) -> None:
             rehydrate.expire(world.stores, NOW + timedelta(days=30), "test")
 
 
+@pytest.mark.slow
 def test_a_sweep_needs_no_mongodb_where_no_documents_moved(fresh_settings: Settings) -> None:
     without = fresh_settings.model_copy(update={"hot_mongo_url": None, "warm_mongo_url": None})
     with open_world(without) as world:

@@ -31,6 +31,7 @@ def world(fresh_settings: Settings) -> Iterator[World]:
         yield opened
 
 
+@pytest.mark.slow
 def test_history_covers_every_age_range_and_passes_every_checkpoint(world: World) -> None:
     seeded = {s.dataset: s for s in seed(world.stores, NOW, SMALL, data_class="market_data")}
     days = seeds.trading_days(world.dataset, NOW, SMALL.days)
@@ -46,6 +47,7 @@ def test_history_covers_every_age_range_and_passes_every_checkpoint(world: World
     assert not [r.problem for r in then if r.problem]
 
 
+@pytest.mark.slow
 def test_seeding_twice_adds_nothing_even_after_units_have_moved(world: World) -> None:
     first = seed(world.stores, NOW, SMALL, data_class="market_data")
     rows = world.rows()
@@ -56,6 +58,7 @@ def test_seeding_twice_adds_nothing_even_after_units_have_moved(world: World) ->
     assert world.rows() == rows
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("data_class", ["news_data", "social_data", "analysis_results", "user_data", "audit_logs"])
 def test_every_class_is_seeded_in_every_age_range_and_moves_to_where_it_belongs(world: World, data_class: str) -> None:
     # The real now: an object store refuses a lock that ended before its own clock's.
@@ -80,6 +83,7 @@ def test_every_class_is_seeded_in_every_age_range_and_moves_to_where_it_belongs(
     assert seed_again() == 0
 
 
+@pytest.mark.slow
 def test_documents_have_the_drift_that_the_platform_has(world: World) -> None:
     dataset = lifecycle.dataset_named(world.stores, "news")
     unit = Unit("news", NOW - timedelta(days=3), NOW - timedelta(days=2))
@@ -99,6 +103,7 @@ def test_documents_have_the_drift_that_the_platform_has(world: World) -> None:
     assert 15_000 < report.size_bytes < 90_000
 
 
+@pytest.mark.slow
 def test_state_tables_are_filled_and_never_move(world: World) -> None:
     seed(world.stores, NOW, SMALL, data_class="user_data")
     with world.stores.hot.transaction("count", "state tables") as connection:
@@ -107,6 +112,7 @@ def test_state_tables_are_filled_and_never_move(world: World) -> None:
             assert count >= SMALL.users, table
 
 
+@pytest.mark.slow
 def test_the_same_seed_makes_the_same_rows_and_another_seed_others(world: World) -> None:
     def hashed(seed_number: int) -> tuple[object, ...]:
         with world.stores.hot.transaction("empty", "bars") as connection, connection.cursor() as cursor:
@@ -126,6 +132,7 @@ def test_rows_say_how_much_at_least(world: World) -> None:
     assert seeded.rows >= 15_600, "the newest session is cut at now"
 
 
+@pytest.mark.slow
 def test_a_scale_of_nothing_is_refused(world: World) -> None:
     with pytest.raises(ValueError, match="at least 1"):
         seed(world.stores, NOW, Scale(symbols=0))

@@ -52,6 +52,7 @@ def test_partitions_that_stay_empty_are_swept_after_the_grace_period(world: Worl
     assert days_ago(45) in [unit.begin for unit in install.prepare_units(world.stores, world.dataset, over)]
 
 
+@pytest.mark.slow
 def test_what_cannot_be_dropped_keeps_nothing_else(world: World) -> None:
     for days in (801, 800, 0):
         world.insert_day(days_ago(days))

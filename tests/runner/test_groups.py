@@ -15,6 +15,8 @@ import pytest
 from tests.runner.groups import PROJECT
 from tests.wait import run_program, wait_until
 
+pytestmark = pytest.mark.slow
+
 RUNNER = """
 import json, sys
 from dataclasses import asdict

@@ -82,6 +82,7 @@ def test_the_torture_set_goes_through_the_wire_byte_for_byte(store: Documents) -
     assert everything(store) == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("time_field", [None, "t"])
 def test_ids_of_every_type_are_found_and_removed(store: Documents, time_field: str | None) -> None:
     keys = [
@@ -103,6 +104,7 @@ def test_ids_of_every_type_are_found_and_removed(store: Documents, time_field: s
     assert store.remove_unchanged("news", batch, time_field) == len(keys) - 7
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("time_field", [None, "t"])
 def test_ids_that_exceed_one_command_together_are_found_and_removed(store: Documents, time_field: str | None) -> None:
     batch = RawBatch.from_documents([bson.encode({"_id": f"{i:02}" + "x" * 1_000_000, "t": DAY}) for i in range(20)])
@@ -169,6 +171,7 @@ def test_documents_are_counted_by_the_hour_at_both_ends_of_the_calendar(store: D
     assert store.count_by_hour("news", "in.t", DAY + tick, DAY + hour + tick) == {DAY: 1, DAY + hour: 1}
 
 
+@pytest.mark.slow
 def test_what_is_there_is_never_overwritten(store: Documents, client: MongoClient[dict[str, object]]) -> None:
     batch = make(2500)
     news = client.get_default_database()["news"]
@@ -250,6 +253,7 @@ class Updater(threading.Thread):
             self.problem = exc
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("time_field", [None, "t"])
 def test_no_update_is_lost_to_a_removal_at_the_same_time(
     store: Documents, client: MongoClient[dict[str, object]], url: SecretStr, time_field: str | None
@@ -354,6 +358,7 @@ def by_proxy(url: SecretStr) -> Iterator[tuple[Documents, FaultyProxy]]:
         proxy.close()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("direction", "after_bytes"), [("down", 60_000), ("down", 150_000), ("up", 5000)])
 def test_a_connection_that_breaks_is_never_a_short_read(
     store: Documents, url: SecretStr, direction: str, after_bytes: int
@@ -366,6 +371,7 @@ def test_a_connection_that_breaks_is_never_a_short_read(
         assert sum(map(len, through.read("news", "t", DAY, DAY + timedelta(days=1)))) == 2000
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("after_bytes", [50_000, 120_000])
 def test_an_insert_that_is_cut_off_is_carried_on(store: Documents, url: SecretStr, after_bytes: int) -> None:
     batch = make(2000)

@@ -12,6 +12,8 @@ from tiering import errors
 from tiering.stores.lake.duck import _extension_path, duckdb_connection
 from tiering.stores.objects.s3 import S3Objects
 
+pytestmark = pytest.mark.slow
+
 NOWHERE = S3Objects("http://127.0.0.1:1", "none", SecretStr("key"), SecretStr("secret"), "us-east-1")
 
 

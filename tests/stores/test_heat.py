@@ -101,6 +101,7 @@ def test_counting_began_with_the_first_access_and_is_remembered_over_epochs(coun
     assert counters.read(name, NOW + 200 * DAY) == Heat()
 
 
+@pytest.mark.slow
 def test_concurrent_recorders_lose_nothing(redis_url: SecretStr, name: str) -> None:
     units = [UNIT + day * DAY for day in range(3)]
 
@@ -121,6 +122,7 @@ def test_concurrent_recorders_lose_nothing(redis_url: SecretStr, name: str) -> N
     assert [read.symbols[f"S{number}"] / LN2 for number in range(8)] == [pytest.approx(200, rel=1e-9)] * 8
 
 
+@pytest.mark.slow
 def test_memory_is_bounded_and_every_key_expires(counters: HeatCounters, redis_url: SecretStr, name: str) -> None:
     many = [f"S{number}" for number in range(module.FIELDS_MAX // 5)]
     for part in range(6):
@@ -239,6 +241,7 @@ def test_a_wrong_password_is_told_without_showing_it(redis_url: SecretStr) -> No
     assert "s3cret" not in str(refused.value)
 
 
+@pytest.mark.slow
 def test_a_killed_cluster_is_unavailable_and_counted_on_again_when_it_is_back(stack_directory: Path, name: str) -> None:
     with Stack(stack_directory / "redis-killed", services={"redis"}) as own:
         counters = HeatCounters(SecretStr(own.redis.url), timeout_seconds=5, rest_seconds=0)
@@ -262,6 +265,7 @@ def test_a_killed_cluster_is_unavailable_and_counted_on_again_when_it_is_back(st
         counters.close()
 
 
+@pytest.mark.slow
 def test_recording_is_cheap(counters: HeatCounters, name: str) -> None:
     began = time.perf_counter()
     for _ in range(500):

@@ -7,6 +7,7 @@ import pkgutil
 import subprocess
 import sys
 
+import pytest
 from numba.core.registry import CPUDispatcher
 
 import tiering.stores
@@ -26,6 +27,7 @@ def test_no_kernel_is_left_to_its_first_use() -> None:
     assert left == [], "name them in tiering/stores/kernels.py or pgcopy.py"
 
 
+@pytest.mark.slow
 def test_what_is_on_disk_is_loaded_without_the_compiler() -> None:
     """Getting it ready costs every process 33 MB and 0.6 s; an update of numba may bring that back unseen."""
     kernels.warm_documents()

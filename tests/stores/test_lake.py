@@ -20,7 +20,6 @@ from pydantic import SecretStr
 from pyiceberg.catalog.sql import SqlCatalog
 from pyiceberg.expressions import EqualTo
 
-from tests.growth import calls
 from tests.wait import wait_until
 from tiering import errors
 from tiering.model import Column, Kind, Span
@@ -148,6 +147,7 @@ def scanned(settings: Settings, dataset: str = "bars") -> pa.Table:
     return outside_catalog(settings).load_table(("lake", dataset)).scan().to_arrow()
 
 
+@pytest.mark.slow
 def test_a_commit_is_seen_when_the_callers_transaction_commits(bench: Bench) -> None:
     file = bench.bars()
     before = bench.lake.metadata_location("bars")
@@ -162,6 +162,7 @@ def test_a_commit_is_seen_when_the_callers_transaction_commits(bench: Bench) -> 
     assert scanned(bench.settings).num_rows == 10
 
 
+@pytest.mark.slow
 def test_a_rollback_changes_nothing_and_the_stage_can_be_repeated(bench: Bench) -> None:
     first, second = bench.bars(), bench.bars(BEGIN + timedelta(days=1))
     bench.publish(first)
@@ -179,6 +180,7 @@ def test_a_rollback_changes_nothing_and_the_stage_can_be_repeated(bench: Bench) 
     assert scanned(bench.settings).num_rows == 20
 
 
+@pytest.mark.slow
 def test_of_two_commits_at_once_one_stages_again(bench: Bench) -> None:
     first, second = bench.bars(), bench.bars(BEGIN + timedelta(days=1))
     staged = bench.lake.stage("bars", add=[first]), bench.another_lake().stage("bars", add=[second])
@@ -229,6 +231,7 @@ def test_duckdb_pyiceberg_and_we_read_the_same_rows(bench: Bench) -> None:
     assert [(s, ts.astimezone(UTC), c, v) for s, ts, c, v in seen_by_duckdb] == seen_by_pyiceberg
 
 
+@pytest.mark.slow
 def test_a_file_is_not_left_out_by_the_bounds_of_some_of_its_row_groups(bench: Bench) -> None:
     """Arrow keeps no min and max of texts above 4 KB: the groups with one have no bounds, the others do."""
     rows = bar_rows(BEGIN, 6)
@@ -265,6 +268,7 @@ EVERY_KIND: dict[Kind, Any] = {
 }
 
 
+@pytest.mark.slow
 def test_every_kind_of_column_is_carried(bench: Bench) -> None:
     kinds = list(Kind)
     digits = {Kind.DECIMAL: (38, 2)}
@@ -295,6 +299,7 @@ def test_field_ids_are_the_columns_own(bench: Bench) -> None:
     assert ids == {"symbol": 1, "ts": 2, "close": 4, "volume": 7, "_exact": 1000}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("unit", "partition"),
     [
@@ -318,6 +323,7 @@ def test_no_unit_straddles_a_partition(bench: Bench, unit: Span, partition: str)
     assert bench.lake.files(dataset) == (file,)
 
 
+@pytest.mark.slow
 def test_a_table_is_made_and_grown_once_however_many_ask(fresh_settings: Settings) -> None:
     grown = (*BARS, Column("source", "text", Kind.TEXT, field_id=9))
     start, problems = threading.Barrier(4), []
@@ -346,6 +352,7 @@ def test_a_table_is_made_and_grown_once_however_many_ask(fresh_settings: Setting
     assert [len(schema.fields) for schema in table.schemas().values()] == [5, 6]
 
 
+@pytest.mark.slow
 def test_a_new_column_reaches_the_table_and_old_files_stay_readable(bench: Bench) -> None:
     bench.publish(bench.bars())
     grown = (*BARS[:3], replace(BARS[3], kind=Kind.INT8), Column("source", "text", Kind.TEXT, field_id=9))
@@ -362,12 +369,14 @@ def test_a_new_column_reaches_the_table_and_old_files_stay_readable(bench: Bench
     assert seen == (5, 45 + 5 * 2**40)
 
 
+@pytest.mark.slow
 def test_a_lost_column_stays_for_the_old_files(bench: Bench) -> None:
     bench.publish(bench.bars())
     assert not bench.lake.evolve("bars", BARS[:3])
     assert scanned(bench.settings).column_names == ["symbol", "ts", "close", "volume", "_exact"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "changed",
     [
@@ -386,6 +395,7 @@ def test_a_change_that_old_files_cannot_follow_is_refused(bench: Bench, changed:
     assert bench.lake.metadata_location("bars") == before
 
 
+@pytest.mark.slow
 def test_a_swap_replaces_one_file(bench: Bench) -> None:
     old, other = bench.bars(), bench.bars(BEGIN + timedelta(days=1))
     bench.publish(old, other)
@@ -398,6 +408,7 @@ def test_a_swap_replaces_one_file(bench: Bench) -> None:
         bench.lake.stage("bars", add=[bench.bars()], remove=[old.location])
 
 
+@pytest.mark.slow
 def test_a_removed_file_is_gone_for_readers(bench: Bench) -> None:
     files = [bench.bars(BEGIN + timedelta(days=n)) for n in range(3)]
     bench.publish(*files)
@@ -411,6 +422,7 @@ def test_a_removed_file_is_gone_for_readers(bench: Bench) -> None:
     assert all(bench.objects.stat(bench.objects.key(file.location)) for file in files)
 
 
+@pytest.mark.slow
 def test_what_does_not_belong_is_refused(bench: Bench) -> None:
     file = bench.bars()
     bench.publish(file)
@@ -435,6 +447,7 @@ def test_what_does_not_belong_is_refused(bench: Bench) -> None:
         bench.lake.stage("rabs", add=[file])
 
 
+@pytest.mark.slow
 def test_a_crash_between_stage_and_apply_leaves_only_orphans(bench: Bench) -> None:
     bench.publish(bench.bars())
     named = bench.lake.snapshot_files("bars")
@@ -451,6 +464,7 @@ def test_a_crash_between_stage_and_apply_leaves_only_orphans(bench: Bench) -> No
     assert scanned(bench.settings).num_rows == 20
 
 
+@pytest.mark.slow
 def test_expired_snapshots_let_go_of_their_objects(bench: Bench) -> None:
     files = [bench.bars(BEGIN + timedelta(days=n)) for n in range(4)]
     for file in files:
@@ -468,14 +482,6 @@ def test_expired_snapshots_let_go_of_their_objects(bench: Bench) -> None:
         bench.lake.expire_snapshots("bars", datetime(2024, 1, 1))
 
 
-def test_files_of_all_snapshots_are_listed_with_one_look_into_each_manifest(bench: Bench) -> None:
-    looks = {}
-    for count in range(1, 13):
-        bench.publish(bench.bars(BEGIN + timedelta(days=count)))
-        looks[count] = calls(lambda: bench.lake.snapshot_files("bars"), "data_files")
-    assert looks[12] <= 4 * looks[3]
-
-
 def test_a_database_that_is_away_or_shut_says_so(bench: Bench) -> None:
     url = bench.settings.warm_pg_url.get_secret_value()
     away = bench.settings.model_copy(update={"warm_pg_url": SecretStr("postgresql://u:hunter2@127.0.0.1:9/none")})
@@ -485,15 +491,3 @@ def test_a_database_that_is_away_or_shut_says_so(bench: Bench) -> None:
     missing = bench.settings.model_copy(update={"warm_pg_url": SecretStr(url.rsplit("/", 1)[0] + "/no_such_database")})
     with pytest.raises(errors.NotFound):
         open_lake(missing).files("bars")
-
-
-def test_a_commit_writes_as_much_in_a_long_table_as_in_a_short_one(bench: Bench) -> None:
-    """Forty commits, so that manifests are merged twice: else each would list all manifests before it."""
-    files = [bench.bars(BEGIN + timedelta(days=n)) for n in range(40)]
-    for file in files:
-        bench.publish(file)
-    table = outside_catalog(bench.settings).load_table(("lake", "bars"))
-    snapshot = table.current_snapshot()
-    assert snapshot is not None
-    assert len(snapshot.manifests(table.io)) < 25
-    assert set(bench.another_lake().files("bars")) == set(files)

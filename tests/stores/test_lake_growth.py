@@ -8,10 +8,12 @@ import pytest
 
 from tests.growth import calls
 from tests.stores.objects.contract_objects import fetched
-from tests.stores.test_lake import BEGIN, Bench, bench, scanned
+from tests.stores.test_lake import BEGIN, Bench, bench, outside_catalog, scanned
 from tiering import errors
 from tiering.stores.lake.catalog import FULL
 from tiering.stores.lake.walk import table_references
+
+pytestmark = pytest.mark.slow
 
 __all__ = ["bench"]
 
@@ -83,3 +85,23 @@ def test_a_restore_reads_each_part_of_the_metadata_once(bench: Bench) -> None:
     assert needed.keys() == bench.lake.snapshot_files("bars")
     assert [needed[file.location] for file in files] == [False, True, True, True]
     assert len(asked) == len(set(asked))
+
+
+def test_files_of_all_snapshots_are_listed_with_one_look_into_each_manifest(bench: Bench) -> None:
+    looks = {}
+    for count in range(1, 13):
+        bench.publish(bench.bars(BEGIN + timedelta(days=count)))
+        looks[count] = calls(lambda: bench.lake.snapshot_files("bars"), "data_files")
+    assert looks[12] <= 4 * looks[3]
+
+
+def test_a_commit_writes_as_much_in_a_long_table_as_in_a_short_one(bench: Bench) -> None:
+    """Forty commits, so that manifests are merged twice: else each would list all manifests before it."""
+    files = [bench.bars(BEGIN + timedelta(days=n)) for n in range(40)]
+    for file in files:
+        bench.publish(file)
+    table = outside_catalog(bench.settings).load_table(("lake", "bars"))
+    snapshot = table.current_snapshot()
+    assert snapshot is not None
+    assert len(snapshot.manifests(table.io)) < 25
+    assert set(bench.another_lake().files("bars")) == set(files)

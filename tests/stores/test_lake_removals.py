@@ -5,8 +5,12 @@ from __future__ import annotations
 import sys
 from datetime import timedelta
 
+import pytest
+
 from tests.stores.test_lake import BARS, BEGIN, bar_rows, bench  # noqa: F401 - a fixture
 from tiering.model import Span
+
+pytestmark = pytest.mark.slow
 
 
 def test_among_the_manifests_of_many_months_while_threads_take_turns_quickly(bench):  # noqa: F811

@@ -82,6 +82,7 @@ def test_sessions_survive_a_cache_that_fills() -> None:
         run(work())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("policy", [SHIPPED_POLICY, "allkeys-lru", "noeviction"])
 def test_a_session_ends_on_time_and_leaves_under_every_policy(fresh_settings, policy):
     with one_redis() as redis, Redis(port=redis.port) as server:

@@ -68,6 +68,7 @@ def make_batches(
     return found
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("names", [7, 60_000], ids=["dictionary", "plain"])
 def test_the_same_rows_make_the_same_bytes_in_any_order(tmp_path: Path, names: int) -> None:
     rows = 400_000
@@ -131,6 +132,7 @@ def make_quotes(rows: int, seed: int, names: int, *, long_prices: bool = False) 
     return found
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("names", [1, 40, 20_000], ids=["one word", "some words", "many words"])
 def test_rows_of_fixed_width_take_a_shorter_way_to_the_same_bytes(tmp_path: Path, names: int) -> None:
     """Long decimals go the general way; one word of this many rows changes over to it in the middle."""
@@ -146,6 +148,7 @@ def test_rows_of_fixed_width_take_a_shorter_way_to_the_same_bytes(tmp_path: Path
     assert by_time["lot"].equals(pa.chunked_array([pa.array((numbers % 97).astype(np.int32), mask=numbers % 3 == 0)]))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("after_fewer", [False, True], ids=["at once", "half way"])
 def test_more_words_than_the_shorter_way_can_code_change_nothing(tmp_path, after_fewer):
     """As a lake file of 40,000 users comes back, to be written anew without one of them."""
@@ -157,6 +160,7 @@ def test_more_words_than_the_shorter_way_can_code_change_nothing(tmp_path, after
     assert (tmp_path / "coded").read_bytes() == (tmp_path / "plain").read_bytes()
 
 
+@pytest.mark.slow
 def test_plain_text_in_the_middle_of_fixed_width_changes_nothing(tmp_path: Path) -> None:
     quotes = make_quotes(150_000, 3, 40)
     last = quotes.pop()
@@ -197,6 +201,7 @@ def test_floats_have_no_statistics_because_nan_makes_them_lie(tmp_path: Path) ->
     assert group.column(2).statistics.has_min_max
 
 
+@pytest.mark.slow
 @hypothesis_settings(max_examples=60, deadline=None)
 @given(
     st.lists(
@@ -281,6 +286,7 @@ print(made.row_count, int(status["VmHWM"].split()[0]) // 1024)
 """
 
 
+@pytest.mark.slow
 def test_peak_memory_does_not_follow_the_table(pg_url: str, tmp_path: Path) -> None:
     """The whole export with verification, in a process of its own, stays within the promised 400 MB."""
     peaks = []

@@ -101,6 +101,7 @@ def url(client: Redis) -> SecretStr:
     return SecretStr(f"redis://127.0.0.1:{client.get_connection_kwargs()['port']}/0")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("takes_dumps", [True, False])
 def test_every_value_arrives(start: Start, takes_dumps: bool) -> None:
     source, target = start(find_redis_server()), start(find_redis_server())
@@ -124,6 +125,7 @@ def test_every_value_arrives_in_a_cluster(start: Start, redis_url: SecretStr) ->
     assert found == expected
 
 
+@pytest.mark.slow
 def test_a_server_of_another_version(start: Start) -> None:
     program = shutil.which("redis-server")
     if program is None:

@@ -30,6 +30,7 @@ def count_keys(url):
     return about.keys
 
 
+@pytest.mark.slow
 def test_a_cluster_with_its_own_authority_and_client_certificates_is_used_and_copied(tmp_path):
     certificate, key = tmp_path / "crt", tmp_path / "key"
     for file, text in zip((certificate, key), make_certificate("redis"), strict=True):
@@ -67,6 +68,7 @@ def test_a_service_without_replication_and_config_says_so():
         assert {"psync", "config"} <= set(redis_facts(server.url).missing)
 
 
+@pytest.mark.slow
 def test_hashes_that_valkey_keeps_to_itself_are_named(valkey):
     with one_redis("--repl-diskless-sync-delay", "0", program=valkey) as server, Redis(port=server.port) as one:
         if int(one.info()["valkey_version"].split(".")[0]) < 9:

@@ -72,6 +72,7 @@ def test_a_busy_bucket_does_not_end_a_backup(tmp_path: Path) -> None:
     assert vault.read("a") == b"bytes"
 
 
+@pytest.mark.slow
 def test_a_long_stream_is_kept_in_parts_and_read_as_one(tmp_path: Path) -> None:
     block = random.Random(SEED).randbytes(1 << 20)
     data = block * (PART_BYTES // len(block)) + b"tail"

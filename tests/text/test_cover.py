@@ -67,6 +67,7 @@ def covered(source: Source) -> Iterator[str]:
                 yield from (word.value for word in one.args if isinstance(word, ast.Constant))
 
 
+@pytest.mark.slow
 def test_every_output_is_tried_with_difficult_text() -> None:
     found = {place for source in sources() if not source.within(*OWN_WORDS) for place in outputs(source)}
     tried = {place for source in sources() if source.within("tests") for place in covered(source)}

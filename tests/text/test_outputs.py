@@ -203,6 +203,7 @@ def test_a_service_s_log_does_nothing(text: str, tmp_path: Path) -> None:
 # -- mails, notices, reports, certificates -------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @covers("tiering/ops/recovery/notify.py:tell_all")
 def test_notices_and_mails_say_it_as_text() -> None:
     with http_receiver() as (http, posts), mail_receiver() as (smtp, mails):
@@ -288,6 +289,7 @@ def test_the_monitor_s_page_and_numbers_have_it_as_text() -> None:
     assert {sample.labels["replica"] for sample in families["tiering_replication_lag"].samples} == {*TEXTS.values()}
 
 
+@pytest.mark.slow
 @covers("tiering/wiring/monitor.py:_say")
 def test_an_alert_is_told_as_text(monkeypatch: pytest.MonkeyPatch) -> None:
     for name in ("HOT_PG_URL", "WARM_PG_URL", "S3_URL"):

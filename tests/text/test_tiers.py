@@ -24,6 +24,8 @@ from tiering.ops.query.ask import query
 from tiering.plan.load.names import BLANKS
 from tiering.settings import Settings
 
+pytestmark = pytest.mark.slow
+
 SYMBOL_MAX = 2000
 """A key of PostgreSQL has to fit a third of a page."""
 

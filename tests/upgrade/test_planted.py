@@ -10,6 +10,8 @@ import pytest
 from tests.upgrade.compare import gone, lost
 from tests.upgrade.test_offered import PROJECT, RECORD, offered_by
 
+pytestmark = pytest.mark.slow
+
 CODE = ("tiering", "tasks", "flows", "deployments", "Makefile", "prefect.yaml", "pyproject.toml")
 
 # A word of the record, what to write instead of it in the whole code, and what has to be said.

@@ -6,6 +6,7 @@ import json
 import sys
 from pathlib import Path
 
+import pytest
 from pydantic import SecretStr
 
 from tests.cli.test_commands import environment
@@ -40,6 +41,7 @@ def test_our_own_servers_are_healthy_and_stay_as_they_are(fresh_settings: Settin
     }
 
 
+@pytest.mark.slow
 def test_each_server_that_cannot_is_named_and_the_others_are_looked_at(fresh_settings: Settings) -> None:
     nowhere = SecretStr(f"redis://127.0.0.1:{choose_port(set())}/0")
     settings = fresh_settings.model_copy(update={"redis_url": nowhere, "lake_bucket": "not-there"})
@@ -62,6 +64,7 @@ def test_missing_programs_are_a_limit_with_the_command_that_installs_them(fresh_
     assert not list(tmp_path.iterdir())
 
 
+@pytest.mark.slow
 def test_the_command_says_it_by_its_exit_code(fresh_settings: Settings, tmp_path: Path) -> None:
     """Before `tiering install`: buckets and servers are there, tables are not, and nothing is wrong with that."""
     command = [sys.executable, "-m", "tiering.cli", "doctor", "--json"]

@@ -28,6 +28,7 @@ def test_the_real_programs_report_product_and_version():
     assert all(len(version) >= 2 for _, version in versions)
 
 
+@pytest.mark.slow
 def test_path_is_used_only_without_the_locked_programs(mirror, place, monkeypatch):
     old = write_programs(
         place / "old",

@@ -96,6 +96,7 @@ def test_a_mirror_that_stays_silent(mirror, monkeypatch):
     assert_refused(Unavailable, "sent nothing for 1 s", "again")
 
 
+@pytest.mark.slow
 def test_a_damaged_archive_is_downloaded_again_and_never_unpacked(mirror, place):
     mirror.faults = {mirror.mongo: ["damage"] * 3}
     assert_refused(StackError, "SHA-256", "TIERING_SERVERS_MIRROR")
@@ -122,6 +123,7 @@ def test_a_damaged_cache_is_found_and_repaired(mirror, place, capsys):
     assert_works(prefix / "bin")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("lost", ["bin/mongod", "tiering-manifest.json"])
 def test_an_incomplete_installation_is_completed_without_network(mirror, lost):
     directory = install(quiet)
@@ -149,6 +151,7 @@ def test_first_starts_at_once_download_once(mirror):
     assert sorted(file for file, offset in mirror.requests if offset == 0) == sorted(mirror.packages)
 
 
+@pytest.mark.slow
 def test_killed_while_downloading_and_while_unpacking(mirror, place):
     mirror.faults = {mirror.mongo: ["stall"]}
     part = place / "cache/archives" / f"{Path(mirror.mongo).name}.part"
@@ -184,6 +187,7 @@ def test_too_little_space_is_found_before_downloading(mirror, place):
     assert mirror.requests == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size_bytes_max", [10_000, 100_000], ids=["downloading", "unpacking"])
 def test_a_write_that_fails_as_on_a_full_disk(mirror, place, size_bytes_max):
     mirror.add("mongodb", "8.0.1", padding_bytes=200_000)
@@ -199,6 +203,7 @@ def test_a_write_that_fails_as_on_a_full_disk(mirror, place, size_bytes_max):
     assert_works(install(quiet))
 
 
+@pytest.mark.slow
 def test_an_unwritable_home_falls_back_to_the_python_environment(mirror, place, monkeypatch):
     """Root can write to any directory, so this home is a file."""
     (place / "home").touch()
@@ -283,6 +288,7 @@ def test_the_command_writes_a_lock(mirror, place, capsys):
     assert "tiering servers install" in capsys.readouterr().err
 
 
+@pytest.mark.slow
 def test_a_terminal_shows_a_bar(mirror):
     reader, writer = pty.openpty()
     script = "from tiering.embedded.install import install; install(print)"

@@ -22,6 +22,8 @@ from tiering.settings import Settings, load_settings
 from tiering.wiring.regions.failover import open_candidate, open_failover
 from tiering.wiring.regions.look import read_region_policy
 
+pytestmark = pytest.mark.slow
+
 EAST, WEST, WITNESS = "us-east-1", "us-west-2", "eu-west-1"
 REGIONS = f"regions: {{primary: {EAST}, backups: [{WEST}], witness: {WITNESS}}}"
 

@@ -11,6 +11,8 @@ from tests.flows.world import run
 from tests.ops.world import POLICIES, World
 from tiering.embedded import Stack
 
+pytestmark = pytest.mark.slow
+
 
 def test_each_store_scales_where_the_policy_file_names_it(
     world: World, stack: Stack, monkeypatch: pytest.MonkeyPatch, tmp_path: Path

@@ -33,6 +33,7 @@ SEED = 20261221
 KILLS = 4
 
 
+@pytest.mark.slow
 def test_a_survey_says_what_is_there_and_writes_nothing(adoption: Adoption) -> None:
     found, counts = reading.survey(adoption.platform, quiet)
     assert {one.name: reading.reason_to_stay(one.name) for one in found}["cache"].startswith("a cache")
@@ -73,6 +74,7 @@ def _copy(settings: Settings, other: str) -> None:
         ops.copy(stores, Platform(settings.hot_mongo_url, [other]), quiet)
 
 
+@pytest.mark.slow
 def test_a_copy_that_is_killed_goes_on(adoption: Adoption) -> None:
     choice = random.Random(SEED)
     print(f"seed {SEED}")
@@ -92,6 +94,7 @@ def test_a_copy_that_is_killed_goes_on(adoption: Adoption) -> None:
     demand_all(adoption)
 
 
+@pytest.mark.slow
 def test_the_platform_s_env_says_where_its_database_is(
     adoption: Adoption, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

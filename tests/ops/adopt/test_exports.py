@@ -38,6 +38,7 @@ def every_collection(adoption: Adoption) -> dict[str, list[dict[str, Any]]]:
     return {name: list(one[name].find()) for one, name in named if not name.startswith("system.")}
 
 
+@pytest.mark.slow
 def test_an_export_becomes_what_its_database_does(
     adoption: Adoption, tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -26,6 +26,8 @@ from tiering.ops.query.ask import query
 from tiering.plan.adopt.routes import DATASETS
 from tiering.stores.mongo.platform import HOME
 
+pytestmark = pytest.mark.slow
+
 NOW = LATE + timedelta(days=20)
 """When the platform goes on writing: well after all that it has."""
 

@@ -22,6 +22,7 @@ def size_of(rows):
     return sum(len(text or "") for row in rows for text in row)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(5))
 def test_parts_hold_every_row_once_and_no_instant_is_cut(seed, tmp_path):
     dice = random.Random(seed)

@@ -15,6 +15,8 @@ from tiering.ops.adopt.switch import go_back, switch
 from tiering.stores.mongo.platform import HOME
 from tiering.stores.postgres.connection import execute, fetch
 
+pytestmark = pytest.mark.slow
+
 AT = LATE.replace(year=2026)
 
 

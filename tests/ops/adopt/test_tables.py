@@ -5,9 +5,13 @@ from __future__ import annotations
 import random
 from datetime import date, timedelta
 
+import pytest
+
 from tiering.ops.adopt.tables import PART_CHARACTERS, compared, load_wanted
 from tiering.ops.lifecycle.survey import dataset_named
 from tiering.plan.adopt import work
+
+pytestmark = pytest.mark.slow
 
 SEED = 7
 DAYS, COMPANIES = 8, 4

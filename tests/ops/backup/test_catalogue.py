@@ -178,6 +178,7 @@ def test_logs_are_known_by_their_names_in_order(catalogue: Catalogue, objects: O
     assert (oplog.begins, oplog.ends) == ("1700000000,7", "1700000009,1")
 
 
+@pytest.mark.slow
 def test_what_the_log_covers_is_told_without_a_value_for_each_stretch(catalogue: Catalogue) -> None:
     spans = [(1, at, at + 1) for at in (*range(20), *range(21, 30))] + [
         (1, 3, 9),
@@ -255,6 +256,7 @@ def test_of_many_at_once_one_has_it(catalogue: Catalogue, objects: ObjectStore) 
     assert (len(won), len(lost)) == (1, 7)
 
 
+@pytest.mark.slow
 def test_signs_of_life_keep_a_lease_and_leave_little(catalogue: Catalogue, objects: ObjectStore) -> None:
     def beats() -> list[str]:
         return [stat.key for stat in catalogue.vault.names("lease/") if "/beat-" in stat.key]
@@ -273,6 +275,7 @@ def _hold_and_die(objects: ObjectStore, ready: object) -> None:
         threading.Event().wait()
 
 
+@pytest.mark.slow
 def test_the_lease_of_a_killed_process_is_free_soon(catalogue: Catalogue, objects: ObjectStore) -> None:
     context = multiprocessing.get_context("spawn")
     ready = context.Event()
@@ -325,6 +328,7 @@ def test_spent_epochs_are_litter_but_the_newest_is_not(catalogue: Catalogue) -> 
         assert lease.epoch == 4
 
 
+@pytest.mark.slow
 def test_a_bucket_that_locks_all_that_is_written_still_takes_turns() -> None:
     """Whoever crashed leaves signs of life that cannot be deleted; what nobody needs goes when its lock ends."""
     with Moto() as moto:

@@ -92,6 +92,7 @@ def test_a_tree_comes_back_as_it_was_and_is_proven(catalogue: Catalogue, tree: P
         restore_files.restore(catalogue.vault, backup, tmp_path / "there")
 
 
+@pytest.mark.slow
 def test_what_is_equal_is_stored_once_and_names_tell_nothing(catalogue: Catalogue, tree: Path, tmp_path: Path) -> None:
     first = take(catalogue, tree)
     again = take(catalogue, tree, NOW + timedelta(days=1))
@@ -136,6 +137,7 @@ def test_configuration_is_kept_when_it_changed(catalogue: Catalogue, tmp_path: P
         restore_files.prove(catalogue, backup, NOW)
 
 
+@pytest.mark.slow
 def test_a_file_that_changes_while_it_is_read_is_read_again_or_named(catalogue: Catalogue, tree: Path) -> None:
     target = tree / "history.db"
     body = target.read_bytes()
@@ -201,6 +203,7 @@ def test_nothing_is_written_outside_of_the_directory(tmp_path: Path) -> None:
     assert os.readlink(tmp_path / "through" / "d" / "good") == "../d/x"
 
 
+@pytest.mark.slow
 def test_a_spoiled_part_is_found_and_stored_anew_by_the_next(catalogue: Catalogue, tree: Path, tmp_path: Path) -> None:
     first = take(catalogue, tree)
     victim = tmp_path / "bucket" / first.objects[-2].name
@@ -218,6 +221,7 @@ def test_a_spoiled_part_is_found_and_stored_anew_by_the_next(catalogue: Catalogu
     assert restore_files.prove(catalogue, second, NOW)["files"] == 303
 
 
+@pytest.mark.slow
 def test_parts_go_when_the_last_backup_that_rests_on_them_does(catalogue: Catalogue, tree: Path) -> None:
     strategy = BackupStrategy(
         (Strategy(FILES, (BackupSchedule(BackupKind.FULL, (NOW.time(),)),), {BackupKind.FULL: timedelta(days=90)}),)

@@ -43,6 +43,7 @@ def fill(world: PgWorld, first: int, count: int) -> None:
     world.execute("CHECKPOINT")  # with it ends a summary
 
 
+@pytest.mark.slow
 def test_no_row_is_lost_and_none_comes_back_where_a_table_was_cut_and_grew_again(world: PgWorld) -> None:
     world.execute("CREATE TABLE shrinks (id int, filler text)")
     fill(world, 0, 700)

@@ -103,6 +103,7 @@ def test_a_lost_bucket_comes_back_to_its_catalog(catalogue: Catalogue, world: Wo
     assert restore(catalogue, world).present == done.objects
 
 
+@pytest.mark.slow
 def test_what_survived_is_used_and_what_is_wrong_needs_approval(catalogue: Catalogue, world: World) -> None:
     cool(world, OLDER)
     take(catalogue, world)
@@ -120,6 +121,7 @@ def test_what_survived_is_used_and_what_is_wrong_needs_approval(catalogue: Catal
     assert is_sound(world)
 
 
+@pytest.mark.slow
 def test_an_object_that_is_nowhere_refuses_all(catalogue: Catalogue, world: World) -> None:
     take(catalogue, world)
     cool(world, OLDER)
@@ -131,6 +133,7 @@ def test_an_object_that_is_nowhere_refuses_all(catalogue: Catalogue, world: Worl
     assert data_keys(world) == []
 
 
+@pytest.mark.slow
 def test_a_spoiled_copy_is_found_and_read_again_by_the_next(catalogue: Catalogue, world: World, tmp_path: Path) -> None:
     first = take(catalogue, world)
     for stored in first.objects[1:]:
@@ -150,6 +153,7 @@ def test_a_spoiled_copy_is_found_and_read_again_by_the_next(catalogue: Catalogue
     assert is_sound(world)
 
 
+@pytest.mark.slow
 def test_buckets_come_back_on_another_object_store(catalogue: Catalogue, world: World, tmp_path: Path) -> None:
     files = world.stores.files
     files.put_new("charts/a.png", io.BytesIO(b"chart"), 5, hashlib.sha256(b"chart").hexdigest())
@@ -174,6 +178,7 @@ def test_buckets_come_back_on_another_object_store(catalogue: Catalogue, world: 
         pass
 
 
+@pytest.mark.slow
 def test_an_expiry_waits_for_a_backup_of_the_lake(catalogue: Catalogue, world: World) -> None:
     """A backup from before the unit went cold does not do; one that failed its proof does not either."""
     waiting = replace(world.dataset, wait_for_backup=True)
@@ -199,6 +204,7 @@ def test_an_expiry_waits_for_a_backup_of_the_lake(catalogue: Catalogue, world: W
     assert first.began_at < second.began_at
 
 
+@pytest.mark.slow
 def test_what_went_into_an_archive_keeps_its_copy(catalogue: Catalogue) -> None:
     """Written in parts, an object has another etag once it was copied, and can be read no more."""
     with Moto() as moto:

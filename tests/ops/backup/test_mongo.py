@@ -80,6 +80,7 @@ def test_every_restored_entry_is_exact_on_both_sides(servers: tuple[Stack, Stack
     assert (outcome.targets, outcome.full_restores, outcome.wrong) == (15, 2, [])
 
 
+@pytest.mark.slow
 def test_a_backup_is_proven_where_its_key_is(source: SecretStr, catalogue: Catalogue, tmp_path: Path) -> None:
     client: Client = MongoClient(source.get_secret_value())
     client["trading"]["a/b %"].insert_many([{"_id": i, "x": "y" * 50} for i in range(500)])
@@ -118,6 +119,7 @@ def test_what_cannot_be_exact_is_refused(source: SecretStr, into: SecretStr, cat
         restore_mongo.restore(catalogue, "latest", into, now=now())
 
 
+@pytest.mark.slow
 def test_a_log_that_rolled_over_is_a_gap_told_aloud_and_not_crossed(
     source: SecretStr, into: SecretStr, catalogue: Catalogue
 ) -> None:
@@ -162,6 +164,7 @@ def test_another_entry_at_the_archived_position_is_a_gap_that_no_restore_crosses
         restore_mongo.restore(catalogue, "latest", into, now=now())
 
 
+@pytest.mark.slow
 def test_a_restored_server_begins_another_history(source: SecretStr, into: SecretStr, catalogue: Catalogue) -> None:
     client: Client = MongoClient(source.get_secret_value())
     client["trading"]["t"].insert_one({"_id": 1})
@@ -199,6 +202,7 @@ def test_two_backups_at_once_and_a_rename_are_refused(source: SecretStr, catalog
     assert catalogue.entries(StoreName.MONGODB) == []
 
 
+@pytest.mark.slow
 def test_a_flipped_byte_anywhere_is_found_before_anything_is_written(
     source: SecretStr, into: SecretStr, catalogue: Catalogue, tmp_path: Path
 ) -> None:
@@ -225,6 +229,7 @@ def test_a_flipped_byte_anywhere_is_found_before_anything_is_written(
     restore_mongo.restore(catalogue, "latest", into, now=now())
 
 
+@pytest.mark.slow
 def test_the_archive_goes_on_behind_a_killed_server(
     servers: tuple[Stack, Stack], source: SecretStr, into: SecretStr, catalogue: Catalogue
 ) -> None:
@@ -245,6 +250,7 @@ def test_the_archive_goes_on_behind_a_killed_server(
     assert differences(*map(state_of, clients)) == []
 
 
+@pytest.mark.slow
 def test_of_a_server_that_is_gone_seconds_are_lost_at_most(catalogue: Catalogue, tmp_path: Path) -> None:
     print(f"seed {SEED}")
     losses = mongo_rpo.run(catalogue, tmp_path / "servers", SEED, kills=1)

@@ -23,6 +23,8 @@ from tiering.plan.backup.wal import Target, TargetKind, parse_target
 from tiering.stores.postgres.server.programs import find_programs
 from tiering.stores.vault.sealing import Keyring, Vault
 
+pytestmark = pytest.mark.slow
+
 
 def world_of(url: Callable[[str], str], bucket: Path) -> PgWorld:
     catalogue = Catalogue(Vault(DirectoryObjects(bucket), Keyring(KEY)))

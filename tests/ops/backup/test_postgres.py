@@ -97,6 +97,7 @@ def test_every_kind_of_moment_is_exact_on_both_sides(history: History) -> None:
         assert world.rows_at(target) == set(range(last + 1)), str(target)
 
 
+@pytest.mark.slow
 def test_a_joined_increment_assumes_nothing_to_be_visible(history: History, ground: Path) -> None:
     """PostgreSQL does not tell increments which bits of its visibility maps were cleared."""
     restored = history.world.restore(LATEST, ground / "maps")
@@ -112,6 +113,7 @@ def test_programs_of_another_major_version_judge_nothing(history: History) -> No
     assert world.catalogue.entry(newer.backup_id).state is not BackupState.FAILED
 
 
+@pytest.mark.slow
 def test_the_operator_is_shown_the_commits_beside_the_boundary(history: History, ground: Path) -> None:
     entry, following = history.entries[45:47]
     moment = history.world.restore(parse_target(at(entry)), ground / "shown").moment
@@ -122,6 +124,7 @@ def test_the_operator_is_shown_the_commits_beside_the_boundary(history: History,
     assert (moment.first_excluded.xid, moment.first_excluded.ended_at) == (following.xid, following.at)
 
 
+@pytest.mark.slow
 def test_moments_that_cannot_be_had_are_refused_with_the_reason(history: History, ground: Path) -> None:
     late = datetime.now(UTC) + timedelta(hours=1)
     for text, why in (
@@ -158,6 +161,7 @@ def test_a_proof_starts_a_server_and_looks_everywhere(history: History) -> None:
     assert history.increment.size_bytes < history.full.size_bytes / 3
 
 
+@pytest.mark.slow
 def test_a_backup_that_was_condemned_by_mistake_is_proven_again(history: History) -> None:
     world = history.world
     world.catalogue.mark(history.full, BackupState.FAILED, datetime.now(UTC), {}, "by mistake")
@@ -174,6 +178,7 @@ def test_two_backups_at_once_are_refused(history: History) -> None:
         history.world.backup()
 
 
+@pytest.mark.slow
 def test_a_flipped_byte_of_any_stored_object_is_found_before_a_server_starts(history: History, ground: Path) -> None:
     print(f"seed {SEED}")
     choice = random.Random(SEED)
@@ -217,6 +222,7 @@ class Outage(DirectoryObjects):
         super().fetch(key, file)
 
 
+@pytest.mark.slow
 def test_an_outage_while_restoring_is_loud_at_every_read(history: History, ground: Path) -> None:
     bucket = Outage(history.bucket)
     catalogue = Catalogue(Vault(bucket, Keyring(KEY)))
@@ -230,6 +236,7 @@ def test_an_outage_while_restoring_is_loud_at_every_read(history: History, groun
             restore(Catalogue(catalogue.vault), LATEST, ground / f"outage{number}", SOURCE, history.world.tools)
 
 
+@pytest.mark.slow
 def test_a_hole_in_the_log_is_never_a_short_recovery_and_asks_for_a_full_backup(history: History, ground: Path) -> None:
     copy = ground / "holed"
     shutil.copytree(history.bucket, copy)
@@ -252,6 +259,7 @@ def test_a_hole_in_the_log_is_never_a_short_recovery_and_asks_for_a_full_backup(
     assert not check_log(world.catalogue, world.url, SOURCE, patience_seconds=0).report.needs_full
 
 
+@pytest.mark.slow
 def test_archive_command_never_replaces_and_small_objects_are_merged(history: History, ground: Path) -> None:
     world = history.world
     WalServer(world.url).switch()
@@ -298,6 +306,7 @@ def test_a_file_that_is_not_there_is_told_from_one_that_cannot_be_had(history: H
         fetch(Catalogue(Vault(outage, Keyring(KEY))), SOURCE, "000000010000000000000003", target)
 
 
+@pytest.mark.slow
 def test_damaged_pages_of_the_server_are_named_and_no_backup_is_kept(history: History) -> None:
     world = history.world
     world.execute("CREATE TABLE damaged AS SELECT * FROM generate_series(1, 9000) i")
@@ -328,6 +337,7 @@ def test_a_server_that_falls_silent_keeps_nobody_waiting(history: History) -> No
             os.kill(int(str(pid)), signal.SIGCONT)
 
 
+@pytest.mark.slow
 def test_a_lost_machine_comes_back_from_the_bucket_and_its_log_goes_on() -> None:
     directory = Path(tempfile.mkdtemp(prefix="tiering-pgl-"))
     directory.chmod(0o711)

@@ -101,6 +101,7 @@ def test_a_cluster_comes_back_on_other_nodes_and_is_proven(cluster: Stack, catal
         assert ids.isdisjoint(master.node_id for master in redis_wire.read_topology(copy.urls[0]).masters)
 
 
+@pytest.mark.slow
 def test_a_cluster_is_restored_into_a_running_one_of_another_shape(cluster: Stack, catalogue: Catalogue) -> None:
     backup = backup_of(catalogue, cluster)
     expected = contents(RedisCluster.from_url(cluster.redis.url))
@@ -113,6 +114,7 @@ def test_a_cluster_is_restored_into_a_running_one_of_another_shape(cluster: Stac
         assert restore_redis.restore(catalogue, backup, into, scratch_redis, is_approved=True) == KEYS
 
 
+@pytest.mark.slow
 def test_one_server_without_slots(catalogue: Catalogue, tmp_path: Path) -> None:
     empty = tmp_path / "empty.rdb"
     empty.write_bytes(b"REDIS0009\xff" + bytes(8))  # a checksum of zero is none
@@ -182,6 +184,7 @@ def never(*_: object) -> Any:
     raise AssertionError("a server was to be started")
 
 
+@pytest.mark.slow
 def test_a_server_that_dies_while_it_sends_leaves_no_backup(catalogue: Catalogue) -> None:
     with tempfile.TemporaryDirectory() as directory, Stack(Path(directory), services={"redis"}) as stack:
         client = RedisCluster.from_url(stack.redis.url)

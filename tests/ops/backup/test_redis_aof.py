@@ -50,6 +50,7 @@ def quiet(client: Redis) -> bool:
     return not told["aof_rewrite_in_progress"] and told["aof_last_bgrewrite_status"] == "ok"
 
 
+@pytest.mark.slow
 def test_a_cluster_comes_back_from_its_append_only_files(cluster, catalogue: Catalogue) -> None:  # type: ignore[no-untyped-def]  # noqa: F811
     backup = backup_redis.backup_aof(catalogue, SecretStr(cluster.redis.url), "main", datetime.now(UTC))
     assert backup.kind is BackupKind.AOF
@@ -61,6 +62,7 @@ def test_a_cluster_comes_back_from_its_append_only_files(cluster, catalogue: Cat
         assert contents(RedisCluster.from_url(copy.urls[0].get_secret_value())) == expected
 
 
+@pytest.mark.slow
 def test_rewrites_and_writes_meanwhile_cut_it_between_two_commands(single: SecretStr, catalogue: Catalogue) -> None:  # noqa: F811
     client = Redis.from_url(single.get_secret_value())
     client.config_set("auto-aof-rewrite-percentage", 10)

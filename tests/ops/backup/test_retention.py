@@ -109,6 +109,7 @@ def test_a_dry_run_says_why_and_changes_nothing_and_applied_it_is_so(objects: Ob
     check_moments(history, entries, catalogue.logs(PG, "main"))
 
 
+@pytest.mark.slow
 def test_expectations_evidence_and_history_of_drills_stay(objects: ObjectStore) -> None:
     """However old: recoveries read the first, auditors the others."""
     catalogue = opened(objects)
@@ -124,6 +125,7 @@ def test_expectations_evidence_and_history_of_drills_stay(objects: ObjectStore) 
         assert catalogue.vault.read(name) == b"{}"
 
 
+@pytest.mark.slow
 def test_a_source_that_is_being_backed_up_is_left_alone(objects: ObjectStore) -> None:
     catalogue = opened(objects)
     history = fill(catalogue, short_history())
@@ -153,6 +155,7 @@ def _retain_and_die(root: Path, history: History, at: int, after: bool) -> None:
     sweep_backups.retain(opened(wired, patient=True), strategy_of(history), history.now, "who dies", apply=True)
 
 
+@pytest.mark.slow
 def test_killed_at_every_call_and_run_again_it_ends_the_same(tmp_path: Path) -> None:
     print(f"seed {SEED}")
     choice = random.Random(SEED)

@@ -36,6 +36,7 @@ def run(
     return run_it
 
 
+@pytest.mark.slow
 def test_look_refuse_erase_and_prove(fresh_settings: Settings, run: Run) -> None:
     with open_people(fresh_settings) as people:
         for days in (0, 40, 800):

@@ -5,6 +5,7 @@ from __future__ import annotations
 from datetime import timedelta
 from typing import Any
 
+import pytest
 from pydantic import SecretStr
 from redis import RedisCluster
 
@@ -55,10 +56,12 @@ def test_documents_of_every_tier(fresh_settings: Settings) -> None:
     check(fresh_settings)
 
 
+@pytest.mark.slow
 def test_documents_on_two_servers(fresh_two_database_settings: Settings) -> None:
     check(fresh_two_database_settings)
 
 
+@pytest.mark.slow
 def test_keys_on_every_node_of_a_cluster(fresh_settings: Settings, redis_url: SecretStr) -> None:
     with open_people(fresh_settings.model_copy(update={"redis_url": redis_url})) as people:
         client = RedisCluster.from_url(redis_url.get_secret_value())

@@ -5,6 +5,8 @@ from __future__ import annotations
 import random
 from multiprocessing.connection import Connection
 
+import pytest
+
 from tests.children import DONE, GO, kill_after
 from tests.ops.erase.erase_world import PERSON, fill, open_people
 from tests.ops.world import NOW
@@ -14,6 +16,8 @@ from tiering.ops.erase.person import erase, plan_erasure
 from tiering.ops.fsck import fsck
 from tiering.plan.erase import Person
 from tiering.settings import Settings
+
+pytestmark = pytest.mark.slow
 
 KILLS = 6
 

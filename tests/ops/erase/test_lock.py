@@ -39,6 +39,7 @@ def cold(people: People) -> UnitRecord:
     return next(r for r in people.stores.ledger.units("audit_log") if r.tier is Tier.COLD)
 
 
+@pytest.mark.slow
 def test_a_locked_object_can_be_neither_deleted_nor_overwritten(people: People) -> None:
     record, objects = cold(people), people.stores.objects
     key, client = people.stores.key(record.location), objects._client
@@ -62,6 +63,7 @@ def test_a_locked_object_can_be_neither_deleted_nor_overwritten(people: People) 
     assert fsck(people.stores, NOW, deep=True).is_clean
 
 
+@pytest.mark.slow
 def test_a_superseded_locked_file_stays_until_its_date(people: People) -> None:
     old = cold(people)
     people.insert(days_ago(500), 9, dataset="audit_log")
@@ -74,6 +76,7 @@ def test_a_superseded_locked_file_stays_until_its_date(people: People) -> None:
     assert {f.code for f in fsck(people.stores, later).findings if not f.is_note} == set()
 
 
+@pytest.mark.slow
 def test_a_bucket_without_locks_is_refused_for_locked_datasets(fresh_settings: Settings) -> None:
     plain = fresh_settings.model_copy(update={"lake_bucket": fresh_settings.backup_bucket})
     with open_people(plain, lock=True) as people:

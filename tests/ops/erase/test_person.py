@@ -54,6 +54,7 @@ def test_one_of_many_is_erased_from_every_tier(people: People) -> None:
     assert people.others() == before
 
 
+@pytest.mark.slow
 def test_in_two_databases_too(fresh_two_database_settings: Settings) -> None:
     with open_people(fresh_two_database_settings) as people:
         fill(people)
@@ -64,6 +65,7 @@ def test_in_two_databases_too(fresh_two_database_settings: Settings) -> None:
         assert [f for f in fsck(people.stores, NOW, deep=True).findings if not f.is_note] == []
 
 
+@pytest.mark.slow
 def test_a_person_that_nobody_knows_leaves_nothing_but_a_certificate(people: People) -> None:
     people.insert(days_ago(40))
     people.run()
@@ -72,6 +74,7 @@ def test_a_person_that_nobody_knows_leaves_nothing_but_a_certificate(people: Peo
     assert check_chain(people.stores) == []
 
 
+@pytest.mark.slow
 def test_the_only_person_of_a_unit(people: People) -> None:
     """A unit without rows is no unit any more; rows that come later are hot, and move again."""
     for days in (0, 40, 800):
@@ -89,6 +92,7 @@ def test_the_only_person_of_a_unit(people: People) -> None:
     assert fsck(people.stores, NOW, deep=True).is_clean
 
 
+@pytest.mark.slow
 def test_a_hold_refuses_before_anything_is_touched(people: People) -> None:
     fill(people)
     people.stores.ledger.place_hold("user_activity", days_ago(40), "case 9", "lawyer")
@@ -109,6 +113,7 @@ def test_a_hold_refuses_before_anything_is_touched(people: People) -> None:
     assert (people.persons_rows(), people.others()) == (0, before)
 
 
+@pytest.mark.slow
 def test_moves_that_stand_half_way_are_made_again_without_the_person(people: People) -> None:
     fill(people)
     people.insert(days_ago(50))
@@ -130,6 +135,7 @@ def test_moves_that_stand_half_way_are_made_again_without_the_person(people: Peo
     assert fsck(people.stores, NOW, deep=True).is_clean
 
 
+@pytest.mark.slow
 def test_a_unit_that_another_run_moves_is_waited_for(people: People) -> None:
     people.insert(days_ago(0))
     people.insert(days_ago(40))
@@ -140,6 +146,7 @@ def test_a_unit_that_another_run_moves_is_waited_for(people: People) -> None:
     assert erase(people.stores, WHO, "request 22", "test", NOW)["complete"]
 
 
+@pytest.mark.slow
 def test_the_ledger_does_not_say_who(people: People) -> None:
     people.insert(days_ago(40))
     people.run()
@@ -151,6 +158,7 @@ def test_the_ledger_does_not_say_who(people: People) -> None:
     assert check_chain(people.stores) == []
 
 
+@pytest.mark.slow
 def test_a_short_name_is_no_part_of_another(people: People) -> None:
     people.insert(days_ago(0))
     people.insert(days_ago(40))
@@ -177,6 +185,7 @@ def test_only_one_erasure_at_a_time(people: People) -> None:
         erase(people.stores, WHO, "request 25", "test", NOW)
 
 
+@pytest.mark.slow
 def test_rows_that_come_during_an_erasure_are_left_to_the_next(people: People) -> None:
     for days in (0, 40, 800):
         people.insert(days_ago(days), users=20)

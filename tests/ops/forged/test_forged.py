@@ -14,6 +14,8 @@ import pytest
 from tests.ops.forged import __main__ as forged
 from tests.ops.forged import forgery
 
+pytestmark = pytest.mark.slow
+
 ROOT = Path(__file__).parents[3]
 
 

@@ -122,6 +122,7 @@ def test_a_cold_object_goes_down_the_ladder(world: World) -> None:
     assert world.rows() == rows
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("done", ["copy", "verify"])
 def test_a_run_that_died_is_carried_on(world: World, done: str) -> None:
     """The class has changed, and whoever changed it is gone before it was recorded."""
@@ -138,6 +139,7 @@ def test_a_run_that_died_is_carried_on(world: World, done: str) -> None:
     assert len(list(world.stores.objects.versions(key))) == 1
 
 
+@pytest.mark.slow
 def test_an_object_that_is_not_what_was_recorded_is_quarantined(world: World) -> None:
     (move_id,) = world.begin(Transition.ARCHIVE)
     lifecycle.seal(world.stores, move_id, world.now, "test")
@@ -149,6 +151,7 @@ def test_an_object_that_is_not_what_was_recorded_is_quarantined(world: World) ->
     assert world.stores.ledger.move(move_id).state is State.QUARANTINED
 
 
+@pytest.mark.slow
 def test_reading_deep_archive_answers_at_once_and_asks_once(glacier: World) -> None:
     stores, now = glacier.stores, glacier.now
     with pytest.raises(errors.InDeepArchive, match="deep archive"):
@@ -174,6 +177,7 @@ def test_reading_deep_archive_answers_at_once_and_asks_once(glacier: World) -> N
     assert len(glacier.cold_rows()) == 60
 
 
+@pytest.mark.slow
 def test_a_range_or_a_prefix_is_asked_for(glacier: World) -> None:
     stores, now = glacier.stores, glacier.now
     look(glacier, LOOKS)
@@ -190,6 +194,7 @@ def test_a_range_or_a_prefix_is_asked_for(glacier: World) -> None:
         restores.request(stores, found, now, "test", days=2, speed="Warp")
 
 
+@pytest.mark.slow
 def test_an_archived_unit_expires_without_being_read(glacier: World) -> None:
     at: datetime = OLD + timedelta(days=11 * 366)
     location = unit(glacier).location

@@ -163,6 +163,7 @@ def test_an_empty_unit_fails(connection: Connection) -> None:
     assert [failure.expectation for failure in judge(connection).failures] == ["row_count"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("day", "before", "failures", "warnings"),
     [
@@ -208,6 +209,7 @@ def test_names_that_need_quotes_are_quoted(connection: Connection) -> None:
     assert failure.samples == ("When=2024-01-06 00:00:00, select=1",)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("suite", "declared", "row", "expectation"),
     [
@@ -298,6 +300,7 @@ def test_an_expectation_that_breaks_is_a_failure_and_not_a_pass() -> None:
     assert "itself failed" in failure.observed
 
 
+@pytest.mark.slow
 def test_threads_get_their_own_verdicts() -> None:
     def verdict(number: int) -> bool:
         return check_metrics("unit", "COPIED", [Metric(f"m{number % 3}", number % 2, 0, 0, "even")]).passed

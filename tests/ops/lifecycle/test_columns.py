@@ -96,6 +96,7 @@ def field_ids(world: World) -> dict[str, int]:
     return {c.name: c.field_id for c in columns.read_layout(world.stores, "market_bars").stored}
 
 
+@pytest.mark.slow
 def test_columns_change_and_old_files_are_read_by_field_id(world: World, settings: Settings) -> None:
     insert(world, days_ago(OLD), NAMES, "1, 9, 0.5, s, s, s, 'old', s + 0.25, 5")
     with world.stores.hot.transaction("special", "values") as connection:
@@ -129,6 +130,7 @@ def test_columns_change_and_old_files_are_read_by_field_id(world: World, setting
     assert fsck(world.stores, NOW, deep=True).findings == ()
 
 
+@pytest.mark.slow
 def test_late_rows_merge_into_a_file_with_other_names(world: World) -> None:
     insert(world, days_ago(OLD), NAMES, "1, 9, 0.5, s, s, s, 'old', 'NaN', 5")
     settle_all(world)
@@ -157,6 +159,7 @@ def test_late_rows_merge_into_a_file_with_other_names(world: World) -> None:
     assert fsck(world.stores, NOW, deep=True).findings == ()
 
 
+@pytest.mark.slow
 def test_warm_units_follow_and_lose_nothing(world: World) -> None:
     """Two columns that took each other's name, and an added one, while units are warm, packed and half way."""
     for age in (30, 40, 50):
@@ -196,6 +199,7 @@ def test_warm_units_follow_and_lose_nothing(world: World) -> None:
     assert "=r/" in row[0], "the view's grants are kept"
 
 
+@pytest.mark.slow
 def test_wider_types_are_followed(world: World, settings: Settings) -> None:
     insert(world, days_ago(OLD), NAMES, "1, 9, 0.5, s, s, s, 'a', s, 2147483647")
     install.install_dataset(world.stores, world.dataset)
@@ -242,6 +246,7 @@ def test_a_change_that_stored_data_cannot_follow_quarantines_what_it_touches(wor
     assert query(world.stores, f"SELECT count(*) AS n FROM market_bars {OLDER}").column("n").to_pylist() == [6]
 
 
+@pytest.mark.slow
 def test_a_restored_table_with_other_numbers_keeps_its_field_ids(world: World) -> None:
     settle_all(world)
     before = field_ids(world)
@@ -250,6 +255,7 @@ def test_a_restored_table_with_other_numbers_keeps_its_field_ids(world: World) -
     assert field_ids(world) == before
 
 
+@pytest.mark.slow
 def test_a_restored_table_that_lacks_a_column_is_refused(world: World) -> None:
     settle_all(world)
     before = field_ids(world)

@@ -24,6 +24,8 @@ from tiering.plan.policies import parse_span
 from tiering.settings import Settings
 from tiering.stores.ledger.records import UnitRecord
 
+pytestmark = pytest.mark.slow
+
 __all__ = ["glacier", "moto"]  # fixtures
 
 READY = NOW + timedelta(hours=12)

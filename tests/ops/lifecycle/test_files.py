@@ -36,6 +36,7 @@ def files(fresh_settings: Settings) -> Iterator[Files]:
         yield Files(stores, dataset, unit_of(datetime.now(UTC), dataset.unit)[0])
 
 
+@pytest.mark.slow
 def test_objects_go_down_the_ladder_and_keep_their_age(files: Files, caplog) -> None:
     for number in range(30):
         files.write(f"a{number}", b"x" * number, Metadata={"desk": "7"})
@@ -67,6 +68,7 @@ def test_an_old_unit_goes_to_its_class_at_once(files: Files) -> None:
     assert files.classes() == {"a": "DEEP_ARCHIVE"}
 
 
+@pytest.mark.slow
 def test_what_is_written_or_deleted_meanwhile_is_left_alone(files: Files) -> None:
     for name in ("over", "gone", "kept", "early"):
         files.write(name)
@@ -145,6 +147,7 @@ def carry_out(line: Connection, settings: Settings, move_id: int, at: datetime) 
         lifecycle.run_move(stores, move_id, at, "child")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("share", [0.1, 0.5, 0.9])
 def test_killed_in_the_middle_the_next_run_finishes(files: Files, fresh_settings: Settings, share: float) -> None:
     count = 80

@@ -108,6 +108,7 @@ def test_a_list_of_partitions_has_sizes_only_where_they_are_asked_for(world: Wor
     assert sizes[tables.hot_partition(Unit(unit.dataset, days_ago(-1), days_ago(-2)))] == 0, "it has no page"
 
 
+@pytest.mark.slow
 def test_a_move_reads_the_bounds_of_as_many_partitions_among_many_as_among_few(world: World) -> None:
     def read(day: int) -> int:
         world.insert_day(days_ago(day))
@@ -153,6 +154,7 @@ def ask(settings: Settings, statement: str) -> list[tuple[object, ...]]:
         return list(cursor.fetchall()) if cursor.description else []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("identity", ["ALWAYS", "BY DEFAULT"])
 def test_columns_and_keys_of_the_owners(fresh_settings: Settings, identity: str) -> None:
     """Identity, computed and collated columns and a foreign key live through every tier, and hold nobody up."""
@@ -176,6 +178,7 @@ def test_columns_and_keys_of_the_owners(fresh_settings: Settings, identity: str)
         assert not [name for (name,) in referring if str(name).startswith(("warm", "tier"))]
 
 
+@pytest.mark.slow
 def test_partitions_of_the_owners(fresh_settings: Settings) -> None:
     """One that states no bounds is read before it leaves, and not while everybody waits; one without an end stays."""
     create(fresh_settings)
@@ -220,6 +223,7 @@ WATCH = """
 """Counts how often an ALTER TABLE reads a table while its session keeps everybody from the bars."""
 
 
+@pytest.mark.slow
 def test_a_partition_of_the_owners_is_not_read_while_everybody_waits(world: World, fresh_settings: Settings) -> None:
     bounds = f"FROM ('{days_ago(30)}') TO ('{days_ago(29)}')"
     ask(fresh_settings, f"CREATE TABLE hot.by_hand PARTITION OF hot.market_bars FOR VALUES {bounds}")
@@ -231,6 +235,7 @@ def test_a_partition_of_the_owners_is_not_read_while_everybody_waits(world: Worl
     assert ask(fresh_settings, "SELECT sum(meanwhile) FROM scans") == [(0,)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("parts", "then", "cause"),
     [
@@ -259,6 +264,7 @@ def test_what_cannot_move_is_refused_by_name(
     assert ask(fresh_settings, "SELECT to_regclass('hot.market_bars_sealed')") == [(None,)], "nothing was made"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("encoding", "name_of_source"), [("LATIN1", "Börse"), ("EUC_CN", "东方财富")])
 def test_a_database_of_another_encoding_moves(stack, fresh_settings, encoding, name_of_source):
     name = f"latin_{secrets.token_hex(3)}"
@@ -326,6 +332,7 @@ def heard(settings: Settings, name: str) -> Counter[str]:
     return kinds
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("published", ["ALL TABLES", "TABLE hot.market_bars", "TABLES IN SCHEMA hot"])
 def test_rows_that_change_their_table_are_news_to_nobody(followed: Stack, published: str) -> None:
     """Followers hear of each row once, and the owner's trigger of no DELETE: not while rows that came early find their
@@ -345,6 +352,7 @@ def test_rows_that_change_their_table_are_news_to_nobody(followed: Stack, publis
         assert ask(settings, "SELECT count(*) FROM deleted") == [(40,)], "the trigger works as before"
 
 
+@pytest.mark.slow
 def test_a_query_finds_rows_that_leave_a_followed_late_partition_after_its_snapshot(followed: Stack) -> None:
     settings = open_followed(followed, "f_asked", "TABLE hot.market_bars")
     with open_world(settings) as world, ThreadPoolExecutor() as pool:
@@ -357,6 +365,7 @@ def test_a_query_finds_rows_that_leave_a_followed_late_partition_after_its_snaps
         assert answer.result().num_rows == rows
 
 
+@pytest.mark.slow
 def test_a_published_late_partition_keeps_its_rows(followed: Stack) -> None:
     settings = open_followed(followed, "f_late", "TABLE hot.market_bars_late")
     with open_world(settings) as world:

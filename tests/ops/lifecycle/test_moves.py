@@ -54,6 +54,7 @@ def test_a_unit_lives_its_whole_life_and_keeps_every_value(world: World) -> None
     assert len(world.cold_rows()) == 60
 
 
+@pytest.mark.slow
 def test_rows_without_a_partition_are_planned_like_any_other(world: World) -> None:
     world.insert_day(days_ago(30))
     world.insert_day(days_ago(0))
@@ -65,6 +66,7 @@ def test_rows_without_a_partition_are_planned_like_any_other(world: World) -> No
     assert world.rows() == rows
 
 
+@pytest.mark.slow
 def test_running_again_changes_nothing(world: World) -> None:
     world.insert_day(days_ago(30))
     world.insert_day(days_ago(0))
@@ -142,6 +144,7 @@ def test_expiry_leaves_an_audit_row_and_the_sweep_removes_the_bytes(world: World
             assert not tables.exists(connection, item.location)
 
 
+@pytest.mark.slow
 def test_rows_that_come_after_their_unit_expired_are_seen_until_they_expire_too(world: World) -> None:
     day = days_ago(3660)
     world.insert_day(day)
@@ -187,6 +190,7 @@ def test_a_bad_unit_is_quarantined_and_the_others_go_on(world: World) -> None:
     assert [r.state for r in receipts] == [State.COMMITTED]
 
 
+@pytest.mark.slow
 def test_writing_to_a_sealed_partition_by_name_is_refused_and_to_the_hot_table_is_kept(world: World) -> None:
     day = days_ago(30)
     world.insert_day(day)
@@ -206,6 +210,7 @@ def test_writing_to_a_sealed_partition_by_name_is_refused_and_to_the_hot_table_i
     assert len(world.rows()) == 121
 
 
+@pytest.mark.slow
 def test_a_second_run_cannot_take_a_leased_move_and_a_fenced_one_cannot_commit(world: World) -> None:
     world.insert_day(days_ago(30))
     world.insert_day(days_ago(0))
@@ -245,6 +250,7 @@ def test_a_copy_that_fails_verification_is_quarantined_and_made_anew_after_relea
     assert world.rows() == rows
 
 
+@pytest.mark.slow
 def test_a_hold_keeps_superseded_copies_from_the_sweep(world: World) -> None:
     world.insert_day(days_ago(30))
     world.insert_day(days_ago(0))

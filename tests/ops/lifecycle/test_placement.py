@@ -103,6 +103,7 @@ def test_a_read_unit_is_pinned_and_not_moved_and_an_unread_one_goes_before_its_d
     assert [unit.unit.begin for unit in world.stores.ledger.units(BARS)] == [UNREAD]
 
 
+@pytest.mark.slow
 def test_a_pin_ends_at_the_latest_date_of_the_policy(world: World) -> None:
     place(world)
     world.insert_day(READ + timedelta(days=10))
@@ -132,6 +133,7 @@ def test_applied_twice_the_second_time_writes_nothing(world: World) -> None:
     )
 
 
+@pytest.mark.slow
 def test_what_is_no_longer_read_is_let_go_after_its_residency(world: World) -> None:
     place(world)
     (pinned, *_) = pins.list_pins(world.stores.warm, BARS)
@@ -148,6 +150,7 @@ def test_what_is_no_longer_read_is_let_go_after_its_residency(world: World) -> N
     assert audit(world)[-1][3]["shift_seconds_before"] == 181_440
 
 
+@pytest.mark.slow
 def test_two_runs_at_once_begin_one_residency(world: World) -> None:
     outcomes = [placement.place(world.stores, patient_of(world), world.dataset, NOW) for _ in range(4)]
     with ThreadPoolExecutor(4) as pool:
@@ -178,6 +181,7 @@ def test_without_redis_nothing_is_changed_and_moves_go_on(fresh_settings: Settin
         assert [receipt.unit.begin for receipt in world.run(Transition.HOT_TO_WARM)] == [READ]
 
 
+@pytest.mark.slow
 def test_a_killed_redis_leaves_pins_standing_until_they_lapse(world: World, stack_directory: Path) -> None:
     place(world)
     with Stack(stack_directory / "redis-lost", services={"redis"}) as own:
@@ -196,6 +200,7 @@ def test_a_killed_redis_leaves_pins_standing_until_they_lapse(world: World, stac
     assert READ in days(planned(world, NOW + timedelta(hours=48)))
 
 
+@pytest.mark.slow
 def test_explanations_name_every_term(world: World) -> None:
     place(world)
     told = placement.lines_of(placement.place(world.stores, patient_of(world), world.dataset, NOW + timedelta(hours=2)))
@@ -212,6 +217,7 @@ def test_explanations_name_every_term(world: World) -> None:
     assert told[UNREAD][0] == "heat 0.0/day (< 20/day): -60"
 
 
+@pytest.mark.slow
 def test_the_command_shows_every_term_and_applies_only_when_told(
     world: World, cluster_settings: Settings, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -241,6 +247,7 @@ def test_the_command_shows_every_term_and_applies_only_when_told(
     assert len(pins.list_pins(world.stores.warm, BARS)) == 2
 
 
+@pytest.mark.slow
 def test_explain_prints_every_term_of_a_unit_pinned_or_not(
     world: World, cluster_settings: Settings, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -108,6 +108,7 @@ def onlooker(stack: Stack, settings: Settings) -> Iterator[Settings]:
     connection.close()
 
 
+@pytest.mark.slow
 def test_planning_works_in_a_session_that_cannot_write_and_writes_nothing(
     world: World, stack: Stack, fresh_settings: Settings, tmp_path: Path
 ) -> None:
@@ -128,6 +129,7 @@ def test_planning_works_in_a_session_that_cannot_write_and_writes_nothing(
     assert (moved(world), objects(world)) == (before, things)
 
 
+@pytest.mark.slow
 def test_a_sealed_plan_is_private_complete_and_read_back(world: World, tmp_path: Path) -> None:
     path = tmp_path / "plan.json"
     document = sealed(world)
@@ -163,6 +165,7 @@ def test_an_applied_plan_moves_exactly_its_units_and_again_nothing(world: World)
     demand_no_log(world, lambda: plans.apply(world.stores, document, NOW, OWNER))
 
 
+@pytest.mark.slow
 def test_what_was_done_meanwhile_is_left_alone_and_the_rest_goes_on(world: World) -> None:
     document = sealed(world)
     world.run(Transition.HOT_TO_WARM)  # another scheduler was quicker with some
@@ -174,6 +177,7 @@ def test_what_was_done_meanwhile_is_left_alone_and_the_rest_goes_on(world: World
     assert len(applied.receipts) == len(document["moves"]) - 2
 
 
+@pytest.mark.slow
 def test_a_move_that_was_open_when_the_plan_was_made_is_finished_once(world: World) -> None:
     (first, *_) = world.begin(Transition.HOT_TO_WARM)
     lifecycle.seal(world.stores, first, NOW, "a run that died")
@@ -184,6 +188,7 @@ def test_a_move_that_was_open_when_the_plan_was_made_is_finished_once(world: Wor
     assert plans.apply(world.stores, document, NOW, OWNER).receipts == ()
 
 
+@pytest.mark.slow
 def test_two_people_applying_one_plan_do_each_move_once(world: World) -> None:
     document, rows = sealed(world), world.rows()
     ended: list[object] = []
@@ -208,6 +213,7 @@ def test_two_people_applying_one_plan_do_each_move_once(world: World) -> None:
     assert {count for *_, count in counted} == {1}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("spoil", "told"),
     [
@@ -259,6 +265,7 @@ def test_a_plan_whose_units_are_elsewhere_is_refused_and_changes_nothing(
     assert moved(world) == before
 
 
+@pytest.mark.slow
 def test_a_held_unit_a_leased_one_and_another_generation_refuse_the_plan(world: World) -> None:
     world.insert_day(days_ago(4000))
     world.run(Transition.HOT_TO_WARM)
@@ -284,6 +291,7 @@ def test_a_held_unit_a_leased_one_and_another_generation_refuse_the_plan(world: 
         plans.apply(world.stores, stale, NOW, OWNER)
 
 
+@pytest.mark.slow
 def test_an_old_plan_one_of_the_future_and_one_of_another_policy_are_refused(world: World) -> None:
     document, before = sealed(world), moved(world)
     with pytest.raises(errors.PermanentError, match="more than 24 h old"):
@@ -296,6 +304,7 @@ def test_an_old_plan_one_of_the_future_and_one_of_another_policy_are_refused(wor
     assert moved(world) == before
 
 
+@pytest.mark.slow
 def test_a_lease_is_seen_while_it_is_held_and_not_longer(world: World) -> None:
     (merge,) = world.begin(Transition.MERGE)
 
@@ -315,6 +324,7 @@ def test_a_lease_is_seen_while_it_is_held_and_not_longer(world: World) -> None:
     assert owner() == "", "the ledger remembers the owner, but nobody holds the lock"
 
 
+@pytest.mark.slow
 def test_rows_that_cut_into_a_partition_of_another_length_say_so_and_are_not_planned(world: World) -> None:
     begin = days_ago(100)
     with world.stores.hot.transaction("create", "a partition") as connection:
@@ -348,6 +358,7 @@ def test_rows_that_cut_into_a_partition_of_another_length_say_so_and_are_not_pla
     assert world.rows() == rows
 
 
+@pytest.mark.slow
 def test_rows_outside_the_calendar_are_counted(world: World) -> None:
     with world.stores.hot.transaction("insert", "undated") as connection:
         execute(

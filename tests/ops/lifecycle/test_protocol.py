@@ -42,6 +42,7 @@ def planned(world: World, transition: Transition) -> Plan:
     return plan
 
 
+@pytest.mark.slow
 def test_plans_that_somebody_else_carried_out_meanwhile_are_not_begun_again(world: World) -> None:
     for days in (30, 800, 3700, 0):
         world.insert_day(days_ago(days))
@@ -69,6 +70,7 @@ def test_plans_that_somebody_else_carried_out_meanwhile_are_not_begun_again(worl
         assert fetch(connection, "SELECT count(*) FROM tiering.move WHERE state <> 'COMMITTED'") == [(0,)]
 
 
+@pytest.mark.slow
 def test_a_unit_that_leaves_while_another_scheduler_prepares_is_not_made_again(world: World) -> None:
     """The other scheduler has looked, is slow, and acts when the unit is gone and a correction of it waits."""
     day = days_ago(30)
@@ -98,6 +100,7 @@ def test_a_unit_that_leaves_while_another_scheduler_prepares_is_not_made_again(w
     assert [row[8] for row in world.rows() if row[0] == "S1" and row[3] == day] == [7]
 
 
+@pytest.mark.slow
 def test_a_unit_that_leaves_while_another_scheduler_surveys_is_looked_for_again(world: World) -> None:
     """Its table is in the catalog's list and, a moment later, has another name: at every statement of the survey."""
     world.insert_day(days_ago(0))
@@ -113,6 +116,7 @@ def test_a_unit_that_leaves_while_another_scheduler_surveys_is_looked_for_again(
     assert len(world.rows()) == 60 + 8 * 3
 
 
+@pytest.mark.slow
 def test_a_survey_ends_though_a_unit_leaves_at_each_of_its_looks(world: World) -> None:
     world.insert_day(days_ago(0))
     for days in range(30, 50):
@@ -177,6 +181,7 @@ def test_a_sweep_takes_the_hot_copy_that_a_crash_left_attached(fresh_two_databas
             assert fetch(connection, "SELECT count(*) FROM warm.market_bars") == [(120,)]
 
 
+@pytest.mark.slow
 def test_a_run_that_lost_its_lease_does_not_make_the_copy_again(fresh_two_database_settings: Settings) -> None:
     """It only seemed dead; the run that took over has verified the stage table of the same name."""
     with open_world(fresh_two_database_settings) as world:

@@ -91,6 +91,7 @@ def sweep_struck(world: World, call: str, strike: Callable[[], None], *, at: int
     return swept
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("mode", "store"),
     [("fresh_settings", "warm"), ("fresh_settings", "lake"), ("fresh_two_database_settings", "hot")],
@@ -117,6 +118,7 @@ def test_a_hold_placed_between_a_sweep_s_look_and_its_destruction_is_seen(
         assert waiting(world) == []
 
 
+@pytest.mark.slow
 def test_a_hold_placed_while_a_copy_is_being_destroyed_waits_until_it_is_gone(world: World) -> None:
     superseded(world, "lake")
     (item,) = waiting(world)
@@ -159,6 +161,7 @@ def verified(world: World, days: int) -> int:
     return move_id
 
 
+@pytest.mark.slow
 def test_a_conflict_while_settling_does_not_repeat_the_commit(two: World) -> None:
     two.insert_day(days_ago(0))
     move_id = verified(two, 30)
@@ -177,6 +180,7 @@ def test_a_conflict_while_settling_does_not_repeat_the_commit(two: World) -> Non
     assert two.rows() == rows
 
 
+@pytest.mark.slow
 def test_a_run_looks_once_for_what_a_crash_left_however_many_moves_were_committed(two: World) -> None:
     two.insert_day(days_ago(0))
     statements = []
@@ -191,6 +195,7 @@ def test_a_run_looks_once_for_what_a_crash_left_however_many_moves_were_committe
     assert statements[0] == statements[1]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("at", [1, 2, 3])
 def test_two_movers_settle_the_same_move_at_once(two: World, at: int) -> None:
     """The second comes after each statement of the first, and either waits in vain or finds it done."""
@@ -221,6 +226,7 @@ def test_two_movers_settle_the_same_move_at_once(two: World, at: int) -> None:
 # --- sweeping ---------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_the_undo_window_of_a_late_run_counts_from_its_own_now(world: World) -> None:
     """The move was planned long ago, by a run that died; what it supersedes is superseded only when it commits."""
     world.insert_day(days_ago(30))
@@ -235,6 +241,7 @@ def test_the_undo_window_of_a_late_run_counts_from_its_own_now(world: World) -> 
     assert sweep(world.stores, after_window(world, late), "test")
 
 
+@pytest.mark.slow
 def test_a_table_that_a_reader_holds_does_not_keep_the_rest_from_being_swept(world: World) -> None:
     for days in (30, 31, 32, 0):
         world.insert_day(days_ago(days))
@@ -252,6 +259,7 @@ def test_a_table_that_a_reader_holds_does_not_keep_the_rest_from_being_swept(wor
 # --- leases -----------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_a_run_that_lost_its_lease_does_not_pack_again(world: World) -> None:
     world.insert_day(days_ago(30))
     world.insert_day(days_ago(0))
@@ -296,6 +304,7 @@ def test_a_lease_s_connection_is_watched_from_both_ends(world: World) -> None:
 # --- a wrong bucket ---------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_a_bucket_that_does_not_exist(world: World, fresh_settings: Settings) -> None:
     """SeaweedFS makes a bucket that is written to; S3 itself answers so."""
     move_id, rows = begin_cold(world)
@@ -316,6 +325,7 @@ def test_a_bucket_that_does_not_exist(world: World, fresh_settings: Settings) ->
     assert world.rows() == rows
 
 
+@pytest.mark.slow
 def test_another_bucket_than_the_one_the_units_are_in(world: World, fresh_settings: Settings) -> None:
     """Nothing is looked for under a name that only seems to be a key, and nothing counts as destroyed."""
     superseded(world, "lake")

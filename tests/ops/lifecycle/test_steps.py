@@ -16,6 +16,8 @@ from tiering.plan.lifecycle.steps import Step
 from tiering.settings import Settings
 from tiering.stores.postgres.connection import execute, fetch, identifier
 
+pytestmark = pytest.mark.slow
+
 REFUSE_ONCE = """
 CREATE SEQUENCE tiering.refusals;
 CREATE FUNCTION tiering.refuse() RETURNS trigger LANGUAGE plpgsql AS $$BEGIN

@@ -21,6 +21,8 @@ from tiering.plan.spans import add
 from tiering.stores.postgres import partitions as tables
 from tiering.stores.postgres.connection import Postgres, execute, fetch
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(params=["one database", "two databases"])
 def world(request: pytest.FixtureRequest, stack: Stack) -> Iterator[World]:

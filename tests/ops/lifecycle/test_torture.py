@@ -154,6 +154,7 @@ def test_torture_values_come_back_from_every_tier_unchanged(mode: str, request: 
             assert differences(connection, "public.back") == []
 
 
+@pytest.mark.slow
 def test_a_late_correction_of_torture_values_merges_in_the_cold_tier(fresh_two_database_settings: Settings) -> None:
     with tortured(fresh_two_database_settings) as world:
         add_young_row(world, NOW + timedelta(days=3 * 365))

@@ -140,6 +140,7 @@ def test_a_workbook_without_rows_is_empty(tmp_path: Path) -> None:
         read(tmp_path / "none.xlsx")
 
 
+@pytest.mark.slow
 def test_next_to_nothing_repeated_is_refused(tmp_path: Path) -> None:
     rows = ROW.encode() * 40_000
     with zipfile.ZipFile(tmp_path / "a.zip", "w", zipfile.ZIP_DEFLATED) as archive, archive.open("a.csv", "w") as part:

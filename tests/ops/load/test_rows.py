@@ -36,6 +36,7 @@ def write(directory: Path, text: str, name: str = "bars.csv") -> Path:
     return path
 
 
+@pytest.mark.slow
 def test_csv_digits_arrive_as_written(world: World, tmp_path: Path) -> None:
     path = write(tmp_path, HEADER.upper() + GOOD + 'B,US,1d,2024-06-19,1,2,1,1.50000000,,,"fi""le"\n')
     loaded = load_file(world.stores, path, "market_bars")
@@ -47,6 +48,7 @@ def test_csv_digits_arrive_as_written(world: World, tmp_path: Path) -> None:
     assert other[3] == datetime(2024, 6, 19, tzinfo=UTC)
 
 
+@pytest.mark.slow
 def test_no_digit_is_rounded_away_on_postgresql_15(fresh_settings: Settings, tmp_path: Path) -> None:
     path = write(tmp_path, HEADER + GOOD.replace("0.12345678", "0.123456789"))
     with older_postgres(15) as url:
@@ -63,6 +65,7 @@ def test_partitions_are_told_of_while_they_are_made(world: World, tmp_path: Path
     assert told == ["partition 1 of 2", "partition 2 of 2"]
 
 
+@pytest.mark.slow
 def test_loading_again_changes_nothing(world: World, tmp_path: Path) -> None:
     path = write(tmp_path, HEADER + GOOD)
     load_file(world.stores, path, "market_bars")
@@ -71,6 +74,7 @@ def test_loading_again_changes_nothing(world: World, tmp_path: Path) -> None:
     assert len(world.rows()) == 1
 
 
+@pytest.mark.slow
 def test_parquet_decimals_floats_and_times_keep_their_values(world: World, tmp_path: Path) -> None:
     count = 3
     table = pa.table(
@@ -94,6 +98,7 @@ def test_parquet_decimals_floats_and_times_keep_their_values(world: World, tmp_p
     assert [row[8] for row in rows] == [1, None, 3]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("body", "cause"),
     [
@@ -113,6 +118,7 @@ def test_bad_rows_are_named_and_nothing_is_loaded(world: World, tmp_path: Path, 
     assert world.rows() == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("text", "cause"),
     [
@@ -139,6 +145,7 @@ def test_files_that_are_not_what_they_say_are_refused(world: World, tmp_path: Pa
     assert world.rows() == []
 
 
+@pytest.mark.slow
 def test_a_row_of_another_value_is_refused_skipped_or_replaced(world: World, tmp_path: Path) -> None:
     load_file(world.stores, write(tmp_path, HEADER + GOOD), "market_bars")
     other = write(tmp_path, HEADER + GOOD.replace(",5,", ",6,"))

@@ -112,6 +112,7 @@ def test_the_numbers_are_what_the_clients_and_the_server_counted(settings: Setti
         assert value(rounds, "cache_memory_utilization") > 0.85
 
 
+@pytest.mark.slow
 def test_slow_queries_and_the_p95_are_what_a_client_measured(settings: Settings) -> None:
     asked = [0.02] * 15 + [0.3] * 2 + [1.001, 2.0, 2.0]
 
@@ -136,6 +137,7 @@ def test_slow_queries_and_the_p95_are_what_a_client_measured(settings: Settings)
         assert 0.9 * asked[18] <= p95 <= 1.1 * took[18]
 
 
+@pytest.mark.slow
 def test_each_alert_is_rung_by_its_cause_and_is_over_after_it(settings: Settings, redis: OneRedis) -> None:
     async def use() -> None:
         async with client(settings) as access:
@@ -184,6 +186,7 @@ def test_each_alert_is_rung_by_its_cause_and_is_over_after_it(settings: Settings
         assert len(rounds.state.values) < 100
 
 
+@pytest.mark.slow
 def test_a_store_that_hangs_is_no_data_and_keeps_nobody_waiting(settings: Settings, redis: OneRedis) -> None:
     with watch(settings, 0.0) as watched:
         rounds = Rounds(watched, lambda news, standings: None, dict, tells=True, answer_seconds=1.0)
@@ -237,6 +240,7 @@ def test_the_page_is_for_who_knows_the_login_and_asks_by_this_name(settings: Set
         Server("here", rounds, None)
 
 
+@pytest.mark.slow
 def test_a_silence_is_kept_where_all_find_it(settings: Settings) -> None:
     now = datetime.now(UTC)
     with closing(Postgres(settings.warm_pg_url, "warm")) as database:
@@ -248,6 +252,7 @@ def test_a_silence_is_kept_where_all_find_it(settings: Settings) -> None:
         }
 
 
+@pytest.mark.slow
 def test_how_far_recovery_is_proven_is_shown(settings: Settings) -> None:
     now = datetime.now(UTC)
     columns = (
@@ -269,6 +274,7 @@ def test_how_far_recovery_is_proven_is_shown(settings: Settings) -> None:
         assert value(rounds, "drill_age") == pytest.approx(3 * 86_400, abs=600)
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can have a small disk of his own")
 def test_a_full_disk_rings_until_there_is_room(settings: Settings, tmp_path: Path) -> None:
     subprocess.run(["mount", "-t", "tmpfs", "-o", "size=8m", "tmpfs", tmp_path], check=True)

@@ -189,6 +189,7 @@ def compare_names(who: str, predicate: Predicate, names: Sequence[str], expected
     assert sorted(names) == wanted, f"{who}: {lake_sql(predicate)}"
 
 
+@pytest.mark.slow
 def test_a_late_row_wins_where_only_exact_holds_its_key(fresh_settings: Settings) -> None:
     """Of keys that are NULL in their typed column, infinity and -infinity, each keeps its own newest row."""
     periods = ("infinity", "-infinity", "2014-12-31")

@@ -61,6 +61,7 @@ def test_the_answer_is_the_same_in_every_tier_and_state(world: World) -> None:
     assert ask(world, COUNTS)[0]["n"] == 180
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("days", [30, 900])
 def test_a_late_row_wins_over_the_older_row_of_its_key_before_and_after_its_merge(world: World, days: int) -> None:
     fill(world)
@@ -83,6 +84,7 @@ def test_a_late_row_wins_over_the_older_row_of_its_key_before_and_after_its_merg
         assert found["n"] == found["keys"], step.__name__
 
 
+@pytest.mark.slow
 def test_many_units_are_read_by_as_many_statements_as_one(world: World) -> None:
     for days in (0, *range(20, 28)):
         world.insert_day(days_ago(days), symbols=1, minutes=1)
@@ -114,6 +116,7 @@ CONDITIONS = {
 }
 
 
+@pytest.mark.slow
 def test_conditions_narrow_what_is_fetched_and_not_what_is_found(world: World) -> None:
     fill(world)
     world.run()
@@ -126,6 +129,7 @@ def test_conditions_narrow_what_is_fetched_and_not_what_is_found(world: World) -
         assert ask(world, everything) == [{"n": rows}], condition
 
 
+@pytest.mark.slow
 def test_joins_subqueries_and_windows_see_the_same_rows(world: World) -> None:
     fill(world)
     world.run()
@@ -141,6 +145,7 @@ def test_joins_subqueries_and_windows_see_the_same_rows(world: World) -> None:
     assert [row["symbol"] for row in ask(world, first)] == ["S1", "S2", "S3"]
 
 
+@pytest.mark.slow
 def test_values_that_no_decimal_holds_are_null_and_named_in_exact(world: World) -> None:
     fill(world)
     with world.stores.hot.transaction("spoil", "a bar") as connection:
@@ -160,6 +165,7 @@ WRONG = {
 }
 
 
+@pytest.mark.slow
 def test_wrong_sql_is_refused_with_its_cause(world: World) -> None:
     world.insert_day(days_ago(0))
     for statement, cause in WRONG.items():
@@ -167,6 +173,7 @@ def test_wrong_sql_is_refused_with_its_cause(world: World) -> None:
             query(world.stores, statement)
 
 
+@pytest.mark.slow
 def test_a_dataset_that_is_not_installed_says_so(world: World) -> None:
     with world.stores.hot.transaction("drop", "table") as connection:
         execute(connection, "DROP TABLE hot.financial_statements")
@@ -174,6 +181,7 @@ def test_a_dataset_that_is_not_installed_says_so(world: World) -> None:
         query(world.stores, "SELECT * FROM financial_statements")
 
 
+@pytest.mark.slow
 def test_a_hundred_days_of_bars_fit_a_small_memory(world: World) -> None:
     for days in range(8, 20):
         world.insert_day(days_ago(days), symbols=40, minutes=390)

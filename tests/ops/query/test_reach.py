@@ -193,6 +193,7 @@ def attempts(outside: Outside) -> list[str]:
     return [text + ")" if text.startswith("(") else text for text in found]
 
 
+@pytest.mark.slow
 def test_no_way_leads_out_of_the_data(world: World, outside: Outside) -> None:
     before = outside.listing()
     for statement in attempts(outside):
@@ -213,6 +214,7 @@ def test_a_question_of_the_access_client_leads_nowhere_else_either(world: World,
     assert outside.requests == []
 
 
+@pytest.mark.slow
 def test_no_credential_can_be_read(world: World) -> None:
     settings = query(world.stores, "SELECT name FROM pg_settings").column("name").to_pylist()
     views = query(world.stores, "SELECT schema_name, view_name FROM duckdb_views()").to_pylist()
@@ -253,6 +255,7 @@ def test_what_is_about_the_data_is_answered(world: World) -> None:
         assert query(world.stores, statement).column(0).to_pylist() == [expected], statement
 
 
+@pytest.mark.slow
 def test_a_query_still_spills_to_disk(world: World) -> None:
     statement = """SELECT count(*) FROM (SELECT md5(n::VARCHAR) AS word, n FROM range(2000000) AS r(n), market_bars
                    WHERE symbol = 'S1' AND ts = (SELECT min(ts) FROM market_bars) ORDER BY word LIMIT 1900000)"""

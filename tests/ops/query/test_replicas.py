@@ -78,6 +78,7 @@ def test_the_end_of_a_log_is_before_the_header_of_an_empty_page() -> None:
     ]
 
 
+@pytest.mark.slow
 def test_a_pattern_names_the_replicas_that_may_be_read(world: World) -> None:
     def find(setting):
         url = make_dsn(world.stores.hot.url.get_secret_value(), options=f"-c tiering.replicas={setting}")
@@ -88,6 +89,7 @@ def test_a_pattern_names_the_replicas_that_may_be_read(world: World) -> None:
     assert find("region-*") == []
 
 
+@pytest.mark.slow
 def test_a_replica_answers_in_every_state_of_a_move(world: World, caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.INFO)
     expected = rows(world, may_use_replica=False)
@@ -110,6 +112,7 @@ def test_what_was_written_before_is_seen_though_the_replica_is_behind(world: Wor
     assert len(rows(world)) == 240
 
 
+@pytest.mark.slow
 def test_a_unit_that_moves_after_the_replica_was_chosen_is_there_once(world: World, replica: Server) -> None:
     """The replica stands still before the move, the ledger of the primary is after it."""
     expected = rows(world, may_use_replica=False)
@@ -130,6 +133,7 @@ def test_a_unit_that_moves_after_the_replica_was_chosen_is_there_once(world: Wor
             assert fetch(connection, "SELECT pg_is_in_recovery()") == [(True,)]
 
 
+@pytest.mark.slow
 def test_who_reads_when_the_replica_falls_gets_the_answer(world: World, stack: Stack) -> None:
     expected = rows(world)
     stack.kill("replica-1")

@@ -36,6 +36,7 @@ def world() -> Iterator[DrillWorld]:
             yield opened
 
 
+@pytest.mark.slow
 def test_tier_1_comes_back_within_its_objectives_and_no_secret_is_seen(
     world: DrillWorld, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -67,6 +68,7 @@ def test_tier_1_comes_back_within_its_objectives_and_no_secret_is_seen(
     assert [canary for canary in canaries if canary in told] == []
 
 
+@pytest.mark.slow
 def test_a_corruption_is_found_by_restoring_and_the_last_good_moment_comes_back(world: DrillWorld) -> None:
     world.beat_on(3)
     with world.stores.hot.transaction("corrupt", "positions") as connection:

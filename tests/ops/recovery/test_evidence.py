@@ -47,6 +47,7 @@ def test_a_key_that_stands_only_in_the_record_proves_nothing(vault: Vault) -> No
         verify(json.dumps(swapped).encode(), [SIGNER.public])
 
 
+@pytest.mark.slow
 @given(st.data())
 @settings(max_examples=300, suppress_health_check=[HealthCheck.function_scoped_fixture])
 def test_no_flipped_byte_verifies_as_something_else(data: Any) -> None:

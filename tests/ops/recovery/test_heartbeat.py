@@ -53,6 +53,7 @@ def beaten(heart: HeartbeatWriter, count: int) -> Callable[[], bool]:
     )
 
 
+@pytest.mark.slow
 def test_every_store_has_the_same_unbroken_chain_and_a_second_daemon_goes_on(ledgers: list[BeatLedger]) -> None:
     rows = ledgers[:3]
     with HeartbeatWriter(ledgers) as heart:
@@ -117,6 +118,7 @@ def test_stores_that_disagree_about_the_past_stop_it_until_a_person_begins_a_new
     assert all(verdict.problem == "" for verdict in verify(ledgers[:3])[0])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("statement", "said"),
     [

@@ -16,6 +16,8 @@ from tiering.wiring.regions.automatic import take_over_if_due
 from tiering.wiring.regions.failover import open_candidate, open_failover
 from tiering.wiring.regions.look import look
 
+pytestmark = pytest.mark.slow
+
 DAY = timedelta(days=1)
 
 

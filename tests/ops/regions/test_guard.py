@@ -78,6 +78,7 @@ def start_guard(directory: Path) -> multiprocessing.process.BaseProcess:
     return process
 
 
+@pytest.mark.slow
 def test_a_guard_that_hangs_or_dies_leaves_no_second_primary(tmp_path: Path) -> None:
     guard, lease = start_guard(tmp_path), lease_in(tmp_path)
     assert guard.pid
@@ -116,6 +117,7 @@ def wait_renewed(directory: Path) -> None:
     wait_until(lambda: not beats & {stat.key for stat in witness.list()})
 
 
+@pytest.mark.slow
 def test_a_guard_that_is_killed_is_followed_by_another_or_by_the_fence(tmp_path: Path) -> None:
     first = start_guard(tmp_path)
     wait_until(lambda: state(tmp_path) == OPEN)

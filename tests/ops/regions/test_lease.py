@@ -185,6 +185,7 @@ def test_a_witness_that_lost_its_records_names_no_second_primary(lease: RegionLe
     assert emptied.renew(first), "it was written again"
 
 
+@pytest.mark.slow
 def test_lost_answers_and_cut_lines_change_nothing(
     lease: RegionLease, witness: tuple[FaultyProxy, PlainRecords]
 ) -> None:

@@ -90,6 +90,7 @@ def test_new_objects_of_a_log_come_without_a_comparison(pair: Pair) -> None:
     assert mirror.done.rounds == 1
 
 
+@pytest.mark.slow
 def test_what_is_deleted_at_home_stays_for_the_window_and_comes_back_if_home_has_it_again(pair: Pair) -> None:
     for key in ("a", "b", "c"):
         put(pair.source, key)
@@ -116,6 +117,7 @@ def test_what_never_came_from_home_is_not_deleted(pair: Pair) -> None:
     assert [stat.key for stat in pair.target.list("b/")] == ["b/written-there"]
 
 
+@pytest.mark.slow
 def test_an_emptied_region_empties_no_other(pair: Pair) -> None:
     put(pair.source, "a")
     mirror = Mirror(pair, timedelta(0), None)
@@ -126,6 +128,7 @@ def test_an_emptied_region_empties_no_other(pair: Pair) -> None:
     assert [stat.key for stat in pair.target.list()] == ["a"]
 
 
+@pytest.mark.slow
 def test_locks_travel_and_what_was_written_over_stays_below(pair: Pair) -> None:
     source, target = (replace(one, bucket=f"{one.bucket}-locked") for one in (pair.source, pair.target))
     for bucket in (source, target):
@@ -148,6 +151,7 @@ def test_locks_travel_and_what_was_written_over_stays_below(pair: Pair) -> None:
         assert file.read() == b"new"
 
 
+@pytest.mark.slow
 def test_a_cut_line_costs_time_and_nothing_else(pair: Pair) -> None:
     proxy = FaultyProxy(pair.target.endpoint_url)
     try:
@@ -203,6 +207,7 @@ def test_two_listings_are_joined_whatever_their_order() -> None:
         assert len(both) == len(here | there)
 
 
+@pytest.mark.slow
 def test_listings_of_any_length_are_joined_in_little_memory() -> None:
     def names(leave_out: int) -> Iterator[str]:
         return (f"log/{number:08}" for number in range(30_000) if number % 50 != leave_out)

@@ -20,6 +20,8 @@ from tiering.model.regions import Role
 from tiering.ops.regions.look import see_mongo
 from tiering.stores.mongo.server.members import RegionMembers
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(scope="module")
 def regions(tmp_path_factory):

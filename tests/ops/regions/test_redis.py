@@ -14,6 +14,8 @@ from tiering.model.regions import Role
 from tiering.stores.servers.fence import RedisFence
 from tiering.stores.servers.redis_region import STAY, RegionRedis
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def regions(stack_directory):

@@ -53,6 +53,7 @@ def test_every_store_follows_and_only_follows(world: World) -> None:
         connection.cursor().execute("CREATE TABLE public.astray (n int)")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("defect", DEFECTS, ids=lambda defect: defect.name)
 def test_the_drill_finds_a_planted_defect(world: World, defect: Defect) -> None:
     with defect.plant(world):
@@ -62,6 +63,7 @@ def test_the_drill_finds_a_planted_defect(world: World, defect: Defect) -> None:
     assert (defect.code, defect.subject) in {(one.code, one.subject) for one in report.defects}, report.defects
 
 
+@pytest.mark.slow
 def test_the_drill_of_two_sound_regions_passes_and_the_primary_goes_on(world: World) -> None:
     with guarded(world):
         report = drill_regions(world.settings, datetime.now(UTC), DRILL_LIFE)
@@ -73,6 +75,7 @@ def test_the_drill_of_two_sound_regions_passes_and_the_primary_goes_on(world: Wo
     assert (world.look().primary, {copy.role for copy in world.copies().values()}) == (EAST, {Role.COPY})
 
 
+@pytest.mark.slow
 def test_a_cut_line_is_told_and_nothing_is_missing_afterwards(world: World) -> None:
     world.west.line.change(is_cut=True)
     try:
@@ -100,6 +103,7 @@ class Killed(BaseException):
     """Ends a failover in the middle, as a signal does: nothing of ours catches it."""
 
 
+@pytest.mark.slow
 def test_a_region_that_still_writes_is_not_replaced(world: World) -> None:
     """Its lease was ended, and no guard stops it: then a person has to."""
     one = open_failover(world.settings, POLICY, WEST, print, LIFE)
@@ -173,6 +177,7 @@ def test_a_lost_region_is_replaced_though_the_failover_is_killed_after_every_ste
     assert (tenure.region, tenure.epoch, tenure.is_ended) == (WEST, 2, False)
 
 
+@pytest.mark.slow
 def test_the_lost_region_comes_back_as_a_copy_and_takes_over_again_without_loss(world: World) -> None:
     env = world.env
     with pytest.raises(errors.HeldError, match="us-west-2 has replaced it"):
@@ -208,6 +213,7 @@ def test_the_lost_region_comes_back_as_a_copy_and_takes_over_again_without_loss(
     demand_lead(world.east, env)
 
 
+@pytest.mark.slow
 def test_a_guard_fences_the_region_whose_lease_was_ended(world: World) -> None:
     """The command, as a service runs it: writes to PostgreSQL and MongoDB are refused, and those to Redis wait."""
     log = world.env.with_name("guard.log")

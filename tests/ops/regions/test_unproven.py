@@ -5,12 +5,16 @@ from __future__ import annotations
 from dataclasses import replace
 from datetime import timedelta
 
+import pytest
+
 from tests.ops.world import NOW, days_ago, open_world
 from tiering.model import Transition
 from tiering.ops.regions.mirror import Mirror, Pair
 from tiering.ops.sweep import sweep
 from tiering.plan.spans import add
 from tiering.settings import Settings
+
+pytestmark = pytest.mark.slow
 
 
 def test_a_sweep_waits_for_a_mirror_that_lags(fresh_settings: Settings) -> None:

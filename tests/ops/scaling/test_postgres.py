@@ -78,6 +78,7 @@ def busy(server: Postgres) -> Iterator[None]:
             counter.join()
 
 
+@pytest.mark.slow
 def test_nothing_comes_by_itself_that_the_policy_file_does_not_name(running: Stack, want: Want) -> None:
     settings = want("")
     found = scaling.step(settings, NOW)
@@ -111,6 +112,7 @@ def test_the_policys_bounds_are_kept(running: Stack, want: Want) -> None:
     assert (running.replicas.count, slots(running)) == (1, 1)
 
 
+@pytest.mark.slow
 def test_one_comes_when_the_readers_are_busy(running: Stack, want: Want) -> None:
     share = 0.1 / (os.cpu_count() or 1)
     settings = want(f"{{scale_out: {share}, scale_in: {share / 10}}}")
@@ -146,6 +148,7 @@ def test_a_postgresql_of_somebody_else(running: Stack, want: Want) -> None:
         scaling.look(settings.model_copy(update={"hot_pg_url": theirs}), NOW)
 
 
+@pytest.mark.slow
 def test_the_command(running: Stack, want: Want, run: Run, monkeypatch: pytest.MonkeyPatch) -> None:  # noqa: F811
     for name, value in environment(want("")).items():
         monkeypatch.setenv(name, value)

@@ -77,6 +77,7 @@ async def busy(access: Access) -> AsyncIterator[dict[str, int]]:
     assert all(told.values()), "everybody wrote meanwhile"
 
 
+@pytest.mark.slow
 def test_a_node_more_and_one_less(settings: Settings, cluster: Stack, url: SecretStr) -> None:
     """Cut off after its servers were started, a step is ended by the next; who slept meanwhile finds everything."""
     now = datetime.now(UTC)

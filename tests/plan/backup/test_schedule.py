@@ -81,6 +81,7 @@ BREAKS: list[tuple[str, str, Callable[[dict[str, Any]], Any]]] = [
 ]  # fmt: skip
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("key", "said", "break_it"), BREAKS)
 def test_a_rule_that_is_broken_is_named(key: str, said: str, break_it: Callable[[dict[str, Any]], Any]) -> None:
     document = yaml.safe_load(TEXT)

@@ -96,6 +96,7 @@ def test_what_has_no_price_costs_nothing_and_breaks_nothing() -> None:
     assert (found.month_before, found.month_after, found.once) == (0.0, 0.0, 0.0)
 
 
+@pytest.mark.slow
 @given(ledgers())
 def test_the_sums_are_those_of_the_units(ledger: tuple[Dataset, list[Residence]]) -> None:
     of, homes = ledger

@@ -145,6 +145,7 @@ def worlds(draw: st.DrawFn) -> tuple[Dataset, list[Residence], datetime, list[Pi
     return of, dressed, now, drawn
 
 
+@pytest.mark.slow
 @given(worlds())
 def test_whatever_stays_has_reasons_and_its_dates_are_those_of_changes(
     world: tuple[Dataset, list[Residence], datetime, list[Pin]],

@@ -230,6 +230,7 @@ def test_the_check_of_a_plan_finds_a_broken_one(broken: object) -> None:
         check_plan(broken(plan), BARS, homes)  # type: ignore[operator]
 
 
+@pytest.mark.slow
 @given(ledgers(), recent_instants, st.none() | recent_instants)
 def test_every_unit_moves_or_stays_with_a_reason(
     ledger: tuple[Dataset, list[Residence]], now: datetime, newest: datetime | None
@@ -243,6 +244,7 @@ def test_every_unit_moves_or_stays_with_a_reason(
     assert plan == plan_moves(of, list(reversed(homes)), newest, now)
 
 
+@pytest.mark.slow
 @given(ledgers(), recent_instants, recent_instants)
 def test_held_units_never_expire_and_young_ones_never_move(
     ledger: tuple[Dataset, list[Residence]], now: datetime, newest: datetime
@@ -259,6 +261,7 @@ def test_held_units_never_expire_and_young_ones_never_move(
             assert move.due_at <= min(now, newest)
 
 
+@pytest.mark.slow
 @given(ledgers(), recent_instants)
 def test_applying_plans_at_one_instant_comes_to_rest(ledger: tuple[Dataset, list[Residence]], now: datetime) -> None:
     of, homes = ledger
@@ -271,6 +274,7 @@ def test_applying_plans_at_one_instant_comes_to_rest(ledger: tuple[Dataset, list
     assert plan_moves(of, homes, now, now) == plan
 
 
+@pytest.mark.slow
 @given(ledgers(), recent_instants, st.data())
 def test_a_plan_interrupted_anywhere_comes_to_the_same_rest(
     ledger: tuple[Dataset, list[Residence]], now: datetime, data: st.DataObject
@@ -287,6 +291,7 @@ def test_a_plan_interrupted_anywhere_comes_to_the_same_rest(
     assert rest(apply(replace(plan, moves=plan.moves[:done]), homes)) == rest(homes)
 
 
+@pytest.mark.slow
 @given(ledgers(), recent_instants, later)
 def test_later_never_takes_a_move_back(ledger: tuple[Dataset, list[Residence]], now: datetime, more: timedelta) -> None:
     of, homes = ledger
@@ -297,6 +302,7 @@ def test_later_never_takes_a_move_back(ledger: tuple[Dataset, list[Residence]], 
     assert all(order.index(then[name]) >= order.index(step) for name, step in first.items())
 
 
+@pytest.mark.slow
 @given(ledgers(), recent_instants)
 def test_a_date_that_is_given_is_the_date_it_moves(ledger: tuple[Dataset, list[Residence]], now: datetime) -> None:
     of, homes = ledger

@@ -39,6 +39,7 @@ def chance() -> random.Random:
     return random.Random(choose_seed())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("form", DATE_FORMS)
 def test_days_of_daily_bars_are_read_back(form: str, chance: random.Random) -> None:
     for _ in range(ROUNDS):

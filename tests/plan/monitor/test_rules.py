@@ -55,6 +55,7 @@ def written(values):
     return " ".join("_" if value is None else repr(value) for value in values)
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(shutil.which("promtool") is None, reason="needs promtool (Debian's package prometheus)")
 def test_both_judges_say_the_same(tmp_path):
     print(f"seed {SEED}")

@@ -56,6 +56,7 @@ BREAKS: list[tuple[str, Callable[[dict[str, Any]], Any]]] = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("said", "break_it"), BREAKS)
 def test_a_rule_that_is_broken_is_named(said: str, break_it: Callable[[dict[str, Any]], Any]) -> None:
     document = yaml.safe_load(TEXT)

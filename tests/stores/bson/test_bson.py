@@ -115,6 +115,7 @@ trees = st.recursive(values, lambda inner: st.lists(inner, max_size=3) | st.dict
 bodies = st.dictionaries(st.sampled_from(["v", "w", "x", "", "vv"]), trees, max_size=5)
 
 
+@pytest.mark.slow
 @settings(deadline=None)
 @given(st.lists(bodies, max_size=6), st.sampled_from(["v", "v.x", "w", "v.v.v"]))
 def test_typed_values_are_those_that_the_bson_package_decodes(contents: list[dict[str, Any]], path: str) -> None:
@@ -142,6 +143,7 @@ def at_path(found: Any, path: str) -> Any:
     return found
 
 
+@pytest.mark.slow
 @settings(deadline=None)
 @given(st.lists(bodies, min_size=1, max_size=4), st.data())
 def test_damage_is_reported_and_never_followed(contents: list[dict[str, Any]], data: st.DataObject) -> None:

@@ -82,6 +82,7 @@ def test_a_server_that_is_away_is_said_in_our_words() -> None:
             ask()
 
 
+@pytest.mark.slow
 def test_a_change_of_class_keeps_all_else(store: S3Objects) -> None:
     data = b"picture" * 100_000
     kept = {"ContentType": "image/png", "CacheControl": "no-cache", "ContentDisposition": "inline"}
@@ -103,6 +104,7 @@ def test_a_change_of_class_keeps_all_else(store: S3Objects) -> None:
             assert {(tag["Key"], tag["Value"]) for tag in tags} == {("team", "quant"), ("kind", "chart")}
 
 
+@pytest.mark.slow
 def test_a_change_of_class_by_parts(store: S3Objects) -> None:
     """Above 5 GiB S3 copies by ranges; here every object is above the limit."""
     data = b"model" * 300_000
@@ -199,6 +201,7 @@ def test_a_copy_by_parts_is_completed_with_their_checksums(moto: Moto) -> None:
     assert [part["ChecksumSHA256"] for part in completed[0]["MultipartUpload"]["Parts"]] == ["c2hh"]
 
 
+@pytest.mark.slow
 def test_a_change_may_be_made_twice(store: S3Objects) -> None:
     put(store, "x", b"data")
     etag = store.stat("x").etag
@@ -247,6 +250,7 @@ def test_a_copy_that_was_made_twice_goes_with_its_source(server: S3Objects) -> N
     assert fetched(store, "x") == b"data"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("finder", ["finish_change", "change_class"])
 def test_of_what_was_overwritten_our_copy_goes(server: S3Objects, finder: str) -> None:
     """Somebody writes between copy and finish: what they wrote stays, and what was there before, once each."""
@@ -262,6 +266,7 @@ def test_of_what_was_overwritten_our_copy_goes(server: S3Objects, finder: str) -
     assert fetched(store, "x") == b"other"
 
 
+@pytest.mark.slow
 def test_an_overwrite_at_the_same_instant_is_what_counts(settings: Settings) -> None:
     """SeaweedFS looks at a copy's conditions without a lock, so some copies end up over a newer version."""
     store = made(on_seaweed(settings), versioned=True)
@@ -295,6 +300,7 @@ def test_an_overwrite_at_the_same_instant_is_what_counts(settings: Settings) -> 
     print({name: outcomes.count(name) for name in set(outcomes)})
 
 
+@pytest.mark.slow
 def test_deep_archive_says_so_at_once_and_is_readable_once_restored(moto: Moto) -> None:
     store = made(on_moto(moto), versioned=True)
     put(store, "x", b"data")
@@ -356,6 +362,7 @@ def test_a_lock_keeps_every_version_until_its_date(settings: Settings) -> None:
     assert fetched(store, "x") == data
 
 
+@pytest.mark.slow
 def test_a_lock_ends_at_its_date(settings: Settings) -> None:
     store = made(on_seaweed(settings), lockable=True)
     until = (datetime.now(UTC) + timedelta(seconds=4)).replace(microsecond=0)
@@ -373,6 +380,7 @@ def test_a_lock_on_an_object_that_goes_up_in_parts(settings: Settings) -> None:
     assert store.locked_until("x") == until
 
 
+@pytest.mark.slow
 def test_delete_leaves_no_version_and_no_marker(server: S3Objects) -> None:
     store = made(server, versioned=True)
     for data in (b"1", b"2", b"3"):
@@ -392,6 +400,7 @@ def test_delete_leaves_no_version_and_no_marker(server: S3Objects) -> None:
     assert not made(server).is_versioned()
 
 
+@pytest.mark.slow
 def test_an_expired_object_goes_and_what_was_written_over_it_stays(server: S3Objects) -> None:
     store = made(server, versioned=True)
     later = datetime.now(UTC) + timedelta(hours=1)

@@ -102,6 +102,7 @@ class TestS3InParts(ObjectStoreContract):
     def store(self, bucket: S3Objects) -> S3Objects:
         return dataclasses.replace(bucket, whole_bytes_max=0)
 
+    @pytest.mark.slow
     @pytest.mark.skip(reason="SeaweedFS 4.48 checks If-None-Match of a completion without a lock; see WHOLE_BYTES_MAX")
     def test_of_many_writers_at_once_one_wins(self) -> None: ...
 
@@ -123,6 +124,7 @@ CUT = {"after_bytes": 1_000_000}
 ANSWER_500 = {"answer": http_answer("500 Internal Server Error", "InternalError", "we are sorry")}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", [CUT, ANSWER_500], ids=["cut half-way", "answers 500"])
 @pytest.mark.parametrize("size", [2_000_000, 2 * PART_BYTES + 5], ids=["whole", "in parts"])
 def test_a_broken_upload_leaves_nothing_and_can_be_repeated(
@@ -140,6 +142,7 @@ def test_a_broken_upload_leaves_nothing_and_can_be_repeated(
     assert fetched(bucket, key) == data
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", [CUT, ANSWER_500], ids=["cut half-way", "answers 500"])
 def test_a_broken_download_is_an_error_and_can_be_repeated(
     bucket: S3Objects, shaky: S3Objects, proxy: FaultyProxy, fault: dict[str, int]
@@ -172,6 +175,7 @@ def test_one_broken_answer_is_bridged(bucket: S3Objects, shaky: S3Objects, proxy
     assert fetched(bucket, f"{key}2") == data
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("answer", "family"),
     [
@@ -205,6 +209,7 @@ def test_a_copy_whose_answer_was_cut_is_to_be_tried_again(
         shaky._copy_whole(key, head, "STANDARD_IA")
 
 
+@pytest.mark.slow
 def test_the_copy_of_a_large_object_may_take_longer_than_other_answers(bucket, shaky, proxy) -> None:
     key = f"{uuid.uuid4().hex}/x"
     put(bucket, key, bytes(65 << 20))
@@ -213,6 +218,7 @@ def test_the_copy_of_a_large_object_may_take_longer_than_other_answers(bucket, s
     assert changed.storage_class == "STANDARD_IA"
 
 
+@pytest.mark.slow
 def test_an_answer_is_whole_or_an_error_wherever_it_is_cut(bucket, shaky, proxy) -> None:
     key = f"{uuid.uuid4().hex}/x"
     put(bucket, key, b"data")
@@ -257,6 +263,7 @@ def test_wrong_credentials_are_refused_without_telling_them(bucket: S3Objects) -
     assert "hunter2" not in repr(wrong)
 
 
+@pytest.mark.slow
 def test_without_keys_those_of_the_machine_are_used(bucket: S3Objects) -> None:
     """By botocore and by DuckDB, in a process of its own: credentials are kept for as long as one lives."""
     key = f"{uuid.uuid4().hex}.txt"
@@ -278,6 +285,7 @@ with duckdb_connection(objects) as connection:
     assert told.stdout == 2 * "read with the machine's keys\n" + "bar False\n"
 
 
+@pytest.mark.slow
 def test_a_listing_is_what_botocore_reads_at_a_part_of_its_calls(bucket: S3Objects) -> None:
     prefix = uuid.uuid4().hex
     for name in ("a b", "a+b", "a%2Fb", "a%252Fb", "<Contents>&amp;", "行情/é", *map(str, range(60))):
@@ -294,6 +302,7 @@ def test_a_listing_is_what_botocore_reads_at_a_part_of_its_calls(bucket: S3Objec
     assert calls(lambda: list(bucket.list(prefix)), "_parse_shape") < 5 < len(theirs) < calls(ask, "_parse_shape")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("body", ["", "<html>Sign in</html>", "<ListBucketResult><Contents><Key>a", "<Error></Error>"])
 def test_what_is_no_whole_listing_is_not_an_empty_one(shaky: S3Objects, proxy: FaultyProxy, body: str) -> None:
     asked_once = dataclasses.replace(shaky, answer_seconds=ANSWER_SECONDS - 1)

@@ -63,6 +63,7 @@ def test_the_fingerprint_of_every_type_is_the_same_on_both_sides(pg_url: str, tm
     assert source.differences(fingerprint_batches(read_parquet_batches(file, columns), columns, ("id",))) == []
 
 
+@pytest.mark.slow
 def test_parallel_readers_see_one_snapshot_once(pg_url: str) -> None:
     columns = make_bars(pg_url, "bars", symbols=50, minutes=400)
     batches = read_parallel(lambda: connect(pg_url), "bars", columns, readers=3, rows_per_batch=1000)
@@ -76,6 +77,7 @@ def test_parallel_readers_see_one_snapshot_once(pg_url: str) -> None:
     assert len(keys) == len(set(keys)) == 20_000
 
 
+@pytest.mark.slow
 def test_a_pump_carries_every_value_between_databases(pg_url: str, second_url: str) -> None:
     columns = make_torture(pg_url)
     make_torture(second_url, "copy")
@@ -89,6 +91,7 @@ def test_a_pump_carries_every_value_between_databases(pg_url: str, second_url: s
     assert run(pg_url, texts.format("torture")) == run(second_url, texts.format("copy"))
 
 
+@pytest.mark.slow
 def test_rows_wider_than_the_buffers_pass(pg_url: str, second_url: str) -> None:
     run(pg_url, "CREATE TABLE wide AS SELECT i, repeat(chr(64 + i), 3000000) AS t FROM generate_series(1, 3) i")
     run(second_url, "CREATE TABLE wide (i integer, t text)")
@@ -99,6 +102,7 @@ def test_rows_wider_than_the_buffers_pass(pg_url: str, second_url: str) -> None:
     assert stream_table(connect(pg_url), "wide", target, "wide", columns)[0] == 3
 
 
+@pytest.mark.slow
 def test_many_specials_and_no_rows_at_all(pg_url: str) -> None:
     run(
         pg_url,
@@ -117,6 +121,7 @@ def test_many_specials_and_no_rows_at_all(pg_url: str) -> None:
     assert differences(pg_url, "specials", "none") == 0
 
 
+@pytest.mark.slow
 def test_a_killed_backend_is_transient_and_never_a_short_read(pg_url: str) -> None:
     columns = make_bars(pg_url, "bars", symbols=100, minutes=2000)
     connection = connect(pg_url)
@@ -130,6 +135,7 @@ def test_a_killed_backend_is_transient_and_never_a_short_read(pg_url: str) -> No
     assert connection.closed
 
 
+@pytest.mark.slow
 def test_a_backend_killed_while_writing_leaves_nothing(pg_url: str) -> None:
     columns = make_bars(pg_url, "bars", symbols=20, minutes=2000)
     run(pg_url, "CREATE TABLE target (LIKE bars)")
@@ -146,6 +152,7 @@ def test_a_backend_killed_while_writing_leaves_nothing(pg_url: str) -> None:
     assert run(pg_url, "SELECT count(*) FROM target") == [(0,)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("victim", ["source", "target"])
 def test_a_pump_that_loses_a_side_commits_nothing(pg_url: str, second_url: str, victim: str) -> None:
     columns = make_bars(pg_url, "bars", symbols=100, minutes=3000)
@@ -176,6 +183,7 @@ def test_a_pump_that_loses_a_side_commits_nothing(pg_url: str, second_url: str, 
     assert run(second_url, "SELECT count(*) FROM bars") == [(0,)]
 
 
+@pytest.mark.slow
 def test_an_abandoned_iterator_closes_its_connection(pg_url: str) -> None:
     columns = make_bars(pg_url, "bars", symbols=50, minutes=400)
     connection = connect(pg_url)
@@ -195,6 +203,7 @@ def test_the_connection_is_usable_after_a_whole_read(pg_url: str) -> None:
     connection.rollback()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("scale", "value"), [(0, "1234567890123456789"), (1, "8999999999999999999.5"), (4, "1e15")])
 def test_a_number_that_outgrew_its_column_is_refused(pg_url: str, scale: int, value: str) -> None:
     run(pg_url, f"CREATE TABLE grown (amount numeric(18,{scale}))")

@@ -109,6 +109,7 @@ TEXTS = (
 )
 
 
+@pytest.mark.slow
 @given(st.lists(st.tuples(TEXTS, TEXTS), min_size=1, max_size=6), st.data())
 @settings(deadline=None)
 def test_lines_are_read_back_and_cut_between_rows(

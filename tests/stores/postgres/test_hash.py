@@ -84,6 +84,7 @@ TYPES = """k text, i8 bigint, i4 integer, i2 smallint, d8 numeric(18,8), d2 nume
     w0 numeric(38,0), f8 double precision, f4 real, b boolean, y bytea, d date, t timestamptz, u uuid, s text"""
 
 
+@pytest.mark.slow
 @hypothesis_settings(max_examples=60, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture])
 @given(rows=ROWS)
 def test_our_hashes_are_postgresql_s(pg_url: str, rows: list[tuple[object, ...]]) -> None:
@@ -174,6 +175,7 @@ PLANTED = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", PLANTED)
 def test_the_sums_alone_tell_every_value_from_every_other(pg_url, kind):
     """Each value as the source beside each as the copy, NULL among them, with and without negative ones expected."""
@@ -220,6 +222,7 @@ def test_a_changed_key_a_lost_row_and_a_doubled_row_are_caught(pg_url: str) -> N
     assert any(line.startswith("column market:") for line in found)
 
 
+@pytest.mark.slow
 def test_the_source_side_is_one_parallel_scan(pg_url: str) -> None:
     columns = make_bars(pg_url, "bars", symbols=100, minutes=2000)
     run(pg_url, "ANALYZE bars")

@@ -110,6 +110,7 @@ def test_only_so_many_connections_are_open_at_once_and_fewer_stay(settings: Sett
     assert all(connection.closed for connection in lent)
 
 
+@pytest.mark.slow
 def test_a_server_out_of_locks_is_told_which_setting_to_raise(settings: Settings) -> None:
     """Whoever reads a dataset's view takes two locks for each unit: several readers of ten years of days at once."""
     database = Postgres(settings.hot_pg_url, "hot")

@@ -14,6 +14,8 @@ from tests.ops.world import days_ago, open_world
 from tiering.model import Transition
 from tiering.settings import Settings
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def settings(fresh_settings: Settings) -> Settings:

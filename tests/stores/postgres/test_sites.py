@@ -36,6 +36,7 @@ def test_the_client_reads_the_authority_that_the_url_names(settings, tmp_path):
         run(asyncpg.connect(**connection_arguments(url, "hot")))
 
 
+@pytest.mark.slow
 def test_the_cache_has_an_epoch_where_the_log_may_not_be_asked_about(fresh_settings):
     """As on Aurora, which is known by a function of its own."""
     refusal = "BEGIN RAISE 'WAL control functions cannot be executed' USING ERRCODE = '55000'; END"

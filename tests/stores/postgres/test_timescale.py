@@ -24,6 +24,8 @@ from tiering.stores.postgres.connection import SESSION, execute, fetch, fetch_on
 from tiering.stores.warm.native import NativeWarm
 from tiering.stores.warm.timescale import TimescaleWarm, choose_for
 
+pytestmark = pytest.mark.slow
+
 WARM = TimescaleWarm()
 BARS = dataset()
 DAY = unit("2024-01-05")

@@ -48,6 +48,7 @@ def test_every_document_is_seen_once_and_unchanged_at_every_step(world: Document
     assert [r.tier for r in world.stores.ledger.units("news")] == [Tier.COLD, Tier.WARM]
 
 
+@pytest.mark.slow
 def test_documents_that_change_while_they_are_copied_stay_and_supersede(world: DocumentWorld) -> None:
     articles = world.news(days_ago(300), 300)
     world.insert(articles)
@@ -70,6 +71,7 @@ def test_documents_that_change_while_they_are_copied_stay_and_supersede(world: D
         assert world.seen() == raw(articles)
 
 
+@pytest.mark.slow
 def test_documents_deleted_while_they_are_copied_do_not_come_back(world: DocumentWorld) -> None:
     articles = world.news(days_ago(300), 100)
     world.insert(articles)
@@ -94,6 +96,7 @@ def test_documents_deleted_while_they_are_copied_do_not_come_back(world: Documen
         assert world.seen() == raw(articles)
 
 
+@pytest.mark.slow
 def test_late_documents_are_seen_at_once_and_merged(world: DocumentWorld) -> None:
     articles = world.news(days_ago(300), 100)
     world.insert(articles)
@@ -113,6 +116,7 @@ def test_late_documents_are_seen_at_once_and_merged(world: DocumentWorld) -> Non
         assert world.run(Transition.MERGE) == []
 
 
+@pytest.mark.slow
 def test_a_crash_before_the_source_was_emptied_is_settled_by_the_next_run(world: DocumentWorld) -> None:
     articles = world.news(days_ago(3), 100)
     world.insert(articles)
@@ -131,6 +135,7 @@ def test_a_crash_before_the_source_was_emptied_is_settled_by_the_next_run(world:
     assert lifecycle.finish_open(world.stores, world.dataset, NOW, "next") == 0
 
 
+@pytest.mark.slow
 def test_expired_documents_are_out_of_sight_at_once_and_destroyed_after_the_undo_window(world: DocumentWorld) -> None:
     old, older = world.news(days_ago(5 * 365 + 10), 50), world.news(days_ago(5 * 365 + 11), 50)
     world.insert([*old, *older])
@@ -150,6 +155,7 @@ def test_expired_documents_are_out_of_sight_at_once_and_destroyed_after_the_undo
     assert not [name for name in names if name.startswith("trash_")]
 
 
+@pytest.mark.slow
 def test_concurrent_updates_lose_nothing(world: DocumentWorld) -> None:
     seed = choose_seed()
     articles = {d["_id"]: d for d in world.news(days_ago(300), 400, seed=seed)}
@@ -183,6 +189,7 @@ def test_concurrent_updates_lose_nothing(world: DocumentWorld) -> None:
     assert world.left(world.hot) == world.left(world.warm) == 0
 
 
+@pytest.mark.slow
 def test_a_document_comes_back_from_cold_as_it_was(world: DocumentWorld) -> None:
     strange = {
         "_id": bson.ObjectId(),
@@ -201,6 +208,7 @@ def test_a_document_comes_back_from_cold_as_it_was(world: DocumentWorld) -> None
     assert world.seen() == raw([strange])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("unit", [Span(hours=4), Span(days=1), Span(months=1)], ids=str)
 def test_a_long_history_is_counted_to_the_document_whatever_its_unit(fresh_settings: Settings, unit: Span) -> None:
     seed = choose_seed()

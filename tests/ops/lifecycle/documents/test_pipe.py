@@ -83,6 +83,7 @@ def test_an_error_of_the_source_comes_where_its_batch_would() -> None:
         next(passed)
 
 
+@pytest.mark.slow
 def test_nothing_is_being_written_any_more_when_a_copy_ends_early(world: DocumentWorld) -> None:
     batches = batches_of(world, 3, 200)
     work = sealed(world)
@@ -99,6 +100,7 @@ def test_nothing_is_being_written_any_more_when_a_copy_ends_early(world: Documen
         assert world.warm.count_documents({}) == 400, "what was being written is written, and nothing comes later"
 
 
+@pytest.mark.slow
 def test_a_run_that_lost_its_lease_writes_nothing_more(world: DocumentWorld) -> None:
     batches = batches_of(world, 3, 50)
     work = sealed(world)
@@ -107,6 +109,7 @@ def test_a_run_that_lost_its_lease_writes_nothing_more(world: DocumentWorld) -> 
     assert world.warm.count_documents({}) == 0
 
 
+@pytest.mark.slow
 def test_batches_come_back_in_their_order_and_all_of_them_move(world: DocumentWorld) -> None:
     batches = batches_of(world, 5, 40)
     work = sealed(world)

@@ -36,6 +36,7 @@ def unsettled(world: DocumentWorld, move_id: int) -> None:
         world.stores.ledger.advance_alone(leased, State.COMMITTED, details={"unsettled": True})
 
 
+@pytest.mark.slow
 def test_a_merge_that_was_not_noted_as_settled_takes_nothing_from_its_unit_once_that_is_cold(
     world: DocumentWorld,
 ) -> None:
@@ -62,6 +63,7 @@ def test_a_merge_that_was_not_noted_as_settled_takes_nothing_from_its_unit_once_
     assert world.seen() == raw(articles)
 
 
+@pytest.mark.slow
 def test_the_next_merge_waits_until_the_one_before_is_settled(world: DocumentWorld) -> None:
     articles = world.news(days_ago(300), 5)
     world.insert(articles)
@@ -78,6 +80,7 @@ def test_the_next_merge_waits_until_the_one_before_is_settled(world: DocumentWor
     assert world.left(world.hot) == world.left(world.warm) == 0
 
 
+@pytest.mark.slow
 def test_of_two_versions_beside_a_cold_one_the_hot_one_counts_after_the_merge_too(world: DocumentWorld) -> None:
     articles = world.news(days_ago(300), 5)
     world.insert(articles)
@@ -97,6 +100,7 @@ def test_of_two_versions_beside_a_cold_one_the_hot_one_counts_after_the_merge_to
     assert world.left(world.hot) == world.left(world.warm) == 0
 
 
+@pytest.mark.slow
 def test_what_a_killed_run_still_holds_is_not_taken_for_gone(world: DocumentWorld) -> None:
     articles = world.news(days_ago(300), 5)
     world.insert(articles)
@@ -189,6 +193,7 @@ def test_a_document_that_left_for_another_unit_does_not_stop_the_one_it_was_copi
     assert places.warm(world.stores, world.dataset).count(world.stores.ledger.move(first).unit) == 2
 
 
+@pytest.mark.slow
 def test_a_document_that_went_on_in_another_unit_is_seen_there_and_only_there(world: DocumentWorld) -> None:
     """Its old version goes cold while the new one is hot; both are cold in the end, and readers of the lake see one."""
     first, second = world.news(days_ago(300), 40), world.news(days_ago(290), 10)

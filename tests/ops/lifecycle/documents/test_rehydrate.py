@@ -24,6 +24,8 @@ from tiering.plan.policies import parse_span
 from tiering.settings import Settings
 from tiering.stores.warm.rehydrate import list_copies
 
+pytestmark = pytest.mark.slow
+
 OLD, OLDER = 300, 301
 WEEK: Span = parse_span("7d")
 

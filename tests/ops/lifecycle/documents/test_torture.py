@@ -84,6 +84,7 @@ def insert(world: DocumentWorld, bodies: list[bytes]) -> None:
     world.hot.with_options(codec_options=options).insert_many([RawBSONDocument(body, options) for body in bodies])
 
 
+@pytest.mark.slow
 def test_long_documents_are_told_apart_in_less_memory_than_they_take(opened: tuple[DocumentWorld, Settings]) -> None:
     world, _ = opened
     world.insert([{"_id": f"long {n}", "publish_time": days_ago(3), "text": str(n) * 4_000_000} for n in range(30)])
@@ -146,6 +147,7 @@ def bits(table: pa.Table, names: list[str]) -> Counter[tuple[Any, ...]]:
     return Counter(zip(*columns, strict=True))
 
 
+@pytest.mark.slow
 def test_even_what_mongod_refuses_comes_back_from_a_lake_file(
     opened: tuple[DocumentWorld, Settings], tmp_path: Path
 ) -> None:
@@ -163,6 +165,7 @@ def test_even_what_mongod_refuses_comes_back_from_a_lake_file(
     assert sorted(bytes(raw) for (raw,) in found) == sorted(bodies)
 
 
+@pytest.mark.slow
 def test_a_nul_in_a_text_is_found_by_everybody(opened: tuple[DocumentWorld, Settings]) -> None:
     world, settings = opened
     insert(world, tortured(1))

@@ -56,6 +56,7 @@ def fill(connection: Connection) -> None:
         execute_values(cursor, "INSERT INTO judged VALUES %s", bars(500, SEED))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "change",
     [
@@ -83,6 +84,7 @@ def test_good_bars_are_good_at_a_look(connection: Connection, change: str) -> No
     assert look.is_good == ("NULL" not in change)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "change",
     [
@@ -178,6 +180,7 @@ def test_the_checkpoint_makes_the_copy_that_counts(world: World) -> None:
     assert world.rows() == rows
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("change", ["low = high + 1", "low = -low"])
 def test_a_bad_unit_is_not_stored_until_somebody_says_so(world: World, change: str) -> None:
     spoil(world, change)
@@ -192,6 +195,7 @@ def test_a_bad_unit_is_not_stored_until_somebody_says_so(world: World, change: s
     assert world.rows() == rows
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("change", "named"),
     [
@@ -211,6 +215,7 @@ def test_a_source_that_changes_after_the_check_is_found(world: World, change: st
         lifecycle.verify(world.stores, move_id, world.now, "test")
 
 
+@pytest.mark.slow
 def test_a_move_that_was_only_checked_is_carried_on(world: World) -> None:
     """As versions left it whose checkpoint made no copy."""
     rows, move_id = world.rows(), seal(world)

@@ -15,6 +15,8 @@ from tiering.ops.lifecycle import install
 from tiering.ops.lifecycle import moves as lifecycle
 from tiering.stores.postgres.connection import execute, fetch
 
+pytestmark = pytest.mark.slow
+
 DAY = days_ago(30)
 ROWS = 60
 BAR = f"INSERT INTO hot.market_bars VALUES ('NEW', 'US', '1m', '{DAY}', 1, 1, 1, 1, 1, 1, 'test')"
