@@ -99,8 +99,8 @@ async def prune_schedules(client: PrefectClient, deployments: list[Entry]) -> No
     }
     for deployment in await read_all(client, "deployments"):
         slugs = wanted.get((deployment["entrypoint"], deployment["name"]))
-        for schedule in deployment["schedules"] if slugs is not None else ():
-            if schedule["slug"] not in slugs:
+        for schedule in deployment["schedules"]:
+            if slugs is not None and schedule["slug"] not in slugs:
                 await client.delete_deployment_schedule(UUID(deployment["id"]), UUID(schedule["id"]))
 
 

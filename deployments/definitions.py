@@ -123,7 +123,7 @@ def _describe_flow(entrypoint: str) -> Entry:
     from prefect.flows import load_flow_from_entrypoint
     from prefect.utilities.callables import parameter_schema
 
-    flow = load_flow_from_entrypoint(entrypoint)
+    flow: Any = load_flow_from_entrypoint(entrypoint)
     return {
         "name": flow.name,
         "version": flow.version,
@@ -163,7 +163,7 @@ def describe_deployment(entry: Entry, flow: Entry, project: Path) -> Entry:
 
 def _describe_schedule(schedule: Entry) -> Entry:
     times = {"cron": schedule["cron"], "timezone": schedule.get("timezone"), "day_or": True}
-    given = {key: schedule[key] for key in ("slug", "active") if key in schedule}
+    given: Entry = {key: schedule[key] for key in ("slug", "active") if key in schedule}
     return {"schedule": times, "parameters": schedule.get("parameters") or {}, **given}
 
 

@@ -62,9 +62,11 @@ def _due(client: SyncPrefectClient, run: FlowRun, now: datetime) -> list[FlowRun
     """List runs of the same schedule that wait, though their time has come."""
     found = client.read_flow_runs(
         flow_run_filter=FlowRunFilter(
-            deployment_id=FlowRunFilterDeploymentId(any_=[run.deployment_id]),
+            deployment_id=FlowRunFilterDeploymentId(
+                any_=[run.deployment_id]  # type: ignore[list-item]
+            ),
             state=FlowRunFilterState(type=FlowRunFilterStateType(any_=[StateType.SCHEDULED])),
-            expected_start_time=FlowRunFilterExpectedStartTime(before_=now),
+            expected_start_time=FlowRunFilterExpectedStartTime(before_=now),  # type: ignore[arg-type]
         ),
         sort=FlowRunSort.EXPECTED_START_TIME_DESC,
     )

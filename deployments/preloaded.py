@@ -156,7 +156,7 @@ def watch(connection: socket.socket, run: int) -> int:
     """
     ended = os.pidfd_open(run)
     while True:
-        ready, _, _ = select.select([connection, ended], [], [])
+        ready, _, _ = select.select([connection.fileno(), ended], [], [])
         if ended in ready:
             return os.waitstatus_to_exitcode(os.waitpid(run, 0)[1])
         try:

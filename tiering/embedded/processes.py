@@ -127,7 +127,7 @@ def run_tool(command: Command) -> str:
     )
     if done.returncode != 0:
         raise StackError("run", command.name, (done.stderr or done.stdout).strip() or f"exit code {done.returncode}")
-    return done.stdout
+    return str(done.stdout)
 
 
 def read_start(pid: int) -> str | None:

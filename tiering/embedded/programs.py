@@ -45,7 +45,9 @@ def choose_program(
     Raises:
         StackError: no available program can open the data.
     """
-    writer = state.program(service) or detect_writer(state.directory, service) or (home and home.program(service))
+    writer = state.program(service) or detect_writer(state.directory, service)
+    if writer is None and home is not None:
+        writer = home.program(service)
     if writer and writer.origin is Origin.PATH and os.access(writer.path, os.X_OK):
         return _demand_compatible(state, service, writer, _describe(Path(writer.path), Origin.PATH))
     is_path_preferred = writer is None and service != "s3" and load_server_settings().servers_prefer_path

@@ -44,7 +44,12 @@ async def solve(
         records = await rattler.solve([url], specs, **options)
     glibcs = re.findall(r"__glibc >=(\d+)\.(\d+)", " ".join(spec for record in records for spec in record.depends))
     packages = [
-        {"file": f"{r.subdir}/{r.file_name}", "sha256": r.sha256.hex(), "size": r.size, "license": r.license or ""}
+        {
+            "file": f"{r.subdir}/{r.file_name}",
+            "sha256": (r.sha256 or b"").hex(),
+            "size": r.size,
+            "license": r.license or "",
+        }
         for r in sorted(records, key=lambda record: record.file_name)
     ]
     glibc = ".".join(max(glibcs, key=lambda parts: [int(part) for part in parts], default=()))
@@ -72,6 +77,7 @@ async def link(packages: list[dict[str, Any]], archives: str, target: str, prefi
 
 if __name__ == "__main__":
     os.umask(0o022)
-    action = {"address": address, "solve": solve, "link": link}[sys.argv[1]]
+    actions: dict[str, Any] = {"address": address, "solve": solve, "link": link}
+    action = actions[sys.argv[1]]
     print(json.dumps(asyncio.run(action(**json.load(sys.stdin)))), flush=True)
     os._exit(0)  # py-rattler's threads have crashed during interpreter shutdown

@@ -60,7 +60,7 @@ def solve(settings: ServerSettings, platform: str) -> Lock:
     with tempfile.TemporaryDirectory(prefix="tiering-solve-") as cache:
         request = {"platform": platform, "specs": SPECS, "optional": OPTIONAL_SPECS, "cache": cache, "timeout": timeout}
         try:
-            return Lock.parse(_run("solve", url=url, **request))
+            return Lock.parse(_run("solve", (), url=url, **request))
         except StackError as exc:
             raise Unavailable("solve", f"{'; '.join(SPECS)} for {platform}", exc.cause, OTHER_SOURCE) from None
 

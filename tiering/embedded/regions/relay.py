@@ -15,6 +15,7 @@ import json
 import os
 import sys
 import time
+from functools import partial
 from typing import Any
 
 LOOK_SECONDS = 0.05
@@ -49,9 +50,7 @@ class Relay:
         for port, target in words["ports"]:
             self._targets[port] = target
             if port not in self._servers:
-                self._servers[port] = await asyncio.start_server(
-                    lambda reader, writer, port=port: self._serve(reader, writer, port), "127.0.0.1", port
-                )
+                self._servers[port] = await asyncio.start_server(partial(self._serve, port=port), "127.0.0.1", port)
 
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, port: int) -> None:
         try:

@@ -126,31 +126,35 @@ def _form(clients: Sequence[Redis], processes: Sequence[Process], slots: Sequenc
     """Give each master what it does not claim yet, then make them one cluster."""
     for number, (client, ranges) in enumerate(zip(clients, slots, strict=True), start=1):
         claimed = own_slots(client)
-        client.execute_command("CLUSTER SET-CONFIG-EPOCH", number)
+        _call(client, "CLUSTER SET-CONFIG-EPOCH", number)
         missing = [slot for begin, end in ranges for slot in range(begin, end + 1) if slot not in claimed]
         if missing:
-            client.execute_command("CLUSTER ADDSLOTS", *missing)
+            _call(client, "CLUSTER ADDSLOTS", *missing)
     progress, introduced_at = Progress(lambda: [process.pid for process in processes]), -math.inf
     while not all(_is_settled(client, len(clients), slots) for client in clients):
         if time.monotonic() - introduced_at > AGAIN_SECONDS:
             for client in clients[1:]:
-                client.execute_command("CLUSTER MEET", "127.0.0.1", *_ports(clients[0]))
+                _call(client, "CLUSTER MEET", "127.0.0.1", *_ports(clients[0]))
             introduced_at = time.monotonic()
         if cause := progress.stalled():
             raise StackError("form", "scratch Redis", f"{cause}, and the masters do not agree on the slots")
         progress.pause()
 
 
+def _call(client: Redis, *words: str | int) -> object:
+    return client.execute_command(*words)  # type: ignore[no-untyped-call]
+
+
 def _ports(client: Redis) -> tuple[int, int]:
     """Return a node's port and its port on the cluster's bus."""
     bus = client.config_get("cluster-port")["cluster-port"]
-    return int(client.connection_pool.connection_kwargs["port"]), int(bus)
+    return int(client.connection_pool.connection_kwargs["port"]), int(str(bus))
 
 
 def own_slots(client: Redis) -> set[int]:
     """Read which slots a node holds itself to serve."""
     client.set_response_callback("CLUSTER NODES", str)
-    mine = next(line for line in str(client.execute_command("CLUSTER NODES")).splitlines() if "myself" in line)
+    mine = next(line for line in str(_call(client, "CLUSTER NODES")).splitlines() if "myself" in line)
     spans = [word.partition("-") for word in mine.split()[8:] if not word.startswith("[")]
     return {slot for begin, _, end in spans for slot in range(int(begin), int(end or begin) + 1)}
 
@@ -164,7 +168,8 @@ def _is_settled(client: Redis, nodes: int, slots: Sequence[Sequence[tuple[int, i
 
 def _info(client: Redis) -> dict[str, str]:
     client.set_response_callback("CLUSTER INFO", str)
-    return dict(line.split(":", 1) for line in str(client.execute_command("CLUSTER INFO")).split())
+    fields = (line.partition(":") for line in str(_call(client, "CLUSTER INFO")).split())
+    return {name: value for name, _, value in fields}
 
 
 def _url(client: Redis, password: str) -> SecretStr:
