@@ -122,7 +122,7 @@ test-all: $(STAMP) ## all tests, the slow ones too, with fresh seeds; one featur
 	$(PYTEST)
 
 test-slow: $(STAMP) ## slow tests for BUDGET minutes, those of recently changed features first; lists the rest
-	@$(PYTEST) -m slow --budget $(BUDGET)
+	@$(PYTEST) --budget $(BUDGET)
 
 bench: $(STAMP) ## every benchmark beside its peer (FULL=1: full size); resumes; writes build/bench.json
 	@$(VENV)/bin/tiering servers install >/dev/null

@@ -1,5 +1,6 @@
-"""A pytest plugin: `--budget MINUTES` runs as many of the selected tests as fit, and lists those it did not reach.
+"""A pytest plugin: `--budget MINUTES` runs as many files with slow tests as fit, and lists what it did not reach.
 
+A file runs whole, because its tests may build on each other.
 Test files of the features that the latest commits touched come first. The other files follow in an order that changes
 with every commit, so that each gets its turn. The budget decides only which tests start, never whether one passes.
 """
@@ -57,7 +58,8 @@ class Budget:
     def pytest_collection_modifyitems(self, config: pytest.Config, items: list[pytest.Item]) -> None:
         changed = _git(config.rootpath, "log", f"-{COMMITS}", "--name-only", "--format=").splitlines()
         head = _git(config.rootpath, "rev-parse", "HEAD")
-        files = order_files({_file_of(item.nodeid) for item in items}, changed, head)
+        files = order_files({_file_of(item.nodeid) for item in items if item.get_closest_marker("slow")}, changed, head)
+        items[:] = [item for item in items if _file_of(item.nodeid) in files]
         items.sort(key=lambda item: files.index(_file_of(item.nodeid)))
         self._selected = [item.nodeid for item in items]
 

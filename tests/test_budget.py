@@ -19,7 +19,8 @@ def test_touched_features_come_first_and_the_others_take_turns():
 
 
 def test_a_spent_budget_starts_nothing_and_names_the_rest(tmp_path):
-    (tmp_path / "test_late.py").write_text("def test_one(): assert False\ndef test_two(): assert False\n")
+    (tmp_path / "test_late.py").write_text("import pytest\ndef test_a(): 1\n@pytest.mark.slow\ndef test_b(): 1 / 0\n")
+    (tmp_path / "test_quick.py").write_text("def test_c(): 1\n")
     environment = os.environ | {"PYTHONPATH": str(Path(__file__).parents[1]), "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
     command = [sys.executable, "-m", "pytest", "-q", "-p", "tests.budget", "--budget"]
     spent, ample = (run_program([*command, minutes], tmp_path, environment) for minutes in ("0", "1000"))

@@ -291,6 +291,7 @@ def test_archive_command_never_replaces_and_small_objects_are_merged(history: Hi
     assert world.rows_at(parse_target(at(history.entries[-1]))) == rows
 
 
+@pytest.mark.slow
 def test_a_file_that_is_not_there_is_told_from_one_that_cannot_be_had(history: History, ground: Path) -> None:
     catalogue = history.world.catalogue
     target = ground / "fetched"

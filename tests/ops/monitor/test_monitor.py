@@ -293,6 +293,7 @@ def test_a_full_disk_rings_until_there_is_room(settings: Settings, tmp_path: Pat
         subprocess.run(["umount", tmp_path], check=True)
 
 
+@pytest.mark.slow
 def test_a_replica_that_stays_away_rings_until_it_is_there(settings: Settings, stack: Stack, neglected: str) -> None:
     """Last: by now it has been away for most of its minute."""
     with rounds_of(settings) as rounds:

@@ -75,7 +75,6 @@ def test_the_drill_of_two_sound_regions_passes_and_the_primary_goes_on(world: Wo
     assert (world.look().primary, {copy.role for copy in world.copies().values()}) == (EAST, {Role.COPY})
 
 
-@pytest.mark.slow
 def test_a_cut_line_is_told_and_nothing_is_missing_afterwards(world: World) -> None:
     world.west.line.change(is_cut=True)
     try:
@@ -103,7 +102,6 @@ class Killed(BaseException):
     """Ends a failover in the middle, as a signal does: nothing of ours catches it."""
 
 
-@pytest.mark.slow
 def test_a_region_that_still_writes_is_not_replaced(world: World) -> None:
     """Its lease was ended, and no guard stops it: then a person has to."""
     one = open_failover(world.settings, POLICY, WEST, print, LIFE)
