@@ -24,7 +24,7 @@ def oldest_url() -> Iterator[Callable[[str], str]]:
         yield url
 
 
-@pytest.fixture(params=["one database", "two databases", "the oldest PostgreSQL"])
+@pytest.fixture(params=["one database", "two databases", pytest.param("the oldest PostgreSQL", marks=pytest.mark.slow)])
 def world(request: pytest.FixtureRequest) -> Iterator[World]:
     name = "fresh_two_database_settings" if request.param == "two databases" else "fresh_settings"
     settings = request.getfixturevalue(name)
