@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import base64
 import json
+import os
 import re
 import shlex
 import subprocess
@@ -25,7 +26,8 @@ from tests.wait import wait_until
 def tiering(directory: Path, *arguments: str) -> str:
     # Not `run_program`: the full demo may exceed its CPU limit, and the demo detects its own stalls.
     command = [str(Path(sys.executable).parent / "tiering"), *arguments]
-    done = subprocess.run(command, cwd=directory, capture_output=True, text=True, check=False)
+    environment = os.environ | {"COLUMNS": "100"}  # whatever the width of the terminal that runs the tests
+    done = subprocess.run(command, cwd=directory, env=environment, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stdout + done.stderr
     return done.stdout
 
