@@ -142,6 +142,7 @@ class Talker(Service):
 @covers(
     "tiering/cli/output.py:progress",
     "tiering/cli/stack.py:show_progress",
+    "tiering/cli/stack.py:report",
     "tiering/cli/recovery/stream.py:_tell_progress",
 )
 def test_what_moves_on_a_terminal_does_nothing_to_it() -> None:
