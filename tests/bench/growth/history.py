@@ -154,7 +154,7 @@ def run_backups(ground: Ground) -> Iterator[Row]:
             list(pool.map(partial(store_backup, Catalogue(vault)), range(before, count)))
         seconds.append(cost(ground, partial(list_backups, Catalogue(vault), count)))
     ground.drop("growth_backups")
-    note = f"processor seconds at {counts} backups: " + ", ".join(f"{one:.3g}" for one in seconds)
+    note = f"CPU seconds at {counts} backups: " + ", ".join(f"{one:.3g}" for one in seconds)
     yield at_most("growth.backups_cpu_s", "s", seconds[-1], BACKUPS_BAR, note, seconds[-2], f"at {counts[-2]}")
 
 

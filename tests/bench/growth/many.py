@@ -100,7 +100,7 @@ def measure(ground: Ground, name: str, move: Callable[[], None], what: str, *ser
     """Take the seconds of all moves, by the clock and of processors."""
     began = time.perf_counter()
     used = cost(ground, move, servers)
-    note = f"{len(unit_minutes(ground))} units, {what}, {LANES} groups at once; {used:.3g} processor seconds"
+    note = f"{len(unit_minutes(ground))} units, {what}, {LANES} groups at once; {used:.3g} CPU seconds"
     return at_most(name, "s", time.perf_counter() - began, None, note, None, "")
 
 
