@@ -174,10 +174,10 @@ engines: $(STAMP) $(ENGINES)/etcd $(ENGINES)/kube-apiserver $(ENGINES)/promtool 
 	$(PY) -m pytest -q -n 2 tests/ops/regions/test_patroni.py tests/plan/monitor/test_rules.py \
 	  tests/infra/test_monitoring.py tests/operators/test_kubernetes.py tests/stores/test_redis_services.py
 
-installed: $(STAMP) ## build the wheel, install it elsewhere, and take its first steps as docs/installed.md has them
+installed: $(STAMP) ## build the wheel, install it elsewhere, and take its first steps as docs/getting-started/installed.md has them
 	@$(PY) -m pytest -q -s tests/installed/first_run.py
 
-image: $(STAMP) ## build the image without Docker and move a unit inside it, by docs/deployment.md; needs root and Podman
+image: $(STAMP) ## build the image without Docker and move a unit inside it, by docs/guides/deployment.md; needs root and Podman
 	@$(PY) -m pytest -q -s tests/infra/first_run.py
 
 clean: down ## stop, and delete environment and data

@@ -279,7 +279,7 @@ deployments:
       - {cron: "45 18 * * *", timezone: *timezone, slug: train-preload-desk-nightly}
 
   - name: redis
-    description: Gives the Redis Cluster a node more or less; each minute if the policy file has auto_scaling (docs/scaling.md).
+    description: Gives the Redis Cluster a node more or less; each minute if the policy file has auto_scaling (docs/guides/scaling.md).
     tags: [cache, scaling]
     entrypoint: flows.scaling.autoscale
     parameters: {at: null, store: redis}
@@ -288,7 +288,7 @@ deployments:
     schedules: []
 
   - name: postgresql
-    description: Gives PostgreSQL a replica more or less; each minute if the policy file has auto_scaling (docs/scaling.md).
+    description: Gives PostgreSQL a replica more or less; each minute if the policy file has auto_scaling (docs/guides/scaling.md).
     tags: [hot, scaling]
     entrypoint: flows.scaling.autoscale
     parameters: {at: null, store: postgresql}

@@ -26,7 +26,7 @@ prices:
 # Heat may make a transition come earlier or later by this share of its age, never beyond; retention never shifts.
 placement: {shift_max: 0.5, residency: 1d}
 
-# Which regions there are, for who has more than one (docs/regions.md): their stores are named in .env.<region>.
+# Which regions there are, for who has more than one (docs/guides/regions.md): their stores are named in .env.<region>.
 regions:
   primary: us-east-1
   backups: [us-west-2, eu-west-1]
@@ -47,7 +47,7 @@ disaster_recovery:
   # full: everything of the tier. partial: only what failed.
   incidents: {complete_outage: full, data_corruption: full, partial_outage: partial, performance_degradation: partial}
 
-# What is backed up when, and how long it is kept (plan/backup/schedule.py; docs/policies.md). All times are UTC. `every 4h` counts
+# What is backed up when, and how long it is kept (plan/backup/schedule.py; docs/reference/policies.md). All times are UTC. `every 4h` counts
 # from midnight. log: continuous brings back any moment of the last `retention.log`; older backups are points in time.
 backup_strategy:
   postgresql:
@@ -73,7 +73,7 @@ backup_strategy:
     full: every 1h  # the archive is of tier 3, which may lose one hour
     retention: 30d
 
-# Per dataset; docs/policies.md explains every key. Required: class, time_column, key, unit. Optional: hot and warm
+# Per dataset; docs/reference/policies.md explains every key. Required: class, time_column, key, unit. Optional: hot and warm
 # (postgresql, mongodb or s3), fingerprint, suite, sort, overrides, state (`moves`, `state`, `declared`), fields (typed
 # columns of documents), subject (who a row is about), lock, importance, storage (ages of colder classes), prefix.
 datasets:

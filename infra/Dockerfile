@@ -7,7 +7,7 @@ FROM ${PYTHON} AS build
 # The oldest processor that the machine code is for; x86-64-v3 is Intel's of 2013 and AMD's of 2015. Elsewhere: generic.
 ARG CPU=x86-64-v3
 # `embedded` adds PostgreSQL 18, Redis 8 and MongoDB 8.0, which verify backups and run drills. To publish such an image
-# is to distribute them under their own licences (docs/servers.md).
+# is to distribute them under their own licences (docs/reference/servers.md).
 ARG EXTRAS=
 ENV PIP_DISABLE_PIP_VERSION_CHECK=1 \
     PIP_ROOT_USER_ACTION=ignore \

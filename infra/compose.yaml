@@ -1,4 +1,4 @@
-# The same systems in containers, for machines with Docker (docs/deployment.md):
+# The same systems in containers, for machines with Docker (docs/guides/deployment.md):
 #   docker compose -f infra/compose.yaml up -d                  the stores and Prefect's server, for programs outside
 #   docker compose -f infra/compose.yaml --profile app up -d    with them our own image: installation, worker, services
 # Passwords and the TIERING_* variables come from your environment or .env; `python3 infra/make_env.py` writes one.
@@ -153,7 +153,7 @@ services:
     init: true
     stop_grace_period: 30s
 
-  services: # the monitor, and signs of life for recoveries; SERVICES names more (docs/deployment.md)
+  services: # the monitor, and signs of life for recoveries; SERVICES names more (docs/guides/deployment.md)
     <<: *app
     command: [sh, -c, exec python -m deployments.resident --home /tmp/prefect $$SERVICES]
     depends_on: {install: {condition: service_completed_successfully}}

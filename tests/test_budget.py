@@ -12,7 +12,7 @@ FILES += ["tests/ops/test_fsck.py", "tests/access/test_client.py", "tests/flows/
 
 
 def test_touched_features_come_first_and_the_others_take_turns():
-    changed = ["tiering/ops/backup/mongo/take.py", "tests/ops/query/test_reach.py", "docs/access.md"]
+    changed = ["tiering/ops/backup/mongo/take.py", "tests/ops/query/test_reach.py", "docs/guides/access.md"]
     orders = [order_files(FILES, changed, f"commit {number}") for number in range(30)]
     assert {tuple(order[:3]) for order in orders} == {(FILES[2], FILES[0], FILES[1])}
     assert {order[3] for order in orders} == set(FILES[3:])

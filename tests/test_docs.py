@@ -12,7 +12,9 @@ ELSEWHERE = {"TIERING_STACK_DIR", "TIERING_FORK_SERVER"}
 
 
 def test_the_page_of_settings_has_each_with_its_default():
-    rows = dict(re.findall(r"^\| `(TIERING_\w+)` \| (.+?) \|", (ROOT / "docs/settings.md").read_text(), re.MULTILINE))
+    rows = dict(
+        re.findall(r"^\| `(TIERING_\w+)` \| (.+?) \|", (ROOT / "docs/reference/settings.md").read_text(), re.MULTILINE)
+    )
     every = Settings.model_fields | ServerSettings.model_fields
     fields = {f"TIERING_{name.upper()}": field for name, field in every.items() if not field.validation_alias}
     assert rows.keys() == fields.keys() | ELSEWHERE
@@ -24,7 +26,7 @@ def test_the_page_of_settings_has_each_with_its_default():
 
 
 def test_the_page_of_commands_has_each():
-    told = set(re.findall(r"^\| `tiering ([\w-]+)", (ROOT / "docs/commands.md").read_text(), re.MULTILINE))
+    told = set(re.findall(r"^\| `tiering ([\w-]+)", (ROOT / "docs/reference/commands.md").read_text(), re.MULTILINE))
     assert told == COMMANDS.keys() - {"down", "status", "demo"}
 
 

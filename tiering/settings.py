@@ -194,7 +194,7 @@ def load_server_settings() -> ServerSettings:
     Raises:
         SettingsError: a variable is malformed; the message names it.
     """
-    return _load(ServerSettings, None, "Correct the variable (docs/settings.md).")
+    return _load(ServerSettings, None, "Correct the variable (docs/reference/settings.md).")
 
 
 def load_region_settings(own: Settings, name: str, is_own: bool) -> RegionSettings | None:
@@ -207,7 +207,7 @@ def load_region_settings(own: Settings, name: str, is_own: bool) -> RegionSettin
         shared = {key: getattr(own, key) for key in RegionSettings.model_fields}
         return RegionSettings(_env_file=None, **shared)  # type: ignore[call-arg]
     file = own.regions_dir / f"{ENV_FILE}.{name}"
-    return _load(RegionSettings, file, f"Correct {file} (docs/regions.md).") if file.exists() else None
+    return _load(RegionSettings, file, f"Correct {file} (docs/guides/regions.md).") if file.exists() else None
 
 
 def load_recovery_settings(env_file: Path | None = None) -> RecoverySettings:
@@ -230,7 +230,7 @@ def load_settings(env_file: Path | None = None) -> Settings:
     Raises:
         SettingsError: a variable is missing or malformed; the message names it.
     """
-    found = _load(Settings, env_file, "Run `tiering up`, or set the variables (docs/settings.md).")
+    found = _load(Settings, env_file, "Run `tiering up`, or set the variables (docs/reference/settings.md).")
     if "policies" in found.model_fields_set or not (env_file or ENV_FILE).exists():
         return found
     return found.model_copy(update={"policies": find_policies()})

@@ -1,4 +1,4 @@
-"""The questions of docs/queries.md: answered right in one call, and by their indexes, whatever else is stored."""
+"""The queries of docs/guides/queries.md are correct, take one call and use their indexes, whatever else is stored."""
 
 from __future__ import annotations
 

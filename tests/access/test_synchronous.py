@@ -1,4 +1,4 @@
-"""The client for programs without asyncio, and the example that docs/platform.md has for it."""
+"""The client for programs without asyncio, and the example that docs/guides/platform.md has for it."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from tiering.ops.lifecycle import moves as lifecycle
 from tiering.plan.policies import parse_policies
 from tiering.settings import Settings
 
-PAGE = Path(__file__).parents[2] / "docs/platform.md"
+PAGE = Path(__file__).parents[2] / "docs/guides/platform.md"
 
 
 @pytest.fixture

@@ -1,4 +1,4 @@
-"""The first steps in containers, as docs/deployment.md has them for stores and a Prefect server of one's own.
+"""The first steps in containers, as docs/guides/deployment.md has them for stores and a Prefect server of one's own.
 
 `make image` builds the image from infra/Dockerfile and runs it by infra/compose.yaml: as uid 10001, without any rights,
 on a read-only root. Needs root, and no Docker: Debian's packages `podman runc catatonit debootstrap`, and PyPI's
@@ -37,7 +37,7 @@ from tiering.settings import Settings
 from tiering.stores.opening import open_stores
 
 PROJECT = INFRA.parent
-PAGE = (PROJECT / "docs" / "deployment.md").read_text(encoding="utf-8")
+PAGE = (PROJECT / "docs/guides/deployment.md").read_text(encoding="utf-8")
 PROGRAMS = ("podman", "runc", "catatonit", "debootstrap", "podman-compose")
 BASE = "localhost/python-of-debian"
 OF_DEBIAN = "python3,python3-venv,python-is-python3,ca-certificates,netbase,tzdata"

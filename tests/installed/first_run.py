@@ -1,4 +1,4 @@
-"""The first steps with the installed package, word by word as docs/installed.md has them: `make installed`.
+"""Run the steps of docs/getting-started/installed.md, verbatim, with the installed package: `make installed`.
 
 A wheel is built and installed into a new environment; the page's commands then run in an empty directory beside a
 package `flows` that is not ours. Not among the tests that `make test` collects: it brings a whole platform up.
@@ -19,7 +19,7 @@ from pathlib import Path
 import pytest
 
 PROJECT = Path(__file__).parents[2]
-PAGE = PROJECT / "docs" / "installed.md"
+PAGE = PROJECT / "docs/getting-started/installed.md"
 
 
 def steps() -> list[str]:

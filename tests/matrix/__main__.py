@@ -1,7 +1,7 @@
 """`python -m tests.matrix [--only NAME …]`: try the product on every server that is here; writes build/matrix.json.
 
 A cell is right, or refused with the product's own reason, or wrong; the exit code is 1 where one is wrong, or where
-docs/servers.md says something else. Each column is a process of its own, that ends when nothing moves any more.
+docs/reference/servers.md differs. Each column runs in its own process, which is stopped if it makes no progress.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from tiering.stores.postgres.server.programs import major_of
 
 ROOT = Path(__file__).parents[2]
 OUT = ROOT / "build" / "matrix.json"
-MANUAL = ROOT / "docs" / "servers.md"
+MANUAL = ROOT / "docs/reference/servers.md"
 ROWS = ("moves", "documents", "backups", "increments", "access")
 FORK = multiprocessing.get_context("fork")
 """Importing everything takes as long as many a cell: it is done once."""
@@ -113,7 +113,7 @@ def report(found: dict[str, Cells]) -> int:
     told = {line.split("|")[1]: line for line in MANUAL.read_text().splitlines() if line.startswith("| ")}
     changed = [line for line in lines[2:] if AWAY not in line and line != told.get(line.split("|")[1], line)]
     for line in changed:
-        say(f"docs/servers.md says otherwise: {told[line.split('|')[1]]}")
+        say(f"docs/reference/servers.md says otherwise: {told[line.split('|')[1]]}")
     say(f"matrix: {len(found)} servers, {wrong} cells wrong; {OUT}")
     return 1 if wrong or changed else 0
 

@@ -1,4 +1,4 @@
-"""Engines of other people read what a move wrote, as docs/reading-the-lake.md tells them to."""
+"""Engines of other people read what a move wrote, as docs/guides/reading-the-lake.md tells them to."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""One fast way to read and write: `open_access`, `open_sync_access`, and the kinds of keys. See docs/access.md."""
+"""The application client: `open_access`, `open_sync_access`, and the kinds of keys. See docs/guides/access.md."""
 
 from tiering.access.client import Access
 from tiering.access.opening import SyncAccess, open_access, open_sync_access

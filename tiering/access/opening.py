@@ -32,7 +32,7 @@ async def open_access(
 ) -> AsyncIterator[Access]:
     """Open the client; at the end flush what is buffered and close it.
 
-    Opens also where servers are away: calls then answer as docs/access.md says.
+    Opens also where servers are away: calls then answer as docs/guides/access.md says.
 
     Args:
         settings: where the servers are; default: environment and `.env`.

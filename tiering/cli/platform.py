@@ -139,7 +139,7 @@ def change_secrets(
         if name not in bringup.SECRETS:
             raise errors.BadArgument("change", name, "no such secret", f"Known: {', '.join(bringup.SECRETS)}.")
         if _is_given(name):
-            hint = "Change it at your server (docs/security.md), or work in a shell without that variable."
+            hint = "Change it at your server (docs/concepts/security.md), or work in a shell without that variable."
             raise errors.BadArgument("change", name, "the environment sets it, so it is yours", hint)
     _state(directory)
     _ours("rotation").change_secrets(list(dict.fromkeys(chosen)), directory, Path.cwd(), _say)

@@ -85,7 +85,7 @@ def _start_regions(stack: Stack, env: Path, external: Collection[str], report: C
 
     if external:
         cause = f"{', '.join(sorted(external))}: it is yours, and so are its copies"
-        raise errors.SettingsError("start", "a second region", cause, "Write where they are (docs/regions.md).")
+        raise errors.SettingsError("start", "a second region", cause, "Write where they are (docs/guides/regions.md).")
     stack.write_env(env)  # says where the policy file is
     start_embedded_regions(stack, read_region_policy(load_settings(env).policies), env, report)
 

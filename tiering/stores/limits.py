@@ -1,7 +1,7 @@
 """Hold what stored bytes say of themselves to limits: sizes, counts and depths are judged before memory is taken.
 
 Whoever can write into a bucket, a cache or a disk can state any number there. The limits lie well above what is stored
-in practice; docs/limits.md lists them. Does not: know a format that only one store has; its reader does.
+in practice; docs/reference/limits.md lists them. Does not: know a format that only one store has; its reader does.
 """
 
 from __future__ import annotations
@@ -53,7 +53,7 @@ class _Bounded:
 def too_much(operation: str, subject: str, what: str, stated: int, most: int, hint: str = "") -> CorruptCopy:
     """Make the error that refuses a stated number."""
     cause = f"it states {stated:,} {what}, where {most:,} are the most: it is damaged or forged"
-    return CorruptCopy(operation, subject, cause, hint or "Take another copy of it. Limits: docs/limits.md.")
+    return CorruptCopy(operation, subject, cause, hint or "Take another copy of it. Limits: docs/reference/limits.md.")
 
 
 def fetch_bytes(objects: _Fetched, key: str, most: int = STORED_BYTES_MAX) -> bytes:

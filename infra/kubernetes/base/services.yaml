@@ -1,5 +1,5 @@
 # What runs beside the stores: their logs into the backup bucket, signs of life, the monitor. Some hold a claim, so there
-# is one pod. Take out of the command what a store of yours cannot (docs/servers.md).
+# is one pod. Take out of the command what a store of yours cannot (docs/reference/servers.md).
 apiVersion: apps/v1
 kind: Deployment
 metadata: {name: services}

@@ -1,5 +1,5 @@
 # Long exports as Kubernetes Jobs, each with memory and scratch space of its own: `components: [prefect, exports]`.
-# The image needs EXTRAS=kubernetes. Deployments with `work_pool: {name: exports}` in prefect.yaml run so (docs/deployment.md).
+# The image needs EXTRAS=kubernetes. Deployments with `work_pool: {name: exports}` in prefect.yaml run so (docs/guides/deployment.md).
 apiVersion: kustomize.config.k8s.io/v1alpha1
 kind: Component
 namespace: tiering

@@ -1,5 +1,5 @@
 # Lets the workers ask the stores' operators for nodes: `components: [prefect, operators]`. The image needs
-# EXTRAS=operators, and the stores' namespace ../stores/rights.yaml (docs/operators.md).
+# EXTRAS=operators, and the stores' namespace ../stores/rights.yaml (docs/guides/operators.md).
 apiVersion: kustomize.config.k8s.io/v1alpha1
 kind: Component
 namespace: tiering

@@ -1,5 +1,5 @@
 # The guard of this region and the mirror of its buckets, in each cluster that could be the primary:
-# `components: [prefect, regions]`. The secret `regions` has the files .env.<region> (docs/deployment.md).
+# `components: [prefect, regions]`. The secret `regions` has the files .env.<region> (docs/guides/deployment.md).
 apiVersion: kustomize.config.k8s.io/v1alpha1
 kind: Component
 namespace: tiering

@@ -3,7 +3,7 @@
 A value is put into a table (or collection) of its own, exported to Parquet, read back, and given to PostgreSQL again:
 the same type must say the same text of it, and doubles the same bits; a document must encode to the same bytes.
 Whoever stops on a value is asked for each alone, so that no value stands in for another. The matrix is written to
-docs/fidelity.md as it was measured.
+docs/concepts/fidelity.md as it was measured.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ from tiering.stores.postgres import copy as pgcopy
 from tiering.stores.postgres import partitions as tables
 
 DATABASE = "bench_fidelity"
-OUT = PROJECT / "docs" / "fidelity.md"
+OUT = PROJECT / "docs/concepts/fidelity.md"
 EXACT = "exact"
 CUT = 90
 _PREFIX = re.compile(r"^(\[\S+ ERROR \S+\] export '\w+'( \w+)?: |error: |(\w+ )+Error: )")
@@ -138,7 +138,7 @@ def run(ground: Ground) -> Iterator[Row]:
     ours = sum(row["ours"] == EXACT for row in matrix.values())
     for name, peer in (("fidelity_exact_kinds", PEERS[0]), ("fidelity_exact_kinds_rivet", PEERS[1])):
         theirs = sum(row[peer] == EXACT for row in matrix.values())
-        note = f"of {len(matrix)} kinds of values; docs/fidelity.md has each"
+        note = f"of {len(matrix)} kinds of values; docs/concepts/fidelity.md has each"
         yield Row(name, "kinds", ours, theirs, peer, ours / max(1, theirs), 1.0, ours == len(matrix), note)
     ground.drop(DATABASE)
 

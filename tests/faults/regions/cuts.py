@@ -6,7 +6,7 @@ Each region has PostgreSQL, a bucket, and an application that never stops trying
 - where commits wait for the other region, nothing is lost;
 - where they do not, `tiering regions --lost` counts what the journal misses, and besides at most what got no answer.
 
-A machine is paused as a whole only where commits wait: else it wakes with its old rights, as docs/regions.md says.
+A machine is paused as a whole only where commits wait: else it wakes with its old rights (docs/guides/regions.md).
 """
 
 from __future__ import annotations

@@ -70,7 +70,7 @@ SUBSCRIBER = """
     CREATE TRIGGER replace_bar BEFORE INSERT ON hot.market_bars FOR EACH ROW EXECUTE FUNCTION hot.replace_bar();
     ALTER TABLE hot.market_bars ENABLE ALWAYS TRIGGER replace_bar;
 """
-"""A subscriber as docs/servers.md has it: a correction of a row that has left comes as an INSERT."""
+"""A subscriber as docs/reference/servers.md has it: a correction of a row that has left comes as an INSERT."""
 
 
 @dataclass

@@ -71,7 +71,7 @@ def _drill_regions(now: datetime) -> DrillReport:
 
     if report := drill_regions(load_settings(), now):
         return report
-    hint = "Write where another one's stores are (docs/regions.md)."
+    hint = "Write where another one's stores are (docs/guides/regions.md)."
     raise errors.SettingsError("drill", "a failover", "there is only one region", hint)
 
 

@@ -29,7 +29,9 @@ def why_busy(executor: Executor) -> str:
 def demand_unhindered(executor: Executor, store: str) -> None:
     """Refuse a person's own number of nodes with `Unsupported` while something is in the way."""
     if cause := executor.hindrance():
-        raise errors.Unsupported("scale", store, cause, "Nothing was changed; see the limits in docs/scaling.md.")
+        raise errors.Unsupported(
+            "scale", store, cause, "Nothing was changed; see the limits in docs/guides/scaling.md."
+        )
 
 
 def carry_out(executor: Executor, decision: Decision, say: Say) -> bool:

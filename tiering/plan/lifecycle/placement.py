@@ -1,6 +1,6 @@
 """Decide from heat, age and importance which transitions come earlier or later than the policy's date, and explain it.
 
-Three terms, a hundred points in all, each +1, 0 or -1 times its weight (docs/placement.md). A total of `PROMOTE` or
+Three terms, 100 points in all, each +1, 0 or -1 times its weight (docs/guides/placement.md). A total of `PROMOTE` or
 more keeps a unit where it is for longer, of `DEMOTE` or less sends it on sooner: by `shift_max * total / 100` of the
 transition's age. The policy's limits always hold: a shift never leaves [age * (1 - shift_max), age * (1 + shift_max)],
 never touches retention, and never puts stages out of order; all three are judged on the unit's own dates.

@@ -27,7 +27,10 @@ DUPLICATE_KEY = 11000
 REFUSED = 18
 _AGAIN = "The server was busy, stopping or electing; it is tried again."
 _BY_CODE: dict[int, tuple[_Family, str]] = {
-    13: (errors.AccessDenied, "Moves need readWrite on the database, backups the role `backup`: docs/servers.md."),
+    13: (
+        errors.AccessDenied,
+        "Moves need readWrite on the database, backups the role `backup`: docs/reference/servers.md.",
+    ),
     REFUSED: (errors.AccessDenied, "Check the user and password in the TIERING_*_MONGO_URL."),
     26: (errors.NotFound, "The collection is gone: `tiering fsck`."),
     48: (errors.AlreadyExists, "The collection's new name is taken: `tiering fsck`."),

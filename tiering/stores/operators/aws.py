@@ -17,7 +17,7 @@ from tiering.stores.objects.errors import translate
 
 AGAIN_SECONDS, STILL_SECONDS = 2.0, 600.0
 _PATIENCE = Config(connect_timeout=5, read_timeout=10, retries={"mode": "standard", "total_max_attempts": 2})
-_HINT = "docs/operators.md names the settings and the rights that it needs."
+_HINT = "docs/guides/operators.md names the settings and the rights that it needs."
 
 
 @dataclass(frozen=True, slots=True)

@@ -42,7 +42,7 @@ def open_failover(
     """
     witness = region_settings(settings, policy, policy.witness)
     if witness is None or witness.s3_url is None:
-        hint = f"Write its TIERING_S3_… and TIERING_WITNESS_BUCKET into .env.{policy.witness} (docs/regions.md)."
+        hint = f"Write its TIERING_S3_… and TIERING_WITNESS_BUCKET into .env.{policy.witness} (docs/guides/regions.md)."
         raise errors.SettingsError("fail over to", to, f"nobody says where the witness {policy.witness} is", hint)
     records = PlainRecords(_bucket(witness, witness.witness_bucket))
     found = {name: region_settings(settings, policy, name) for name in policy.names}

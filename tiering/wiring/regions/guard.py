@@ -30,7 +30,7 @@ class RegionGuard(Service):
         regions = read_regions(settings)
         lease = regions.lease() if regions else None
         if regions is None or lease is None:
-            hint = "Name the regions in the policy file, and the witness's bucket in .env.<region> (docs/regions.md)."
+            hint = "Set regions in the policy file and the witness bucket in .env.<region> (docs/guides/regions.md)."
             raise PolicyError("guard", "regions", "there is no witness to ask", hint)
         place = _own_place(settings, regions)
         servers = servers_of(place.hot_pg_url, place.warm_pg_url, places_of).items()
@@ -79,6 +79,6 @@ def _own_place(settings: Settings, regions: Regions) -> RegionSettings:
     place = regions.places[regions.own]
     for url in filter(None, (place.hot_pg_url, place.warm_pg_url)):
         if len(places_of(url)) > 1:
-            hint = f"Write .env.{regions.own} with the servers of this region alone (docs/regions.md)."
+            hint = f"Write .env.{regions.own} with the servers of this region alone (docs/guides/regions.md)."
             raise SettingsError("guard", regions.own, "its database's URL names several hosts", hint)
     return place

@@ -35,7 +35,7 @@ def read_region_policy(file: Path) -> RegionPolicy:
     """
     policy = parse_regions(read_policies(file), str(file))
     if policy is None:
-        hint = "Write which regions there are (docs/regions.md)."
+        hint = "Write which regions there are (docs/guides/regions.md)."
         raise errors.PolicyError("read policies", f"{file}: regions", "there is only one region", hint)
     return policy
 

@@ -129,7 +129,7 @@ class Mirrors(Service):
         self._tell = tell
         self.mirrors = [] if waits else self._open()
         if not self.mirrors and not waits:
-            hint = "Name the regions in the policy file, and their buckets in .env.<region> (docs/regions.md)."
+            hint = "Name the regions in the policy file, and their buckets in .env.<region> (docs/guides/regions.md)."
             raise PolicyError("mirror", "regions", "no other region with a bucket of ours is set up", hint)
 
     def run(self, stop: threading.Event) -> None:

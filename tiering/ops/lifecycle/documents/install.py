@@ -8,7 +8,7 @@ from tiering.stores.bson.columns import document_columns
 from tiering.stores.opening import Stores
 
 ASKED_BY = ("symbol", "session_id")
-"""Declared fields that applications ask by (docs/queries.md)."""
+"""Declared fields that applications ask by (docs/guides/queries.md)."""
 
 
 def install(stores: Stores, dataset: Dataset) -> tuple[Column, ...]:
