@@ -1,9 +1,8 @@
-"""Hold what a version offers to a record: more is allowed, less or different is not.
+"""Compare an interface with a record. Additions are allowed; removals and changes are not.
 
-    python tests/upgrade/compare.py RECORD OFFERED     two files of offered.py; prints what is gone
+    python tests/upgrade/compare.py RECORD OFFERED     takes two outputs of offered.py and prints what is missing
 
-A parameter, option or setting that is new may be left out by those who do not know it: one that must be given breaks
-them, too.
+A new parameter, option or setting must be optional, because existing callers do not pass it.
 """
 
 from __future__ import annotations
@@ -22,19 +21,22 @@ USERS = {
     "commands": "scripts and scheduled jobs that run `tiering`",
     "deployments": "`prefect deployment run`, automations, and schedules changed in the UI",
     "errors": "applications that catch or pickle the errors of `tiering.errors`",
-    "exit codes": "scripts that look at the exit code of `tiering`, or read its --json",
-    "flows": "deployments of their own, and whoever calls a flow",
-    "make": "people, and the CI of those who have a checkout",
+    "exit codes": "scripts that check the exit code of `tiering`, or read its --json",
+    "extras": "`pip install` lines and requirements files",
+    "flows": "custom deployments, and code that calls a flow",
+    "make": "developers and CI jobs that have a checkout",
     "metrics": "dashboards and alerts",
-    "policies": "everybody's own policy file",
+    "modules": "programs that import these public modules",
+    "monitoring": "dashboards, alert routing and silences",
+    "policies": "users' policy files",
     "settings": "environments, `.env` files and programs that build Settings",
 }
 
 
 def gone(record: dict[str, Any], offered: dict[str, Any]) -> Iterator[str]:
-    """Name everything of a record that is no longer offered as it was, and who uses it."""
+    """Report each entry of a record that was removed or changed, and who depends on it."""
     for section, recorded in record.items():
-        users = USERS.get(section, "programs outside")
+        users = USERS.get(section, "external programs")
         for problem in lost(recorded, offered.get(section), section):
             yield f"{problem}. Used by {users}."
 
@@ -55,7 +57,7 @@ def lost(recorded: Any, today: Any, place: str) -> Iterator[str]:
 def lost_keys(recorded: dict[str, Any], today: dict[str, Any], place: str) -> Iterator[str]:
     for key, value in recorded.items():
         if key == "required":
-            continue  # what had to be given may be left out now, and may have a default
+            continue  # a required value may become optional and gain a default
         if key == "default" and today.get("required"):
             yield f"{place}: must be given, was {value!r} by default"
         elif key not in today:
@@ -70,7 +72,7 @@ def lost_keys(recorded: dict[str, Any], today: dict[str, Any], place: str) -> It
 
 
 def lost_items(recorded: list[Any], today: list[Any], place: str) -> Iterator[str]:
-    """Look for each word; arguments of a command, which have no names for the caller, are compared one by one."""
+    """Compare plain items by membership, and a command's positional arguments by position."""
     if not any(isinstance(item, dict) for item in (*recorded, *today)):
         yield from (f"{place} / {item}: gone" for item in recorded if item not in today)
         return
@@ -90,7 +92,7 @@ def is_signature(value: Any) -> bool:
 
 @dataclass(frozen=True)
 class Parameters:
-    """What a signature takes: by position, by name, and the defaults of both as written."""
+    """The positional and keyword-only parameters of a signature, and their defaults as source text."""
 
     positional: Sequence[str]
     named: Sequence[str]
@@ -112,7 +114,7 @@ def read_signature(text: str) -> Parameters:
 
 
 def lost_parameters(recorded: str, today: str) -> Iterator[str]:
-    """Compare two signatures as callers feel it."""
+    """Report the differences between two signatures that would break a caller."""
     if recorded.startswith("async ") != today.startswith("async "):
         yield f"is {'' if today.startswith('async ') else 'no longer '}async"
     before, now = read_signature(recorded), read_signature(today)

@@ -1,10 +1,10 @@
-"""What this version offers to programs outside, read from its own doors; needs no server.
+"""Print the public interface of a checkout as YAML. Needs no servers.
 
-    python tests/upgrade/offered.py [PROJECT] > tests/upgrade/offered.yaml
+    python tests/upgrade/offered.py [PROJECT] > tests/upgrade/offered-COMMIT.yaml
 
-PROJECT is a checkout, by default the current directory. The file in this folder was written from the first release.
-It goes through the doors that users have (`tiering.access`, the `tiering` command, prefect.yaml), never through the
-rooms behind them, so that these may be rebuilt. Does not: compare; see compare.py.
+PROJECT defaults to the current directory. Each release has one record in this folder; compare.py compares with it.
+The script uses only public entry points (the public modules, the `tiering` command, prefect.yaml), so it works with
+every release and internal modules can move freely.
 """
 
 from __future__ import annotations
@@ -35,22 +35,25 @@ Offer = dict[str, Any]
 
 
 def signature(function: Callable[..., Any], *, is_method: bool = False) -> str:
-    """Write the parameters with their defaults, without types: `async (key, load=None, *, budget=None)`."""
+    """Format the parameters with their defaults and without types: `async (key, load=None, *, budget=None)`."""
     parameters = list(inspect.signature(function).parameters.values())[is_method:]
     bare = [p.replace(annotation=inspect.Parameter.empty, default=value_of(p.default)) for p in parameters]
     return f"{'async ' if inspect.iscoroutinefunction(function) else ''}{inspect.Signature(bare)}"
 
 
 def value_of(default: Any) -> Any:
+    """Return a stable form of a default: an enum's value, and `...` for a function or a default factory."""
+    if inspect.isfunction(default) or repr(default) == "<factory>":
+        return ...
     return default.value if isinstance(default, Enum) else default
 
 
-# The stores behind the client: without an underscore, but named on no page.
+# The client's store handles have no leading underscore, but are undocumented and therefore internal.
 INTERNAL = {"Access": ("cache", "hot", "policies", "trust", "warm", "watch")}
 
 
 def members(cls: type) -> Offer:
-    """The public methods and attributes of a class, inherited ones of this project included."""
+    """Describe the public methods and attributes of a class, including those inherited within this project."""
     found: Offer = {}
     for owner in reversed(cls.__mro__):
         if owner.__module__.split(".")[0] != "tiering":
@@ -86,8 +89,32 @@ def offered_access() -> Offer:
     return {name: exported(getattr(access, name)) for name in access.__all__}
 
 
+def offered_modules(project: Path) -> Offer:
+    """Describe `tiering.model`, the functions of `tiering.settings` and `tiering.embedded.Stack`.
+
+    The submodules of `tiering.model` are undocumented. Their classes are public only if `tiering.model` imports them.
+    """
+    model, settings = (vars(importlib.import_module(f"tiering.{name}")) for name in ("model", "settings"))
+    embedded: Offer = {}
+    if (project / "tiering" / "embedded").is_dir():  # the first release has no such package
+        stack = importlib.import_module("tiering.embedded").Stack
+        embedded["Stack"] = {"made": signature(stack), "members": members(stack)}
+
+    def defined_in(package: str, names: Offer) -> Offer:
+        public = {name: value for name, value in names.items() if not name.startswith("_")}
+        return {name: value for name, value in public.items() if getattr(value, "__module__", "").startswith(package)}
+
+    constants = {name: value for name, value in model.items() if name.isupper() and isinstance(value, str)}
+    functions = {name: one for name, one in defined_in("tiering.settings", settings).items() if inspect.isfunction(one)}
+    return {
+        "tiering.embedded": embedded,
+        "tiering.model": constants | {name: exported(value) for name, value in defined_in("tiering", model).items()},
+        "tiering.settings": {name: signature(function) for name, function in functions.items()},
+    }
+
+
 def offered_errors() -> Offer:
-    """Every class of the tree, with what it is caught as and made from."""
+    """Describe every exception class: its base classes and its constructor."""
     module = importlib.import_module("tiering.errors")
     found = {name: value for name, value in vars(module).items() if isinstance(value, type)}
     errors = {name: value for name, value in found.items() if issubclass(value, module.TieringError)}
@@ -100,7 +127,7 @@ def offered_errors() -> Offer:
 def offered_settings() -> Offer:
     module = importlib.import_module("tiering.settings")
     found: Offer = {}
-    for name in ("Settings", "RecoverySettings"):
+    for name in vars(module).keys() & {"Settings", "RecoverySettings", "RegionSettings"}:
         cls = getattr(module, name)
         prefix = cls.model_config["env_prefix"]
         found[name] = {
@@ -111,7 +138,7 @@ def offered_settings() -> Offer:
 
 
 def plain(value: Any) -> Any:
-    """Turn values into what YAML has."""
+    """Convert a value to plain YAML types."""
     if isinstance(value, Enum):
         return value.value
     if isinstance(value, dict):
@@ -122,7 +149,7 @@ def plain(value: Any) -> Any:
 
 
 def entry_point(project: Path) -> Callable[[list[str]], None]:
-    """Find what the `tiering` script calls."""
+    """Return the function that the `tiering` console script calls."""
     scripts = tomllib.loads((project / "pyproject.toml").read_text(encoding="utf-8"))["project"]["scripts"]
     module, _, name = scripts["tiering"].partition(":")
     return getattr(importlib.import_module(module), name)  # type: ignore[no-any-return]
@@ -149,7 +176,7 @@ def walk_commands(command: Any, name: str) -> Iterator[tuple[str, Offer]]:
 
 
 def taken(parameter: Any) -> Offer:
-    """What a caller has to know of an option or argument; nothing is said of what is usual."""
+    """Describe an option or argument as a caller sees it. Properties that do not apply are omitted."""
     found: Offer = {"flag": True} if getattr(parameter, "is_flag", False) else {}
     found |= {"required": True} if parameter.required else {"default": parameter.default}
     found |= {"repeated": True} if parameter.multiple or parameter.nargs != 1 else {}
@@ -170,13 +197,13 @@ def call(main: Callable[[list[str]], None], arguments: list[str]) -> tuple[int, 
     raise AssertionError("the command ended without an exit code")
 
 
-# What needs no server and no settings to end as it should.
+# Command lines whose exit code depends on neither servers nor settings.
 CALLS = ("--help", "plan --no-such-option", "no-such-command", "plan --json", "policies lint none.yaml",
          "stack status --dir nothing", "plan --at yesterday --json")  # fmt: skip
 
 
 def offered_exit_codes(project: Path) -> Offer:
-    """Run the command where there are no settings; with --json also see what an error's document has."""
+    """Run each of CALLS without settings. With --json, also record the keys of the error document."""
     main = entry_point(project)
     found: Offer = {}
     with bare_directory():
@@ -188,7 +215,7 @@ def offered_exit_codes(project: Path) -> Offer:
 
 @contextlib.contextmanager
 def bare_directory() -> Iterator[Path]:
-    """An empty working directory, and an environment without settings."""
+    """Run in an empty working directory, without `TIERING_*` variables."""
     kept, before = dict(os.environ), Path.cwd()
     with tempfile.TemporaryDirectory() as name:
         for variable in [variable for variable in kept if variable.startswith("TIERING_")]:
@@ -229,7 +256,7 @@ def offered_flows(project: Path) -> Offer:
 
 
 def offered_metrics(project: Path) -> Offer:
-    """Open a client whose servers are all away, which it allows, and ask its registry."""
+    """List the client's metrics. The client can be opened while all of its servers are unreachable."""
     from prometheus_client import CollectorRegistry
 
     from tiering.access import open_access
@@ -241,7 +268,7 @@ def offered_metrics(project: Path) -> Offer:
 
     registry = CollectorRegistry()
     with socket.socket() as nobody, bare_directory() as directory:
-        nobody.bind(("127.0.0.1", 0))  # bound and not listening: whoever calls is refused at once
+        nobody.bind(("127.0.0.1", 0))  # bound but not listening, so connections are refused at once
         place = f"127.0.0.1:{nobody.getsockname()[1]}"
         url = f"postgresql://nobody:none@{place}/none"
         settings = Settings(  # type: ignore[call-arg]
@@ -257,7 +284,21 @@ def offered_metrics(project: Path) -> Offer:
     return {family.name: {"type": family.type, "labels": labels.get(family.name, [])} for family in registry.collect()}
 
 
-# A policy file with a dataset of each form, and for each key its default and another value.
+def offered_monitoring(project: Path) -> Offer:
+    """List the alert rules, and the monitor's metrics that the dashboard queries. The first release has neither."""
+    main = entry_point(project)
+    with bare_directory():
+        (code, rules), (_, dashboard) = (call(main, ["alerts", word]) for word in ("rules", "dashboard"))
+    if code != 0:
+        return {}
+    alerts = [rule for group in yaml.safe_load(rules)["groups"] for rule in group["rules"]]
+    return {
+        "alerts": {rule["alert"]: {key: rule.get(key) for key in ("expr", "for", "labels")} for rule in alerts},
+        "metrics": sorted(set(re.findall(r"\btiering_\w+", dashboard))),
+    }
+
+
+# A policy file with a dataset of each form. POLICY_KEYS gives the default and one other value for each key.
 POLICY_FILE = {
     "news_data": {"retention": "10y"},
     "social_data": {"retention": "10y"},
@@ -296,13 +337,21 @@ POLICY_KEYS = {
                                    "g": {"path": "in.side", "type": "json"}}),
     "datasets.charts.prefix": (None, "files/charts/"),
 }  # fmt: skip
+# Sections that the first release lacks, with all of their keys. They are not part of the version hash.
+SCALED = {"scale_out": 0.9, "scale_in": 0.1, "min_nodes": 3, "max_nodes": 4}
+POLICY_SECTIONS = {
+    "regions": {"primary": "a", "backups": ["b", "c"], "witness": "c", "lag": "9s", "failover": "1min",
+                "decide": "person"},
+    "auto_scaling": {"redis_cluster": SCALED, "postgresql_replicas": SCALED | {"min_nodes": 1}},
+}  # fmt: skip
 
 
 def offered_policy_keys(project: Path) -> Offer:
-    """Ask `tiering policies lint`: the version that it prints is a hash of what a file means.
+    """Probe the policy keys with `tiering policies lint`, which prints a hash of the parsed file as its version.
 
-    A key is there when another value is accepted, and read when that changes the version; a default is the value that
-    does not. Beside them stand the ages that it reads from the file of the first release, policies.yaml in this folder.
+    A key exists if another value is accepted, and is `read` if that value changes the hash. Its default is the value
+    that leaves the hash unchanged. Also record the ages and the hash of the first release's file (policies.yaml in this
+    folder): the ledger and saved plans store that hash.
     """
     main, shipped = entry_point(project), Path(__file__).with_name("policies.yaml").read_text(encoding="utf-8")
 
@@ -324,11 +373,15 @@ def offered_policy_keys(project: Path) -> Offer:
     with bare_directory():
         without = lint(yaml.safe_dump(POLICY_FILE))["version"]
         for path, (default, other) in POLICY_KEYS.items():
-            told = {"default": default} if default is not None and version(path, default) == without else {}
+            known = {"default": default} if default is not None and version(path, default) == without else {}
             changed = version(path, other) if other is not None else ""
-            found |= {path: told | ({"read": True} if changed not in ("", without) else {})} if told or changed else {}
-        rows = lint(shipped).get("datasets", [])
-    return {"keys": found, "first release": {row.pop("dataset"): row for row in rows}}
+            found |= (
+                {path: known | ({"read": True} if changed not in ("", without) else {})} if known or changed else {}
+            )
+        sections = {name: body for name, body in POLICY_SECTIONS.items() if version(name, body)}
+        first = lint(shipped)
+    ages = {row.pop("dataset"): row for row in first.get("datasets", [])}
+    return {"keys": found, "sections": sections, "first release": ages, "version": first.get("version")}
 
 
 def offered_targets(project: Path) -> Offer:
@@ -339,24 +392,32 @@ def offered_targets(project: Path) -> Offer:
     }
 
 
+def offered_extras(project: Path) -> list[str]:
+    document = tomllib.loads((project / "pyproject.toml").read_text(encoding="utf-8"))
+    return sorted(document["project"]["optional-dependencies"])
+
+
 def offered(project: Path) -> Offer:
-    """Collect all of it, in the sections of the record."""
+    """Collect every section of the record."""
     return {
         "access": offered_access(),
         "commands": offered_commands(project),
         "deployments": offered_deployments(project),
         "errors": offered_errors(),
         "exit codes": offered_exit_codes(project),
+        "extras": offered_extras(project),
         "flows": offered_flows(project),
         "make": offered_targets(project),
         "metrics": offered_metrics(project),
+        "modules": offered_modules(project),
+        "monitoring": offered_monitoring(project),
         "policies": offered_policy_keys(project),
         "settings": offered_settings(),
     }
 
 
 class _Dumper(yaml.SafeDumper):
-    """Write what belongs together on one line, so that a change is a line."""
+    """Write short collections on one line, so that one change is one line of a diff."""
 
     def ignore_aliases(self, data: Any) -> bool:
         return True

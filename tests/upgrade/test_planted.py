@@ -1,4 +1,4 @@
-"""The guard finds what it is there for: in a copy of the code, words that users know are renamed; each is reported."""
+"""The compatibility check detects breaking changes: each public name renamed in a copy of the code is reported."""
 
 from __future__ import annotations
 
@@ -8,13 +8,14 @@ from typing import Any
 import pytest
 
 from tests.upgrade.compare import gone, lost
-from tests.upgrade.test_offered import PROJECT, RECORD, offered_by
+from tests.upgrade.test_offered import PROJECT, RELEASES, offered_by, read_record
 
 pytestmark = pytest.mark.slow
 
+RECORD = read_record("offered", RELEASES[-1])
 CODE = ("tiering", "tasks", "flows", "deployments", "Makefile", "prefect.yaml", "pyproject.toml")
 
-# A word of the record, what to write instead of it in the whole code, and what has to be said.
+# A recorded name, its replacement throughout the code, and the expected report.
 RENAMED = {
     "a flag": ('"--dry-run"', '"--rehearse"', "commands / sweep / options / --dry-run: gone"),
     "a parameter": ("newest_first", "latest_first", "access / Access / members / read: parameter newest_first is gone"),
@@ -26,9 +27,14 @@ RENAMED = {
     "a make target": ("bench: ", "measure: ", "make / targets / bench: gone"),
     "a flow's parameter": ("keep_for", "kept_for", "flows / flows.rehydrate.rehydrate: parameter keep_for is gone"),
     "an error": ("Throttled", "SlowedDown", "errors / Throttled: gone"),
+    "a model field": ("hash_sum", "digest", "modules / tiering.model / ColumnPrint / members / hash_sum: gone"),
+    "a method of Stack": ("write_env", "save_env", "modules / tiering.embedded / Stack / members / write_env: gone"),
+    "an alert": ("StorageFills", "DiskFills", "monitoring / alerts / StorageFills: gone"),
+    "a monitor metric": ("key_expiration_rate", "ttl_rate", "monitoring / metrics / tiering_key_expiration_rate: gone"),
+    "a scaling key": ('"min_nodes"', '"least"', "policies / sections / auto_scaling: gone"),
 }
 
-# Recorded, offered today, and the beginning of what is said of it; nothing is said of what is more.
+# The recorded value, the current value, and the start of the expected report. Additions are not reported.
 CHANGED = {
     "a default": ("(days=7)", "(days=5)", "parameter days is 5, was 7 by default"),
     "a default that is gone": ("(days=7)", "(days)", "parameter days is required, was 7"),
@@ -53,7 +59,7 @@ CHANGED = {
 
 @pytest.fixture(scope="module")
 def problems(tmp_path_factory: pytest.TempPathFactory) -> list[str]:
-    """Rename every word in one copy of the code, and ask the guard."""
+    """Apply all renames to one copy of the code and compare it with the record."""
     copy = tmp_path_factory.mktemp("renamed")
     for name in CODE:
         source = PROJECT / name
@@ -72,18 +78,18 @@ def problems(tmp_path_factory: pytest.TempPathFactory) -> list[str]:
 
 
 @pytest.mark.parametrize("kind", RENAMED)
-def test_a_renamed_word_is_reported_with_who_uses_it(problems: list[str], kind: str) -> None:
+def test_a_rename_is_reported_with_its_users(problems: list[str], kind: str) -> None:
     found = [problem for problem in problems if problem.startswith(RENAMED[kind][2])]
     assert found, "\n".join(problems)
     assert "Used by" in found[0]
 
 
 @pytest.mark.parametrize("kind", CHANGED)
-def test_less_or_different_is_reported_and_more_is_not(kind: str) -> None:
-    recorded, today, said = CHANGED[kind]
+def test_breaking_changes_are_reported_and_additions_are_not(kind: str) -> None:
+    recorded, today, expected = CHANGED[kind]
     found: list[Any] = [problem.removeprefix("it").removeprefix(": ") for problem in lost(recorded, today, "it")]
-    assert [problem.startswith(said) for problem in found] == ([True] if said else []), found
+    assert [problem.startswith(expected) for problem in found] == ([True] if expected else []), found
 
 
-def test_the_record_holds_itself() -> None:
+def test_a_record_is_compatible_with_itself() -> None:
     assert not list(gone(RECORD, RECORD))

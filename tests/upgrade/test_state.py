@@ -19,17 +19,14 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-import yaml
 
 from tests.upgrade.answers import command_of, lost_keys
 from tests.upgrade.compare import lost
-from tests.upgrade.test_offered import HERE, PROJECT, RECORD, offered_by
+from tests.upgrade.test_offered import HERE, PROJECT, RELEASES, offered_by, read_record
 
-FIRST_RELEASE = "7ade208"
-RELEASES = (FIRST_RELEASE, "647879d")
 CODE = ("tiering", "tasks", "flows", "deployments", "infra", "Makefile", "prefect.yaml", "pyproject.toml")
 STORES = {"postgresql", "mongodb", "redis", "application_data", "configuration", "lake"}
-ANSWERED: dict[str, Any] = yaml.safe_load((HERE / "answered.yaml").read_text(encoding="utf-8"))
+ANSWERED: dict[str, Any] = read_record("answered", RELEASES[0])
 pytestmark = [
     pytest.mark.slow,
     pytest.mark.skipif(sys.version_info >= (3, 14), reason="the releases' servers have no wheels for this Python"),
@@ -61,9 +58,10 @@ def check_out(commit: str) -> Path:
     return place
 
 
-def test_the_record_is_what_the_release_offered() -> None:
-    """Nobody mends the record instead of the code."""
-    assert offered_by(check_out(FIRST_RELEASE)) == RECORD
+@pytest.mark.parametrize("release", RELEASES)
+def test_the_record_matches_the_released_code(release: str) -> None:
+    """A failing comparison must be fixed in the code, not by editing the record."""
+    assert offered_by(check_out(release)) == read_record("offered", release)
 
 
 def run_live(what: str, project: Path, directory: Path) -> dict[str, Any]:

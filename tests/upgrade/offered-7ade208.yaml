@@ -616,6 +616,7 @@ exit codes:
   plan --no-such-option: {code: 2}
   policies lint none.yaml: {code: 2}
   stack status --dir nothing: {code: 1}
+extras: [bench, demo, embedded, test]
 flows:
   flows.backup.backup: (store, kind='full', source=None, proof=True, if_changed=False, at=None)
   flows.backup.backup_retention: (at=None, dry_run=False)
@@ -648,6 +649,158 @@ metrics:
   tiering_access_rows_written: {labels: [dataset, mode], type: counter}
   tiering_access_seconds: {labels: [path], type: histogram}
   tiering_access_used_bytes: {labels: [], type: gauge}
+modules:
+  tiering.embedded: {}
+  tiering.model:
+    Column:
+      made: (name, pg_type, kind, precision=0, scale=0, field_id=0, nullable=True)
+      members: {field_id: attribute, kind: attribute, name: attribute, nullable: attribute, pg_type: attribute, precision: attribute, scale: attribute}
+    ColumnPrint:
+      made: (name, value_count, hash_sum)
+      members: {hash_sum: attribute, name: attribute, value_count: attribute}
+    Dataset:
+      made: (name, policy, hot, warm, time_column, key, unit, fingerprint=(), suite='', sort=(), state='moves', fields=(), subject='', lock=False, importance='important', storage=(), prefix='', wait_for_backup=False)
+      members:
+        fields: attribute
+        fingerprint: attribute
+        form: attribute
+        hot: attribute
+        importance: attribute
+        key: attribute
+        lock: attribute
+        name: attribute
+        policy: attribute
+        prefix: attribute
+        sort: attribute
+        state: attribute
+        storage: attribute
+        subject: attribute
+        suite: attribute
+        time_column: attribute
+        unit: attribute
+        wait_for_backup: attribute
+        warm: attribute
+    EXACT_COLUMN: _exact
+    Field:
+      made: (name, path, kind)
+      members: {kind: attribute, name: attribute, path: attribute}
+    Fingerprint:
+      made: (row_count, columns)
+      members:
+        columns: attribute
+        differences: (other)
+        row_count: attribute
+    Form: {values: {DOCUMENTS: documents, FILES: files, TABLE: table}}
+    Heat:
+      made: (since=None, dataset=0.0, units=Ellipsis, symbols=Ellipsis)
+      members: {dataset: attribute, since: attribute, symbols: attribute, units: attribute}
+    Importance: {values: {ARCHIVE: archive, CRITICAL: critical, IMPORTANT: important}}
+    Kind:
+      values:
+        BOOL: bool
+        BYTES: bytes
+        DATE: date
+        DECIMAL: decimal
+        EXACT_TEXT: exact_text
+        FLOAT4: float4
+        FLOAT8: float8
+        INT2: int2
+        INT4: int4
+        INT8: int8
+        TEXT: text
+        TIMESTAMP: timestamp
+        TIMESTAMPTZ: timestamptz
+        UUID: uuid
+    LakeColumn:
+      made: (field_id, name, pg_type, attnum, is_live=True)
+      members: {attnum: attribute, field_id: attribute, is_live: attribute, name: attribute, pg_type: attribute}
+    Move:
+      made: (unit, transition, row_count=0, size_bytes=0, due_at=None)
+      members: {due_at: attribute, row_count: attribute, size_bytes: attribute, transition: attribute, unit: attribute}
+    Pin:
+      made: (dataset, begin, transition, shift_seconds, terms, decided_at, until, symbol='')
+      members: {begin: attribute, dataset: attribute, decided_at: attribute, shift_seconds: attribute, symbol: attribute, terms: attribute, transition: attribute, until: attribute}
+    Placement:
+      made: (shift_max=0.5, residency=Span(months=0, days=1, hours=0))
+      members: {residency: attribute, shift_max: attribute}
+    Plan:
+      made: (dataset, now, reference, moves, stays)
+      members: {dataset: attribute, moves: attribute, now: attribute, reference: attribute, stays: attribute}
+    Policies:
+      made: (classes, datasets, undo_window, grace, version, prices=Prices(gib_month=(), put_thousand=0.0, get_thousand=0.0, currency='USD'), placement=Placement(shift_max=0.5, residency=Span(months=0, days=1, hours=0)))
+      members:
+        classes: attribute
+        dataset: (name)
+        datasets: attribute
+        grace: attribute
+        of_class: (data_class)
+        placement: attribute
+        prices: attribute
+        undo_window: attribute
+        version: attribute
+    Policy:
+      made: (name, hot_to_warm, warm_to_cold, compression, retention)
+      members: {compression: attribute, hot_to_warm: attribute, name: attribute, retention: attribute, warm_to_cold: attribute}
+    Prices:
+      made: (gib_month=(), put_thousand=0.0, get_thousand=0.0, currency='USD')
+      members: {currency: attribute, get_thousand: attribute, gib_month: attribute, put_thousand: attribute}
+    Reason:
+      made: (code, text, until=None)
+      members: {code: attribute, text: attribute, until: attribute}
+    Receipt:
+      made: (unit, transition, state, row_count=0, bytes_before=0, bytes_after=0, seconds=0.0, checkpoints_passed=0, problem='', stage_seconds=())
+      members:
+        bytes_after: attribute
+        bytes_before: attribute
+        checkpoints_passed: attribute
+        problem: attribute
+        row_count: attribute
+        seconds: attribute
+        stage_seconds: attribute
+        state: attribute
+        transition: attribute
+        unit: attribute
+    Residence:
+      made: (unit, tier, location, is_compressed=False, row_count=0, size_bytes=0, late_count=0, move_state=None, move_transition=None, quarantine='', hold='', storage_class='STANDARD', lease_owner='', rehydrated_until=None, overlaps='', written_at=None, backed_up_at=None)
+      members:
+        backed_up_at: attribute
+        hold: attribute
+        is_compressed: attribute
+        late_count: attribute
+        lease_owner: attribute
+        location: attribute
+        move_state: attribute
+        move_transition: attribute
+        overlaps: attribute
+        quarantine: attribute
+        rehydrated_until: attribute
+        row_count: attribute
+        size_bytes: attribute
+        storage_class: attribute
+        tier: attribute
+        unit: attribute
+        written_at: attribute
+    Span:
+      made: (months=0, days=0, hours=0)
+      members: {days: attribute, hours: attribute, months: attribute}
+    State: {values: {COMMITTED: COMMITTED, COPIED: COPIED, PLANNED: PLANNED, QUARANTINED: QUARANTINED, RECLAIMED: RECLAIMED, SEALED: SEALED, VERIFIED: VERIFIED}}
+    Stay:
+      made: (unit, tier, reasons)
+      members: {reasons: attribute, tier: attribute, unit: attribute}
+    StorageClass: {values: {DEEP_ARCHIVE: DEEP_ARCHIVE, GLACIER_IR: GLACIER_IR, STANDARD: STANDARD, STANDARD_IA: STANDARD_IA}}
+    Term:
+      made: (name, value, threshold, tier, weight, points)
+      members: {contribution: attribute, name: attribute, points: attribute, threshold: attribute, tier: attribute, value: attribute, weight: attribute}
+    Tier: {values: {COLD: cold, EXPIRED: expired, HOT: hot, WARM: warm}}
+    Transition: {values: {ARCHIVE: archive, COMPRESS: compress, EXPIRE: expire, HOT_TO_WARM: hot-to-warm, MERGE: merge, WARM_TO_COLD: warm-to-cold}}
+    Unit:
+      made: (dataset, begin, end, generation=1)
+      members: {begin: attribute, dataset: attribute, end: attribute, generation: attribute, name: attribute, slug: attribute}
+  tiering.settings:
+    load_recovery_settings: (env_file=None)
+    load_settings: (env_file=None)
+    load_url: (variable)
+monitoring: {}
 policies:
   first release:
     alert_triggers: {class: user_data, compression: null, hot_to_warm: 30d, retention: 7y, state: state, unit: 1mo, warm_to_cold: 2y}
@@ -694,6 +847,8 @@ policies:
     prices: {}
     sweep.grace: {default: 1d, read: true}
     sweep.undo_window: {default: 1d, read: true}
+  sections: {}
+  version: 1106a17ac4ae86bf7c511e1e5f2774ce2b129064fed2e2759bf0d659e14d008b
 settings:
   RecoverySettings:
     TIERING_BACKUP_BUCKET: {default: tiering-backup}
