@@ -30,6 +30,7 @@ from tiering.plan.preload.habits import FEATURES, Habits
 from tiering.plan.preload.model import Model, Scores, judge
 from tiering.stores.opening import Stores, open_stores
 from tiering.stores.redis import reads
+from tiering.stores.redis.reads import model_objects
 
 FIRST, DAYS = date(2026, 3, 4), 16
 NOW = datetime(2026, 3, 20, 9, 0, tzinfo=ZONES["CN"])
@@ -178,7 +179,7 @@ def test_a_night_that_is_kept_twice_is_kept_once(world: Stores) -> None:
 
 
 def test_the_sweep_keeps_what_is_in_use(world: Stores) -> None:
-    used = preload.named(world)
+    used = model_objects(world.objects)
     swept = sweep._sweep_reads(world, datetime.now(UTC) + timedelta(days=61), dry_run=False)
     assert swept
     left = {stat.key for prefix in ("reads/", "preload/") for stat in world.objects.list(prefix)}

@@ -334,10 +334,8 @@ def _sweep_reads(stores: Stores, now: datetime, dry_run: bool) -> list[Swept]:
     old = [stat for stat in listed if stat.modified_at < now - reads.KEPT]
     if not old:
         return []
-    from tiering.ops.preload import model as preload  # a second, for what few sweeps need
-
     try:
-        kept = preload.named(stores)
+        kept = reads.model_objects(stores.objects)
     except CorruptCopy as exc:  # nobody knows what is in use: the next training writes a new manifest
         log.warning("kept all models of pre-loading: %s", exc)
         return []

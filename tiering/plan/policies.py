@@ -19,7 +19,7 @@ from tiering.errors import PolicyError
 from tiering.model import Dataset, Field, Importance, Kind, Placement, Policies, Policy, Prices, Span, StorageClass
 from tiering.plan.backup import schedule as backups
 from tiering.plan.lifecycle import checkpoints as checks
-from tiering.plan.recovery import drill as drills
+from tiering.plan.recovery import objectives as drills
 from tiering.plan.regions import policy as regions
 from tiering.plan.scaling import policy as scaling
 from tiering.plan.spans import never_longer, parse_span, unit_problem

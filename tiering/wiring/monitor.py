@@ -22,7 +22,7 @@ from tiering.ops.monitor.looks import Watched
 from tiering.ops.monitor.rounds import Rounds
 from tiering.ops.monitor.web import Server
 from tiering.ops.recovery import notify
-from tiering.ops.recovery.evidence import newest_passed
+from tiering.ops.recovery.evidence import newest_passed, signers_of
 from tiering.plan.cache.calendars import EXCHANGES, sessions_for
 from tiering.plan.monitor import alerts, notices
 from tiering.plan.policies import parse_policies
@@ -39,7 +39,7 @@ from tiering.stores.postgres.connection import Postgres
 from tiering.wiring.regions.look import watch_copies
 from tiering.wiring.service import Service, Tell
 from tiering.wiring.sources import sources_of
-from tiering.wiring.vault import signers_of, vault_of
+from tiering.wiring.vault import vault_of
 
 LOOK_SECONDS = 15.0
 DATA_LOOKS = 20

@@ -26,16 +26,17 @@ from tiering.ops.recovery import recover as recovery
 from tiering.ops.recovery import shapes as expect
 from tiering.ops.recovery.corruption import Check
 from tiering.ops.recovery.drill import run_drill
+from tiering.ops.recovery.evidence import signers_of
 from tiering.ops.recovery.run import Kit
 from tiering.plan.backup.schedule import longest_pause, parse_strategy
 from tiering.plan.policies import parse_policies
-from tiering.plan.recovery.drill import parse_objectives
+from tiering.plan.recovery.objectives import parse_objectives
 from tiering.plan.recovery.report import document_of
 from tiering.settings import RecoverySettings, Settings, load_recovery_settings, load_settings, read_policies
 from tiering.stores.mongo.server.connection import with_database
 from tiering.stores.opening import Stores, open_stores
 from tiering.wiring.backup import backups_of
-from tiering.wiring.vault import signers_of, vault_of
+from tiering.wiring.vault import vault_of
 
 NOWHERE = SecretStr("postgresql://nobody@127.0.0.1:1/nowhere")
 """Stands for a server that was not restored: what asks it gets a refusal at once."""

@@ -2,13 +2,7 @@
 
 from __future__ import annotations
 
-import base64
-from binascii import Error as NotBase64
-
-from pydantic import SecretStr
-
 from tiering import errors
-from tiering.ops.recovery import evidence
 from tiering.settings import RecoverySettings, Settings
 from tiering.stores.objects.s3 import S3Objects
 from tiering.stores.vault.sealing import Keyring, Vault
@@ -31,21 +25,3 @@ def vault_of(settings: Settings | RecoverySettings) -> Vault:
 def bucket_of(settings: Settings | RecoverySettings, name: str) -> S3Objects:
     """Open a bucket of the settings' object store."""
     return S3Objects(settings.s3_url, name, settings.s3_access_key, settings.s3_secret_key, settings.s3_region)
-
-
-def signers_of(settings: Settings | RecoverySettings) -> list[evidence.Signer]:
-    """Make the signing keys: the first one signs.
-
-    Raises:
-        SettingsError: TIERING_EVIDENCE_KEY is not 32 bytes in base64.
-    """
-    masters = Keyring(settings.backup_key or SecretStr("")).every()
-    if settings.evidence_key is not None:
-        try:
-            own = base64.b64decode(settings.evidence_key.get_secret_value(), validate=True)
-        except (NotBase64, ValueError):
-            own = b""
-        if len(own) != 32:
-            raise errors.SettingsError("read", "TIERING_EVIDENCE_KEY", "it is not 32 bytes in base64")
-        masters = (own, *masters)
-    return [evidence.Signer.of(master) for master in masters]

@@ -32,12 +32,11 @@ from tiering.model.watched import Series
 from tiering.ops.monitor.alive import trouble_of
 from tiering.ops.monitor.rounds import Rounds
 from tiering.ops.monitor.web import Server
-from tiering.ops.recovery.evidence import keep
+from tiering.ops.recovery.evidence import keep, signers_of
 from tiering.settings import Settings
 from tiering.stores.ledger.silences import list_silences, silence
 from tiering.stores.postgres.connection import Postgres, execute
 from tiering.wiring.monitor import watch
-from tiering.wiring.recovery import signers_of
 from tiering.wiring.vault import vault_of
 
 

@@ -17,10 +17,11 @@ from tiering.errors import PolicyError
 from tiering.model.backup import StoreName
 from tiering.model.recovery import Component, Incident, Pick, Recovery, Window
 from tiering.plan.recovery import drill as drills
+from tiering.plan.recovery.objectives import parse_objectives
 
 POLICIES = Path(__file__).resolve().parents[3] / "deployments" / "policies.yaml"
 TEXT = POLICIES.read_text(encoding="utf-8")
-OBJECTIVES = drills.parse_objectives(TEXT, "policies.yaml")
+OBJECTIVES = parse_objectives(TEXT, "policies.yaml")
 NOON = datetime(2026, 11, 23, 12, tzinfo=UTC)
 
 
@@ -62,7 +63,7 @@ def test_a_rule_that_is_broken_is_named(said: str, break_it: Callable[[dict[str,
     document = yaml.safe_load(TEXT)
     break_it(document)
     with pytest.raises(PolicyError, match=said):
-        drills.parse_objectives(yaml.safe_dump(document), "policies.yaml")
+        parse_objectives(yaml.safe_dump(document), "policies.yaml")
 
 
 ABSENT = st.sampled_from([frozenset[StoreName](), frozenset({StoreName.APPLICATION_DATA})])

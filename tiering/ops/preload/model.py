@@ -35,7 +35,7 @@ from tiering.plan.preload.habits import FEATURES, SLOT_SECONDS, SLOTS, Habits
 from tiering.plan.preload.model import PROBABILITY_MIN, Model, Prediction, Scores, judge, may_be_read
 from tiering.stores.limits import fetch_bytes, gunzip, parse_json, too_much
 from tiering.stores.opening import Stores
-from tiering.stores.redis.reads import MODEL_PREFIX
+from tiering.stores.redis.reads import MANIFEST_BYTES_MAX, MODEL_PREFIX
 
 log = logging.getLogger(__name__)
 
@@ -43,7 +43,7 @@ PREFIX = MODEL_PREFIX
 MARKET = "CN"
 HISTORY = timedelta(days=42)
 HABITS_MAX, READERS_MAX = 20_000, 250
-MODEL_BYTES_MAX, MANIFEST_BYTES_MAX = 128 << 20, 1 << 20
+MODEL_BYTES_MAX = 128 << 20
 """Habits of HABITS_MAX keys and READERS_MAX readers take 87 MB: 4.3 kB a key."""
 Arrays = Mapping[str, NDArray[Any]]
 
@@ -276,13 +276,6 @@ def _catch_up(stores: Stores, trained: Trained, habits: Habits, index: Index, no
                 habits.note(past_slot, *reads.within(past_slot))
         if day.day < today:
             habits.end_day(reads.is_open)
-
-
-def named(stores: Stores) -> set[str]:
-    """List the newest manifest and the objects that it needs: the sweep keeps them, however old."""
-    keys = _manifests(stores)[-1:]
-    trained = show(stores) if keys else None
-    return {*keys, trained.model, trained.habits} if trained else set()
 
 
 def _manifests(stores: Stores) -> list[str]:

@@ -22,11 +22,13 @@ from cryptography.exceptions import InvalidSignature
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey, Ed25519PublicKey
 from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.kdf.hkdf import HKDF
+from pydantic import SecretStr
 
 from tiering import errors
 from tiering.model.incident import RegionIncident
+from tiering.settings import RecoverySettings, Settings
 from tiering.stores.limits import parse_json
-from tiering.stores.vault.sealing import Vault
+from tiering.stores.vault.sealing import Keyring, Vault
 
 PREFIX = "evidence/"
 KIND = "tiering drill evidence 1"
@@ -143,3 +145,21 @@ def _canonical(record: Mapping[str, Any]) -> bytes:
 
 def _refuse(cause: str, hint: str = "") -> errors.CorruptCopy:
     return errors.CorruptCopy("verify", "evidence", cause, hint)
+
+
+def signers_of(settings: Settings | RecoverySettings) -> list[Signer]:
+    """Make the signing keys: the first one signs.
+
+    Raises:
+        SettingsError: TIERING_EVIDENCE_KEY is not 32 bytes in base64.
+    """
+    masters = Keyring(settings.backup_key or SecretStr("")).every()
+    if settings.evidence_key is not None:
+        try:
+            own = b64decode(settings.evidence_key.get_secret_value(), validate=True)
+        except (NotBase64, ValueError):
+            own = b""
+        if len(own) != 32:
+            raise errors.SettingsError("read", "TIERING_EVIDENCE_KEY", "it is not 32 bytes in base64")
+        masters = (own, *masters)
+    return [Signer.of(master) for master in masters]

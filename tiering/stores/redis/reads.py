@@ -15,7 +15,8 @@ from datetime import timedelta
 import msgpack
 
 from tiering import errors
-from tiering.stores.limits import check_nested
+from tiering.stores.limits import check_nested, fetch_bytes, parse_json
+from tiering.stores.objects.s3 import S3Objects
 from tiering.stores.redis.heat import HeatCounters
 
 STREAM = "tiering:reads"
@@ -26,6 +27,7 @@ LOG_PREFIX, MODEL_PREFIX = "reads/", "preload/"
 """Where the log is kept, and what was learned from it, in the lake's bucket; for KEPT, then the sweep comes."""
 
 KEPT = timedelta(days=60)
+MANIFEST_BYTES_MAX = 1 << 20
 AT_ONCE = 1000
 FIELD = "reads"
 _UNPACKED_BYTES_MAX = 16 << 20
@@ -85,3 +87,19 @@ def forget(redis: HeatCounters, last: str) -> None:
     milliseconds, _, number = last.partition("-")
     with redis.asking("trim", STREAM) as client:
         client.xtrim(STREAM, minid=f"{milliseconds}-{int(number) + 1}", approximate=False)
+
+
+def model_objects(objects: S3Objects) -> set[str]:
+    """List the newest preload manifest and the objects that it refers to. The sweep keeps them, however old.
+
+    Raises:
+        CorruptCopy: the manifest cannot be read.
+    """
+    keys = [stat.key for stat in objects.list(f"{MODEL_PREFIX}manifest-")]
+    if not keys:
+        return set()
+    location, hint = objects.location(keys[-1]), "`tiering preload train` writes a new one."
+    match parse_json(fetch_bytes(objects, keys[-1], MANIFEST_BYTES_MAX), "load", location, hint):
+        case {"model": str(model), "habits": str(habits)}:
+            return {keys[-1], model, habits}
+    raise errors.CorruptCopy("load", location, "not a preload manifest", hint)
