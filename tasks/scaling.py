@@ -13,7 +13,7 @@ from tiering.settings import load_settings
 @task(name="scale redis", **EFFECT)
 def scale_redis(now: datetime) -> str:
     """Do what is due; return it in words."""
-    from tiering.wiring.scaling import redis as scaling
+    from tiering.scaling import redis as scaling
 
     settings = load_settings()
     if not scaling.read_policy(settings)[1]:
@@ -25,7 +25,7 @@ def scale_redis(now: datetime) -> str:
 @task(name="scale postgresql", **EFFECT)
 def scale_postgresql(now: datetime) -> str:
     """Do what is due; return it in words."""
-    from tiering.wiring.scaling import postgres as scaling
+    from tiering.scaling import postgres as scaling
 
     settings = load_settings()
     if not scaling.read_policy(settings)[1]:

@@ -17,8 +17,8 @@ from tiering import errors
 from tiering.access import SESSION, Access, open_access
 from tiering.embedded import Stack
 from tiering.plan.policies import parse_policies
+from tiering.scaling import redis as scaling
 from tiering.settings import Settings
-from tiering.wiring.scaling import redis as scaling
 
 DATABASE, NAME = "bench_scaling", "regions.redis_scale_s"
 USERS, WRITERS, NODES, BAR = 30_000, 3, (6, 3), 30.0

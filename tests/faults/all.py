@@ -129,7 +129,7 @@ CAMPAIGNS = (
         writes=False,
     ),
     Campaign("adopt.kill", "tests.faults.adopt_kills", "--kills 3", part("--kills", 200, 5)),
-    Campaign("regions.scaler", "tests.plan.scaling.series", "--series 300", part("--series", 20_000, 100)),
+    Campaign("regions.scaler", "tests.scaling.plan.series", "--series 300", part("--series", 20_000, 100)),
     Campaign("regions.cuts", "tests.faults.regions.cuts", "--events 6", part("--events", 200, 10)),
     Campaign("regions.way_back", "tests.faults.regions.switches", "--switches 2", part("--switches", 20, 2)),
     Campaign("regions.mirror_kill", "tests.faults.mirror_kills", "--kills 4", part("--kills", 100, 5)),

@@ -1,6 +1,6 @@
 """The replicas of the stack's PostgreSQL: standbys on this machine that share its reads, more or fewer while it runs.
 
-Does not: start or end their processes (stack.py), or decide how many there are to be (plan/scaling/decide.py).
+Does not: start or end their processes (stack.py), or decide how many there are to be (scaling/plan/decide.py).
 """
 
 from __future__ import annotations

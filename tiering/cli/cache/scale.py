@@ -44,8 +44,9 @@ def apply(
 
     Examples: `tiering scale apply` · `tiering scale apply --to 6` · `tiering scale apply --replicas 2`
     """
+    from tiering.scaling import api as both
+    from tiering.scaling import postgres, redis
     from tiering.settings import load_settings
-    from tiering.wiring.scaling import both, postgres, redis
 
     settings, now = load_settings(), datetime.now(UTC)
     if to is None and replicas is None:
@@ -70,8 +71,9 @@ def apply(
 
 
 def _look(as_json: bool, with_nodes: bool = False) -> None:
+    from tiering.scaling import api as both
+    from tiering.scaling import postgres, redis
     from tiering.settings import load_settings
-    from tiering.wiring.scaling import both, postgres, redis
 
     settings, now = load_settings(), datetime.now(UTC)
     found = both.ask_both(settings, lambda: redis.look(settings, now), lambda: postgres.look(settings, now), out.note)

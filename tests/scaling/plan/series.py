@@ -1,6 +1,6 @@
 """A store under a random load, scaled minute by minute: does the scaler keep its promises?
 
-`python -m tests.plan.scaling.series [--series N] [--seed S]` plays many and writes the row of build/faults.json.
+`python -m tests.scaling.plan.series [--series N] [--seed S]` plays many and writes the row of build/faults.json.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from pathlib import Path
 
 from tests.faults.rows import OUT, merge
 from tiering.model.scaling import Action, Sample, ScalingPolicy, ScalingState
-from tiering.plan.scaling.decide import MINUTE, decide
+from tiering.scaling.plan.decide import MINUTE, decide
 
 BEGIN = datetime(2026, 3, 1, tzinfo=UTC)
 MINUTES = 240
@@ -68,7 +68,7 @@ def random_policy(dice: random.Random) -> ScalingPolicy:
 
 def main() -> int:
     """Play the series; return the exit code."""
-    parser = argparse.ArgumentParser(prog="python -m tests.plan.scaling.series", description=__doc__)
+    parser = argparse.ArgumentParser(prog="python -m tests.scaling.plan.series", description=__doc__)
     parser.add_argument("--series", type=int, default=SERIES, help=f"how many are played (default {SERIES:,})")
     parser.add_argument("--seed", type=int, default=None, help="of the first one, to repeat them")
     parser.add_argument("--out", type=Path, default=OUT, help="where the numbers go")

@@ -1,6 +1,6 @@
 """Give each master of a Redis Cluster its share of the slots, while they are used.
 
-Does not: choose them (plan/scaling/slots.py), or start and end servers.
+Does not: choose them (scaling/plan/slots.py), or start and end servers.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ from collections.abc import Collection
 from pydantic import SecretStr
 
 from tiering import errors
-from tiering.plan.scaling.slots import plan_slots
+from tiering.scaling.plan.slots import plan_slots
 from tiering.stores.redis.slots import finish_moves, homes, move_slots
 from tiering.stores.redis.snapshot import SLOTS, Topology, read_topology
 

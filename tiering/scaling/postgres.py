@@ -9,12 +9,12 @@ from datetime import datetime
 from tiering import errors
 from tiering.embedded.replicas import REPLICAS_MAX
 from tiering.model.scaling import Action, Decision, Sample, Scaled, ScalingPolicy, ScalingState
-from tiering.ops.scaling.steps import carry_out, change, demand_unhindered, end_begun, why_busy
-from tiering.plan.scaling.decide import decide
 from tiering.plan.scaling.policy import DEFAULTS, parse_scaling
+from tiering.scaling.notes import Notes, read_notes
+from tiering.scaling.plan.decide import decide
+from tiering.scaling.replicas import ProcessorUse, Replicas, open_replicas
+from tiering.scaling.steps import carry_out, change, demand_unhindered, end_begun, why_busy
 from tiering.settings import Settings, read_policies
-from tiering.wiring.scaling.notes import Notes, read_notes
-from tiering.wiring.scaling.replicas import ProcessorUse, Replicas, open_replicas
 
 
 @dataclass(frozen=True, slots=True)

@@ -23,9 +23,9 @@ from tiering import errors
 from tiering.embedded import Stack
 from tiering.embedded.postgres import Postgres
 from tiering.model.scaling import Action
+from tiering.scaling import postgres as scaling
+from tiering.scaling.replicas import NOTE, Reading, shares
 from tiering.settings import Settings
-from tiering.wiring.scaling import postgres as scaling
-from tiering.wiring.scaling.replicas import NOTE, Reading, shares
 
 NOW = datetime(2026, 12, 22, 9, tzinfo=UTC)
 MINUTE = timedelta(minutes=1)

@@ -19,15 +19,15 @@ from tiering.embedded import Stack
 from tiering.embedded.progress import measure_work
 from tiering.embedded.stack import REGIONS
 from tiering.embedded.state import write_private
-from tiering.ops.scaling.operated import Operated
-from tiering.plan.scaling.decide import GAP_MAX
+from tiering.scaling.notes import Notes
+from tiering.scaling.operated import Operated
+from tiering.scaling.plan.decide import GAP_MAX
+from tiering.scaling.stores.ledger import keep_note, recall_note
 from tiering.settings import Settings
-from tiering.stores.ledger.notes import keep_note, recall_note
 from tiering.stores.operators.opening import open_postgres_operator
 from tiering.stores.operators.port import PostgresOperator
 from tiering.stores.postgres.connection import Postgres
 from tiering.stores.postgres.standby import directory_of
-from tiering.wiring.scaling.notes import Notes
 
 NOTE = "scaling-postgres.json"
 LOOK_SECONDS = 1.0

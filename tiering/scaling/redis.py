@@ -16,17 +16,17 @@ from pydantic import SecretStr
 from tiering import errors
 from tiering.embedded import Stack
 from tiering.model.scaling import Decision, Sample, Scaled, ScalingPolicy, ScalingState
-from tiering.ops.scaling.operated import Operated
-from tiering.ops.scaling.port import Executor
-from tiering.ops.scaling.shares import is_shared_out, share_out
-from tiering.ops.scaling.steps import carry_out, change, demand_unhindered, end_begun, why_busy
-from tiering.plan.scaling.decide import decide
 from tiering.plan.scaling.policy import DEFAULTS, parse_scaling
+from tiering.scaling.notes import Notes, read_notes
+from tiering.scaling.operated import Operated
+from tiering.scaling.plan.decide import decide
+from tiering.scaling.port import Executor
+from tiering.scaling.shares import is_shared_out, share_out
+from tiering.scaling.steps import carry_out, change, demand_unhindered, end_begun, why_busy
+from tiering.scaling.stores.redis import MemoryUse, find_stack, measure_use, read_note, write_note
 from tiering.settings import Settings, read_policies
 from tiering.stores.operators.opening import open_redis_operator
 from tiering.stores.redis.snapshot import read_topology
-from tiering.stores.redis.use import MemoryUse, find_stack, measure_use, read_note, write_note
-from tiering.wiring.scaling.notes import Notes, read_notes
 
 NOTE = "tiering:scaling"
 

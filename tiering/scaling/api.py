@@ -6,8 +6,8 @@ from collections.abc import Callable
 from typing import TypeVar
 
 from tiering import errors
+from tiering.scaling.postgres import read_policy
 from tiering.settings import Settings
-from tiering.wiring.scaling.postgres import read_policy
 
 Redis = TypeVar("Redis")
 Replicas = TypeVar("Replicas")

@@ -2,7 +2,7 @@
 
 A cache that gives up old keys for new ones is always full. So a sample of its keys is asked when each was used last:
 what nobody wanted for an hour could go.
-Does not: decide (plan/scaling/decide.py).
+Does not: decide (scaling/plan/decide.py).
 """
 
 from __future__ import annotations

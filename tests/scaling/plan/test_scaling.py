@@ -8,13 +8,13 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 
-from tests.plan.scaling.series import broken_promise
+from tests.scaling.plan.series import broken_promise
 from tiering.errors import PolicyError
 from tiering.model.scaling import Action, Sample, Scaled, ScalingPolicy, ScalingState
 from tiering.plan.policies import parse_policies
-from tiering.plan.scaling.decide import MINUTE, decide
 from tiering.plan.scaling.policy import DEFAULTS, parse_scaling
-from tiering.plan.scaling.slots import plan_slots
+from tiering.scaling.plan.decide import MINUTE, decide
+from tiering.scaling.plan.slots import plan_slots
 
 SEED, SERIES = 20261221, 150
 NOW = datetime(2026, 3, 1, 12, tzinfo=UTC)

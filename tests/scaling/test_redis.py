@@ -23,11 +23,11 @@ from tiering.access import SESSION, Access
 from tiering.embedded import Stack
 from tiering.embedded.redis_cluster import NODES
 from tiering.model.scaling import Action
-from tiering.ops.scaling.shares import is_shared_out
+from tiering.scaling import redis as scaling
+from tiering.scaling.shares import is_shared_out
 from tiering.settings import Settings
 from tiering.stores.redis.slots import finish_moves, homes, move_slots, unfinished
 from tiering.stores.redis.snapshot import Master, read_topology
-from tiering.wiring.scaling import redis as scaling
 
 USERS = 600
 

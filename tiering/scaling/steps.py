@@ -1,6 +1,6 @@
 """Carry out what was decided on a store's nodes, whichever store it is.
 
-Does not: decide (plan/scaling/decide.py), or keep others from doing the same at once.
+Does not: decide (scaling/plan/decide.py), or keep others from doing the same at once.
 """
 
 from __future__ import annotations
@@ -9,7 +9,7 @@ from collections.abc import Callable
 
 from tiering import errors
 from tiering.model.scaling import Action, Decision
-from tiering.ops.scaling.port import Executor
+from tiering.scaling.port import Executor
 
 Say = Callable[[str], None]
 
