@@ -139,7 +139,7 @@ def up(stack_dir: Path, project: Path, report: Report = lambda name, news: None,
         for name in STOPPED_FIRST:
             _end(stack, name, report)
     if stack.regions():
-        from tiering.wiring.regions.embedded import demand_lead
+        from tiering.regions.api.embedded import demand_lead
 
         demand_lead(stack, project / ".env", report)
     stack.up(partial(stack.write_env, project / ".env", given=given))

@@ -16,15 +16,15 @@ from tiering.model.regions import RegionPolicy, Role, Switch
 from tiering.ops.recovery.heartbeat import HeartbeatWriter, ledgers_of
 from tiering.plan.policies import parse_policies
 from tiering.plan.regions.policy import parse_regions
+from tiering.regions.api.embedded import demand_lead, open_embedded_region, start_embedded_regions
+from tiering.regions.api.failover import open_candidate, open_failover
+from tiering.regions.api.status import look
 from tiering.settings import Settings, load_settings
 from tiering.stores.mongo.errors import mapped
 from tiering.stores.mongo.server.connection import MongoServer
 from tiering.stores.opening import open_stores
 from tiering.stores.postgres.connection import Postgres, execute, fetch
 from tiering.stores.redis.errors import connect_redis, redis_mapped
-from tiering.wiring.regions.embedded import demand_lead, open_embedded_region, start_embedded_regions
-from tiering.wiring.regions.failover import open_candidate, open_failover
-from tiering.wiring.regions.look import look
 
 OLD, NEW = "us-east-1", "us-west-2"
 POLICIES = f"market_data: 7d/2y/7d/10y\nregions: {{primary: {OLD}, backups: [{NEW}], witness: eu-west-1}}\n"

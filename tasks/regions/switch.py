@@ -12,7 +12,7 @@ from tasks.drill import ONCE
 from tasks.options import PLAN
 from tiering.model.recovery import DrillReport
 from tiering.model.regions import Picture, Switch, SwitchPlan
-from tiering.plan.regions.failover import without_loss
+from tiering.regions.plan.failover import without_loss
 from tiering.settings import load_settings
 
 log = logging.getLogger("tiering")
@@ -21,7 +21,7 @@ log = logging.getLogger("tiering")
 @task(name="look at the regions", **PLAN)
 def look_at_regions() -> Picture | None:
     """Take the picture that `tiering regions` shows."""
-    from tiering.wiring.regions.look import find_regions, look
+    from tiering.regions.api.status import find_regions, look
 
     settings = load_settings()
     policy = find_regions(settings)
@@ -47,8 +47,8 @@ def show_picture(picture: Picture) -> None:
 @task(name="plan a failover", **PLAN)
 def plan_switch(to: str | None) -> SwitchPlan | None:
     """Say what would be done, to which region and until when it has everything; default: the policy's primary."""
-    from tiering.wiring.regions.failover import open_failover
-    from tiering.wiring.regions.look import find_regions
+    from tiering.regions.api.failover import open_failover
+    from tiering.regions.api.status import find_regions
 
     settings = load_settings()
     policy = find_regions(settings)
@@ -61,8 +61,8 @@ def plan_switch(to: str | None) -> SwitchPlan | None:
 @task(name="let a region take over", task_run_name="let {to} take over", **ONCE)
 def switch(to: str, approved_by: str, confirm: str, is_lossless: bool = False) -> Switch:
     """Do what the command does, whole: Prefect's own database may be among those that stop taking writes."""
-    from tiering.wiring.regions import failover
-    from tiering.wiring.regions.look import read_region_policy
+    from tiering.regions.api import failover
+    from tiering.regions.api.status import read_region_policy
 
     settings = load_settings()
     log.setLevel(logging.INFO)
@@ -74,7 +74,7 @@ def switch(to: str, approved_by: str, confirm: str, is_lossless: bool = False) -
 @task(name="drill a failover", **ONCE)
 def drill_regions(now: datetime) -> DrillReport | None:
     """Drill the failover to the next region; whatever is wrong is in the report."""
-    from tiering.wiring.regions import drill
+    from tiering.regions.api import drill
 
     log.setLevel(logging.INFO)
     return drill.drill_regions(load_settings(), now)

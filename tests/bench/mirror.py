@@ -20,7 +20,7 @@ from urllib.parse import urlsplit
 import tiering.embedded.regions.relay as relay
 from tests.bench.ground import Ground
 from tests.bench.rows import Group, Row
-from tiering.ops.regions.mirror import Mirror, Pair
+from tiering.regions.mirror import Mirror, Pair
 from tiering.stores.objects.s3 import S3Objects
 
 DELAY_MS, EVERY_SECONDS, SIZE_BYTES = 40, 0.1, 51_200

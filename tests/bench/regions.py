@@ -11,12 +11,12 @@ from tests.bench.ground import Ground
 from tests.bench.rows import Group, Row, at_most
 from tests.faults.regions.pair import Documents, Keys, Pair, Rows, Writer, open_pair
 from tests.faults.regions.switches import switch_once
-from tests.ops.regions.world import POLICY
+from tests.regions.world import POLICY
 from tiering.embedded.stack import SERVICES
 from tiering.model.regions import Step
+from tiering.regions.api.failover import open_failover, switch
+from tiering.regions.stores.redis import RegionRedis
 from tiering.stores.redis.errors import connect_redis
-from tiering.stores.servers.redis_region import RegionRedis
-from tiering.wiring.regions.failover import open_failover, switch
 
 LAGS_MAX = {"postgresql": 1.0, "mongodb": 2.0, "redis": 1.0}
 FAILOVER_MAX, WAY_BACK_MAX = 15.0, 10.0

@@ -22,14 +22,14 @@ from tiering.embedded.state import write_private
 from tiering.model.regions import Role
 from tiering.ops.backup.mongo.take import backup
 from tiering.ops.backup.mongo.window import read_window
-from tiering.ops.regions.look import see_mongo
 from tiering.plan.recovery.heartbeat import first_beat
+from tiering.regions.api.incumbent import drain_members
+from tiering.regions.status import see_mongo
+from tiering.regions.stores.mongo import RegionMembers
 from tiering.stores.mongo.documents import Documents
 from tiering.stores.mongo.server.connection import MongoServer, position_of
 from tiering.stores.mongo.server.entries import Position
-from tiering.stores.mongo.server.members import RegionMembers
 from tiering.stores.servers.heartbeat import MongoBeats
-from tiering.wiring.regions.incumbent import drain_members
 
 pytestmark = pytest.mark.slow
 

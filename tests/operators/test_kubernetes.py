@@ -21,10 +21,10 @@ from tests.wait import wait_until
 from tiering import errors
 from tiering.embedded import Stack
 from tiering.model.scaling import Action
+from tiering.regions.api.operators import postgres_fence, promoter_of
 from tiering.scaling import postgres, redis
 from tiering.settings import RegionSettings, Settings
 from tiering.stores.operators.opening import open_postgres_operator
-from tiering.wiring.regions.operators import postgres_fence, promoter_of
 
 pytestmark = [
     pytest.mark.slow,

@@ -16,7 +16,7 @@ def guard(as_json: Json = False) -> None:
 
     Example: `tiering guard`
     """
-    from tiering.wiring.regions.guard import RegionGuard
+    from tiering.regions.api.guard import RegionGuard
 
     document = run_in_foreground(RegionGuard(out.note))
     out.emit(document, as_json, out.table_of("", list(document), [list(document.values())]))

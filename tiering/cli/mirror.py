@@ -11,7 +11,7 @@ from tiering.cli.common import Json
 from tiering.cli.recovery.stream import run_in_foreground
 
 if TYPE_CHECKING:
-    from tiering.wiring.regions.mirror import Mirrors
+    from tiering.regions.api.mirror import Mirrors
 
 SHOWN_MAX = 1_000
 
@@ -28,7 +28,7 @@ def mirror(
 
     Examples: `tiering mirror` · `tiering mirror --once` · `tiering mirror --compare --read`
     """
-    from tiering.wiring.regions.mirror import Mirrors
+    from tiering.regions.api.mirror import Mirrors
 
     if (once and compare) or (read and not compare):
         raise typer.BadParameter("--once and --compare exclude each other; --read belongs to --compare")

@@ -31,8 +31,8 @@ def regions(
 
     Example: `tiering regions`
     """
+    from tiering.regions.api.status import look, read_region_policy
     from tiering.settings import load_settings
-    from tiering.wiring.regions.look import look, read_region_policy
 
     settings = load_settings()
     if lost:
@@ -43,7 +43,7 @@ def regions(
 
 def _show_lost(directory: Path, servers: Iterable[SecretStr], as_json: bool) -> None:
     from tiering.embedded.binaries import find_postgres_bin
-    from tiering.ops.regions.loss import count_lost
+    from tiering.regions.loss import count_lost
     from tiering.stores.postgres.server.programs import PgTools
 
     found = count_lost(PgTools(find_postgres_bin()), directory, servers)
@@ -87,10 +87,10 @@ def failback(
 
 
 def _switch(to: str, dry_run: bool, approve: str, confirm: str, as_json: bool) -> None:
-    from tiering.plan.regions.failover import without_loss
+    from tiering.regions.api.failover import open_failover, switch
+    from tiering.regions.api.status import read_region_policy
+    from tiering.regions.plan.failover import without_loss
     from tiering.settings import load_settings
-    from tiering.wiring.regions.failover import open_failover, switch
-    from tiering.wiring.regions.look import read_region_policy
 
     settings = load_settings()
     policy = read_region_policy(settings.policies)

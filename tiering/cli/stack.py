@@ -48,7 +48,7 @@ def up(
             _start_regions(stack, env, external, report)
         else:
             if stack.regions():
-                from tiering.wiring.regions.embedded import demand_lead
+                from tiering.regions.api.embedded import demand_lead
 
                 demand_lead(stack, env, report)
             stack.up()
@@ -79,9 +79,9 @@ def status(directory: Directory = DEFAULT_DIRECTORY, as_json: Json = False) -> N
 
 def _start_regions(stack: Stack, env: Path, external: Collection[str], report: Callable[[str, str], None]) -> None:
     from tiering import errors
+    from tiering.regions.api.embedded import start_embedded_regions
+    from tiering.regions.api.status import read_region_policy
     from tiering.settings import load_settings
-    from tiering.wiring.regions.embedded import start_embedded_regions
-    from tiering.wiring.regions.look import read_region_policy
 
     if external:
         cause = f"{', '.join(sorted(external))}: it is yours, and so are its copies"

@@ -26,6 +26,7 @@ from tiering.ops.recovery.evidence import newest_passed, signers_of
 from tiering.plan.cache.calendars import EXCHANGES, sessions_for
 from tiering.plan.monitor import alerts, notices
 from tiering.plan.policies import parse_policies
+from tiering.regions.api.status import watch_copies
 from tiering.settings import Settings, load_settings, read_policies
 from tiering.stores.ledger.silences import list_silences
 from tiering.stores.looks.host import look_at_disks
@@ -36,7 +37,6 @@ from tiering.stores.looks.redis import RedisLook
 from tiering.stores.mongo.server.connection import MongoServer
 from tiering.stores.opening import open_stores
 from tiering.stores.postgres.connection import Postgres
-from tiering.wiring.regions.look import watch_copies
 from tiering.wiring.service import Service, Tell
 from tiering.wiring.sources import sources_of
 from tiering.wiring.vault import vault_of

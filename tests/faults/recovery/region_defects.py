@@ -11,12 +11,12 @@ from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 
-from tests.ops.regions.world import EAST, WEST, World
+from tests.regions.world import EAST, WEST, World
 from tests.wait import wait_until
-from tiering.ops.regions.lease import RegionLease
-from tiering.wiring.regions.failover import open_failover
-from tiering.wiring.regions.incumbent import mirrors_of
-from tiering.wiring.regions.look import read_region_policy
+from tiering.regions.api.failover import open_failover
+from tiering.regions.api.incumbent import mirrors_of
+from tiering.regions.api.status import read_region_policy
+from tiering.regions.lease import RegionLease
 
 DRILL_LIFE = timedelta(seconds=12)
 """Of a lease. A bucket tells times by the second, and a guard's renewal may come late on a busy machine."""

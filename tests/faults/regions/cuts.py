@@ -34,23 +34,23 @@ import pytest
 from deployments.interrupts import run_in_charge
 from tests.faults.regions.pair import Pair, Rows, Writer, execute, open_pair
 from tests.faults.rows import OUT, merge
-from tests.ops.regions.world import EAST, POLICY
+from tests.regions.world import EAST, POLICY
 from tests.wait import wait_until
 from tiering import errors
 from tiering.embedded import Stack
 from tiering.embedded.binaries import find_postgres_bin
 from tiering.embedded.processes import find_descendants, spawn
 from tiering.embedded.regions.line import Line
-from tiering.ops.regions.guard import Ground, Guard, Watcher
-from tiering.ops.regions.look import look_at_regions
-from tiering.ops.regions.loss import count_lost
+from tiering.regions.api.embedded import demand_lead
+from tiering.regions.api.failover import open_failover, switch
+from tiering.regions.api.mirror import read_regions
+from tiering.regions.api.status import open_places
+from tiering.regions.guard import Ground, Guard, Watcher
+from tiering.regions.loss import count_lost
+from tiering.regions.status import look_at_regions
+from tiering.regions.stores.fence import PostgresFence
 from tiering.settings import load_settings
 from tiering.stores.postgres.server.programs import PgTools
-from tiering.stores.servers.fence import PostgresFence
-from tiering.wiring.regions.embedded import demand_lead
-from tiering.wiring.regions.failover import open_failover, switch
-from tiering.wiring.regions.look import open_places
-from tiering.wiring.regions.mirror import read_regions
 
 FAULTS = CUT, GUARD_HANGS, KILL, PAUSE = "cut", "guard hangs", "kill", "pause"
 RENEW_EVERY, FENCE_AFTER, LIFE = (timedelta(seconds=seconds) for seconds in (0.5, 2, 5))
@@ -87,7 +87,7 @@ class Campaign:
         self.pair, self.dice, self.life = pair, random.Random(seed), life
         self.counts = Counter(dict.fromkeys(("doubled", "lost", "misreported"), 0))
         self.context = multiprocessing.get_context("forkserver")
-        self.context.set_forkserver_preload(["tests.faults.regions.pair", "tiering.wiring.regions.failover", "pytest"])
+        self.context.set_forkserver_preload(["tests.faults.regions.pair", "tiering.regions.api.failover", "pytest"])
         self.guard: list[int] = []
         # Below the regions: it is stopped with them.
         outside = Stack(pair.stacks[EAST].directory / "regions" / "outside", ()).state

@@ -17,7 +17,7 @@ from pymongo.errors import PyMongoError
 from redis import RedisCluster
 from redis.exceptions import RedisClusterException, RedisError
 
-from tests.ops.regions.world import EAST, POLICY, RULES, WEST
+from tests.regions.world import EAST, POLICY, RULES, WEST
 from tests.wait import wait_until
 from tiering.embedded import Stack
 from tiering.embedded.regions.line import Line
@@ -25,11 +25,11 @@ from tiering.embedded.stack import REGIONS, SERVICES
 from tiering.model.regions import Role
 from tiering.ops.recovery.heartbeat import HeartbeatWriter, ledgers_of
 from tiering.plan.policies import parse_policies
-from tiering.plan.regions.picture import DATABASES
+from tiering.regions.api.embedded import start_embedded_regions
+from tiering.regions.api.status import look
+from tiering.regions.plan.status import DATABASES
 from tiering.settings import load_settings
 from tiering.stores.opening import open_stores
-from tiering.wiring.regions.embedded import start_embedded_regions
-from tiering.wiring.regions.look import look
 
 DELAY_MS = 40
 _numbers = itertools.count(1000)

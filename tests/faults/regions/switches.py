@@ -13,9 +13,9 @@ from statistics import median
 from deployments.interrupts import run_in_charge
 from tests.faults.regions.pair import Documents, Keys, Pair, Rows, Writer, open_pair
 from tests.faults.rows import OUT, merge
-from tests.ops.regions.world import POLICY
+from tests.regions.world import POLICY
 from tiering.model.regions import Step
-from tiering.wiring.regions.failover import open_failover, switch
+from tiering.regions.api.failover import open_failover, switch
 
 WITHOUT_WRITES = (Step.FENCED, Step.DRAINED, Step.PROMOTED, Step.VERIFIED)
 

@@ -18,9 +18,9 @@ from tiering.model.regions import Step
 from tiering.model.watched import Series
 from tiering.plan.monitor.alerts import judge
 from tiering.plan.monitor.notices import News
+from tiering.regions.api.failover import open_candidate, open_failover
+from tiering.regions.api.status import read_region_policy
 from tiering.settings import Settings, load_settings
-from tiering.wiring.regions.failover import open_candidate, open_failover
-from tiering.wiring.regions.look import read_region_policy
 
 pytestmark = pytest.mark.slow
 

@@ -66,8 +66,8 @@ def drill(
 
 
 def _drill_regions(now: datetime) -> DrillReport:
+    from tiering.regions.api.drill import drill_regions
     from tiering.settings import load_settings
-    from tiering.wiring.regions.drill import drill_regions
 
     if report := drill_regions(load_settings(), now):
         return report

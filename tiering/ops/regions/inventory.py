@@ -1,6 +1,6 @@
 """Compare what two buckets hold, however many objects there are: by their listings, and by their bytes in doubt.
 
-Does not: copy or delete; `ops/regions/mirror.py` does.
+Does not: copy or delete; `regions/mirror.py` does.
 """
 
 from __future__ import annotations

@@ -1,0 +1,73 @@
+"""Whether a region may take over: never beside one that writes, never with a copy that is not whole."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from datetime import UTC, datetime
+
+import pytest
+
+from tiering.model.regions import Copy, Picture, Region, RegionPolicy, Role
+from tiering.regions.plan.failover import plan_failover, without_loss
+
+NOW = datetime(2026, 12, 21, 12, tzinfo=UTC)
+POLICY = RegionPolicy("east", ("west", "north"), "north")
+
+
+def picture(east: Role, why_not: str = "") -> Picture:
+    home = tuple(Copy(store, "east", east) for store in ("postgresql/main", "application_data/main"))
+    there = (
+        Copy("postgresql/main", "west", Role.COPY, NOW, why_not=why_not),
+        Copy("application_data/main", "west", Role.COPY, None, why_not="no heartbeat has arrived"),
+    )
+    return Picture(NOW, "", (Region("east", home), Region("west", there), Region("north")))
+
+
+def test_a_silent_primary_is_replaced_and_the_loss_is_told() -> None:
+    plan = plan_failover(POLICY, picture(Role.SILENT), "west", "east", is_guarded=False)
+    assert plan.refusals == ()
+    assert dict(plan.reached) == {"postgresql/main": NOW, "application_data/main": None}
+    assert plan.phrase == "west replaces east"
+
+
+def test_a_primary_that_lives_is_to_hand_over_and_one_that_is_silent_cannot() -> None:
+    for role, is_planned in ((Role.PRIMARY, True), (Role.COPY, True), (Role.SILENT, False)):
+        plan = plan_failover(POLICY, picture(role), "west", "east", is_guarded=False)
+        assert (plan.is_planned, plan.refusals) == (is_planned, ())
+
+
+def test_a_region_that_lives_in_part_is_no_planned_switch_and_only_its_guard_makes_room() -> None:
+    seen = picture(Role.PRIMARY)
+    database, buckets = seen.regions[0].copies
+    half = Region("east", (database, replace(buckets, role=Role.SILENT)))
+    seen = replace(seen, regions=(half, *seen.regions[1:]))
+    plan = plan_failover(POLICY, seen, "west", "east", is_guarded=False)
+    assert not plan.is_planned
+    assert "still takes writes" in plan.refusals[0]
+    assert plan_failover(POLICY, seen, "west", "east", is_guarded=True).refusals == ()
+
+
+@pytest.mark.parametrize(
+    ("to", "why_not", "told"),
+    [
+        ("south", "", "no region of the policy"),
+        ("east", "", "is the primary"),
+        ("north", "", "write .env.north"),
+        ("west", "it is being copied", "it is being copied"),
+    ],
+)
+def test_what_cannot_take_over_is_refused(to: str, why_not: str, told: str) -> None:
+    plan = plan_failover(POLICY, picture(Role.SILENT, why_not), to, "east", is_guarded=True)
+    assert len(plan.refusals) == 1
+    assert told in plan.refusals[0]
+
+
+def test_a_switch_that_is_to_lose_nothing_is_refused_with_what_is_silent() -> None:
+    living, lost = (
+        plan_failover(POLICY, picture(r), "west", "east", is_guarded=True) for r in (Role.PRIMARY, Role.SILENT)
+    )
+    assert without_loss(living) == living
+    (refusal,) = without_loss(lost).refusals
+    assert "postgresql/main" in refusal
+    assert "postgresql/main" in lost.outlook
+    assert without_loss(replace(lost, approved_by="who began it")).refusals == ()

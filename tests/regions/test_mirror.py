@@ -1,0 +1,222 @@
+"""The mirror of a region's buckets: equal, and proven so; what is deleted by mistake is still there."""
+
+from __future__ import annotations
+
+import hashlib
+import io
+import random
+import threading
+import tracemalloc
+from collections.abc import Iterator
+from dataclasses import replace
+from datetime import UTC, datetime, timedelta
+
+import pytest
+
+from tests.stores.faulty_proxy import Fault, FaultyProxy
+from tests.wait import wait_until
+from tiering.ops.regions.inventory import Difference, Kind, is_proven, paired
+from tiering.regions.mirror import Mirror, Pair
+from tiering.settings import Settings
+from tiering.stores.objects.s3 import S3Objects
+from tiering.stores.ports import ObjectStat
+
+SEED = 20261221
+ANY_TIME = datetime(9999, 1, 1, tzinfo=UTC)
+DAY = timedelta(days=1)
+
+
+@pytest.fixture
+def pair(fresh_settings: Settings) -> Pair:
+    """Two buckets of other names."""
+    keys = fresh_settings.s3_access_key, fresh_settings.s3_secret_key
+    source, target = (
+        S3Objects(fresh_settings.s3_url, name, *keys)
+        for name in (fresh_settings.backup_bucket, fresh_settings.lake_bucket)
+    )
+    return Pair("backups", "us-west-2", source, target, left_out=("lease/",))
+
+
+def put(objects: S3Objects, key: str, data: bytes = b"", locked_until: datetime | None = None) -> None:
+    data = data or key.encode()
+    objects.put_new(key, io.BytesIO(data), len(data), hashlib.sha256(data).hexdigest(), locked_until=locked_until)
+
+
+def differences(mirror: Mirror, *, read: bool = False) -> dict[str, str]:
+    found = [one for one in mirror.compare(ANY_TIME, read=read) if one]
+    assert all(isinstance(one, Difference) for one in found)
+    return {one.key: str(one.kind) for one in found}
+
+
+def test_what_is_at_home_is_there_and_one_flipped_and_one_missing_are_named(pair: Pair) -> None:
+    keys = [
+        "log/a/1",
+        "log/a-b/1",
+        "log/a.b",
+        "chart é %2F.png",
+        "deep/" * 20 + "x",
+        *(f"many/{n:03}" for n in range(30)),
+    ]
+    for key in keys:
+        put(pair.source, key)
+    put(pair.source, "lease/postgresql/main/0000000001/held")
+    pair.source._client.put_object(Bucket=pair.source.bucket, Key="page", Body=b"<p>", ContentType="text/html")
+    mirror = Mirror(pair, DAY, None)
+    assert set(differences(mirror).values()) == {Kind.MISSING}
+    mirror.catch_up()
+    assert (mirror.done.copied, mirror.done.failed) == (len(keys) + 1, 0)
+    assert sorted(stat.key for stat in pair.target.list()) == sorted([*keys, "page"])
+    assert pair.target._head("page")["ContentType"] == "text/html"
+    assert differences(mirror, read=True) == {}
+    mirror.catch_up()
+    assert mirror.done.copied == len(keys) + 1, "nothing is copied twice"
+
+    pair.target.delete(["many/007", "many/008"])
+    put(pair.target, "many/008", b"many/009")
+    assert differences(Mirror(pair, DAY, None)) == {"many/007": "missing", "many/008": "differs"}
+    assert not is_proven(pair.source, pair.target, "many/007")
+    assert not is_proven(pair.source, pair.target, "many/008")
+    assert is_proven(pair.source, pair.target, "many/009")
+
+
+def test_new_objects_of_a_log_come_without_a_comparison(pair: Pair) -> None:
+    put(pair.source, "log/1/0001")
+    mirror = Mirror(pair, DAY, None)
+    mirror.catch_up()
+    for number in range(2, 5):
+        put(pair.source, f"log/1/{number:04}")
+    mirror.follow()
+    assert [stat.key for stat in pair.target.list("log/")] == [f"log/1/{number:04}" for number in range(1, 5)]
+    assert mirror.done.rounds == 1
+
+
+@pytest.mark.slow
+def test_what_is_deleted_at_home_stays_for_the_window_and_comes_back_if_home_has_it_again(pair: Pair) -> None:
+    for key in ("a", "b", "c"):
+        put(pair.source, key)
+    patient, at_once = Mirror(pair, DAY, None), Mirror(pair, timedelta(0), None)
+    patient.catch_up()
+    pair.source.delete(["a", "b"])
+    patient.catch_up()
+    Mirror(pair, DAY, None).catch_up()
+    assert [stat.key for stat in pair.target.list() if "/" not in stat.key] == ["a", "b", "c"]
+    assert differences(patient) == {}, "it waits for its window, which is no difference"
+    assert len(list(pair.target.list(".tiering-mirror/"))) == 1, "noted once, also by one that began anew"
+    put(pair.source, "b")
+    wait_until(lambda: at_once.catch_up() or at_once.done.deleted)
+    assert [stat.key for stat in pair.target.list()] == ["b", "c"]
+
+
+def test_what_never_came_from_home_is_not_deleted(pair: Pair) -> None:
+    """After a failover and the way back, the other region has objects that are the only ones of their kind."""
+    put(pair.source, "a/1", b"one")
+    put(pair.target, "b/written-there", b"while it was the primary")
+    mirror = Mirror(pair, timedelta(0), None)
+    for _ in range(3):
+        mirror.catch_up()
+    assert [stat.key for stat in pair.target.list("b/")] == ["b/written-there"]
+
+
+@pytest.mark.slow
+def test_an_emptied_region_empties_no_other(pair: Pair) -> None:
+    put(pair.source, "a")
+    mirror = Mirror(pair, timedelta(0), None)
+    mirror.catch_up()
+    pair.source.delete(["a"])
+    for _ in range(3):
+        mirror.catch_up()
+    assert [stat.key for stat in pair.target.list()] == ["a"]
+
+
+@pytest.mark.slow
+def test_locks_travel_and_what_was_written_over_stays_below(pair: Pair) -> None:
+    source, target = (replace(one, bucket=f"{one.bucket}-locked") for one in (pair.source, pair.target))
+    for bucket in (source, target):
+        bucket.ensure_bucket(lockable=True)
+    until = datetime.now(UTC).replace(microsecond=0) + DAY
+    put(source, "locked", locked_until=until)
+    put(source, "chart", b"old")
+    mirror = Mirror(replace(pair, source=source, target=target), timedelta(0), None)
+    mirror.catch_up()
+    assert target.locked_until("locked") == until
+    assert target.locked_until("chart") is None
+
+    def is_newer() -> bool:  # S3 tells whole seconds
+        source.put_over("chart", b"new")
+        mirror.catch_up()
+        return len(list(target.versions_of("chart"))) > 1
+
+    wait_until(is_newer)
+    with target.open("chart") as file:
+        assert file.read() == b"new"
+
+
+@pytest.mark.slow
+def test_a_cut_line_costs_time_and_nothing_else(pair: Pair) -> None:
+    proxy = FaultyProxy(pair.target.endpoint_url)
+    try:
+        keys = [f"many/{number:03}" for number in range(24)]
+        for key in keys:
+            put(pair.source, key, key.encode() * 1000)
+        cut = Mirror(replace(pair, target=replace(pair.target, endpoint_url=proxy.url)), DAY, None)
+        stop, troubles = threading.Event(), []
+        with proxy.fault(Fault("up", after_bytes=40_000, times=12)) as fault:
+            worker = threading.Thread(target=cut.run, args=(stop, troubles.append))
+            worker.start()
+            wait_until(lambda: len(list(pair.target.list("many/"))) == len(keys))
+            stop.set()
+            worker.join()
+        assert fault.struck
+        assert differences(Mirror(pair, DAY, None), read=True) == {}
+    finally:
+        proxy.close()
+
+
+def test_a_region_that_is_not_the_primary_copies_nothing(pair: Pair) -> None:
+    put(pair.source, "a")
+    asked, stop = threading.Event(), threading.Event()
+
+    def may_run() -> bool:
+        asked.set()
+        return False
+
+    mirror = Mirror(pair, timedelta(0), None, may_run)
+    worker = threading.Thread(target=mirror.run, args=(stop, print))
+    worker.start()
+    wait_until(asked.is_set)
+    stop.set()
+    worker.join()
+    assert list(pair.target.list()) == []
+
+
+def _stats(keys: Iterator[str]) -> Iterator[ObjectStat]:
+    return (ObjectStat(key, 1, "e", ANY_TIME) for key in keys)
+
+
+def test_two_listings_are_joined_whatever_their_order() -> None:
+    print(f"seed {SEED}")
+    choice = random.Random(SEED)
+    for _ in range(300):
+        keys = {"/".join(choice.choices(["a", "a-b", "a.b", "b", "é"], k=choice.randrange(1, 4))) for _ in range(12)}
+        here, there = ({key for key in keys if choice.random() < 0.8} for _ in range(2))
+        orders = choice.choices([None, lambda key: key.split("/")], k=2)
+        both = list(paired(_stats(iter(sorted(here, key=orders[0]))), _stats(iter(sorted(there, key=orders[1])))))
+        assert {one.key for one, other in both if one and other} == here & there
+        assert {one.key for one, other in both if one and not other} == here - there
+        assert {other.key for one, other in both if other and not one} == there - here
+        assert len(both) == len(here | there)
+
+
+@pytest.mark.slow
+def test_listings_of_any_length_are_joined_in_little_memory() -> None:
+    def names(leave_out: int) -> Iterator[str]:
+        return (f"log/{number:08}" for number in range(30_000) if number % 50 != leave_out)
+
+    tracemalloc.start()
+    try:
+        alone = sum(not (here and there) for here, there in paired(_stats(names(1)), _stats(names(2))))
+        peak = tracemalloc.get_traced_memory()[1]
+    finally:
+        tracemalloc.stop()
+    assert alone == 1_200
+    assert peak < 2 << 20

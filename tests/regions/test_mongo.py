@@ -1,0 +1,199 @@
+"""MongoDB in two embedded regions: one replica set, whose second member has no vote and replicates over the link."""
+
+from __future__ import annotations
+
+import shutil
+import socket
+from contextlib import closing, contextmanager, suppress
+
+import pytest
+from pydantic import SecretStr
+from pymongo import MongoClient
+from pymongo.errors import DuplicateKeyError, NotPrimaryError, PyMongoError
+
+from tests.wait import wait_until
+from tiering.embedded import Stack
+from tiering.embedded.mongo import Mongo
+from tiering.embedded.processes import Command, is_running, spawn, wait_ready
+from tiering.embedded.regions import RegionStack
+from tiering.model.regions import Role
+from tiering.regions.status import see_mongo
+from tiering.regions.stores.mongo import RegionMembers
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.fixture(scope="module")
+def regions(tmp_path_factory):
+    with Stack(tmp_path_factory.mktemp("regions"), {"mongo"}) as east:
+        west = RegionStack(east, "west")
+        west.up()
+        yield east, west
+
+
+def write(stack, name):
+    with MongoClient(stack.mongo.url("trading"), w="majority") as client:
+        client.trading.orders.insert_one({"_id": name})
+
+
+def orders(server):
+    with suppress(PyMongoError), MongoClient(server.url("trading")) as client:
+        return set(client.trading.orders.distinct("_id"))
+    return set()
+
+
+def replicates(primary, secondary, name):
+    write(primary, name)
+    wait_until(lambda: name in orders(secondary.mongo), f"{name!r} to be replicated")
+
+
+def members(stack):
+    return closing(RegionMembers(SecretStr(stack.mongo.url("trading")), "mongodb/main"))
+
+
+@contextmanager
+def taken(port):
+    """Hold a port and refuse connections: mongod would wait 30 s for a listener that says nothing."""
+    with socket.socket() as holder:
+        holder.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        holder.bind(("127.0.0.1", port))
+        holder.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 0)
+        yield
+
+
+def assert_cut_stops_replication(primary, secondary, name):
+    """Write while the link is cut. Only the secondary's own heartbeats fail: they show that the cut has taken hold."""
+    secondary.line.change(is_cut=True)
+    with secondary.mongo.connect_as_member() as client:
+        wait_until(lambda: not all(one["health"] for one in client.admin.command("replSetGetStatus")["members"]))
+    write(primary, name)
+    assert name not in orders(secondary.mongo)
+
+
+def test_the_primary_takes_majority_writes_and_restarts_while_the_link_is_cut(regions):
+    east, west = regions
+    replicates(east, west, "before")
+    with pytest.raises(NotPrimaryError):
+        write(west, "astray")
+    assert_cut_stops_replication(east, west, "cut")
+    with MongoClient(east.mongo.url("trading").replace("&directConnection=true", "")) as discovering:
+        discovering.trading.orders.insert_one({"_id": "by a URL of an earlier release"})
+    east.restart("mongo")
+    west.restart("mongo")
+    write(east, "restarted")
+    assert "restarted" not in orders(west.mongo)
+    west.line.change(is_cut=False)
+    wait_until(lambda: orders(west.mongo) == orders(east.mongo) != set(), "the secondary to catch up")
+
+
+def test_each_region_starts_without_the_other_and_on_another_port(regions):
+    east, west = regions
+    west.down()
+    write(east, "alone")
+    east.stop("mongo")
+    west.up()
+    with members(west) as there:
+        assert see_mongo("mongodb/main", there).role is Role.COPY
+    west.down()
+    ports = [east.port("mongo"), west.port("mongo"), west.port("line.mongo")]
+    with taken(ports[0]), taken(ports[1]), taken(ports[2]):
+        east.up()
+        write(east, "moved")
+        west.up()
+    assert not {east.port("mongo"), west.port("mongo"), west.port("line.mongo")} & set(ports)
+    wait_until(lambda: {"alone", "moved"} <= orders(west.mongo), "the secondary to catch up")
+    assert not list(west.directory.glob("mongo.*")), "it needed no initial sync"
+
+
+def test_a_new_password_reaches_the_secondary(regions):
+    east, west = regions
+    former = east.state.secret("mongo")
+    east.change_secret("mongo", lambda: None)
+    RegionStack(east, "west").up()
+    assert west.state.secret("mongo") == east.state.secret("mongo") != former
+    assert west.state.former_secret("mongo") is None
+    replicates(east, west, "new password")
+
+
+def test_up_leaves_a_fence_in_place(regions):
+    east, west = regions
+    with members(east) as here:
+        here.shut()
+        east.up()
+        west.up()
+        with pytest.raises(NotPrimaryError):
+            write(east, "fenced")
+        here.lift()
+        wait_until(lambda: here.foremost().is_primary, "the election")
+    replicates(east, west, "lifted")
+
+
+def test_a_secondary_that_the_oplog_has_left_behind_is_synced_anew(regions):
+    east, west = regions
+    west.stop("mongo")
+    with MongoClient(east.mongo.url("trading")) as client:
+        client.admin.command("replSetResizeOplog", 1, minRetentionHours=0.0)
+        client.trading.filler.insert_one({"_id": 1})
+        newest = client.local["oplog.rs"].find_one(sort=[("$natural", -1)])["ts"]
+
+        def fill():
+            for _ in range(100):
+                client.trading.filler.insert_one({"text": " " * 1_000_000})
+            client.trading.filler.drop()
+            client.admin.command("fsync")  # the oplog is truncated only up to the last checkpoint
+            return client.local["oplog.rs"].find_one({}, {"ts": 1})["ts"] > newest
+
+        wait_until(fill, "the oplog to be truncated")
+    write(east, "beyond the oplog")
+    west.up()
+    assert "beyond the oplog" in orders(west.mongo)
+    assert (west.directory / "mongo.before-sync-1" / "data").is_dir()
+
+
+def test_regions_of_an_earlier_release_join_fail_over_and_keep_what_was_not_replicated(tmp_path):
+    """There, each region had a replica set of its own, and a process copied the oplog of one into the other."""
+    with Stack(tmp_path, {"mongo"}) as east:
+        earlier = Stack(tmp_path / "regions" / "west", {"mongo"})
+        earlier.state.take_secrets(east.state)
+        earlier.up()
+        write(earlier, "of the old copy")
+        with MongoClient(earlier.mongo.url("admin")) as client, members(earlier) as there:
+            client.tiering_recovery.follower.insert_one({"_id": "current", "state": "promoted"})
+            assert see_mongo("mongodb/main", there).role is Role.PRIMARY
+            client.tiering_recovery.follower.update_one({}, {"$set": {"state": "following"}})
+            assert "tiering stack up --regions 2" in see_mongo("mongodb/main", there).problem
+        follower = spawn(Command("follower", [shutil.which("sleep"), "infinity"], tmp_path / "logs" / "follower.log"))
+        earlier.state.record_process("follower", follower)
+        with MongoClient(east.mongo.url("trading")) as client:
+            client.trading.users.create_index("name", unique=True)
+            client.trading.users.insert_one({"name": "one"})
+        write(east, "first")
+
+        west = RegionStack(east, "west")
+        west.up()
+        assert not is_running(follower)
+        assert west.status().keys() == {"line", "mongo"}
+        assert orders(west.mongo) == {"first"}
+        assert (west.directory / "mongo.before-sync-1" / "data").is_dir()
+
+        assert_cut_stops_replication(east, west, "lost")
+        with members(east) as here, members(west) as there:
+            here.shut()
+            there.take_over()
+        west.restart("mongo")
+        write(west, "promoted")
+        with MongoClient(west.mongo.url("trading")) as client, pytest.raises(DuplicateKeyError):
+            client.trading.users.insert_one({"name": "one"})
+
+        west.lead()
+        west.up()
+        back = RegionStack(west, "east", directory=east.directory)
+        back.stop("mongo")
+        kept = Mongo(back.state, back.mongo.move_aside().name)
+        back.up()
+        replicates(west, back, "back")
+        assert orders(back.mongo) == {"first", "promoted", "back"}
+        [command] = kept.commands()
+        back.state.record_process(kept.name, process := spawn(command))
+        wait_ready(kept.name, process, command.log, kept.is_ready)
+        assert orders(kept) == {"first", "lost"}

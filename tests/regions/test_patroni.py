@@ -1,0 +1,120 @@
+"""A region whose PostgreSQL is a standby cluster of Patroni: it is Patroni that has to promote it."""
+
+from __future__ import annotations
+
+import sys
+import tempfile
+from contextlib import ExitStack, closing, suppress
+from dataclasses import dataclass
+from importlib.util import find_spec
+from pathlib import Path
+
+import httpx
+import pytest
+import yaml
+from pydantic import SecretStr
+
+from tests.embedded.etcd import ETCD, run_server, start_etcd
+from tests.wait import wait_until
+from tiering import errors
+from tiering.embedded.binaries import find_postgres_bin
+from tiering.embedded.ports import choose_port
+from tiering.embedded.processes import give_away
+from tiering.model.regions import Role
+from tiering.regions.stores.fence import PostgresFence
+from tiering.regions.stores.patroni import Patroni
+from tiering.stores.postgres.connection import Postgres, execute, fetch
+from tiering.stores.postgres.standby import promote, role_of
+
+PASSWORD = "of-a-test"
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.skipif(not find_spec("patroni"), reason="needs the extra ha"),
+    pytest.mark.skipif(ETCD is None, reason="needs etcd on PATH"),
+]
+
+
+@dataclass
+class Cluster:
+    port: int
+    api_port: int
+    database: Postgres
+
+    def patroni(self, password=PASSWORD):
+        return Patroni(SecretStr(f"http://tiering:{password}@127.0.0.1:{self.api_port}"), "postgresql/main")
+
+    def says(self, role):
+        with suppress(httpx.HTTPError):
+            return httpx.get(f"http://127.0.0.1:{self.api_port}/{role}").is_success
+        return False
+
+    def write(self, statement):
+        with self.database.transaction("write", "orders") as connection:
+            execute(connection, statement)
+
+    def orders(self):
+        with suppress(errors.NotFound), self.database.transaction("read", "orders", read_only=True) as connection:
+            return fetch(connection, "SELECT n FROM public.orders ORDER BY n")
+        return None
+
+
+def start_cluster(until_end, home, name, etcd, follows=None):
+    port = choose_port(set())
+    api_port = choose_port({port})
+    standby = {"standby_cluster": {"host": "127.0.0.1", "port": follows.port}} if follows else {}
+    login = {"username": "tiering", "password": PASSWORD}
+    configuration = {
+        "scope": name,
+        "name": name,
+        "etcd3": {"url": etcd},
+        "restapi": {"listen": f"127.0.0.1:{api_port}", "authentication": login},
+        "bootstrap": {"dcs": {"loop_wait": 1, "ttl": 300, "retry_timeout": 100, **standby}},
+        "postgresql": {
+            "listen": f"127.0.0.1:{port}",
+            "data_dir": str(home / name),
+            "bin_dir": str(find_postgres_bin()),
+            "pgpass": str(home / f"{name}.pgpass"),
+            "authentication": {"superuser": login, "replication": login | {"username": "replicator"}},
+            "pg_hba": [f"host {database} all 127.0.0.1/32 scram-sha-256" for database in ("all", "replication")],
+            "parameters": {"unix_socket_directories": ""},
+            "basebackup": {"checkpoint": "fast"},
+        },
+    }
+    (home / f"{name}.yaml").write_text(yaml.safe_dump(configuration))
+    run_server(until_end, home, sys.executable, "-m", "patroni", home / f"{name}.yaml")
+    database = Postgres(SecretStr(f"postgresql://tiering:{PASSWORD}@127.0.0.1:{port}/postgres"), name)
+    cluster = Cluster(port, api_port, until_end.enter_context(closing(database)))
+    wait_until(lambda: cluster.says("standby-leader" if follows else "primary"), f"{name} is up")
+    return cluster
+
+
+@pytest.fixture(scope="module")
+def clusters():
+    with ExitStack() as until_end:
+        home = Path(until_end.enter_context(tempfile.TemporaryDirectory(prefix="tiering-patroni-")))
+        give_away([home])
+        etcd = start_etcd(until_end, home)
+        east = start_cluster(until_end, home, "east", etcd)
+        yield east, start_cluster(until_end, home, "west", etcd, follows=east)
+
+
+def test_what_would_keep_patroni_from_promoting_is_told_beforehand(clusters):
+    _, west = clusters
+    assert role_of(west.database, west.patroni())[::2] == (Role.COPY, "")
+    assert role_of(west.database, west.patroni("wrong"))[2] == "Patroni: it answers Unauthorized"
+    assert "TIERING_HOT_PATRONI_URL" in role_of(west.database)[2]
+
+
+def test_one_cluster_is_fenced_and_patroni_promotes_the_other(clusters):
+    east, west = clusters
+    east.write("CREATE TABLE public.orders AS SELECT 1 AS n")
+    wait_until(west.orders, "the order has arrived")
+    PostgresFence("east", east.database.url).shut()
+    for _ in range(2):
+        promote(west.database, west.patroni())
+    wait_until(lambda: west.says("primary"), "Patroni agrees")
+    west.write("INSERT INTO public.orders VALUES (2)")
+    assert west.orders() == [(1,), (2,)]
+    east.database.close()
+    with pytest.raises(errors.TieringError, match="read-only"):
+        east.write("INSERT INTO public.orders VALUES (3)")

@@ -1,0 +1,240 @@
+"""A second region follows the first, says how far it is behind when the line is cut, and catches up."""
+
+from __future__ import annotations
+
+import json
+import subprocess
+from collections.abc import Iterator
+from contextlib import suppress
+from datetime import UTC, datetime, timedelta
+
+import pytest
+from psycopg2 import errors as pg_errors
+from pymongo import MongoClient
+from pymongo.errors import DuplicateKeyError, NotPrimaryError
+from redis import RedisCluster
+from redis.backoff import NoBackoff
+from redis.exceptions import TimeoutError as RedisTimeout
+from redis.retry import Retry
+
+from tests.faults.recovery.region_defects import DEFECTS, DRILL_LIFE, Defect, guarded
+from tests.faults.regions.pair import Documents, Keys, Rows, Writer
+from tests.regions.world import EAST, LIFE, POLICY, STORES, WEST, World, open_regions
+from tests.wait import run_program, wait_until
+from tiering import errors
+from tiering.launch import command_of
+from tiering.model.regions import Role, Step
+from tiering.plan.recovery.report import title_of
+from tiering.regions.api.drill import drill_regions
+from tiering.regions.api.embedded import demand_lead, start_embedded_regions
+from tiering.regions.api.failover import open_candidate, open_failover
+from tiering.regions.api.incumbent import open_incumbent
+from tiering.regions.api.status import lags_of, look
+from tiering.settings import load_settings
+
+
+@pytest.fixture(scope="module")
+def world() -> Iterator[World]:
+    with open_regions() as opened:
+        yield opened
+
+
+def test_every_store_follows_and_only_follows(world: World) -> None:
+    wait_until(lambda: all(copy.lag == timedelta(0) for copy in world.copies().values()), "every copy is level")
+    copies = world.copies()
+    assert copies.keys() == set(STORES)
+    assert {copy.role for copy in copies.values()} == {Role.COPY}
+    assert not [copy.why_not for copy in copies.values() if copy.why_not]
+    picture = world.look()
+    assert picture.primary == EAST
+    watched = {series.of: value for series, value in lags_of(picture, {}).values.items()}
+    assert {f"{WEST}, {store}" for store in STORES} <= watched.keys()
+    with pytest.raises(pg_errors.ReadOnlySqlTransaction), world.west.postgres.connect("trading") as connection:
+        connection.cursor().execute("CREATE TABLE public.astray (n int)")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("defect", DEFECTS, ids=lambda defect: defect.name)
+def test_the_drill_finds_a_planted_defect(world: World, defect: Defect) -> None:
+    with defect.plant(world):
+        report = drill_regions(world.settings, datetime.now(UTC), DRILL_LIFE)
+    assert report is not None
+    assert not report.passed
+    assert (defect.code, defect.subject) in {(one.code, one.subject) for one in report.defects}, report.defects
+
+
+@pytest.mark.slow
+def test_the_drill_of_two_sound_regions_passes_and_the_primary_goes_on(world: World) -> None:
+    with guarded(world):
+        report = drill_regions(world.settings, datetime.now(UTC), DRILL_LIFE)
+    assert report is not None
+    assert report.passed, (report.defects, report.measured)
+    assert {one.text for one in report.measured} >= set(STORES)
+    assert {phase.subject for phase in report.phases if phase.name == "step"} == set(Step)
+    assert "passed" in title_of(report)
+    assert (world.look().primary, {copy.role for copy in world.copies().values()}) == (EAST, {Role.COPY})
+
+
+def test_a_cut_line_is_told_and_nothing_is_missing_afterwards(world: World) -> None:
+    world.west.line.change(is_cut=True)
+    try:
+        with MongoClient[dict[str, object]](world.east.mongo.url("admin")) as client:
+            users = client["trading"]["users"]
+            users.insert_one({"_id": 1, "name": "one"})
+            users.delete_one({"_id": 1})
+            users.insert_one({"_id": 2, "name": "one"})
+
+        def told() -> bool:
+            problems = "\n".join(world.look().problems)
+            return all(f"{WEST}: {store} is " in problems for store in ("postgresql/main", "mongodb/main"))
+
+        wait_until(told, "the lag of both is told")
+    finally:
+        world.west.line.change(is_cut=False)
+    wait_until(lambda: all(copy.lag == timedelta(0) for copy in world.copies().values()), "every copy is level")
+    with MongoClient[dict[str, object]](world.west.mongo.url("admin")) as client:
+        wait_until(lambda: client["trading"]["users"].find_one({"_id": 2}), "the user has arrived")
+        assert client["trading"]["news"].count_documents({}) == 100
+        assert [user["_id"] for user in client["trading"]["users"].find()] == [2]
+
+
+class Killed(BaseException):
+    """Ends a failover in the middle, as a signal does: nothing of ours catches it."""
+
+
+def test_a_region_that_still_writes_is_not_replaced(world: World) -> None:
+    """Its lease was ended, and no guard stops it: then a person has to."""
+    one = open_failover(world.settings, POLICY, WEST, print, LIFE)
+    one.lease.take(EAST, datetime.now(UTC))
+    plan = one.plan()
+    assert (plan.old, plan.refusals, plan.is_guarded) == (EAST, (), True)
+    refused = pytest.raises(errors.HeldError, match="still takes writes")
+    with open_candidate(world.settings, POLICY, WEST) as candidate, refused:
+        one.run(plan, candidate, "Ada", datetime.now(UTC))
+    assert {copy.role for copy in world.copies().values()} == {Role.COPY}
+    assert world.look().primary == EAST
+
+
+def _cut(world: World) -> None:
+    """Cut the line between the regions, and wait until nothing arrives any more."""
+    world.west.line.change(is_cut=True)
+    cut = timedelta(seconds=1)
+    wait_until(lambda: (world.copies()["postgresql/main"].lag or cut) > cut, "nothing arrives any more")
+
+
+def test_a_lost_region_is_replaced_though_the_failover_is_killed_after_every_step(world: World) -> None:
+    with world.east.postgres.connect("trading") as connection, connection.cursor() as cursor:
+        cursor.execute("CREATE TABLE public.orders AS SELECT 1 AS n")
+    wait_until(lambda: all(copy.lag == timedelta(0) for copy in world.copies().values()), "every copy is level")
+    with world.east.postgres.connect("trading") as connection, connection.cursor() as cursor:
+        cursor.execute("CREATE TABLE public.fills (n int)")
+        cursor.execute("BEGIN; INSERT INTO public.fills SELECT generate_series(1, 3)")
+        _cut(world)
+        cursor.execute("COMMIT")
+    with world.east.postgres.connect("trading") as connection, connection.cursor() as cursor:
+        cursor.execute("INSERT INTO public.orders SELECT generate_series(101, 107)")
+        cursor.execute("DELETE FROM public.orders WHERE n = 1")
+        cursor.execute("BEGIN; INSERT INTO public.orders VALUES (200); ROLLBACK")
+    for service in ("postgres", "redis", "mongo", "s3"):
+        world.east.kill(service)
+
+    for last in (
+        Step.LOOK,
+        Step.APPROVED,
+        Step.FENCED,
+        Step.DRAINED,
+        Step.PROMOTED,
+        Step.VERIFIED,
+        Step.OPEN,
+        Step.TOLD,
+        None,
+    ):
+
+        def die(text: str, last: Step | None = last) -> None:
+            if last is not None and text.startswith(f"{last}:"):
+                raise Killed
+
+        one = open_failover(world.settings, POLICY, WEST, die, LIFE)
+        with suppress(Killed), open_candidate(world.settings, POLICY, WEST) as candidate:
+            done = one.run(one.plan(), candidate, f"killed after {last}", datetime.now(UTC))
+    assert (done.old, done.to, done.epoch) == (EAST, WEST, 2)
+    assert done.approved_by == "Ada"  # who approved the first time
+    assert all(dict(done.reached)[store] for store in STORES)
+
+    world.west.line.change(is_cut=False)
+    wait_until(lambda: world.look().primary == WEST, "the other region is seen as the primary")
+    with world.west.postgres.connect("trading") as connection, connection.cursor() as cursor:
+        cursor.execute("INSERT INTO public.orders VALUES (2)")
+        cursor.execute("SELECT n FROM public.orders ORDER BY n")
+        assert cursor.fetchall() == [(1,), (2,)]
+    refused = pytest.raises(DuplicateKeyError)
+    with MongoClient[dict[str, object]](world.west.mongo.url("admin")) as client, refused:
+        client["trading"]["users"].insert_one({"_id": 3, "name": "one"})
+    tenure = one.lease.look()
+    assert tenure is not None
+    assert (tenure.region, tenure.epoch, tenure.is_ended) == (WEST, 2, False)
+
+
+@pytest.mark.slow
+def test_the_lost_region_comes_back_as_a_copy_and_takes_over_again_without_loss(world: World) -> None:
+    env = world.env
+    with pytest.raises(errors.HeldError, match="us-west-2 has replaced it"):
+        demand_lead(world.east, env)
+    start_embedded_regions(world.east, POLICY, env)
+    settings = load_settings(env)
+    kept = world.east.directory / "postgres.before-epoch-2"
+    told = run_program(command_of("tiering.cli", "regions", "--lost", str(kept), "--json"), env.parent)
+    assert told.returncode == 3, told.stderr
+    lost = [tuple(one.values()) for one in json.loads(told.stdout)["lost"]]
+    assert lost == [("trading", "public.fills", 3, 0, 0), ("trading", "public.orders", 7, 0, 1)]
+
+    def can_take_over() -> bool:
+        region = look(settings, POLICY).of(EAST)
+        return all(copy.role is Role.COPY and not copy.why_not for copy in region.copies if copy.store in STORES)
+
+    wait_until(can_take_over, "the lost region is a copy")
+    writers = [Writer(one(world.west)) for one in (Rows, Documents, Keys)]
+    for writer in writers:
+        writer.await_writes(20)
+    one = open_failover(settings, POLICY, EAST, print, LIFE)
+    plan = one.plan()
+    assert (plan.old, plan.is_planned, plan.refusals) == (WEST, True, ())
+    with (
+        open_candidate(settings, POLICY, EAST, is_planned=True) as candidate,
+        open_incumbent(settings, POLICY, WEST, EAST) as incumbent,
+    ):
+        done = one.run(plan, candidate, "Ada", datetime.now(UTC), incumbent)
+    for writer in writers:
+        lost = writer.lost_in(world.east)
+        assert not lost, f"{type(writer.store).__name__}: {len(lost)} of {len(writer.journal)} are lost"
+    assert done.epoch == 3
+    demand_lead(world.east, env)
+
+
+@pytest.mark.slow
+def test_a_guard_fences_the_region_whose_lease_was_ended(world: World) -> None:
+    """The command, as a service runs it: writes to PostgreSQL and MongoDB are refused, and those to Redis wait."""
+    log = world.env.with_name("guard.log")
+    with log.open("w") as told:
+        guard = subprocess.Popen(command_of("tiering.cli", "guard"), cwd=world.env.parent, stderr=told)
+    lease = open_failover(load_settings(world.env), POLICY, WEST, print).lease
+    cache = RedisCluster.from_url(world.east.redis.url, socket_timeout=1, retry=Retry(NoBackoff(), 0))
+    try:
+        wait_until(lambda: "is the primary" in log.read_text() or guard.poll() is not None, "the guard to be sure")
+        assert guard.poll() is None, log.read_text()
+        tenure = lease.look()
+        assert tenure is not None
+        lease.end(tenure, WEST)
+        wait_until(lambda: getattr(lease.look(WEST), "is_over", False), "the region to say that it is fenced")
+        with world.east.postgres.connect("trading") as connection, connection.cursor() as cursor:
+            cursor.execute("SELECT count(*) FROM tiering.heartbeat")
+            with pytest.raises(pg_errors.ReadOnlySqlTransaction):
+                cursor.execute("DELETE FROM tiering.heartbeat")
+        with MongoClient[dict[str, object]](world.east.mongo.url("admin")) as client, pytest.raises(NotPrimaryError):
+            client["trading"]["users"].insert_one({"name": "fenced"})
+        assert cache.get("order:0") is None
+        with pytest.raises(RedisTimeout):
+            cache.set("order:0", 0)
+    finally:
+        guard.terminate()
+        guard.wait()

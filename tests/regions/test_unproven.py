@@ -1,0 +1,43 @@
+"""The sweep destroys nothing whose successor is not in every region: after a failover it would be the only copy."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from datetime import timedelta
+
+import pytest
+
+from tests.ops.world import NOW, days_ago, open_world
+from tiering.model import Transition
+from tiering.ops.sweep import sweep
+from tiering.plan.spans import add
+from tiering.regions.mirror import Mirror, Pair
+from tiering.settings import Settings
+
+pytestmark = pytest.mark.slow
+
+
+def test_a_sweep_waits_for_a_mirror_that_lags(fresh_settings: Settings) -> None:
+    with open_world(fresh_settings) as world:
+        for days in (0, 900):
+            world.insert_day(days_ago(days))
+        for transition in (Transition.HOT_TO_WARM, Transition.COMPRESS, Transition.WARM_TO_COLD):
+            world.run(transition)
+        before, later = world.rows(), add(NOW, world.stores.policies.undo_window) + timedelta(minutes=1)
+        mirrored = replace(world.stores.objects, bucket=fresh_settings.files_bucket)
+        away = replace(mirrored, endpoint_url="http://127.0.0.1:9", answer_seconds=1)
+        superseded = {item.location for item in world.stores.ledger.trash("market_bars")}
+        assert superseded
+
+        for mirror, why in ((mirrored, "is not in us-west-2 yet"), (away, "us-west-2 does not say")):
+            stores = replace(world.stores, open_mirrors=lambda mirror=mirror: {"us-west-2": mirror})
+            kept = {one.location: one.reason for one in sweep(stores, later, "test")}
+            assert kept.keys() >= superseded
+            assert all(why in kept[location] for location in superseded)
+            assert {item.location for item in stores.ledger.trash("market_bars")} == superseded
+
+        stores = replace(world.stores, open_mirrors=lambda: {"us-west-2": mirrored})
+        Mirror(Pair("lake", "us-west-2", stores.objects, mirrored), timedelta(days=1), None).catch_up()
+        assert {one.location for one in sweep(stores, later, "test") if "kept" not in one.reason} >= superseded
+        assert not stores.ledger.trash("market_bars")
+        assert world.rows() == before

@@ -1,0 +1,67 @@
+"""Two regions and a witness on real servers, with a heart that beats in the first: dear, so many tests share one."""
+
+from __future__ import annotations
+
+import shutil
+import tempfile
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+from datetime import timedelta
+from pathlib import Path
+
+from pymongo import MongoClient
+
+from tiering.embedded import Stack
+from tiering.embedded.regions import RegionStack
+from tiering.model.regions import Copy, Picture, RegionPolicy
+from tiering.ops.recovery.heartbeat import HeartbeatWriter, ledgers_of
+from tiering.plan.policies import parse_policies
+from tiering.regions.api.embedded import open_embedded_region, start_embedded_regions
+from tiering.regions.api.status import look
+from tiering.settings import Settings, load_settings
+from tiering.stores.opening import open_stores
+
+EAST, WEST = "us-east-1", "us-west-2"
+POLICY = RegionPolicy(EAST, (WEST,), "eu-west-1", lag=timedelta(seconds=3))
+RULES = "market_data: 7d/2y/7d/10y"
+LIFE = timedelta(seconds=2)
+STORES = ("postgresql/main", "mongodb/main", "redis/main")
+
+
+@dataclass
+class World:
+    """Two regions and a witness, with a heart that beats in the first."""
+
+    east: Stack
+    west: RegionStack
+    settings: Settings
+    env: Path
+
+    def look(self) -> Picture:
+        return look(self.settings, POLICY)
+
+    def copies(self) -> dict[str, Copy]:
+        return {copy.store: copy for copy in self.look().of(WEST).copies if copy.store in STORES}
+
+
+@contextmanager
+def open_regions() -> Iterator[World]:
+    """Start everything, and end it whatever happens."""
+    directory = Path(tempfile.mkdtemp(prefix="tiering-regions-"))
+    try:
+        with Stack(directory / "stack") as east:
+            env = directory / ".env"
+            file = directory / "policies.yaml"
+            file.write_text(f"{RULES}\nregions: {{primary: {EAST}, backups: [{WEST}], witness: eu-west-1, lag: 6s}}\n")
+            east.write_env(env, {"TIERING_REGIONS_DIR": str(directory), "TIERING_POLICIES": str(file)})
+            with MongoClient[dict[str, object]](east.mongo.url("admin")) as client:
+                client["trading"]["news"].insert_many([{"_id": number} for number in range(100)])
+                client["trading"]["users"].create_index("name", unique=True)
+            start_embedded_regions(east, POLICY, env)
+            settings = load_settings(env)
+            policies = parse_policies(RULES, "p.yaml")
+            with open_stores(settings, policies) as stores, HeartbeatWriter(ledgers_of(stores)):
+                yield World(east, open_embedded_region(east, WEST), settings, env)
+    finally:
+        shutil.rmtree(directory, ignore_errors=True)
