@@ -171,7 +171,7 @@ engines: $(STAMP) $(ENGINES)/etcd $(ENGINES)/kube-apiserver $(ENGINES)/promtool 
 	@export TMPDIR="$${TMPDIR:-$(MEMORY)}" PATH="$$PWD/$(ENGINES):$$PATH"
 	$(VENV)/bin/tiering servers install >/dev/null
 	$(PY) -m pip install --quiet -c constraints.txt -r <($(PY) infra/requirements.py ha,operators)
-	$(PY) -m pytest -q -n 2 tests/regions/test_patroni.py tests/plan/monitor/test_rules.py \
+	$(PY) -m pytest -q -n 2 tests/regions/test_patroni.py tests/monitor/plan/test_rules.py \
 	  tests/infra/test_monitoring.py tests/operators/test_kubernetes.py tests/stores/test_redis_services.py
 
 installed: $(STAMP) ## build the wheel, install it elsewhere, and take its first steps as docs/getting-started/installed.md has them

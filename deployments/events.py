@@ -9,8 +9,8 @@ from prefect.deployments import run_deployment
 from prefect.events import emit_event
 
 from tiering.model.text import one_line
-from tiering.plan.monitor.alerts import BY_NAME, Standings
-from tiering.plan.monitor.notices import News
+from tiering.monitor.plan.alerts import BY_NAME, Standings
+from tiering.monitor.plan.notices import News
 
 REPLICATION = "replication/all"
 

@@ -43,7 +43,7 @@ def make_service(name: str, tell: Tell) -> Service:
         case "monitor":
             from deployments.events import tell_prefect
             from deployments.lateness import look_at_runs
-            from tiering.wiring.monitor import Monitor
+            from tiering.monitor.api import Monitor
 
             return Monitor(tell, also=tell_prefect, more={"prefect": look_at_runs})
         case "mirror":

@@ -116,7 +116,7 @@ def look_after_logs(now: datetime, late: timedelta) -> list[LogGap]:
 @task(name="look after the monitor", **ONCE)
 def look_after_monitor() -> str:
     """Tell people when nobody looks at the stores any more; return it in words."""
-    from tiering.ops.monitor.alive import trouble_of
+    from tiering.monitor.liveness import trouble_of
     from tiering.ops.recovery import notify
 
     settings = load_settings()

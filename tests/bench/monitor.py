@@ -12,10 +12,10 @@ from tests.bench.ground import Ground, lay_out
 from tests.bench.rows import WITH_MONGO, Group, Row, at_most
 from tests.bench.world import DAY, opened
 from tiering.embedded import Stack
-from tiering.ops.monitor.rounds import Rounds
-from tiering.plan.monitor.history import LOOKS_MAX
-from tiering.plan.monitor.page import draw_page
-from tiering.wiring.monitor import watch
+from tiering.monitor.api import watch
+from tiering.monitor.plan.history import LOOKS_MAX
+from tiering.monitor.plan.page import draw_page
+from tiering.monitor.rounds import Rounds
 
 LOOKS, EVERY_SECONDS = 100, 0.1
 """What is looked at less often keeps its share of the looks."""

@@ -28,11 +28,11 @@ from tests.wait import run_program, wait_until
 from tiering.model.backup import StoreName
 from tiering.model.text import one_line
 from tiering.model.watched import Series
+from tiering.monitor.plan.alerts import judge
+from tiering.monitor.plan.notices import News
 from tiering.ops.lifecycle.checkpoints import CheckpointReport, Failure
 from tiering.ops.lifecycle.deep_archive import Change
 from tiering.ops.recovery.recover import Recovered, RecoveryPlan, Step
-from tiering.plan.monitor.alerts import judge
-from tiering.plan.monitor.notices import News
 from tiering.settings import Settings
 from tiering.stores.ledger.objects import ObjectRecord
 from tiering.stores.ports import RestoreState

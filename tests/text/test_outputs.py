@@ -39,22 +39,22 @@ from tiering.model.backup import StoreName
 from tiering.model.recovery import Component, Defect, DrillReport, Incident, Measured, Phase, Recovery
 from tiering.model.text import lines, one_line
 from tiering.model.watched import Series
+from tiering.monitor.api import Monitor
+from tiering.monitor.plan.alerts import judge
+from tiering.monitor.plan.notices import News
+from tiering.monitor.plan.page import State
+from tiering.monitor.rounds import Rounds
+from tiering.monitor.web import Server
 from tiering.ops.lifecycle import plans
 from tiering.ops.load.files import open_sheets
-from tiering.ops.monitor.rounds import Rounds
-from tiering.ops.monitor.web import Server
 from tiering.ops.query import export
 from tiering.ops.recovery import evidence
 from tiering.ops.recovery.notify import Notice, tell
 from tiering.ops.recovery.recover import RecoveryPlan, Step
 from tiering.plan.erase import certificate_text
-from tiering.plan.monitor.alerts import judge
-from tiering.plan.monitor.notices import News
-from tiering.plan.monitor.page import State
 from tiering.plan.policies import parse_policies
 from tiering.plan.recovery.report import markdown_of, summary_of
 from tiering.stores.vault.sealing import Keyring, Vault
-from tiering.wiring.monitor import Monitor
 from tiering.wiring.service import Service, Tell
 
 NOON = datetime(2026, 11, 23, 12, tzinfo=UTC)
@@ -269,7 +269,7 @@ def test_a_certificate_has_its_lines_and_no_more(text: str) -> None:
 # -- the monitor ---------------------------------------------------------------------------------------------------
 
 
-@covers("tiering/ops/monitor/web.py:_answer", "tiering/ops/monitor/web.py:do_GET")
+@covers("tiering/monitor/web.py:_answer", "tiering/monitor/web.py:do_GET")
 def test_the_monitor_s_page_and_numbers_have_it_as_text() -> None:
     """Replicas, for one, are named by others."""
     rounds = Rounds([], lambda news, standings: None, dict, tells=True)
@@ -291,7 +291,7 @@ def test_the_monitor_s_page_and_numbers_have_it_as_text() -> None:
 
 
 @pytest.mark.slow
-@covers("tiering/wiring/monitor.py:_say")
+@covers("tiering/monitor/api.py:_say")
 def test_an_alert_is_told_as_text(monkeypatch: pytest.MonkeyPatch) -> None:
     for name in ("HOT_PG_URL", "WARM_PG_URL", "S3_URL"):
         monkeypatch.setenv(f"TIERING_{name}", "postgresql://u@127.0.0.1:1/x")

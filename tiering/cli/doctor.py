@@ -15,10 +15,10 @@ def doctor(as_json: Json = False) -> None:
 
     Example: `tiering doctor`
     """
-    from tiering.plan.doctor import Verdict
+    from tiering.monitor.doctor import examine
+    from tiering.monitor.plan.doctor import Verdict
     from tiering.plan.policies import parse_policies
     from tiering.settings import load_settings, read_policies
-    from tiering.wiring.doctor import examine
 
     settings = load_settings()
     policies = parse_policies(read_policies(settings.policies), str(settings.policies))

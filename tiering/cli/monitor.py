@@ -29,7 +29,7 @@ def monitor(
     Example: `tiering monitor` · `tiering monitor --listen 0.0.0.0:9464 --no-alerts`
     """
     from tiering.cli.recovery.stream import run_in_foreground
-    from tiering.wiring.monitor import Monitor
+    from tiering.monitor.api import Monitor
 
     service = Monitor(out.note, listen, alerts, seconds=math.inf if seconds is None else seconds)
     document = run_in_foreground(service)
@@ -41,11 +41,11 @@ def health(as_json: Json = False) -> None:
 
     Example: `tiering health` · `tiering health --json`
     """
-    from tiering.ops.monitor.rounds import Rounds
-    from tiering.plan.monitor.alerts import BY_NAME
-    from tiering.plan.monitor.numbers import NUMBERS, shown
+    from tiering.monitor.api import watch
+    from tiering.monitor.plan.alerts import BY_NAME
+    from tiering.monitor.plan.metrics import NUMBERS, shown
+    from tiering.monitor.rounds import Rounds
     from tiering.settings import load_settings
-    from tiering.wiring.monitor import watch
 
     with watch(load_settings(), BETWEEN_SECONDS) as watched:
         rounds = Rounds(watched, lambda news, standings: None, dict, tells=True, answer_seconds=ANSWER_SECONDS)
@@ -86,10 +86,10 @@ def list_alerts(as_json: Json = False) -> None:
 
     Example: `tiering alerts list`
     """
-    from tiering.plan.monitor.alerts import ALERTS
-    from tiering.plan.monitor.numbers import BY_NAME, shown, shown_seconds
+    from tiering.monitor.plan.alerts import ALERTS
+    from tiering.monitor.plan.metrics import BY_NAME, shown, shown_seconds
+    from tiering.monitor.stores.silences import list_silences
     from tiering.settings import load_settings
-    from tiering.stores.ledger.silences import list_silences
     from tiering.stores.postgres.connection import Postgres
 
     silences = list_silences(Postgres(load_settings().warm_pg_url, "silences"))
@@ -116,10 +116,10 @@ def silence_alert(
 
     Example: `tiering alerts silence StorageFills --for 2d --reason "a new disk comes on Monday"`
     """
-    from tiering.plan.monitor.alerts import BY_NAME
+    from tiering.monitor.plan.alerts import BY_NAME
+    from tiering.monitor.stores.silences import silence
     from tiering.plan.spans import add, parse_span
     from tiering.settings import load_settings
-    from tiering.stores.ledger.silences import silence
     from tiering.stores.postgres.connection import Postgres
 
     if name not in BY_NAME:
@@ -158,7 +158,7 @@ def write_rules(as_json: Json = False) -> None:
 
     Example: `tiering alerts rules > alerts.yaml`
     """
-    from tiering.plan.monitor.rules import write_rules
+    from tiering.monitor.plan.rules import write_rules
 
     text = write_rules()
     if as_json:
@@ -173,7 +173,7 @@ def write_dashboard(as_json: Json = False) -> None:
 
     Example: `tiering alerts dashboard > tiering.json`
     """
-    from tiering.plan.monitor.dashboard import write_dashboard
+    from tiering.monitor.plan.dashboard import write_dashboard
 
     text = write_dashboard()
     if as_json:

@@ -11,7 +11,7 @@ class Series:
     """A number over time.
 
     Attributes:
-        name: of `plan/monitor/numbers.py`.
+        name: of `monitor/plan/metrics.py`.
         of: what it belongs to: a store, a disk, a path of calls; empty: there is one for all.
     """
 

@@ -16,8 +16,8 @@ from tests.flows.world import answered, artifact, environment
 from tiering.embedded import Stack
 from tiering.model.regions import Step
 from tiering.model.watched import Series
-from tiering.plan.monitor.alerts import judge
-from tiering.plan.monitor.notices import News
+from tiering.monitor.plan.alerts import judge
+from tiering.monitor.plan.notices import News
 from tiering.regions.api.failover import open_candidate, open_failover
 from tiering.regions.api.status import read_region_policy
 from tiering.settings import Settings, load_settings

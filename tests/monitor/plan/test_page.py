@@ -1,10 +1,10 @@
 """The page: small, without scripts, and users' text stays text."""
 
 from tiering.model.watched import Series
-from tiering.plan.monitor.alerts import judge
-from tiering.plan.monitor.history import History, quantile_of
-from tiering.plan.monitor.numbers import NUMBERS, shown
-from tiering.plan.monitor.page import State, draw_page
+from tiering.monitor.plan.alerts import judge
+from tiering.monitor.plan.history import History, quantile_of
+from tiering.monitor.plan.metrics import NUMBERS, shown
+from tiering.monitor.plan.page import State, draw_page
 
 EVIL = "<script>alert('x')</script>&"
 

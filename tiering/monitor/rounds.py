@@ -13,12 +13,12 @@ from pathlib import Path
 
 from tiering import errors
 from tiering.model.watched import Series
-from tiering.ops.monitor.looks import Watched
-from tiering.ops.monitor.record import keep, recall
-from tiering.plan.monitor import alerts, notices
-from tiering.plan.monitor.history import History, quantile_of
-from tiering.plan.monitor.numbers import rates, together
-from tiering.plan.monitor.page import State
+from tiering.monitor.plan import alerts, notices
+from tiering.monitor.plan.history import History, quantile_of
+from tiering.monitor.plan.metrics import rates, together
+from tiering.monitor.plan.page import State
+from tiering.monitor.polling import Watched
+from tiering.monitor.record import keep, recall
 
 PROBE, PROBE_SECONDS, PROBES_MAX = "storage_latency", 600.0, 100
 KEEP_SECONDS = 300.0

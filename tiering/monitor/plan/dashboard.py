@@ -5,8 +5,8 @@ from __future__ import annotations
 import json
 from typing import Any
 
-from tiering.plan.monitor.alerts import ALERTS
-from tiering.plan.monitor.numbers import NUMBERS, Number
+from tiering.monitor.plan.alerts import ALERTS
+from tiering.monitor.plan.metrics import NUMBERS, Number
 
 COLUMNS, HEIGHT = 3, 7
 UNITS = {"share": "percentunit", "seconds": "s", "bytes": "bytes", "per second": "ops", "count": "short"}

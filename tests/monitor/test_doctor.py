@@ -13,11 +13,11 @@ from tests.cli.test_commands import environment
 from tests.ops.world import POLICIES, open_world
 from tests.wait import run_program
 from tiering.embedded.ports import choose_port
-from tiering.plan.doctor import Remark, Verdict
+from tiering.monitor.doctor import examine
+from tiering.monitor.plan.doctor import Remark, Verdict
 from tiering.plan.policies import parse_policies
 from tiering.settings import Settings
 from tiering.stores.postgres.connection import execute, fetch
-from tiering.wiring.doctor import examine
 
 
 def remarks(settings: Settings) -> dict[tuple[str, str], Remark]:

@@ -1,6 +1,6 @@
 """Ask each kind of server what it is and what it lets us do. Changes nothing there.
 
-Does not: judge the answers (plan/doctor.py).
+Does not: judge the answers (monitor/plan/doctor.py).
 """
 
 from __future__ import annotations

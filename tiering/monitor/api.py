@@ -16,24 +16,24 @@ from types import MappingProxyType
 
 from tiering.model.backup import StoreName
 from tiering.model.watched import Look, Series
-from tiering.ops.monitor.cache import CacheLook
-from tiering.ops.monitor.data import look_at_data
-from tiering.ops.monitor.looks import Watched
-from tiering.ops.monitor.rounds import Rounds
-from tiering.ops.monitor.web import Server
+from tiering.monitor.cache import CacheLook
+from tiering.monitor.data import look_at_data
+from tiering.monitor.plan import alerts, notices
+from tiering.monitor.polling import Watched
+from tiering.monitor.rounds import Rounds
+from tiering.monitor.stores.host import look_at_disks
+from tiering.monitor.stores.mongo import look_at_mongo
+from tiering.monitor.stores.objects import BucketLook
+from tiering.monitor.stores.postgres import look_at_postgres
+from tiering.monitor.stores.redis import RedisLook
+from tiering.monitor.stores.silences import list_silences
+from tiering.monitor.web import Server
 from tiering.ops.recovery import notify
 from tiering.ops.recovery.evidence import newest_passed, signers_of
 from tiering.plan.cache.calendars import EXCHANGES, sessions_for
-from tiering.plan.monitor import alerts, notices
 from tiering.plan.policies import parse_policies
 from tiering.regions.api.status import watch_copies
 from tiering.settings import Settings, load_settings, read_policies
-from tiering.stores.ledger.silences import list_silences
-from tiering.stores.looks.host import look_at_disks
-from tiering.stores.looks.mongo import look_at_mongo
-from tiering.stores.looks.objects import BucketLook
-from tiering.stores.looks.postgres import look_at_postgres
-from tiering.stores.looks.redis import RedisLook
 from tiering.stores.mongo.server.connection import MongoServer
 from tiering.stores.opening import open_stores
 from tiering.stores.postgres.connection import Postgres

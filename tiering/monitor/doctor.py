@@ -14,15 +14,15 @@ from tiering.embedded.binaries import find_mongod, find_postgres_bin, find_redis
 from tiering.embedded.errors import StackError
 from tiering.model import Dataset, Form, Policies
 from tiering.model.backup import StoreName
+from tiering.monitor.plan.doctor import Remark, Verdict, judge_bucket, judge_mongo, judge_postgres, judge_redis
+from tiering.monitor.stores.facts import bucket_facts, mongo_facts, postgres_facts, redis_facts
 from tiering.ops.lifecycle.hot_table import misfits
-from tiering.plan.doctor import Remark, Verdict, judge_bucket, judge_mongo, judge_postgres, judge_redis
 from tiering.plan.lifecycle.columns import plan_columns
 from tiering.settings import Settings
 from tiering.stores.objects.s3 import S3Objects
 from tiering.stores.opening import Stores, open_stores
 from tiering.stores.postgres import partitions as tables
 from tiering.stores.postgres.server.programs import find_programs, major_of
-from tiering.stores.servers.facts import bucket_facts, mongo_facts, postgres_facts, redis_facts
 from tiering.wiring.sources import sources_of
 
 

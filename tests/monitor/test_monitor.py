@@ -29,14 +29,14 @@ from tiering import errors
 from tiering.access import PREFS
 from tiering.embedded import Stack
 from tiering.model.watched import Series
-from tiering.ops.monitor.alive import trouble_of
-from tiering.ops.monitor.rounds import Rounds
-from tiering.ops.monitor.web import Server
+from tiering.monitor.api import watch
+from tiering.monitor.liveness import trouble_of
+from tiering.monitor.rounds import Rounds
+from tiering.monitor.stores.silences import list_silences, silence
+from tiering.monitor.web import Server
 from tiering.ops.recovery.evidence import keep, signers_of
 from tiering.settings import Settings
-from tiering.stores.ledger.silences import list_silences, silence
 from tiering.stores.postgres.connection import Postgres, execute
-from tiering.wiring.monitor import watch
 from tiering.wiring.vault import vault_of
 
 

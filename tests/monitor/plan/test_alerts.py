@@ -1,9 +1,9 @@
 """An alert rings when its condition held for long enough, is told with what belongs to it, and is over once."""
 
 from tiering.model.watched import Series
-from tiering.plan.monitor.alerts import ALERTS, GAP_SECONDS, judge
-from tiering.plan.monitor.notices import GATHER_SECONDS, Told, choose_news, written
-from tiering.plan.monitor.numbers import BY_NAME, rates
+from tiering.monitor.plan.alerts import ALERTS, GAP_SECONDS, judge
+from tiering.monitor.plan.metrics import BY_NAME, rates
+from tiering.monitor.plan.notices import GATHER_SECONDS, Told, choose_news, written
 
 POOL = Series("connection_pool_utilization", "postgresql/main")
 KEY = ("ConnectionPoolFills", "postgresql/main")

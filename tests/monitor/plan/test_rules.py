@@ -10,10 +10,10 @@ import pytest
 import yaml
 
 from tiering.model.watched import Series
-from tiering.plan.monitor.alerts import ALERTS, GAP_SECONDS, judge
-from tiering.plan.monitor.dashboard import write_dashboard
-from tiering.plan.monitor.numbers import BY_NAME
-from tiering.plan.monitor.rules import write_rules
+from tiering.monitor.plan.alerts import ALERTS, GAP_SECONDS, judge
+from tiering.monitor.plan.dashboard import write_dashboard
+from tiering.monitor.plan.metrics import BY_NAME
+from tiering.monitor.plan.rules import write_rules
 
 INFRA = Path(__file__).parents[3] / "infra"
 FILE = INFRA / "prometheus" / "alerts.yaml"

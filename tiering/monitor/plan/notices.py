@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 
-from tiering.plan.monitor.alerts import BY_NAME, Standings
-from tiering.plan.monitor.numbers import BY_NAME as NUMBERS
-from tiering.plan.monitor.numbers import shown
+from tiering.monitor.plan.alerts import BY_NAME, Standings
+from tiering.monitor.plan.metrics import BY_NAME as NUMBERS
+from tiering.monitor.plan.metrics import shown
 
 GATHER_SECONDS = 30.0
 """What rings within so short a time has one cause, and is told at once."""

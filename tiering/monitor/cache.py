@@ -6,8 +6,8 @@ import time
 from collections import deque
 
 from tiering.model.watched import Look
+from tiering.monitor.stores.redis import RedisLook
 from tiering.plan.monitor.reports import FIELD, SHARE_SECONDS, STREAM, Report, parse_report, sum_up
-from tiering.stores.looks.redis import RedisLook
 
 
 class CacheLook:

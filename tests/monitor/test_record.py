@@ -6,10 +6,10 @@ import random
 import pytest
 
 from tiering.model.watched import Series
-from tiering.ops.monitor.record import keep, recall
-from tiering.plan.monitor.alerts import GAP_SECONDS, judge
-from tiering.plan.monitor.history import DAY_SECONDS, History
-from tiering.plan.monitor.notices import Told
+from tiering.monitor.plan.alerts import GAP_SECONDS, judge
+from tiering.monitor.plan.history import DAY_SECONDS, History
+from tiering.monitor.plan.notices import Told
+from tiering.monitor.record import keep, recall
 
 FULL = ("StorageFills", "/data 盘")
 NOW = 2_000_000.0

@@ -15,9 +15,9 @@ from prometheus_client.core import GaugeMetricFamily, Metric
 from pydantic import SecretStr
 
 from tiering import errors
-from tiering.ops.monitor.rounds import Rounds
-from tiering.plan.monitor.numbers import NUMBERS
-from tiering.plan.monitor.page import draw_page
+from tiering.monitor.plan.metrics import NUMBERS
+from tiering.monitor.plan.page import draw_page
+from tiering.monitor.rounds import Rounds
 
 SECONDS_MAX = 10.0
 """A reader that is slower is left."""

@@ -9,9 +9,9 @@ from html import escape
 
 from tiering.model.text import one_line
 from tiering.model.watched import Series
-from tiering.plan.monitor.alerts import ALERTS, BY_NAME, Standings
-from tiering.plan.monitor.history import History
-from tiering.plan.monitor.numbers import NUMBERS, Number, shown, shown_seconds
+from tiering.monitor.plan.alerts import ALERTS, BY_NAME, Standings
+from tiering.monitor.plan.history import History
+from tiering.monitor.plan.metrics import NUMBERS, Number, shown, shown_seconds
 
 POINTS = 96
 WIDTH, HEIGHT = 240, 48

@@ -6,7 +6,7 @@ from typing import Any
 
 import yaml
 
-from tiering.plan.monitor.alerts import ALERTS, Alert, Severity
+from tiering.monitor.plan.alerts import ALERTS, Alert, Severity
 
 HEAD = "# Written by `tiering alerts rules` from the table that the built-in monitor judges by: change it there.\n"
 RUNBOOKS = "docs/runbooks/alerts.md#"

@@ -12,9 +12,9 @@ from zipfile import BadZipFile
 
 import numpy as np
 
-from tiering.plan.monitor.alerts import BY_NAME, GAP_SECONDS, Standing, Standings
-from tiering.plan.monitor.history import History
-from tiering.plan.monitor.notices import Told
+from tiering.monitor.plan.alerts import BY_NAME, GAP_SECONDS, Standing, Standings
+from tiering.monitor.plan.history import History
+from tiering.monitor.plan.notices import Told
 
 VERSION = 1
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tiering.model.servers import BucketFacts, MongoFacts, PostgresFacts, RedisFacts
-from tiering.plan.doctor import Verdict, judge_bucket, judge_mongo, judge_postgres, judge_redis
+from tiering.monitor.plan.doctor import Verdict, judge_bucket, judge_mongo, judge_postgres, judge_redis
 
 HEALTHY = (
     judge_postgres("pg", PostgresFacts(180001, programs=18)),
