@@ -9,12 +9,12 @@ from typing import Any
 from deployments.demo import terminal
 from deployments.demo.expectations import AUDIT, CHARTS, NEWS, Expected
 from deployments.demo.report import Broken
+from tiering.erasure import api as erase
+from tiering.erasure.plan import ErasureRefused, Person
 from tiering.model import StorageClass, Tier, Unit
-from tiering.ops.erase import person as erase
 from tiering.ops.lifecycle import moves as lifecycle
 from tiering.ops.lifecycle.documents import places
 from tiering.ops.query.ask import query
-from tiering.plan.erase import ErasureRefused, Person
 from tiering.stores.bson.encode import encode_documents
 from tiering.stores.opening import Stores
 

@@ -14,8 +14,8 @@ from functools import lru_cache
 from typing import Any
 
 from deployments.demo.report import Broken
+from tiering.erasure.documents import subject_path
 from tiering.model import Dataset, Form, Policies, StorageClass, Tier, Unit
-from tiering.ops.erase.documents import subject_path
 from tiering.ops.seed import documents, users
 from tiering.ops.seed.history import Scale, units_of
 from tiering.ops.seed.samples import SHAPES, user_name

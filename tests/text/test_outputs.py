@@ -35,6 +35,7 @@ from tiering.access.metrics import Metrics
 from tiering.cli import output as out
 from tiering.cli import stack
 from tiering.cli.recovery.stream import run_in_foreground
+from tiering.erasure.plan import certificate_text
 from tiering.model.backup import StoreName
 from tiering.model.recovery import Component, Defect, DrillReport, Incident, Measured, Phase, Recovery
 from tiering.model.text import lines, one_line
@@ -51,7 +52,6 @@ from tiering.ops.query import export
 from tiering.ops.recovery import evidence
 from tiering.ops.recovery.notify import Notice, tell
 from tiering.ops.recovery.recover import RecoveryPlan, Step
-from tiering.plan.erase import certificate_text
 from tiering.plan.policies import parse_policies
 from tiering.plan.recovery.report import markdown_of, summary_of
 from tiering.stores.vault.sealing import Keyring, Vault
@@ -250,7 +250,7 @@ def test_a_recovery_s_plan_shows_it(text: str) -> None:
 
 
 @each
-@covers("tiering/plan/erase.py:certificate_text")
+@covers("tiering/erasure/plan.py:certificate_text")
 def test_a_certificate_has_its_lines_and_no_more(text: str) -> None:
     place = {"store": "hot", "place": text, "row_count": 1, "state": "KEPT", "details": {"reason": text}}
     proof = {"objects": 1, "tables": 1, "collections": 1, "keys": 1, "hits": [{"place": text, "text": text}]}

@@ -265,7 +265,7 @@ BEGIN
         FOR EACH STATEMENT EXECUTE FUNCTION tiering.refuse_audit_link();
 END $$;
 
--- Erasures of persons: who asked, why, how far. The person is known by a keyed hash alone (ops/erase/person.py).
+-- Erasures of persons: who asked, why, how far. The person is known by a keyed hash alone (erasure/api.py).
 CREATE TABLE IF NOT EXISTS tiering.erasure (
     erasure_id   bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY,
     salt         bytea       NOT NULL,

@@ -8,11 +8,11 @@ from datetime import timedelta
 from tests.bench.ground import Ground
 from tests.bench.growth.cost import cost, in_step
 from tests.bench.rows import WITH_MONGO, Group, Row
-from tests.ops.erase.erase_world import PERSON, open_people
+from tests.erasure.erase_world import PERSON, open_people
 from tests.ops.world import NOW, days_ago
-from tiering.ops.erase.person import erase
+from tiering.erasure.api import erase
+from tiering.erasure.plan import Person
 from tiering.ops.query.ask import query
-from tiering.plan.erase import Person
 
 COLD_DAYS = 3
 JOIN = "SELECT count(*) AS n FROM user_activity a JOIN audit_log l USING (user_id)"

@@ -8,11 +8,11 @@ from datetime import timedelta
 
 from tests.bench.ground import Ground
 from tests.bench.rows import WITH_MONGO, Group, Row, at_most
-from tests.ops.erase.erase_world import PERSON, People, open_people
+from tests.erasure.erase_world import PERSON, People, open_people
 from tests.ops.world import NOW, days_ago
+from tiering.erasure.api import erase
+from tiering.erasure.plan import Person
 from tiering.model import Tier
-from tiering.ops.erase.person import erase
-from tiering.plan.erase import Person
 
 NAME = "bench_erase"
 USERS, SECONDS_MAX = 1000, 60.0

@@ -10,16 +10,16 @@ import pytest
 from pydantic import SecretStr
 
 from tests.embedded.moto import ACCESS_KEY, SECRET_KEY, Moto
-from tests.ops.erase.erase_world import PERSON, People, open_people
+from tests.erasure.erase_world import PERSON, People, open_people
 from tests.ops.lifecycle.test_archive import DEEP, IA, LOOKS, OLD, glacier, look, moto, unit
 from tests.ops.world import NOW, World, days_ago
 from tiering import errors
+from tiering.erasure.api import erase
+from tiering.erasure.plan import Person
 from tiering.model import Span, State, StorageClass, Tier, Transition
 from tiering.ops import rehydrate
-from tiering.ops.erase.person import erase
 from tiering.ops.fsck import fsck
 from tiering.ops.lifecycle import moves as lifecycle
-from tiering.plan.erase import Person
 from tiering.plan.policies import parse_span
 from tiering.settings import Settings
 from tiering.stores.ledger.records import UnitRecord

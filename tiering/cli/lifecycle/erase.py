@@ -12,9 +12,9 @@ from tiering.cli import output as out
 from tiering.cli.common import At, Json, actor, instant, opened
 
 if TYPE_CHECKING:
-    from tiering.ops.erase.person import ErasurePlan
-    from tiering.ops.erase.proof import Proof
-    from tiering.plan.erase import Obstacle
+    from tiering.erasure.api import ErasurePlan
+    from tiering.erasure.plan import Obstacle
+    from tiering.erasure.proof import Proof
 
 User = Annotated[
     str, typer.Option("--user", help="The person's ID, exactly as the rows have it; - reads it from stdin.")
@@ -42,8 +42,8 @@ def erase(
 
     Example: `tiering erase --user u-4711 --reason "request of 3 March"`
     """
-    from tiering.ops.erase import person as ops
-    from tiering.plan.erase import Person
+    from tiering.erasure import api as ops
+    from tiering.erasure.plan import Person
 
     person = Person(sys.stdin.readline().strip() if user == "-" else user)
     if not person.name:
@@ -64,7 +64,7 @@ def erase(
 def _erase(
     ops: Any, stores: Any, person: Any, reason: str, actor: str, now: datetime, except_locked: bool, as_json: bool
 ) -> None:
-    from tiering.plan.erase import ErasureRefused
+    from tiering.erasure.plan import ErasureRefused
 
     try:
         certificate = ops.erase(stores, person, reason, actor, now, except_locked=except_locked)

@@ -19,22 +19,22 @@ from typing import Any
 from tenacity import Retrying, retry_if_exception_type, stop_after_delay, wait_random_exponential
 
 from tiering import errors
+from tiering.erasure import documents as erase_documents
+from tiering.erasure import lake as erase_lake
+from tiering.erasure import proof as erase_proof
+from tiering.erasure import tables as erase_tables
+from tiering.erasure.plan import OUT_OF_REACH, Obstacle, Person, PersonRows, certificate_text, refused
+from tiering.erasure.stores import ledger as erasures
+from tiering.erasure.stores import redis as person_redis
+from tiering.erasure.stores.ledger import Erasure
 from tiering.model import Dataset, Form
 from tiering.ops.audit import note_head
-from tiering.ops.erase import documents as erase_documents
-from tiering.ops.erase import lake as erase_lake
-from tiering.ops.erase import proof as erase_proof
-from tiering.ops.erase import tables as erase_tables
 from tiering.ops.lifecycle import moves as lifecycle
 from tiering.ops.lifecycle import readable
 from tiering.plan.cache.sessions import keys_of
-from tiering.plan.erase import OUT_OF_REACH, Obstacle, Person, PersonRows, certificate_text, refused
 from tiering.plan.spans import due, unit_of
-from tiering.stores.ledger import erase as erasures
-from tiering.stores.ledger.erase import Erasure
 from tiering.stores.ledger.units import audit
 from tiering.stores.opening import Stores
-from tiering.stores.redis import erase as person_redis
 
 log = logging.getLogger(__name__)
 

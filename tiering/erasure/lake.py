@@ -18,21 +18,21 @@ import pyarrow as pa
 from psycopg2.extensions import connection as Connection
 
 from tiering import errors
+from tiering.erasure.plan import Person, PersonRows, minus
+from tiering.erasure.stores import lake as person_parquet
+from tiering.erasure.stores import ledger as erasures
+from tiering.erasure.stores.ledger import Erasure
 from tiering.model import Column, Dataset, Fingerprint, Form, Tier, Unit
 from tiering.ops.lifecycle.documents import rehydrate as rehydrate_documents
 from tiering.ops.lifecycle.documents.collections import raw_of
 from tiering.ops.lifecycle.lake_file import fetched
 from tiering.ops.lifecycle.readable import is_out_of_lake
 from tiering.ops.lifecycle.work import demand_equal
-from tiering.plan.erase import Person, PersonRows, minus
 from tiering.plan.lifecycle.lake_names import lake_key
 from tiering.stores.bson.batches import print_of
 from tiering.stores.bson.columns import RAW_COLUMN
-from tiering.stores.lake import erase as person_parquet
 from tiering.stores.lake.compact import change_files
 from tiering.stores.lake.file import LakeFile
-from tiering.stores.ledger import erase as erasures
-from tiering.stores.ledger.erase import Erasure
 from tiering.stores.ledger.objects import forget_objects
 from tiering.stores.ledger.records import OPEN_STATES, UnitRecord
 from tiering.stores.ledger.units import audit, held, units

@@ -15,21 +15,11 @@ from psycopg2 import sql
 from psycopg2.extensions import connection as Connection
 
 from tiering import errors
-from tiering.model import Dataset, Fingerprint, Tier, Unit
-from tiering.ops.erase.lake import demand_free
-from tiering.ops.lifecycle.work import demand_equal
-from tiering.plan.erase import Person, PersonRows, minus
-from tiering.plan.lifecycle.columns import plan_columns
-from tiering.plan.spans import EPOCH, unit_of
-from tiering.stores.ledger import erase as erasures
-from tiering.stores.ledger.erase import Erasure
-from tiering.stores.ledger.records import UnitRecord, fingerprint_to_json
-from tiering.stores.ledger.units import audit, units
-from tiering.stores.opening import Stores
-from tiering.stores.postgres import fingerprint as pghash
-from tiering.stores.postgres import partitions as tables
-from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS, Postgres, execute, identifier, names
-from tiering.stores.postgres.erase import (
+from tiering.erasure.lake import demand_free
+from tiering.erasure.plan import Person, PersonRows, minus
+from tiering.erasure.stores import ledger as erasures
+from tiering.erasure.stores.ledger import Erasure
+from tiering.erasure.stores.postgres import (
     PersonTable,
     clear_statistics,
     count_by_day,
@@ -39,6 +29,16 @@ from tiering.stores.postgres.erase import (
     remove_rows,
     statistics_mentions,
 )
+from tiering.model import Dataset, Fingerprint, Tier, Unit
+from tiering.ops.lifecycle.work import demand_equal
+from tiering.plan.lifecycle.columns import plan_columns
+from tiering.plan.spans import EPOCH, unit_of
+from tiering.stores.ledger.records import UnitRecord, fingerprint_to_json
+from tiering.stores.ledger.units import audit, units
+from tiering.stores.opening import Stores
+from tiering.stores.postgres import fingerprint as pghash
+from tiering.stores.postgres import partitions as tables
+from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS, Postgres, execute, identifier, names
 
 Spared = Sequence[tuple[datetime, datetime]]
 

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from tests.cli.test_commands import environment
-from tests.ops.erase.erase_world import PERSON, open_people
+from tests.erasure.erase_world import PERSON, open_people
 from tests.ops.world import NOW, days_ago
 from tiering.cli.main import main
 from tiering.settings import Settings

@@ -9,13 +9,13 @@ from __future__ import annotations
 from collections.abc import Sequence
 from datetime import datetime
 
+from tiering.erasure.lake import demand_free
+from tiering.erasure.plan import Person, PersonRows
+from tiering.erasure.stores import ledger as erasures
+from tiering.erasure.stores import mongo as person_documents
+from tiering.erasure.stores.ledger import Erasure
 from tiering.model import Dataset, Tier, Unit
-from tiering.ops.erase.lake import demand_free
-from tiering.plan.erase import Person, PersonRows
 from tiering.plan.spans import unit_of
-from tiering.stores.ledger import erase as erasures
-from tiering.stores.ledger.erase import Erasure
-from tiering.stores.mongo import erase as person_documents
 from tiering.stores.mongo.documents import Documents
 from tiering.stores.opening import Stores
 from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS

@@ -17,17 +17,17 @@ from typing import IO
 import pyarrow as pa
 
 from tiering import errors
+from tiering.erasure.documents import servers
+from tiering.erasure.plan import Person
+from tiering.erasure.stores import lake as person_parquet
+from tiering.erasure.stores import mongo as person_documents
+from tiering.erasure.stores import redis as person_redis
+from tiering.erasure.stores.postgres import mentions, statistics_mentions, tables_with_text
+from tiering.erasure.tables import databases
 from tiering.model import Dataset
-from tiering.ops.erase.documents import servers
-from tiering.ops.erase.tables import databases
-from tiering.plan.erase import Person
-from tiering.stores.lake import erase as person_parquet
 from tiering.stores.limits import STORED_BYTES_MAX, gunzip
-from tiering.stores.mongo import erase as person_documents
 from tiering.stores.opening import Stores
 from tiering.stores.ports import ObjectVersion
-from tiering.stores.postgres.erase import mentions, statistics_mentions, tables_with_text
-from tiering.stores.redis import erase as person_redis
 
 READS_AT_ONCE = 4
 _AVRO = b"Obj\x01"

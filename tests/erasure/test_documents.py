@@ -9,13 +9,13 @@ import pytest
 from pydantic import SecretStr
 from redis import RedisCluster
 
-from tests.ops.erase.erase_world import NEIGHBOUR, PERSON, open_people
+from tests.erasure.erase_world import NEIGHBOUR, PERSON, open_people
 from tests.ops.lifecycle.documents.document_world import open_documents
 from tests.ops.world import NOW, days_ago
 from tiering.access import SESSION
+from tiering.erasure.api import erase, plan_erasure, verify
+from tiering.erasure.plan import Person
 from tiering.model import Tier
-from tiering.ops.erase.person import erase, plan_erasure, verify
-from tiering.plan.erase import Person
 from tiering.settings import Settings
 
 WHO = Person(PERSON)

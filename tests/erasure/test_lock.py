@@ -9,14 +9,14 @@ from datetime import UTC, datetime
 import pytest
 from botocore.exceptions import ClientError
 
-from tests.ops.erase.erase_world import PERSON, People, open_people
+from tests.erasure.erase_world import PERSON, People, open_people
 from tests.ops.world import NOW, days_ago
 from tiering import errors
+from tiering.erasure.api import erase
+from tiering.erasure.plan import ErasureRefused, Person
 from tiering.model import Tier
-from tiering.ops.erase.person import erase
 from tiering.ops.fsck import fsck
 from tiering.ops.sweep import sweep
-from tiering.plan.erase import ErasureRefused, Person
 from tiering.plan.spans import due
 from tiering.settings import Settings
 from tiering.stores.ledger.records import UnitRecord

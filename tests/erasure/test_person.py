@@ -8,15 +8,15 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from tests.ops.erase.erase_world import NEIGHBOUR, PERSON, People, fill, open_people
+from tests.erasure.erase_world import NEIGHBOUR, PERSON, People, fill, open_people
 from tests.ops.world import NOW, days_ago
 from tiering import errors
+from tiering.erasure.api import erase, plan_erasure, verify
+from tiering.erasure.plan import ErasureRefused, Person
 from tiering.model import Tier, Transition
 from tiering.ops.audit import check_chain
-from tiering.ops.erase.person import erase, plan_erasure, verify
 from tiering.ops.fsck import fsck
 from tiering.ops.lifecycle import moves as lifecycle
-from tiering.plan.erase import ErasureRefused, Person
 from tiering.settings import Settings
 from tiering.stores.postgres.connection import execute, fetch
 

@@ -8,13 +8,13 @@ from multiprocessing.connection import Connection
 import pytest
 
 from tests.children import DONE, GO, kill_after
-from tests.ops.erase.erase_world import PERSON, fill, open_people
+from tests.erasure.erase_world import PERSON, fill, open_people
 from tests.ops.world import NOW
 from tests.seeds import choose_seed
+from tiering.erasure.api import erase, plan_erasure
+from tiering.erasure.plan import Person
 from tiering.ops.audit import check_chain
-from tiering.ops.erase.person import erase, plan_erasure
 from tiering.ops.fsck import fsck
-from tiering.plan.erase import Person
 from tiering.settings import Settings
 
 pytestmark = pytest.mark.slow
