@@ -19,16 +19,16 @@ from tasks.stores import opened
 from tiering.settings import load_settings
 
 if TYPE_CHECKING:
-    from tiering.ops.adopt.copy import Compared, Result
-    from tiering.ops.adopt.follow import Round
-    from tiering.ops.adopt.reading import Count
-    from tiering.stores.mongo.platform import Platform
+    from tiering.ingest.platform.copy import Compared, Result
+    from tiering.ingest.platform.follow import Round
+    from tiering.ingest.platform.reading import Count
+    from tiering.ingest.platform.stores.mongo import Platform
 
 
 @task(name="survey platform", **PLAN)
 def survey() -> list[Count]:
     """Read all of the platform's database, and write nothing."""
-    from tiering.ops.adopt import reading
+    from tiering.ingest.platform import reading
 
     with _platform() as platform:
         return reading.survey(platform, _silent)[1]
@@ -37,8 +37,8 @@ def survey() -> list[Count]:
 @task(name="copy from platform", **EFFECT)
 def copy() -> Result:
     """Write what is missing or was changed; tried again, it goes on."""
-    from tiering.ops.adopt import copy as ops
-    from tiering.ops.adopt.ready import make_ready
+    from tiering.ingest.platform import copy as ops
+    from tiering.ingest.platform.ready import make_ready
 
     with opened() as stores, _platform() as platform:
         make_ready(stores, tiering.sql.read_all())
@@ -48,8 +48,8 @@ def copy() -> Result:
 @task(name="follow platform", **EFFECT)
 def follow() -> Round:
     """Bring what the platform wrote since the last round."""
-    from tiering.ops.adopt.follow import follow_once
-    from tiering.ops.adopt.ready import make_ready
+    from tiering.ingest.platform.follow import follow_once
+    from tiering.ingest.platform.ready import make_ready
 
     with opened() as stores, _platform() as platform:
         make_ready(stores, tiering.sql.read_all())
@@ -59,14 +59,14 @@ def follow() -> Round:
 @task(name="compare with platform", **PLAN)
 def verify() -> Result:
     """Compare the platform's database with the datasets, in every tier."""
-    from tiering.ops.adopt import copy as ops
+    from tiering.ingest.platform import copy as ops
 
     with opened() as stores, _platform() as platform:
         return ops.verify(stores, platform, _silent)
 
 
 def _platform() -> closing[Platform]:
-    from tiering.stores.mongo.platform import platform_at
+    from tiering.ingest.platform.stores.mongo import platform_at
 
     return closing(platform_at(load_settings().platform_url))
 

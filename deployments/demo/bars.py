@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from deployments.demo.report import Broken
-from tiering.ops.load.rows import load_file
+from tiering.ingest.files.api import load_file
 from tiering.ops.query.ask import query
 from tiering.stores.opening import Stores
 

@@ -11,12 +11,12 @@ from psycopg2 import sql
 import tiering.sql
 from deployments.demo.expectations import scale_of
 from deployments.demo.report import Broken
+from tiering.ingest.seed import api as ops_seed
 from tiering.model import Dataset, Form, Receipt, Tier, Unit
 from tiering.ops.fsck import fsck
 from tiering.ops.lifecycle import install as ops_install
 from tiering.ops.lifecycle import moves as lifecycle
 from tiering.ops.query.ask import query
-from tiering.ops.seed import history as ops_seed
 from tiering.stores.opening import Stores
 from tiering.stores.postgres import partitions as tables
 from tiering.stores.postgres.connection import execute, fetch, fetch_one, identifier

@@ -15,10 +15,10 @@ from typing import Any
 
 from deployments.demo.report import Broken
 from tiering.erasure.documents import subject_path
+from tiering.ingest.seed import documents, users
+from tiering.ingest.seed.api import Scale, units_of
+from tiering.ingest.seed.samples import SHAPES, user_name
 from tiering.model import Dataset, Form, Policies, StorageClass, Tier, Unit
-from tiering.ops.seed import documents, users
-from tiering.ops.seed.history import Scale, units_of
-from tiering.ops.seed.samples import SHAPES, user_name
 from tiering.plan.spans import subtract
 
 SEED = 2026

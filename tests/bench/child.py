@@ -261,7 +261,7 @@ def load_csv(values: dict[str, str], file: str, servers: list[int]) -> Found:
     """`tiering load` of the same: read whole, judged, then loaded."""
     from tests.bench.world import YEAR, opened
     from tiering.cli.adopt import share_heaps
-    from tiering.ops.load.rows import load_file
+    from tiering.ingest.files.api import load_file
 
     share_heaps()
     with opened(settings_of(values), YEAR) as (stores, _):
@@ -274,8 +274,8 @@ def adopt(values: dict[str, str], servers: list[int]) -> Found:
     """`tiering adopt copy`, then `verify`."""
     from tests.bench.world import YEAR, opened
     from tiering.cli.adopt import share_heaps
-    from tiering.ops.adopt import copy as ops
-    from tiering.stores.mongo.platform import Platform
+    from tiering.ingest.platform import copy as ops
+    from tiering.ingest.platform.stores.mongo import Platform
 
     def quiet(_count: int, _name: str) -> None:
         """Nobody looks."""
@@ -303,10 +303,10 @@ def tier(values: dict[str, str], now: str, servers: list[int]) -> Found:
     from datetime import datetime
 
     from tests.bench.world import OWNER, YEAR, opened
+    from tiering.ingest.platform.plan.routes import DATASETS
     from tiering.model import Transition
     from tiering.ops.lifecycle import moves
     from tiering.ops.lifecycle.steps import take_group
-    from tiering.plan.adopt.routes import DATASETS
     from tiering.plan.lifecycle.steps import Step, group_moves
 
     at, before, moved = datetime.fromisoformat(now), _work(servers), 0

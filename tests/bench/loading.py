@@ -17,12 +17,12 @@ import tiering.sql
 from tests.bench.ground import Ground, as_values
 from tests.bench.rows import WITH_MONGO, Group, Row, alternate, at_most, higher
 from tests.bench.world import YEAR, opened
-from tests.ops.adopt.platform_database import HOURS, identity
-from tiering.ops.adopt.ready import make_ready
+from tests.ingest.platform.platform_database import HOURS, identity
+from tiering.ingest.platform.ready import make_ready
+from tiering.ingest.platform.stores.mongo import HOME
 from tiering.ops.lifecycle import install
 from tiering.ops.lifecycle.survey import dataset_named
 from tiering.settings import Settings
-from tiering.stores.mongo.platform import HOME
 from tiering.stores.postgres.connection import execute
 
 CSV_ROWS, BARS, REPORTS = 5_000_000, 1_250_000, 10_000

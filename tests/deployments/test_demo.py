@@ -16,13 +16,13 @@ import pytest
 
 from deployments.demo import expectations
 from deployments.demo.expectations import BARS, NEWS, RELEASED, WAVES, expect, home_of, scale_of
+from tiering.ingest.seed.api import units_of
+from tiering.ingest.seed.documents import FILES
+from tiering.ingest.seed.plan import SESSION_BEGIN, SESSION_MINUTES, trading_days
 from tiering.model import Dataset, Form, Move, Policies, Residence, StorageClass, Tier, Transition, Unit
-from tiering.ops.seed.documents import FILES
-from tiering.ops.seed.history import units_of
 from tiering.plan.lifecycle.moves import next_storage, plan_moves
 from tiering.plan.lifecycle.storage_class import tier_of
 from tiering.plan.policies import parse_policies
-from tiering.plan.seed import SESSION_BEGIN, SESSION_MINUTES, trading_days
 
 FIRST = datetime(2026, 12, 18, tzinfo=UTC)
 DAYS = 3 * 365 + 1

@@ -21,18 +21,18 @@ from typing import Any
 from deployments.interrupts import run_in_charge
 from tests.faults.rows import OUT, merge
 from tests.faults.verdict import Verdict
-from tests.ops.adopt.adoption import Adoption, open_adoption, quiet
-from tests.ops.adopt.platform_database import HOURS, LATE, identity
+from tests.ingest.platform.adoption import Adoption, open_adoption, quiet
+from tests.ingest.platform.platform_database import HOURS, LATE, identity
 from tests.ops.world import POLICIES
 from tiering.embedded import Stack
-from tiering.ops.adopt import copy, record
-from tiering.ops.adopt.follow import follow_once
-from tiering.ops.adopt.switch import go_back, switch
+from tiering.ingest.platform import copy, record
+from tiering.ingest.platform.follow import follow_once
+from tiering.ingest.platform.stores.mongo import HOME, Platform
+from tiering.ingest.platform.switch import go_back, switch
 from tiering.ops.query.ask import query
 from tiering.plan.policies import parse_policies
 from tiering.settings import Settings
 from tiering.stores.kernels import compile_all
-from tiering.stores.mongo.platform import HOME, Platform
 from tiering.stores.opening import open_stores
 from tiering.stores.postgres.connection import fetch
 

@@ -11,8 +11,8 @@ from prefect.client.schemas.objects import State
 
 from flows.adopt import adopt
 from tests.flows.world import artifact, environment
-from tests.ops.adopt.adoption import Adoption, demand_all, open_adoption
-from tests.ops.adopt.platform_database import LATE
+from tests.ingest.platform.adoption import Adoption, demand_all, open_adoption
+from tests.ingest.platform.platform_database import LATE
 from tiering.settings import Settings
 
 pytestmark = pytest.mark.slow

@@ -35,7 +35,7 @@ EXCUSED = {
             "deployments/interrupts.py": ("run_in_charge",),
             "deployments/resident.py": ("say",),
             "tasks/backup.py": ("look_after_monitor",),
-            "tiering/ops/seed/history.py": ("_load",),
+            "tiering/ingest/seed/api.py": ("_load",),
         },
         "typed, for this system's own readers": {
             "tiering/access/read/tickets.py": ("_keep",),

@@ -36,6 +36,7 @@ from tiering.cli import output as out
 from tiering.cli import stack
 from tiering.cli.recovery.stream import run_in_foreground
 from tiering.erasure.plan import certificate_text
+from tiering.ingest.files.formats import open_sheets
 from tiering.model.backup import StoreName
 from tiering.model.recovery import Component, Defect, DrillReport, Incident, Measured, Phase, Recovery
 from tiering.model.text import lines, one_line
@@ -47,7 +48,6 @@ from tiering.monitor.plan.page import State
 from tiering.monitor.rounds import Rounds
 from tiering.monitor.web import Server
 from tiering.ops.lifecycle import plans
-from tiering.ops.load.files import open_sheets
 from tiering.ops.query import export
 from tiering.ops.recovery import evidence
 from tiering.ops.recovery.notify import Notice, tell

@@ -13,15 +13,15 @@ from urllib.parse import urlencode
 
 import pytest
 
-from tests.ops.load.test_rows import HEADER
+from tests.ingest.files.test_rows import HEADER
 from tests.ops.world import World, days_ago, open_world
 from tests.stores.objects.contract_objects import fetched
 from tests.stores.objects.test_classes import made, on_seaweed, write
 from tests.text.difficult import TEXTS, covers
+from tiering.ingest.files.api import load_file
+from tiering.ingest.files.plan.names import BLANKS
 from tiering.model import Transition
-from tiering.ops.load.rows import load_file
 from tiering.ops.query.ask import query
-from tiering.plan.load.names import BLANKS
 from tiering.settings import Settings
 
 pytestmark = pytest.mark.slow
@@ -36,7 +36,7 @@ def world(fresh_settings: Settings) -> Iterator[World]:
         yield opened
 
 
-@covers("tiering/ops/load/feed.py:_as_csv", "tiering/stores/parquet/file.py:_write")
+@covers("tiering/ingest/files/feed.py:_as_csv", "tiering/stores/parquet/file.py:_write")
 def test_every_tier_gives_it_back(world: World, tmp_path: Path) -> None:
     texts = [text[:SYMBOL_MAX].strip(BLANKS) for text in TEXTS.values()]  # names are loaded without blanks around
     old = days_ago(1500).isoformat()

@@ -19,8 +19,8 @@ from tiering.cli import output as out
 from tiering.cli.common import At, Json, instant, opened
 
 if TYPE_CHECKING:
-    from tiering.ops.adopt.copy import Compared
-    from tiering.ops.adopt.reading import Count
+    from tiering.ingest.platform.copy import Compared
+    from tiering.ingest.platform.reading import Count
 
 app = typer.Typer(
     name="adopt",
@@ -44,9 +44,9 @@ def survey(platform: Source, as_json: Json = False) -> None:
 
     Example: `tiering adopt survey ../TradingAgents-CN/.env`
     """
-    from tiering.ops.adopt import reading
-    from tiering.plan.adopt.estimates import estimate_copy
-    from tiering.stores.mongo.platform import platform_of
+    from tiering.ingest.platform import reading
+    from tiering.ingest.platform.plan.estimates import estimate_copy
+    from tiering.ingest.platform.stores.mongo import platform_of
 
     began = time.monotonic()
     with closing(platform_of(platform)) as source, out.progress("reading") as advance:
@@ -89,9 +89,9 @@ def follow(
 
     Example: `tiering adopt follow ../TradingAgents-CN/.env`
     """
-    from tiering.ops.adopt.follow import follow_once
-    from tiering.ops.adopt.ready import make_ready
-    from tiering.stores.mongo.platform import platform_of
+    from tiering.ingest.platform.follow import follow_once
+    from tiering.ingest.platform.ready import make_ready
+    from tiering.ingest.platform.stores.mongo import platform_of
 
     share_heaps()
     with closing(platform_of(platform)) as source, opened() as stores, _until_told() as stop:
@@ -145,9 +145,9 @@ def switch(platform: Source, at: At = None, as_json: Json = False) -> None:
 
     Example: `tiering adopt switch ../TradingAgents-CN/.env`
     """
-    from tiering.ops.adopt import switch as ops
-    from tiering.ops.adopt.ready import make_ready
-    from tiering.stores.mongo.platform import platform_of
+    from tiering.ingest.platform import switch as ops
+    from tiering.ingest.platform.ready import make_ready
+    from tiering.ingest.platform.stores.mongo import platform_of
 
     share_heaps()
     now = instant(at)
@@ -164,8 +164,8 @@ def back(platform: Source, as_json: Json = False) -> None:
 
     Example: `tiering adopt back ../TradingAgents-CN/.env`
     """
-    from tiering.ops.adopt import switch as ops
-    from tiering.stores.mongo.platform import platform_of
+    from tiering.ingest.platform import switch as ops
+    from tiering.ingest.platform.stores.mongo import platform_of
 
     with closing(platform_of(platform)) as source, opened() as stores:
         done, since = ops.go_back(stores, source)
@@ -188,9 +188,9 @@ def share_heaps() -> None:
 
 
 def _run(platform: str, as_json: bool, *, is_copy: bool) -> bool:
-    from tiering.ops.adopt import copy as ops
-    from tiering.ops.adopt.ready import make_ready
-    from tiering.stores.mongo.platform import platform_of
+    from tiering.ingest.platform import copy as ops
+    from tiering.ingest.platform.ready import make_ready
+    from tiering.ingest.platform.stores.mongo import platform_of
 
     share_heaps()
     title = "copying" if is_copy else "comparing"

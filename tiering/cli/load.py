@@ -16,7 +16,7 @@ from tiering.cli.adopt import datasets_shown, flaws_shown, share_heaps
 from tiering.cli.common import Json, chosen, opened
 
 if TYPE_CHECKING:
-    from tiering.ops.load.rows import Ready
+    from tiering.ingest.files.api import Ready
 
 Words = list[str] | None
 FILES_SHOWN = 20
@@ -63,12 +63,12 @@ def load(
     Examples: `tiering load bars.csv` · `tiering load 'aapl*.csv' --set symbol=AAPL --set market=US --dry-run` ·
     `tiering load export_20261221.json`
     """
-    from tiering.ops.load import rows as ops
-    from tiering.ops.load.exports import collections_in
-    from tiering.ops.load.files import codec_named, find_files
-    from tiering.plan.load.columns import Wishes
-    from tiering.plan.load.values import spelling_given
-    from tiering.plan.load.zones import zone_given
+    from tiering.ingest.files import api as ops
+    from tiering.ingest.files.formats import codec_named, find_files
+    from tiering.ingest.files.plan.columns import Wishes
+    from tiering.ingest.files.plan.values import spelling_given
+    from tiering.ingest.files.plan.zones import zone_given
+    from tiering.ingest.platform.detect import collections_in
 
     share_heaps()
     is_zone_given, is_dataset_given = (_is_given(context, name) for name in ("zone", "dataset"))
@@ -126,10 +126,10 @@ def _is_given(context: typer.Context, name: str) -> bool:
 
 def _load_documents(files: dict[Path, str], dataset: str, on_conflict: str, *, dry_run: bool, as_json: bool) -> None:
     """Load what TradingAgents-CN exported, and show what became of it."""
-    from tiering.ops.adopt import exports
-    from tiering.ops.adopt.reading import survey
-    from tiering.ops.adopt.ready import make_ready
-    from tiering.plan.adopt.routes import BECOMES, DATASETS
+    from tiering.ingest.platform import exports
+    from tiering.ingest.platform.plan.routes import BECOMES, DATASETS
+    from tiering.ingest.platform.reading import survey
+    from tiering.ingest.platform.ready import make_ready
 
     with (
         opened() as stores,

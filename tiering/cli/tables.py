@@ -47,7 +47,7 @@ def seed(
 
     Examples: `tiering seed` · `tiering seed --symbols 500 --rows 2000000 --seed 42`
     """
-    from tiering.ops.seed import history as ops
+    from tiering.ingest.seed import api as ops
 
     now = instant(at)
     with opened() as stores, out.progress("seeding") as advance:

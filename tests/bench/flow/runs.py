@@ -21,8 +21,8 @@ from tests.bench.rows import Group, Row, at_most
 from tests.bench.world import DATASET, DAY, NOW, opened
 from tests.wait import wait_until
 from tiering.embedded import Stack
+from tiering.ingest.seed import api as history
 from tiering.model import State, Unit
-from tiering.ops.seed import history
 from tiering.plan.spans import unit_of
 from tiering.stores.opening import Stores
 

@@ -19,11 +19,11 @@ from tests.bench.moves.compression import FIRST
 from tests.bench.rows import Group, Row, at_most
 from tests.bench.world import DATASET, DAY, NOW, begin, carry_out, opened
 from tests.plan.backup.test_wal import entry
+from tiering.ingest.files.api import load_file
 from tiering.model import Transition, Unit
 from tiering.model.backup import lsn_text
 from tiering.ops.backup.catalogue import Catalogue
 from tiering.ops.lifecycle import plans
-from tiering.ops.load.rows import load_file
 from tiering.ops.query.ask import query
 from tiering.plan.spans import unit_of
 from tiering.stores.kernels import warm_up

@@ -23,8 +23,8 @@ from tests.bench.growth.cost import cost, level, unit_counts
 from tests.bench.growth.history import write_history
 from tests.bench.rows import Group, Row
 from tests.bench.world import DATASET, DAY, begin, carry_out, opened
+from tiering.ingest.files.api import load_file
 from tiering.model import Transition, Unit
-from tiering.ops.load.rows import load_file
 from tiering.plan.lifecycle.lake_names import lake_key
 from tiering.stores.lake.tables import StagedCommit
 from tiering.stores.opening import Stores

@@ -19,9 +19,9 @@ from tests.bench.growth.history import BARS
 from tests.bench.growth.many import fill_files
 from tests.bench.rows import WITH_MONGO, Group, Row, at_most
 from tests.bench.world import DAY, NOW, POLICIES
+from tiering.ingest.files.api import load_file
 from tiering.model import Dataset, Form
 from tiering.ops.lifecycle import plans
-from tiering.ops.load.rows import load_file
 from tiering.ops.query.ask import query
 from tiering.plan.policies import parse_policies
 from tiering.stores.bson.batches import RawBatch

@@ -15,9 +15,9 @@ from tests.bench.growth.lake import lengthen
 from tests.bench.growth.questions import fill_lake
 from tests.bench.rows import Group, Row
 from tests.bench.world import DATASET, DAY, OWNER, begin, carry_out, opened
+from tiering.ingest.files.api import load_file
 from tiering.model import Span, Transition
 from tiering.ops.compact import compact
-from tiering.ops.load.rows import load_file
 from tiering.ops.sweep import sweep
 from tiering.plan.lifecycle.compact import SMALL_BYTES
 

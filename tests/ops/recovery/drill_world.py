@@ -18,6 +18,7 @@ import tiering.sql
 from tests.ops.world import World
 from tests.wait import wait_until
 from tiering.embedded import Stack
+from tiering.ingest.seed import api as seed
 from tiering.model import Form, Transition
 from tiering.model.backup import BackupKind, StoreName
 from tiering.ops.backup.catalogue import Catalogue
@@ -31,7 +32,6 @@ from tiering.ops.lifecycle import install
 from tiering.ops.recovery import shapes as expect
 from tiering.ops.recovery.heartbeat import HeartbeatWriter, ledgers_of
 from tiering.ops.recovery.run import Kit
-from tiering.ops.seed import history as seed
 from tiering.plan.policies import parse_policies
 from tiering.settings import RecoverySettings, Settings
 from tiering.stores.opening import Stores, open_stores
@@ -123,7 +123,7 @@ def _fill(stores: Stores, scale: seed.Scale) -> None:
         if dataset.form is Form.TABLE:
             install.install_dataset(stores, dataset)
         seed.seed_dataset(stores, name, now, scale)
-    from tiering.ops.seed import users as seed_users
+    from tiering.ingest.seed import users as seed_users
 
     seed_users.load_state(stores, now, 20, 7)
     _archive_a_day(stores, now)

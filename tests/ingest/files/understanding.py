@@ -1,0 +1,51 @@
+"""Read files as `tiering load` does, without a database: what a row of bars would hold."""
+
+from __future__ import annotations
+
+from datetime import UTC, datetime
+from decimal import Decimal
+from pathlib import Path
+from typing import Any
+
+from tiering.ingest.files.api import prepare_all
+from tiering.ingest.files.plan.columns import Wishes
+from tiering.ingest.files.plan.values import Problems, Spelling, spelling_given
+from tiering.ingest.files.plan.zones import zone_given
+from tiering.ingest.files.reading import Target
+from tiering.plan.lifecycle.checkpoints import SUITES
+
+PRICES = ("open", "high", "low", "close")
+TARGET = Target(
+    "market_bars",
+    "ts",
+    (
+        *((name, "text", True) for name in ("symbol", "market", "timeframe")),
+        ("ts", "timestamp with time zone", True),
+        *((name, "numeric(18,8)", False) for name in PRICES),
+        ("volume", "bigint", False),
+        ("amount", "numeric(18,2)", False),
+        ("source", "text", True),
+    ),
+    SUITES["market_bars"],
+)
+
+
+def read(path: Path, *options: str, zone: str = "", spelling: Spelling | None = None) -> list[dict[str, Any]]:
+    """Return the rows of a file; options are those of --set."""
+    wishes = Wishes(dict(option.split("=", 1) for option in options))  # type: ignore[misc]
+    said = spelling or spelling_given("", "", zone_given(zone) if zone else None, False)
+    (tables,) = prepare_all([path], TARGET, wishes, said)
+    return [
+        {name: typed(name, text) for name, text in row.items() if name != "line_number"}
+        for table in tables
+        for batch in table.found.batches(Problems())
+        for row in batch.to_pylist()
+    ]
+
+
+def typed(name: str, text: str | None) -> Any:
+    """Read a value as PostgreSQL does in a session of UTC."""
+    if name == "ts" and text:
+        instant = datetime.fromisoformat(text)
+        return instant.astimezone(UTC) if instant.tzinfo else instant.replace(tzinfo=UTC)
+    return Decimal(text) if text and name in (*PRICES, "volume", "amount") else text

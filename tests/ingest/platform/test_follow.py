@@ -1,0 +1,156 @@
+"""A platform that goes on writing: what is new, changed or deleted there is noticed, by rounds that may be killed."""
+
+from __future__ import annotations
+
+import json
+import os
+import signal
+import threading
+from dataclasses import replace
+from datetime import timedelta
+from pathlib import Path
+
+import pytest
+
+from tests.cli.test_commands import environment
+from tests.ingest.platform.adoption import Adoption, demand_all, quiet
+from tests.ingest.platform.platform_database import EARLY, HOURS, LATE, identity
+from tests.wait import wait_until
+from tiering.cli.commands import run
+from tiering.ingest.platform import copy as ops
+from tiering.ingest.platform import record
+from tiering.ingest.platform.follow import ROUNDS_PER_COMPARISON, follow_once
+from tiering.ingest.platform.plan.routes import DATASETS
+from tiering.ingest.platform.stores.mongo import HOME
+from tiering.ops.lifecycle import install
+from tiering.ops.lifecycle import moves as lifecycle
+from tiering.ops.query.ask import query
+
+pytestmark = pytest.mark.slow
+
+NOW = LATE + timedelta(days=20)
+"""When the platform goes on writing: well after all that it has."""
+
+TRADED = {"user_configurations": 1, "positions": 2, "user_activity": 2}
+"""What becomes of a share that was bought, and one that was sold."""
+
+
+def written(adoption: Adoption) -> dict[str, int]:
+    """Run a round; return what it wrote."""
+    done = follow_once(adoption.stores, adoption.platform, quiet)
+    return {one.dataset: one.written for one in done.datasets if one.written}
+
+
+def demand_equal(adoption: Adoption) -> None:
+    """See that a full comparison finds nothing."""
+    compared, _ = ops.verify(adoption.stores, adoption.platform, quiet)
+    assert not [one for one in compared if one.missing or one.different]
+
+
+def write_more(adoption: Adoption) -> None:
+    """Write as the platform does: a bar, one said again, an article that comes twice, a task that goes on."""
+    database, home, other = adoption.database, adoption.client[HOME], adoption.client[adoption.other]
+    database.add_bar("600519", "2025-12-21", "baostock", NOW)
+    adoption.expected.bars["600519", "1d", "2025-12-21", "baostock"] = ("10.50000000", "2000", "21000.00")
+    home["stock_daily_quotes"].update_one(
+        {"symbol": "300750", "trade_date": "2025-06-03", "data_source": "baostock"},
+        {"$set": {"close": 10.25, "updated_at": NOW}},
+    )
+    before = adoption.expected.bars["300750", "1d", "2025-06-03", "baostock"]
+    adoption.expected.bars["300750", "1d", "2025-06-03", "baostock"] = ("10.25000000", *before[1:])
+    article = {"title": "新的", "url": "https://news.example/2", "symbol": "600519", "updated_at": NOW}
+    home["stock_news"].insert_many([
+        article | {"_id": identity(NOW, 1), "publish_time": NOW + HOURS, "data_source": "akshare"},
+        article | {"_id": identity(NOW, 2), "publish_time": NOW, "data_source": "multi_source"},
+    ])  # fmt: skip
+    adoption.expected.times["新的"] = NOW
+    other["analysis_tasks"].update_one({"task_id": "t1"}, {"$set": {"status": "failed", "updated_at": NOW}})
+    adoption.expected.counts["index_bars"] += 1
+    adoption.expected.counts["news"] += 1
+    database.trade("300750", NOW)
+    database.trade("00700", NOW + timedelta(minutes=1), is_sale=True)
+
+
+def test_each_round_brings_what_was_written_since(adoption: Adoption) -> None:
+    assert written(adoption) == adoption.expected.counts | adoption.expected.states
+    demand_all(adoption)
+    assert written(adoption) == {}
+
+    write_more(adoption)
+    adoption.client[HOME]["stock_daily_quotes"].delete_many({"created_at": EARLY, "trade_date": "2025-06-05"})
+    done = follow_once(adoption.stores, adoption.platform, quiet)
+    assert {one.dataset: one.written for one in done.datasets if one.written} == TRADED | {
+        "index_bars": 2,
+        "news": 1,
+        "analysis_sessions": 1,
+    }
+    assert done.deleted == {"stock_daily_quotes": 6}
+    assert done.behind == 0
+    demand_all(adoption)
+    assert query(adoption.stores, "SELECT DISTINCT status FROM analysis_sessions").column(0).to_pylist() == ["failed"]
+    assert follow_once(adoption.stores, adoption.platform, quiet).deleted == {}
+    demand_equal(adoption)
+
+
+def test_a_change_reaches_units_that_have_left_the_hot_tier(adoption: Adoption) -> None:
+    stores = adoption.stores
+    follow_once(stores, adoption.platform, quiet)
+
+    def move(name: str) -> None:
+        dataset = lifecycle.dataset_named(stores, name)
+        install.prepare_units(stores, dataset, LATE.replace(year=2027))
+        plan = lifecycle.plan_dataset(stores, dataset, LATE.replace(year=2027))
+        for move_id in lifecycle.begin_moves(stores, plan):
+            lifecycle.run_move(stores, move_id, LATE.replace(year=2027), "test")
+
+    for name in ("index_bars", "analysis_sessions"):
+        move(name)
+    write_more(adoption)
+    assert written(adoption) == TRADED | {"index_bars": 2, "news": 1, "analysis_sessions": 1}
+    for name in ("index_bars", "analysis_sessions"):
+        move(name)
+    demand_all(adoption)
+    assert written(adoption) == {}
+
+
+def test_a_change_without_a_date_is_found_when_its_dataset_is_compared_whole(adoption: Adoption) -> None:
+    stores, address = adoption.stores, adoption.platform.address
+    follow_once(stores, adoption.platform, quiet)
+    write_more(adoption)  # what follows is old then
+    follow_once(stores, adoption.platform, quiet)
+    adoption.client[HOME]["stock_financial_data"].insert_one(
+        {"_id": "text", "code": "600519", "report_period": "20250630", "data_source": "akshare"}
+    )
+    assert written(adoption) == {}
+    turn = len(DATASETS) + DATASETS.index("financial_statements")
+    state = replace(record.followed(stores, address), rounds=turn * ROUNDS_PER_COMPARISON)
+    record.put_followed(stores, address, state)
+    assert written(adoption) == {"financial_statements": 1}
+
+
+def test_the_command_tells_how_far_behind_it_is(
+    adoption: Adoption, tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    file = tmp_path / ".env"
+    file.write_text(
+        f"MONGODB_CONNECTION_STRING={adoption.settings.hot_mongo_url.get_secret_value()}\n"
+        f"MONGODB_DATABASE={adoption.other}\n"
+    )
+    for name, value in environment(adoption.settings).items():
+        monkeypatch.setenv(name, value)
+    assert run(["adopt", "follow", str(file), "--once"]) == 0
+    told = capsys.readouterr().out
+    assert "round 1: index_bars 483" in told, told
+    assert "0 documents behind" in told
+    assert run(["adopt", "follow", str(file), "--once", "--json"]) == 0
+    assert json.loads(capsys.readouterr().out)["number"] == 2
+
+    def interrupt() -> None:
+        wait_until(lambda: record.followed(adoption.stores, adoption.platform.address).rounds == 3, "a third round")
+        os.kill(os.getpid(), signal.SIGINT)
+
+    person = threading.Thread(target=interrupt)
+    person.start()
+    assert run(["adopt", "follow", str(file), "--every", "86400"]) == 0, "Ctrl-C is how it ends"
+    person.join()
+    assert "round 3: nothing new" in capsys.readouterr().out

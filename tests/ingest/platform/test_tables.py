@@ -1,0 +1,44 @@
+"""Rows that fill several parts: each is loaded once, in its last form, and a difference in any part is seen."""
+
+from __future__ import annotations
+
+import random
+from datetime import date, timedelta
+
+import pytest
+
+from tiering.ingest.platform.plan import work
+from tiering.ingest.platform.tables import PART_CHARACTERS, compared, load_wanted
+from tiering.ops.lifecycle.survey import dataset_named
+
+pytestmark = pytest.mark.slow
+
+SEED = 7
+DAYS, COMPANIES = 8, 4
+NOTES = "x" * (PART_CHARACTERS // 11)
+"""So long that the third day fills a part."""
+
+
+def statement(day, company, revenue):
+    announced = date(2024, 4, 1) + timedelta(days=day)
+    document = {
+        "code": f"{company:06}", "report_period": "20231231", "report_type": "quarterly", "data_source": "tushare",
+        "ann_date": f"{announced:%Y%m%d}", "revenue": revenue, "notes": NOTES,
+    }  # fmt: skip
+    return work.statement(document).values
+
+
+def test_long_rows_in_any_order_are_loaded_once_and_compared_in_every_part(adoption):
+    stores, dice = adoption.stores, random.Random(SEED)
+    dataset = dataset_named(stores, "financial_statements")
+    keys = [(day, company) for day in range(DAYS) for company in range(COMPANIES)]
+    rows = [("later", statement(*key, 2)) for key in keys] + [("earlier", statement(*key, 1)) for key in keys[::3]]
+    dice.shuffle(rows)
+    with compared(stores, dataset, rows) as comparison:
+        assert load_wanted(comparison, stores, dataset, is_replacing=True) == comparison.rows == len(keys)
+
+    changed = [("later", statement(day, company, 2 if company else 3)) for day, company in keys]
+    changed.append(("later", statement(DAYS - 1, COMPANIES, 2)))
+    with compared(stores, dataset, changed) as comparison:
+        differences = [comparison.differences() for _ in comparison.parts()]
+    assert differences == [(0, 3), (0, 3), (1, 2)]

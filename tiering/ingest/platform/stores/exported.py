@@ -1,0 +1,103 @@
+"""Documents of a platform that came as JSON, kept in files until they are read like its database.
+
+JSON has no identities and no times: who fills this says which texts are times. Does not: read JSON.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections import Counter
+from collections.abc import Iterator, Mapping
+from pathlib import Path
+from typing import IO, Any
+
+from bson import decode_file_iter, encode, json_util
+from bson.errors import BSONError
+from bson.objectid import ObjectId
+
+from tiering.ingest.platform.stores.mongo import CODEC, HOME, Collected, Filters
+
+_EXTENDED: json_util.JSONOptions = json_util.JSONOptions(tz_aware=True)
+
+
+class Exported:
+    """Collections in a directory.
+
+    Attributes:
+        left_out: how many documents there were of collections that nobody takes.
+    """
+
+    databases = (HOME,)
+
+    def __init__(self, directory: Path) -> None:
+        self.left_out = Counter[str]()
+        self._directory = directory
+        self._files: dict[str, IO[bytes]] = {}
+        self._counts = Counter[str]()
+
+    def add(self, collection: str, document: Mapping[str, Any]) -> None:
+        """Take a document; one without an `_id` is known by what it says.
+
+        Raises:
+            ValueError: MongoDB has no such document.
+        """
+        values = dict(document)
+        identity = values.pop("_id", None)
+        if isinstance(identity, str) and ObjectId.is_valid(identity):
+            identity = ObjectId(identity)
+        try:
+            content = encode({"_id": identity} | values, codec_options=CODEC)
+            if identity is None:
+                name = hashlib.blake2b(content, digest_size=16).hexdigest()
+                content = encode({"_id": name} | values, codec_options=CODEC)
+        except (BSONError, OverflowError, TypeError, RecursionError) as exc:
+            raise ValueError(str(exc)) from exc
+        if collection not in self._files:
+            self._files[collection] = self._path(collection).open("wb")
+        self._files[collection].write(content)
+        self._counts[collection] += 1
+
+    def collections(self) -> list[Collected]:
+        """List the collections that hold documents, by name."""
+        for file in self._files.values():
+            file.flush()
+        sizes = {name: self._path(name).stat().st_size for name in self._counts}
+        return [Collected(HOME, name, count, sizes[name]) for name, count in sorted(self._counts.items())]
+
+    def read(
+        self, collection: str, fields: Mapping[str, Any] | None = None, filters: Filters | None = None
+    ) -> Iterator[dict[str, Any]]:
+        """Yield the documents of a collection, whole and all of them, in the order in which they came."""
+        if collection in self._files:
+            self._files[collection].flush()
+            with self._path(collection).open("rb") as file:
+                yield from decode_file_iter(file, CODEC)
+
+    def close(self) -> None:
+        """Close the files."""
+        for file in self._files.values():
+            file.close()
+
+    def _path(self, collection: str) -> Path:
+        return (
+            self._directory
+            / f"{hashlib.blake2b(collection.encode('utf-8', 'replace'), digest_size=8).hexdigest()}.bson"
+        )
+
+
+def as_mongo_has_it(document: dict[str, Any]) -> dict[str, Any]:
+    """Read what MongoDB's own exports wrap: `{"$oid": "…"}`, `{"$date": "…"}`; ValueError where it is wrong."""
+    try:
+        found = {name: _unwrapped(value) for name, value in document.items()}
+    except (BSONError, TypeError, KeyError, OverflowError) as exc:
+        raise ValueError(str(exc)) from exc
+    return found
+
+
+def _unwrapped(value: Any) -> Any:
+    if isinstance(value, list):
+        return [_unwrapped(item) for item in value]
+    if not isinstance(value, dict):
+        return value
+    inner = {name: _unwrapped(item) for name, item in value.items()}
+    return json_util.object_hook(inner, _EXTENDED) if any(name.startswith("$") for name in inner) else inner
