@@ -353,7 +353,7 @@ deployments:
     concurrency_limit: *one_at_a_time
     schedules: []
 
-  # The cache, at the hours of tiering/plan/cache/warming.py in each exchange's own time; a holiday's run ends at once.
+  # The cache, at the hours of tiering/access/plan/warming.py in each exchange's own time; a holiday's run ends at once.
   - name: pre-market
     description: Loads what desks open with, yesterday's bars, indicators, the morning's news, each user's own lists.
     tags: [cache, warming]

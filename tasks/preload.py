@@ -13,13 +13,13 @@ from tasks.options import EFFECT
 from tasks.stores import opened
 
 if TYPE_CHECKING:
-    from tiering.ops.preload.model import Trained
+    from tiering.access.preload.model import Trained
 
 
 @task(name="train preload", **EFFECT)
 def train(now: datetime, market: str) -> Trained:
     """Learn from the log of reads; deploy the model only if it is better than simple rules."""
-    from tiering.ops.preload import model as preload
+    from tiering.access.preload import model as preload
 
     with opened() as stores:
         return preload.train(stores, now, market=market)
@@ -28,7 +28,7 @@ def train(now: datetime, market: str) -> Trained:
 @task(name="collect reads", **EFFECT)
 def collect() -> int:
     """Keep what clients have read since the last time."""
-    from tiering.ops.preload import reads as preload_log
+    from tiering.access.preload import reads as preload_log
 
     with opened() as stores:
         return preload_log.collect(stores)

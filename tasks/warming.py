@@ -15,14 +15,14 @@ from tasks.stores import load_policies, opened
 from tiering.settings import load_settings
 
 if TYPE_CHECKING:
+    from tiering.access.preload.plan.model import Prediction
     from tiering.access.warm.warming import Warmed
-    from tiering.plan.preload.model import Prediction
 
 
 def closed(market: str, now: datetime) -> str:
     """Say why there is nothing to warm for a market today; empty where its exchange trades."""
-    from tiering.plan.cache.calendars import sessions_for
-    from tiering.plan.cache.warming import closed
+    from tiering.access.plan.calendars import sessions_for
+    from tiering.access.plan.warming import closed
 
     return closed(market, sessions_for(market, now), now)
 
@@ -30,7 +30,7 @@ def closed(market: str, now: datetime) -> str:
 @task(name="predict keys", **PLAN)
 def predict_keys(now: datetime) -> tuple[Prediction, ...]:
     """Ask the deployed model which keys are read next; nothing where there is none."""
-    from tiering.ops.preload import model as preload
+    from tiering.access.preload import model as preload
 
     with opened() as stores:
         return preload.predict(stores, now)
@@ -39,8 +39,8 @@ def predict_keys(now: datetime) -> tuple[Prediction, ...]:
 @task(name="warm cache", task_run_name="{mode} {market}", **EFFECT)
 def warm_market(market: str, mode: str, now: datetime, predicted: Sequence[Prediction], dry_run: bool) -> Warmed:
     """Load what is worth its memory. Tried again, it goes on with what is not there yet."""
+    from tiering.access.plan.warming import Mode
     from tiering.access.warm import warming
-    from tiering.plan.cache.warming import Mode
 
     settings, told = load_settings(), _progress(mode, market)
     policies = load_policies(settings.policies)

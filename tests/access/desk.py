@@ -24,12 +24,12 @@ from datetime import date, timedelta
 import numpy as np
 from numpy.typing import NDArray
 
-from tiering.ops.preload.keys import open_days
-from tiering.plan.preload.habits import SLOT_SECONDS, DayReads
+from tiering.access.preload.keys import open_days
+from tiering.access.preload.plan.habits import SLOT_SECONDS, DayReads
 
 PANELS = ("tech:{}:rsi", "tech:{}:macd", "tech:{}:boll", "tech:{}:ma", "tech:{}:kdj", "sentiment:{}:1h",
           "sentiment:{}:1d", "news:{}:today", "ohlcv:{}:before")  # fmt: skip
-"""What a layout can show of a symbol, as habits (tiering/ops/preload/keys.py)."""
+"""What a layout can show of a symbol, as habits (tiering/access/preload/keys.py)."""
 
 MINUTE, HOUR = 60.0, 3600.0
 Floats = NDArray[np.float64]

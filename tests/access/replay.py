@@ -17,14 +17,14 @@ from datetime import datetime, time, timedelta
 import numpy as np
 
 from tests.access.desk import PANELS, Day
-from tiering.ops.preload.fit import busy_slots
-from tiering.ops.preload.keys import BEFORE, Lives, open_days, seconds_of
-from tiering.plan.cache.calendars import ZONES
-from tiering.plan.cache.keys import KINDS
-from tiering.plan.cache.warming import free_bytes
-from tiering.plan.preload.habits import FEATURES, SLOT_SECONDS, SLOTS, Habits
-from tiering.plan.preload.model import PROBABILITY_MIN, Model, may_be_read, simple_rules
-from tiering.stores.cache.room import COLD_SECONDS
+from tiering.access.plan.calendars import ZONES
+from tiering.access.plan.keys import KINDS
+from tiering.access.plan.warming import free_bytes
+from tiering.access.preload.fit import busy_slots
+from tiering.access.preload.keys import BEFORE, Lives, open_days, seconds_of
+from tiering.access.preload.plan.habits import FEATURES, SLOT_SECONDS, SLOTS, Habits
+from tiering.access.preload.plan.model import PROBABILITY_MIN, Model, may_be_read, simple_rules
+from tiering.access.stores.cache.memory import COLD_SECONDS
 
 DAY_SECONDS = 86400
 IS_DATED = np.array([panel.endswith((":today", ":before")) for panel in PANELS])

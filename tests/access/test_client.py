@@ -17,10 +17,10 @@ from tests.access.world import TODAY, bar, client, installed, run, until_values_
 from tests.ops.world import World, days_ago
 from tiering import errors
 from tiering.access import OHLCV, PREFS, PRICE, QUOTE, SESSION, TicketState
+from tiering.access.plan.keys import Key, Kind
+from tiering.access.stores.cache.entries import VALUE, pack_header
 from tiering.model import Tier, Transition
-from tiering.plan.cache.keys import Key, Kind
 from tiering.settings import Settings
-from tiering.stores.cache.entries import VALUE, pack_header
 from tiering.stores.postgres.connection import execute, fetch_one
 
 Place = tuple[World, Settings]

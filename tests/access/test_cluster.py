@@ -29,16 +29,16 @@ from tests.access.world import client, installed, run, until_values_are_taken
 from tests.wait import wait_until
 from tiering import errors
 from tiering.access import PREFS, SESSION, Access
+from tiering.access import rebalance as sessions
+from tiering.access.plan.sessions import range_of, slot_of, tags
+from tiering.access.stores.cache.entries import FENCE_SECONDS
 from tiering.embedded import Stack
 from tiering.embedded.binaries import find_redis_server
 from tiering.embedded.ports import choose_port
 from tiering.embedded.processes import Command, bare_environment, spawn, stop
 from tiering.embedded.redis_cluster import CONFIGURATION, NODES
 from tiering.embedded.state import write_private
-from tiering.ops import sessions
-from tiering.plan.cache.sessions import range_of, slot_of, tags
 from tiering.settings import Settings
-from tiering.stores.cache.entries import FENCE_SECONDS
 from tiering.stores.redis.heat import HeatCounters
 from tiering.stores.redis.sessions import put_command, remove_ended
 from tiering.stores.redis.slots import homes, unfinished

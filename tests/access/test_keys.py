@@ -6,10 +6,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from tiering.access.plan import keys
+from tiering.access.plan.keys import KINDS, Kind, market_of, parse_key
+from tiering.access.stores.cache.servers import slot_of
 from tiering.errors import PermanentError
-from tiering.plan.cache import keys
-from tiering.plan.cache.keys import KINDS, Kind, market_of, parse_key
-from tiering.stores.cache.servers import slot_of
 
 DOCUMENT = {
     "quote:{symbol}:{market}": 60,

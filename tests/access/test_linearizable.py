@@ -23,9 +23,9 @@ from tests.access.world import OneRedis, client, installed, one_redis, run, unti
 from tests.wait import eventually
 from tiering import errors
 from tiering.access import PREFS, Access
+from tiering.access.stores.cache.client import Cache
+from tiering.access.stores.cache.entries import FENCE, FENCE_SECONDS, VALUE, CacheEntry, Lease, new_token, pack_header
 from tiering.settings import Settings
-from tiering.stores.cache.client import Cache
-from tiering.stores.cache.entries import FENCE, FENCE_SECONDS, VALUE, CacheEntry, Lease, new_token, pack_header
 
 SEED = 20261123
 USERS = ("u-1", "u-2", "u-3")

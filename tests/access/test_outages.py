@@ -21,9 +21,9 @@ from tests.faults.access.writer import BEHIND
 from tests.wait import eventually
 from tiering import errors
 from tiering.access import PREFS, QUOTE, SESSION, Access, Budgets, Key
+from tiering.access.stores.breaker import BreakerState
 from tiering.embedded import Stack
 from tiering.settings import Settings
-from tiering.stores.breaker import BreakerState
 
 HASTY = Budgets(hot=4.0, warm=4.0, cold=30.0, write=6.0)
 SLACK = 1.0

@@ -16,18 +16,18 @@ from tests.cli.test_commands import environment
 from tests.ops.world import POLICIES, World
 from tiering import errors
 from tiering.access import OHLCV, PREFS, PRICE, QUOTE, WATCHLIST, Access, Key
+from tiering.access.plan.calendars import local_date
+from tiering.access.plan.keys import parse_key
+from tiering.access.plan.warming import Mode
+from tiering.access.preload.plan.model import Prediction
+from tiering.access.stores.cache.memory import measure_entries, read_memory
 from tiering.access.warm.warming import Warmed, warm_market
 from tiering.access.watch import HEATED
 from tiering.cli.main import main
 from tiering.ops.lifecycle import install
 from tiering.ops.lifecycle import moves as lifecycle
-from tiering.plan.cache.calendars import local_date
-from tiering.plan.cache.keys import parse_key
-from tiering.plan.cache.warming import Mode
 from tiering.plan.policies import parse_policies
-from tiering.plan.preload.model import Prediction
 from tiering.settings import Settings
-from tiering.stores.cache.room import measure_entries, read_memory
 from tiering.stores.postgres.connection import execute
 from tiering.stores.redis.heat import HeatCounters, Touch
 

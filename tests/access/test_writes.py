@@ -16,9 +16,9 @@ from tests.access.world import TODAY, bar, client, installed, run
 from tests.ops.world import World, days_ago
 from tiering import errors
 from tiering.access import Access
+from tiering.access.stores.journal.segments import read_segment
 from tiering.model import Tier, Transition
 from tiering.settings import Settings
-from tiering.stores.journal.segments import read_segment
 
 Place = tuple[World, Settings]
 

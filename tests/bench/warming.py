@@ -18,10 +18,10 @@ from tests.access.desk import Desk
 from tests.access.replay import Belady, Future, Lru, Slot, foresee, foreseen, replay
 from tests.bench.ground import Ground
 from tests.bench.rows import Group, Row
-from tiering.ops.preload.fit import fit
-from tiering.ops.preload.keys import Lives, symbol_of
-from tiering.plan.preload.habits import Habits
-from tiering.plan.preload.model import judge
+from tiering.access.preload.fit import fit
+from tiering.access.preload.keys import Lives, symbol_of
+from tiering.access.preload.plan.habits import Habits
+from tiering.access.preload.plan.model import judge
 
 FIRST, DAYS, HELD_OUT = date(2026, 3, 2), 26, 3
 ENTRIES = 8000

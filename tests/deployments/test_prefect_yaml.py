@@ -26,11 +26,11 @@ from pydantic import BaseModel
 
 from deployments.limits import limits
 from tests.cli.test_commands import environment
+from tiering.access.plan.calendars import ZONES
+from tiering.access.plan.warming import HOURS, Mode
 from tiering.model import Dataset
 from tiering.model.backup import BackupSchedule
 from tiering.plan.backup.schedule import parse_strategy
-from tiering.plan.cache.calendars import ZONES
-from tiering.plan.cache.warming import HOURS, Mode
 from tiering.plan.policies import parse_policies
 from tiering.settings import Settings
 

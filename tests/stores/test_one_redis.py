@@ -18,9 +18,9 @@ from tests.wait import wait_until
 from tiering.access import SESSION
 from tiering.access.metrics import Metrics
 from tiering.access.read.sessions import Sessions
+from tiering.access.stores.cache.client import Cache
 from tiering.embedded.redis_cluster import CONFIGURATION
 from tiering.ops.sweep import sweep
-from tiering.stores.cache.client import Cache
 
 PATIENT = 30.0
 

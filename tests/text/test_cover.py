@@ -40,7 +40,7 @@ EXCUSED = {
         "typed, for this system's own readers": {
             "tiering/access/read/tickets.py": ("_keep",),
             "tiering/cli/servers.py": ("lock",),
-            "tiering/ops/preload/reads.py": ("_keep",),
+            "tiering/access/preload/reads.py": ("_keep",),
             "tiering/stores/bson/typed.py": ("_text",),
             "tiering/stores/parquet/sort.py": ("_spill",),
         },

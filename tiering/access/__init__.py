@@ -2,12 +2,7 @@
 
 from tiering.access.client import Access
 from tiering.access.opening import SyncAccess, open_access, open_sync_access
-from tiering.access.read.by_key import Answer, Budgets
-from tiering.access.read.reads import reading_as
-from tiering.access.read.tickets import Ticket, TicketState, TicketStatus
-from tiering.access.read.trends import Correlation
-from tiering.access.write.through import Written
-from tiering.plan.cache.keys import (
+from tiering.access.plan.keys import (
     ANALYSIS,
     INFERENCE,
     LATEST,
@@ -26,6 +21,11 @@ from tiering.plan.cache.keys import (
     Key,
     Kind,
 )
+from tiering.access.read.by_key import Answer, Budgets
+from tiering.access.read.reads import reading_as
+from tiering.access.read.tickets import Ticket, TicketState, TicketStatus
+from tiering.access.read.trends import Correlation
+from tiering.access.write.through import Written
 
 __all__ = [
     "ANALYSIS", "INFERENCE", "LATEST", "NEWS", "OHLCV", "PREFS", "PRICE", "QUOTE", "SENTIMENT", "SESSION", "SIGNALS",

@@ -5,8 +5,8 @@ from __future__ import annotations
 import asyncio
 from datetime import UTC, datetime
 
-from tiering.plan.cache.calendars import EXCHANGES, sessions_for
-from tiering.plan.cache.freshness import Sessions
+from tiering.access.plan.calendars import EXCHANGES, sessions_for
+from tiering.access.plan.freshness import Sessions
 
 
 class Calendars:

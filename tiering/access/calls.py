@@ -8,8 +8,8 @@ from functools import cache
 
 from tiering import errors
 from tiering.access.metrics import Metrics
-from tiering.plan.monitor.reports import DATABASE, Report
-from tiering.plan.monitor.steps import step_of
+from tiering.access.plan.histogram import step_of
+from tiering.access.plan.reports import DATABASE, Report
 
 
 class Calls:

@@ -25,6 +25,8 @@ from tiering.access.calls import Calls
 from tiering.access.codec import encode
 from tiering.access.directory import Directory, tier_of
 from tiering.access.metrics import Metrics
+from tiering.access.plan import keys
+from tiering.access.plan.keys import Key
 from tiering.access.read.by_key import Answer, Budgets, KeyReader, Load
 from tiering.access.read.ranges import Ranges, Rows, make_range
 from tiering.access.read.results import Form, of_table, shaped
@@ -32,6 +34,11 @@ from tiering.access.read.sessions import Sessions
 from tiering.access.read.sources import Sources
 from tiering.access.read.tickets import Ticket, Tickets, TicketStatus
 from tiering.access.read.trends import Correlation, ask_correlation, ask_sentiment
+from tiering.access.stores.cache.client import Cache
+from tiering.access.stores.cache.entries import VALUE, pack_header
+from tiering.access.stores.cache.trust import TRUST_SECONDS, Trust
+from tiering.access.stores.mongo import AsyncDocuments
+from tiering.access.stores.postgres import AsyncPostgres
 from tiering.access.touched import row_key
 from tiering.access.watch import Watch
 from tiering.access.write.archival import ArchivalWriter
@@ -39,14 +46,7 @@ from tiering.access.write.behind import WriteBehind
 from tiering.access.write.flushing import JournalFlusher
 from tiering.access.write.through import STATEMENT_SECONDS, WriteThrough, Written
 from tiering.model import Policies, Tier
-from tiering.plan.cache import keys
-from tiering.plan.cache.keys import Key
 from tiering.settings import Settings
-from tiering.stores.cache.client import Cache
-from tiering.stores.cache.entries import VALUE, pack_header
-from tiering.stores.cache.trust import TRUST_SECONDS, Trust
-from tiering.stores.mongo.asynchronous import AsyncDocuments
-from tiering.stores.postgres.asynchronous import AsyncPostgres
 
 Where = Literal["auto", "hot", "warm", "cold"]
 Mode = Literal["real_time", "analytical", "archival"]

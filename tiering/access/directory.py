@@ -11,10 +11,10 @@ from operator import itemgetter
 from typing import Any
 
 from tiering import errors
+from tiering.access.stores.postgres import AsyncPostgres
 from tiering.model import Dataset, Form, Policies, Tier
 from tiering.plan.lifecycle.placement import hot_until
 from tiering.plan.spans import EARLIEST, LATEST
-from tiering.stores.postgres.asynchronous import AsyncPostgres
 
 ON_ITS_WAY = timedelta(hours=1)
 """A row accepted now may reach its table this much later: it waits in the journal while the database is away."""

@@ -7,11 +7,11 @@ from datetime import UTC, date, datetime
 from decimal import Decimal
 from typing import Any
 
+from tiering.access.plan import keys
+from tiering.access.plan.calendars import ZONES
+from tiering.access.plan.key_text import escaped_all
+from tiering.access.plan.keys import Key, market_of
 from tiering.model import Dataset
-from tiering.plan.cache import keys
-from tiering.plan.cache.calendars import ZONES
-from tiering.plan.cache.key_text import escaped_all
-from tiering.plan.cache.keys import Key, market_of
 from tiering.stores.postgres.copy.text import decode_columns
 
 Row = Mapping[str, Any]

@@ -14,7 +14,7 @@ from typing import Any
 from opentelemetry import trace
 
 from tiering.access.client import Access
-from tiering.plan.cache.keys import Key
+from tiering.access.plan.keys import Key
 
 TRACED = ("get", "look", "get_many", "read_row", "read", "write", "put", "preload")
 

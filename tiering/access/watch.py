@@ -13,9 +13,9 @@ from datetime import UTC, datetime
 from tiering import errors
 from tiering.access.calls import Calls
 from tiering.access.metrics import Metrics
-from tiering.plan.monitor.reports import FIELD, LENGTH_MAX, STREAM
-from tiering.stores.cache.client import Cache
-from tiering.stores.cache.room import read_memory
+from tiering.access.plan.reports import FIELD, LENGTH_MAX, STREAM
+from tiering.access.stores.cache.client import Cache
+from tiering.access.stores.cache.memory import read_memory
 from tiering.stores.redis.heat import HeatCounters, Touch
 
 SECONDS = 10.0

@@ -19,6 +19,7 @@ from typing import Any
 from tenacity import Retrying, retry_if_exception_type, stop_after_delay, wait_random_exponential
 
 from tiering import errors
+from tiering.access.plan.sessions import keys_of
 from tiering.erasure import documents as erase_documents
 from tiering.erasure import lake as erase_lake
 from tiering.erasure import proof as erase_proof
@@ -31,7 +32,6 @@ from tiering.model import Dataset, Form
 from tiering.ops.audit import note_head
 from tiering.ops.lifecycle import moves as lifecycle
 from tiering.ops.lifecycle import readable
-from tiering.plan.cache.sessions import keys_of
 from tiering.plan.spans import due, unit_of
 from tiering.stores.ledger.units import audit
 from tiering.stores.opening import Stores

@@ -14,6 +14,7 @@ from functools import partial
 from pathlib import Path
 from types import MappingProxyType
 
+from tiering.access.plan.calendars import EXCHANGES, sessions_for
 from tiering.model.backup import StoreName
 from tiering.model.watched import Look, Series
 from tiering.monitor.cache import CacheLook
@@ -30,7 +31,6 @@ from tiering.monitor.stores.silences import list_silences
 from tiering.monitor.web import Server
 from tiering.ops.recovery import notify
 from tiering.ops.recovery.evidence import newest_passed, signers_of
-from tiering.plan.cache.calendars import EXCHANGES, sessions_for
 from tiering.plan.policies import parse_policies
 from tiering.regions.api.status import watch_copies
 from tiering.settings import Settings, load_settings, read_policies

@@ -5,9 +5,9 @@ from __future__ import annotations
 import time
 from collections import deque
 
+from tiering.access.plan.reports import FIELD, SHARE_SECONDS, STREAM, Report, parse_report, sum_up
 from tiering.model.watched import Look
 from tiering.monitor.stores.redis import RedisLook
-from tiering.plan.monitor.reports import FIELD, SHARE_SECONDS, STREAM, Report, parse_report, sum_up
 
 
 class CacheLook:

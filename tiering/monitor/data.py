@@ -8,10 +8,10 @@ from datetime import datetime
 from psycopg2 import sql
 from psycopg2.extensions import connection as Connection
 
+from tiering.access.plan.calendars import EXCHANGES, sessions_for
+from tiering.access.plan.freshness import Sessions
 from tiering.model import Dataset, Form
 from tiering.model.watched import Look, Series
-from tiering.plan.cache.calendars import EXCHANGES, sessions_for
-from tiering.plan.cache.freshness import Sessions
 from tiering.stores.ledger import catalogue as backup_rows
 from tiering.stores.ledger.survey import paged
 from tiering.stores.opening import Stores

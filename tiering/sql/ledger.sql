@@ -315,7 +315,7 @@ CREATE TABLE IF NOT EXISTS tiering.backup (
 CREATE INDEX IF NOT EXISTS backup_store ON tiering.backup (store, source, began_at);
 
 -- What the caches of all access clients are worth. A writer that cannot reach the cache begins a new epoch instead:
--- within a second every client knows, and takes nothing from its cache that was stored before (tiering/stores/cache/trust.py).
+-- within a second every client knows, and takes nothing from its cache that was stored before (tiering/access/stores/cache/trust.py).
 CREATE TABLE IF NOT EXISTS tiering.access_epoch (
     only_row       boolean     PRIMARY KEY DEFAULT true CHECK (only_row),
     epoch          bigint      NOT NULL,

@@ -27,8 +27,8 @@ import psycopg2
 from tests.access.world import OneRedis, client, installed, one_redis, run
 from tests.faults.access.writer import BEHIND, THROUGH, write_for_ever
 from tests.wait import wait_until
+from tiering.access.plan.calendars import sessions_for
 from tiering.embedded import Stack
-from tiering.plan.cache.calendars import sessions_for
 from tiering.settings import Settings
 
 WRITER, REDIS, POSTGRES = "writer", "Redis", "PostgreSQL"

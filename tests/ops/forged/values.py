@@ -20,14 +20,14 @@ import pyarrow.parquet as pq
 
 from tests.ops.forged.forgery import NOW, Forge, Kind, cut, forged_json, large
 from tiering.access import codec
+from tiering.access.preload.model import parse_trained, unpack_arrays
+from tiering.access.preload.plan.habits import Habits
+from tiering.access.preload.reads import _table, parse_log
+from tiering.access.stores.journal.segments import FORMAT, pack_record, read_segment
 from tiering.errors import CorruptCopy
-from tiering.ops.preload.model import parse_trained, unpack_arrays
-from tiering.ops.preload.reads import _table, parse_log
 from tiering.plan.lifecycle.columns import plan_columns
-from tiering.plan.preload.habits import Habits
 from tiering.stores.arrow.stream import read_stream
 from tiering.stores.arrow.types import columns_in
-from tiering.stores.journal.segments import FORMAT, pack_record, read_segment
 from tiering.stores.parquet.file import read_parquet_batches, write_parquet
 from tiering.stores.redis import reads
 

@@ -16,11 +16,11 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from tiering.access.stores.journal_rows import copy_lines
+from tiering.access.stores.postgres import AsyncPostgres
 from tiering.embedded import Stack
 from tiering.errors import PermanentError
-from tiering.stores.postgres.asynchronous import AsyncPostgres
 from tiering.stores.postgres.copy.text import decode_columns, encode_rows, split_lines
-from tiering.stores.postgres.journal_rows import copy_lines
 
 
 class Side(StrEnum):

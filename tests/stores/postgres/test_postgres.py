@@ -15,8 +15,8 @@ from psycopg2.extensions import connection as Connection
 from pydantic import SecretStr
 
 from tiering import errors
+from tiering.access.stores.postgres import AsyncPostgres, connection_arguments
 from tiering.settings import Settings
-from tiering.stores.postgres.asynchronous import AsyncPostgres, connection_arguments
 from tiering.stores.postgres.connection import Postgres, execute, fetch
 from tiering.stores.postgres.pool import KEPT_MAX, OPEN_MAX, Pool, PoolExhausted
 

@@ -11,8 +11,8 @@ from pydantic import SecretStr
 
 from tests.access.world import run
 from tests.ops.world import open_world
-from tiering.stores.cache.trust import Trust
-from tiering.stores.postgres.asynchronous import AsyncPostgres, connection_arguments
+from tiering.access.stores.cache.trust import Trust
+from tiering.access.stores.postgres import AsyncPostgres, connection_arguments
 from tiering.stores.postgres.connection import Postgres, execute, fetch
 
 

@@ -26,14 +26,14 @@ from tiering import errors
 from tiering.access.calendars import Calendars
 from tiering.access.codec import decode, encode
 from tiering.access.metrics import Metrics
+from tiering.access.plan.calendars import local_date
+from tiering.access.plan.freshness import PHASE_SECONDS, Phase, jittered, time_to_live
+from tiering.access.plan.keys import Key, market_of
 from tiering.access.read.flight import LoadResult, SharedLoad, SharedLoads
 from tiering.access.read.reads import ReadLog, reading_as
-from tiering.plan.cache.calendars import local_date
-from tiering.plan.cache.freshness import PHASE_SECONDS, Phase, jittered, time_to_live
-from tiering.plan.cache.keys import Key, market_of
-from tiering.stores.cache.client import Cache
-from tiering.stores.cache.connection import CALL_SECONDS
-from tiering.stores.cache.entries import (
+from tiering.access.stores.cache.client import Cache
+from tiering.access.stores.cache.connection import CALL_SECONDS
+from tiering.access.stores.cache.entries import (
     FENCE,
     LEASE,
     NOTHING,
@@ -44,8 +44,8 @@ from tiering.stores.cache.entries import (
     pack_header,
     stamp_of,
 )
-from tiering.stores.cache.trust import Trust
-from tiering.stores.fair_timeout import FairTimeout
+from tiering.access.stores.cache.trust import Trust
+from tiering.access.stores.fair_timeout import FairTimeout
 
 Load = Callable[[], Awaitable[Any]]
 """Asks the database; None: there is no such thing."""

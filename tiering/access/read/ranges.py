@@ -20,10 +20,10 @@ from typing import Any
 from tiering import errors
 from tiering.access.codec import encode
 from tiering.access.directory import Directory, Shape
+from tiering.access.stores.mongo import AsyncDocuments
+from tiering.access.stores.postgres import AsyncPostgres, quoted
 from tiering.model import Dataset, Form, Tier
 from tiering.plan.spans import EARLIEST, joined
-from tiering.stores.mongo.asynchronous import AsyncDocuments
-from tiering.stores.postgres.asynchronous import AsyncPostgres, quoted
 
 LOOKS_MAX = 4
 IDS_AT_ONCE = 20_000

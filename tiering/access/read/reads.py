@@ -16,8 +16,8 @@ from collections.abc import Iterator
 from contextvars import ContextVar
 
 from tiering import errors
-from tiering.plan.cache.keys import READER, SHARED, SUMMARY, Key
-from tiering.stores.cache.client import Cache
+from tiering.access.plan.keys import READER, SHARED, SUMMARY, Key
+from tiering.access.stores.cache.client import Cache
 from tiering.stores.redis.reads import ENTRIES_MAX, FIELD, STREAM, pack
 
 log = logging.getLogger(__name__)

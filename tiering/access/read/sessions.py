@@ -15,8 +15,8 @@ from pydantic import SecretStr
 from tiering import errors
 from tiering.access.codec import decode, encode
 from tiering.access.metrics import Metrics
-from tiering.plan.cache.keys import Key
-from tiering.stores.cache.client import Cache
+from tiering.access.plan.keys import Key
+from tiering.access.stores.cache.client import Cache
 from tiering.stores.redis.sessions import put_command, value_of
 
 

@@ -1,4 +1,4 @@
-"""Where the values of the table's keys come from: one small query for each kind (plan/cache/keys.py names them).
+"""Where the values of the table's keys come from: one small query for each kind (access/plan/keys.py names them).
 
 Newest first looks at the hot table's last days; only a symbol that has not traded for so long costs a look further.
 Does not: cache.
@@ -12,13 +12,13 @@ from statistics import fmean
 from typing import Any
 
 from tiering import errors
+from tiering.access.plan.calendars import ZONES
+from tiering.access.plan.freshness import realised_volatility
+from tiering.access.plan.keys import Key, market_of
 from tiering.access.read.ranges import Ranges, Rows, make_range
 from tiering.access.read.tickets import Tickets
-from tiering.plan.cache.calendars import ZONES
-from tiering.plan.cache.freshness import realised_volatility
-from tiering.plan.cache.keys import Key, market_of
-from tiering.stores.mongo.asynchronous import AsyncDocuments
-from tiering.stores.postgres.asynchronous import AsyncPostgres
+from tiering.access.stores.mongo import AsyncDocuments
+from tiering.access.stores.postgres import AsyncPostgres
 
 RECENT = timedelta(days=7)
 BARS = 21

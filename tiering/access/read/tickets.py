@@ -27,13 +27,13 @@ from tiering import errors
 from tiering.access.blocking import StoreThreads
 from tiering.access.codec import decode, encode
 from tiering.access.read.ranges import Range
+from tiering.access.stores.cache.client import Cache
+from tiering.access.stores.cache.entries import VALUE, pack_header
+from tiering.access.stores.postgres import quoted
 from tiering.model import Policies
 from tiering.ops.query.ask import query
 from tiering.stores.arrow.stream import read_stream
-from tiering.stores.cache.client import Cache
-from tiering.stores.cache.entries import VALUE, pack_header
 from tiering.stores.opening import Stores
-from tiering.stores.postgres.asynchronous import quoted
 
 KEPT_SECONDS = 3600
 ANSWER_BYTES = 8 << 20

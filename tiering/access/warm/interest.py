@@ -1,6 +1,6 @@
 """Who is interested in what: symbols by heat, watchlists, positions and alerts; users by what they did lately.
 
-Does not: decide what follows from it (plan/cache/warming.py).
+Does not: decide what follows from it (access/plan/warming.py).
 """
 
 from __future__ import annotations
@@ -13,10 +13,10 @@ from datetime import datetime, timedelta
 from typing import Any
 
 from tiering import errors
+from tiering.access.plan.keys import PRICE, market_of
+from tiering.access.plan.warming import Interest, popular_symbols
+from tiering.access.stores.postgres import AsyncPostgres
 from tiering.access.watch import HEATED
-from tiering.plan.cache.keys import PRICE, market_of
-from tiering.plan.cache.warming import Interest, popular_symbols
-from tiering.stores.postgres.asynchronous import AsyncPostgres
 from tiering.stores.redis.heat import HeatCounters
 
 ASKED_MAX = 10_000

@@ -3,7 +3,7 @@
 Every key goes through the read path that applications use (`Access.preload`), under its leases and fences: a warmed
 entry is never older than acknowledged, whoever writes meanwhile. After each round the entries are weighed where they
 are, so that the budget holds whatever was guessed.
-Does not: decide (plan/cache/warming.py), or know a model: predictions come as an argument.
+Does not: decide (access/plan/warming.py), or know a model: predictions come as an argument.
 """
 
 from __future__ import annotations
@@ -17,16 +17,16 @@ from datetime import datetime
 from tiering import errors
 from tiering.access.client import Access
 from tiering.access.opening import open_access
+from tiering.access.plan import warming as plan
+from tiering.access.plan.calendars import sessions_for
+from tiering.access.plan.keys import KINDS, Key, market_of, parse_key
+from tiering.access.plan.warming import Candidate, Choice, Mode
+from tiering.access.preload.plan.model import Prediction
 from tiering.access.read.by_key import Budgets
+from tiering.access.stores.cache.memory import Entry, measure_entries, read_memory
 from tiering.access.warm.interest import find_interest
 from tiering.model import Policies
-from tiering.plan.cache import warming as plan
-from tiering.plan.cache.calendars import sessions_for
-from tiering.plan.cache.keys import KINDS, Key, market_of, parse_key
-from tiering.plan.cache.warming import Candidate, Choice, Mode
-from tiering.plan.preload.model import Prediction
 from tiering.settings import Settings
-from tiering.stores.cache.room import Entry, measure_entries, read_memory
 from tiering.stores.redis.heat import HeatCounters
 
 PATIENT = Budgets(hot=5.0, warm=5.0)

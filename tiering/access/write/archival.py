@@ -13,10 +13,10 @@ from tiering import errors
 from tiering.access.blocking import StoreThreads
 from tiering.access.directory import Directory, Shape
 from tiering.access.metrics import Metrics
+from tiering.access.stores.cache.client import Cache
 from tiering.access.touched import touched_by_lines
 from tiering.model import Dataset
 from tiering.ops.backfill import backfill
-from tiering.stores.cache.client import Cache
 from tiering.stores.postgres.copy.text import encode_rows
 
 log = logging.getLogger(__name__)

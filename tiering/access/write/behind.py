@@ -27,13 +27,13 @@ from tiering import errors
 from tiering.access.codec import decode, encode
 from tiering.access.directory import Directory
 from tiering.access.metrics import Metrics
+from tiering.access.stores.journal.appending import Journal, open_journals
+from tiering.access.stores.journal_rows import position_of
+from tiering.access.stores.mongo import pack_documents
+from tiering.access.stores.postgres import AsyncPostgres
 from tiering.access.write.flushing import FLUSH_SECONDS, JournalFlusher, Record, patiently
 from tiering.model import Dataset, Form
-from tiering.stores.journal.appending import Journal, open_journals
-from tiering.stores.mongo.asynchronous import pack_documents
-from tiering.stores.postgres.asynchronous import AsyncPostgres
 from tiering.stores.postgres.copy.text import encode_rows
-from tiering.stores.postgres.journal_rows import position_of
 
 log = logging.getLogger(__name__)
 

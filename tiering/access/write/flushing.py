@@ -17,14 +17,14 @@ from typing import Any, TypeVar
 from tiering import errors
 from tiering.access.directory import Directory
 from tiering.access.metrics import Metrics
+from tiering.access.stores.cache.client import Cache
+from tiering.access.stores.journal.appending import Journal
+from tiering.access.stores.journal_rows import Lines, put_lines
+from tiering.access.stores.mongo import AsyncDocuments, pack_documents, unpack_documents
+from tiering.access.stores.postgres import AsyncPostgres
 from tiering.access.touched import row_key, touched, touched_by_lines
 from tiering.model import Form
-from tiering.stores.cache.client import Cache
-from tiering.stores.journal.appending import Journal
-from tiering.stores.mongo.asynchronous import AsyncDocuments, pack_documents, unpack_documents
-from tiering.stores.postgres.asynchronous import AsyncPostgres
 from tiering.stores.postgres.copy.text import decode_columns, split_lines
-from tiering.stores.postgres.journal_rows import Lines, put_lines
 
 log = logging.getLogger(__name__)
 

@@ -9,7 +9,7 @@ Step 3 is under way when the write is acknowledged, and nobody waits for its ans
 database until then. That counts while nothing can have happened to the fences: SURE_SECONDS from when they were
 asked for, on the same connections. A write that takes longer waits.
 
-Where Redis cannot be told, the database is (stores/cache/trust.py): every client leaves its cache alone until this is
+Where Redis cannot be told, the database is (access/stores/cache/trust.py): every client leaves its cache alone until this is
 over; the first write of an outage waits a second for that, the next ones do not. Where the database does not answer in
 time, the outcome is unknown: TimedOut, and the fences stay until the server's own limit for the statement is over.
 """
@@ -26,15 +26,15 @@ from tiering import errors
 from tiering.access.codec import encode
 from tiering.access.directory import Directory, Shape
 from tiering.access.metrics import Metrics
+from tiering.access.plan.keys import Key
 from tiering.access.read.by_key import KeyReader
+from tiering.access.stores.cache.client import Cache
+from tiering.access.stores.cache.entries import FENCE_SECONDS, VALUE, new_token, pack_header
+from tiering.access.stores.cache.trust import Trust
+from tiering.access.stores.mongo import AsyncDocuments
+from tiering.access.stores.postgres import AsyncPostgres, quoted
 from tiering.access.touched import Row, row_key, touched
 from tiering.model import Dataset, Form
-from tiering.plan.cache.keys import Key
-from tiering.stores.cache.client import Cache
-from tiering.stores.cache.entries import FENCE_SECONDS, VALUE, new_token, pack_header
-from tiering.stores.cache.trust import Trust
-from tiering.stores.mongo.asynchronous import AsyncDocuments
-from tiering.stores.postgres.asynchronous import AsyncPostgres, quoted
 
 STATEMENT_SECONDS = 4.0
 """The server ends a write that takes longer."""

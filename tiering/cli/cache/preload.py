@@ -18,7 +18,7 @@ def train(at: At = None, as_json: Json = False) -> None:
 
     Example: `tiering preload train --json`
     """
-    from tiering.ops.preload import model as preload
+    from tiering.access.preload import model as preload
 
     with opened() as stores:
         trained = preload.train(stores, instant(at))
@@ -32,7 +32,7 @@ def show(at: At = None, as_json: Json = False) -> None:
 
     Example: `tiering preload show --at 2026-11-23T09:30+08:00`
     """
-    from tiering.ops.preload import model as preload
+    from tiering.access.preload import model as preload
 
     now = instant(at)
     with opened() as stores:

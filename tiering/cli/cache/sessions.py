@@ -21,7 +21,7 @@ def show(as_json: Json = False) -> None:
 
     Example: `tiering sessions show`
     """
-    from tiering.ops import sessions as ops
+    from tiering.access import rebalance as ops
 
     stretches = ops.show(_url())
     heads = ["ranges", "tags", "slots", "master", "keys"]
@@ -42,7 +42,7 @@ def rebalance(
 
     Examples: `tiering sessions rebalance --dry-run` · `tiering sessions rebalance --seconds 60`
     """
-    from tiering.ops import sessions as ops
+    from tiering.access import rebalance as ops
 
     done = ops.rebalance(_url(), lambda: time.sleep(seconds), tolerance=tolerance, dry_run=dry_run)
     rows = [(s.number, s.slot, s.source, s.target, round(s.load)) for s in done.shifts]

@@ -8,13 +8,13 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from tiering import errors
+from tiering.access.plan.warming import Mode
 from tiering.cli import output as out
 from tiering.cli.common import At, Json, instant, opened
-from tiering.plan.cache.warming import Mode
 
 if TYPE_CHECKING:
+    from tiering.access.preload.plan.model import Prediction
     from tiering.access.warm.warming import Warmed
-    from tiering.plan.preload.model import Prediction
 
 MARKETS = ("CN", "HK", "US")
 ROWS_MAX = 40
@@ -36,8 +36,8 @@ def warm(
 
     Examples: `tiering warm --dry-run` · `tiering warm --market HK --mode pre-market` · `tiering warm --any-day --json`
     """
+    from tiering.access.plan.warming import mode_at
     from tiering.access.warm.warming import warm_market
-    from tiering.plan.cache.warming import mode_at
     from tiering.settings import load_settings
 
     if market is not None and market not in MARKETS:
@@ -76,7 +76,7 @@ def warm(
 
 
 def _predicted(stores: Any, now: datetime) -> tuple[Prediction, ...]:
-    from tiering.ops.preload import model as preload
+    from tiering.access.preload import model as preload
 
     try:
         return preload.predict(stores, now)

@@ -8,7 +8,7 @@ from typing import Any
 from tiering.stores.redis.heat import HeatCounters
 
 ANSWERS = (b"row:", b"latest:", b"signals:", b"inference:", b"analysis:")
-"""How keys of cached rows and answers begin (tiering/plan/cache/keys.py): whose they are is in the key or in the
+"""How keys of cached rows and answers begin (tiering/access/plan/keys.py): whose they are is in the key or in the
 value.
 """
 

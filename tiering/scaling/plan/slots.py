@@ -1,6 +1,6 @@
 """Choose which slots of a Redis Cluster go where when it gets a master more, or one less.
 
-Does not: weigh them. What the users of each cost is evened out by plan/cache/sessions.py.
+Does not: weigh them. What the users of each cost is evened out by access/plan/sessions.py.
 """
 
 from __future__ import annotations

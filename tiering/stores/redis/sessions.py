@@ -14,7 +14,7 @@ from tiering.stores.redis.heat import HeatCounters
 
 KEYS = "session:*"
 _PLAIN, _DATED = b"S", b"E"
-"""First byte of a session, unlike all that stands under other keys (stores/cache/entries.py)."""
+"""First byte of a session, unlike all that stands under other keys (access/stores/cache/entries.py)."""
 _HEADER_BYTES = 13
 """Of a dated one: its first byte, and its end in seconds since 1970, twelve digits."""
 _AT_ONCE = 1000

@@ -2,7 +2,7 @@
 
 Each key moves in one step of both servers; whoever asks meanwhile is sent to the master that has it (ASK). A move that
 was interrupted is found again in the cluster's own state, and finished.
-Does not: choose what moves (plan/cache/sessions.py).
+Does not: choose what moves (access/plan/sessions.py).
 """
 
 from __future__ import annotations

@@ -1,0 +1,64 @@
+"""What is known of each key before a slot begins: all that was read, and nothing of what comes."""
+
+from __future__ import annotations
+
+import numpy as np
+import pytest
+
+from tiering.access.preload.plan.habits import FEATURES, SLOTS, Floats, Habits
+
+KEYS, READERS = 30, 5
+LIFE = np.array([0, 1, 3, 48, 1] * 6)
+
+
+def live(habits: Habits, seed: int, days: int, slots: int = SLOTS) -> None:
+    """Read at random, and the keys 0 and 1 every day at ten; the last day ends before a slot."""
+    dice = np.random.default_rng(seed)
+    for day in range(days):
+        for slot in range(SLOTS if day < days - 1 else slots):
+            count = dice.integers(6) if 54 <= slot < 90 else 0
+            key, reader = dice.integers(2, KEYS, count), dice.integers(READERS, size=count)
+            if slot == 60:
+                key, reader = np.append(key, [0, 1]), np.append(reader, [0, 0])
+            habits.note(slot, key, reader)
+        if day < days - 1:
+            habits.end_day(True)
+
+
+def seen(habits: Habits, slot: int, name: str) -> Floats:
+    return habits.features(slot, True, LIFE)[:, FEATURES.index(name)]
+
+
+@pytest.fixture
+def habits() -> Habits:
+    made = Habits(np.arange(KEYS) // 3, READERS)
+    live(made, seed=1, days=8, slots=60)
+    return made
+
+
+def test_a_habit_of_the_hour_is_seen_before_it_comes(habits: Habits) -> None:
+    usual = seen(habits, 60, "same_slot")
+    assert usual[0] == pytest.approx(1.0)
+    assert usual[2:].max() < 0.8
+    assert seen(habits, 59, "next_slot")[0] == pytest.approx(1.0)
+    assert seen(habits, 100, "same_slot").max() == 0.0
+
+
+def test_every_number_is_finite_at_every_hour(habits: Habits) -> None:
+    for slot in range(SLOTS):
+        for is_open in (True, False):
+            found = habits.features(slot, is_open, LIFE)
+            assert found.shape == (KEYS, len(FEATURES))
+            assert np.isfinite(found).all()
+
+
+def test_looking_changes_nothing_and_what_is_kept_goes_on_alike() -> None:
+    one, other = (Habits(np.arange(KEYS) // 3, READERS) for _ in range(2))
+    for habits in (one, other):
+        live(habits, seed=2, days=4)
+        habits.end_day(True)
+    one.features(60, True, LIFE)
+    restored = Habits.restored({name: array.copy() for name, array in one.arrays().items()})
+    for habits in (restored, other):
+        live(habits, seed=3, days=1, slots=70)
+    assert (restored.features(70, True, LIFE) == other.features(70, True, LIFE)).all()

@@ -1,0 +1,30 @@
+"""Percentiles from steps are right to 5 %, and who took a second is counted exactly."""
+
+import random
+
+from hypothesis import given, seed
+from hypothesis import strategies as st
+
+from tiering.access.plan.histogram import count_slower, quantile, step_of
+
+
+@seed(20261221)
+@given(st.lists(st.floats(1e-5, 1e4), min_size=1, max_size=200), st.sampled_from([0.5, 0.95, 0.99]))
+def test_a_percentile_is_right_to_five_percent(times, share):
+    counts = {}
+    for seconds in times:
+        counts[step_of(seconds)] = counts.get(step_of(seconds), 0) + 1
+    least = sorted(times)[max(0, -(-len(times) * share // 1).__int__() - 1)]
+    found = quantile(counts, share)
+    assert found is not None
+    assert 0.95 < found / least < 1.051
+
+
+def test_who_took_a_second_is_slow_and_who_took_less_is_not():
+    dice = random.Random(1)
+    times = [dice.expovariate(1) for _ in range(10_000)] + [1.0, 0.9999999]
+    counts = {}
+    for seconds in times:
+        counts[step_of(seconds)] = counts.get(step_of(seconds), 0) + 1
+    assert count_slower(counts, 1.0) == sum(seconds >= 1 for seconds in times)
+    assert quantile({}, 0.95) is None

@@ -1,0 +1,55 @@
+"""What clients report adds up; what anybody else leaves in Redis is passed over."""
+
+from hypothesis import given, seed
+from hypothesis import strategies as st
+
+from tiering.access.plan.histogram import step_of
+from tiering.access.plan.reports import Report, parse_report, sum_up
+from tiering.model.watched import Series
+
+JSON = st.recursive(
+    st.none() | st.booleans() | st.integers() | st.floats(allow_nan=False) | st.text(max_size=8),
+    lambda inner: st.lists(inner, max_size=3) | st.dictionaries(st.text(max_size=8), inner, max_size=3),
+    max_leaves=8,
+)
+COUNTS = st.dictionaries(st.sampled_from(["hit", "cache", "database", "warm"]), st.integers(0, 10**9), max_size=3)
+
+
+@seed(20261221)
+@given(
+    COUNTS, COUNTS, st.dictionaries(st.text(max_size=5), st.dictionaries(st.integers(-145, 145), st.integers(0, 99)))
+)
+def test_a_report_is_read_as_it_was_written(reads, failed, times):
+    report = Report(reads, failed, times)
+    assert parse_report(report.text()) == report
+
+
+@seed(20261221)
+@given(st.text() | st.fixed_dictionaries({"reads": JSON, "errors": JSON, "times": JSON}).map(str), JSON)
+def test_anything_else_is_no_report(text, value):
+    import json
+
+    for told in (text, json.dumps(value), json.dumps({"reads": value, "errors": {}, "times": value})):
+        found = parse_report(told)
+        assert found is None or parse_report(found.text()) == found
+
+
+def test_what_two_clients_did_is_summed_up():
+    slow, fast = step_of(1.5), step_of(0.01)
+    one = Report({"hit": 60, "database": 20}, {}, {"warm": {fast: 10}, "database hot PostgreSQL": {fast: 30}})
+    two = Report({"cache": 10, "timeout": 10}, {"warm": 5}, {"warm": {slow: 10}, "database hot PostgreSQL": {slow: 12}})
+    old = Report({"database": 100}, {}, {})
+    found = sum_up([(0.0, old), (250.0, old), (990.0, one), (999.0, two)], 1000.0)
+    assert found[Series("cache_hit_ratio")] == 0.7
+    assert found[Series("throughput_requests_per_second")] == 120 / 60
+    assert found[Series("error_rate")] == 15 / 120
+    assert found[Series("slow_query_count")] == 12
+    assert 1.4 < found[Series("query_execution_time_p95", "hot PostgreSQL")] < 1.6
+    assert not {"cache_hit_ratio", "error_rate"} & {series.name for series in sum_up([], 1000.0)}, "a share of nothing"
+
+
+def test_one_slow_query_of_a_quiet_hour_is_counted_and_is_no_percentile():
+    report = Report(times={"database warm PostgreSQL": {step_of(1.5): 1, step_of(0.01): 3}})
+    found = sum_up([(999.0, report)], 1000.0)
+    assert found[Series("slow_query_count")] == 1
+    assert Series("query_execution_time_p95", "warm PostgreSQL") not in found

@@ -1,0 +1,239 @@
+"""Learned pre-loading on real stores: from reads in Redis to predictions, and every reason not to trust a model."""
+
+from __future__ import annotations
+
+import gzip
+import hashlib
+import io
+from collections.abc import Iterator
+from dataclasses import replace
+from datetime import UTC, date, datetime, time, timedelta
+from typing import Any
+
+import numpy as np
+import pytest
+from sklearn.ensemble import HistGradientBoostingClassifier
+
+from tests.access.desk import Day, Desk
+from tests.access.world import one_redis
+from tests.ops.world import POLICIES
+from tiering import errors
+from tiering.access.plan.calendars import ZONES
+from tiering.access.preload import fit as preload_fit
+from tiering.access.preload import model as preload
+from tiering.access.preload import reads as preload_log
+from tiering.access.preload.keys import Lives, day_before, habit_of, key_of, open_days
+from tiering.access.preload.plan.habits import FEATURES, Habits
+from tiering.access.preload.plan.model import Model, Scores, judge
+from tiering.embedded import Stack
+from tiering.ops import sweep
+from tiering.plan.policies import parse_policies
+from tiering.stores.opening import Stores, open_stores
+from tiering.stores.redis import reads
+from tiering.stores.redis.reads import model_objects
+
+FIRST, DAYS = date(2026, 3, 4), 16
+NOW = datetime(2026, 3, 20, 9, 0, tzinfo=ZONES["CN"])
+DESK = {"symbols": 60, "people": 16, "sectors": 4, "news_a_day": 1.0}
+
+
+@pytest.fixture(scope="module")
+def world(stack: Stack) -> Iterator[Stores]:
+    """Stores with a Redis and a bucket of their own."""
+    stack.s3.client().create_bucket(Bucket="preload-lake", ObjectLockEnabledForBucket=True)
+    with one_redis() as redis:
+        ours = stack.settings().model_copy(update={"lake_bucket": "preload-lake", "redis_url": redis.url})
+        policies = parse_policies(POLICIES.read_text(), str(POLICIES))
+        with open_stores(ours, policies) as stores:
+            yield stores
+
+
+def ship(stores: Stores, desk: Desk, day: Day) -> None:
+    """Log a day as clients do, ten minutes at a time."""
+    before = day_before(open_days("CN", day.day), day.day)
+    names = [key_of(habit, day.day, before) for habit in desk.habits]
+    midnight = int(datetime.combine(day.day, time(), ZONES["CN"]).timestamp())
+    told = day.reads
+    for slot in np.unique(told.slot).tolist():
+        pairs, counts = np.unique(np.stack(told.within(slot)), axis=1, return_counts=True)
+        found = {
+            (names[key], reader + 1): count for key, reader, count in zip(*pairs.tolist(), counts.tolist(), strict=True)
+        }
+        entry = reads.pack(midnight + slot * 600 + 300, found)
+        stores.heat._connected().xadd(reads.STREAM, {reads.FIELD: entry})
+
+
+@pytest.fixture(scope="module")
+def trained(world: Stores) -> preload.Trained:
+    """The model of a small desk, from its log."""
+    desk = Desk(3, **DESK)  # type: ignore[arg-type]
+    for day in desk.days(FIRST, DAYS):
+        ship(world, desk, day)
+    return preload.train(world, NOW)
+
+
+def test_a_model_is_trained_judged_and_kept(world: Stores, trained: preload.Trained) -> None:
+    assert not trained.refusal
+    assert trained.scores is not None
+    assert trained.scores.model > max(trained.scores.frequency, trained.scores.recency)
+    assert preload.show(world) == trained
+    assert reads.waiting(world.heat) == []
+
+
+def test_it_predicts_the_keys_of_today_from_what_was_read_until_now(world: Stores, trained: preload.Trained) -> None:
+    found = preload.predict(world, NOW)
+    assert found
+    assert all(0.7 < one.probability <= 1 for one in found)
+    assert [one.probability for one in found] == sorted((one.probability for one in found), reverse=True)
+    dated = {one.key.rsplit(":", 1)[1] for one in found if one.key.startswith(("news", "ohlcv"))}
+    assert dated <= {"2026-03-20", "2026-03-19"}
+    # The middle of the night is another matter.
+    assert len(preload.predict(world, NOW - timedelta(hours=6))) < len(found)
+
+
+def test_what_was_read_a_moment_ago_counts(world: Stores, trained: preload.Trained) -> None:
+    before = preload.predict(world, NOW, least=0.0)
+    last = before[-1].key
+    pairs = {(last, reader): 5 for reader in range(1, 16)}
+    world.heat._connected().xadd(reads.STREAM, {reads.FIELD: reads.pack(int(NOW.timestamp()) - 300, pairs)})
+    after = {one.key: one.probability for one in preload.predict(world, NOW, least=0.0)}
+    assert after[last] > before[-1].probability
+
+
+def test_collecting_twice_keeps_each_minute_once(world: Stores, trained: preload.Trained) -> None:
+    connection = world.heat._connected()
+    at = int(NOW.timestamp()) + 86400
+    for number in range(3):
+        connection.xadd(reads.STREAM, {reads.FIELD: reads.pack(at + number, {("tech:X:rsi", 0): 1})})
+    entries = reads.waiting(world.heat)
+    minutes = [reads.unpack(*entry) for entry in entries[:2]]
+    # Another run has kept the first two, and died before it told Redis.
+    preload_log._keep(world, entries[0][0], entries[1][0], minutes)
+    assert preload_log.collect(world) >= 1
+    (day,) = preload_log.load(world, "CN", datetime.fromtimestamp(at, UTC))
+    assert len(day.key) == 3
+
+
+def test_what_is_no_log_is_left_out(world: Stores, trained: preload.Trained) -> None:
+    world.heat._connected().xadd(reads.STREAM, {reads.FIELD: b"cos\nsystem\n(S'true'\ntR."})
+    assert preload_log.collect(world) == 0
+    assert reads.waiting(world.heat) == []
+
+
+def test_a_damaged_model_is_refused(world: Stores, trained: preload.Trained) -> None:
+    file = io.BytesIO()
+    world.objects.fetch(trained.model, file)
+    data = bytearray(file.getvalue())
+    data[len(data) // 2] ^= 1
+    client: Any = world.objects._client
+    client.put_object(Bucket=world.objects.bucket, Key=trained.model, Body=bytes(data))
+    with pytest.raises(errors.CorruptCopy):
+        preload.predict(world, NOW)
+    client.put_object(Bucket=world.objects.bucket, Key=trained.model, Body=file.getvalue())
+    assert preload.predict(world, NOW)
+
+
+def test_a_model_that_would_have_to_be_unpickled_is_refused(world: Stores) -> None:
+    file = io.BytesIO()
+    np.savez(file, feature=np.array([{"a": 1}], dtype=object))
+    data = gzip.compress(file.getvalue())
+    digest = hashlib.sha256(data).hexdigest()
+    world.objects.put_new("preload/object.npz.gz", io.BytesIO(data), len(data), digest)
+    with pytest.raises(errors.CorruptCopy, match="of object"):
+        preload._get(world, "preload/object.npz.gz", digest)
+
+
+@pytest.mark.slow
+def test_a_worse_model_is_not_deployed_and_the_one_before_goes_on(world: Stores, trained: preload.Trained) -> None:
+    """Reads without any habit: no model can be sure of anything, and one that is not is not used."""
+    assert trained.scores is not None
+    assert "frequency" in judge(replace(trained.scores, frequency=0.99, model=0.98))
+    assert "recency" in judge(replace(trained.scores, recency=0.99, model=0.98))
+    assert "sure of 3 keys" in judge(Scores(3, 1.0, 0.0, 0.0))
+    assert "not 70%" in judge(Scores(1000, 0.6, 0.1, 0.1))
+    dice = np.random.default_rng(1)
+    names = [f"tech:{number}:rsi" for number in range(100)]
+    for number in range(14):
+        midnight = datetime(2026, 4, 7, tzinfo=ZONES["CN"]) + timedelta(days=number)
+        for slot in range(54, 70):
+            found = {(names[key], 1): 1 for key in dice.integers(100, size=10).tolist()}
+            at = int(midnight.timestamp()) + slot * 600
+            world.heat._connected().xadd(reads.STREAM, {reads.FIELD: reads.pack(at, found)})
+    later = preload.train(world, datetime(2026, 4, 22, 2, tzinfo=ZONES["CN"]))
+    assert later.refusal
+    assert str(later).startswith("not deployed: ")
+    assert later.model == trained.model
+    assert later.habits != trained.habits
+    preload.predict(world, datetime(2026, 4, 22, 9, tzinfo=ZONES["CN"]))
+
+
+def test_a_night_that_is_kept_twice_is_kept_once(world: Stores) -> None:
+    """Prefect tries a task again, and a person a run; both at the same instant as before."""
+    night = preload.Trained(datetime(2026, 1, 5, tzinfo=UTC), "CN", 9, "too few", Scores(0, 0, 0, 0), until=FIRST)
+    model = Model(*(np.zeros((1, 1), kind) for kind in ("i2", "f8", "i2", "i2", "f8")), *(np.zeros(1),) * 3)
+    first, second = (
+        preload.deploy(world, night, preload_log.Index(("tech:X:rsi",), (0,)), Habits(np.zeros(1, np.int64), 1), model)
+        for _ in range(2)
+    )
+    assert first == second
+
+
+def test_the_sweep_keeps_what_is_in_use(world: Stores) -> None:
+    used = model_objects(world.objects)
+    swept = sweep._sweep_reads(world, datetime.now(UTC) + timedelta(days=61), dry_run=False)
+    assert swept
+    left = {stat.key for prefix in ("reads/", "preload/") for stat in world.objects.list(prefix)}
+    assert left == used
+
+
+@pytest.mark.slow
+def test_arrays_say_what_the_trees_said() -> None:
+    dice = np.random.default_rng(7)
+    features = dice.random((3000, len(FEATURES))).astype(np.float32)
+    told = features[:, 0] + features[:, 3] * features[:, 5] > 0.8
+    trees = HistGradientBoostingClassifier(max_iter=20, max_leaf_nodes=15, early_stopping=False).fit(features, told)
+    exported = preload_fit.exported(trees)
+    assert exported.score(features) == pytest.approx(trees.decision_function(features), abs=1e-9)
+    arrays = exported.arrays()
+    assert (Model.restored(arrays).score(features) == exported.score(features)).all()
+    round_trip = arrays["left"].copy()
+    round_trip[0, 1] = 0
+    with pytest.raises(ValueError, match="lead nowhere"):
+        Model.restored(arrays | {"left": round_trip})
+
+
+def test_too_few_days_are_no_error(world: Stores) -> None:
+    told = preload.train(world, datetime(2020, 1, 1, tzinfo=UTC))
+    assert "0 trading days" in told.refusal
+
+
+def test_a_desk_that_reads_nothing_but_quotes_teaches_nothing(world: Stores) -> None:
+    for number in range(14):
+        midnight = datetime(2025, 4, 7, tzinfo=ZONES["CN"]) + timedelta(days=number)
+        for slot in (54, 60):
+            entry = reads.pack(int(midnight.timestamp()) + slot * 600, {("quote:600519:CN", 1): 1})
+            world.heat._connected().xadd(reads.STREAM, {reads.FIELD: entry})
+    preload_log.collect(world)
+    days = preload_log.load(world, "CN", datetime(2025, 4, 7, tzinfo=ZONES["CN"]))[:14]
+    index = preload_log.make_index("CN", days, 10, 10)
+    told = [preload_log.numbered("CN", day, index) for day in days]
+    with pytest.raises(preload_fit.NothingToLearn, match="read again"):
+        preload_fit.fit(Habits(np.zeros(1, np.int64), 2), told, Lives(index.habits, "CN"), 0)
+
+
+def test_how_far_a_prediction_looks_is_how_long_an_entry_lives() -> None:
+    habits = ("quote:600519:CN", "tech:600519:rsi", "sentiment:600519:1d", "ohlcv:600519:today", "ohlcv:600519:before")
+    lives = Lives(habits, "CN")
+    monday = date(2026, 3, 2)
+    assert lives(monday, 60).tolist() == [0, 1, 3, 0, 48]  # 10:00: what trading changes is soon too old
+    assert lives(monday, 48).tolist() == [0, 3, 3, 2, 48]  # 08:00
+
+
+def test_habits_outlive_the_dates_in_keys() -> None:
+    monday, friday = date(2026, 3, 9), date(2026, 3, 6)
+    assert day_before(open_days("CN", monday), monday) == friday
+    assert habit_of("news:600519:2026-03-09", monday, friday) == "news:600519:today"
+    assert habit_of("ohlcv:600519:2026-03-06", monday, friday) == "ohlcv:600519:before"
+    assert habit_of("ohlcv:600519:2025-01-02", monday, friday) is None
+    assert habit_of("session:{007}:u-1", monday, friday) is None
+    assert key_of("news:600519:today", monday, friday) == "news:600519:2026-03-09"

@@ -1,0 +1,124 @@
+"""What access clients report of their calls, ten seconds at a time, and what many reports say together.
+
+Applications live in processes of their own, many for seconds: they leave reports in Redis, and who watches adds up.
+"""
+
+from __future__ import annotations
+
+import json
+from collections import Counter
+from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import dataclass, field
+from typing import Any
+
+from tiering.access.plan.histogram import STEP_MAX, STEP_MIN, count_slower, quantile
+from tiering.model.watched import Series
+
+STREAM, FIELD, LENGTH_MAX = "tiering:calls", "report", 20_000
+"""Of five minutes, six hundred clients' reports."""
+
+RATE_SECONDS, SHARE_SECONDS = 60, 300
+"""Rates are of the last minute; shares and percentiles of five, so that they stand on enough calls."""
+
+CACHED = ("hit", "cache", "stale")
+FAILED = ("timeout", "unavailable")
+QUERIES_MIN = 20
+"""Of fewer queries, the 95th percentile is the slowest one: a single one would wake somebody."""
+DATABASE = "database"
+"""Begins the names of times that databases took; the others are paths of calls."""
+
+COUNT_MAX = 10**12
+
+
+@dataclass(frozen=True, slots=True)
+class Report:
+    """What one client did since its last report.
+
+    Attributes:
+        reads: by what answered, as `tiering_access_reads` has it.
+        errors: path → calls that a store or the clock failed.
+        times: path, or DATABASE and a name → how many took how long, by `steps`.
+    """
+
+    reads: Mapping[str, int] = field(default_factory=dict)
+    errors: Mapping[str, int] = field(default_factory=dict)
+    times: Mapping[str, Mapping[int, int]] = field(default_factory=dict)
+
+    def text(self) -> str:
+        """Write it as Redis keeps it."""
+        return json.dumps({"reads": self.reads, "errors": self.errors, "times": self.times}, separators=(",", ":"))
+
+
+def parse_report(text: str) -> Report | None:
+    """Read a report; None where it is none of ours, whoever wrote it."""
+    try:
+        told = json.loads(text)
+        reads, errors = (_counts(told[name]) for name in ("reads", "errors"))
+        times = {
+            str(name): {step: count for step, count in _steps(steps) if STEP_MIN <= step <= STEP_MAX}
+            for name, steps in told["times"].items()
+        }
+    except (ValueError, KeyError, TypeError, AttributeError, RecursionError):
+        return None
+    return Report(reads, errors, times)
+
+
+def _counts(told: Any) -> dict[str, int]:
+    return {str(name): _count(count) for name, count in told.items()}
+
+
+def _steps(told: Any) -> Iterator[tuple[int, int]]:
+    return ((int(step), _count(count)) for step, count in told.items())
+
+
+def _count(told: Any) -> int:
+    if type(told) is not int or not 0 <= told <= COUNT_MAX:
+        raise ValueError(told)
+    return told
+
+
+def sum_up(reports: Iterable[tuple[float, Report]], now: float) -> dict[Series, float]:
+    """Say what the reports of the last minutes mean together.
+
+    A share or a percentile of nothing is no number: it is left out. Each report comes with its instant, in seconds
+    since 1970.
+    """
+    recent = [(at, report) for at, report in reports if now - at <= SHARE_SECONDS]
+    last, whole = _sum([one for at, one in recent if now - at <= RATE_SECONDS]), _sum([one for _, one in recent])
+    calls = _calls(last)
+    found = {
+        Series("throughput_requests_per_second"): calls / RATE_SECONDS,
+        Series("cache_reads_per_second"): sum(last.reads.values()) / RATE_SECONDS,
+        Series("slow_query_count"): float(
+            sum(count_slower(steps, 1.0) for name, steps in last.times.items() if name.startswith(DATABASE))
+        ),
+    }
+    if calls:
+        failed = sum(last.errors.values()) + sum(last.reads.get(name, 0) for name in FAILED)
+        found[Series("error_rate")] = min(1.0, failed / calls)
+    if asked := sum(whole.reads.values()):
+        found[Series("cache_hit_ratio")] = sum(whole.reads.get(name, 0) for name in CACHED) / asked
+    for name, steps in whole.times.items():
+        slowest = quantile(steps, 0.95)
+        is_query, of = name.startswith(DATABASE), name.removeprefix(DATABASE).strip()
+        if slowest is not None and (not is_query or sum(steps.values()) >= QUERIES_MIN):
+            found[Series("query_execution_time_p95" if is_query else "response_time_p95", of)] = slowest
+    return found
+
+
+def _calls(report: Report) -> int:
+    """Count calls: reads by key, and those of the other paths, of which each has a time."""
+    others = (steps for name, steps in report.times.items() if name != "hot" and not name.startswith(DATABASE))
+    return sum(report.reads.values()) + sum(sum(steps.values()) for steps in others)
+
+
+def _sum(reports: Iterable[Report]) -> Report:
+    reads: Counter[str] = Counter()
+    errors: Counter[str] = Counter()
+    times: dict[str, Counter[int]] = {}
+    for report in reports:
+        reads.update(report.reads)
+        errors.update(report.errors)
+        for name, steps in report.times.items():
+            times.setdefault(name, Counter()).update(steps)
+    return Report(reads, errors, times)

@@ -1,0 +1,197 @@
+"""The log of reads, kept: from the Redis stream into Parquet objects beside the lake, and back as days of habits.
+
+An object is named by the first entry it holds, and written once: who collects twice, or at the same time as another,
+finds the name taken, and each entry is kept once. The sweep lets objects go in time.
+Does not: hold a name of a person (stores/redis/reads.py says how).
+"""
+
+from __future__ import annotations
+
+import hashlib
+import io
+import logging
+from collections import Counter
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from datetime import UTC, date, datetime, time, timedelta
+
+import numpy as np
+import pyarrow as pa
+import pyarrow.parquet as pq
+
+from tiering import errors
+from tiering.access.plan.calendars import ZONES
+from tiering.access.preload.keys import day_before, habit_of, open_days
+from tiering.access.preload.plan.habits import SLOT_SECONDS, DayReads, Ints
+from tiering.stores.arrow.pages import check_pages, open_parquet
+from tiering.stores.limits import fetch_bytes, too_much
+from tiering.stores.opening import Stores
+from tiering.stores.redis import reads
+
+log = logging.getLogger(__name__)
+
+PREFIX = reads.LOG_PREFIX
+LOG_BYTES_MAX, ROWS_MAX = 64 << 20, 8_000_000
+"""Of an object: it holds a thousand minutes of clients, mostly 3 kB each."""
+_LAST = b"last entry"
+
+
+@dataclass(frozen=True, slots=True)
+class Read:
+    """The reads of one day at the exchange: columns of equal length, in order of time."""
+
+    day: date
+    seconds: Ints
+    keys: Sequence[str]
+    key: Ints
+    reader: Ints
+
+
+def collect(stores: Stores) -> int:
+    """Keep what clients have shipped; return how many of their minutes that were.
+
+    Raises:
+        StoreUnavailable: Redis or the object store does not answer. Nothing is lost; the next run goes on.
+    """
+    count = 0
+    while entries := reads.waiting(stores.heat):
+        minutes = []
+        for entry, packed in entries:
+            try:
+                minutes.append(reads.unpack(entry, packed))
+            except errors.CorruptCopy as exc:
+                log.warning("left out of the log of reads: %s", exc)
+        last = _keep(stores, entries[0][0], entries[-1][0], minutes)
+        reads.forget(stores.heat, last)
+        count += len(minutes)
+    return count
+
+
+def _keep(stores: Stores, first: str, last: str, minutes: Iterable[reads.Minute]) -> str:
+    """Write entries as one object; return the last one that stands there, which another run may have written."""
+    milliseconds, _, number = first.partition("-")
+    key = f"{PREFIX}{int(milliseconds):015d}-{int(number):06d}.parquet"
+    file = io.BytesIO()
+    pq.write_table(_table(minutes).replace_schema_metadata({_LAST: last.encode()}), file, compression="zstd")
+    data = file.getvalue()
+    try:
+        stores.objects.put_new(key, io.BytesIO(data), len(data), hashlib.sha256(data).hexdigest())
+    except errors.AlreadyExists:
+        return str((_open(stores, key).schema.metadata or {})[_LAST].decode())
+    return last
+
+
+def _table(minutes: Iterable[reads.Minute]) -> pa.Table:
+    rows = [
+        (minute.at, key, reader, count)
+        for minute in minutes
+        for key, reader, count in zip(minute.keys, minute.readers, minute.counts, strict=True)
+    ]
+    at, keys, readers, counts = zip(*rows, strict=True) if rows else ((), (), (), ())
+    columns = {
+        "at": pa.array(at, pa.int64()),
+        "key": pa.array(keys, pa.string()).dictionary_encode(),
+        "reader": pa.array(readers, pa.int64()),
+        "reads": pa.array(counts, pa.int32()),
+    }
+    return pa.table(columns)
+
+
+def _open(stores: Stores, key: str) -> pa.Table:
+    return parse_log(fetch_bytes(stores.objects, key, LOG_BYTES_MAX), stores.location(key))
+
+
+def parse_log(data: bytes, subject: str) -> pa.Table:
+    """Read an object of the log.
+
+    Raises:
+        CorruptCopy: it is none, or has more rows than a thousand entries of the stream.
+    """
+    file = io.BytesIO(data)
+    try:
+        with open_parquet(file) as found:
+            if found.metadata.num_rows > ROWS_MAX:
+                raise too_much("read", subject, "rows", found.metadata.num_rows, ROWS_MAX)
+            check_pages(file, found.metadata, subject)
+            table = found.read(use_threads=False)
+    except (pa.ArrowException, OSError) as exc:
+        raise errors.CorruptCopy("read", subject, str(exc)) from exc
+    if table.schema.names != ["at", "key", "reader", "reads"] or table.column("key").null_count:
+        raise errors.CorruptCopy("read", subject, f"it is no log of reads: its columns are {table.schema.names}")
+    return table
+
+
+def load(stores: Stores, market: str, since: datetime) -> list[Read]:
+    """Read the log back from an instant on, a day at the exchange each; days without reads are left out."""
+    # An object's entries may begin long before its name's successor: take the one before `since` too.
+    listed = [stat.key for stat in stores.objects.list(PREFIX)]
+    begins = [int(key.removeprefix(PREFIX).partition("-")[0]) for key in listed]
+    first = max(0, int(np.searchsorted(begins, since.timestamp() * 1000)) - 1)
+    tables = [_open(stores, key) for key in listed[first:]]
+    if not tables:
+        return []
+    table = pa.concat_tables(tables).unify_dictionaries().combine_chunks()
+    at = table["at"].to_numpy()
+    order = np.argsort(at, kind="stable")
+    order = order[at[order] >= since.timestamp()]
+    if not len(order):
+        return []
+    column = table["key"].combine_chunks()
+    keys, key = column.dictionary.to_pylist(), column.indices.to_numpy()[order].astype(np.int64)
+    return list(_by_day(market, at[order], keys, key, table["reader"].to_numpy()[order]))
+
+
+def _by_day(market: str, at: Ints, keys: Sequence[str], key: Ints, reader: Ints) -> Iterable[Read]:
+    day = datetime.fromtimestamp(int(at[0]), UTC).astimezone(ZONES[market]).date()
+    begin = 0
+    while begin < len(at):
+        midnight = datetime.combine(day, time(), ZONES[market]).timestamp()
+        day += timedelta(days=1)
+        end = int(np.searchsorted(at, datetime.combine(day, time(), ZONES[market]).timestamp()))
+        if end > begin:
+            part = slice(begin, end)
+            yield Read(day - timedelta(days=1), (at[part] - midnight).astype(np.int64), keys, key[part], reader[part])
+        begin = end
+
+
+# -- habits ------------------------------------------------------------------------------------------------------
+
+
+@dataclass(frozen=True, slots=True)
+class Index:
+    """The numbers of habits and readers. Reader 0 is everybody who has no number of their own."""
+
+    habits: tuple[str, ...]
+    readers: tuple[int, ...]
+
+
+def make_index(market: str, days: Sequence[Read], habits_max: int, readers_max: int) -> Index:
+    """Number the habits and readers that are seen most."""
+    habits: Counter[str] = Counter()
+    readers: Counter[int] = Counter()
+    for day in days:
+        for name, count in zip(_names(market, day), np.bincount(day.key, minlength=len(day.keys)), strict=True):
+            if name is not None and count:
+                habits[name] += int(count)
+        readers.update(dict(zip(*(part.tolist() for part in np.unique(day.reader, return_counts=True)), strict=True)))
+    del readers[0]
+    known = tuple(sorted(name for name, _ in habits.most_common(habits_max)))
+    return Index(known, (0, *(reader for reader, _ in readers.most_common(readers_max - 1))))
+
+
+def _names(market: str, day: Read) -> list[str | None]:
+    """The habit behind each key, as of that day."""
+    before = day_before(open_days(market, day.day), day.day)
+    return [habit_of(text, day.day, before) for text in day.keys]
+
+
+def numbered(market: str, day: Read, index: Index) -> DayReads:
+    """Turn a day of the log into habits and readers by their numbers; what the index does not know is left out."""
+    habits: Mapping[str | None, int] = {name: number for number, name in enumerate(index.habits)}
+    readers = {reader: number for number, reader in enumerate(index.readers)}
+    key = np.array([habits.get(name, -1) for name in _names(market, day)], np.int64)[day.key]
+    distinct, places = np.unique(day.reader, return_inverse=True)
+    reader = np.array([readers.get(identity, 0) for identity in distinct.tolist()], np.int64)[places]
+    known = key >= 0
+    is_open = day.day in open_days(market, day.day).days
+    return DayReads(day.day, is_open, (day.seconds // SLOT_SECONDS)[known], key[known], reader[known])

@@ -1,0 +1,125 @@
+"""Sessions over the masters of a Redis Cluster: list which master has which users, and even out their load.
+
+Does not: choose what moves (access/plan/sessions.py).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+
+from pydantic import SecretStr
+
+from tiering import errors
+from tiering.access.plan.sessions import SLOTS, TOLERANCE, Shift, plan_rebalance, slot_of, stretches, tags
+from tiering.stores.redis import slots as redis_slots
+from tiering.stores.redis.snapshot import Master, Topology, read_topology
+
+
+@dataclass(frozen=True, slots=True)
+class Stretch:
+    """Neighbouring ranges of users that one master has.
+
+    Attributes:
+        first, last: numbers of the ranges.
+        tags: hash tags of these two.
+        slots: of these two.
+        master: host:port.
+        keys: in the slots of all of them.
+    """
+
+    first: int
+    last: int
+    tags: tuple[str, str]
+    slots: tuple[int, int]
+    master: str
+    keys: int
+
+
+@dataclass(frozen=True, slots=True)
+class Rebalanced:
+    """What a rebalancing did, or would do.
+
+    Attributes:
+        measure: what load is here: "microseconds" of a master's time, or "keys" where it does not tell them.
+        loads: master → all that was measured of it.
+        shifts: ranges that go elsewhere.
+        finished: slots whose move somebody had begun and not ended.
+        keys: that went.
+    """
+
+    measure: str
+    loads: dict[str, float]
+    shifts: tuple[Shift, ...]
+    finished: tuple[int, ...] = ()
+    keys: int = 0
+
+
+def show(url: SecretStr) -> list[Stretch]:
+    """List who has which users. Without a cluster one server has them all.
+
+    Raises:
+        StoreUnavailable: a master does not answer.
+    """
+    topology, slots = read_topology(url), [slot_of(tag) for tag in tags()]
+    if not topology.is_cluster:
+        only = topology.masters[0]
+        return [Stretch(0, len(slots) - 1, (tags()[0], tags()[-1]), (slots[0], slots[-1]), _name(only), 0)]
+    where, counts = redis_slots.homes(topology), redis_slots.key_counts(url, topology, slots)
+    return [
+        Stretch(
+            first, last, (tags()[first], tags()[last]), (slots[first], slots[last]), name, sum(counts[first : last + 1])
+        )
+        for first, last, name in stretches([_name(where[slot]) for slot in slots])
+    ]
+
+
+def rebalance(
+    url: SecretStr, wait: Callable[[], object], *, tolerance: float = TOLERANCE, dry_run: bool = False
+) -> Rebalanced:
+    """Move ranges of users from masters that are busier than the others, while everybody goes on.
+
+    `wait` returns after a typical stretch of time: the load during it is measured. So much as `tolerance` over the mean
+    is even enough.
+
+    Raises:
+        StoreUnavailable: a master does not answer. Nothing is lost; what was begun is ended by the next call.
+    """
+    topology = read_topology(url, with_empty=True)
+    if not topology.is_cluster:
+        return Rebalanced("keys", {}, ())
+    finished, count = ((), 0) if dry_run else redis_slots.finish_moves(url, topology)
+    if finished:
+        topology = read_topology(url, with_empty=True)
+    if topology.slots_served != SLOTS:
+        cause = f"only {topology.slots_served} of {SLOTS} slots have a master"
+        raise errors.StoreUnavailable("rebalance", "Redis", cause, "`redis-cli --cluster check` tells what is missing.")
+    masters = {_name(master): master for master in topology.masters}
+    where = [_name(master) for master in redis_slots.homes(topology)]
+    measure, loads = _measured(url, topology, wait)
+    ranges = [slot_of(tag) for tag in tags()]
+    totals = dict.fromkeys(masters, 0.0)
+    for name, load in zip(where, loads, strict=True):
+        totals[name] += load
+    others = dict(totals)
+    for slot in ranges:
+        others[where[slot]] -= loads[slot]
+    shifts = plan_rebalance([where[slot] for slot in ranges], [loads[slot] for slot in ranges], others, tolerance)
+    if not dry_run:
+        count += redis_slots.move_slots(url, [(s.slot, masters[s.source], masters[s.target]) for s in shifts])
+    return Rebalanced(measure, totals, shifts, finished, count)
+
+
+def _measured(url: SecretStr, topology: Topology, wait: Callable[[], object]) -> tuple[str, list[float]]:
+    """Measure what each slot costs its master while `wait` waits; where no master tells, its keys must do."""
+    with redis_slots.measuring(url, topology) as is_told:
+        if is_told:
+            before = redis_slots.microseconds(url, topology)
+            wait()
+            after = redis_slots.microseconds(url, topology)
+            return "microseconds", [float(max(b - a, 0)) for a, b in zip(before, after, strict=True)]
+    return "keys", list(map(float, redis_slots.key_counts(url, topology, range(SLOTS))))
+
+
+def _name(master: Master | None) -> str:
+    return f"{master.host}:{master.port}" if master else "nobody"

@@ -1,0 +1,207 @@
+"""Which server of the cache has a key: one Redis or a cluster of them, told apart by asking.
+
+MOVED teaches a slot's new place, and after a failure the map is asked for anew from whichever node answers.
+Does not: know what stands under keys, or ask for it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import time
+from binascii import crc_hqx
+from collections.abc import Iterator, Sequence
+from typing import Any
+
+from pydantic import SecretStr
+from redis.asyncio.connection import parse_url
+
+from tiering import errors
+from tiering.access.stores.cache.connection import CALL_SECONDS, Address, ServerConnection, ignore_failure
+from tiering.access.stores.cache.entries import SCRIPTS
+from tiering.access.stores.fair_timeout import FairTimeout
+from tiering.model.secret import part_of
+from tiering.stores.redis.tls import tls_context
+
+SLOTS = 16384
+MAP_SECONDS = 0.05
+"""After a failure the map of slots is asked for at most so often."""
+
+
+def slot_of(key: str) -> int:
+    """The slot of a key: of the part in its first braces, where there is one."""
+    data = key.encode()
+    begin = data.find(b"{")
+    if begin >= 0:
+        end = data.find(b"}", begin + 1)
+        if end > begin + 1:
+            data = data[begin + 1 : end]
+    return crc_hqx(data, 0) % SLOTS
+
+
+class Servers:
+    """The servers behind one URL, each with its connection. Opens none until asked; belongs to one event loop.
+
+    Args:
+        url: of a server, or of any node of a cluster; None: there is none, and everything raises StoreUnavailable.
+        epoch: part of their stamps.
+
+    Attributes:
+        only: the server, once it is known that there is no cluster.
+    """
+
+    def __init__(self, url: SecretStr | None, epoch: int) -> None:
+        self._first = _address(url) if url else None
+        self._epoch = epoch
+        self._servers: dict[tuple[str, int], ServerConnection] = {}
+        self._slots: list[ServerConnection] | None = None
+        self.only: ServerConnection | None = None
+        self._mapping: asyncio.Task[None] | None = None
+        self._mapped_at = 0.0
+
+    def __str__(self) -> str:
+        return str(self._first or "none")
+
+    def __iter__(self) -> Iterator[ServerConnection]:
+        return iter(self._servers.values())
+
+    def set_epoch(self, epoch: int) -> None:
+        """Begin a new epoch on every server."""
+        self._epoch = epoch
+        for server in self:
+            server.set_epoch(epoch)
+
+    def known(self, key: str) -> ServerConnection | None:
+        """The server of a key, where that is known without asking."""
+        return self.only or (self._slots[slot_of(key)] if self._slots else None)
+
+    async def masters(self, seconds: float = 2 * CALL_SECONDS) -> list[ServerConnection]:
+        """List the servers that hold keys, by their address; raises as `get`."""
+        await self.find("", seconds)
+        return sorted({self.only} if self.only else set(self._slots or ()), key=lambda server: str(server.address))
+
+    def redirected(self, server: ServerConnection, text: str, is_asking: bool) -> ServerConnection:
+        """The server that another one names in a MOVED, which is remembered, or in an ASK."""
+        _, slot, place = text.split()[:3]
+        host, _, port = place.rpartition(":")
+        target = self._at(host or server.address.host, int(port))
+        if not is_asking:
+            if self._slots is None:
+                self._slots, self.only = [target] * SLOTS, None
+            self._assign(int(slot), int(slot), target)
+            self.learn_again()
+        return target
+
+    async def find(self, key: str, seconds: float) -> ServerConnection:
+        """The server of a key, asked for where it is not known; StoreUnavailable where no server says."""
+        if self.only is not None:
+            return self.only
+        if self._slots is None:
+            await self._mapped(seconds)
+        if self.only is not None:
+            return self.only
+        assert self._slots is not None
+        server = self._slots[slot_of(key)]
+        if not server.is_open and server.breaker.is_tripped:
+            self.learn_again()  # its master may have been replaced
+        return server
+
+    async def successor(self, key: str, lost: ServerConnection, seconds: float) -> ServerConnection | None:
+        """The server that has a key now that one cannot be reached; None: as far as is known, that one still has it."""
+        self.learn_again()
+        if self._mapping is not None:
+            with contextlib.suppress(TimeoutError, errors.StoreUnavailable):
+                async with FairTimeout(max(seconds, 0.001)):
+                    await asyncio.shield(self._mapping)
+        found = self.known(key)
+        return found if found is not lost else None
+
+    def _at(self, host: str, port: int) -> ServerConnection:
+        assert self._first is not None
+        server = self._servers.get((host, port))
+        if server is None:
+            server = self._servers[host, port] = ServerConnection(
+                self._first.at(host, port), self._epoch, [script.text for script in SCRIPTS]
+            )
+        return server
+
+    def learn_again(self) -> None:
+        """Ask for the map in the background, unless that was done a moment ago."""
+        if self._mapping is None and self.only is None and time.monotonic() - self._mapped_at > MAP_SECONDS:
+            self._mapping = asyncio.get_running_loop().create_task(self._learn())
+            self._mapping.add_done_callback(ignore_failure)
+
+    async def _mapped(self, seconds: float) -> None:
+        if self._first is None:
+            raise errors.StoreUnavailable("ask", "Redis", "TIERING_REDIS_URL is not set")
+        if self._mapping is None:
+            self._mapping = asyncio.get_running_loop().create_task(self._learn())
+            self._mapping.add_done_callback(ignore_failure)
+        try:
+            async with FairTimeout(max(seconds, self._first.connect_seconds)):
+                await asyncio.shield(self._mapping)
+        except TimeoutError:
+            raise errors.StoreUnavailable("ask", str(self._first), "no answer in time", "Is Redis up?") from None
+
+    async def _learn(self) -> None:
+        """Learn whether this is a cluster, and where its slots are, from the first node that says."""
+        assert self._first is not None
+        last: errors.TieringError | None = None
+        try:
+            first = self._at(self._first.host, self._first.port)
+            for server in sorted({first, *self}, key=lambda server: server.breaker.is_tripped):
+                try:
+                    answer = await server.call("CLUSTER", "SLOTS", seconds=2 * CALL_SECONDS)
+                except errors.StoreUnavailable as exc:
+                    last = exc
+                    continue
+                if isinstance(answer, list) and answer:
+                    self._take(server, answer)
+                    return
+                if isinstance(answer, Exception) and "cluster support disabled" in str(answer):
+                    self.only = server
+                    return
+                last = errors.StoreUnavailable("ask", str(server.address), str(answer) or "it knows no slots")
+            raise last or errors.StoreUnavailable("ask", str(self._first), "no node answers")
+        finally:
+            self._mapping, self._mapped_at = None, time.monotonic()
+
+    def _take(self, teller: ServerConnection, ranges: Sequence[Sequence[Any]]) -> None:
+        self._slots = self._slots or [teller] * SLOTS
+        for first, last, master, *replicas in ranges:
+            host = bytes(master[0] or b"").decode() or teller.address.host
+            server = self._at(host, int(master[1]))
+            server.has_replica = bool(replicas)
+            self._assign(int(first), int(last), server)
+
+    def _assign(self, first: int, last: int, server: ServerConnection) -> None:
+        """Note whose these slots are now; who has them from a server that is lost may not know its fences."""
+        assert self._slots is not None
+        earlier = set(self._slots[first : last + 1]) - {server}
+        if any(one.is_lost for one in earlier):
+            server.begins_now()
+        self._slots[first : last + 1] = [server] * (last - first + 1)
+
+    def close(self) -> None:
+        """Close the connections."""
+        if self._mapping is not None:
+            self._mapping.cancel()
+        for server in self:
+            server.close()
+
+
+def _address(url: SecretStr) -> Address:
+    hint = "Write redis://:password@host:port/0."
+    try:
+        parts = parse_url(url.get_secret_value())
+    except ValueError:  # its text may quote the URL, password and all
+        raise errors.SettingsError("read settings", "TIERING_REDIS_URL", "malformed", hint) from None
+    password = parts.get("password")
+    return Address(
+        host=parts.get("host", "127.0.0.1"),
+        port=int(parts.get("port", 6379)),
+        password=part_of(url, lambda text: str(parse_url(text).get("password") or "")) if password else None,
+        username=parts.get("username"),
+        database=int(parts.get("db", 0)),
+        ssl=tls_context(url),
+    )

@@ -1,0 +1,161 @@
+"""Reach MongoDB from an event loop: pymongo's AsyncMongoClient, time limits, a breaker.
+
+Does not: know a dataset or a tier; move anything (stores/mongo/documents.py does, in raw bytes).
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+import bson
+import pymongo
+from bson.codec_options import CodecOptions
+from bson.errors import BSONError
+from pydantic import SecretStr
+from pymongo import AsyncMongoClient, InsertOne, ReplaceOne
+from pymongo.errors import BulkWriteError, PyMongoError
+
+from tiering import errors
+from tiering.access.stores.breaker import Breaker
+from tiering.stores.mongo.errors import DUPLICATE_KEY, bad_url, is_refused, no_url, translate
+from tiering.stores.refusal import log_in_async
+
+_CODEC: CodecOptions[dict[str, Any]] = CodecOptions(tz_aware=True)
+_UP = "Is the server up? `tiering stack status`."
+
+
+def pack_documents(documents: Sequence[Mapping[str, Any]]) -> bytes:
+    """Write documents as they will stand in the database, one behind the other.
+
+    Raises:
+        PermanentError: there is something in one that MongoDB cannot hold.
+    """
+    try:
+        return b"".join([bson.encode(document, codec_options=_CODEC) for document in documents])
+    except (BSONError, OverflowError, TypeError, ValueError) as exc:
+        raise errors.PermanentError("write", "documents", " ".join(str(exc).split())[:500]) from exc
+
+
+def unpack_documents(body: bytes) -> list[dict[str, Any]]:
+    """Read them back."""
+    return list(bson.decode_all(body, _CODEC))
+
+
+class AsyncDocuments:
+    """One database of documents. Opens no connection until asked; belongs to one event loop."""
+
+    def __init__(self, url: SecretStr | None, name: str) -> None:
+        self.name = name
+        self.breaker = Breaker()
+        self._url = url
+        self._client: AsyncMongoClient[dict[str, Any]] | None = None
+        self._opened_for = 0
+
+    def __repr__(self) -> str:
+        return f"AsyncDocuments({self.name})"
+
+    def _collection(self, name: str) -> Any:
+        if self._url is None or not self._url.get_secret_value():
+            raise no_url(self.name)
+        try:
+            if self._client is None or self._opened_for != hash(self._url):  # its password may have been changed
+                self._opened_for = hash(self._url)
+                self._client = AsyncMongoClient(
+                    self._url.get_secret_value(),
+                    appname="tiering-access",
+                    serverSelectionTimeoutMS=2000,
+                    connectTimeoutMS=2000,
+                    tz_aware=True,
+                )
+            return self._client.get_default_database(codec_options=_CODEC)[name]
+        except (PyMongoError, ValueError):
+            raise bad_url(self.name) from None
+
+    async def find(
+        self,
+        collection: str,
+        where: Mapping[str, Any],
+        *,
+        seconds: float,
+        sort: Sequence[tuple[str, int]] = (),
+        limit: int = 0,
+        fields: Sequence[str] = (),
+    ) -> list[dict[str, Any]]:
+        """Read documents.
+
+        Raises:
+            TimedOut: no answer in time.
+            StoreUnavailable: the server is away, or was a moment ago.
+        """
+
+        async def read() -> list[dict[str, Any]]:
+            cursor = self._collection(collection).find(where, dict.fromkeys(fields, 1) or None)
+            if sort:
+                cursor = cursor.sort(list(sort))
+            return list(await cursor.limit(limit).to_list())
+
+        return list(await self._run(read, seconds, "read", collection))
+
+    async def aggregate(
+        self, collection: str, pipeline: Sequence[Mapping[str, Any]], *, seconds: float
+    ) -> list[dict[str, Any]]:
+        """Run an aggregation; raises as `find`."""
+
+        async def read() -> list[dict[str, Any]]:
+            cursor = await self._collection(collection).aggregate(list(pipeline))
+            return list(await cursor.to_list())
+
+        return list(await self._run(read, seconds, "read", collection))
+
+    async def put(
+        self, collection: str, documents: Sequence[Mapping[str, Any]], *, seconds: float, may_exist: bool
+    ) -> None:
+        """Write documents by their `_id`s, so that writing them twice is writing them once.
+
+        Args:
+            collection: its name.
+            documents: each with an `_id`.
+            seconds: to wait.
+            may_exist: replace those that are there; else they are inserted, and replaced only where one is there.
+        """
+
+        async def write() -> None:
+            target = self._collection(collection)
+            if not may_exist:
+                try:
+                    await target.bulk_write([InsertOne(dict(document)) for document in documents], ordered=False)
+                    return
+                except BulkWriteError as exc:
+                    codes = {problem.get("code") for problem in exc.details.get("writeErrors", ())}
+                    if codes != {DUPLICATE_KEY}:
+                        raise
+            await target.bulk_write(
+                [ReplaceOne({"_id": document["_id"]}, dict(document), upsert=True) for document in documents]
+            )
+
+        await self._run(write, seconds, "write", collection)
+
+    async def _run(self, action: Any, seconds: float, operation: str, subject: str) -> Any:
+        if self.breaker.is_tripped and not self.breaker.allows(time.monotonic()):
+            raise errors.StoreUnavailable(operation, subject, f"{self.name} failed a moment ago and rests", _UP)
+        try:
+            with pymongo.timeout(seconds):
+                result = await log_in_async(self._url or SecretStr(""), action, is_refused)
+        except PyMongoError as exc:
+            problem = translate(exc, operation, subject)
+            if isinstance(problem, errors.StoreUnavailable):
+                self.breaker.failed(time.monotonic())
+            if exc.timeout:
+                cause = f"{self.name} gave no answer within {seconds:g} s"
+                raise errors.TimedOut(operation, subject, cause, _UP) from exc
+            raise problem from exc
+        self.breaker.succeeded()
+        return result
+
+    async def close(self) -> None:
+        """Close the connections."""
+        client, self._client = self._client, None
+        if client is not None:
+            await client.close()
