@@ -35,7 +35,7 @@ regions:
   failover: 5min
   decide: person
 
-# What is promised after a disaster; drills measure against it (`tiering drill`, plan/recovery/drill.py). Tier 1 comes back first.
+# What is promised after a disaster; drills measure against it (`tiering drill`, recovery/plan/drill.py). Tier 1 comes back first.
 # rto: from the incident until it answers again, `detection` included. rpo: how much of the last writes may be gone.
 disaster_recovery:
   detection: 60s  # the dead-man alarms of heartbeat and Prefect

@@ -39,7 +39,7 @@ NEEDED = (
     *("prefect.runner", "prefect.deployments.steps.pull", "prefect.utilities.visualization"),
     "anyio._backends._asyncio",
     *("tiering.stores.opening", "tiering.ops.lifecycle.install", "tiering.ops.lifecycle.moves"),
-    *("deployments.lateness", "deployments.gaps", "tiering.wiring.heartbeat"),
+    *("deployments.lateness", "deployments.gaps", "tiering.recovery.heartbeat_service"),
     *("tiering.wiring.postgres_log", "tiering.wiring.mongo_log"),
     *(f"tiering.wiring.{store}" for store in ("postgres", "mongo", "redis", "lake", "files")),
 )

@@ -37,7 +37,7 @@ def make_service(name: str, tell: Tell) -> Service:
 
             return MongoLog(tell)
         case "heartbeat":
-            from tiering.wiring.heartbeat import Heartbeat
+            from tiering.recovery.heartbeat_service import Heartbeat
 
             return Heartbeat(tell)
         case "monitor":

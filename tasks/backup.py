@@ -117,7 +117,7 @@ def look_after_logs(now: datetime, late: timedelta) -> list[LogGap]:
 def look_after_monitor() -> str:
     """Tell people when nobody looks at the stores any more; return it in words."""
     from tiering.monitor.liveness import trouble_of
-    from tiering.ops.recovery import notify
+    from tiering.recovery import notify
 
     settings = load_settings()
     trouble = trouble_of(settings.monitor_url, settings.monitor_login) if settings.monitor_url else ""

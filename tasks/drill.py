@@ -17,7 +17,7 @@ from tiering.model.text import markdown
 
 if TYPE_CHECKING:
     from tiering.model.regions import SwitchPlan
-    from tiering.ops.recovery.recover import Recovered, RecoveryPlan
+    from tiering.recovery.recover import Recovered, RecoveryPlan
 
 ONCE: dict[str, Any] = {"cache_policy": NO_CACHE}
 """Never tried again by itself: a drill that needed two attempts has failed its objective; a recovery is decided on."""
@@ -28,7 +28,7 @@ def run_drill(
     tier: int, incident: Incident, seed: int, incident_at: datetime, check: str | None, quick: bool
 ) -> DrillReport:
     """Bring the tier back from the backup bucket, on servers of its own; whatever is wrong is in the report."""
-    from tiering.wiring import recovery as cli_kit
+    from tiering.recovery import api as cli_kit
 
     logging.getLogger("tiering").setLevel(logging.INFO)
     return cli_kit.drill(tier, incident, seed, incident_at, check, is_quick=quick)
@@ -37,7 +37,7 @@ def run_drill(
 @task(name="keep evidence", **ONCE)
 def keep_evidence(report: DrillReport) -> str:
     """Sign the report, keep it in the vault, and say where."""
-    from tiering.wiring import recovery as cli_kit
+    from tiering.recovery import api as cli_kit
 
     return cli_kit.keep_evidence(report)
 
@@ -45,15 +45,15 @@ def keep_evidence(report: DrillReport) -> str:
 @task(name="notify", **ONCE)
 def tell(title: str, body: str, is_good: bool) -> tuple[tuple[str, str], ...]:
     """Tell people; what became of each channel is returned, and fails nothing."""
-    from tiering.ops.recovery.notify import Notice
-    from tiering.wiring import recovery as cli_kit
+    from tiering.recovery import api as cli_kit
+    from tiering.recovery.notify import Notice
 
     return tuple((told.channel, told.problem) for told in cli_kit.tell(Notice(title, body, is_good)))
 
 
 def show_report(report: DrillReport, told: tuple[tuple[str, str], ...], evidence: str) -> None:
     """Publish the page that a manager reads."""
-    from tiering.plan.recovery.report import markdown_of
+    from tiering.recovery.plan.report import markdown_of
 
     key = artifact_key("drill", *([f"tier-{report.tier}"] if report.tier else []), report.incident)
     publish_page(markdown_of(report, told, evidence), key, report.drill_id)
@@ -61,7 +61,7 @@ def show_report(report: DrillReport, told: tuple[tuple[str, str], ...], evidence
 
 def summary_of(report: DrillReport) -> tuple[str, str]:
     """Say the result in one line, and in a few."""
-    from tiering.plan.recovery import report as drill_report
+    from tiering.recovery.plan import report as drill_report
 
     return drill_report.title_of(report), drill_report.summary_of(report)
 
@@ -69,7 +69,7 @@ def summary_of(report: DrillReport) -> tuple[str, str]:
 @task(name="plan recovery", **ONCE)
 def plan_recovery(to: str, into: dict[str, str]) -> RecoveryPlan:
     """Choose what leads to the moment, and look what is in the places it would go to. Changes nothing."""
-    from tiering.wiring import recovery as cli_kit
+    from tiering.recovery import api as cli_kit
 
     return cli_kit.plan_recovery(to, into)
 
@@ -77,7 +77,7 @@ def plan_recovery(to: str, into: dict[str, str]) -> RecoveryPlan:
 @task(name="recover", task_run_name="recover to {to}", **ONCE)
 def recover(to: str, into: dict[str, str], plan: RecoveryPlan, approved_by: str) -> list[Recovered]:
     """Bring the stores back into their places, once a person has agreed."""
-    from tiering.wiring import recovery as cli_kit
+    from tiering.recovery import api as cli_kit
 
     return cli_kit.recover(to, into, plan, approved_by)
 

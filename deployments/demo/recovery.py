@@ -21,16 +21,16 @@ from tiering.ops.backup.mongo.recover import database_of
 from tiering.ops.backup.postgres import take as backup_postgres
 from tiering.ops.backup.postgres.wal.stream import Receiver
 from tiering.ops.backup.redis import take as backup_redis
-from tiering.ops.recovery import evidence
-from tiering.ops.recovery import shapes as expect
-from tiering.ops.recovery.evidence import signers_of
-from tiering.ops.recovery.heartbeat import HeartbeatWriter, ledgers_of
+from tiering.recovery import evidence
+from tiering.recovery import shapes as expect
+from tiering.recovery.api import site_of
+from tiering.recovery.evidence import signers_of
+from tiering.recovery.heartbeat import HeartbeatWriter, ledgers_of
 from tiering.settings import Settings, read_policies
 from tiering.stores.mongo.server.connection import with_database
 from tiering.stores.opening import Stores
 from tiering.stores.postgres.connection import Postgres, execute, fetch, fetch_one
 from tiering.wiring.backup import backups_of
-from tiering.wiring.recovery import site_of
 from tiering.wiring.vault import vault_of
 
 POSITIONS = "SELECT md5(string_agg(p::text, chr(10) ORDER BY user_id, symbol)), count(*) FROM hot.positions p"

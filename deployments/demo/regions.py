@@ -13,9 +13,9 @@ from tiering.embedded import Stack
 from tiering.embedded.progress import Progress
 from tiering.errors import HeldError, TieringError
 from tiering.model.regions import RegionPolicy, Role, Switch
-from tiering.ops.recovery.heartbeat import HeartbeatWriter, ledgers_of
 from tiering.plan.policies import parse_policies
 from tiering.plan.regions.policy import parse_regions
+from tiering.recovery.heartbeat import HeartbeatWriter, ledgers_of
 from tiering.regions.api.embedded import demand_lead, open_embedded_region, start_embedded_regions
 from tiering.regions.api.failover import open_candidate, open_failover
 from tiering.regions.api.status import look

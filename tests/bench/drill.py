@@ -7,12 +7,12 @@ from dataclasses import replace
 
 from tests.bench.ground import Ground
 from tests.bench.rows import Group, Row, at_most
-from tests.ops.recovery.drill_world import open_drill_world
+from tests.recovery.drill_world import open_drill_world
 from tiering.embedded import Stack
 from tiering.ingest.seed.api import Scale
 from tiering.model.recovery import Incident
-from tiering.ops.recovery.drill import run_drill
-from tiering.plan.recovery.report import codes_of
+from tiering.recovery.drill import run_drill
+from tiering.recovery.plan.report import codes_of
 
 SECONDS_MAX = 120.0
 SYMBOLS, DAYS = 20, 4

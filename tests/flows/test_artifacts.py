@@ -32,7 +32,7 @@ from tiering.monitor.plan.alerts import judge
 from tiering.monitor.plan.notices import News
 from tiering.ops.lifecycle.checkpoints import CheckpointReport, Failure
 from tiering.ops.lifecycle.deep_archive import Change
-from tiering.ops.recovery.recover import Recovered, RecoveryPlan, Step
+from tiering.recovery.recover import Recovered, RecoveryPlan, Step
 from tiering.settings import Settings
 from tiering.stores.ledger.objects import ObjectRecord
 from tiering.stores.ports import RestoreState

@@ -13,11 +13,11 @@ from prefect.client.schemas.objects import State
 from flows.drill import dr_drill, recover
 from tests.faults.recovery.drills import copied_bucket
 from tests.flows.world import answered, artifact
-from tests.ops.recovery.drill_world import POLICIES, DrillWorld, open_drill_world
+from tests.recovery.drill_world import POLICIES, DrillWorld, open_drill_world
 from tiering.embedded import Stack
 from tiering.model.recovery import Incident
+from tiering.recovery import api as cli_kit
 from tiering.stores.postgres.connection import execute
-from tiering.wiring import recovery as cli_kit
 
 pytestmark = pytest.mark.slow
 

@@ -22,8 +22,8 @@ from tiering.ops.backup.mongo.recover import MongoRecoverer
 from tiering.ops.backup.mongo.restore import restore
 from tiering.ops.backup.mongo.take import backup
 from tiering.ops.backup.retention import retain
-from tiering.ops.recovery.recover import plan_recovery
-from tiering.plan.recovery.drill import choose_points
+from tiering.recovery.plan.drill import choose_points
+from tiering.recovery.recover import plan_recovery
 from tiering.stores.mongo.server.connection import RECOVERY, MongoServer
 from tiering.stores.mongo.server.dump import clear
 from tiering.stores.mongo.server.entries import Position

@@ -34,7 +34,7 @@ from tiering.monitor.liveness import trouble_of
 from tiering.monitor.rounds import Rounds
 from tiering.monitor.stores.silences import list_silences, silence
 from tiering.monitor.web import Server
-from tiering.ops.recovery.evidence import keep, signers_of
+from tiering.recovery.evidence import keep, signers_of
 from tiering.settings import Settings
 from tiering.stores.postgres.connection import Postgres, execute
 from tiering.wiring.vault import vault_of

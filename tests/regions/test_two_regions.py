@@ -24,7 +24,7 @@ from tests.wait import run_program, wait_until
 from tiering import errors
 from tiering.launch import command_of
 from tiering.model.regions import Role, Step
-from tiering.plan.recovery.report import title_of
+from tiering.recovery.plan.report import title_of
 from tiering.regions.api.drill import drill_regions
 from tiering.regions.api.embedded import demand_lead, start_embedded_regions
 from tiering.regions.api.failover import open_candidate, open_failover

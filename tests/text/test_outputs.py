@@ -27,7 +27,7 @@ from prometheus_client.parser import text_string_to_metric_families
 from pydantic import SecretStr
 
 from deployments.services import keep_running
-from tests.ops.recovery.test_notify import http_receiver, mail_receiver
+from tests.recovery.test_notify import http_receiver, mail_receiver
 from tests.stores.objects.directory import DirectoryObjects
 from tests.text.difficult import HALF, NUL, TEXTS, acting, covers, demand_harmless, squeezed
 from tiering import errors
@@ -49,11 +49,11 @@ from tiering.monitor.rounds import Rounds
 from tiering.monitor.web import Server
 from tiering.ops.lifecycle import plans
 from tiering.ops.query import export
-from tiering.ops.recovery import evidence
-from tiering.ops.recovery.notify import Notice, tell
-from tiering.ops.recovery.recover import RecoveryPlan, Step
 from tiering.plan.policies import parse_policies
-from tiering.plan.recovery.report import markdown_of, summary_of
+from tiering.recovery import evidence
+from tiering.recovery.notify import Notice, tell
+from tiering.recovery.plan.report import markdown_of, summary_of
+from tiering.recovery.recover import RecoveryPlan, Step
 from tiering.stores.vault.sealing import Keyring, Vault
 from tiering.wiring.service import Service, Tell
 
@@ -205,7 +205,7 @@ def test_a_service_s_log_does_nothing(text: str, tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-@covers("tiering/ops/recovery/notify.py:tell_all")
+@covers("tiering/recovery/notify.py:tell_all")
 def test_notices_and_mails_say_it_as_text() -> None:
     with http_receiver() as (http, posts), mail_receiver() as (smtp, mails):
         urls = f"json://127.0.0.1:{http}/hook\nmailto://127.0.0.1:{smtp}?from=a@{'x.test'}&to=b@x.test&mode=insecure"
@@ -235,7 +235,7 @@ def drill_report(text: str) -> DrillReport:
 
 
 @each
-@covers("tiering/plan/recovery/report.py:markdown_of")
+@covers("tiering/recovery/plan/report.py:markdown_of")
 def test_a_drill_s_page_shows_it(text: str) -> None:
     report = drill_report(text)
     demand_harmless(markdown_of(report, [("json", text)], "evidence/1.json"), text)
@@ -243,7 +243,7 @@ def test_a_drill_s_page_shows_it(text: str) -> None:
 
 
 @each
-@covers("tiering/ops/recovery/recover.py:markdown")
+@covers("tiering/recovery/recover.py:markdown")
 def test_a_recovery_s_plan_shows_it(text: str) -> None:
     plan = RecoveryPlan(NOON, (Step(StoreName.MONGODB, "main", text, text, "b1"),))
     demand_harmless(plan.markdown, text)
@@ -330,7 +330,7 @@ def test_what_a_csv_cannot_say_is_refused(tmp_path: Path) -> None:
     assert not list(tmp_path.iterdir())
 
 
-@covers("tiering/ops/lifecycle/plans.py:write", "tiering/ops/recovery/evidence.py:keep")
+@covers("tiering/ops/lifecycle/plans.py:write", "tiering/recovery/evidence.py:keep")
 def test_sealed_plans_and_evidence_have_it(tmp_path: Path) -> None:
     plans.write(TEXTS | {"it": HALF}, tmp_path / "plan.json")
     assert json.loads((tmp_path / "plan.json").read_text(encoding="utf-8")) == TEXTS | {"it": HALF}

@@ -137,7 +137,7 @@ def send_test(as_json: Json = False) -> None:
 
     Example: `tiering alerts test`
     """
-    from tiering.ops.recovery.notify import Notice, tell
+    from tiering.recovery.notify import Notice, tell
     from tiering.settings import load_settings
 
     urls = load_settings().notify_urls

@@ -29,9 +29,9 @@ from tiering.monitor.stores.postgres import look_at_postgres
 from tiering.monitor.stores.redis import RedisLook
 from tiering.monitor.stores.silences import list_silences
 from tiering.monitor.web import Server
-from tiering.ops.recovery import notify
-from tiering.ops.recovery.evidence import newest_passed, signers_of
 from tiering.plan.policies import parse_policies
+from tiering.recovery import notify
+from tiering.recovery.evidence import newest_passed, signers_of
 from tiering.regions.api.status import watch_copies
 from tiering.settings import Settings, load_settings, read_policies
 from tiering.stores.mongo.server.connection import MongoServer

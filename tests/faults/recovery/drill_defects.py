@@ -17,18 +17,18 @@ from typing import Any
 from pydantic import SecretStr
 from redis.exceptions import RedisError
 
-from tests.ops.recovery.drill_world import DrillWorld
+from tests.recovery.drill_world import DrillWorld
 from tiering.model.backup import StoreName, encode_position
 from tiering.model.recovery import Incident
 from tiering.ops.backup.catalogue import Catalogue
 from tiering.ops.backup.chunks import place_of
-from tiering.ops.recovery import shapes as expect
-from tiering.ops.recovery.run import Kit
 from tiering.plan.recovery.heartbeat import first_beat, next_beat
+from tiering.recovery import api as cli_kit
+from tiering.recovery import shapes as expect
+from tiering.recovery.run import Kit
 from tiering.settings import RecoverySettings
 from tiering.stores.postgres.connection import execute
 from tiering.stores.servers.heartbeat import MongoBeats
-from tiering.wiring import recovery as cli_kit
 from tiering.wiring.vault import vault_of
 
 

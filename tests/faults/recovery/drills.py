@@ -20,11 +20,11 @@ from typing import TypeVar
 
 from tests.faults.recovery.drill_defects import DEFECTS, Defect, Planting
 from tests.faults.rows import OUT, merge
-from tests.ops.recovery.drill_world import DrillWorld, open_drill_world
+from tests.recovery.drill_world import DrillWorld, open_drill_world
 from tiering.embedded import Stack
 from tiering.model.recovery import DrillReport, Incident
-from tiering.ops.recovery.drill import run_drill
-from tiering.plan.recovery.report import codes_of
+from tiering.recovery.drill import run_drill
+from tiering.recovery.plan.report import codes_of
 
 CASES = [(tier, incident) for tier in (1, 2, 3) for incident in Incident]
 _numbers = count(1)

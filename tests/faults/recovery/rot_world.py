@@ -47,8 +47,8 @@ from tiering.ops.backup.postgres.wal.archive import LogArchive
 from tiering.ops.backup.postgres.wal.stream import SLOT
 from tiering.ops.backup.redis import restore as restore_redis
 from tiering.ops.backup.redis import take as backup_redis
-from tiering.ops.recovery import evidence
-from tiering.ops.recovery import shapes as expect
+from tiering.recovery import evidence
+from tiering.recovery import shapes as expect
 from tiering.stores.lake import walk as lake_walk
 from tiering.stores.objects.s3 import S3Objects
 from tiering.stores.postgres.server.wal import WalServer

@@ -23,8 +23,8 @@ from tests.stores.objects.directory import DirectoryObjects
 from tiering.model.backup import Backup, BackupKind, StoredObject, StoreName
 from tiering.ops.backup.catalogue import RECORDS, UPLOADED, Catalogue, _to_json
 from tiering.ops.backup.chunks import read_list
-from tiering.ops.recovery.evidence import Signer, verify
-from tiering.ops.recovery.shapes import PREFIX, newest
+from tiering.recovery.evidence import Signer, verify
+from tiering.recovery.shapes import PREFIX, newest
 from tiering.stores.bson.batches import ids
 from tiering.stores.mongo.server import layout
 from tiering.stores.mongo.server.entries import merged, parse, touched

@@ -41,9 +41,9 @@ def drill(
     Examples: `tiering drill --tier 1 --incident complete_outage` · `tiering drill --incident data_corruption --check
     "SELECT 1 FROM hot.positions WHERE quantity < 0"`
     """
-    from tiering.ops.recovery.notify import Notice
-    from tiering.plan.recovery import report as drill_report
-    from tiering.wiring import recovery as cli_kit
+    from tiering.recovery import api as cli_kit
+    from tiering.recovery.notify import Notice
+    from tiering.recovery.plan import report as drill_report
 
     now = instant(at) if at else datetime.now(UTC)
     with out.progress("drilling a failover" if regions else f"drilling tier {tier}: {incident}") as advance:
@@ -76,7 +76,7 @@ def _drill_regions(now: datetime) -> DrillReport:
 
 
 def _tables(report: DrillReport) -> list[out.Table]:
-    from tiering.plan.recovery import report as drill_report
+    from tiering.recovery.plan import report as drill_report
 
     def seconds(length: timedelta | None) -> float | None:
         return length.total_seconds() if length is not None else None
@@ -116,7 +116,7 @@ def recover(
 
     Example: `tiering recover --to latest --into postgresql=/srv/pg --into redis=/srv/redis`
     """
-    from tiering.wiring import recovery as cli_kit
+    from tiering.recovery import api as cli_kit
 
     places = dict(item.partition("=")[::2] for item in into)
     plan = cli_kit.plan_recovery(to, places)
@@ -143,8 +143,8 @@ def verify_evidence(
 
     Example: `tiering evidence verify build/drill.json --public-key …`
     """
-    from tiering.ops.recovery import evidence
-    from tiering.wiring import recovery as cli_kit
+    from tiering.recovery import api as cli_kit
+    from tiering.recovery import evidence
 
     trusted = [public_key] if public_key else cli_kit.trusted_keys()
     try:
@@ -166,7 +166,7 @@ def list_evidence(as_json: Json = False) -> None:
 
     Example: `tiering evidence list`
     """
-    from tiering.wiring import recovery as cli_kit
+    from tiering.recovery import api as cli_kit
 
     rows = [(key, document["passed"], ", ".join(document["failed_by"])) for key, document in cli_kit.history()]
     document = [dict(zip(("record", "passed", "failed_by"), row, strict=True)) for row in rows]
@@ -179,7 +179,7 @@ def show_key(as_json: Json = False) -> None:
 
     Example: `tiering evidence key`
     """
-    from tiering.wiring import recovery as cli_kit
+    from tiering.recovery import api as cli_kit
 
     keys = cli_kit.trusted_keys()
     out.emit({"public_keys": keys}, as_json, out.table_of("", ["public key"], [(key,) for key in keys]))

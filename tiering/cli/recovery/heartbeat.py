@@ -26,7 +26,7 @@ def heartbeat(
 
     Example: `tiering heartbeat` · `tiering heartbeat --seconds 60`
     """
-    from tiering.wiring.heartbeat import Heartbeat
+    from tiering.recovery.heartbeat_service import Heartbeat
 
     service = Heartbeat(out.note, new_chain, math.inf if seconds is None else seconds)
     document, rows = run_in_foreground(service), service.rows()

@@ -89,7 +89,7 @@ class Recoverer(ABC):
         return None
 
     def shapes(self, restored: Restored, site: Mapping[str, str]) -> Mapping[str, Mapping[str, str]]:
-        """Describe it as `ops/recovery/shapes.py` described the primary, by the same names; where it has shapes."""
+        """Describe it as `recovery/shapes.py` described the primary, by the same names; where it has shapes."""
         return {}
 
     def shown(self, place: str) -> str:

@@ -11,8 +11,8 @@ from pydantic import SecretStr
 
 from tiering import errors
 from tiering.model.regions import RegionPolicy, Role, Switch, SwitchPlan
-from tiering.ops.recovery.notify import Notice
-from tiering.ops.recovery.notify import tell as tell_people
+from tiering.recovery.notify import Notice
+from tiering.recovery.notify import tell as tell_people
 from tiering.regions.api.incumbent import open_incumbent
 from tiering.regions.api.operators import elasticache_of, postgres_fence, promoter_of
 from tiering.regions.api.status import look, region_settings

@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from datetime import UTC, datetime
 
 from tiering import errors
-from tiering.plan.recovery.shapes import around
+from tiering.recovery.plan.shapes import around
 from tiering.stores.limits import parse_json
 from tiering.stores.opening import Stores
 from tiering.stores.servers.shapes import mongo_shape, postgres_shape

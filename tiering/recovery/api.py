@@ -20,18 +20,18 @@ from tiering.model.recovery import DrillReport, Incident
 from tiering.ops.backup.catalogue import Catalogue
 from tiering.ops.backup.mongo.recover import database_of
 from tiering.ops.backup.recoverer import Recoverer, Restored
-from tiering.ops.recovery import evidence
-from tiering.ops.recovery import notify as notices
-from tiering.ops.recovery import recover as recovery
-from tiering.ops.recovery import shapes as expect
-from tiering.ops.recovery.corruption import Check
-from tiering.ops.recovery.drill import run_drill
-from tiering.ops.recovery.evidence import signers_of
-from tiering.ops.recovery.run import Kit
 from tiering.plan.backup.schedule import longest_pause, parse_strategy
 from tiering.plan.policies import parse_policies
 from tiering.plan.recovery.objectives import parse_objectives
-from tiering.plan.recovery.report import document_of
+from tiering.recovery import evidence
+from tiering.recovery import notify as notices
+from tiering.recovery import recover as recovery
+from tiering.recovery import shapes as expect
+from tiering.recovery.corruption import Check
+from tiering.recovery.drill import run_drill
+from tiering.recovery.evidence import signers_of
+from tiering.recovery.plan.report import document_of
+from tiering.recovery.run import Kit
 from tiering.settings import RecoverySettings, Settings, load_recovery_settings, load_settings, read_policies
 from tiering.stores.mongo.server.connection import with_database
 from tiering.stores.opening import Stores, open_stores

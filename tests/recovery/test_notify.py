@@ -15,7 +15,7 @@ import pytest
 from apprise.plugins.slack import NotifySlack
 from pydantic import SecretStr
 
-from tiering.ops.recovery.notify import Delivery, Notice, tell, tell_all
+from tiering.recovery.notify import Delivery, Notice, tell, tell_all
 
 GOOD = Notice("tier-1 drill passed", "RTO 00:41 of 15:00, RPO 1 s of 60 s", is_good=True)
 CANARY = "canary-5b1f9e"

@@ -29,19 +29,19 @@ from tiering.ops.backup.postgres.wal.stream import Receiver
 from tiering.ops.backup.postgres.wal.watch import Watch
 from tiering.ops.backup.redis import take as backup_redis
 from tiering.ops.lifecycle import install
-from tiering.ops.recovery import shapes as expect
-from tiering.ops.recovery.heartbeat import HeartbeatWriter, ledgers_of
-from tiering.ops.recovery.run import Kit
 from tiering.plan.policies import parse_policies
+from tiering.recovery import api as cli_kit
+from tiering.recovery import shapes as expect
+from tiering.recovery.heartbeat import HeartbeatWriter, ledgers_of
+from tiering.recovery.run import Kit
 from tiering.settings import RecoverySettings, Settings
 from tiering.stores.opening import Stores, open_stores
 from tiering.stores.postgres.connection import execute
 from tiering.wiring import backup as cli_backup_kit
-from tiering.wiring import recovery as cli_kit
 from tiering.wiring.vault import vault_of
 
 log = logging.getLogger(__name__)
-POLICIES = Path(__file__).parents[3] / "deployments" / "policies.yaml"
+POLICIES = Path(__file__).parents[2] / "deployments" / "policies.yaml"
 KEY = base64.b64encode(bytes(range(32))).decode()
 DATASETS = ("market_bars", "news", "social_sentiment", "analysis_sessions", "analysis_results", "research_reports")
 SMALL = seed.Scale(symbols=3, days=2, seed=7)

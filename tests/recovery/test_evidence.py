@@ -15,7 +15,7 @@ from pydantic import SecretStr
 
 from tests.stores.objects.directory import DirectoryObjects
 from tiering.errors import AlreadyExists, CorruptCopy
-from tiering.ops.recovery.evidence import Signer, history, keep, verify
+from tiering.recovery.evidence import Signer, history, keep, verify
 from tiering.stores.vault.sealing import Keyring, Vault
 
 SIGNER = Signer.of(bytes(range(32)))

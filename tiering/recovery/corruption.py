@@ -13,8 +13,8 @@ from datetime import datetime, timedelta
 from tiering import errors
 from tiering.model.recovery import Beat, Window
 from tiering.ops.backup.recoverer import Recoverer, Restored
-from tiering.plan.recovery.drill import choose, last_good, next_to_try
 from tiering.plan.recovery.heartbeat import judge_chain
+from tiering.recovery.plan.drill import choose, last_good, next_to_try
 
 Check = Callable[[Restored], bool]
 """Tells of a restored store whether its data is good."""

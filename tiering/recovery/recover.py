@@ -17,7 +17,7 @@ from tiering.model.backup import StoreName
 from tiering.model.text import markdown
 from tiering.ops.backup.recoverer import Recoverer
 from tiering.plan.instants import EXAMPLE, parse_instant
-from tiering.plan.recovery.drill import choose_points, find_hole
+from tiering.recovery.plan.drill import choose_points, find_hole
 
 log = logging.getLogger(__name__)
 

@@ -1,6 +1,6 @@
 """Ask restored stores what the platform's components ask: only a right answer says that a component is back.
 
-One function for each of `PROBES` in `plan/recovery/drill.py`, by its name. Does not: judge how long it took.
+One function for each of `PROBES` in `recovery/plan/drill.py`, by its name. Does not: judge how long it took.
 """
 
 from __future__ import annotations
@@ -17,9 +17,9 @@ from tiering.ops.fsck import fsck
 from tiering.ops.lifecycle import moves as lifecycle
 from tiering.ops.query.ask import query
 from tiering.plan import audit as chain
+from tiering.recovery.stores import probes as questions
 from tiering.stores.ledger import audit
 from tiering.stores.opening import Stores
-from tiering.stores.servers import probes as questions
 
 
 @dataclass(frozen=True, slots=True)

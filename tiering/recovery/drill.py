@@ -19,13 +19,13 @@ from tiering import errors
 from tiering.model.backup import StoreName
 from tiering.model.recovery import Beat, Component, DrillReport, Incident, Measured, Pick, Probe, RecoveryPoint, Window
 from tiering.ops.backup.recoverer import Recoverer, Restored
-from tiering.ops.recovery import shapes as expect
-from tiering.ops.recovery.corruption import Check, find_last_good
-from tiering.ops.recovery.probes import RestoredPlatform, ask
-from tiering.ops.recovery.run import Kit, Run, code_of
-from tiering.plan.recovery import drill as plan
 from tiering.plan.recovery.heartbeat import common_beat, judge_chain
-from tiering.plan.recovery.shapes import compare
+from tiering.recovery import shapes as expect
+from tiering.recovery.corruption import Check, find_last_good
+from tiering.recovery.plan import drill as plan
+from tiering.recovery.plan.shapes import compare
+from tiering.recovery.probes import RestoredPlatform, ask
+from tiering.recovery.run import Kit, Run, code_of
 
 GRACE = timedelta(hours=1)
 """How late a backup may be before it is stale: it takes a while."""

@@ -13,14 +13,14 @@ from tests.wait import wait_until
 from tiering import errors
 from tiering.embedded import Stack
 from tiering.model.recovery import Beat, ChainVerdict
-from tiering.ops.recovery.heartbeat import HeartbeatWriter
 from tiering.plan.recovery.heartbeat import common_beat, first_beat, judge_chain, next_beat
+from tiering.recovery.heartbeat import HeartbeatWriter
+from tiering.recovery.heartbeat_service import Claim
 from tiering.settings import Settings
 from tiering.stores.mongo.documents import Documents
 from tiering.stores.objects.s3 import S3Objects
 from tiering.stores.postgres.connection import Postgres, execute
 from tiering.stores.servers.heartbeat import BeatLedger, MongoBeats, ObjectBeats, PostgresBeats, RedisBeats
-from tiering.wiring.heartbeat import Claim
 
 
 def verify(ledgers: Sequence[BeatLedger]) -> tuple[list[ChainVerdict], Beat | None, str]:
