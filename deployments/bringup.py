@@ -21,6 +21,7 @@ import certifi
 
 from deployments.pause import lift
 from tiering import launch
+from tiering.backup.migration import back_up_migrated
 from tiering.embedded import SERVICES, Stack, find_given_services
 from tiering.embedded.ports import keep_port
 from tiering.embedded.processes import (
@@ -35,7 +36,6 @@ from tiering.embedded.processes import (
     wait_ready,
 )
 from tiering.embedded.state import write_private
-from tiering.wiring.migration import back_up_migrated
 
 PROJECT = Path(launch.PROJECT)
 """What comes along: prefect.yaml, policies, automations."""

@@ -8,8 +8,8 @@ from datetime import UTC, datetime
 from prefect.deployments import run_deployment
 
 from flows.backup import LATE
+from tiering.backup import api as kit
 from tiering.errors import TieringError
-from tiering.wiring import backup as kit
 from tiering.wiring.service import Service, Tell
 
 EVERY_SECONDS = 60.0

@@ -40,7 +40,7 @@ NEEDED = (
     "anyio._backends._asyncio",
     *("tiering.stores.opening", "tiering.ops.lifecycle.install", "tiering.ops.lifecycle.moves"),
     *("deployments.lateness", "deployments.gaps", "tiering.recovery.heartbeat_service"),
-    *("tiering.wiring.postgres_log", "tiering.wiring.mongo_log"),
+    *("tiering.backup.postgres.service", "tiering.backup.mongo.service"),
     *(f"tiering.wiring.{store}" for store in ("postgres", "mongo", "redis", "lake", "files")),
 )
 PR_SET_PDEATHSIG = 1

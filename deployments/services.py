@@ -29,11 +29,11 @@ def make_service(name: str, tell: Tell) -> Service:
     """Make a service ready."""
     match name:
         case "postgresql-log":
-            from tiering.wiring.postgres_log import PostgresLog
+            from tiering.backup.postgres.service import PostgresLog
 
             return PostgresLog(tell)
         case "mongodb-log":
-            from tiering.wiring.mongo_log import MongoLog
+            from tiering.backup.mongo.service import MongoLog
 
             return MongoLog(tell)
         case "heartbeat":

@@ -18,8 +18,8 @@ from tiering.model.backup import BackupKind, CatalogueEntry, StoreName
 from tiering.settings import load_settings
 
 if TYPE_CHECKING:
-    from tiering.ops.backup.retention import Retained
-    from tiering.wiring.backup import LogGap
+    from tiering.backup.api import LogGap
+    from tiering.backup.retention import Retained
 
 ONCE: dict[str, Any] = {"cache_policy": NO_CACHE}
 """For a proof: that it succeeds at the second attempt would be no proof."""
@@ -30,7 +30,7 @@ FAILED_EVENT, GAP_EVENT = "tiering.backup.failed", "tiering.log.gap"
 @task(name="sources of backups", **PLAN)
 def list_sources(store: StoreName) -> list[str]:
     """Name the servers of a store."""
-    from tiering.wiring.sources import sources_of
+    from tiering.backup.sources import sources_of
 
     return list(sources_of(load_settings(), store))
 
@@ -38,7 +38,7 @@ def list_sources(store: StoreName) -> list[str]:
 @task(name="back up", task_run_name="back up {store}/{source} {kind}", **EFFECT)
 def take(store: StoreName, kind: BackupKind, source: str, now: datetime, if_changed: bool) -> str | None:
     """Take one backup, and name it; None: nothing changed, and that was asked."""
-    from tiering.wiring import backup as kit
+    from tiering.backup import api as kit
 
     logging.getLogger("tiering").setLevel(logging.INFO)
     if if_changed:
@@ -50,7 +50,7 @@ def take(store: StoreName, kind: BackupKind, source: str, now: datetime, if_chan
 @task(name="verify backup", task_run_name="verify {backup_id}", **PLAN)
 def verify(backup_id: str, now: datetime) -> None:
     """Read every byte of a backup."""
-    from tiering.wiring import backup as kit
+    from tiering.backup import api as kit
 
     _, catalogue = kit.opened()
     backup = catalogue.entry(backup_id).backup
@@ -60,7 +60,7 @@ def verify(backup_id: str, now: datetime) -> None:
 @task(name="prove backup", task_run_name="prove {backup_id}", **ONCE)
 def prove(backup_id: str, now: datetime) -> CatalogueEntry:
     """Start a server of its own on a backup, look, and return what the catalogue says then."""
-    from tiering.wiring import backup as kit
+    from tiering.backup import api as kit
 
     settings, catalogue = kit.opened()
     backup = catalogue.entry(backup_id).backup
@@ -91,7 +91,7 @@ def secure(
 @task(name="mirror the catalogue", **EFFECT)
 def mirror() -> int:
     """Write the catalogue into PostgreSQL; return the number of backups."""
-    from tiering.wiring import backup as kit
+    from tiering.backup import api as kit
 
     return kit.mirror(*kit.opened())
 
@@ -99,7 +99,7 @@ def mirror() -> int:
 @task(name="retention of backups", **EFFECT)
 def retain(now: datetime, owner: str, dry_run: bool) -> list[Retained]:
     """Let go what the owner's strategy no longer keeps, or only say so."""
-    from tiering.wiring import backup as kit
+    from tiering.backup import api as kit
 
     logging.getLogger("tiering").setLevel(logging.INFO)
     return kit.retain(*kit.opened(), now, owner, apply=not dry_run)
@@ -108,7 +108,7 @@ def retain(now: datetime, owner: str, dry_run: bool) -> list[Retained]:
 @task(name="look after the logs", **PLAN)
 def look_after_logs(now: datetime, late: timedelta) -> list[LogGap]:
     """Find holes in the logs, and logs that do not keep up."""
-    from tiering.wiring import backup as kit
+    from tiering.backup import api as kit
 
     return kit.log_problems(*kit.opened(), now, late)
 

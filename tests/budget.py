@@ -22,7 +22,7 @@ LAYERS = {"tiering", "tests", "ops", "plan", "stores", "wiring", "tasks", "flows
 
 
 def features_of(path: str) -> set[str]:
-    """Name the features of a source or test file: `tiering/ops/backup/mongo/take.py` has backup, mongo and take."""
+    """Name the features of a source or test file: `tiering/backup/mongo/take.py` has backup, mongo and take."""
     file = PurePosixPath(path)
     return {*file.parent.parts, file.stem.removeprefix("test_")} - LAYERS if file.suffix in (".py", ".sql") else set()
 

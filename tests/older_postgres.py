@@ -13,9 +13,9 @@ import psycopg2
 import pytest
 
 from tests.wait import wait_until
+from tiering.backup.stores.postgres.programs import find_programs
 from tiering.embedded.ports import choose_port
 from tiering.embedded.processes import Command, bare_environment, give_away, run_tool, spawn, stop
-from tiering.stores.postgres.server.programs import find_programs
 
 MAJORS = (15, 16, 17)
 OPTIONS = ("--username", "tiering", "--auth", "trust", "--no-sync", "--encoding", "UTF8", "--locale", "C.UTF-8")

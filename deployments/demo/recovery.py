@@ -11,16 +11,18 @@ from typing import Any
 
 from deployments.demo import terminal
 from deployments.demo.report import Broken
+from tiering.backup.api import backups_of
+from tiering.backup.catalogue import Catalogue
+from tiering.backup.mongo import oplog
+from tiering.backup.mongo import take as backup_mongo
+from tiering.backup.mongo.recover import database_of
+from tiering.backup.postgres import take as backup_postgres
+from tiering.backup.postgres.wal.stream import Receiver
+from tiering.backup.redis import take as backup_redis
+from tiering.backup.vault.opening import vault_of
 from tiering.cli.output import bytes_shown
 from tiering.embedded.progress import Progress
 from tiering.model.backup import Backup, BackupKind, StoreName, lsn_number
-from tiering.ops.backup.catalogue import Catalogue
-from tiering.ops.backup.mongo import oplog
-from tiering.ops.backup.mongo import take as backup_mongo
-from tiering.ops.backup.mongo.recover import database_of
-from tiering.ops.backup.postgres import take as backup_postgres
-from tiering.ops.backup.postgres.wal.stream import Receiver
-from tiering.ops.backup.redis import take as backup_redis
 from tiering.recovery import evidence
 from tiering.recovery import shapes as expect
 from tiering.recovery.api import site_of
@@ -30,8 +32,6 @@ from tiering.settings import Settings, read_policies
 from tiering.stores.mongo.server.connection import with_database
 from tiering.stores.opening import Stores
 from tiering.stores.postgres.connection import Postgres, execute, fetch, fetch_one
-from tiering.wiring.backup import backups_of
-from tiering.wiring.vault import vault_of
 
 POSITIONS = "SELECT md5(string_agg(p::text, chr(10) ORDER BY user_id, symbol)), count(*) FROM hot.positions p"
 

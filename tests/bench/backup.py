@@ -25,14 +25,14 @@ from pydantic import SecretStr
 from tests.bench.ground import Ground, libpq_environment
 from tests.bench.rows import Group, Row, alternate, lower
 from tests.wait import wait_until
+from tiering.backup.catalogue import Catalogue
+from tiering.backup.postgres.wal.stream import Receiver
+from tiering.backup.stores.postgres.programs import PgTools
+from tiering.backup.stores.postgres.wal import WalServer
+from tiering.backup.vault.encrypted import Keyring, Vault
 from tiering.embedded.s3 import BUCKETS, REGION
 from tiering.model.backup import Backup, BackupKind
-from tiering.ops.backup.catalogue import Catalogue
-from tiering.ops.backup.postgres.wal.stream import Receiver
 from tiering.stores.objects.s3 import S3Objects
-from tiering.stores.postgres.server.programs import PgTools
-from tiering.stores.postgres.server.wal import WalServer
-from tiering.stores.vault.sealing import Keyring, Vault
 
 NAME = "bench_backup"
 ROWS_PER_SCALE = 37_000

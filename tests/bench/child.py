@@ -207,11 +207,11 @@ def backup(url: str, store: dict[str, str], key: str, kind: str) -> Found:
 
     from pydantic import SecretStr
 
+    from tiering.backup.catalogue import Catalogue
+    from tiering.backup.postgres import take as backup_postgres
+    from tiering.backup.vault.encrypted import Keyring, Vault
     from tiering.model.backup import BackupKind
-    from tiering.ops.backup.catalogue import Catalogue
-    from tiering.ops.backup.postgres import take as backup_postgres
     from tiering.stores.objects.s3 import S3Objects
-    from tiering.stores.vault.sealing import Keyring, Vault
 
     access, secret = SecretStr(store["access"]), SecretStr(store["secret"])
     objects = S3Objects(store["url"], store["bucket"], access, secret, store["region"])

@@ -28,16 +28,16 @@ from tests.embedded.stranger import as_stranger, open_files, open_ports, ports_o
 from tests.seeds import choose_seed
 from tests.wait import wait_until
 from tiering import errors
+from tiering.backup.catalogue import Catalogue
+from tiering.backup.postgres.wal.watch import check_log
+from tiering.backup.vault.opening import vault_of
 from tiering.embedded import Stack
 from tiering.model.backup import StoreName
-from tiering.ops.backup.catalogue import Catalogue
-from tiering.ops.backup.postgres.wal.watch import check_log
 from tiering.settings import RecoverySettings, Settings
 from tiering.stores.mongo.documents import Documents
 from tiering.stores.objects.s3 import S3Objects
 from tiering.stores.postgres.connection import Postgres
 from tiering.stores.servers.heartbeat import PostgresBeats
-from tiering.wiring.vault import vault_of
 
 pytestmark = pytest.mark.slow
 

@@ -114,7 +114,7 @@ CAMPAIGNS = (
     ),
     Campaign(
         "recovery.retention",
-        "tests.plan.backup.test_retention",
+        "tests.backup.plan.test_retention",
         "100",
         lambda s: [str(scaled(20_000, s, 100))],
         writes=False,

@@ -25,6 +25,7 @@ from tests.ops.world import World, days_ago
 from tests.text.difficult import TEXTS, acting, covers, demand_harmless
 from tests.text.test_outputs import drill_report
 from tests.wait import run_program, wait_until
+from tiering.backup.api import LogGap
 from tiering.model.backup import StoreName
 from tiering.model.text import one_line
 from tiering.model.watched import Series
@@ -37,7 +38,6 @@ from tiering.settings import Settings
 from tiering.stores.ledger.objects import ObjectRecord
 from tiering.stores.ports import RestoreState
 from tiering.stores.postgres.connection import execute
-from tiering.wiring.backup import LogGap
 
 pytestmark = pytest.mark.slow
 

@@ -13,13 +13,13 @@ from pydantic import SecretStr
 import tiering.sql
 from flows.backup import backup, backup_retention, log_gaps
 from tests.flows.world import artifact, environment
+from tiering.backup.catalogue import Catalogue, mirror
+from tiering.backup.mongo import take as backup_mongo
+from tiering.backup.vault.encrypted import Keyring, Vault
 from tiering.model.backup import BackupKind, BackupState, StoreName
-from tiering.ops.backup.catalogue import Catalogue, mirror
-from tiering.ops.backup.mongo import take as backup_mongo
 from tiering.settings import Settings
 from tiering.stores.objects.s3 import S3Objects
 from tiering.stores.postgres.connection import Postgres, execute, fetch
-from tiering.stores.vault.sealing import Keyring, Vault
 
 FILES, FULL = StoreName.APPLICATION_DATA, BackupKind.FULL
 

@@ -21,8 +21,8 @@ from deployments.interrupts import run_in_charge
 from tests.matrix.servers import SERVERS, Server, places_of
 from tests.wait import IDLE_SECONDS_MAX
 from tiering import errors
+from tiering.backup.stores.postgres.programs import major_of
 from tiering.embedded.progress import LOOK_SECONDS, Progress
-from tiering.stores.postgres.server.programs import major_of
 
 ROOT = Path(__file__).parents[2]
 OUT = ROOT / "build" / "matrix.json"

@@ -15,30 +15,30 @@ from psycopg2.extras import execute_values
 from redis import Redis
 
 from tests.access.world import TODAY, bar, client, installed, run, until_values_are_taken
+from tests.backup.mongo import changes
+from tests.backup.postgres_world import DATABASE, MEMORY, PgWorld
+from tests.backup.test_redis import contents, fill
 from tests.faults.recovery.mongo_pitr import Archiver
 from tests.faults.tables.shapes import AUDIT, BARS, Shape
-from tests.mongodb import changes
-from tests.ops.backup.postgres_world import DATABASE, MEMORY, PgWorld
-from tests.ops.backup.test_redis import contents, fill
 from tests.ops.lifecycle.documents.document_world import open_documents, raw
 from tests.ops.world import World, days_ago, open_world
 from tests.wait import wait_until
 from tiering.access import QUOTE, SESSION
+from tiering.backup import api as kit
+from tiering.backup.catalogue import Catalogue
+from tiering.backup.port import LATEST, RestoreOrder
+from tiering.backup.stores.postgres.programs import find_programs
+from tiering.backup.vault.opening import vault_of
 from tiering.embedded.scratch.postgres import LocalScratchPostgres
 from tiering.embedded.scratch.servers import scratch_mongo
 from tiering.model import State, Transition
 from tiering.model.backup import Backup, BackupKind, BackupState, StoreName
-from tiering.ops.backup.catalogue import Catalogue
 from tiering.ops.fsck import fsck
 from tiering.ops.query.ask import query
 from tiering.ops.sweep import sweep
 from tiering.plan.spans import add
 from tiering.settings import Settings
 from tiering.stores.mongo.server.connection import MongoServer
-from tiering.stores.postgres.server.programs import find_programs
-from tiering.wiring import backup as kit
-from tiering.wiring.port import LATEST, RestoreOrder
-from tiering.wiring.vault import vault_of
 
 ROWS = 40
 KEYS = 300

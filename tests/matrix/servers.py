@@ -27,6 +27,8 @@ from tests.matrix import cells
 from tests.matrix.cells import Place
 from tests.older_postgres import older_postgres
 from tests.wait import wait_until
+from tiering.backup.stores.postgres.programs import find_programs, major_of
+from tiering.backup.vault.opening import bucket_of
 from tiering.embedded import Stack
 from tiering.embedded.binaries import find_mongod, find_postgres_bin, find_redis_server, find_weed, read_version
 from tiering.embedded.ports import choose_port
@@ -34,8 +36,6 @@ from tiering.embedded.processes import Command, bare_environment, give_away, spa
 from tiering.embedded.state import write_private
 from tiering.settings import Settings
 from tiering.stores.mongo.server.connection import MongoServer
-from tiering.stores.postgres.server.programs import find_programs, major_of
-from tiering.wiring.vault import bucket_of
 
 STOP_SECONDS = 10.0
 INSTALLED = "the servers: `tiering servers install`"

@@ -27,6 +27,7 @@ from tests.access.world import OneRedis, client, installed, one_redis, run, unti
 from tests.wait import wait_until
 from tiering import errors
 from tiering.access import PREFS
+from tiering.backup.vault.opening import vault_of
 from tiering.embedded import Stack
 from tiering.model.watched import Series
 from tiering.monitor.api import watch
@@ -37,7 +38,6 @@ from tiering.monitor.web import Server
 from tiering.recovery.evidence import keep, signers_of
 from tiering.settings import Settings
 from tiering.stores.postgres.connection import Postgres, execute
-from tiering.wiring.vault import vault_of
 
 
 @pytest.fixture

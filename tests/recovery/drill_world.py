@@ -17,17 +17,19 @@ from pydantic import SecretStr
 import tiering.sql
 from tests.ops.world import World
 from tests.wait import wait_until
+from tiering.backup import api as cli_backup_kit
+from tiering.backup.catalogue import Catalogue
+from tiering.backup.mongo import oplog
+from tiering.backup.mongo import take as backup_mongo
+from tiering.backup.postgres import take as backup_postgres
+from tiering.backup.postgres.wal.stream import Receiver
+from tiering.backup.postgres.wal.watch import Watch
+from tiering.backup.redis import take as backup_redis
+from tiering.backup.vault.opening import vault_of
 from tiering.embedded import Stack
 from tiering.ingest.seed import api as seed
 from tiering.model import Form, Transition
 from tiering.model.backup import BackupKind, StoreName
-from tiering.ops.backup.catalogue import Catalogue
-from tiering.ops.backup.mongo import oplog
-from tiering.ops.backup.mongo import take as backup_mongo
-from tiering.ops.backup.postgres import take as backup_postgres
-from tiering.ops.backup.postgres.wal.stream import Receiver
-from tiering.ops.backup.postgres.wal.watch import Watch
-from tiering.ops.backup.redis import take as backup_redis
 from tiering.ops.lifecycle import install
 from tiering.plan.policies import parse_policies
 from tiering.recovery import api as cli_kit
@@ -37,8 +39,6 @@ from tiering.recovery.run import Kit
 from tiering.settings import RecoverySettings, Settings
 from tiering.stores.opening import Stores, open_stores
 from tiering.stores.postgres.connection import execute
-from tiering.wiring import backup as cli_backup_kit
-from tiering.wiring.vault import vault_of
 
 log = logging.getLogger(__name__)
 POLICIES = Path(__file__).parents[2] / "deployments" / "policies.yaml"

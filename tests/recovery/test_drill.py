@@ -16,9 +16,9 @@ from tests.faults.recovery.drill_defects import DEFECTS, Defect
 from tests.faults.recovery.drills import judge_planted, run_planted
 from tests.recovery.drill_world import KEY, DrillWorld, open_drill_world
 from tests.wait import wait_until
+from tiering.backup.recoverer import Restored
 from tiering.embedded import Stack
 from tiering.model.recovery import Incident, Pick
-from tiering.ops.backup.recoverer import Restored
 from tiering.recovery.drill import run_drill
 from tiering.recovery.plan.report import codes_of, document_of, markdown_of
 from tiering.stores.postgres.connection import Postgres, execute, fetch

@@ -14,9 +14,9 @@ from hypothesis import strategies as st
 from pydantic import SecretStr
 
 from tests.stores.objects.directory import DirectoryObjects
+from tiering.backup.vault.encrypted import Keyring, Vault
 from tiering.errors import AlreadyExists, CorruptCopy
 from tiering.recovery.evidence import Signer, history, keep, verify
-from tiering.stores.vault.sealing import Keyring, Vault
 
 SIGNER = Signer.of(bytes(range(32)))
 REPORT = {"drill_id": "20261123T080000Z-tier1-complete_outage", "passed": False, "rto_s": 41.2, "Ümlaut": "–"}

@@ -11,9 +11,9 @@ from pydantic import SecretStr
 
 from tests.wait import wait_until
 from tiering import errors
+from tiering.backup.plan.heartbeat import common_beat, first_beat, judge_chain, next_beat
 from tiering.embedded import Stack
 from tiering.model.recovery import Beat, ChainVerdict
-from tiering.plan.recovery.heartbeat import common_beat, first_beat, judge_chain, next_beat
 from tiering.recovery.heartbeat import HeartbeatWriter
 from tiering.recovery.heartbeat_service import Claim
 from tiering.settings import Settings

@@ -15,7 +15,7 @@ from tests.stores.faulty_proxy import Fault, FaultyProxy
 from tests.stores.objects.directory import DirectoryObjects
 from tests.wait import wait_until
 from tiering import errors
-from tiering.ops.backup.lease import take as take_backup_lease
+from tiering.backup.lease import take as take_backup_lease
 from tiering.ops.epochs import CLOSED, HELD, Records
 from tiering.regions.lease import RegionLease, Tenure
 from tiering.regions.stores.witness import PlainRecords

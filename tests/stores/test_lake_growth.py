@@ -10,8 +10,8 @@ from tests.growth import calls
 from tests.stores.objects.contract_objects import fetched
 from tests.stores.test_lake import BEGIN, Bench, bench, outside_catalog, scanned
 from tiering import errors
+from tiering.backup.stores.lake import table_references
 from tiering.stores.lake.catalog import FULL
-from tiering.stores.lake.walk import table_references
 
 pytestmark = pytest.mark.slow
 

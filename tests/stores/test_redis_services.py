@@ -12,11 +12,11 @@ from tests.access.world import one_redis, run
 from tests.wait import wait_until
 from tiering import errors
 from tiering.access.stores.cache.client import Cache
+from tiering.backup.stores.configuration import redis_settings
 from tiering.embedded.certificates import make_certificate
 from tiering.embedded.ports import choose_port
 from tiering.monitor.stores.facts import redis_facts
 from tiering.stores.redis.snapshot import _sizes, master_url, read_topology, snapshot
-from tiering.stores.servers.configuration import redis_settings
 
 
 @pytest.fixture

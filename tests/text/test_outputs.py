@@ -32,6 +32,7 @@ from tests.stores.objects.directory import DirectoryObjects
 from tests.text.difficult import HALF, NUL, TEXTS, acting, covers, demand_harmless, squeezed
 from tiering import errors
 from tiering.access.metrics import Metrics
+from tiering.backup.vault.encrypted import Keyring, Vault
 from tiering.cli import output as out
 from tiering.cli import stack
 from tiering.cli.recovery.stream import run_in_foreground
@@ -54,7 +55,6 @@ from tiering.recovery import evidence
 from tiering.recovery.notify import Notice, tell
 from tiering.recovery.plan.report import markdown_of, summary_of
 from tiering.recovery.recover import RecoveryPlan, Step
-from tiering.stores.vault.sealing import Keyring, Vault
 from tiering.wiring.service import Service, Tell
 
 NOON = datetime(2026, 11, 23, 12, tzinfo=UTC)

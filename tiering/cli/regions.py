@@ -42,9 +42,9 @@ def regions(
 
 
 def _show_lost(directory: Path, servers: Iterable[SecretStr], as_json: bool) -> None:
+    from tiering.backup.stores.postgres.programs import PgTools
     from tiering.embedded.binaries import find_postgres_bin
     from tiering.regions.loss import count_lost
-    from tiering.stores.postgres.server.programs import PgTools
 
     found = count_lost(PgTools(find_postgres_bin()), directory, servers)
     heads = ["database", "table", "inserted", "updated", "deleted"]

@@ -38,8 +38,8 @@ def up(
 
     A service whose TIERING_*_URL is set in the environment is yours: it is neither started nor written.
     """
+    from tiering.backup.migration import back_up_migrated
     from tiering.embedded import SERVICES, Stack, find_given_services
-    from tiering.wiring.migration import back_up_migrated
 
     external = find_given_services()
     with show_progress() as report:

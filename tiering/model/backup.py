@@ -59,7 +59,7 @@ class StoredObject:
 
 
 HAS_ALL_BLOCKS = "has_all_blocks"
-"""Among the facts of an increment that was checked: see stores/postgres/server/increments.py."""
+"""Among the facts of an increment that was checked: see backup/stores/postgres/incremental.py."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -15,6 +15,8 @@ from pathlib import Path
 from types import MappingProxyType
 
 from tiering.access.plan.calendars import EXCHANGES, sessions_for
+from tiering.backup.sources import sources_of
+from tiering.backup.vault.opening import vault_of
 from tiering.model.backup import StoreName
 from tiering.model.watched import Look, Series
 from tiering.monitor.cache import CacheLook
@@ -38,8 +40,6 @@ from tiering.stores.mongo.server.connection import MongoServer
 from tiering.stores.opening import open_stores
 from tiering.stores.postgres.connection import Postgres
 from tiering.wiring.service import Service, Tell
-from tiering.wiring.sources import sources_of
-from tiering.wiring.vault import vault_of
 
 LOOK_SECONDS = 15.0
 DATA_LOOKS = 20

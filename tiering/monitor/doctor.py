@@ -10,6 +10,8 @@ from functools import partial
 from pydantic import SecretStr
 
 from tiering import errors
+from tiering.backup.sources import sources_of
+from tiering.backup.stores.postgres.programs import find_programs, major_of
 from tiering.embedded.binaries import find_mongod, find_postgres_bin, find_redis_server
 from tiering.embedded.errors import StackError
 from tiering.model import Dataset, Form, Policies
@@ -22,8 +24,6 @@ from tiering.settings import Settings
 from tiering.stores.objects.s3 import S3Objects
 from tiering.stores.opening import Stores, open_stores
 from tiering.stores.postgres import partitions as tables
-from tiering.stores.postgres.server.programs import find_programs, major_of
-from tiering.wiring.sources import sources_of
 
 
 def examine(settings: Settings, policies: Policies) -> Iterator[Remark]:

@@ -8,7 +8,7 @@
 Every object is written under a new name or not at all, so each question has one winner, and an epoch that was closed is
 never open again. Why the knock: ages are differences between two times of the bucket; nobody's own clock counts.
 
-Does not: decide who may take over when. `ops/backup/lease.py` does for a store's backups, `regions/lease.py` for a
+Does not: decide who may take over when. `backup/lease.py` does for a store's backups, `regions/lease.py` for a
 region.
 """
 

@@ -15,11 +15,13 @@ from typing import Any
 from pydantic import SecretStr
 
 from tiering import errors
+from tiering.backup.api import backups_of
+from tiering.backup.catalogue import Catalogue
+from tiering.backup.mongo.recover import database_of
+from tiering.backup.recoverer import Recoverer, Restored
+from tiering.backup.vault.opening import vault_of
 from tiering.model.backup import StoreName
 from tiering.model.recovery import DrillReport, Incident
-from tiering.ops.backup.catalogue import Catalogue
-from tiering.ops.backup.mongo.recover import database_of
-from tiering.ops.backup.recoverer import Recoverer, Restored
 from tiering.plan.backup.schedule import longest_pause, parse_strategy
 from tiering.plan.policies import parse_policies
 from tiering.plan.recovery.objectives import parse_objectives
@@ -35,8 +37,6 @@ from tiering.recovery.run import Kit
 from tiering.settings import RecoverySettings, Settings, load_recovery_settings, load_settings, read_policies
 from tiering.stores.mongo.server.connection import with_database
 from tiering.stores.opening import Stores, open_stores
-from tiering.wiring.backup import backups_of
-from tiering.wiring.vault import vault_of
 
 NOWHERE = SecretStr("postgresql://nobody@127.0.0.1:1/nowhere")
 """Stands for a server that was not restored: what asks it gets a refusal at once."""

@@ -11,9 +11,9 @@ from dataclasses import dataclass
 from datetime import datetime, timedelta
 
 from tiering import errors
+from tiering.backup.plan.heartbeat import judge_chain
+from tiering.backup.recoverer import Recoverer, Restored
 from tiering.model.recovery import Beat, Window
-from tiering.ops.backup.recoverer import Recoverer, Restored
-from tiering.plan.recovery.heartbeat import judge_chain
 from tiering.recovery.plan.drill import choose, last_good, next_to_try
 
 Check = Callable[[Restored], bool]

@@ -16,10 +16,10 @@ from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 
 from tiering import errors
+from tiering.backup.plan.heartbeat import common_beat, judge_chain
+from tiering.backup.recoverer import Recoverer, Restored
 from tiering.model.backup import StoreName
 from tiering.model.recovery import Beat, Component, DrillReport, Incident, Measured, Pick, Probe, RecoveryPoint, Window
-from tiering.ops.backup.recoverer import Recoverer, Restored
-from tiering.plan.recovery.heartbeat import common_beat, judge_chain
 from tiering.recovery import shapes as expect
 from tiering.recovery.corruption import Check, find_last_good
 from tiering.recovery.plan import drill as plan

@@ -19,8 +19,8 @@ from urllib.parse import urlsplit
 from pydantic import SecretStr
 
 from tiering import errors
+from tiering.backup.plan.heartbeat import continue_from, first_beat, next_beat
 from tiering.model.recovery import Beat
-from tiering.plan.recovery.heartbeat import continue_from, first_beat, next_beat
 from tiering.stores.opening import Stores
 from tiering.stores.servers.heartbeat import BeatLedger, MongoBeats, ObjectBeats, PostgresBeats, RedisBeats
 

@@ -9,10 +9,10 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 
 from tiering import errors
+from tiering.backup.recoverer import Restored
 from tiering.model import Form
 from tiering.model.backup import StoreName
 from tiering.model.recovery import Probe
-from tiering.ops.backup.recoverer import Restored
 from tiering.ops.fsck import fsck
 from tiering.ops.lifecycle import moves as lifecycle
 from tiering.ops.query.ask import query

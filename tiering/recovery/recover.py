@@ -13,9 +13,9 @@ from dataclasses import dataclass
 from datetime import datetime
 
 from tiering import errors
+from tiering.backup.recoverer import Recoverer
 from tiering.model.backup import StoreName
 from tiering.model.text import markdown
-from tiering.ops.backup.recoverer import Recoverer
 from tiering.plan.instants import EXAMPLE, parse_instant
 from tiering.recovery.plan.drill import choose_points, find_hole
 

@@ -11,11 +11,11 @@ from dataclasses import dataclass, field
 from datetime import datetime, timedelta
 
 from tiering import errors
+from tiering.backup.recoverer import Recoverer, Restored
+from tiering.backup.vault.encrypted import Vault
 from tiering.model.backup import StoreName
 from tiering.model.recovery import Component, Defect, Incident, Objective, Objectives, Phase, Scope
-from tiering.ops.backup.recoverer import Recoverer, Restored
 from tiering.stores.opening import Stores
-from tiering.stores.vault.sealing import Vault
 
 log = logging.getLogger(__name__)
 

@@ -11,11 +11,11 @@ from dataclasses import dataclass, field
 from datetime import UTC, datetime
 
 from tiering import errors
+from tiering.backup.vault.encrypted import Vault
 from tiering.recovery.plan.shapes import around
 from tiering.stores.limits import parse_json
 from tiering.stores.opening import Stores
 from tiering.stores.servers.shapes import mongo_shape, postgres_shape
-from tiering.stores.vault.sealing import Vault
 
 PREFIX = "expected/"
 KEPT_NAME = "%Y%m%dT%H%M%S%fZ"

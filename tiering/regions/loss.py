@@ -17,12 +17,12 @@ from pathlib import Path
 from pydantic import SecretStr
 
 from tiering import errors
+from tiering.backup.plan.wal import END, parse_history
+from tiering.backup.stores.postgres.programs import PgTools, WalRecord
+from tiering.backup.stores.postgres.wal import ServerPosition, WalServer, WalStream, parse_segment_name
 from tiering.model.regions import Lost
-from tiering.plan.backup.wal import END, parse_history
 from tiering.stores.mongo.server.connection import with_database
 from tiering.stores.postgres.connection import Postgres, fetch
-from tiering.stores.postgres.server.programs import PgTools, WalRecord
-from tiering.stores.postgres.server.wal import ServerPosition, WalServer, WalStream, parse_segment_name
 
 _IDENTIFIER = re.compile(r"system identifier: +(\d+)")
 _SEGMENT = re.compile(r"[0-9A-F]{24}")

@@ -290,7 +290,7 @@ CREATE TABLE IF NOT EXISTS tiering.erasure_place (
     PRIMARY KEY (erasure_id, place)
 );
 
--- A mirror of the catalogue of backups, to be asked in SQL. The bucket is the truth (ops/backup/catalogue.py): this can be
+-- A mirror of the catalogue of backups, to be asked in SQL. The bucket is the truth (backup/catalogue.py): this can be
 -- dropped, and is written anew by every backup, check and retention.
 CREATE TABLE IF NOT EXISTS tiering.backup (
     backup_id    text        PRIMARY KEY,

@@ -16,6 +16,8 @@ from typing import Any
 
 from numba import types
 
+from tiering.backup.stores.postgres import base_backup as pg_base
+from tiering.backup.vault import chunking as cutting
 from tiering.model import Dataset, Field, Kind, Policy, Span
 from tiering.stores.bson.batches import RawBatch, print_of
 from tiering.stores.bson.typed import typed
@@ -25,8 +27,6 @@ from tiering.stores.postgres.copy import decode as pgcopy_decode
 from tiering.stores.postgres.copy import encode as pgcopy_encode
 from tiering.stores.postgres.copy import hash_kernels as pghash_kernels
 from tiering.stores.postgres.copy import receive as pgcopy_receive
-from tiering.stores.postgres.server import base_backup as pg_base
-from tiering.stores.vault import cutting
 
 
 def warm_up() -> float:

@@ -12,24 +12,24 @@ from functools import partial
 from itertools import pairwise
 from pathlib import Path
 
+from tests.backup.plan.test_wal import entry
 from tests.bench.ground import Ground, as_values, fill, lay_out, reach
 from tests.bench.growth.cost import FLAT, cost, level, told, unit_counts
 from tests.bench.moves import bars
 from tests.bench.moves.compression import FIRST
 from tests.bench.rows import Group, Row, at_most
 from tests.bench.world import DATASET, DAY, NOW, begin, carry_out, opened
-from tests.plan.backup.test_wal import entry
+from tiering.backup.api import gaps_of
+from tiering.backup.catalogue import Catalogue
+from tiering.backup.vault.opening import vault_of
 from tiering.ingest.files.api import load_file
 from tiering.model import Transition, Unit
 from tiering.model.backup import lsn_text
-from tiering.ops.backup.catalogue import Catalogue
 from tiering.ops.lifecycle import plans
 from tiering.ops.query.ask import query
 from tiering.plan.spans import unit_of
 from tiering.stores.kernels import warm_up
 from tiering.stores.opening import Stores
-from tiering.wiring.backup import gaps_of
-from tiering.wiring.vault import vault_of
 
 RANGES_EACH, BACKUPS_BAR = 100, 3.0
 SYMBOLS = ("600000", "000001", "300750")

@@ -44,6 +44,7 @@ from tests.bench.flow.runs import Api, install_history
 from tests.faults.rows import OUT, merge
 from tests.wait import wait_until
 from tiering import errors
+from tiering.backup import api as backup_kit
 from tiering.embedded import Stack
 from tiering.model.backup import BackupState
 from tiering.ops.fsck import fsck
@@ -51,7 +52,6 @@ from tiering.ops.query.ask import query
 from tiering.plan.policies import parse_policies
 from tiering.settings import Settings
 from tiering.stores.opening import Stores, open_stores
-from tiering.wiring import backup as backup_kit
 
 WRITER = "writer"
 BARS_SINCE = timedelta(days=12)

@@ -27,6 +27,7 @@ from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
 
+from tests.backup.postgres_world import KEY, OTHER_KEY
 from tests.faults.recovery.subjects import (
     Ground,
     MongoLogSubject,
@@ -37,13 +38,12 @@ from tests.faults.recovery.subjects import (
 )
 from tests.faults.rows import OUT, merge
 from tests.faults.scenarios import TESTS
-from tests.ops.backup.postgres_world import KEY, OTHER_KEY
 from tests.stores.objects.directory import DirectoryObjects
 from tiering import errors
+from tiering.backup.catalogue import RECORDS, UPLOADED, Catalogue
+from tiering.backup.vault.encrypted import Keyring, Vault
 from tiering.model.backup import Backup
-from tiering.ops.backup.catalogue import RECORDS, UPLOADED, Catalogue
 from tiering.stores.ports import ObjectStore
-from tiering.stores.vault.sealing import Keyring, Vault
 
 ROOT = Path(__file__).parents[3]
 IMPATIENT = timedelta(seconds=-60)

@@ -18,18 +18,18 @@ from pydantic import SecretStr
 from redis.exceptions import RedisError
 
 from tests.recovery.drill_world import DrillWorld
+from tiering.backup.catalogue import Catalogue
+from tiering.backup.chunks import place_of
+from tiering.backup.plan.heartbeat import first_beat, next_beat
+from tiering.backup.vault.opening import vault_of
 from tiering.model.backup import StoreName, encode_position
 from tiering.model.recovery import Incident
-from tiering.ops.backup.catalogue import Catalogue
-from tiering.ops.backup.chunks import place_of
-from tiering.plan.recovery.heartbeat import first_beat, next_beat
 from tiering.recovery import api as cli_kit
 from tiering.recovery import shapes as expect
 from tiering.recovery.run import Kit
 from tiering.settings import RecoverySettings
 from tiering.stores.postgres.connection import execute
 from tiering.stores.servers.heartbeat import MongoBeats
-from tiering.wiring.vault import vault_of
 
 
 @dataclass

@@ -19,13 +19,13 @@ from pymongo import MongoClient
 
 from tests.faults.recovery.mongo_load import Load, State, differences, state_of
 from tests.wait import wait_until
+from tiering.backup.catalogue import Catalogue
+from tiering.backup.mongo import oplog
+from tiering.backup.mongo import restore as restore_mongo
+from tiering.backup.mongo import take as backup_mongo
+from tiering.backup.stores.mongo import replay as mongo_replay
 from tiering.embedded import Stack
 from tiering.model.backup import Backup
-from tiering.ops.backup.catalogue import Catalogue
-from tiering.ops.backup.mongo import oplog
-from tiering.ops.backup.mongo import restore as restore_mongo
-from tiering.ops.backup.mongo import take as backup_mongo
-from tiering.stores.mongo.server import replay as mongo_replay
 from tiering.stores.mongo.server.connection import MongoServer
 from tiering.stores.mongo.server.entries import Position
 

@@ -19,11 +19,11 @@ from pydantic import SecretStr
 
 from tests.faults.recovery import mongo_pitr, mongo_rpo
 from tests.faults.rows import OUT, merge
+from tiering.backup.catalogue import Catalogue
+from tiering.backup.vault.encrypted import Keyring, Vault
 from tiering.embedded import Stack
 from tiering.embedded.s3 import BUCKETS, REGION
-from tiering.ops.backup.catalogue import Catalogue
 from tiering.stores.objects.s3 import S3Objects
-from tiering.stores.vault.sealing import Keyring, Vault
 
 CHANGES_PER_ROUND, TARGETS_PER_ROUND, FULL_PER_ROUND = 200, 100, 3
 RPO_SECONDS_MAX = 5.0

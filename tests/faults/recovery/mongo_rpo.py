@@ -21,11 +21,11 @@ from pymongo.errors import PyMongoError
 
 from tests.faults.recovery.mongo_pitr import Archiver
 from tests.wait import wait_until
+from tiering.backup.catalogue import Catalogue
+from tiering.backup.mongo import restore as restore_mongo
+from tiering.backup.mongo import take as backup_mongo
 from tiering.embedded import Stack
 from tiering.embedded.scratch.servers import scratch_mongo
-from tiering.ops.backup.catalogue import Catalogue
-from tiering.ops.backup.mongo import restore as restore_mongo
-from tiering.ops.backup.mongo import take as backup_mongo
 from tiering.stores.mongo.server.entries import touched
 
 Client = MongoClient[dict[str, Any]]

@@ -28,19 +28,19 @@ from typing import IO, Any
 import psycopg2
 from pydantic import SecretStr
 
+from tests.backup.postgres_world import MEMORY, SOURCE, Entry, PgWorld, open_world
 from tests.faults.rows import OUT, merge
-from tests.ops.backup.postgres_world import MEMORY, SOURCE, Entry, PgWorld, open_world
 from tests.stores.objects.directory import DirectoryObjects
 from tests.wait import wait_until
 from tiering import errors
+from tiering.backup.plan.wal import Target, TargetKind, parse_target
+from tiering.backup.postgres.restore import CONFIGURATION, Moment, RestoredDirectory, resolve, scan_of
+from tiering.backup.stores.postgres.programs import configure_recovery
+from tiering.backup.stores.postgres.wal import WalServer
 from tiering.embedded import Stack
 from tiering.embedded.s3 import BUCKETS, REGION
 from tiering.model.backup import BackupKind, lsn_text
-from tiering.ops.backup.postgres.restore import CONFIGURATION, Moment, RestoredDirectory, resolve, scan_of
-from tiering.plan.backup.wal import Target, TargetKind, parse_target
 from tiering.stores.objects.s3 import S3Objects
-from tiering.stores.postgres.server.programs import configure_recovery
-from tiering.stores.postgres.server.wal import WalServer
 
 ROWS_PER_ROUND, TARGETS_PER_ROUND = 600, 60
 LIVES_PER_FULL, LIVES_PER_FULL_SYNC = 10, 3

@@ -27,10 +27,14 @@ from typing import Any
 from pydantic import SecretStr
 from pymongo import MongoClient
 
+from tests.backup.postgres_world import MEMORY, SOURCE, PgWorld
 from tests.faults.recovery.rot_world import RotWorld, Step, open_rot_world
 from tests.faults.rows import OUT, merge
-from tests.ops.backup.postgres_world import MEMORY, SOURCE, PgWorld
 from tiering import errors
+from tiering.backup.lake import restore as restore_lake
+from tiering.backup.mongo import restore as restore_mongo
+from tiering.backup.plan.wal import Target, TargetKind
+from tiering.backup.redis import restore as restore_redis
 from tiering.embedded import Stack
 from tiering.embedded.processes import find_descendants
 from tiering.embedded.s3 import REGION
@@ -38,10 +42,6 @@ from tiering.embedded.scratch.postgres import LocalScratchPostgres
 from tiering.embedded.scratch.redis import scratch_redis
 from tiering.embedded.scratch.servers import scratch_mongo, scratch_s3
 from tiering.model.backup import Backup, BackupKind, StoreName
-from tiering.ops.backup.lake import restore as restore_lake
-from tiering.ops.backup.mongo import restore as restore_mongo
-from tiering.ops.backup.redis import restore as restore_redis
-from tiering.plan.backup.wal import Target, TargetKind
 from tiering.stores.objects.s3 import S3Objects
 from tiering.stores.redis.snapshot import Slots
 from tiering.stores.servers.scratch import ScratchServer

@@ -22,38 +22,38 @@ from pydantic import SecretStr
 from pymongo import MongoClient
 from redis import RedisCluster
 
+from tests.backup.postgres_world import MEMORY, SOURCE, PgWorld
 from tests.faults.recovery.mongo_pitr import Archiver
-from tests.ops.backup.postgres_world import MEMORY, SOURCE, PgWorld
 from tests.ops.world import World as LakeWorld
 from tests.ops.world import days_ago
 from tests.ops.world import open_world as open_lake_world
 from tests.wait import wait_until
+from tiering.backup.catalogue import Catalogue
+from tiering.backup.files import restore as restore_files
+from tiering.backup.files import take as backup_files
+from tiering.backup.files.take import Sources
+from tiering.backup.lake import restore as restore_lake
+from tiering.backup.lake import take as backup_lake
+from tiering.backup.mongo import restore as restore_mongo
+from tiering.backup.mongo import take as backup_mongo
+from tiering.backup.postgres import restore as restore_postgres
+from tiering.backup.postgres.wal.archive import LogArchive
+from tiering.backup.postgres.wal.stream import SLOT
+from tiering.backup.redis import restore as restore_redis
+from tiering.backup.redis import take as backup_redis
+from tiering.backup.stores import lake as lake_walk
+from tiering.backup.stores.postgres.wal import WalServer
+from tiering.backup.vault.encrypted import Keyring, Vault
 from tiering.embedded import Stack
 from tiering.embedded.s3 import REGION
 from tiering.embedded.scratch.postgres import LocalScratchPostgres
 from tiering.errors import CorruptCopy
 from tiering.model import Transition
 from tiering.model.backup import Backup, BackupKind, BackupState, StoreName, lsn_number
-from tiering.ops.backup.catalogue import Catalogue
-from tiering.ops.backup.files import restore as restore_files
-from tiering.ops.backup.files import take as backup_files
-from tiering.ops.backup.files.take import Sources
-from tiering.ops.backup.lake import restore as restore_lake
-from tiering.ops.backup.lake import take as backup_lake
-from tiering.ops.backup.mongo import restore as restore_mongo
-from tiering.ops.backup.mongo import take as backup_mongo
-from tiering.ops.backup.postgres import restore as restore_postgres
-from tiering.ops.backup.postgres.wal.archive import LogArchive
-from tiering.ops.backup.postgres.wal.stream import SLOT
-from tiering.ops.backup.redis import restore as restore_redis
-from tiering.ops.backup.redis import take as backup_redis
 from tiering.recovery import evidence
 from tiering.recovery import shapes as expect
-from tiering.stores.lake import walk as lake_walk
 from tiering.stores.objects.s3 import S3Objects
-from tiering.stores.postgres.server.wal import WalServer
 from tiering.stores.redis.snapshot import Slots
-from tiering.stores.vault.sealing import Keyring, Vault
 
 KEY = SecretStr(b64encode(bytes(range(32))).decode())
 SIGNER = evidence.Signer.of(bytes(range(32)))

@@ -23,32 +23,32 @@ from pydantic import SecretStr
 from pymongo import MongoClient
 from redis import RedisCluster
 
+from tests.backup.postgres_world import DATABASE, MEMORY, SOURCE, PgWorld
 from tests.faults.recovery.mongo_pitr import Archiver
-from tests.ops.backup.postgres_world import DATABASE, MEMORY, SOURCE, PgWorld
 from tests.stores.objects.directory import DirectoryObjects
 from tests.wait import wait_until
+from tiering.backup.catalogue import Catalogue
+from tiering.backup.files import restore as restore_files
+from tiering.backup.files import take as backup_files
+from tiering.backup.files.take import Sources
+from tiering.backup.lake import restore as restore_lake
+from tiering.backup.lake import take as backup_lake
+from tiering.backup.mongo import restore as restore_mongo
+from tiering.backup.mongo import take as backup_mongo
+from tiering.backup.plan.wal import Target, TargetKind
+from tiering.backup.postgres import restore as restore_postgres
+from tiering.backup.postgres import take as backup_postgres
+from tiering.backup.postgres.verify import check_reached
+from tiering.backup.redis import restore as restore_redis
+from tiering.backup.redis import take as backup_redis
+from tiering.backup.stores.postgres.programs import PgTools
+from tiering.backup.vault.encrypted import Keyring, Vault
 from tiering.embedded import Stack
 from tiering.embedded.scratch.postgres import LocalScratchPostgres
 from tiering.embedded.scratch.redis import scratch_redis
 from tiering.embedded.scratch.servers import scratch_mongo
 from tiering.model.backup import Backup, BackupKind, StoreName
-from tiering.ops.backup.catalogue import Catalogue
-from tiering.ops.backup.files import restore as restore_files
-from tiering.ops.backup.files import take as backup_files
-from tiering.ops.backup.files.take import Sources
-from tiering.ops.backup.lake import restore as restore_lake
-from tiering.ops.backup.lake import take as backup_lake
-from tiering.ops.backup.mongo import restore as restore_mongo
-from tiering.ops.backup.mongo import take as backup_mongo
-from tiering.ops.backup.postgres import restore as restore_postgres
-from tiering.ops.backup.postgres import take as backup_postgres
-from tiering.ops.backup.postgres.prove import check_reached
-from tiering.ops.backup.redis import restore as restore_redis
-from tiering.ops.backup.redis import take as backup_redis
-from tiering.plan.backup.wal import Target, TargetKind
 from tiering.stores.mongo.server.entries import Position
-from tiering.stores.postgres.server.programs import PgTools
-from tiering.stores.vault.sealing import Keyring, Vault
 
 ROWS = 50
 Contents = dict[str, object]

@@ -37,6 +37,7 @@ from tests.faults.rows import OUT, merge
 from tests.regions.world import EAST, POLICY
 from tests.wait import wait_until
 from tiering import errors
+from tiering.backup.stores.postgres.programs import PgTools
 from tiering.embedded import Stack
 from tiering.embedded.binaries import find_postgres_bin
 from tiering.embedded.processes import find_descendants, spawn
@@ -50,7 +51,6 @@ from tiering.regions.loss import count_lost
 from tiering.regions.status import look_at_regions
 from tiering.regions.stores.fence import PostgresFence
 from tiering.settings import load_settings
-from tiering.stores.postgres.server.programs import PgTools
 
 FAULTS = CUT, GUARD_HANGS, KILL, PAUSE = "cut", "guard hangs", "kill", "pause"
 RENEW_EVERY, FENCE_AFTER, LIFE = (timedelta(seconds=seconds) for seconds in (0.5, 2, 5))

@@ -20,19 +20,19 @@ from pydantic import SecretStr
 
 from tests.ops.forged.forgery import NOW, Forge, Kind, cut, forged_json, large
 from tests.stores.objects.directory import DirectoryObjects
+from tiering.backup.catalogue import RECORDS, UPLOADED, Catalogue, _to_json
+from tiering.backup.chunks import read_list
+from tiering.backup.stores.mongo import layout
+from tiering.backup.stores.postgres.base_tar import unpack
+from tiering.backup.stores.postgres.manifest import parse_manifest
+from tiering.backup.stores.postgres.wal import read_segment_file
+from tiering.backup.vault import encrypted as vaults
 from tiering.model.backup import Backup, BackupKind, StoredObject, StoreName
-from tiering.ops.backup.catalogue import RECORDS, UPLOADED, Catalogue, _to_json
-from tiering.ops.backup.chunks import read_list
 from tiering.recovery.evidence import Signer, verify
 from tiering.recovery.shapes import PREFIX, newest
 from tiering.stores.bson.batches import ids
-from tiering.stores.mongo.server import layout
 from tiering.stores.mongo.server.entries import merged, parse, touched
-from tiering.stores.postgres.server.base_tar import unpack
-from tiering.stores.postgres.server.manifest import parse_manifest
-from tiering.stores.postgres.server.wal import read_segment_file
 from tiering.stores.redis.snapshot import _sizes
-from tiering.stores.vault import sealing as vaults
 
 # -- the vault ----------------------------------------------------------------------------------------------------
 

@@ -7,9 +7,9 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 
+from tiering.backup.plan.heartbeat import first_beat, next_beat
 from tiering.model.recovery import Beat
 from tiering.model.regions import RegionPolicy, Role
-from tiering.plan.recovery.heartbeat import first_beat, next_beat
 from tiering.regions.plan.status import Seen, judge_regions, lag_of
 
 NOW = datetime(2026, 12, 21, 12, tzinfo=UTC)

@@ -13,8 +13,8 @@ from tiering.cli.common import Json, actor
 from tiering.model.backup import BackupKind, BackupState, StoreName
 
 if TYPE_CHECKING:
+    from tiering.backup.catalogue import Catalogue
     from tiering.model.backup import BackupStrategy, CatalogueEntry
-    from tiering.ops.backup.catalogue import Catalogue
     from tiering.plan.backup.schedule import Due
     from tiering.settings import Settings
 
@@ -34,7 +34,7 @@ def backups(context: typer.Context, store: Only = None, as_json: Json = False) -
     """
     if context.invoked_subcommand is not None:
         return
-    from tiering.wiring import backup as kit
+    from tiering.backup import api as kit
 
     now = datetime.now(UTC)
     settings, catalogue = kit.opened()
@@ -60,7 +60,7 @@ def retention(
 
     Examples: `tiering backups retention` · `tiering backups retention --store postgresql --apply`
     """
-    from tiering.wiring import backup as kit
+    from tiering.backup import api as kit
 
     now = datetime.now(UTC)
     settings, catalogue = kit.opened()
@@ -105,8 +105,8 @@ def backup(
 
     Examples: `tiering backup postgresql` · `tiering backup postgresql --kind incremental --no-prove`
     """
-    from tiering.wiring import backup as kit
-    from tiering.wiring.sources import MAIN, sources_of
+    from tiering.backup import api as kit
+    from tiering.backup.sources import MAIN, sources_of
 
     settings, catalogue = kit.opened()
     taken = []
@@ -134,7 +134,7 @@ def verify(
 
     Examples: `tiering verify` · `tiering verify 20261123T020000Z-full-0a1b2c --prove` · `tiering verify --store redis`
     """
-    from tiering.wiring import backup as kit
+    from tiering.backup import api as kit
 
     settings, catalogue = kit.opened()
     newest = {(entry.backup.store, entry.backup.source): entry for entry in catalogue.entries(store)}
@@ -182,9 +182,9 @@ def restore(
     Examples: `tiering restore --store postgresql --to 2026-11-22T08:00:00Z --into /srv/restored` ·
     `tiering restore --store mongodb --to latest --into env:RESTORE_URL`
     """
+    from tiering.backup import api as kit
+    from tiering.backup.port import RestoreOrder
     from tiering.settings import load_url
-    from tiering.wiring import backup as kit
-    from tiering.wiring.port import RestoreOrder
 
     _check_moment(to)
     settings, catalogue = kit.opened()
@@ -210,7 +210,7 @@ def _check_moment(to: str) -> None:
 
 def _mirror(settings: Settings, catalogue: Catalogue) -> None:
     """Bring the table in PostgreSQL up to date; the bucket is the truth, so that a server that is away is only told."""
-    from tiering.wiring import backup as kit
+    from tiering.backup import api as kit
 
     try:
         kit.mirror(settings, catalogue)

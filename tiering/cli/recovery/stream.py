@@ -39,7 +39,7 @@ def stream_postgresql(
 
     Examples: `tiering stream postgresql` · `tiering stream postgresql --source warm --no-full`
     """
-    from tiering.wiring.postgres_log import PostgresLog
+    from tiering.backup.postgres.service import PostgresLog
 
     document = run_in_foreground(PostgresLog(out.note, source, slot, name, full))
     out.emit(document, as_json, out.table_of("streamed", list(document), [list(document.values())]))
@@ -58,7 +58,7 @@ def stream_mongodb(
 
     Examples: `tiering stream mongodb` · `tiering stream mongodb --source warm --no-full`
     """
-    from tiering.wiring.mongo_log import MongoLog
+    from tiering.backup.mongo.service import MongoLog
 
     document = run_in_foreground(MongoLog(out.note, source, full))
     out.emit(document, as_json, out.table_of("archived", list(document), [list(document.values())]))
@@ -73,10 +73,10 @@ def wal_push(
 
     Example: `tiering wal-push pg_wal/000000010000000000000002`
     """
-    from tiering.ops.backup.catalogue import Catalogue
-    from tiering.ops.backup.postgres.wal.stream import push
+    from tiering.backup.catalogue import Catalogue
+    from tiering.backup.postgres.wal.stream import push
+    from tiering.backup.vault.opening import vault_of
     from tiering.settings import load_recovery_settings
-    from tiering.wiring.vault import vault_of
 
     done = push(Catalogue(vault_of(load_recovery_settings())), source, path)
     out.emit({"file": path.name, "done": done}, as_json, out.table_of("", ["file", "done"], [[path.name, done]]))
@@ -94,10 +94,10 @@ def wal_fetch(
 
     Example: `tiering wal-fetch 000000010000000000000002 /tmp/000000010000000000000002`
     """
-    from tiering.ops.backup.catalogue import Catalogue
-    from tiering.ops.backup.postgres.wal.fetch import CANNOT_TELL, fetch
+    from tiering.backup.catalogue import Catalogue
+    from tiering.backup.postgres.wal.fetch import CANNOT_TELL, fetch
+    from tiering.backup.vault.opening import vault_of
     from tiering.settings import load_recovery_settings
-    from tiering.wiring.vault import vault_of
 
     try:
         is_delivered = fetch(Catalogue(vault_of(load_recovery_settings())), source, name, path)

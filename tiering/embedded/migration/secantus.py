@@ -5,7 +5,7 @@
     3. write the marker, rename `mongo` to `mongo.secantusdb`, and `mongo.new` to `mongo`
 
 Killed before the first rename, the migration starts over; killed between the renames, it does the second one.
-The marker stays in the new directory until a full backup has been taken (wiring/migration.py).
+The marker stays in the new directory until a full backup has been taken (backup/migration.py).
 """
 
 from __future__ import annotations

@@ -9,10 +9,13 @@ from functools import partial
 
 from pydantic import SecretStr
 
+from tiering.backup.mongo.recover import database_of
+from tiering.backup.sources import servers_of
+from tiering.backup.stores.postgres.programs import PgTools, find_programs
+from tiering.backup.stores.postgres.wal import WalServer, places_of
 from tiering.embedded.binaries import find_postgres_bin
 from tiering.embedded.scratch.postgres import LocalScratchPostgres
 from tiering.model.recovery import DrillReport
-from tiering.ops.backup.mongo.recover import database_of
 from tiering.regions.api.failover import open_failover
 from tiering.regions.api.incumbent import mirrors_of
 from tiering.regions.api.status import find_regions, look, open_places, region_settings
@@ -22,11 +25,8 @@ from tiering.regions.lease import LIFE
 from tiering.regions.status import look_at_regions
 from tiering.settings import RegionSettings, Settings
 from tiering.stores.postgres.connection import Postgres
-from tiering.stores.postgres.server.programs import PgTools, find_programs
-from tiering.stores.postgres.server.wal import WalServer, places_of
 from tiering.stores.servers.heartbeat import BeatLedger, PostgresBeats
 from tiering.stores.servers.scratch import ScratchServer
-from tiering.wiring.sources import servers_of
 
 NOT_CLONED = "PostgreSQL was promoted as a clone; the copies of MongoDB and Redis follow, and were not promoted"
 

@@ -10,6 +10,8 @@ from functools import partial
 from pydantic import SecretStr
 
 from tiering import errors
+from tiering.backup.sources import servers_of
+from tiering.backup.stores.postgres.wal import places_of as postgres_places
 from tiering.model.regions import RegionPolicy, Role, Switch, SwitchPlan
 from tiering.recovery.notify import Notice
 from tiering.recovery.notify import tell as tell_people
@@ -26,10 +28,8 @@ from tiering.stores.mongo.documents import Documents
 from tiering.stores.mongo.server.connection import places_of as mongo_places
 from tiering.stores.objects.s3 import S3Objects
 from tiering.stores.postgres.connection import Postgres
-from tiering.stores.postgres.server.wal import places_of as postgres_places
 from tiering.stores.postgres.standby import promote, role_of
 from tiering.stores.servers.heartbeat import BeatLedger, MongoBeats, ObjectBeats, PostgresBeats, RedisBeats
-from tiering.wiring.sources import servers_of
 
 
 def open_failover(

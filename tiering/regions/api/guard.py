@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import threading
 
+from tiering.backup.sources import servers_of
+from tiering.backup.stores.postgres.wal import places_of
 from tiering.errors import PolicyError, SettingsError
 from tiering.model.regions import Decide
 from tiering.regions.api.automatic import stand_by
@@ -14,9 +16,7 @@ from tiering.regions.guard import Ground, Guard, Watcher
 from tiering.regions.stores.mongo import RegionMembers
 from tiering.settings import RegionSettings, Settings, load_region_settings, load_settings
 from tiering.stores.mongo.server.connection import places_of as mongo_places
-from tiering.stores.postgres.server.wal import places_of
 from tiering.wiring.service import Service, Tell
-from tiering.wiring.sources import servers_of
 
 
 class RegionGuard(Service):

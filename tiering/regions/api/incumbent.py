@@ -11,6 +11,9 @@ from functools import partial
 from typing import TypeVar
 
 from tiering import errors
+from tiering.backup.sources import servers_of
+from tiering.backup.stores.postgres.wal import WalServer
+from tiering.backup.stores.postgres.wal import places_of as postgres_places
 from tiering.model.regions import RegionPolicy
 from tiering.plan.spans import subtract
 from tiering.regions.api.mirror import read_regions
@@ -22,10 +25,7 @@ from tiering.regions.stores.mongo import RegionMembers
 from tiering.settings import Settings
 from tiering.stores.mongo.server.connection import places_of as mongo_places
 from tiering.stores.postgres.connection import Postgres
-from tiering.stores.postgres.server.wal import WalServer
-from tiering.stores.postgres.server.wal import places_of as postgres_places
 from tiering.stores.postgres.standby import replayed
-from tiering.wiring.sources import servers_of
 
 At = TypeVar("At")
 

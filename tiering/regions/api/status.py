@@ -9,6 +9,8 @@ from functools import partial
 from pathlib import Path
 
 from tiering import errors
+from tiering.backup.sources import servers_of
+from tiering.backup.stores.postgres.wal import places_of as postgres_places
 from tiering.model.regions import Picture, RegionPolicy, Role
 from tiering.model.watched import Look, Series
 from tiering.plan.regions.policy import parse_regions
@@ -20,8 +22,6 @@ from tiering.settings import RegionSettings, Settings, load_region_settings, rea
 from tiering.stores.mongo.server.connection import places_of as mongo_places
 from tiering.stores.objects.s3 import S3Objects
 from tiering.stores.postgres.connection import Postgres
-from tiering.stores.postgres.server.wal import places_of as postgres_places
-from tiering.wiring.sources import servers_of
 
 Heard = dict[Series, tuple[timedelta, datetime]]
 """How far each copy was behind, and when that was known."""

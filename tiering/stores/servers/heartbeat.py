@@ -1,6 +1,6 @@
 """The heartbeat ledger in each kind of store: a table, a collection, streams, and an object now and then.
 
-Does not: know what follows from what (plan/recovery/heartbeat.py), or when to write (recovery/heartbeat.py).
+Does not: know what follows from what (backup/plan/heartbeat.py), or when to write (recovery/heartbeat.py).
 """
 
 from __future__ import annotations

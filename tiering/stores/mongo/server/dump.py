@@ -1,6 +1,6 @@
 """Read and write the documents of whole collections as raw BSON, and make, rename and remove collections.
 
-Does not: decide anything; `ops/backup/mongo/take.py` reads with it, `replay.py` and `ops/backup/mongo/restore.py`
+Does not: decide anything; `backup/mongo/take.py` reads with it, `replay.py` and `backup/mongo/restore.py`
 write.
 """
 

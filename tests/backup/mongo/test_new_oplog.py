@@ -1,0 +1,145 @@
+"""The data is copied to another replica set, whose oplog does not reach back to the archived position."""
+
+from __future__ import annotations
+
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, nullcontext
+from datetime import UTC, datetime, timedelta
+
+import pytest
+from pydantic import SecretStr
+
+from tests.faults.recovery.mongo_pitr import Archiver
+from tests.flows.world import environment
+from tests.wait import wait_until
+from tiering import errors
+from tiering.backup.catalogue import Catalogue
+from tiering.backup.mongo.oplog import needs_backup
+from tiering.backup.mongo.recover import MongoRecoverer
+from tiering.backup.mongo.restore import restore
+from tiering.backup.mongo.service import MongoLog
+from tiering.backup.mongo.take import backup
+from tiering.backup.retention import retain
+from tiering.backup.vault.opening import vault_of
+from tiering.embedded import Stack
+from tiering.model.backup import BackupKind, BackupState, BackupStrategy, StoreName, StoreStrategy
+from tiering.recovery.plan.drill import choose_points
+from tiering.recovery.recover import plan_recovery
+from tiering.stores.mongo.server.connection import RECOVERY, MongoServer
+from tiering.stores.mongo.server.dump import clear
+from tiering.stores.mongo.server.entries import Position
+
+pytestmark = pytest.mark.slow
+
+MONGODB, ORDERS = StoreName.MONGODB, "trading.orders"
+
+
+def now():
+    return datetime.now(UTC)
+
+
+def write(url, identity):
+    """Insert a document; return the position and the time of its oplog entry."""
+    with MongoServer(url) as server:
+        server.collection(ORDERS).insert_one({"_id": identity})
+        entry = server.oplog().find_one({"ns": ORDERS, "o._id": identity}, sort=[("$natural", -1)])
+    return Position(entry["ts"].time, entry["ts"].inc), entry["wall"].as_datetime().replace(tzinfo=UTC)
+
+
+def write_archived(catalogue, url, identity):
+    position, wall = write(url, identity)
+    wait_until(lambda: any(Position.parse(span.ends) > position for span in catalogue.logs(MONGODB, "main")))
+    return position, wall
+
+
+def copy(old_url, new_url, namespaces):
+    with MongoServer(old_url) as old, MongoServer(new_url) as new:
+        for namespace in namespaces:
+            new.collection(namespace).drop()
+            new.collection(namespace).insert_many(old.collection(namespace).find())
+
+
+def assert_restorable_but_for_the_gap(catalogue, into, before, lost):
+    for entry in catalogue.entries(MONGODB):  # retention removes nothing until a backup is proven
+        catalogue.mark(entry.backup, BackupState.PROVEN, now(), {})
+    rules = StoreStrategy(MONGODB, (), {BackupKind.FULL: timedelta(days=30)}, timedelta(days=7))
+    assert not retain(catalogue, BackupStrategy((rules,)), now(), "test", apply=True)[0].plan.refused
+
+    def restored(target):
+        restore(catalogue, target, into, now=now(), is_approved=True)
+        with MongoServer(into) as server:
+            return set(server.collection(ORDERS).distinct("_id"))
+
+    assert restored(str(before[0])) == restored(before[1].isoformat()) == {"before"}
+    assert restored("latest") == {"before", "last archived", "not archived", "after"}
+    for target in (str(lost[0]), lost[1].isoformat()):
+        with pytest.raises(errors.NotFound, match="archived oplog"):
+            restored(target)
+
+    recoverer = MongoRecoverer(catalogue, "main", lambda: nullcontext(into))
+    with pytest.raises(errors.BadArgument, match="has a gap"):
+        plan_recovery([recoverer], lost[1].isoformat(), {"mongodb": into.get_secret_value()})
+    window = recoverer.window()
+    ((begins, ends),) = window.holes
+    assert before[1] <= begins < lost[1] < ends
+    assert not any(begins < point.at < ends for seed in range(50) for point in choose_points([window], seed))
+    for edge in (begins, ends):
+        recoverer.recover(edge, into.get_secret_value(), is_approved=True)
+
+
+def test_the_archiver_goes_on_when_its_url_leads_to_a_new_replica_set(fresh_settings, urls, tmp_path, monkeypatch):
+    catalogue, messages, stop = Catalogue(vault_of(fresh_settings)), [], threading.Event()
+    with Stack(tmp_path / "old", {"mongo"}) as old, ThreadPoolExecutor() as pool, ExitStack() as until_end:
+        url = SecretStr(old.mongo.url("trading"))
+        settings = fresh_settings.model_copy(update={"hot_mongo_url": url, "warm_mongo_url": url})
+        for name, value in environment(settings).items():
+            monkeypatch.setenv(name, value)
+        service = pool.submit(MongoLog(messages.append, again_seconds=0.2).run, stop)
+        until_end.callback(stop.set)
+        wait_until(lambda: any("took full backup" in message for message in messages))
+        before = write_archived(catalogue, url, "before")
+        new = Stack(tmp_path / "new", {"mongo"})
+        new.state.take_secrets(old.state)
+        with new:
+            new_url = SecretStr(new.mongo.url(""))
+            write_archived(catalogue, url, "last archived")
+            copy(url, new_url, [ORDERS])
+            old.down()
+            lost = write(new_url, "not archived")
+        (old.directory / "mongo").rename(tmp_path / "kept")
+        (new.directory / "mongo").rename(old.directory / "mongo")
+        with catalogue.lease(MONGODB, "main", "a backup that fails", now()):
+            old.up()
+            wait_until(lambda: service.done() or any("has to wait" in message for message in messages))
+        assert not service.done(), service.exception()
+        wait_until(lambda: len(catalogue.entries(MONGODB)) == 2, "the archiver retries its full backup")
+        write_archived(catalogue, url, "after")
+    service.result()
+    assert sum("ALARM" in message for message in messages) == 1, messages
+    assert_restorable_but_for_the_gap(catalogue, urls[1], before, lost)
+
+
+def test_a_copy_that_keeps_the_name_of_the_history_leaves_a_gap_too(urls, catalogue):
+    old_url, new_url = urls
+    for url in urls:
+        with MongoServer(url) as server:
+            clear(server)
+    backup(catalogue, old_url, "main", now())
+    with Archiver(catalogue, old_url) as archiver:
+        before = write_archived(catalogue, old_url, "before")
+        write_archived(catalogue, old_url, "last archived")
+    assert not needs_backup(catalogue, archiver.told[-1])
+    wait_until(lambda: now().timestamp() > Position.parse(archiver.told[-1].through).seconds + 1, "the next second")
+    copy(old_url, new_url, [ORDERS, f"{RECOVERY}.incarnation"])
+    lost = write(new_url, "not archived")
+    with Archiver(catalogue, new_url) as archiver:
+        wait_until(lambda: archiver.has(lost[0]))
+        assert (len(archiver.gaps), needs_backup(catalogue, archiver.told[-1])) == (1, True)
+        # A later entry, so that the backup ends after the refused point.
+        with MongoServer(new_url) as server:
+            server.database("trading").create_collection("later")
+        backup(catalogue, new_url, "main", now())
+        write_archived(catalogue, new_url, "after")
+    assert not needs_backup(catalogue, archiver.told[-1])
+    assert_restorable_but_for_the_gap(catalogue, old_url, before, lost)

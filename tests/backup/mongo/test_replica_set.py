@@ -1,0 +1,229 @@
+"""One replica set over two regions: looked at, backed up, fenced, switched and lost."""
+
+from __future__ import annotations
+
+import itertools
+import signal
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, closing, contextmanager, suppress
+from datetime import UTC, datetime
+
+import pytest
+from pydantic import SecretStr
+from pymongo import MongoClient
+from pymongo.errors import PyMongoError
+
+from tests.wait import wait_until
+from tiering import errors
+from tiering.backup.mongo.take import backup
+from tiering.backup.mongo.window import read_window
+from tiering.backup.plan.heartbeat import first_beat
+from tiering.embedded.ports import choose_port
+from tiering.embedded.processes import Command, bare_environment, spawn, stop
+from tiering.embedded.state import write_private
+from tiering.model.regions import Role
+from tiering.regions.api.incumbent import drain_members
+from tiering.regions.status import see_mongo
+from tiering.regions.stores.mongo import RegionMembers
+from tiering.stores.mongo.documents import Documents
+from tiering.stores.mongo.server.connection import MongoServer, position_of
+from tiering.stores.mongo.server.entries import Position
+from tiering.stores.servers.heartbeat import MongoBeats
+
+pytestmark = pytest.mark.slow
+
+NAME = "mongodb/main"
+OF_BACKUPS = ["backup", {"role": "readWrite", "db": "tiering_recovery"}]
+
+
+def url_of(ports, user="tiering"):
+    hosts = ",".join(f"127.0.0.1:{port}" for port in ports)
+    return SecretStr(f"mongodb://{user}:of-a-test@{hosts}/trading?authSource=admin&replicaSet=regions")
+
+
+class ReplicaSet:
+    """Two members in the east, and one in the west that is never elected by itself."""
+
+    def __init__(self, mongod, directory, until_end):
+        self.mongod, self.directory, self.until_end = mongod, directory, until_end
+        self.processes = {}
+        write_private(directory / "key", "ofatest")
+        for _ in range(3):
+            self.start(choose_port(set(self.processes)))
+        self.ports = list(self.processes)
+        self.east, self.west = self.members(self.ports[:2]), self.members(self.ports[2:])
+        members = [
+            {"_id": number, "host": f"127.0.0.1:{port}", "priority": priority}
+            for number, (port, priority) in enumerate(zip(self.ports, (1, 1, 0), strict=True))
+        ]
+        with MongoClient("127.0.0.1", self.ports[0], directConnection=True) as first:
+            wait_until(lambda: succeeds(first.admin.command, "replSetInitiate", {"_id": "regions", "members": members}))
+        with MongoClient([member["host"] for member in members]) as anybody:
+            wait_until(
+                lambda: succeeds(anybody.admin.command, "createUser", "tiering", pwd="of-a-test", roles=["root"])
+            )
+        self.client = until_end.enter_context(MongoClient(url_of(self.ports).get_secret_value(), w=1))
+        self.client.admin.command("createUser", "plain", pwd="of-a-test", roles=OF_BACKUPS, writeConcern={"w": 3})
+
+    def members(self, ports, user="tiering"):
+        return self.until_end.enter_context(closing(RegionMembers(url_of(ports, user), NAME)))
+
+    def start(self, port):
+        home = self.directory / str(port)
+        home.mkdir(exist_ok=True)
+        words = [self.mongod, "--port", str(port), "--dbpath", home, "--keyFile", self.directory / "key"]
+        words += ["--bind_ip=127.0.0.1", "--nounixsocket", "--replSet=regions", "--wiredTigerCacheSizeGB=0.25"]
+        self.processes[port] = spawn(Command("mongod", words, home / "log", bare_environment(home), home))
+        self.until_end.callback(self.kill, port)
+
+    def kill(self, port):
+        stop(self.processes[port], signal.SIGKILL, 30)
+
+    @contextmanager
+    def behind(self, ports):
+        """Keep members from carrying out what the primary writes."""
+        with ExitStack() as locked:
+            for port in ports:
+                member = self.members([port]).foremost()
+                member.command("fsync", lock=True)
+                locked.callback(member.command, "fsyncUnlock")
+            yield
+
+
+def succeeds(function, *arguments, **options):
+    with suppress(PyMongoError, errors.StoreUnavailable):
+        return function(*arguments, **options)
+    return None
+
+
+@pytest.fixture(scope="module")
+def regions(mongod, tmp_path_factory):
+    with ExitStack() as until_end:
+        yield ReplicaSet(mongod, tmp_path_factory.mktemp("members"), until_end)
+
+
+def test_a_region_tells_what_its_own_members_have(regions):
+    beat = first_beat("test", datetime(2026, 1, 1, tzinfo=UTC))
+    with regions.behind(regions.ports[2:]), closing(Documents(url_of(regions.ports), NAME)) as documents:
+        MongoBeats(NAME, documents).append([beat])
+        east, west = see_mongo(NAME, regions.east), see_mongo(NAME, regions.west)
+    assert (east.role, east.beats, west.role, west.beats, west.problem) == (Role.PRIMARY, [beat], Role.COPY, [], "")
+    wait_until(lambda: see_mongo(NAME, regions.west).beats == [beat])
+
+
+def test_a_missing_right_is_told_before_it_is_needed_and_without_values(regions):
+    plain = regions.members(regions.ports[2:], "plain")
+    assert "clusterManager" in see_mongo(NAME, plain).problem
+    with pytest.raises(errors.AccessDenied) as refused:
+        plain.foremost().command("replSetFreeze", 4711)
+    assert refused.value.cause == "not authorized on admin to execute command replSetFreeze"
+
+
+def test_a_backup_ends_behind_all_that_it_saw_while_the_majority_lags(regions, catalogue):
+    backup(catalogue, url_of(regions.ports, "plain"), "main", datetime.now(UTC))
+    with ThreadPoolExecutor() as pool:
+        with regions.behind([port for port in regions.ports if port != regions.client.primary[1]]):
+            with regions.client.start_session() as session:
+                regions.client.trading.early.insert_one({}, session=session)
+                written = position_of(session.operation_time)
+            taking = pool.submit(backup, catalogue, url_of(regions.ports), "main", datetime.now(UTC))
+            with suppress(TimeoutError):
+                taking.result(3)  # time for one that does not wait to end too early
+        assert Position.parse(taking.result().ends) >= written
+
+
+def test_the_log_is_the_primarys_whatever_the_url_prefers(regions):
+    url = SecretStr(f"{url_of(regions.ports).get_secret_value()}&readPreference=secondary")
+    with MongoServer(url) as server, server.oplog().find() as entries:
+        next(entries)
+        assert entries.address == regions.client.primary
+
+
+def test_a_backup_has_all_of_its_log_though_its_cursor_stays_with_a_primary_that_was_replaced(regions, catalogue):
+    regions.client.zulu.command("insert", "last", documents=[{}], writeConcern={"w": 3})
+    old = regions.client.primary[1]
+    (new,) = set(regions.ports[:2]) - {old}
+    dumped, elected = threading.Event(), threading.Event()
+
+    def await_election(_, what):
+        if what == "zulu.last":
+            dumped.set()
+            elected.wait()
+
+    with ThreadPoolExecutor() as pool, ExitStack() as until_end:
+        until_end.callback(elected.set)
+        taking = pool.submit(backup, catalogue, url_of(regions.ports), "main", datetime.now(UTC), await_election)
+        wait_until(dumped.is_set, "the last collection is read")
+        wait_until(lambda: succeeds(regions.members([new]).foremost().server.client.admin.command, "replSetStepUp"))
+        wait_until(
+            lambda: succeeds(regions.client.zulu.command, "insert", "last", documents=[{}], writeConcern={"w": 3})
+        )
+        regions.west.foremost().command("replSetSyncFrom", f"127.0.0.1:{new}")
+        with regions.behind([old]):
+            regions.client.zulu.command("insert", "last", documents=[{"_id": "the end"}], writeConcern={"w": 2})
+            elected.set()
+            with suppress(TimeoutError):
+                taking.result(15)  # time for one that does not wait to find the new primary, and to end too early
+        assert any(b"the end" in entry for part in read_window(catalogue.vault, taking.result()) for _, entry in part)
+
+
+def test_who_may_not_read_the_log_is_told_the_role_for_it(regions, catalogue):
+    roles = {"roles": ["readWriteAnyDatabase"], "writeConcern": {"w": 3}}
+    regions.client.admin.command("createUser", "writer", pwd="of-a-test", **roles)
+    with pytest.raises(errors.AccessDenied, match="the role `backup`"):
+        backup(catalogue, url_of(regions.ports, "writer"), "main", datetime.now(UTC))
+
+
+def test_a_fence_holds_until_it_is_lifted(regions):
+    for _ in range(2):
+        regions.east.shut()
+    for port in regions.ports:
+        with pytest.raises(errors.PermanentError, match="Election failed"):
+            regions.members([port]).foremost().command("replSetStepUp")
+    regions.east.lift()
+    wait_until(lambda: regions.east.foremost().is_primary)
+
+
+def test_a_switch_and_the_way_back_lose_nothing_that_one_member_acknowledged(regions):
+    acknowledged, stopping = set(), threading.Event()
+
+    def write():
+        for number in itertools.takewhile(lambda _: not stopping.wait(0.005), itertools.count()):
+            if succeeds(regions.client.trading.orders.insert_one, {"_id": number}):
+                acknowledged.add(number)
+
+    def await_writes():
+        wanted = len(acknowledged) + 50
+        wait_until(lambda: len(acknowledged) > wanted, "the application goes on without a restart")
+
+    application = threading.Thread(target=write, daemon=True)
+    application.start()
+    for old, new in ((regions.east, regions.west), (regions.west, regions.east)):
+        await_writes()
+        old.shut()
+        drain_members(old, new)
+        for _ in range(2):
+            new.take_over()
+        assert (new.foremost().is_primary, old.foremost().is_primary) == (True, False)
+    await_writes()
+    stopping.set()
+    application.join()
+    assert acknowledged <= set(regions.client.trading.orders.distinct("_id"))
+
+
+def test_the_minority_takes_over_from_a_lost_region_which_comes_back_as_a_copy(regions):
+    regions.client.trading.command("insert", "fills", documents=[{"_id": 1}], writeConcern={"w": 3})
+    for port in regions.ports[:2]:
+        regions.kill(port)
+    assert see_mongo(NAME, regions.west).role is Role.COPY
+    regions.west.take_over()
+    regions.west.foremost().server.collection("trading.fills").insert_one({"_id": 2})
+    for port in regions.ports[:2]:
+        regions.start(port)
+
+    def fills():
+        return regions.east.foremost().server.collection("trading.fills").distinct("_id")
+
+    wait_until(lambda: succeeds(fills) == [1, 2], "the old region follows")
+    assert regions.east.foremost().hello["passive"]

@@ -1,0 +1,82 @@
+"""Whatever was done to a MongoDB comes back exactly: out of its log and out of a dump."""
+
+from __future__ import annotations
+
+import os
+from contextlib import nullcontext
+from dataclasses import replace
+from datetime import UTC, datetime
+
+import pytest
+
+from tests.backup.mongo.changes import CHANGES, contents
+from tests.faults.recovery.mongo_pitr import Archiver
+from tests.wait import wait_until
+from tiering import errors
+from tiering.backup.mongo.restore import restore
+from tiering.backup.mongo.take import backup
+from tiering.backup.mongo.verify import prove
+from tiering.backup.mongo.window import PART_BYTES
+from tiering.backup.stores.mongo.layout import shapes_to_json
+from tiering.model.backup import BackupState
+from tiering.stores.mongo.server.connection import MongoServer, Shape
+from tiering.stores.mongo.server.dump import clear
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.mark.parametrize("name", CHANGES)
+def test_it_comes_back(urls, catalogue, name):
+    source_url, target_url = urls
+    with MongoServer(source_url) as source, MongoServer(target_url) as target:
+        clear(source)
+        before = backup(catalogue, source_url, "main", datetime.now(UTC))
+        with Archiver(catalogue, source_url) as archiver:
+            CHANGES[name](source.database("trading"))
+            after = backup(catalogue, source_url, "main", datetime.now(UTC))
+            newest = source.now()
+            wait_until(lambda: archiver.has(newest), "the archive has everything")
+        expected = contents(source.database("trading"))
+        for way, taken in (("log", before), ("dump", after)):
+            restore(catalogue, "latest", target_url, now=taken.ended_at, is_approved=True, backup_id=taken.backup_id)
+            assert contents(target.database("trading")) == expected, way
+
+
+def test_the_log_of_a_long_dump_is_stored_while_the_dump_goes_on(urls, catalogue):
+    with MongoServer(urls[0]) as source, MongoServer(urls[1]) as target:
+        clear(source)
+        orders = source.collection("trading.orders")
+        orders.insert_one({"_id": "count"})
+
+        def is_stored():
+            orders.update_one({"_id": "count"}, {"$inc": {"n": 1}})
+            return any("oplog.bson" in stat.key for stat in catalogue.vault.names("backups/"))
+
+        def write_meanwhile(_, what):
+            if what == "trading.orders":
+                orders.insert_many({"bytes": os.urandom(PART_BYTES // 4)} for _ in range(5))
+                wait_until(is_stored, "a part of the log is in the vault")
+
+        taken = backup(catalogue, urls[0], "main", datetime.now(UTC), write_meanwhile)
+        assert taken.facts["oplog_objects"] > 1
+        restore(catalogue, "latest", urls[1], now=taken.ended_at, is_approved=True)
+        assert contents(target.database("trading")) == contents(source.database("trading"))
+
+
+@pytest.mark.parametrize(
+    ("facts", "hint"), [({"version": "99.0.0"}, "mongod of its version"), ({"embedded": "0.7"}, "new full backup")]
+)
+def test_what_only_another_kind_of_server_can_hold_condemns_no_backup(urls, catalogue, facts, hint):
+    with MongoServer(urls[0]) as source, MongoServer(urls[1]) as target:
+        clear(source)
+        taken = backup(catalogue, urls[0], "main", datetime.now(UTC))
+        unknown = Shape("unknown", "c", indexes=({"key": {"a": "no such kind"}, "name": "a"},))
+        shapes = catalogue.vault.put("shapes.json", shapes_to_json([unknown]))
+        for name, more, state in (("other", facts, BackupState.UPLOADED), ("same", {}, BackupState.FAILED)):
+            objects = (shapes, *taken.objects[1:])
+            changed = replace(taken, backup_id=taken.backup_id + name, objects=objects, facts={**taken.facts, **more})
+            catalogue.publish(changed)
+            clear(target)
+            with pytest.raises(errors.PermanentError, match=hint if more else "no such kind"):
+                prove(catalogue, changed, lambda: nullcontext(urls[1]), datetime.now(UTC))
+            assert catalogue.entry(changed.backup_id).state is state

@@ -1,0 +1,140 @@
+"""Unpacking a base backup: every file as it was, or an error; `tarfile` writes what is read here."""
+
+from __future__ import annotations
+
+import io
+import json
+import random
+import tarfile
+from hashlib import sha256
+from pathlib import Path
+
+import google_crc32c
+import pytest
+
+from tiering import errors
+from tiering.backup.stores.postgres.base_tar import HashedTar, unpack
+from tiering.backup.stores.postgres.manifest import NAME
+
+SEED = 20261217
+SIZES = (0, 1, 511, 512, 513, (1 << 20) - 1, 1 << 20, (1 << 20) + 1)
+
+
+def files() -> dict[str, bytes]:
+    dice = random.Random(SEED)
+    return {f"base/{number}/{size}": dice.randbytes(size) for number, size in enumerate(SIZES)} | {"global/é": b"x"}
+
+
+def sha256_of(data: bytes) -> str:
+    return sha256(data).hexdigest()
+
+
+def crc32c_of(data: bytes) -> str:
+    """Write it as PostgreSQL on a little-endian machine does."""
+    return google_crc32c.value(data).to_bytes(4, "little").hex()
+
+
+def manifest_of(contents: dict[str, bytes], algorithm: str = "SHA256") -> bytes:
+    hashed = {"SHA256": sha256_of, "CRC32C": crc32c_of}[algorithm]
+    told = [
+        {"Path": path, "Size": len(data), "Checksum-Algorithm": algorithm, "Checksum": hashed(data)}
+        for path, data in contents.items()
+    ]
+    ranges = [{"Timeline": 1, "Start-LSN": "0/2000028", "End-LSN": "0/2000120"}]
+    head = json.dumps({"PostgreSQL-Backup-Manifest-Version": 2, "Files": told, "WAL-Ranges": ranges})[:-1] + ",\n"
+    return f'{head}"Manifest-Checksum": "{sha256(head.encode()).hexdigest()}"}}\n'.encode()
+
+
+def tar_of(contents: dict[str, bytes], *others: tarfile.TarInfo) -> bytes:
+    """Write a stream as it is stored: the manifest is the last file."""
+    return archive_of(contents | {NAME: manifest_of(contents)}, *others)
+
+
+def archive_of(contents: dict[str, bytes], *others: tarfile.TarInfo) -> bytes:
+    """Write a stream as PostgreSQL does: directories before what is in them."""
+    body = io.BytesIO()
+    with tarfile.open(fileobj=body, mode="w", format=tarfile.USTAR_FORMAT) as archive:
+        for folder in sorted({str(parent) for path in contents for parent in Path(path).parents} - {"."}):
+            directory = tarfile.TarInfo(f"./{folder}")
+            directory.type = tarfile.DIRTYPE
+            archive.addfile(directory)
+        for path, data in contents.items():
+            member = tarfile.TarInfo(path)
+            member.size = len(data)
+            archive.addfile(member, io.BytesIO(data))
+        for member in others:
+            archive.addfile(member)
+    return body.getvalue()
+
+
+def test_every_file_is_as_it_was(tmp_path: Path) -> None:
+    print(f"seed {SEED}")
+    unpack(io.BytesIO(tar_of(files())), manifest_of(files()), tmp_path, "backup")
+    there = {path.relative_to(tmp_path).as_posix(): path for path in tmp_path.rglob("*") if path.is_file()}
+    assert {name: path.read_bytes() for name, path in there.items() if name != NAME} == files()
+    assert {path.stat().st_mode & 0o777 for path in there.values()} == {0o600}
+    assert {path.stat().st_mode & 0o777 for path in tmp_path.rglob("*") if path.is_dir()} == {0o700}
+
+
+def link() -> tarfile.TarInfo:
+    found = tarfile.TarInfo("pg_tblspc/1")
+    found.type, found.linkname = tarfile.SYMTYPE, "/etc"
+    return found
+
+
+@pytest.mark.parametrize(
+    ("stream", "said"),
+    [
+        (tar_of(files())[:-9000], "ends in the middle"),
+        (tar_of(files())[: 512 * 3], "ends in the middle"),
+        (b"", "ends in the middle"),
+        (random.Random(SEED).randbytes(9000), "no tar stream"),
+        (tar_of(files(), link()), "neither file nor directory"),
+        (tar_of(files(), tarfile.TarInfo("../out")), "leads out"),
+        (tar_of(files(), tarfile.TarInfo("/out")), "leads out"),
+        (tar_of(files(), tarfile.TarInfo("more")), "more is not in the manifest"),
+        (tar_of({**files(), "global/é": b"y"}), "not the one that was kept apart"),
+    ],
+    ids=["cut", "cut early", "empty", "noise", "link", "out", "root", "more", "changed"],
+)
+def test_anything_else_is_refused(tmp_path: Path, stream: bytes, said: str) -> None:
+    with pytest.raises(errors.CorruptCopy, match=said):
+        unpack(io.BytesIO(stream), manifest_of(files()), tmp_path / "in", "backup")
+    assert not (tmp_path / "out").exists()
+
+
+def backed_up(stream: bytes, manifest: bytes, size: int = 100 * 512) -> tuple[bytes, bytes]:
+    """Return what is stored of a server's stream, and the manifest that is kept apart."""
+    told: list[int] = []
+    tar, data = HashedTar(told.append, "backup"), memoryview(stream)
+    kept = b"".join(tar.keep(data[at : at + size]) for at in range(0, len(data), size))
+    assert sum(told) == len(kept)
+    listed, end = tar.end(manifest)
+    return kept + end, listed
+
+
+@pytest.mark.parametrize("size", [512, 1 << 18, 1 << 20, 1 << 30])
+def test_what_the_server_hashed_by_crc32c_is_stored_with_sha256(tmp_path: Path, size: int) -> None:
+    stored, manifest = backed_up(archive_of(files()), manifest_of(files(), "CRC32C"), size)
+    with tarfile.open(fileobj=io.BytesIO(stored)) as archive:
+        assert archive.getnames()[-1] == NAME
+    unpack(io.BytesIO(stored), manifest, tmp_path, "backup")
+    assert {name: (tmp_path / name).read_bytes() for name in files()} == files()
+    assert (tmp_path / NAME).read_bytes() == manifest
+
+
+@pytest.mark.parametrize(
+    ("stream", "manifest", "said"),
+    [
+        (archive_of(files() | {"global/é": b"y"}), manifest_of(files(), "CRC32C"), "global/é did not arrive"),
+        (archive_of(files()), manifest_of(files() | {"lost": b""}, "CRC32C"), "lost did not arrive"),
+        (archive_of(files()), manifest_of(files(), "CRC32C").replace(b"base", b"case", 1), "own checksum"),
+        (archive_of(files())[:-11_000], manifest_of(files(), "CRC32C"), "ends in the middle"),
+        (archive_of(files())[:100_100], manifest_of(files(), "CRC32C"), "ends in the middle"),
+        (b"", manifest_of({}, "CRC32C"), "ends in the middle"),
+    ],
+    ids=["changed", "missing", "manifest", "cut", "cut in a block", "none"],
+)
+def test_what_did_not_arrive_as_it_was_read_is_no_backup(stream: bytes, manifest: bytes, said: str) -> None:
+    with pytest.raises(errors.CorruptCopy, match=said):
+        backed_up(stream, manifest)

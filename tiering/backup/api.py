@@ -1,0 +1,178 @@
+"""What commands and tasks do with backups of any store; `backups_of` chooses how each is done."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import closing, suppress
+from dataclasses import dataclass
+from datetime import datetime, timedelta
+
+from pydantic import SecretStr
+
+from tiering import errors
+from tiering.backup import catalogue as catalogues
+from tiering.backup import retention
+from tiering.backup.catalogue import Catalogue, Progress
+from tiering.backup.port import StoreBackups
+from tiering.backup.sources import sources_of
+from tiering.backup.vault.opening import vault_of
+from tiering.model.backup import Backup, BackupKind, BackupStrategy, CatalogueEntry, StoreName
+from tiering.plan.backup import schedule
+from tiering.settings import Settings, load_settings, read_policies
+from tiering.stores.ledger import catalogue as backup_rows
+from tiering.stores.postgres.connection import Postgres
+
+FILES = (StoreName.APPLICATION_DATA, StoreName.CONFIGURATION)
+
+
+@dataclass(frozen=True, slots=True)
+class LogGap:
+    """A hole in a source's log, or that it needs a full backup."""
+
+    store: StoreName
+    source: str
+    text: str
+
+
+def backups_of(store: StoreName) -> StoreBackups:
+    """Choose how a store is backed up; only what it needs is imported."""
+    match store:
+        case StoreName.POSTGRESQL:
+            from tiering.backup.postgres.backups import PostgresBackups
+
+            return PostgresBackups()
+        case StoreName.MONGODB:
+            from tiering.backup.mongo.backups import MongoBackups
+
+            return MongoBackups()
+        case StoreName.REDIS:
+            from tiering.backup.redis.backups import RedisBackups
+
+            return RedisBackups()
+        case StoreName.LAKE:
+            from tiering.backup.lake.backups import LakeBackups
+
+            return LakeBackups()
+        case _:
+            from tiering.backup.files.backups import FileBackups
+
+            return FileBackups(store)
+
+
+def opened() -> tuple[Settings, Catalogue]:
+    """Read the settings and open the catalogue.
+
+    Raises:
+        SettingsError: there is no key.
+    """
+    settings = load_settings()
+    return settings, Catalogue(vault_of(settings))
+
+
+def strategy_of(settings: Settings) -> BackupStrategy:
+    """Read the owner's strategy.
+
+    Raises:
+        PolicyError: the file cannot be read, or breaks a rule.
+    """
+    return schedule.parse_strategy(read_policies(settings.policies), str(settings.policies))
+
+
+def take(
+    settings: Settings, catalogue: Catalogue, store: StoreName, kind: BackupKind, source: str, now: datetime,
+    progress: Progress = lambda *_: None,
+) -> Backup:  # fmt: skip
+    """Take one backup of one server.
+
+    Raises:
+        LeaseHeld: one is being taken now.
+        PermanentError: this store has no backups of that kind, or no such source.
+    """
+    if kind not in schedule.KINDS[store]:
+        known = ", ".join(schedule.KINDS[store])
+        raise errors.PermanentError("back up", str(store), f"it has no {kind} backups", f"It has: {known}.")
+    sources = sources_of(settings, store)
+    if source not in sources:
+        known = ", ".join(sources) or f"none: the settings name no {store}"
+        raise errors.NotFound("back up", f"{store}/{source}", "no such source", f"There is {known}.")
+    return backups_of(store).take(settings, catalogue, source, sources[source], kind, now, progress)
+
+
+def take_if_changed(
+    settings: Settings, catalogue: Catalogue, store: StoreName, source: str, now: datetime,
+    progress: Progress = lambda *_: None,
+) -> Backup | None:  # fmt: skip
+    """Take a snapshot of files or of the configuration if it would differ from the newest one; else return None.
+
+    Raises:
+        PermanentError: whether this store changed, only a backup can tell.
+    """
+    from tiering.backup.files.backups import FileBackups
+
+    if store not in FILES or source not in sources_of(settings, store):
+        cause = "there is none, or it has no backups on change"
+        raise errors.PermanentError("back up", f"{store}/{source}", cause, f"These have: {', '.join(FILES)}.")
+    return FileBackups(store).take_if_changed(settings, catalogue, source, now, progress)
+
+
+def retain(
+    settings: Settings, catalogue: Catalogue, now: datetime, owner: str, *, apply: bool, store: StoreName | None = None,
+    progress: Callable[[int], None] = lambda _: None,
+) -> list[retention.Retained]:  # fmt: skip
+    """Judge, or let go, what the owner's strategy no longer keeps; see `retention.retain`."""
+    strategy = strategy_of(settings)
+    return retention.retain(catalogue, strategy, now, owner, apply=apply, store=store, progress=progress)
+
+
+def mirror(settings: Settings, catalogue: Catalogue) -> int:
+    """Write the catalogue into the warm database, to be asked in SQL."""
+    with closing(Postgres(settings.warm_pg_url, "warm PostgreSQL")) as database:
+        return catalogues.mirror(catalogue, database)
+
+
+def gaps_of(catalogue: Catalogue, entries: list[CatalogueEntry]) -> list[LogGap]:
+    """Find holes in the log of every source, from the bucket alone."""
+    newest = {(entry.backup.store, entry.backup.source): entry.backup for entry in entries}
+    return [
+        LogGap(store, source, text)
+        for (store, source), backup in sorted(newest.items(), key=lambda item: item[0])
+        for text in backups_of(store).find_gaps(catalogue, backup)
+    ]
+
+
+def log_problems(settings: Settings, catalogue: Catalogue, now: datetime, late: timedelta) -> list[LogGap]:
+    """Look whether each continuous log is whole and keeps up with its server.
+
+    A server that never had a backup is left out: there is nothing yet that its log could go on from.
+
+    `late` says how far a log may be behind.
+    """
+    logged = [strategy.store for strategy in strategy_of(settings).stores if strategy.log_window is not None]
+    return [
+        LogGap(store, source, text)
+        for store in logged
+        for source, url in sources_of(settings, store).items()
+        for text in _log_problems(settings, catalogue, store, source, url, now, late)
+    ]
+
+
+def _log_problems(
+    settings: Settings, catalogue: Catalogue, store: StoreName, source: str, url: SecretStr, now: datetime,
+    late: timedelta,
+) -> list[str]:  # fmt: skip
+    if entries := catalogue.entries(store, source):
+        return backups_of(store).find_log_problems(catalogue, entries[-1].backup, url, now, late)
+    if began := _remembered(settings).get((str(store), source)):
+        return [f"the bucket has no backup of it any more; PostgreSQL knows of one of {began:%F %TZ}"]
+    return []
+
+
+def _remembered(settings: Settings) -> dict[tuple[str, str], datetime]:
+    """Return when the newest backup of each source began, by PostgreSQL's mirror; nothing where it cannot be asked."""
+    with (
+        suppress(errors.TieringError),
+        closing(Postgres(settings.warm_pg_url, "warm PostgreSQL")) as database,
+        database.transaction("read", "the mirror of the catalogue", read_only=True) as connection,
+    ):
+        return backup_rows.newest(connection)
+    return {}

@@ -1,0 +1,290 @@
+"""Back the lake and the files up: what is in their buckets at a moment, every version, with the catalog's pointers.
+
+Incremental by nature: an object version whose name, etag and size the newest usable inventory has is not read again;
+the others go into chunks that inventories share. Pointers are read before the buckets are listed, so that everything
+that they lead to is in the list.
+
+Does not: copy what is in deep archive and was never copied before: it is listed as such, and a restore needs the
+bucket itself for it. An erased person's rows are in older inventories until retention ends, as in every backup.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import tempfile
+from collections import deque
+from collections.abc import Callable, Iterator, Mapping
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import ExitStack, suppress
+from dataclasses import astuple, dataclass, replace
+from datetime import UTC, datetime
+from typing import IO, Any, cast
+
+from tiering.backup.catalogue import Catalogue, Progress, new_backup_id
+from tiering.backup.chunks import ChunkWriter, Piece, once, place_of, put_list, read_list, spoiled
+from tiering.backup.vault.encrypted import Vault
+from tiering.errors import CorruptCopy, InDeepArchive, NotFound
+from tiering.model.backup import Backup, BackupKind, BackupState, CatalogueEntry, StoredObject, StoreName
+from tiering.stores.ports import ObjectStore
+
+LIST = "list."
+BLOCK = 1 << 20
+AT_ONCE = 4
+IN_MEMORY = 16 << 20
+
+
+@dataclass(frozen=True, slots=True)
+class Version:
+    """One version of an object, as the inventory has it.
+
+    Attributes:
+        bucket: "lake" or "files": the part that the bucket plays, whatever its name is.
+        version_id, etag, size: as the store said.
+        modified_at: when it became visible, by the store's clock (ISO).
+        is_deletion: no bytes: from here on the object is deleted.
+        problem: why it could not be copied; empty: it was.
+    """
+
+    bucket: str
+    key: str
+    version_id: str
+    etag: str
+    size: int
+    modified_at: str
+    is_latest: bool
+    is_deletion: bool
+    sha256: str = ""
+    problem: str = ""
+    pieces: tuple[Piece, ...] = ()
+
+    @property
+    def identity(self) -> tuple[object, ...]:
+        """By what it is known again."""
+        return self.bucket, self.key, self.etag or self.modified_at, self.size
+
+
+def backup(
+    catalogue: Catalogue,
+    buckets: Mapping[str, ObjectStore],
+    pointers: Callable[[], Mapping[str, str]],
+    now: datetime,
+    *,
+    source: str = "main",
+    names: Mapping[str, str] | None = None,
+    progress: Progress = lambda *_: None,
+) -> Backup:
+    """Take an inventory, and copy what the vault does not have.
+
+    `buckets` are "lake" and "files"; their `names` are kept for a restore that has to make them. Nothing is missing
+    that a catalog of `now` names.
+
+    Raises:
+        LeaseHeld: another one is being taken.
+        StoreUnavailable: a bucket or the catalog does not answer.
+    """
+    backup_id = new_backup_id(BackupKind.FULL, now)
+    prefix = f"backups/{StoreName.LAKE}/{source}/{backup_id}/"
+    with catalogue.lease(StoreName.LAKE, source, backup_id, now):
+        entries = catalogue.entries(StoreName.LAKE, source)
+        avoid = spoiled(catalogue, entries)
+        known = _known(catalogue.vault, entries, avoid)
+        pointed = dict(pointers())
+        listed = [version for role in sorted(buckets) for version in _list(role, buckets[role])]
+        fresh = [version for version in listed if not version.is_deletion and version.identity not in known]
+        writer = ChunkWriter(catalogue.vault, place_of(StoreName.LAKE, source), avoid)
+        reading = _Reading(buckets, fresh, progress)
+        writer.put(reading.blocks())
+        listed = [version for version in listed if version.identity not in reading.gone]
+        fresh = [version for version in fresh if version.identity not in reading.gone]
+        known |= _renamed(buckets, fresh, reading.done, known)
+        table, versions = _assemble(listed, known, reading.done, writer)
+        parts = put_list(catalogue.vault, f"{prefix}{LIST}", table, (astuple(version) for version in versions))
+        problems = [version for version in versions if version.problem]
+        facts: dict[str, object] = {
+            "moment": now.isoformat(),
+            "pointers": pointed,
+            "buckets": dict(names or {}),
+            "versions": len(versions),
+            "bytes": sum(version.size for version in versions),
+            "copied": len(reading.done),
+            "new_bytes": writer.new_bytes,
+            "uncopied": [f"{version.bucket}/{version.key}: {version.problem}" for version in problems[:20]],
+            "uncopied_count": len(problems),
+            "list_objects": len(parts),
+        }
+        taken = Backup(
+            backup_id, StoreName.LAKE, source, BackupKind.FULL, None, "lake", now, max(now, datetime.now(UTC)), "", "",
+            parts + once(table), facts,
+        )  # fmt: skip
+        catalogue.publish(taken)
+    return taken
+
+
+def inventory(vault: Vault, backup: Backup) -> tuple[list[StoredObject], list[Version]]:
+    """Read the table of chunks and the versions of an inventory.
+
+    Raises:
+        CorruptCopy: it is not what was stored.
+    """
+    table, lines = read_list(vault, backup)
+    try:
+        return table, [_version(*line) for line in lines]
+    except (TypeError, IndexError) as exc:
+        raise CorruptCopy("read", backup.backup_id, f"its list is not understood: {exc}") from exc
+
+
+def _version(*line: Any) -> Version:
+    *fields, pieces = line
+    return replace(Version(*fields), pieces=tuple(Piece(*piece) for piece in pieces))
+
+
+@dataclass(frozen=True, slots=True)
+class _Kept:
+    """A version that an older inventory has, with the chunks it is in."""
+
+    version: Version
+    chunks: tuple[StoredObject, ...]
+
+
+def _known(vault: Vault, entries: list[CatalogueEntry], avoid: set[str]) -> dict[tuple[object, ...], _Kept]:
+    """Read what the newest usable inventory has copies of."""
+    usable = [entry.backup for entry in entries if entry.state is not BackupState.FAILED]
+    if not usable:
+        return {}
+    table, versions = inventory(vault, usable[-1])
+    kept = {}
+    for version in versions:
+        chunks = tuple(table[piece.chunk] for piece in version.pieces)
+        if version.sha256 and not any(chunk.name in avoid for chunk in chunks):
+            kept[version.identity] = _Kept(version, chunks)
+    return kept
+
+
+def _renamed(
+    buckets: Mapping[str, ObjectStore],
+    fresh: list[Version],
+    done: Mapping[tuple[object, ...], tuple[int, str, str]],
+    known: Mapping[tuple[object, ...], _Kept],
+) -> dict[tuple[object, ...], _Kept]:
+    """Know objects again that cannot be read and have another etag: they were copied into an archive since.
+
+    Such a copy has another one where the bucket encrypts by KMS, or the object was written in parts.
+    """
+    by_version = {(kept.version.bucket, kept.version.key, kept.version.version_id): kept for kept in known.values()}
+    found = {}
+    for version in fresh:
+        if done[version.identity][2]:
+            with suppress(NotFound):
+                made_of = buckets[version.bucket].made_of(version.key, version.version_id)
+                kept = by_version.get((version.bucket, version.key, made_of))
+                if kept and made_of and kept.version.size == version.size:
+                    found[version.identity] = kept
+    return found
+
+
+def _list(role: str, bucket: ObjectStore) -> Iterator[Version]:
+    for version in bucket.versions():
+        at = version.modified_at.isoformat()
+        yield Version(
+            role, version.key, version.version_id, version.etag, version.size, at, version.is_latest,
+            version.is_delete_marker,
+        )  # fmt: skip
+
+
+class _Reading:
+    """Reads versions as one stream, a few of them ahead.
+
+    Attributes:
+        done: by identity: where each begins in the stream, its hash, or why it could not be read.
+        gone: what was deleted for good after it was listed: it is no part of the backup.
+    """
+
+    def __init__(self, buckets: Mapping[str, ObjectStore], fresh: list[Version], progress: Progress) -> None:
+        self._buckets, self._progress = buckets, progress
+        self._alike: dict[tuple[object, ...], list[Version]] = {}
+        for version in fresh:
+            self._alike.setdefault(version.identity, []).append(version)
+        self.done: dict[tuple[object, ...], tuple[int, str, str]] = {}
+        self.gone: set[tuple[object, ...]] = set()
+        self._at = 0
+
+    def blocks(self) -> Iterator[bytes]:
+        """Yield the stream."""
+        with ThreadPoolExecutor(AT_ONCE, "lake") as pool:
+            left = deque(alike.pop() for alike in self._alike.values())
+            waiting = deque[tuple[Version, Future[IO[bytes]]]]()
+            while left or waiting:
+                while left and len(waiting) < AT_ONCE:
+                    upcoming = left.popleft()
+                    waiting.append((upcoming, pool.submit(self._fetch, upcoming)))
+                version, future = waiting.popleft()
+                try:
+                    file = future.result()
+                except NotFound as exc:
+                    if alike := self._alike[version.identity]:
+                        left.append(alike.pop())
+                    elif self._is_listed(version):
+                        self.done[version.identity] = (self._at, "", exc.cause)
+                    else:
+                        self.gone.add(version.identity)
+                    continue
+                except (InDeepArchive, CorruptCopy) as exc:
+                    self.done[version.identity] = (self._at, "", exc.cause)
+                    continue
+                yield from self._stream(version, file)
+
+    def _is_listed(self, version: Version) -> bool:
+        found = self._buckets[version.bucket].versions(version.key)
+        return any((one.key, one.version_id) == (version.key, version.version_id) for one in found)
+
+    def _stream(self, version: Version, file: IO[bytes]) -> Iterator[bytes]:
+        began, digest = self._at, hashlib.sha256()
+        with file:
+            while block := file.read(BLOCK):
+                digest.update(block)
+                self._at += len(block)
+                self._progress(len(block), version.key)
+                yield block
+        self.done[version.identity] = (began, digest.hexdigest(), "")
+
+    def _fetch(self, version: Version) -> IO[bytes]:
+        file = cast(IO[bytes], tempfile.SpooledTemporaryFile(max_size=IN_MEMORY))  # noqa: SIM115 (closed when streamed)
+        with ExitStack() as unless_whole:
+            unless_whole.push(file)
+            self._buckets[version.bucket].fetch(version.key, file, version.version_id)
+            if file.tell() != version.size:
+                raise CorruptCopy("copy", version.key, f"it has {file.tell()} bytes, its list says {version.size}")
+            unless_whole.pop_all()
+        file.seek(0)
+        return file
+
+
+def _assemble(
+    listed: list[Version],
+    known: Mapping[tuple[object, ...], _Kept],
+    done: Mapping[tuple[object, ...], tuple[int, str, str]],
+    writer: ChunkWriter,
+) -> tuple[list[StoredObject], list[Version]]:
+    """Make one table of the new chunks and those of older inventories, and say of each version where it is."""
+    table, numbers = list(writer.table), {stored.name: at for at, stored in enumerate(writer.table)}
+    copied = [(identity, outcome) for identity, outcome in done.items() if outcome[1]]
+    copied.sort(key=lambda pair: pair[1][0])
+    sizes = {version.identity: version.size for version in listed}
+    where = writer.locate([(outcome[0], sizes[identity]) for identity, outcome in copied])
+    pieces = {identity: located for (identity, _), located in zip(copied, where, strict=True)}
+    versions = []
+    for version in listed:
+        if version.is_deletion:
+            versions.append(version)
+        elif kept := known.get(version.identity):
+            for chunk in kept.chunks:
+                if chunk.name not in numbers:
+                    numbers[chunk.name] = len(table)
+                    table.append(chunk)
+            pairs = zip(kept.version.pieces, kept.chunks, strict=True)
+            moved = tuple(replace(piece, chunk=numbers[chunk.name]) for piece, chunk in pairs)
+            versions.append(replace(version, sha256=kept.version.sha256, pieces=moved))
+        else:
+            _, sha256, problem = done[version.identity]
+            versions.append(replace(version, sha256=sha256, problem=problem, pieces=pieces.get(version.identity, ())))
+    return table, versions

@@ -1,0 +1,40 @@
+"""Take the full backup that follows the migration of an embedded MongoDB directory: its oplog starts anew."""
+
+from __future__ import annotations
+
+from datetime import UTC, datetime
+from pathlib import Path
+
+from tiering.embedded import Stack
+from tiering.embedded.migration.secantus import needs_backup, record_backup
+from tiering.embedded.stack import Report
+from tiering.errors import TieringError
+from tiering.settings import load_settings
+
+
+def back_up_migrated(stack: Stack, env: Path, report: Report) -> None:
+    """Back up and verify each region's MongoDB that still needs it. After a failure the next `up` tries again."""
+    regions = [(region, env.with_name(f"{env.name}.{region.directory.name}")) for region in stack.regions()]
+    for one, file in [(stack, env), *regions]:
+        if needs_backup(one.state) and one.pids("mongo"):
+            try:
+                report("mongo", f"took and verified full backup {_back_up(file)}")
+            except TieringError as exc:
+                report("mongo", f"there is no backup of the migrated data yet; the next `up` tries again: {exc}")
+            else:
+                record_backup(one.state)
+
+
+def _back_up(env: Path) -> str:
+    from tiering.backup.api import backups_of, take
+    from tiering.backup.catalogue import Catalogue
+    from tiering.backup.sources import choose_source
+    from tiering.backup.vault.opening import vault_of
+    from tiering.model.backup import BackupKind, StoreName
+
+    settings, now = load_settings(env), datetime.now(UTC)
+    catalogue = Catalogue(vault_of(settings))
+    source, _ = choose_source(settings, StoreName.MONGODB, None)
+    backup = take(settings, catalogue, StoreName.MONGODB, BackupKind.FULL, source, now)
+    backups_of(StoreName.MONGODB).prove(catalogue, backup, now, settings.scratch_dir, lambda *_: None)
+    return backup.backup_id

@@ -1,0 +1,89 @@
+"""The service that keeps MongoDB's oplog going into the vault."""
+
+from __future__ import annotations
+
+import threading
+from datetime import UTC, datetime
+
+from tiering import errors
+from tiering.backup.catalogue import Catalogue
+from tiering.backup.mongo import oplog
+from tiering.backup.mongo.take import backup
+from tiering.backup.sources import choose_source
+from tiering.backup.vault.opening import vault_of
+from tiering.model.backup import StoreName
+from tiering.settings import load_recovery_settings, load_settings
+from tiering.wiring.service import Service, Tell
+
+AGAIN_SECONDS = 30.0
+
+
+class MongoLog(Service):
+    """Archives what a majority has, within a second or two.
+
+    With `full` it takes a full backup whenever none leads to the archive's end: at first, after a gap, and after the
+    server was restored or replaced.
+    """
+
+    def __init__(
+        self, tell: Tell, source: str | None = None, full: bool = True, again_seconds: float = AGAIN_SECONDS
+    ) -> None:
+        self._tell, self._full, self._again_seconds = tell, full, again_seconds
+        self.source, self._url = choose_source(load_settings(), StoreName.MONGODB, source)
+        self._catalogue = Catalogue(vault_of(load_recovery_settings()))
+        self._archived: oplog.Archived | None = None
+        self._gaps = 0
+        self._is_check_due = full
+        self._checking = threading.Lock()
+        self._trouble = ""
+
+    def run(self, stop: threading.Event) -> None:
+        """Archive until told to end."""
+        self._tell(f"archiving the oplog of MongoDB {self.source}; end with Ctrl-C")
+
+        def on_archived(archived: oplog.Archived) -> None:
+            self._archived = archived
+            if self._is_check_due:  # only now: a backup taken earlier would not reach the archive
+                self._is_check_due = False
+                threading.Thread(target=self._ensure_backup, args=[stop], name="full backup", daemon=True).start()
+
+        oplog.stream(
+            self._catalogue, self._url, self.source, clock=lambda: datetime.now(UTC), stop=stop,
+            on_archived=on_archived, on_gap=self._on_gap, on_trouble=self._on_trouble,
+        )  # fmt: skip
+
+    def status(self) -> str:
+        """Say how far it is."""
+        if self._archived is None:
+            return "nothing archived yet"
+        return f"archived through {self._archived.through}, {self._archived.behind.total_seconds():.1f} s behind"
+
+    def result(self) -> dict[str, object]:
+        """Say what was archived."""
+        through = self._archived.through if self._archived else ""
+        return {"source": self.source, "through": through, "gaps": self._gaps}
+
+    def _on_gap(self, gap: oplog.Gap) -> None:
+        self._gaps += 1
+        self._tell(f"ALARM {self.source}: a hole in the archive after {gap.after or 'its end'}: {gap.reason}")
+        self._is_check_due = self._full
+
+    def _on_trouble(self, error: errors.TransientError) -> None:
+        if str(error) != self._trouble:
+            self._trouble = str(error)
+            self._tell(f"{self.source}: {error}")
+
+    def _ensure_backup(self, stop: threading.Event) -> None:
+        """Take a full backup if one is needed, and retry until there is one: the oplog alone restores nothing."""
+        with self._checking:
+            while not stop.is_set():
+                try:
+                    if self._archived and oplog.needs_backup(self._catalogue, self._archived):
+                        taken = backup(self._catalogue, self._url, self.source, datetime.now(UTC))
+                        self._tell(f"{self.source}: took full backup {taken.backup_id}")
+                    return
+                except errors.LeaseHeld as exc:
+                    self._tell(f"{self.source}: the full backup has to wait: {exc}")
+                except errors.TieringError as exc:
+                    self._tell(f"ALARM {self.source}: no full backup could be taken: {exc}")
+                stop.wait(self._again_seconds)

@@ -1,0 +1,191 @@
+"""Back MongoDB up: every document of every user's database, and the oplog of the time that this took.
+
+The dump is fuzzy: documents change while it is read. The oplog from before its beginning to its end makes it exact at
+one cluster time, `ends`; from there the archived oplog (`backup/mongo/oplog.py`) leads to any later moment. Not in
+it: users and roles, which whoever sets a server up makes anew.
+
+Objects: `shapes.json` (options and indexes), `dump/<database>/<collection>.bson.…`, `oplog.bson.…`.
+
+Does not: restore (`restore.py`), prove (`prove.py`), or choose when (`plan/backup/schedule.py`).
+
+Why no snapshot read: MongoDB keeps the past for five minutes, which a large dump outlasts.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass, field
+from datetime import datetime
+from typing import Any, cast
+from uuid import uuid4
+
+from pydantic import SecretStr
+
+from tiering.backup.catalogue import Catalogue, Progress, new_backup_id
+from tiering.backup.mongo.window import OplogWindow
+from tiering.backup.stores.mongo import layout as mongo_layout
+from tiering.errors import CommitConflict, StoreUnavailable
+from tiering.model.backup import Backup, BackupKind, StoredObject, StoreName
+from tiering.stores.bson.batches import RawBatch, print_of
+from tiering.stores.mongo.server import dump as mongo_dump
+from tiering.stores.mongo.server.connection import Incarnation, MongoServer, Shape
+
+
+@dataclass(frozen=True, slots=True)
+class Dumped:
+    """One collection in a backup, as its facts tell.
+
+    Attributes:
+        count: of its documents when they were read.
+        hash_sum: of their bytes, as `print_of` has it.
+        is_gone: it was dropped while it was read; what was read until then is left out.
+    """
+
+    namespace: str
+    count: int
+    hash_sum: int
+    size_bytes: int
+    objects: tuple[StoredObject, ...] = ()
+    is_gone: bool = False
+
+
+def backup(
+    catalogue: Catalogue, url: SecretStr, source: str, now: datetime, progress: Progress = lambda *_: None
+) -> Backup:
+    """Take a full backup of all of a server's user databases.
+
+    The user of `url` may read every database and `local`.
+
+    Raises:
+        LeaseHeld: another backup of this server is being taken.
+        CommitConflict: a collection was renamed meanwhile; try again.
+        PermanentError: the server has no oplog, or holds a time series in buckets.
+    """
+    backup_id = new_backup_id(BackupKind.FULL, now)
+    with MongoServer(url, source) as server, catalogue.lease(StoreName.MONGODB, source, backup_id, now):
+        incarnation = ensure_incarnation(server, now)
+        begins = server.oldest_transaction() or server.now()
+        prefix = f"backups/{StoreName.MONGODB}/{source}/{backup_id}/"
+        with OplogWindow(server, begins, catalogue.vault, prefix) as window:
+            shapes, dumped = _dump(catalogue, server, prefix, progress)
+            ends = window.finish()
+        if ensure_incarnation(server, now) != incarnation:
+            raise CommitConflict("back up", source, "the server was restored meanwhile", "Try again.")
+        _check_window(source, window, dumped)
+        head = catalogue.vault.put(f"{prefix}shapes.json", mongo_layout.shapes_to_json(shapes))
+        tail, last = window.objects, window.written_at
+        progress(sum(part.size_bytes for part in tail), mongo_layout.OPLOG)
+        facts: dict[str, object] = {
+            **server.facts(),
+            "collections": [_facts_of(dump) for dump in dumped],
+            "oplog_objects": len(tail),
+            "oplog_entries": window.count,
+            "ends_wall": (last or now).isoformat(),
+        }
+        taken = Backup(
+            backup_id, StoreName.MONGODB, source, BackupKind.FULL, None, incarnation.name, now, max(last or now, now),
+            str(begins), str(ends), (head, *(part for dump in dumped for part in dump.objects), *tail), facts,
+        )  # fmt: skip
+        catalogue.publish(taken)
+    return taken
+
+
+def ensure_incarnation(server: MongoServer, now: datetime) -> Incarnation:
+    """Return whose history a server has, naming it if nobody has yet.
+
+    Raises:
+        StoreUnavailable: a restore is writing to it.
+    """
+    incarnation = server.incarnation() or server.first_incarnation(uuid4().hex[:16], now)
+    if incarnation.is_restoring:
+        hint = "Wait for the restore. If it was given up, do it again: what is there is no state that ever was."
+        raise StoreUnavailable("back up", server.name, "a restore is writing to the server", hint)
+    return incarnation
+
+
+def collections_of(backup: Backup) -> list[Dumped]:
+    """Read a backup's collections out of its facts."""
+    by_name = {stored.name: stored for stored in backup.objects}
+    collections = cast("list[dict[str, Any]]", backup.facts["collections"])
+    return [
+        Dumped(
+            str(collection["namespace"]),
+            int(collection["count"]),
+            int(collection["hash_sum"], 16),
+            int(collection["size_bytes"]),
+            tuple(by_name[backup.prefix + name] for name in collection["objects"]),
+        )
+        for collection in collections
+    ]
+
+
+@dataclass
+class _DocumentStream:
+    """A collection as a readable stream of BSON, counted and hashed while it is read."""
+
+    batches: Iterator[RawBatch]
+    progress: Callable[[int], None]
+    count: int = 0
+    hash_sum: int = 0
+    size_bytes: int = 0
+    _now: memoryview = field(default_factory=lambda: memoryview(b""))
+
+    def readinto(self, buffer: memoryview) -> int:
+        while not self._now:
+            batch = next(self.batches, None)
+            if batch is None:
+                return 0
+            fingerprint = print_of([batch])
+            self.count += fingerprint.row_count
+            self.hash_sum = (self.hash_sum + fingerprint.columns[0].hash_sum) % 2**64
+            self.size_bytes += batch.size_bytes
+            self.progress(batch.size_bytes)
+            self._now = memoryview(batch.data)
+        taken, self._now = self._now[: len(buffer)], self._now[len(buffer) :]
+        buffer[: len(taken)] = taken
+        return len(taken)
+
+
+def _dump(
+    catalogue: Catalogue, server: MongoServer, prefix: str, progress: Progress
+) -> tuple[list[Shape], list[Dumped]]:
+    shapes, dumped = [], []
+    for shape in server.shapes():
+        shapes.append(shape)
+        if shape.kind == "collection":
+            dumped.append(_dump_collection(catalogue, server, prefix, shape, progress))
+    return shapes, dumped
+
+
+def _dump_collection(
+    catalogue: Catalogue, server: MongoServer, prefix: str, shape: Shape, progress: Progress
+) -> Dumped:
+    name = shape.namespace
+    stream = _DocumentStream(mongo_dump.documents(server, name), lambda size: progress(size, name))
+    path = f"{mongo_layout.file_stem(shape.database)}/{mongo_layout.file_stem(shape.name)}.bson."
+    try:
+        parts = catalogue.vault.put_stream(f"{prefix}dump/{path}", stream)
+    except mongo_dump.CollectionDropped:
+        return Dumped(name, 0, 0, 0, (), is_gone=True)
+    return Dumped(name, stream.count, stream.hash_sum, stream.size_bytes, parts)
+
+
+def _check_window(source: str, window: OplogWindow, dumped: list[Dumped]) -> None:
+    """Refuse a dump that its oplog cannot correct."""
+    if window.renamed:
+        cause = f"a collection was renamed while it was dumped ({min(window.renamed)})"
+        raise CommitConflict("back up", source, cause, "Nothing was kept; try again.")
+    for dump in dumped:
+        if dump.is_gone and dump.namespace.partition(".")[0] not in window.dropped:
+            raise CommitConflict("back up", source, f"{dump.namespace} vanished while it was dumped", "Try again.")
+
+
+def _facts_of(collection: Dumped) -> dict[str, object]:
+    names = ["dump/" + part.name.partition("/dump/")[2] for part in collection.objects]
+    return {
+        "namespace": collection.namespace,
+        "count": collection.count,
+        "hash_sum": f"{collection.hash_sum:016x}",
+        "size_bytes": collection.size_bytes,
+        "objects": names,
+    }

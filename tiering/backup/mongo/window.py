@@ -1,0 +1,110 @@
+"""The oplog of the time that a dump takes: stored part by part while the dump is read, and read back part by part.
+
+Does not: judge whether it can correct the dump; `take.py` does.
+"""
+
+from __future__ import annotations
+
+import io
+import threading
+from collections.abc import Iterator
+from datetime import datetime
+
+from tiering.backup.stores.mongo import layout
+from tiering.backup.stores.mongo.oplog import Following, RawEntry
+from tiering.backup.vault.encrypted import Vault
+from tiering.errors import StoreUnavailable, TieringError
+from tiering.model.backup import Backup, StoredObject
+from tiering.stores.mongo.server.connection import MongoServer
+from tiering.stores.mongo.server.entries import Position, is_command, joined, merged, parse, wall_of_raw
+
+PART_BYTES = 16 << 20
+_WAIT_SECONDS = 60.0
+
+
+class OplogWindow:
+    """Follows the oplog in a thread, from a position on, while something else is done.
+
+    Attributes:
+        objects: stored so far, with `count` entries, the last of them written at `written_at`.
+        renamed, dropped: the databases in which that happened to a collection.
+    """
+
+    def __init__(self, server: MongoServer, since: Position, vault: Vault, prefix: str) -> None:
+        self._server, self._since, self._vault, self._prefix = server, since, vault, prefix
+        self._following = Following(server, since)
+        self._waiting: list[RawEntry] = []
+        self._waiting_bytes = 0
+        self._goal: Position | None = None
+        self._problem: TieringError | None = None
+        self._is_given_up, self._is_ending = threading.Event(), threading.Event()
+        self._thread = threading.Thread(target=self._collect, name="oplog window", daemon=True)
+        self.objects: list[StoredObject] = []
+        self.count = 0
+        self.written_at: datetime | None = None
+        self.renamed, self.dropped = set[str](), set[str]()
+
+    def __enter__(self) -> OplogWindow:
+        self._read()  # a missing privilege fails here, not after the dump
+        self._thread.start()
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._is_given_up.set()
+        self._thread.join()
+        self._following.close()
+
+    def finish(self) -> Position:
+        """Store every entry up to a position behind all that was read by now, that one included; return it.
+
+        Raises:
+            StoreUnavailable: the server did not give them.
+        """
+        self._is_ending.set()  # before the end is chosen: nothing behind it may be stored
+        ends = self._goal = self._server.await_majority()
+        while self._thread.is_alive():
+            reached = self._following.through
+            self._thread.join(_WAIT_SECONDS)
+            if self._thread.is_alive() and self._following.through == reached:
+                raise StoreUnavailable("read oplog", str(ends), f"nothing came for {_WAIT_SECONDS:.0f} s")
+        if self._problem is not None:
+            raise self._problem
+        self._store([entry for entry in self._waiting if entry[0] <= ends])
+        return ends
+
+    def _collect(self) -> None:
+        try:
+            # An idle cursor proves nothing: it stays with a primary that was replaced, and that member may lag.
+            while not self._is_given_up.is_set() and (self._goal is None or self._following.through < self._goal):
+                self._read()
+        except TieringError as exc:
+            self._problem = exc
+
+    def _read(self) -> None:
+        entries = self._following.take(0)
+        self._waiting += entries
+        self._waiting_bytes += sum(len(raw) for _, raw in entries)
+        if self._waiting_bytes >= PART_BYTES and not self._is_ending.is_set():
+            self._store(self._waiting)
+            self._waiting, self._waiting_bytes = [], 0
+
+    def _store(self, part: list[RawEntry]) -> None:
+        if not part:
+            return
+        for position, raw in part:
+            if position > self._since and is_command(raw, b"renameCollection"):
+                self.renamed.add(parse(raw).database)
+            elif is_command(raw, b"drop") or is_command(raw, b"dropDatabase"):
+                self.dropped.add(parse(raw).database)
+        prefix = f"{self._prefix}{layout.OPLOG}.{f'{len(self.objects):05d}.' if self.objects else ''}"
+        self.objects += self._vault.put_stream(prefix, io.BytesIO(joined(part)))
+        self.count += len(part)
+        self.written_at = wall_of_raw(part[-1][1])
+
+
+def read_window(vault: Vault, backup: Backup) -> Iterator[list[RawEntry]]:
+    """Read the oplog of a backup's own time in its order, some megabytes at a time."""
+    count = int(str(backup.facts["oplog_objects"]))
+    with vault.stream(backup.objects[len(backup.objects) - count :]) as stream:
+        for batch in layout.cut(stream):
+            yield merged([bytes(batch.data)])

@@ -1,0 +1,65 @@
+"""Deliver files of the stored log to a server, as restore_command asks: "not there" is never said for "cannot tell".
+
+PostgreSQL takes two exits of 1 to 125 in a row for the end of the log, and promotes. So 1 is said only where the bucket
+was asked and has nothing behind; everything else ends the recovery, which can be begun again.
+"""
+
+from __future__ import annotations
+
+import time
+from pathlib import Path
+
+from tiering.backup.catalogue import Catalogue
+from tiering.backup.plan.wal import END, Stretch, covered_until
+from tiering.backup.postgres.wal.archive import LogArchive, histories, segment_bytes_of, write_private
+from tiering.backup.stores.postgres.wal import HISTORY_NAME, SEGMENT_NAME, parse_segment_name
+from tiering.errors import NotFound, TransientError
+from tiering.model.backup import StoreName
+
+CANNOT_TELL = 200
+ATTEMPTS = 5
+_PAUSE_SECONDS = 1.0
+
+
+def fetch(catalogue: Catalogue, source: str, name: str, path: Path) -> bool:
+    """Write a file of the log; False: the bucket proves that there is none, and nothing behind it.
+
+    Raises:
+        TieringError: it cannot be told, or it is damaged, or there is a hole.
+    """
+    for attempt in range(1, ATTEMPTS + 1):
+        try:
+            return _fetch(catalogue, source, name, path)
+        except TransientError:
+            if attempt == ATTEMPTS:
+                raise
+            time.sleep(_PAUSE_SECONDS * attempt)
+    raise AssertionError("unreachable")
+
+
+def _fetch(catalogue: Catalogue, source: str, name: str, path: Path) -> bool:
+    entries = [entry.backup for entry in catalogue.entries(StoreName.POSTGRESQL, source) if entry.backup.facts]
+    if not entries:
+        raise NotFound("fetch", name, f"there is no backup of {source}", "Is it the right bucket, the right source?")
+    newest = entries[-1]
+    segment_bytes = segment_bytes_of(newest)
+    if history := HISTORY_NAME.fullmatch(name):
+        text = histories(catalogue, source, newest.incarnation).get(int(history[1], 16))
+        if text is not None:
+            write_private(path, text.encode())
+        return text is not None
+    if not SEGMENT_NAME.fullmatch(name):
+        return False
+    timeline, begins = parse_segment_name(name, segment_bytes)
+    archive = LogArchive(catalogue, source, newest.incarnation, segment_bytes, timeline, begins)
+    reach = covered_until(archive.spans, [Stretch(timeline, 0, END)], begins)
+    is_later = any(spans[-1][1] > max(reach, begins) for spans in archive.spans.values())
+    if reach == begins and not is_later:
+        return False
+    if reach < begins + segment_bytes and is_later:
+        raise NotFound("fetch", name, "the log has a hole there, and goes on behind it", "Recover to before it.")
+    data = bytearray(segment_bytes)
+    for start, piece in archive.pieces(timeline, begins):
+        data[start - begins : start - begins + len(piece)] = piece
+    write_private(path, bytes(data))
+    return True

@@ -1,0 +1,239 @@
+"""Look into the stored log for a moment: which record is the last one in it, and which commits stand next to it.
+
+Segments are fetched as far as the search goes, into a private directory where all have the name of one timeline:
+pg_waldump then reads across the places where a timeline ended.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass, field
+from datetime import datetime
+from pathlib import Path
+
+from tiering.backup.plan.wal import END, Target, TargetKind, find_gaps, refuse_holes, refuse_late
+from tiering.backup.postgres.wal.archive import LogArchive, write_private
+from tiering.backup.stores.postgres.programs import PgTools, WalRecord
+from tiering.backup.stores.postgres.wal import segment_name
+from tiering.model.backup import lsn_number, lsn_text
+
+_CHUNK_SEGMENTS = 16
+_READERS = 4
+_NAMED_BY = 1
+
+
+@dataclass(frozen=True, slots=True)
+class Commit:
+    """A commit next to the place where a recovery stops."""
+
+    lsn: int
+    xid: int
+    ended_at: datetime
+
+    def __str__(self) -> str:
+        return f"xid {self.xid} of {self.ended_at:%Y-%m-%d %H:%M:%S.%f}Z at {lsn_text(self.lsn)}"
+
+
+@dataclass(frozen=True, slots=True)
+class Boundary:
+    """Where a recovery stops.
+
+    Attributes:
+        stop: where the last record begins that is replayed.
+        beyond: where the next one begins; 0: nobody knows of one.
+        included: the last commit replayed, as far as was looked.
+        excluded: the first one that is not.
+    """
+
+    stop: int
+    beyond: int
+    included: Commit | None
+    excluded: Commit | None
+
+
+@dataclass
+class Scan:
+    """A search in one branch of history; segments are fetched into a private directory."""
+
+    archive: LogArchive
+    tools: PgTools
+    directory: Path
+    incarnation: str
+    _here: dict[int, int] = field(default_factory=dict, init=False)
+    _searched: int = field(default=END, init=False)
+
+    def find(self, target: Target, begins: int, consistent: int) -> Boundary | None:
+        """Find where to stop, from a base backup on; None: the moment is not in what this base leads to.
+
+        `begins` is where the base's log begins, `consistent` where its state is whole: a recovery cannot stop before.
+
+        Raises:
+            NotFound: the moment is past the end of the log.
+        """
+        ends = self.archive.covered_until(begins)
+        if target.kind is TargetKind.LATEST:
+            refuse_holes(find_gaps(self.archive.spans, self.archive.path, begins), target)
+            boundary = self._latest(ends)
+        elif target.kind is TargetKind.LSN:
+            boundary = self._at_position(target, begins, ends, consistent)
+        elif target.kind is TargetKind.TIME:
+            boundary = self._at_time(target, begins, ends)
+        else:
+            boundary = self._at_record(target, begins, min(ends, self._searched))
+            self._searched = begins + self.archive.segment_bytes
+        if boundary is None or (boundary.beyond and max(boundary.stop, boundary.beyond) < consistent):
+            return None
+        return boundary
+
+    def last_commit(self, begins: int) -> Commit | None:
+        """Return the last commit that can be restored from a base."""
+        ends = self.archive.covered_until(begins)
+        return self._last_commit_before(begins, ends)
+
+    def deliver(self, directory: Path, begins: int, ends: int, timeline: int) -> None:
+        """Put the segments that hold `[begins, ends)`, as a recovery to a timeline wants them, and all histories.
+
+        Raises:
+            NotFound, CorruptCopy, StoreUnavailable: as reading them does. Nothing is left out in silence.
+        """
+        archive = self.archive if timeline == self.archive.path[-1].timeline else self.archive.branch(timeline)
+        starts = range(begins - begins % archive.segment_bytes, ends, archive.segment_bytes)
+        if archive is self.archive:
+            self._fetch_segments(starts)
+        archive.put_histories(directory)
+
+        def put(start: int) -> None:
+            if archive is self.archive and not archive.has_switch(start):
+                name = segment_name(self._here[start], start, archive.segment_bytes)
+                self._path(start).replace(directory / name)
+                return
+            for named_by, data in archive.segment(start).items():
+                write_private(directory / segment_name(named_by, start, archive.segment_bytes), data)
+
+        with ThreadPoolExecutor(_READERS, "log-put") as pool:
+            list(pool.map(put, starts))
+        self._here.clear()
+
+    def _latest(self, ends: int) -> Boundary | None:
+        last = self._record_before(ends + 1, 0, ends)
+        return Boundary(last.lsn, 0, self._last_commit_before(0, ends), None) if last else None
+
+    def _at_position(self, target: Target, begins: int, ends: int, consistent: int) -> Boundary | None:
+        wanted = lsn_number(target.value)
+        if wanted < consistent:
+            return None
+        if wanted > ends or (wanted == ends and target.inclusive):
+            raise refuse_late(target, ends, None)
+        last = self._record_before(wanted + 1 if target.inclusive else wanted, begins, ends)
+        return self._around(last.lsn, begins, ends) if last else None
+
+    def _at_time(self, target: Target, begins: int, ends: int) -> Boundary | None:
+        assert target.at is not None
+        last = None
+        for record in self._transactions(begins, ends):
+            if not record.is_commit or record.ended_at is None:
+                continue
+            if record.ended_at > target.at or (record.ended_at == target.at and not target.inclusive):
+                return Boundary(record.previous, record.lsn, last, _commit_of(record))
+            last = _commit_of(record)
+        if last is None or last.ended_at < target.at:
+            # Nothing proves that no commit of before that moment is missing.
+            raise refuse_late(target, ends, last.ended_at if last else None)
+        return self._around(last.lsn, begins, ends)
+
+    def _at_record(self, target: Target, begins: int, ends: int) -> Boundary | None:
+        """Find a transaction's end, or a restore point: the last of that name."""
+        match = None
+        rmgr = "XLOG" if target.kind is TargetKind.NAME else "Transaction"
+        for record in self._forward(begins, ends, rmgr):
+            is_named = rmgr == "XLOG" and record.text == f"RESTORE_POINT {target.value}"
+            if is_named or (rmgr == "Transaction" and record.ended_at and str(record.xid) == target.value):
+                match = record
+        if match is None:
+            return None
+        return self._around(match.lsn if target.inclusive else match.previous, begins, ends)
+
+    def _around(self, stop: int, begins: int, ends: int) -> Boundary:
+        """Describe a boundary after the record that begins at `stop`."""
+        segment_bytes = self.archive.segment_bytes
+        following = next((r for r in self._records(stop, min(ends, stop + 2 * segment_bytes)) if r.lsn > stop), None)
+        later = (r for r in self._transactions(stop, ends) if r.is_commit and r.lsn > stop)
+        excluded = next(later, None) if following else None
+        included = self._last_commit_before(begins, stop, and_at=True)
+        return Boundary(stop, following.lsn if following else 0, included, _commit_of(excluded) if excluded else None)
+
+    def _record_before(self, position: int, begins: int, ends: int) -> WalRecord | None:
+        """Return the last whole record that begins before a position."""
+        for step in self._backwards(begins, min(position, ends)):
+            last = None
+            for record in self._records(step, ends):
+                if record.lsn >= position:
+                    break
+                last = record
+            if last is not None:
+                return last
+        return None
+
+    def _last_commit_before(self, begins: int, position: int, and_at: bool = False) -> Commit | None:
+        for step in self._backwards(begins, position):
+            last = None
+            until = position + 2 * self.archive.segment_bytes if and_at else position
+            for record in self._records(step, until, "Transaction"):
+                if record.lsn > position or (record.lsn == position and not and_at):
+                    break
+                last = _commit_of(record) if record.is_commit else last
+            if last is not None:
+                return last
+        return None
+
+    def _transactions(self, begins: int, ends: int) -> Iterator[WalRecord]:
+        return self._forward(begins, ends, "Transaction")
+
+    def _forward(self, begins: int, ends: int, rmgr: str) -> Iterator[WalRecord]:
+        """Yield records in order, fetching more and more of the log as they are asked for."""
+        segment_bytes, count, last_lsn = self.archive.segment_bytes, 1, -1
+        low = begins
+        while low < ends:
+            high = min(ends, low - low % segment_bytes + count * segment_bytes)
+            # Begin a segment early: a record that crosses into this chunk began in the one before.
+            for record in self._records(max(begins, low - segment_bytes), high, rmgr):
+                if record.lsn > last_lsn:
+                    last_lsn = record.lsn
+                    yield record
+            low, count = high, min(2 * count, _CHUNK_SEGMENTS)
+
+    def _backwards(self, begins: int, position: int) -> Iterator[int]:
+        """Yield where to begin to look for what is before a position: its segment, the one before, …"""
+        segment_bytes = self.archive.segment_bytes
+        step = (position - 1) - (position - 1) % segment_bytes
+        while step > begins and self.archive.covered_until(step) > step:
+            yield step
+            step -= segment_bytes
+        if begins:
+            yield begins
+
+    def _records(self, begins: int, ends: int, *rmgrs: str) -> Iterator[WalRecord]:
+        ends = min(ends, self.archive.covered_until(begins))
+        segment_bytes = self.archive.segment_bytes
+        self._fetch_segments(range(begins - begins % segment_bytes, ends, segment_bytes))
+        return self.tools.records(self.directory, _NAMED_BY, begins, ends, *rmgrs)
+
+    def _fetch_segments(self, starts: range) -> None:
+        """Fetch segments that are not here yet."""
+
+        def bring(start: int) -> None:
+            named_by, data = max(self.archive.segment(start).items())
+            write_private(self._path(start), data)
+            self._here[start] = named_by
+
+        with ThreadPoolExecutor(_READERS, "log-read") as pool:
+            list(pool.map(bring, [start for start in starts if start not in self._here]))
+
+    def _path(self, start: int) -> Path:
+        return self.directory / segment_name(_NAMED_BY, start, self.archive.segment_bytes)
+
+
+def _commit_of(record: WalRecord) -> Commit:
+    assert record.ended_at is not None
+    return Commit(record.lsn, record.xid, record.ended_at)

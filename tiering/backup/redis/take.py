@@ -1,0 +1,201 @@
+"""Back Redis up: a snapshot of every master, or its append-only files, as one set with its map of slots.
+
+The masters' snapshots are of N moments close together, and nothing ties keys of different slots to one of them: a
+value that spans slots may be restored half. Redis is a cache here and never counts as a copy; only sessions are nowhere
+else, and each of them fits into one slot.
+
+Does not: restore (`restore.py`), prove (`prove.py`), or choose when (`plan/backup/schedule.py`).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from datetime import UTC, datetime
+from typing import Any, cast
+
+from pydantic import SecretStr
+
+from tiering.backup.catalogue import Catalogue, Progress, new_backup_id
+from tiering.backup.stores.redis.append_only import FilePrefix, open_aof_files
+from tiering.errors import CommitConflict, NotFound, PermanentError, StoreUnavailable
+from tiering.model.backup import Backup, BackupKind, BackupState, StoredObject, StoreName
+from tiering.stores.redis.snapshot import SLOTS, Master, Slots, Topology, master_url, read_topology, snapshot
+
+
+@dataclass(frozen=True, slots=True)
+class Part:
+    """One master's snapshot in a backup, as its facts tell.
+
+    Attributes:
+        slots: that it served, inclusive ranges; empty outside of a cluster.
+        keys: in it, by its own count.
+        expiring: how many of them have a time to live.
+        offset: of the replication history.
+        files: of an append-only backup: names, the list of them first, and the objects of each.
+    """
+
+    node_id: str
+    slots: Slots
+    keys: int
+    expiring: int
+    offset: int
+    objects: tuple[StoredObject, ...]
+    files: tuple[tuple[str, tuple[StoredObject, ...]], ...] = ()
+
+
+def backup(
+    catalogue: Catalogue, url: SecretStr, source: str, now: datetime, progress: Progress = lambda *_: None
+) -> Backup:
+    """Take a snapshot of every master over the wire, one after another (a fork at a time).
+
+    `url` is that of a Redis, or of any node of a cluster; its user may replicate.
+
+    Raises:
+        LeaseHeld: another backup of this Redis is being taken.
+        StoreUnavailable: a master does not answer, or slots are not served.
+        CommitConflict: slots are on their way between masters, or went meanwhile; try again afterwards.
+    """
+    return _backup(catalogue, url, source, BackupKind.FULL, now, progress)
+
+
+def backup_aof(
+    catalogue: Catalogue, url: SecretStr, source: str, now: datetime, progress: Progress = lambda *_: None
+) -> Backup:
+    """Copy the append-only files of every master, whose data directories must be on this machine.
+
+    Args: see `backup`; the user may read the server's settings.
+
+    Raises:
+        PermanentError: a master keeps none, or elsewhere.
+        CommitConflict: as `backup`; or a master does nothing but rewrite its files.
+        LeaseHeld, StoreUnavailable: as `backup`.
+    """
+    return _backup(catalogue, url, source, BackupKind.AOF, now, progress)
+
+
+def _backup(
+    catalogue: Catalogue, url: SecretStr, source: str, kind: BackupKind, now: datetime, progress: Progress
+) -> Backup:
+    take = _take if kind is BackupKind.FULL else _take_aof
+    backup_id = new_backup_id(kind, now)
+    prefix = f"backups/{StoreName.REDIS}/{source}/{backup_id}/"
+    with catalogue.lease(StoreName.REDIS, source, backup_id, now):
+        before = read_topology(url)
+        check_stable(before, source)
+        parts, moments = [], []
+        for number, master in enumerate(before.masters):
+            moments.append(datetime.now(UTC))
+            parts.append(take(catalogue, url, master, f"{prefix}master-{number:03d}.", progress))
+        after = read_topology(url)
+        check_stable(after, source)
+        if (before.masters, before.epoch) != (after.masters, after.epoch):
+            raise CommitConflict("back up", f"redis/{source}", "masters or slots changed meanwhile", "Try again.")
+        taken = Backup(
+            backup_id, StoreName.REDIS, source, kind, None, "cluster" if before.is_cluster else "single",
+            now, max(now, datetime.now(UTC)), "", "", tuple(stored for part in parts for stored in part.objects),
+            _facts(before, parts, min(moments)),
+        )  # fmt: skip
+        catalogue.publish(taken)
+    return taken
+
+
+def check_stable(topology: Topology, source: str) -> None:
+    """Refuse a cluster in which slots have no master or are moving.
+
+    Raises:
+        StoreUnavailable: slots are not served.
+        CommitConflict: slots are moving: a key could be in two snapshots, or in none.
+    """
+    subject = f"redis/{source}"
+    if topology.moving:
+        cause = f"slots are on their way between masters: {' '.join(topology.moving[:4])}"
+        raise CommitConflict("back up", subject, cause, "Wait for the resharding to end, then try again.")
+    if topology.is_cluster and topology.slots_served != SLOTS:
+        cause = f"only {topology.slots_served} of {SLOTS} slots have a master"
+        raise StoreUnavailable("back up", subject, cause, "`redis-cli --cluster check` tells what is missing.")
+
+
+def parts_of(backup: Backup) -> list[Part]:
+    """Read the masters' snapshots out of a backup's facts.
+
+    Raises:
+        PermanentError: the facts are of no backup of Redis.
+    """
+    objects = {stored.name: stored for stored in backup.objects}
+    try:
+        return [
+            Part(
+                str(part["node_id"]), tuple((int(begin), int(end)) for begin, end in part["slots"]), int(part["keys"]),
+                int(part["expiring"]), int(part["offset"]), tuple(objects[name] for name in part["objects"]),
+                tuple((str(file), tuple(objects[name] for name in names)) for file, names in part.get("files", [])),
+            )
+            for part in cast("list[dict[str, Any]]", backup.facts["masters"])
+        ]  # fmt: skip
+    except (KeyError, TypeError, ValueError) as exc:
+        raise PermanentError("read", backup.backup_id, f"its facts are not those of a Redis backup: {exc}") from exc
+
+
+def moment_of(backup: Backup) -> datetime:
+    """Return the moment that every snapshot of the set has reached."""
+    return datetime.fromisoformat(str(backup.facts["moment"]))
+
+
+def snapshot_at(catalogue: Catalogue, source: str, at: datetime) -> Backup:
+    """Choose the newest usable backup of `at` or before: Redis can be brought back to snapshots only.
+
+    Raises:
+        NotFound: there is none.
+    """
+    entries = catalogue.entries(StoreName.REDIS, source)
+    usable = [entry.backup for entry in entries if entry.state is not BackupState.FAILED]
+    before = [backup for backup in usable if moment_of(backup) <= at]
+    if not before:
+        cause = f"no usable backup is of {at:%Y-%m-%d %H:%M:%S} UTC or before"
+        raise NotFound("find", f"redis/{source}", cause, "`tiering backups` shows what there is.")
+    return max(before, key=moment_of)
+
+
+def _take(catalogue: Catalogue, url: SecretStr, master: Master, prefix: str, progress: Progress) -> Part:
+    subject = f"{master.host}:{master.port}"
+    with snapshot(master_url(url, master), subject) as (about, stream):
+        objects = catalogue.vault.put_stream(f"{prefix}rdb.", stream)
+    progress(sum(stored.size_bytes for stored in objects), subject)
+    return Part(master.node_id, master.slots, about.keys, about.expiring, about.offset, objects)
+
+
+def _take_aof(catalogue: Catalogue, url: SecretStr, master: Master, prefix: str, progress: Progress) -> Part:
+    subject = f"{master.host}:{master.port}"
+    with open_aof_files(master_url(url, master), subject) as aof:
+        vault = catalogue.vault
+        listed = vault.put(f"{prefix}aof.manifest", aof.manifest)
+        files: list[tuple[str, tuple[StoredObject, ...]]] = [(aof.manifest_name, (listed,))]
+        for number, file in enumerate(aof.files):
+            parts = vault.put_stream(f"{prefix}aof-{number:03d}.", FilePrefix(file, subject))
+            files.append((file.name, parts))
+    objects = tuple(stored for _, those in files for stored in those)
+    progress(sum(stored.size_bytes for stored in objects), subject)
+    return Part(master.node_id, master.slots, aof.keys, aof.expiring, aof.offset, objects, tuple(files))
+
+
+def _facts(topology: Topology, parts: list[Part], moment: datetime) -> Mapping[str, object]:
+    masters = [
+        {
+            "node_id": part.node_id,
+            "config_epoch": master.config_epoch,
+            "slots": [list(span) for span in part.slots],
+            "keys": part.keys,
+            "expiring": part.expiring,
+            "offset": part.offset,
+            "objects": [stored.name for stored in part.objects],
+            "files": [[name, [stored.name for stored in those]] for name, those in part.files],
+        }
+        for part, master in zip(parts, topology.masters, strict=True)
+    ]
+    return {
+        "version": topology.version,
+        "is_cluster": topology.is_cluster,
+        "epoch": topology.epoch,
+        "moment": moment.isoformat(),
+        "masters": masters,
+    }

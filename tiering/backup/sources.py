@@ -1,0 +1,64 @@
+"""Which servers the settings name, by store: the one place that decides what `main`, `hot` and `warm` mean."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from pydantic import SecretStr
+
+from tiering.errors import BadArgument, SettingsError
+from tiering.model.backup import StoreName
+from tiering.settings import Settings
+
+MAIN = "main"
+NOWHERE = SecretStr("")
+"""The URL of what is backed up and is no server."""
+
+
+def sources_of(settings: Settings, store: StoreName) -> dict[str, SecretStr]:
+    """Name the servers of a store: `main`, or `hot` and `warm` where these are two; none where the settings name none.
+
+    What is no server has one source, without a URL.
+    """
+    if store is StoreName.POSTGRESQL:
+        from tiering.backup.stores.postgres.wal import places_of as postgres_places
+
+        return servers_of(settings.hot_pg_url, settings.warm_pg_url, postgres_places)
+    if store is StoreName.MONGODB:
+        from tiering.stores.mongo.server.connection import places_of as mongo_places
+
+        return servers_of(settings.hot_mongo_url, settings.warm_mongo_url, mongo_places)
+    if store is StoreName.REDIS:
+        return {MAIN: settings.redis_url} if settings.redis_url else {}
+    if store is StoreName.APPLICATION_DATA and not settings.app_data_dir:
+        return {}
+    return {MAIN: NOWHERE}
+
+
+def servers_of(
+    hot: SecretStr | None, warm: SecretStr | None, places_of: Callable[[SecretStr], frozenset[str]]
+) -> dict[str, SecretStr]:
+    """Compare by host and port: the database, the user and a port that is the default say nothing of the server."""
+    if hot is None:
+        return {}
+    if warm is None or places_of(hot) & places_of(warm):
+        return {MAIN: hot}
+    return {"hot": hot, "warm": warm}
+
+
+def choose_source(settings: Settings, store: StoreName, source: str | None) -> tuple[str, SecretStr]:
+    """Choose one of the servers of a store by its name; where there is one, it needs none.
+
+    Raises:
+        SettingsError: the settings name none.
+        BadArgument: there are two and none was named, or there is none of that name.
+    """
+    sources = sources_of(settings, store)
+    if not sources:
+        raise SettingsError("read settings", f"{store} URL", "not set", "Set it, or run `tiering up`.")
+    if source is None and len(sources) == 1:
+        return next(iter(sources.items()))
+    if source not in sources:
+        cause = "there are several" if source is None else "there is none of that name"
+        raise BadArgument("choose", f"the {store} server", cause, f"Name one by --source: {', '.join(sources)}.")
+    return source, sources[source]

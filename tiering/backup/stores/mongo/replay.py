@@ -1,0 +1,432 @@
+"""Carry out entries of an oplog on a server, by its ordinary commands, and keep account of what must be there then.
+
+Documents are changed here and written a thousand entries at a time, each once. Indexes are not built on the way but
+at the end, by what the entries say of them: in between, documents may break a unique index that in the end they keep.
+
+Does not: read the log or choose where to stop; that is `backup/mongo/restore.py`.
+
+Why not the server's own `applyOps`: it is an internal command that needs privileges beyond `root`, and it does not know
+the entries of archives written from SecantusDB.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, field
+from datetime import datetime
+from itertools import groupby
+from typing import Any
+
+import bson
+
+from tiering.errors import CorruptCopy, Unsupported
+from tiering.stores.bson import edit
+from tiering.stores.bson.batches import RawBatch, ids, print_of
+from tiering.stores.bson.edit import Element
+from tiering.stores.mongo.server import dump
+from tiering.stores.mongo.server.connection import CODEC, INTERNAL, RECOVERY, MongoServer, Shape, split_namespace
+from tiering.stores.mongo.server.entries import Entry, Position, inner, parse
+
+_CHUNK_ENTRIES, _CHUNK_BYTES = 1000, 16 << 20
+_KNOWN_BYTES = 64 << 20
+_IGNORED = ("startIndexBuild", "dbCheck", "importCollection")
+_VIEWS = "system.views"
+"""MongoDB logs views as documents of this collection, which it makes by itself and lets nobody write."""
+_CAPS = {"cappedSize": "size", "cappedMax": "max"}
+"""What `collMod` calls the limits of a capped collection, and what `create` does."""
+_SUM = 2**64
+
+
+@dataclass(slots=True)
+class Content:
+    """What a collection is and must hold.
+
+    Attributes:
+        kind: "collection" or "view".
+        options: as `create` takes them.
+        indexes: by name, without the one on `_id`.
+        total: the sum of their hashes, as `print_of` has it.
+    """
+
+    kind: str = "collection"
+    options: dict[str, Any] = field(default_factory=dict)
+    indexes: dict[str, Mapping[str, Any]] = field(default_factory=dict)
+    count: int = 0
+    total: int = 0
+
+    @classmethod
+    def of(cls, shape: Shape) -> Content:
+        """Begin with what a collection is, and no documents."""
+        return cls(shape.kind, dict(shape.options), {str(index["name"]): index for index in shape.indexes})
+
+    @property
+    def is_capped(self) -> bool:
+        """Say whether the server itself removes the oldest documents."""
+        return bool(self.options.get("capped"))
+
+
+class Replay:
+    """One server that is being brought forward, entry by entry.
+
+    Attributes:
+        contents: what must be there, by namespace.
+        entries: carried out so far.
+        at: the position of the last one.
+        written_at: when it was written.
+    """
+
+    def __init__(self, server: MongoServer) -> None:
+        self._server = server
+        self.contents: dict[str, Content] = {}
+        self.entries = 0
+        self.at: Position | None = None
+        self.written_at: datetime | None = None
+        self._known: dict[tuple[str, Element], bytes] = {}
+        self._known_bytes = 0
+        self._waiting: list[Entry] = []
+        self._waiting_bytes = 0
+        self._transactions: dict[bytes, list[Entry]] = {}
+        self._may_be_newer = False
+
+    def begin(self, shape: Shape) -> None:
+        """Make an empty collection; a view is made by `finish`, when what it looks at is there."""
+        self.contents[shape.namespace] = Content.of(shape)
+        if shape.kind == "collection":
+            dump.create(self._server, shape.namespace, shape.options)
+
+    def load(self, namespace: str, batch: RawBatch) -> list[Element]:
+        """Insert documents of a dump; return the `_id`s that came a second time and were left out."""
+        again = dump.insert(self._server, namespace, batch)
+        if again:
+            batch = _without(batch, again)
+        documents = batch.documents()
+        self._count(namespace, [], documents)
+        if self._known_bytes + batch.size_bytes < _KNOWN_BYTES:
+            for identity, document in zip(ids(batch), documents, strict=True):
+                self._remember((namespace, identity), document)
+        return again
+
+    def apply(self, entries: Iterable[tuple[Position, bytes]], *, may_be_newer: bool) -> None:
+        """Carry out raw entries in their order; they may be written only by `flush`.
+
+        Args:
+            entries: with their positions.
+            may_be_newer: documents may already be as later entries leave them, as in a dump.
+
+        Raises:
+            CorruptCopy: an entry does not fit what is there, which shows that one before it is missing.
+            Unsupported: a time series was made.
+        """
+        if may_be_newer != self._may_be_newer:
+            self.flush()
+            self._may_be_newer = may_be_newer
+        for position, raw in entries:
+            entry = parse(raw)
+            self._enter(entry, len(raw))
+            self.entries += 1
+            self.at, self.written_at = position, entry.wall or self.written_at
+
+    def flush(self) -> None:
+        """Write what was carried out."""
+        waiting, self._waiting, self._waiting_bytes = self._waiting, [], 0
+        by_namespace: dict[str, list[Entry]] = {}
+        for entry in waiting:
+            by_namespace.setdefault(entry.namespace, []).append(entry)
+        for namespace, entries in by_namespace.items():
+            self._write(namespace, entries)
+
+    def finish(self) -> None:
+        """Build indexes and views, as they were at the last entry."""
+        self.flush()
+        for namespace, content in self.contents.items():
+            if content.kind == "collection":
+                dump.create_indexes(self._server, namespace, list(content.indexes.values()), content.options)
+                dump.set_late_options(self._server, namespace, content.options)
+        for namespace, content in self.contents.items():
+            if content.kind == "view":
+                dump.create(self._server, namespace, content.options)
+
+    def differences(self) -> list[str]:
+        """Read everything back and say where the server has something else than it must; empty if nowhere.
+
+        Of capped collections nothing is said: the server removes from them by itself.
+        """
+        problems = []
+        for namespace, content in sorted(self.contents.items()):
+            if content.kind == "collection" and not content.is_capped:
+                present = print_of(dump.documents(self._server, namespace))
+                if (present.row_count, present.columns[0].hash_sum) != (content.count, content.total):
+                    problems.append(f"{namespace}: {present.row_count} documents of {content.count}, or other bytes")
+        return problems
+
+    def _enter(self, entry: Entry, size: int) -> None:
+        if entry.kind == "c" and (entry.namespace == "admin.$cmd" or entry.database not in (*INTERNAL, RECOVERY)):
+            self._command(entry)
+        elif entry.kind == "n" or entry.database in (*INTERNAL, RECOVERY):
+            return
+        elif entry.namespace.endswith(f".{_VIEWS}"):
+            self._view(entry)
+        elif entry.kind in ("i", "u", "d"):
+            self._waiting.append(entry)
+            self._waiting_bytes += size
+            if len(self._waiting) >= _CHUNK_ENTRIES or self._waiting_bytes >= _CHUNK_BYTES:
+                self.flush()
+        else:
+            raise CorruptCopy("replay", str(entry.position), f"an entry of the unknown kind {entry.kind!r}")
+
+    def _command(self, entry: Entry) -> None:
+        change = entry.change
+        name = next(iter(change), b"").decode()
+        if name in ("applyOps", "commitTransaction", "abortTransaction"):
+            self._transaction(entry, name)
+            return
+        if name in _IGNORED or (entry.database == "admin" and name != "renameCollection"):
+            return  # users and roles are the target server's own; it refuses their collections
+        self.flush()
+        words = bson.decode(entry.document, CODEC)
+        match name:
+            case "create" if words[name] == _VIEWS:
+                pass
+            case "drop" if words[name] == _VIEWS:
+                self._drop_all(entry.database, kinds=("view",))
+            case "create":
+                if "timeseries" in words or str(words["create"]).startswith("system.buckets."):
+                    raise _time_series(f"{entry.database}.{words['create']}", entry.position)
+                self._create(f"{entry.database}.{words['create']}", words)
+            case "drop":
+                self._drop(f"{entry.database}.{words['drop']}")
+            case "dropDatabase":
+                self._drop_all(entry.database, kinds=("view", "collection"))
+            case "renameCollection":
+                self._rename(str(words["renameCollection"]), str(words["to"]))
+            case "createIndexes" | "commitIndexBuild":
+                self._index(f"{entry.database}.{words[name]}", words)
+            case "abortIndexBuild":  # a dump lists indexes that are only being built
+                for index in words.get("indexes", ()):
+                    self._unindex(f"{entry.database}.{words[name]}", index["name"])
+            case "dropIndexes" | "deleteIndexes":
+                self._unindex(f"{entry.database}.{words[name]}", words.get("index", "*"))
+            case "collMod":
+                self._modify(f"{entry.database}.{words['collMod']}", words)
+            case _:
+                raise CorruptCopy("replay", str(entry.position), f"a command that is not known here: {name}")
+
+    def _transaction(self, entry: Entry, name: str) -> None:
+        """Carry a transaction out where it is committed; MongoDB logs large ones in pieces, prepared ones in two."""
+        before = self._transactions.pop(entry.transaction, []) if entry.transaction else []
+        if name == "abortTransaction":
+            return
+        # Unless prepared, it is logged when it commits: one that began before a dump's log is in the dump.
+        is_dumped = self._may_be_newer and name == "applyOps" and b"prepare" not in entry.change
+        if entry.transaction and entry.continues and not before and not is_dumped:
+            raise CorruptCopy("replay", str(entry.position), "the beginning of a transaction is missing")
+        if name == "applyOps" and (b"partialTxn" in entry.change or b"prepare" in entry.change):
+            self._transactions[entry.transaction] = [*before, entry]
+            return
+        for part in [*before, *([entry] if name == "applyOps" else [])]:
+            for operation in inner(part, part.change[b"applyOps"]):
+                self._enter(operation, len(operation.document))
+
+    def _content(self, namespace: str) -> Content:
+        return self.contents.setdefault(namespace, Content())
+
+    def _create(self, namespace: str, words: Mapping[str, Any]) -> None:
+        if namespace in self.contents:
+            if not self._may_be_newer:
+                raise CorruptCopy("replay", namespace, "it was made, and is there")
+            return
+        options = {key: value for key, value in words.items() if key not in ("create", "idIndex", "viewPipeline")}
+        if "viewOn" in options:
+            options["pipeline"] = words.get("viewPipeline", words.get("pipeline", []))
+        shape = Shape(*split_namespace(namespace), "view" if "viewOn" in options else "collection", options)
+        self.begin(shape)
+
+    def _view(self, entry: Entry) -> None:
+        self.flush()
+        document = bson.decode(entry.document, CODEC)
+        namespace = str(document.get("_id", "")) or edit.text(entry.document_id)
+        self.contents.pop(namespace, None)
+        if entry.kind != "d":
+            options = {key: value for key, value in document.items() if key != "_id"}
+            self.contents[namespace] = Content("view", options)
+
+    def _drop(self, namespace: str) -> None:
+        content = self.contents.pop(namespace, None)
+        if content is not None and content.kind == "collection":
+            dump.drop(self._server, namespace)
+        self._forget(namespace)
+
+    def _drop_all(self, database: str, kinds: tuple[str, ...]) -> None:
+        for namespace, content in list(self.contents.items()):
+            if namespace.startswith(f"{database}.") and content.kind in kinds:
+                self._drop(namespace)
+
+    def _rename(self, old: str, new: str) -> None:
+        if old not in self.contents:
+            raise CorruptCopy("replay", old, "it was renamed, and is not there")
+        self._forget(old)
+        self._forget(new)
+        dump.rename(self._server, old, new)
+        self.contents[new] = self.contents.pop(old)
+
+    def _index(self, namespace: str, words: Mapping[str, Any]) -> None:
+        flat = {key: value for key, value in words.items() if key not in ("createIndexes", "indexes")}
+        for spec in words.get("indexes", [flat]):
+            # Made by what creates an index on a collection that is not there yet.
+            self._exist(namespace).indexes[str(spec["name"])] = dict(spec)
+
+    def _unindex(self, namespace: str, which: object) -> None:
+        content = self._content(namespace)
+        for name in list(content.indexes) if which == "*" else [str(which)]:
+            content.indexes.pop(name, None)
+
+    def _modify(self, namespace: str, words: Mapping[str, Any]) -> None:
+        content = self._exist(namespace)
+        for key, value in words.items():
+            if key == "index":
+                index = content.indexes.get(str(value.get("name")))
+                if index is not None:
+                    content.indexes[str(value["name"])] = _modified(index, value)
+            elif key in _CAPS:  # at once: they decide which of the next documents stay
+                content.options[_CAPS[key]] = value
+                dump.modify(self._server, namespace, {key: value})
+            elif key != "collMod":
+                content.options[key] = value
+
+    def _exist(self, namespace: str) -> Content:
+        """Return a collection's content, making the collection as its first document or index does."""
+        if namespace not in self.contents:
+            self.begin(Shape(*split_namespace(namespace)))
+        return self.contents[namespace]
+
+    def _write(self, namespace: str, entries: list[Entry]) -> None:
+        """Change documents as a chunk of entries says, and write each of them once."""
+        content = self._exist(namespace)
+        if content.is_capped and self._may_be_newer:
+            self._repeat(namespace, content, entries)
+            return
+        before = self._before(namespace, entries)
+        now: dict[Element, bytes | None] = dict(before)
+        for entry in entries:
+            now[entry.document_id] = self._changed(content, entry, now[entry.document_id])
+        # Documents that are new, in the order of the log: it becomes their natural order.
+        fresh = [doc for identity, doc in now.items() if doc is not None and before[identity] is None]
+        changed = {i: doc for i, doc in now.items() if doc is not None and before[i] not in (None, doc)}
+        removed = [i for i, doc in now.items() if doc is None and before[i] is not None]
+        # Removals first: for the server 1 and 1.0 are one `_id`, and so are "a" and "A" under some collations.
+        dump.write(self._server, namespace, changed, removed)
+        if fresh:
+            again = dump.insert(self._server, namespace, RawBatch.from_documents(fresh))
+            if again:
+                raise CorruptCopy("replay", namespace, f"{len(again)} documents are there that the log says are new")
+        gone = [doc for i, doc in before.items() if doc is not None and (i in changed or now[i] is None)]
+        self._count(namespace, gone, [*fresh, *changed.values()])
+        for identity, document in now.items():
+            self._remember((namespace, identity), document)
+
+    def _repeat(self, namespace: str, content: Content, entries: list[Entry]) -> None:
+        """Change a capped collection of a dump, entry by entry.
+
+        The log begins with documents that were pushed out before the dump was read. Inserted now, they push out what
+        the dump has; so what is missing is inserted again, in the order of the log, and the right ones are left.
+        """
+        self._forget(namespace)
+        for is_new, group in groupby(entries, lambda entry: entry.kind == "i"):
+            if is_new:
+                dump.insert(self._server, namespace, RawBatch.from_documents([entry.document for entry in group]))
+                continue
+            for entry in group:
+                before = dump.find(self._server, namespace, [entry.document_id]).get(entry.document_id)
+                after = self._changed(content, entry, before)
+                if after != before:
+                    puts, removed = ({entry.document_id: after}, []) if after else ({}, [entry.document_id])
+                    dump.write(self._server, namespace, puts, removed)
+
+    def _before(self, namespace: str, entries: list[Entry]) -> dict[Element, bytes | None]:
+        """Find what the documents of a chunk are now. What the log inserts is not looked for, but in a dump."""
+        wanted: dict[Element, bytes | None] = {}
+        unknown = []
+        for entry in entries:
+            identity = entry.document_id
+            if identity not in wanted:
+                wanted[identity] = self._known.get((namespace, identity))
+                if wanted[identity] is None and (self._may_be_newer or entry.kind != "i"):
+                    unknown.append(identity)
+        return wanted | dict(dump.find(self._server, namespace, unknown)) if unknown else wanted
+
+    def _changed(self, content: Content, entry: Entry, document: bytes | None) -> bytes | None:
+        if entry.kind == "i":
+            if document is not None and not self._may_be_newer:
+                raise self._unfit(entry, "it is inserted, and is there")
+            return entry.document
+        if document is None:
+            # A capped collection removes its oldest by itself.
+            if not self._may_be_newer and not (content.is_capped and entry.kind == "d"):
+                raise self._unfit(entry, "it is changed, and is not there")
+            return None
+        if entry.kind == "d":
+            return None
+        return edit.apply_update(document, entry.change, may_be_newer=self._may_be_newer)
+
+    def _unfit(self, entry: Entry, text: str) -> CorruptCopy:
+        hint = "An entry before it is missing in the log, or the log is of another history. Nothing more was replayed."
+        return CorruptCopy("replay", f"{entry.namespace} at {entry.position}", text, hint)
+
+    def _count(self, namespace: str, gone: list[bytes], come: list[bytes]) -> None:
+        content = self.contents[namespace]
+        for documents, sign in ((gone, -1), (come, 1)):
+            if documents:
+                fingerprint = print_of([RawBatch.from_documents(list(map(_id_first, documents)))])
+                content.count += sign * fingerprint.row_count
+                content.total = (content.total + sign * fingerprint.columns[0].hash_sum) % _SUM
+
+    def _remember(self, key: tuple[str, Element], document: bytes | None) -> None:
+        old = self._known.pop(key, None)
+        self._known_bytes -= len(old or b"")
+        if document is not None:
+            self._known[key] = document
+            self._known_bytes += len(document)
+        while self._known_bytes > _KNOWN_BYTES:
+            self._known_bytes -= len(self._known.pop(next(iter(self._known))))
+
+    def _forget(self, namespace: str) -> None:
+        for key in [key for key in self._known if key[0] == namespace]:
+            self._known_bytes -= len(self._known.pop(key))
+
+
+def _time_series(namespace: str, position: Position) -> Unsupported:
+    cause = "a time series in buckets was made then, and is not restored"
+    return Unsupported(
+        "replay", f"{namespace} at {position}", cause, f"Restore up to before it: --to {position.preceding}."
+    )
+
+
+def _modified(index: Mapping[str, Any], change: Mapping[str, Any]) -> dict[str, Any]:
+    """Say what an index is after `collMod`."""
+    modified = {**index, **change}
+    if modified.pop("forceNonUnique", False):
+        modified.pop("unique", None)
+    if modified.get("unique"):
+        modified.pop("prepareUnique", None)
+    return modified
+
+
+def _id_first(document: bytes) -> bytes:
+    """Return a document as mongod stores it. SecantusDB logged inserts with `_id` wherever the client had put it."""
+    if document[5:9] == b"_id\0":
+        return document
+    fields = edit.split(document)
+    return edit.join({b"_id": fields.pop(b"_id"), **fields}) if b"_id" in fields else document
+
+
+def _without(batch: RawBatch, again: list[Element]) -> RawBatch:
+    """Leave out what was not inserted: of documents that came twice, the server has the one that came first."""
+    left = Counter(again)
+    kept: list[int] = []
+    for index, identity in reversed(list(enumerate(ids(batch)))):
+        if left[identity]:
+            left[identity] -= 1
+        else:
+            kept.append(index)
+    return batch.take(kept[::-1])

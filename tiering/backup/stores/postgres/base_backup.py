@@ -1,0 +1,189 @@
+# mypy: disallow-untyped-defs=False, disallow-untyped-calls=False
+"""A server's data directory as one tar stream, and its manifest, over the replication protocol.
+
+Does not: hash, keep or verify anything; that is `base_tar.py`.
+
+Why not the program pg_basebackup: its pipe alone costs a sixth of what a backup takes, with everything else that is
+done to it. What it does besides this, it does for directories.
+
+Source: https://www.postgresql.org/docs/18/protocol-replication.html#PROTOCOL-REPLICATION-BASE-BACKUP
+"""
+
+from __future__ import annotations
+
+import io
+import socket
+import threading
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from typing import Any
+
+import numpy as np
+import psycopg2
+from psycopg2.extensions import QuotedString
+from pydantic import SecretStr
+
+from tiering.backup.stores.postgres.wal import connect_replication
+from tiering.errors import CorruptCopy, PermanentError
+from tiering.stores.native.compiled import compiled
+from tiering.stores.native.memory import copy_memory, load_u8
+from tiering.stores.postgres.copy.libpq import CopyStream
+from tiering.stores.postgres.copy.receive import MESSAGE, next_message, release
+
+_BUFFER, _AT, _LENGTH, _KIND = range(4)
+_ENDED, _FAILED = -1, -2
+_ARCHIVE, _DATA, _MANIFEST, _PROGRESS = b"ndmp"
+
+
+class BaseBackup(io.RawIOBase):
+    """One BASE_BACKUP on its way: read the archive to its end, then its manifest. Any thread may close it meanwhile."""
+
+    def __init__(self, connection: Any, copy: CopyStream) -> None:
+        super().__init__()
+        self._connection, self._copy, self._in_use = connection, copy, threading.Lock()
+        self._state, self._source = np.zeros(4, np.int64), copy.source()
+        self._receive(memoryview(bytearray()))
+        self._enter(_ARCHIVE)
+
+    def readable(self) -> bool:
+        """See `io.IOBase`."""
+        return True
+
+    def readinto(self, buffer: Any) -> int:
+        """Fill the buffer with what comes next; it stays partly empty only at the end.
+
+        Raises:
+            TieringError: the server broke off, or found a page of its own that is damaged.
+        """
+        return self._receive(memoryview(buffer)) if self._state[_KIND] == _DATA else 0
+
+    def manifest(self) -> bytes:
+        """Read the manifest, with CRC32C of every file, and wait for the server to be done.
+
+        Raises:
+            TieringError: the server broke off, or found a page of its own that is damaged.
+            CorruptCopy: the archive has not ended, or none follows.
+        """
+        self._enter(_MANIFEST)
+        data = self.readall()
+        self._enter(_ENDED)
+        return data
+
+    def close(self) -> None:
+        """Let go of the connection; a thread that is reading from a silent server ends with an error."""
+        if not self._in_use.acquire(blocking=False):
+            with socket.fromfd(self._copy.socket, socket.AF_INET, socket.SOCK_STREAM) as wire, suppress(OSError):
+                wire.shutdown(socket.SHUT_RDWR)
+            self._in_use.acquire()
+        if self._state[_BUFFER]:
+            release(self._source, int(self._state[_BUFFER]))
+            self._state[_BUFFER] = 0
+        super().close()
+        self._in_use.release()
+
+    def _receive(self, target: memoryview) -> int:
+        view = np.frombuffer(target, np.uint8)
+        with self._in_use:
+            if self.closed:
+                raise ValueError("read of a closed backup")
+            done = receive(self._source, self._state, view)
+            if self._state[_KIND] == _FAILED:
+                raise self._copy.error(None)
+            if self._state[_KIND] == _ENDED:
+                self._finish()
+        return int(done)
+
+    def _finish(self) -> None:
+        """Wait for the server to be done; which pages are damaged it tells by warnings only."""
+        try:
+            self._copy.finish()
+        except PermanentError as exc:
+            with suppress(psycopg2.Error):
+                self._connection.cursor().execute("IDENTIFY_SYSTEM")  # with it come the warnings
+            damaged = [text.strip() for text in self._connection.notices if "verification failed" in text]
+            if not damaged:
+                raise
+            hint = "Those pages are damaged on the server itself. Older backups stay good: docs/runbooks/restore.md."
+            raise PermanentError(exc.operation, exc.subject, "; ".join(damaged[:3]), hint) from exc
+
+    def _enter(self, kind: int) -> None:
+        if self._state[_KIND] != kind:
+            cause = "what the server sends is not one archive and its manifest"
+            raise CorruptCopy("back up", self._copy.subject, cause, "Back up again.")
+        if kind != _ENDED:
+            self._state[_KIND] = _DATA
+
+
+@contextmanager
+def base_backup(url: SecretStr, label: str, parent_manifest: bytes | None = None) -> Iterator[BaseBackup]:
+    """Have a server read out its data directory.
+
+    With the `parent_manifest` of an earlier backup, only what has changed since. The URL's user may replicate.
+
+    Raises:
+        AccessDenied, StoreUnavailable, PermanentError: what the server said.
+    """
+    connection = connect_replication(url, "tiering backup")
+    # Not WAIT: whether the log is stored we see ourselves, and a failing archive_command would keep us for ever.
+    options = (
+        f"LABEL {QuotedString(label)}, CHECKPOINT 'fast', WAIT 'false', MANIFEST 'yes', MANIFEST_CHECKSUMS 'CRC32C'"
+    )
+    copy = CopyStream(connection, "back up", label)
+    try:
+        if parent_manifest is None:
+            copy.start(f"BASE_BACKUP ({options})", is_out=True)
+        else:
+            _upload(CopyStream(connection, "back up", label), parent_manifest)
+            with _refused_increment():
+                copy.start(f"BASE_BACKUP ({options}, INCREMENTAL)", is_out=True)
+        with BaseBackup(connection, copy) as stream:
+            yield stream
+    finally:
+        connection.close()
+
+
+@contextmanager
+def _refused_increment() -> Iterator[None]:
+    try:
+        yield
+    except PermanentError as exc:
+        hint = "Take a full backup: the server does not know any more what has changed since the last."
+        raise PermanentError(exc.operation, exc.subject, exc.cause, hint) from exc
+
+
+def _upload(copy: CopyStream, manifest: bytes) -> None:
+    copy.start("UPLOAD_MANIFEST", is_out=False)
+    data = np.frombuffer(manifest, np.uint8)
+    copy.put(data.ctypes.data, data.size)
+    copy.end_input()
+    copy.finish()
+
+
+@compiled
+def receive(source, state, target):
+    """Fill `target` with the contents of data messages, up to the first message of another kind, which is taken.
+
+    `state` says which kind that was; _DATA while there is more.
+    """
+    done = 0
+    while True:
+        if state[_BUFFER] == 0:
+            got = next_message(source)
+            if got < 0:
+                state[_KIND] = got
+                return done
+            state[_BUFFER], state[_AT], state[_LENGTH] = source[MESSAGE], 1, got
+            state[_KIND] = load_u8(source[MESSAGE])
+        if state[_KIND] == _DATA:
+            size = min(target.size - done, state[_LENGTH] - state[_AT])
+            copy_memory(np.int64(target.ctypes.data) + done, state[_BUFFER] + state[_AT], size)
+            done += size
+            state[_AT] += size
+            if state[_AT] < state[_LENGTH]:
+                return done
+        release(source, state[_BUFFER])
+        state[_BUFFER] = 0
+        if state[_KIND] == _PROGRESS:  # comes every second, in between
+            state[_KIND] = _DATA
+        elif state[_KIND] != _DATA:
+            return done

@@ -1,0 +1,114 @@
+"""Whether an increment has every block that it should.
+
+PostgreSQL 17 and 18 merge the summaries of their log in the order in which the file system lists them. Where a table
+was cut short by VACUUM and grew again, its new blocks may then be missing from an increment: their rows are gone after
+a restore, or deleted ones are back, and every checksum is right.
+Source: PrepareForIncrementalBackup in PostgreSQL's basebackup_incremental.c.
+"""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import dataclass
+
+import numpy as np
+
+from tiering.backup.stores.postgres.wal import WalServer
+from tiering.errors import CorruptCopy
+from tiering.model.backup import Backup, lsn_text
+from tiering.stores.postgres.connection import fetch
+
+PREFIX = "INCREMENTAL."
+_HEAD, _MAGIC = struct.Struct("<III"), 0xD3AE1F0D
+
+# The function gives a summary's limits (how short a relation has been) and its changed blocks. Files behind the one
+# that was cut are sent whole, and so is one that was emptied.
+_REGROWN = """
+    WITH summary AS (
+        SELECT * FROM pg_available_wal_summaries() WHERE tli = %s AND end_lsn > %s::pg_lsn AND start_lsn < %s::pg_lsn
+    ), cut AS (
+        SELECT reldatabase, relfilenode, min(relblocknumber) AS least
+        FROM summary, LATERAL pg_wal_summary_contents(tli::int, start_lsn, end_lsn)
+        WHERE is_limit_block AND relforknumber = 0 GROUP BY 1, 2 HAVING min(relblocknumber) > 0
+    )
+    SELECT reldatabase::bigint, relfilenode::bigint, relblocknumber, is_limit_block
+    FROM summary CROSS JOIN LATERAL pg_wal_summary_contents(tli::int, start_lsn, end_lsn)
+         JOIN cut USING (reldatabase, relfilenode)
+    WHERE relforknumber = 0 AND relblocknumber >= least AND relblocknumber / %s = least / %s
+    ORDER BY start_lsn, is_limit_block DESC"""
+
+
+@dataclass(frozen=True, slots=True)
+class _Sent:
+    """Which blocks a file of an increment has, a bit for each, and how many blocks the whole file has at least."""
+
+    length: int
+    blocks: np.ndarray
+
+
+class SentBlocks:
+    """Notes which blocks the files of an increment have, while its tar stream goes by."""
+
+    def __init__(self) -> None:
+        self._files: dict[str, _Sent] = {}
+        self._head = bytearray()
+
+    def keep(self, name: str, plain: memoryview) -> None:
+        """Take in what comes next of a file.
+
+        Raises:
+            CorruptCopy: it is named as a part of an increment, and is none.
+        """
+        while plain and name not in self._files:
+            count = _HEAD.unpack_from(self._head)[1] if len(self._head) >= _HEAD.size else 0
+            more = _HEAD.size + 4 * count - len(self._head)
+            self._head += plain[:more]
+            plain = plain[more:]
+            self._note(name)
+
+    def _note(self, name: str) -> None:
+        if len(self._head) < _HEAD.size:
+            return
+        magic, count, length = _HEAD.unpack_from(self._head)
+        if magic != _MAGIC:
+            raise CorruptCopy("back up", name, "it is no file of an increment", "Back up again.")
+        if len(self._head) == _HEAD.size + 4 * count:
+            blocks = np.frombuffer(self._head, "<u4", count, _HEAD.size)
+            bits = np.zeros(max(length, int(blocks.max(initial=0)) + 1), bool)
+            bits[blocks] = True
+            self._files[name] = _Sent(length, np.packbits(bits))
+            self._head = bytearray()
+
+    def missing(self, needed: Mapping[tuple[int, int], Iterable[int]], file_blocks: int) -> Iterator[str]:
+        """Yield the files that lack a block; `needed` are blocks by database and relation, of one file each."""
+        for (database, relation), blocks in needed.items():
+            directory = f"base/{database}" if database else "global"
+            for block in blocks:
+                number, place = divmod(block, file_blocks)
+                name = f"{directory}/{PREFIX}{relation}" + (f".{number}" if number else "")
+                sent = self._files.get(name)  # one that was sent whole, or is gone, lacks nothing
+                if sent and place < sent.length and not sent.blocks[place // 8] & (128 >> place % 8):
+                    yield name
+                    break
+
+
+def regrown_blocks(rows: Iterable[tuple[int, int, int, bool]]) -> dict[tuple[int, int], set[int]]:
+    """Merge summaries, oldest first: of relations that were cut, the blocks behind the cut that were written since."""
+    found: dict[tuple[int, int], set[int]] = {}
+    for database, relation, block, is_limit in rows:
+        blocks = found.setdefault((database, relation), set())
+        if is_limit:
+            found[database, relation] = {one for one in blocks if one < block}
+        else:
+            blocks.add(block)
+    return found
+
+
+def incomplete_files(server: WalServer, sent: SentBlocks, parent: Backup, timeline: int, begins: int) -> list[str]:
+    """Name the files of an increment that lack blocks; `begins` is where its own log does."""
+    with server.connected("check increment") as connection:
+        file_blocks = int(fetch(connection, "SELECT setting FROM pg_settings WHERE name = 'segment_size'")[0][0])
+        window = (timeline, parent.begins, lsn_text(begins), file_blocks, file_blocks)
+        needed = regrown_blocks(fetch(connection, _REGROWN, window))
+    return list(sent.missing(needed, file_blocks))

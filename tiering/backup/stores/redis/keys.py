@@ -1,0 +1,119 @@
+"""Keys of a Redis as a restore sees them: how many, in which slots, and copied from one server to another."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from contextlib import closing
+from dataclasses import dataclass
+from typing import Any
+
+from pydantic import SecretStr
+from redis import RedisCluster
+from redis.exceptions import ResponseError
+
+from tiering.backup.stores.redis.by_type import write_by_type
+from tiering.stores.redis.errors import connect_node, connect_redis, redis_mapped
+from tiering.stores.redis.snapshot import own_line, slots_of
+
+BATCH = 512
+SECONDS = 30.0
+
+
+@dataclass(frozen=True, slots=True)
+class LoadedKeys:
+    """What a server says of the snapshot that it was started on.
+
+    Attributes:
+        loaded: keys it took in.
+        expired: keys that were over.
+        slots: that it claims in a cluster.
+        keys: that it has now.
+    """
+
+    loaded: int
+    expired: int
+    slots: frozenset[int]
+    keys: int
+
+
+def loaded(url: SecretStr) -> LoadedKeys:
+    """Ask a server what it took from its snapshot."""
+    with redis_mapped("look at", "restored Redis"), closing(connect_node(url, SECONDS)) as node:
+        info = node.info("persistence")
+        ranges = slots_of(own_line(node)) if int(node.info("cluster").get("cluster_enabled", 0)) else ()
+        return LoadedKeys(
+            int(info["rdb_last_load_keys_loaded"]),
+            int(info["rdb_last_load_keys_expired"]),
+            frozenset(slot for begin, end in ranges for slot in range(begin, end + 1)),
+            sum(int(space["keys"]) for space in node.info("keyspace").values()),
+        )
+
+
+def count_keys(url: SecretStr) -> int:
+    """Count the keys of a server, or of all masters of its cluster."""
+    with redis_mapped("count keys of", "Redis"), closing(connect_redis(url, SECONDS, retry=None)) as client:
+        return int(
+            client.dbsize(target_nodes=client.PRIMARIES) if isinstance(client, RedisCluster) else client.dbsize()
+        )
+
+
+def copy_keys(source: SecretStr, target: SecretStr, takes_dumps: bool = True) -> int:
+    """Copy every key of one server into another or into its cluster, with its time of expiry; return how many.
+
+    A key of the same name is replaced. RESTORE checks the sum that DUMP put under each value. A target of another
+    version may not take such dumps: then, or with `takes_dumps=False`, values are written by the commands of their
+    types.
+    """
+    count, cursor = 0, 0
+    with (
+        redis_mapped("copy keys to", "Redis"),
+        closing(connect_node(source, SECONDS, decode_responses=False)) as node,
+        closing(connect_redis(target, SECONDS, decode_responses=False, retry=None)) as client,
+    ):
+        _copy_functions(node, client)
+        version = _version(client)
+        while True:
+            cursor, keys = node.scan(cursor, count=BATCH)
+            reading = node.pipeline(transaction=False)
+            for key in keys:
+                reading.dump(key)
+                reading.pexpiretime(key)
+            answers = reading.execute()
+            # Without a value, it expired since it was listed.
+            values = [
+                (k, value, until) for k, value, until in zip(keys, answers[::2], answers[1::2], strict=True) if value
+            ]
+            takes_dumps = takes_dumps and _restore(client, values)
+            if not takes_dumps:
+                for key, _, until in values:
+                    write_by_type(node, client, key, until, version)
+            count += len(values)
+            if cursor == 0:
+                return count
+
+
+def _restore(client: Any, values: Sequence[tuple[bytes, bytes, int]]) -> bool:
+    """Write dumps; False: the server is of a version that does not take them."""
+    writing = client.pipeline(transaction=False)
+    for key, value, until in values:
+        writing.restore(key, max(until, 0), value, replace=True, absttl=until > 0)
+    try:
+        writing.execute()
+    except ResponseError as exc:
+        if "payload version" not in str(exc):
+            raise
+        return False
+    return True
+
+
+def _version(client: Any) -> str:
+    """Tell which Redis a server is like: Valkey says that too."""
+    where = {"target_nodes": RedisCluster.RANDOM} if isinstance(client, RedisCluster) else {}
+    return str(client.info("server", **where)["redis_version"])
+
+
+def _copy_functions(node: Any, client: Any) -> None:
+    library = node.execute_command("FUNCTION DUMP")
+    if node.execute_command("FUNCTION LIST"):
+        where = {"target_nodes": client.PRIMARIES} if isinstance(client, RedisCluster) else {}
+        client.execute_command("FUNCTION RESTORE", library, "REPLACE", **where)

@@ -1,0 +1,27 @@
+"""The vault of backups, opened as settings name it."""
+
+from __future__ import annotations
+
+from tiering import errors
+from tiering.backup.vault.encrypted import Keyring, Vault
+from tiering.settings import RecoverySettings, Settings
+from tiering.stores.objects.s3 import S3Objects
+
+
+def vault_of(settings: Settings | RecoverySettings) -> Vault:
+    """Open the vault that the settings name.
+
+    Raises:
+        SettingsError: there is no key, or it is none, so nothing could be sealed or opened.
+    """
+    if settings.backup_key is None:
+        hint = "Set it to 32 random bytes in base64, kept also where no disaster reaches; `tiering stack up` draws one."
+        raise errors.SettingsError("open the vault", "TIERING_BACKUP_KEY", "not set", hint)
+    keys = Keyring(settings.backup_key)
+    keys.newest()
+    return Vault(bucket_of(settings, settings.backup_bucket), keys)
+
+
+def bucket_of(settings: Settings | RecoverySettings, name: str) -> S3Objects:
+    """Open a bucket of the settings' object store."""
+    return S3Objects(settings.s3_url, name, settings.s3_access_key, settings.s3_secret_key, settings.s3_region)
