@@ -7,12 +7,12 @@ from pathlib import Path
 from tests.budget import order_files
 from tests.wait import run_program
 
-FILES = ["tests/backup/test_mongo.py", "tests/backup/test_lake.py", "tests/ops/query/test_reach.py"]
+FILES = ["tests/backup/test_mongo.py", "tests/backup/test_lake.py", "tests/query/test_reach.py"]
 FILES += ["tests/ops/test_fsck.py", "tests/access/test_client.py", "tests/flows/test_drill.py"]
 
 
 def test_touched_features_come_first_and_the_others_take_turns():
-    changed = ["tiering/backup/mongo/take.py", "tests/ops/query/test_reach.py", "docs/guides/access.md"]
+    changed = ["tiering/backup/mongo/take.py", "tests/query/test_reach.py", "docs/guides/access.md"]
     orders = [order_files(FILES, changed, f"commit {number}") for number in range(30)]
     assert {tuple(order[:3]) for order in orders} == {(FILES[2], FILES[0], FILES[1])}
     assert {order[3] for order in orders} == set(FILES[3:])

@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 from deployments.demo.report import Broken
 from tiering.ingest.files.api import load_file
-from tiering.ops.query.ask import query
+from tiering.query.api import query
 from tiering.stores.opening import Stores
 
 INDEX = "index_bars"

@@ -14,7 +14,7 @@ from tiering.erasure.plan import ErasureRefused, Person
 from tiering.model import StorageClass, Tier, Unit
 from tiering.ops.lifecycle import moves as lifecycle
 from tiering.ops.lifecycle.documents import places
-from tiering.ops.query.ask import query
+from tiering.query.api import query
 from tiering.stores.bson.encode import encode_documents
 from tiering.stores.opening import Stores
 

@@ -16,7 +16,7 @@ from tiering.model import Dataset, Form, Receipt, Tier, Unit
 from tiering.ops.fsck import fsck
 from tiering.ops.lifecycle import install as ops_install
 from tiering.ops.lifecycle import moves as lifecycle
-from tiering.ops.query.ask import query
+from tiering.query.api import query
 from tiering.stores.opening import Stores
 from tiering.stores.postgres import partitions as tables
 from tiering.stores.postgres.connection import execute, fetch, fetch_one, identifier

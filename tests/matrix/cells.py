@@ -34,9 +34,9 @@ from tiering.embedded.scratch.servers import scratch_mongo
 from tiering.model import State, Transition
 from tiering.model.backup import Backup, BackupKind, BackupState, StoreName
 from tiering.ops.fsck import fsck
-from tiering.ops.query.ask import query
 from tiering.ops.sweep import sweep
 from tiering.plan.spans import add
+from tiering.query.api import query
 from tiering.settings import Settings
 from tiering.stores.mongo.server.connection import MongoServer
 

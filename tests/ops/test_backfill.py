@@ -15,7 +15,7 @@ from tests.ops.world import NOW, World, days_ago, open_world
 from tiering import errors
 from tiering.model import Tier, Transition, Unit
 from tiering.ops.backfill import Backfilled, backfill
-from tiering.ops.query.ask import query
+from tiering.query.api import query
 from tiering.settings import Settings
 from tiering.stores.opening import Stores, open_stores
 from tiering.stores.postgres.copy.text import encode_rows

@@ -20,8 +20,8 @@ from tiering import errors
 from tiering.model import State, Transition
 from tiering.ops.compact import Joined, compact
 from tiering.ops.fsck import fsck
-from tiering.ops.query.ask import query
 from tiering.ops.sweep import sweep
+from tiering.query.api import query
 from tiering.settings import Settings
 from tiering.stores.lake.compact import list_joined
 from tiering.stores.postgres.connection import execute

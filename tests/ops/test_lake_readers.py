@@ -10,7 +10,7 @@ from tests.faults.tables.shapes import AUDIT, BARS
 from tests.matrix.cells import JOURNEYS, ROWS, insert_day
 from tests.ops.world import open_world
 from tests.stores.test_lake import outside_catalog
-from tiering.stores.lake.duck import duckdb_connection
+from tiering.query.stores.duck import duckdb_connection
 
 
 @pytest.mark.parametrize("shape", [BARS, AUDIT], ids=["decimals", "UUIDs and JSON"])

@@ -19,8 +19,8 @@ from tiering.model import Form, Span, State, Tier, Transition
 from tiering.ops import rehydrate
 from tiering.ops.fsck import fsck
 from tiering.ops.lifecycle.moves import survey
-from tiering.ops.query.ask import query
 from tiering.ops.sweep import sweep
+from tiering.query.api import query
 from tiering.settings import Settings
 from tiering.stores.postgres import partitions as tables
 from tiering.stores.postgres.connection import execute, fetch_one

@@ -49,8 +49,8 @@ from tiering.monitor.plan.page import State
 from tiering.monitor.rounds import Rounds
 from tiering.monitor.web import Server
 from tiering.ops.lifecycle import plans
-from tiering.ops.query import export
 from tiering.plan.policies import parse_policies
+from tiering.query import export
 from tiering.recovery import evidence
 from tiering.recovery.notify import Notice, tell
 from tiering.recovery.plan.report import markdown_of, summary_of
@@ -310,7 +310,7 @@ def test_an_alert_is_told_as_text(monkeypatch: pytest.MonkeyPatch) -> None:
 # -- files ---------------------------------------------------------------------------------------------------------
 
 
-@covers("tiering/ops/query/export.py:write")
+@covers("tiering/query/export.py:write")
 @pytest.mark.parametrize("name", ["rows.csv", "rows.parquet"])
 def test_an_export_is_loaded_again_as_it_was(name: str, tmp_path: Path) -> None:
     """Formulas too: a spreadsheet's trouble is not mended by changing the data."""

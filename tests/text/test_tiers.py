@@ -21,7 +21,7 @@ from tests.text.difficult import TEXTS, covers
 from tiering.ingest.files.api import load_file
 from tiering.ingest.files.plan.names import BLANKS
 from tiering.model import Transition
-from tiering.ops.query.ask import query
+from tiering.query.api import query
 from tiering.settings import Settings
 
 pytestmark = pytest.mark.slow

@@ -29,7 +29,7 @@ class Table:
 
 def exit_code(error: errors.TieringError) -> int:
     """Choose the exit code: 2 where the command line or the configuration is wrong, else 1."""
-    from tiering.plan.query.syntax import BadQuery
+    from tiering.query.plan.syntax import BadQuery
 
     is_users = isinstance(error, errors.SettingsError | errors.PolicyError | errors.BadArgument | BadQuery)
     return BAD_ARGUMENTS if is_users else FAILED

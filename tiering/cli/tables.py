@@ -80,7 +80,7 @@ def query(
 
     Example: `tiering query "SELECT symbol, count(*), max(ts) FROM market_bars WHERE ts >= '2020-01-01' GROUP BY 1"`
     """
-    from tiering.ops.query import ask as ops
+    from tiering.query import api as ops
 
     text = sys.stdin.read() if statement == "-" else statement
     with opened() as stores, out.progress("reading") as advance:
@@ -94,7 +94,7 @@ def query(
         )
     names = answer.column_names
     if out_file:
-        from tiering.ops.query.export import write
+        from tiering.query.export import write
 
         write(answer, out_file)
         written = {"file": str(out_file), "row_count": answer.num_rows}

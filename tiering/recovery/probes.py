@@ -15,8 +15,8 @@ from tiering.model.backup import StoreName
 from tiering.model.recovery import Probe
 from tiering.ops.fsck import fsck
 from tiering.ops.lifecycle import moves as lifecycle
-from tiering.ops.query.ask import query
 from tiering.plan import audit as chain
+from tiering.query.api import query
 from tiering.recovery.stores import probes as questions
 from tiering.stores.ledger import audit
 from tiering.stores.opening import Stores

@@ -9,7 +9,7 @@ def ask_and_plan(values: dict[str, Any], questions: list[str]) -> dict[str, Any]
     """Answer questions, and plan the moves of the bars."""
     from tests.bench.world import DAY, NOW, opened
     from tiering.ops.lifecycle import plans
-    from tiering.ops.query.ask import query
+    from tiering.query.api import query
     from tiering.settings import Settings
 
     with opened(Settings(_env_file=None, **values), DAY) as (stores, dataset):

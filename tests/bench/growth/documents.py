@@ -18,8 +18,8 @@ from tests.bench.world import NOW, POLICIES, begin, carry_out
 from tiering.model import Dataset, Span, Transition
 from tiering.ops.lifecycle import install, plans
 from tiering.ops.lifecycle.survey import dataset_named
-from tiering.ops.query.ask import query
 from tiering.plan.policies import parse_policies
+from tiering.query.api import query
 from tiering.stores.bson.batches import RawBatch
 from tiering.stores.opening import Stores, open_stores
 

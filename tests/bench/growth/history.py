@@ -26,8 +26,8 @@ from tiering.ingest.files.api import load_file
 from tiering.model import Transition, Unit
 from tiering.model.backup import lsn_text
 from tiering.ops.lifecycle import plans
-from tiering.ops.query.ask import query
 from tiering.plan.spans import unit_of
+from tiering.query.api import query
 from tiering.stores.kernels import warm_up
 from tiering.stores.opening import Stores
 

@@ -12,7 +12,7 @@ from tests.erasure.erase_world import PERSON, open_people
 from tests.ops.world import NOW, days_ago
 from tiering.erasure.api import erase
 from tiering.erasure.plan import Person
-from tiering.ops.query.ask import query
+from tiering.query.api import query
 
 COLD_DAYS = 3
 JOIN = "SELECT count(*) AS n FROM user_activity a JOIN audit_log l USING (user_id)"

@@ -22,8 +22,8 @@ from tests.bench.world import DAY, NOW, POLICIES
 from tiering.ingest.files.api import load_file
 from tiering.model import Dataset, Form
 from tiering.ops.lifecycle import plans
-from tiering.ops.query.ask import query
 from tiering.plan.policies import parse_policies
+from tiering.query.api import query
 from tiering.stores.bson.batches import RawBatch
 from tiering.stores.kernels import warm_up
 from tiering.stores.opening import Stores, open_stores

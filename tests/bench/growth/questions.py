@@ -23,11 +23,11 @@ from tests.bench.world import DATASET, DAY, NOW, OWNER, begin, carry_out, opened
 from tiering.embedded.binaries import find_postgres_bin
 from tiering.model import EXACT_COLUMN, Dataset, Tier, Transition, Unit
 from tiering.ops.lifecycle.columns import record_layout
-from tiering.ops.query.ask import query
 from tiering.plan.lifecycle.lake_names import lake_key
 from tiering.plan.spans import unit_of
+from tiering.query.api import query
+from tiering.query.stores import duck
 from tiering.stores.arrow.types import arrow_schema
-from tiering.stores.lake import duck
 from tiering.stores.lake.file import LakeFile
 from tiering.stores.ledger.records import UnitRecord
 from tiering.stores.opening import Stores

@@ -19,8 +19,8 @@ from tests.faults.verdict import Verdict
 from tiering.errors import NotFound
 from tiering.model import Span, State, Tier
 from tiering.ops.lifecycle.lake_file import fetched
-from tiering.ops.query.ask import query
 from tiering.ops.sweep import sweep
+from tiering.query.api import query
 from tiering.stores.ledger.records import OPEN_STATES, UnitRecord
 
 if TYPE_CHECKING:

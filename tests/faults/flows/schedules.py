@@ -48,8 +48,8 @@ from tiering.backup import api as backup_kit
 from tiering.embedded import Stack
 from tiering.model.backup import BackupState
 from tiering.ops.fsck import fsck
-from tiering.ops.query.ask import query
 from tiering.plan.policies import parse_policies
+from tiering.query.api import query
 from tiering.settings import Settings
 from tiering.stores.opening import Stores, open_stores
 

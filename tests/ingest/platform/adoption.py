@@ -17,8 +17,8 @@ from tests.ops.world import POLICIES
 from tiering.ingest.platform.documents import ASIDE
 from tiering.ingest.platform.ready import make_ready
 from tiering.ingest.platform.stores.mongo import HOME, Platform
-from tiering.ops.query.ask import query
 from tiering.plan.policies import parse_policies
+from tiering.query.api import query
 from tiering.settings import Settings
 from tiering.stores.opening import Stores, open_stores
 from tiering.stores.postgres.connection import fetch

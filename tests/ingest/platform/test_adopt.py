@@ -24,8 +24,8 @@ from tiering.ingest.platform.plan.routes import UNKNOWN
 from tiering.ingest.platform.stores.mongo import Platform
 from tiering.ops.lifecycle import install
 from tiering.ops.lifecycle import moves as lifecycle
-from tiering.ops.query.ask import query
 from tiering.plan.policies import parse_policies
+from tiering.query.api import query
 from tiering.settings import Settings
 from tiering.stores.opening import open_stores
 

@@ -24,7 +24,7 @@ from tiering.ingest.platform.plan.routes import DATASETS
 from tiering.ingest.platform.stores.mongo import HOME
 from tiering.ops.lifecycle import install
 from tiering.ops.lifecycle import moves as lifecycle
-from tiering.ops.query.ask import query
+from tiering.query.api import query
 
 pytestmark = pytest.mark.slow
 

@@ -16,9 +16,9 @@ from tiering.model import State, Transition
 from tiering.ops.fsck import fsck
 from tiering.ops.lifecycle import columns, install
 from tiering.ops.lifecycle import moves as lifecycle
-from tiering.ops.query.ask import query
+from tiering.query.api import query
+from tiering.query.stores import duck
 from tiering.settings import Settings
-from tiering.stores.lake import duck
 from tiering.stores.postgres.connection import execute, fetch, fetch_one
 
 OLD, MIDDLE, NEW = 800, 780, 760

@@ -23,7 +23,7 @@ from tiering.embedded import Stack
 from tiering.model import Transition, Unit
 from tiering.ops.lifecycle import install
 from tiering.ops.lifecycle import moves as lifecycle
-from tiering.ops.query.ask import query
+from tiering.query.api import query
 from tiering.settings import Settings
 from tiering.stores.opening import open_stores
 from tiering.stores.postgres import partitions as tables

@@ -15,9 +15,9 @@ from tiering.model import State, Tier, Transition
 from tiering.ops.fsck import fsck
 from tiering.ops.lifecycle import install
 from tiering.ops.lifecycle import moves as lifecycle
-from tiering.ops.query.ask import query
 from tiering.ops.sweep import sweep
 from tiering.plan.spans import add
+from tiering.query.api import query
 from tiering.stores.postgres import partitions as tables
 from tiering.stores.postgres.connection import Postgres, execute, fetch
 

@@ -270,7 +270,7 @@ def test_without_keys_those_of_the_machine_are_used(bucket: S3Objects) -> None:
     put(bucket, key, b"read with the machine's keys")
     program = f"""
 from pydantic import SecretStr
-from tiering.stores.lake.duck import duckdb_connection
+from tiering.query.stores.duck import duckdb_connection
 from tiering.stores.objects.s3 import S3Objects
 objects = S3Objects({bucket.endpoint_url!r}, {bucket.bucket!r}, SecretStr(""), SecretStr(""))
 print(objects.open({key!r}).read().decode())

@@ -31,7 +31,7 @@ from tiering.access.stores.cache.client import Cache
 from tiering.access.stores.cache.entries import VALUE, pack_header
 from tiering.access.stores.postgres import quoted
 from tiering.model import Policies
-from tiering.ops.query.ask import query
+from tiering.query.api import query
 from tiering.stores.arrow.stream import read_stream
 from tiering.stores.opening import Stores
 

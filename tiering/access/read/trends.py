@@ -1,4 +1,4 @@
-"""Questions over many rows, of two databases if need be, answered by one call; the sums are in plan/query/trends.py."""
+"""Questions over many rows, of two databases if need be, answered by one call; the sums are in query/plan/trends.py."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ import pyarrow as pa
 
 from tiering import errors
 from tiering.access.read.results import Form, of_table
-from tiering.plan.query.trends import SentimentHour, correlated, price_by_hour, sentiment_by_hour
+from tiering.query.plan.trends import SentimentHour, correlated, price_by_hour, sentiment_by_hour
 
 Read = Callable[..., Awaitable[Any]]
 """`Access.read`: each row once, whichever tiers they are in."""

@@ -15,8 +15,8 @@ import numpy as np
 from tiering.ingest.platform.plan.values import without_secrets
 from tiering.model import Dataset
 from tiering.ops.lifecycle.documents import places
-from tiering.ops.query.ask import query
-from tiering.ops.query.engine import quoted
+from tiering.query.api import query
+from tiering.query.engine import quoted
 from tiering.stores.bson.batches import RawBatch
 from tiering.stores.bson.columns import MD5_COLUMN
 from tiering.stores.bson.encode import encode_document, encode_documents

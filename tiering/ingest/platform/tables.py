@@ -17,8 +17,8 @@ from tiering.ingest.files.api import load_file
 from tiering.ingest.platform.plan.values import jsonb_text
 from tiering.ingest.platform.stores.spool import Spool, open_spool
 from tiering.model import Dataset
-from tiering.ops.query.ask import query
-from tiering.ops.query.engine import opened, quoted
+from tiering.query.api import query
+from tiering.query.engine import opened, quoted
 from tiering.stores.opening import Stores
 from tiering.stores.postgres import partitions as tables
 from tiering.stores.temporary import temporary_directory

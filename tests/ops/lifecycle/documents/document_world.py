@@ -19,8 +19,8 @@ from tests.ops.world import NOW
 from tiering.model import Dataset, Receipt, Transition
 from tiering.ops.lifecycle import install
 from tiering.ops.lifecycle import moves as lifecycle
-from tiering.ops.query.ask import query
 from tiering.plan.policies import parse_policies
+from tiering.query.api import query
 from tiering.settings import Settings
 from tiering.stores.opening import Stores, open_stores
 

@@ -18,7 +18,7 @@ from tiering.ops.lifecycle import moves as lifecycle
 from tiering.ops.lifecycle.documents import places
 from tiering.ops.lifecycle.documents import warm_to_cold as document_export
 from tiering.ops.lifecycle.work import Work
-from tiering.ops.query.ask import query
+from tiering.query.api import query
 from tiering.settings import Settings
 
 STEPS = (lifecycle.seal, lifecycle.check, lifecycle.copy, lifecycle.verify, lifecycle.commit)

@@ -18,20 +18,20 @@ from pyiceberg.expressions import EqualTo
 from pymongo.collection import Collection
 
 from tests.ops.lifecycle.documents.document_world import ANCHOR, DocumentWorld, open_documents
-from tests.ops.query.predicates import canonical
 from tests.ops.world import days_ago
+from tests.query.predicates import canonical
 from tests.seeds import choose_seed
 from tests.stores.bson.bson_torture import KEPT, RAW_ONLY, STORED, document, element, int32, int64, string, torture
 from tests.stores.test_lake import outside_catalog
 from tiering.model import Field, Kind, State, Tier, Transition
 from tiering.ops.lifecycle.documents.collections import raw_of
-from tiering.ops.query.ask import query
+from tiering.query.api import query
+from tiering.query.stores.duck import duckdb_connection
 from tiering.settings import Settings
 from tiering.stores.bson.batches import RawBatch
 from tiering.stores.bson.columns import document_columns
 from tiering.stores.bson.edit import split
 from tiering.stores.bson.typed import typed
-from tiering.stores.lake.duck import duckdb_connection
 from tiering.stores.parquet.file import read_parquet_batches, write_parquet
 
 KINDS = (Kind.TEXT, Kind.FLOAT8, Kind.INT8, Kind.BOOL, Kind.TIMESTAMPTZ, Kind.UUID, Kind.EXACT_TEXT)

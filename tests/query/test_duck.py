@@ -9,7 +9,7 @@ import pytest
 from pydantic import SecretStr
 
 from tiering import errors
-from tiering.stores.lake.duck import _extension_path, duckdb_connection
+from tiering.query.stores.duck import _extension_path, duckdb_connection
 from tiering.stores.objects.s3 import S3Objects
 
 pytestmark = pytest.mark.slow

@@ -13,10 +13,10 @@ from tiering import errors
 from tiering.model import Transition
 from tiering.ops.lifecycle import install
 from tiering.ops.lifecycle import moves as lifecycle
-from tiering.ops.query.ask import query
 from tiering.ops.sweep import sweep
-from tiering.plan.query.syntax import BadQuery
 from tiering.plan.spans import add
+from tiering.query.api import query
+from tiering.query.plan.syntax import BadQuery
 from tiering.stores.postgres.connection import execute
 
 COUNTS = "SELECT count(*) AS n, count(DISTINCT (symbol, ts, source)) AS keys, sum(volume) AS volume FROM market_bars"

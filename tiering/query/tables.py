@@ -18,8 +18,8 @@ from psycopg2.extensions import connection as Connection
 from tiering.model import Tier
 from tiering.ops.lifecycle import readable
 from tiering.ops.lifecycle.columns import aligner
-from tiering.ops.query.engine import Progress, Scan, define_view, fill
 from tiering.plan.lifecycle.columns import plan_columns
+from tiering.query.engine import Progress, Scan, define_view, fill
 from tiering.stores.ledger.records import UnitRecord
 from tiering.stores.ledger.survey import homes as homes_of
 from tiering.stores.ledger.survey import paged

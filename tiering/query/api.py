@@ -25,14 +25,14 @@ import pyarrow as pa
 from tiering import errors
 from tiering.model import Column, Form, Kind
 from tiering.ops.lifecycle.columns import read_layout
-from tiering.ops.query import documents as query_documents
-from tiering.ops.query import tables as query_tables
-from tiering.ops.query.engine import HALF_TYPED, Bound, Progress, Scan, opened
-from tiering.ops.query.replicas import with_replica
-from tiering.plan.query.syntax import ONLY_DATA, BadQuery, Filter, Need, demand_data, demand_select, find_needs
 from tiering.plan.spans import EPOCH
+from tiering.query import documents as query_documents
+from tiering.query import tables as query_tables
+from tiering.query.engine import HALF_TYPED, Bound, Progress, Scan, opened
+from tiering.query.plan.syntax import ONLY_DATA, BadQuery, Filter, Need, demand_data, demand_select, find_needs
+from tiering.query.replicas import with_replica
+from tiering.query.stores import duck
 from tiering.stores.bson.columns import MD5_COLUMN, RAW_COLUMN, document_columns
-from tiering.stores.lake import duck
 from tiering.stores.opening import Stores
 
 log = logging.getLogger(__name__)

@@ -13,7 +13,8 @@ from psycopg2 import sql
 
 import tiering.sql
 from tests.ops.lifecycle.documents.document_world import ANCHOR, DocumentWorld, open_documents
-from tests.ops.query.predicate_rows import (
+from tests.ops.world import NOW, POLICIES
+from tests.query.predicate_rows import (
     LABELS,
     choose_units,
     corrected,
@@ -22,8 +23,7 @@ from tests.ops.query.predicate_rows import (
     typed_document,
     unit_times,
 )
-from tests.ops.query.predicates import MICROSECOND, Predicate, source_sql, truth_of
-from tests.ops.world import NOW, POLICIES
+from tests.query.predicates import MICROSECOND, Predicate, source_sql, truth_of
 from tiering.model import Column, Dataset, Form, Span, State, Tier, Transition, Unit
 from tiering.ops.lifecycle import install
 from tiering.ops.lifecycle import moves as lifecycle

@@ -15,7 +15,7 @@ from typing import Any
 
 from pyiceberg import expressions as ice
 
-from tests.ops.query.predicates import (
+from tests.query.predicates import (
     EPOCH,
     MICROSECOND,
     Between,

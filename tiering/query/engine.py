@@ -16,9 +16,9 @@ import pyarrow as pa
 from psycopg2 import sql
 
 from tiering.model import EXACT_COLUMN, Column, Dataset, Form, Kind
+from tiering.query.stores import duck
 from tiering.stores.arrow.types import EXACT_FIELD_ID, arrow_schema
 from tiering.stores.bson.columns import MD5_COLUMN, RAW_COLUMN, RAW_FIELD_ID
-from tiering.stores.lake import duck
 from tiering.stores.opening import Stores
 from tiering.stores.temporary import temporary_directory
 

@@ -17,8 +17,8 @@ from tiering.errors import NotFound
 from tiering.model import EXACT_COLUMN, Tier
 from tiering.ops.lifecycle import readable
 from tiering.ops.lifecycle.documents import places
-from tiering.ops.query.engine import Progress, Scan, define_view, fill, fill_superseded
 from tiering.plan.spans import EARLIEST, LATEST, joined, unit_of
+from tiering.query.engine import Progress, Scan, define_view, fill, fill_superseded
 from tiering.stores.arrow.types import arrow_schema
 from tiering.stores.bson.batches import only_ids
 from tiering.stores.bson.columns import MD5_COLUMN

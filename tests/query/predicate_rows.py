@@ -11,7 +11,7 @@ from uuid import UUID
 
 import bson
 
-from tests.ops.query.predicates import EPOCH, MICROSECOND, Literal, float_literal, text_literal, time_literal
+from tests.query.predicates import EPOCH, MICROSECOND, Literal, float_literal, text_literal, time_literal
 from tiering.model import EXACT_COLUMN, Column, Dataset, Kind, Unit
 from tiering.plan.spans import unit_of
 

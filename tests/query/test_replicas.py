@@ -17,8 +17,8 @@ from tiering.embedded import Stack
 from tiering.embedded.postgres import Postgres as Server
 from tiering.ops.lifecycle import install
 from tiering.ops.lifecycle import moves as lifecycle
-from tiering.ops.query import ask
-from tiering.ops.query.replicas import last_end, with_replica
+from tiering.query import api as ask
+from tiering.query.replicas import last_end, with_replica
 from tiering.settings import Settings
 from tiering.stores.opening import Stores
 from tiering.stores.postgres.connection import Postgres, fetch

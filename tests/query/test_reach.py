@@ -18,8 +18,8 @@ from tests.ops.world import World, days_ago, open_world
 from tiering.access.read.ranges import Range
 from tiering.access.read.tickets import as_sql
 from tiering.model import Transition
-from tiering.ops.query.ask import query
-from tiering.plan.query.syntax import _DATA_FUNCTIONS, ONLY_DATA, BadQuery
+from tiering.query.api import query
+from tiering.query.plan.syntax import _DATA_FUNCTIONS, ONLY_DATA, BadQuery
 from tiering.settings import Settings
 
 SEED = 20261218
