@@ -38,7 +38,7 @@ NEEDED = (
     *("prefect.engine", "prefect.flow_engine", "prefect.task_engine", "prefect.flow_runs", "prefect._internal.metrics"),
     *("prefect.runner", "prefect.deployments.steps.pull", "prefect.utilities.visualization"),
     "anyio._backends._asyncio",
-    *("tiering.stores.opening", "tiering.ops.lifecycle.install", "tiering.ops.lifecycle.moves"),
+    *("tiering.stores.opening", "tiering.lifecycle.install", "tiering.lifecycle.moves"),
     *("deployments.lateness", "deployments.gaps", "tiering.recovery.heartbeat_service"),
     *("tiering.backup.postgres.service", "tiering.backup.mongo.service"),
     *(f"tiering.wiring.{store}" for store in ("postgres", "mongo", "redis", "lake", "files")),
@@ -93,7 +93,7 @@ def import_everything() -> bool:
             importlib.import_module(name)
         for file in sorted(Path(PROJECT, "flows").glob("[a-z]*.py")):
             importlib.import_module(f"flows.{file.stem}")
-        importlib.import_module("tiering.ops.lifecycle.checkpoints").prepare()
+        importlib.import_module("tiering.lifecycle.checkpoints").prepare()
     except Exception:  # somebody's unfinished edit, most likely
         log.exception("the code cannot be imported: runs start by themselves until it changes")
         return False

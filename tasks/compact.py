@@ -13,15 +13,14 @@ from tasks.options import EFFECT
 from tasks.stores import opened
 
 if TYPE_CHECKING:
-    from tiering.ops.compact import Joined
+    from tiering.lifecycle.compact import Joined
 
 
 @task(name="join files", task_run_name="join files of {dataset}", **EFFECT)
 def join_files(dataset: str, owner: str, dry_run: bool) -> list[Joined]:
     """Join a dataset's small lake files, or list what would be joined."""
-    from tiering.ops import compact
-    from tiering.ops.lifecycle import install
-    from tiering.ops.lifecycle import moves as lifecycle
+    from tiering.lifecycle import compact, install
+    from tiering.lifecycle import moves as lifecycle
 
     with opened() as stores:
         if not dry_run:

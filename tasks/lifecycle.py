@@ -12,12 +12,12 @@ import tiering.sql
 from tasks import report
 from tasks.options import CHAIN, EFFECT, PLAN
 from tasks.stores import chosen, load_policies, opened
+from tiering.lifecycle.plan.steps import Step, group_moves, name_units
 from tiering.model import Plan, Receipt, Transition, Unit
-from tiering.plan.lifecycle.steps import Step, group_moves, name_units
 from tiering.settings import load_settings
 
 if TYPE_CHECKING:
-    from tiering.ops.lifecycle.steps import Outcome
+    from tiering.lifecycle.steps import Outcome
 
 Problems = dict[str, str]
 """Unit or dataset → what went wrong with it."""
@@ -33,8 +33,8 @@ def choose_datasets(data_class: str | None, dataset: str | None) -> tuple[str, .
 @task(name="prepare dataset", task_run_name="prepare {dataset}", **EFFECT)
 def prepare_dataset(dataset: str, now: datetime, owner: str) -> None:
     """Create what the dataset's tables need around them, and settle what a crash left half done."""
-    from tiering.ops.lifecycle import install
-    from tiering.ops.lifecycle import moves as lifecycle
+    from tiering.lifecycle import install
+    from tiering.lifecycle import moves as lifecycle
 
     with opened() as stores:
         install.install_schemas(stores, tiering.sql.read("rooms"), tiering.sql.read("ledger"))
@@ -47,7 +47,7 @@ def prepare_dataset(dataset: str, now: datetime, owner: str) -> None:
 @task(name="plan moves", task_run_name="plan {dataset}", **PLAN)
 def plan_moves(dataset: str, now: datetime, transitions: Sequence[Transition]) -> Plan:
     """Plan what is due. Writes nothing."""
-    from tiering.ops.lifecycle import moves as lifecycle
+    from tiering.lifecycle import moves as lifecycle
 
     with opened() as stores:
         return lifecycle.plan_dataset(stores, lifecycle.dataset_named(stores, dataset), now, transitions)
@@ -56,7 +56,7 @@ def plan_moves(dataset: str, now: datetime, transitions: Sequence[Transition]) -
 @task(name="begin moves", **EFFECT)
 def begin_moves(plan: Plan) -> dict[str, dict[int, Unit]]:
     """Record the plan's moves in the ledger; return groups that take their steps together: name → move → unit."""
-    from tiering.ops.lifecycle import moves as lifecycle
+    from tiering.lifecycle import moves as lifecycle
 
     with opened() as stores:
         ids = iter(lifecycle.begin_moves(stores, plan))
@@ -76,7 +76,7 @@ def move_units(subject: str, units: Mapping[int, Unit], now: datetime, owner: st
 
 
 def _take_steps(units: Mapping[int, Unit], now: datetime, owner: str) -> tuple[Problems, Problems]:
-    from tiering.ops.lifecycle.steps import UnitsFailed
+    from tiering.lifecycle.steps import UnitsFailed
 
     failed: Problems = {}
     left: Problems = {}
@@ -97,8 +97,8 @@ def _take_steps(units: Mapping[int, Unit], now: datetime, owner: str) -> tuple[P
 @task(name="take step", task_run_name="{step} {subject}", **EFFECT)
 def take_step(step: Step, subject: str, dataset: str, move_ids: Sequence[int], now: datetime, owner: str) -> Outcome:
     """Take one step with each of the units; tried again, it repeats only what is not done."""
-    from tiering.ops.lifecycle import moves as lifecycle
-    from tiering.ops.lifecycle.steps import take_group
+    from tiering.lifecycle import moves as lifecycle
+    from tiering.lifecycle.steps import take_group
 
     with opened() as stores:
         found = lifecycle.dataset_named(stores, dataset)
@@ -112,7 +112,7 @@ STEPS = {step: take_step.with_options(name=f"{step} units") for step in Step}
 @task(name="take receipts", **PLAN)
 def take_receipts(move_ids: Sequence[int]) -> list[Receipt]:
     """Read what the moves did, or how far they came, in the given order."""
-    from tiering.ops.lifecycle import moves as lifecycle
+    from tiering.lifecycle import moves as lifecycle
 
     with opened() as stores:
         return lifecycle.receipts(stores, move_ids)

@@ -13,15 +13,15 @@ from tasks.options import EFFECT
 from tasks.stores import opened
 
 if TYPE_CHECKING:
-    from tiering.ops.lifecycle.placement import Applied
-    from tiering.plan.lifecycle.placement import Decision
+    from tiering.lifecycle.placement import Applied
+    from tiering.lifecycle.plan.placement import Decision
 
 
 @task(name="place dataset", task_run_name="place {dataset}", **EFFECT)
 def place_dataset(dataset: str, now: datetime, owner: str, dry_run: bool) -> Applied:
     """Decide from heat, age and importance what is pinned, and record it unless this is a dry run."""
-    from tiering.ops.lifecycle import install, placement
-    from tiering.ops.lifecycle import moves as lifecycle
+    from tiering.lifecycle import install, placement
+    from tiering.lifecycle import moves as lifecycle
 
     with opened() as stores:
         found = lifecycle.dataset_named(stores, dataset)

@@ -13,15 +13,15 @@ from tasks.options import EFFECT, PLAN
 from tasks.stores import opened
 
 if TYPE_CHECKING:
-    from tiering.ops.rehydrate import Rehydrated
-    from tiering.plan.lifecycle.rehydrate import RequestedUnit
+    from tiering.lifecycle.plan.rehydrate import RequestedUnit
+    from tiering.lifecycle.rehydrate import Rehydrated
 
 
 @task(name="find cold units", task_run_name="find cold units of {dataset}", **PLAN)
 def find_wishes(dataset: str, begin: datetime, end: datetime) -> tuple[RequestedUnit, ...]:
     """Say what is to be done for each unit of the range. Writes nothing."""
-    from tiering.ops import rehydrate
-    from tiering.ops.lifecycle import moves as lifecycle
+    from tiering.lifecycle import moves as lifecycle
+    from tiering.lifecycle import rehydrate
 
     with opened() as stores:
         return rehydrate.preview(stores, lifecycle.dataset_named(stores, dataset), begin, end)
@@ -30,8 +30,8 @@ def find_wishes(dataset: str, begin: datetime, end: datetime) -> tuple[Requested
 @task(name="prepare rehydration", task_run_name="prepare {dataset}", **EFFECT)
 def prepare(dataset: str) -> None:
     """Bring the warm table's columns up to date before rows are put beside it."""
-    from tiering.ops.lifecycle import install
-    from tiering.ops.lifecycle import moves as lifecycle
+    from tiering.lifecycle import install
+    from tiering.lifecycle import moves as lifecycle
 
     with opened() as stores:
         install.install_dataset(stores, lifecycle.dataset_named(stores, dataset))
@@ -40,8 +40,8 @@ def prepare(dataset: str) -> None:
 @task(name="bring unit", task_run_name="bring {subject}", **EFFECT)
 def bring_unit(subject: str, wish: RequestedUnit, now: datetime, keep_for: str, owner: str) -> Rehydrated:
     """Make or extend the read copy of one unit, or ask for the restore of its object."""
-    from tiering.ops import rehydrate
-    from tiering.ops.lifecycle import moves as lifecycle
+    from tiering.lifecycle import moves as lifecycle
+    from tiering.lifecycle import rehydrate
     from tiering.plan.spans import add, parse_span
 
     with opened() as stores:

@@ -12,8 +12,8 @@ from tiering.model import Plan, Receipt, Stay
 from tiering.model.text import markdown, one_line
 
 if TYPE_CHECKING:
-    from tiering.ops.lifecycle.checkpoints import CheckpointReport
-    from tiering.ops.sweep import Swept
+    from tiering.lifecycle.checkpoints import CheckpointReport
+    from tiering.lifecycle.sweep import Swept
 
 STAYS_MAX = 50
 NEED_A_LOOK = ("quarantined", "overlap", "leased", "held")

@@ -15,7 +15,7 @@ from tasks.options import EFFECT
 from tasks.stores import opened
 
 if TYPE_CHECKING:
-    from tiering.ops.lifecycle.deep_archive import Change
+    from tiering.lifecycle.deep_archive import Change
     from tiering.stores.ledger.objects import ObjectRecord
 
 AVAILABLE_EVENT, GONE_EVENT = "tiering.object.available", "tiering.object.archived-again"
@@ -33,8 +33,8 @@ def request_restores(
     speed: str,
 ) -> list[ObjectRecord]:
     """Ask for the restore of a dataset's, a range's or a prefix's objects that are in deep archive."""
-    from tiering.ops.lifecycle import deep_archive as restores
-    from tiering.ops.lifecycle import moves as lifecycle
+    from tiering.lifecycle import deep_archive as restores
+    from tiering.lifecycle import moves as lifecycle
 
     with opened() as stores:
         chosen = lifecycle.dataset_named(stores, dataset) if dataset else None
@@ -45,8 +45,8 @@ def request_restores(
 @task(name="poll restores", **EFFECT)
 def poll_restores(now: datetime, owner: str) -> list[Change]:
     """Look once at every restore under way."""
-    from tiering.ops.lifecycle import deep_archive as restores
-    from tiering.ops.lifecycle import install
+    from tiering.lifecycle import deep_archive as restores
+    from tiering.lifecycle import install
 
     with opened() as stores:
         install.install_schemas(stores, tiering.sql.read("rooms"), tiering.sql.read("ledger"))

@@ -8,7 +8,7 @@ from tests.budget import order_files
 from tests.wait import run_program
 
 FILES = ["tests/backup/test_mongo.py", "tests/backup/test_lake.py", "tests/query/test_reach.py"]
-FILES += ["tests/ops/test_fsck.py", "tests/access/test_client.py", "tests/flows/test_drill.py"]
+FILES += ["tests/lifecycle/test_fsck.py", "tests/access/test_client.py", "tests/flows/test_drill.py"]
 
 
 def test_touched_features_come_first_and_the_others_take_turns():

@@ -11,9 +11,9 @@ from deployments.demo.expectations import AUDIT, CHARTS, NEWS, Expected
 from deployments.demo.report import Broken
 from tiering.erasure import api as erase
 from tiering.erasure.plan import ErasureRefused, Person
+from tiering.lifecycle import moves as lifecycle
+from tiering.lifecycle.documents import places
 from tiering.model import StorageClass, Tier, Unit
-from tiering.ops.lifecycle import moves as lifecycle
-from tiering.ops.lifecycle.documents import places
 from tiering.query.api import query
 from tiering.stores.bson.encode import encode_documents
 from tiering.stores.opening import Stores

@@ -12,10 +12,10 @@ import tiering.sql
 from deployments.demo.expectations import scale_of
 from deployments.demo.report import Broken
 from tiering.ingest.seed import api as ops_seed
+from tiering.lifecycle import install as ops_install
+from tiering.lifecycle import moves as lifecycle
+from tiering.lifecycle.fsck import fsck
 from tiering.model import Dataset, Form, Receipt, Tier, Unit
-from tiering.ops.fsck import fsck
-from tiering.ops.lifecycle import install as ops_install
-from tiering.ops.lifecycle import moves as lifecycle
 from tiering.query.api import query
 from tiering.stores.opening import Stores
 from tiering.stores.postgres import partitions as tables

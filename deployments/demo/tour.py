@@ -16,9 +16,9 @@ from deployments.demo.report import Broken
 from deployments.demo.runs import Demo
 from deployments.demo.terminal import say, step
 from tiering.cli.output import bytes_shown
+from tiering.lifecycle import moves as lifecycle
 from tiering.model import Tier
 from tiering.model.backup import BackupState, StoreName
-from tiering.ops.lifecycle import moves as lifecycle
 from tiering.stores.postgres.connection import Postgres, execute, fetch
 
 HOT_FROM, WARM_FROM = 2018, 2016

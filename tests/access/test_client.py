@@ -14,7 +14,7 @@ import pytest
 from pydantic import SecretStr
 
 from tests.access.world import TODAY, bar, client, installed, run, until_values_are_taken
-from tests.ops.world import World, days_ago
+from tests.lifecycle.world import World, days_ago
 from tiering import errors
 from tiering.access import OHLCV, PREFS, PRICE, QUOTE, SESSION, TicketState
 from tiering.access.plan.keys import Key, Kind

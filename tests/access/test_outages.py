@@ -254,7 +254,7 @@ def test_nothing_there_at_all(settings: Settings) -> None:
     lost = settings.model_copy(update={**nowhere, "warm_pg_url": nowhere["hot_pg_url"]})
 
     async def work() -> None:
-        from tests.ops.world import POLICIES
+        from tests.lifecycle.world import POLICIES
         from tiering.access import open_access
         from tiering.plan.policies import parse_policies
 

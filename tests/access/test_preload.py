@@ -16,7 +16,7 @@ from sklearn.ensemble import HistGradientBoostingClassifier
 
 from tests.access.desk import Day, Desk
 from tests.access.world import one_redis
-from tests.ops.world import POLICIES
+from tests.lifecycle.world import POLICIES
 from tiering import errors
 from tiering.access.plan.calendars import ZONES
 from tiering.access.preload import fit as preload_fit
@@ -26,7 +26,7 @@ from tiering.access.preload.keys import Lives, day_before, habit_of, key_of, ope
 from tiering.access.preload.plan.habits import FEATURES, Habits
 from tiering.access.preload.plan.model import Model, Scores, judge
 from tiering.embedded import Stack
-from tiering.ops import sweep
+from tiering.lifecycle import sweep
 from tiering.plan.policies import parse_policies
 from tiering.stores.opening import Stores, open_stores
 from tiering.stores.redis import reads

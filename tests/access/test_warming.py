@@ -13,7 +13,7 @@ from redis import Redis
 
 from tests.access.world import OneRedis, bar, client, installed, one_redis, run
 from tests.cli.test_commands import environment
-from tests.ops.world import POLICIES, World
+from tests.lifecycle.world import POLICIES, World
 from tiering import errors
 from tiering.access import OHLCV, PREFS, PRICE, QUOTE, WATCHLIST, Access, Key
 from tiering.access.plan.calendars import local_date
@@ -24,8 +24,8 @@ from tiering.access.stores.cache.memory import measure_entries, read_memory
 from tiering.access.warm.warming import Warmed, warm_market
 from tiering.access.watch import HEATED
 from tiering.cli.main import main
-from tiering.ops.lifecycle import install
-from tiering.ops.lifecycle import moves as lifecycle
+from tiering.lifecycle import install
+from tiering.lifecycle import moves as lifecycle
 from tiering.plan.policies import parse_policies
 from tiering.settings import Settings
 from tiering.stores.postgres.connection import execute

@@ -13,7 +13,7 @@ import pytest
 from pydantic import SecretStr
 
 from tests.access.world import TODAY, bar, client, installed, run
-from tests.ops.world import World, days_ago
+from tests.lifecycle.world import World, days_ago
 from tiering import errors
 from tiering.access import Access
 from tiering.access.stores.journal.segments import read_segment

@@ -17,7 +17,7 @@ from pydantic import SecretStr
 from redis import Redis
 from redis.exceptions import RedisError
 
-from tests.ops.world import POLICIES, World, open_world
+from tests.lifecycle.world import POLICIES, World, open_world
 from tests.wait import eventually, finish, wait_until
 from tiering.access import Access, Budgets, open_access
 from tiering.embedded.binaries import find_redis_server

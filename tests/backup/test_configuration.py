@@ -10,7 +10,7 @@ import pytest
 from pydantic import SecretStr
 from redis import Redis
 
-from tests.ops.world import POLICIES, open_world
+from tests.lifecycle.world import POLICIES, open_world
 from tests.stores.objects.directory import DirectoryObjects
 from tiering.backup.catalogue import Catalogue
 from tiering.backup.files import configuration

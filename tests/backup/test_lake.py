@@ -18,7 +18,7 @@ import pytest
 from pydantic import SecretStr
 
 from tests.embedded.moto import ACCESS_KEY, SECRET_KEY, Moto
-from tests.ops.world import World, days_ago, open_world
+from tests.lifecycle.world import World, days_ago, open_world
 from tests.stores.objects.directory import DirectoryObjects
 from tiering import errors
 from tiering.backup.catalogue import Catalogue, mirror
@@ -28,10 +28,10 @@ from tiering.backup.lake.recover import LakeRecoverer
 from tiering.backup.stores import lake as lake_walk
 from tiering.backup.vault.encrypted import Keyring, Vault
 from tiering.embedded.scratch.servers import scratch_s3
+from tiering.lifecycle import moves as lifecycle
+from tiering.lifecycle.fsck import fsck
 from tiering.model import Transition
 from tiering.model.backup import Backup, BackupState
-from tiering.ops.fsck import fsck
-from tiering.ops.lifecycle import moves as lifecycle
 from tiering.settings import Settings
 from tiering.stores.objects.s3 import PART_BYTES, S3Objects
 

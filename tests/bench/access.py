@@ -23,7 +23,7 @@ import redis.asyncio
 from tests.access.world import EASY, OneRedis, bar, one_redis, until_values_are_taken
 from tests.bench.ground import Ground
 from tests.bench.rows import Group, Row, higher, lower
-from tests.ops.world import POLICIES, open_world
+from tests.lifecycle.world import POLICIES, open_world
 from tiering.access import PREFS, PRICE, Access, Key, open_access
 from tiering.access.codec import decode, encode
 from tiering.plan.policies import parse_policies

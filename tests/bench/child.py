@@ -28,9 +28,9 @@ REST_LOOKS, IDLE_SECONDS_MAX = 6, 0.1
 
 
 def export(values: dict[str, str], table: str, out: str) -> Found:
-    """Our copy stage, as ops/lifecycle/lake_file.py does it: heap partition to sorted Parquet in a local file."""
+    """Our copy stage, as lifecycle/lake_file.py does it: heap partition to sorted Parquet in a local file."""
     from tests.bench.world import YEAR, opened
-    from tiering.plan.lifecycle.columns import plan_columns
+    from tiering.lifecycle.plan.columns import plan_columns
     from tiering.stores.parquet import file as parquet
     from tiering.stores.postgres import copy as pgcopy
     from tiering.stores.postgres import partitions as tables
@@ -53,8 +53,8 @@ def move(values: dict[str, str], servers: dict[str, int]) -> Found:
     """The whole verified move of the one warm unit: plan, seal, check, copy, upload, read back, compare, commit."""
     from tests.bench.world import NOW, OWNER, YEAR, begin, carry_out, opened
     from tiering.embedded.progress import measure_work
+    from tiering.lifecycle import moves as lifecycle
     from tiering.model import Transition
-    from tiering.ops.lifecycle import moves as lifecycle
 
     def used() -> dict[str, float]:
         return {"ours": time.process_time(), **{name: measure_work([pid])[0] for name, pid in servers.items()}}
@@ -85,8 +85,8 @@ def parts(values: dict[str, str], table: str, size_bytes: int, program: str, env
     import uuid
 
     from tests.bench.world import YEAR, opened
+    from tiering.lifecycle.plan.columns import plan_columns
     from tiering.plan.lifecycle.checkpoints import unsigned_columns
-    from tiering.plan.lifecycle.columns import plan_columns
     from tiering.stores.postgres.connection import identifier
     from tiering.stores.postgres.fingerprint import hash_sums
     from tiering.stores.postgres.partitions import described_columns
@@ -132,7 +132,7 @@ def documents(values: dict[str, str]) -> Found:
 def _move_documents(stores: Any, dataset: Any, transition: Any) -> Found:
     """Time one move: until its copy is the authoritative one, and the removal of the source after that."""
     from tests.bench.world import NOW, OWNER, begin
-    from tiering.ops.lifecycle import moves as lifecycle
+    from tiering.lifecycle import moves as lifecycle
 
     began = time.perf_counter()
     (move_id,) = begin(stores, dataset, transition, NOW, 1)
@@ -159,8 +159,8 @@ def documents_copy(values: dict[str, str], days: int) -> Found:
     from datetime import timedelta
 
     from tests.bench.world import NOW, opened_documents
-    from tiering.ops.lifecycle.documents import collections as ops
-    from tiering.ops.lifecycle.documents.pipe import read_ahead, write_behind
+    from tiering.lifecycle.documents import collections as ops
+    from tiering.lifecycle.documents.pipe import read_ahead, write_behind
     from tiering.plan.spans import unit_of
     from tiering.stores.bson.columns import document_columns
     from tiering.stores.bson.typed import typed
@@ -187,7 +187,7 @@ def pump(source: str, source_table: str, target: str, target_table: str) -> Foun
     """Our streamed hand-over between two databases, commit included."""
     import psycopg2
 
-    from tiering.plan.lifecycle.columns import plan_columns
+    from tiering.lifecycle.plan.columns import plan_columns
     from tiering.stores.postgres import copy as pgcopy
     from tiering.stores.postgres import partitions as tables
     from tiering.stores.postgres.connection import identifier
@@ -304,10 +304,10 @@ def tier(values: dict[str, str], now: str, servers: list[int]) -> Found:
 
     from tests.bench.world import OWNER, YEAR, opened
     from tiering.ingest.platform.plan.routes import DATASETS
+    from tiering.lifecycle import moves
+    from tiering.lifecycle.plan.steps import Step, group_moves
+    from tiering.lifecycle.steps import take_group
     from tiering.model import Transition
-    from tiering.ops.lifecycle import moves
-    from tiering.ops.lifecycle.steps import take_group
-    from tiering.plan.lifecycle.steps import Step, group_moves
 
     at, before, moved = datetime.fromisoformat(now), _work(servers), 0
     with opened(settings_of(values), YEAR) as (stores, _):
@@ -337,7 +337,7 @@ def _warm_up() -> None:
 
 def _import_as_a_flow_run() -> None:
     """Import Great Expectations and pyiceberg, which a fork of the resident process has from the start."""
-    from tiering.ops.lifecycle import checkpoints
+    from tiering.lifecycle import checkpoints
 
     checkpoints.prepare()
     importlib.import_module("tiering.stores.lake.tables")

@@ -21,8 +21,8 @@ import tiering.sql
 from tests.bench.moves import bars
 from tests.bench.world import DATASET, NOW, PROJECT, YEAR, begin, carry_out, opened
 from tiering.embedded import Stack
+from tiering.lifecycle import install
 from tiering.model import Dataset, Transition, Unit
-from tiering.ops.lifecycle import install
 from tiering.plan.spans import unit_of
 from tiering.settings import Settings
 from tiering.stores.opening import Stores

@@ -20,8 +20,8 @@ from tests.bench.world import YEAR, opened
 from tests.ingest.platform.platform_database import HOURS, identity
 from tiering.ingest.platform.ready import make_ready
 from tiering.ingest.platform.stores.mongo import HOME
-from tiering.ops.lifecycle import install
-from tiering.ops.lifecycle.survey import dataset_named
+from tiering.lifecycle import install
+from tiering.lifecycle.survey import dataset_named
 from tiering.settings import Settings
 from tiering.stores.postgres.connection import execute
 

@@ -12,7 +12,7 @@ from pydantic import SecretStr
 
 from tests.bench.ground import Ground
 from tests.bench.rows import Group, Row
-from tests.ops.world import POLICIES, open_world
+from tests.lifecycle.world import POLICIES, open_world
 from tiering import errors
 from tiering.access import SESSION, Access, open_access
 from tiering.embedded import Stack

@@ -16,11 +16,11 @@ from pydantic import SecretStr
 from pyiceberg.catalog.sql import SqlCatalog
 from typer.main import get_command
 
-from tests.ops.world import POLICIES
+from tests.lifecycle.world import POLICIES
 from tests.wait import run_program
 from tiering.cli.main import app, main
+from tiering.lifecycle import moves as lifecycle
 from tiering.model import Transition
-from tiering.ops.lifecycle import moves as lifecycle
 from tiering.plan.policies import parse_policies
 from tiering.settings import Settings
 from tiering.stores.ledger.records import OPEN_STATES

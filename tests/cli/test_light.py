@@ -66,7 +66,7 @@ def test_what_only_looks_imports_nothing_that_copies(
     for words in (["plan", "--json"], ["explain", "market_bars", "--json"], ["hold", "list"]):
         found = imported_by(tmp_path, fresh_settings, *words)
         assert not packages(found) & NEVER, words
-        assert "tiering.ops.lifecycle.moves" not in found, words
+        assert "tiering.lifecycle.moves" not in found, words
 
 
 PRESSES_CTRL_C = """

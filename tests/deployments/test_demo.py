@@ -19,9 +19,9 @@ from deployments.demo.expectations import BARS, NEWS, RELEASED, WAVES, expect, h
 from tiering.ingest.seed.api import units_of
 from tiering.ingest.seed.documents import FILES
 from tiering.ingest.seed.plan import SESSION_BEGIN, SESSION_MINUTES, trading_days
+from tiering.lifecycle.plan.moves import next_storage, plan_moves
+from tiering.lifecycle.plan.storage_class import tier_of
 from tiering.model import Dataset, Form, Move, Policies, Residence, StorageClass, Tier, Transition, Unit
-from tiering.plan.lifecycle.moves import next_storage, plan_moves
-from tiering.plan.lifecycle.storage_class import tier_of
 from tiering.plan.policies import parse_policies
 
 FIRST = datetime(2026, 12, 18, tzinfo=UTC)

@@ -13,7 +13,7 @@ pytestmark = pytest.mark.slow
 
 RESIDENT = "from deployments.preloaded import import_everything; assert import_everything()"
 CHECKPOINT = """
-from tiering.ops.lifecycle.checkpoints import Metric, check_metrics
+from tiering.lifecycle.checkpoints import Metric, check_metrics
 assert check_metrics("unit", "COPIED", [Metric("size", 1, 0, 9, "there is a size")]).passed
 """
 CAMPAIGN = "from tests.children import share_no_lock_with_forks; share_no_lock_with_forks()" + CHECKPOINT

@@ -9,10 +9,10 @@ from dataclasses import dataclass, replace
 from datetime import datetime
 
 import tiering.sql
-from tests.ops.world import NOW, POLICIES, World, days_ago
+from tests.lifecycle.world import NOW, POLICIES, World, days_ago
+from tiering.lifecycle import install
+from tiering.lifecycle import moves as lifecycle
 from tiering.model import Dataset, Span
-from tiering.ops.lifecycle import install
-from tiering.ops.lifecycle import moves as lifecycle
 from tiering.plan.policies import parse_policies
 from tiering.settings import Settings
 from tiering.stores.opening import Stores, open_stores

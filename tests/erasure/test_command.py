@@ -11,7 +11,7 @@ import pytest
 
 from tests.cli.test_commands import environment
 from tests.erasure.erase_world import PERSON, open_people
-from tests.ops.world import NOW, days_ago
+from tests.lifecycle.world import NOW, days_ago
 from tiering.cli.main import main
 from tiering.settings import Settings
 

@@ -10,8 +10,8 @@ from pydantic import SecretStr
 from redis import RedisCluster
 
 from tests.erasure.erase_world import NEIGHBOUR, PERSON, open_people
-from tests.ops.lifecycle.documents.document_world import open_documents
-from tests.ops.world import NOW, days_ago
+from tests.lifecycle.documents.document_world import open_documents
+from tests.lifecycle.world import NOW, days_ago
 from tiering.access import SESSION
 from tiering.erasure.api import erase, plan_erasure, verify
 from tiering.erasure.plan import Person

@@ -9,12 +9,12 @@ import pytest
 
 from tests.children import DONE, GO, kill_after
 from tests.erasure.erase_world import PERSON, fill, open_people
-from tests.ops.world import NOW
+from tests.lifecycle.world import NOW
 from tests.seeds import choose_seed
 from tiering.erasure.api import erase, plan_erasure
 from tiering.erasure.plan import Person
-from tiering.ops.audit import check_chain
-from tiering.ops.fsck import fsck
+from tiering.lifecycle.audit import check_chain
+from tiering.lifecycle.fsck import fsck
 from tiering.settings import Settings
 
 pytestmark = pytest.mark.slow

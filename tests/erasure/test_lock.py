@@ -10,13 +10,13 @@ import pytest
 from botocore.exceptions import ClientError
 
 from tests.erasure.erase_world import PERSON, People, open_people
-from tests.ops.world import NOW, days_ago
+from tests.lifecycle.world import NOW, days_ago
 from tiering import errors
 from tiering.erasure.api import erase
 from tiering.erasure.plan import ErasureRefused, Person
+from tiering.lifecycle.fsck import fsck
+from tiering.lifecycle.sweep import sweep
 from tiering.model import Tier
-from tiering.ops.fsck import fsck
-from tiering.ops.sweep import sweep
 from tiering.plan.spans import due
 from tiering.settings import Settings
 from tiering.stores.ledger.records import UnitRecord

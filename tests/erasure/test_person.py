@@ -9,14 +9,14 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from tests.erasure.erase_world import NEIGHBOUR, PERSON, People, fill, open_people
-from tests.ops.world import NOW, days_ago
+from tests.lifecycle.world import NOW, days_ago
 from tiering import errors
 from tiering.erasure.api import erase, plan_erasure, verify
 from tiering.erasure.plan import ErasureRefused, Person
+from tiering.lifecycle import moves as lifecycle
+from tiering.lifecycle.audit import check_chain
+from tiering.lifecycle.fsck import fsck
 from tiering.model import Tier, Transition
-from tiering.ops.audit import check_chain
-from tiering.ops.fsck import fsck
-from tiering.ops.lifecycle import moves as lifecycle
 from tiering.settings import Settings
 from tiering.stores.postgres.connection import execute, fetch
 

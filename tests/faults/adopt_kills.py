@@ -23,7 +23,7 @@ from tests.faults.rows import OUT, merge
 from tests.faults.verdict import Verdict
 from tests.ingest.platform.adoption import Adoption, open_adoption, quiet
 from tests.ingest.platform.platform_database import HOURS, LATE, identity
-from tests.ops.world import POLICIES
+from tests.lifecycle.world import POLICIES
 from tiering.embedded import Stack
 from tiering.ingest.platform import copy, record
 from tiering.ingest.platform.follow import follow_once

@@ -29,10 +29,10 @@ from tests.faults.recovery.mongo_wire import mongo_through_wire
 from tests.faults.wire import through_wire, wire_s3
 from tiering import errors
 from tiering.embedded.progress import LOOK_SECONDS, Progress
+from tiering.lifecycle import install
+from tiering.lifecycle import moves as lifecycle
+from tiering.lifecycle.sweep import sweep
 from tiering.model import Dataset, Policies, State, Transition
-from tiering.ops.lifecycle import install
-from tiering.ops.lifecycle import moves as lifecycle
-from tiering.ops.sweep import sweep
 from tiering.settings import Settings
 from tiering.stores.ledger.records import OPEN_STATES
 from tiering.stores.opening import Stores, open_stores

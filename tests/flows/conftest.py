@@ -16,7 +16,7 @@ from prefect.settings import (
 )
 
 from tests.flows.world import environment
-from tests.ops.world import World, open_world
+from tests.lifecycle.world import World, open_world
 from tests.prefect_server import serve
 from tiering.embedded import Stack
 from tiering.settings import Settings

@@ -21,18 +21,18 @@ from flows.lifecycle import hot_to_warm
 from tasks import artifacts, backup, drill, report, restores
 from tests.flows.test_restores import events
 from tests.flows.world import PROJECT, artifact, environment, run
-from tests.ops.world import World, days_ago
+from tests.lifecycle.world import World, days_ago
 from tests.text.difficult import TEXTS, acting, covers, demand_harmless
 from tests.text.test_outputs import drill_report
 from tests.wait import run_program, wait_until
 from tiering.backup.api import LogGap
+from tiering.lifecycle.checkpoints import CheckpointReport, Failure
+from tiering.lifecycle.deep_archive import Change
 from tiering.model.backup import StoreName
 from tiering.model.text import one_line
 from tiering.model.watched import Series
 from tiering.monitor.plan.alerts import judge
 from tiering.monitor.plan.notices import News
-from tiering.ops.lifecycle.checkpoints import CheckpointReport, Failure
-from tiering.ops.lifecycle.deep_archive import Change
 from tiering.recovery.recover import Recovered, RecoveryPlan, Step
 from tiering.settings import Settings
 from tiering.stores.ledger.objects import ObjectRecord

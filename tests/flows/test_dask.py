@@ -13,7 +13,7 @@ import pytest
 
 from flows.lifecycle import hot_to_warm
 from tests.flows.world import PROJECT, environment, run, states
-from tests.ops.world import World, days_ago
+from tests.lifecycle.world import World, days_ago
 from tiering.embedded.ports import choose_port
 from tiering.embedded.processes import Command, inherited_environment, spawn, stop
 from tiering.settings import Settings

@@ -29,7 +29,7 @@ from deployments.lateness import is_needless
 from deployments.preloaded import listen
 from tests.flows.test_worker import applied, client, resting, state_type
 from tests.flows.world import PROJECT, environment
-from tests.ops.world import NOW, World, days_ago
+from tests.lifecycle.world import NOW, World, days_ago
 from tests.wait import wait_until
 from tiering.embedded import Stack
 from tiering.embedded.processes import (

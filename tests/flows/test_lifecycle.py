@@ -13,11 +13,11 @@ from pydantic import SecretStr
 from flows.lifecycle import archive, compress, expire, hot_to_warm, warm_to_cold
 from flows.sweep import sweep
 from tests.flows.world import artifact, ask, environment, refuse_unit, run, states
-from tests.ops.world import NOW, World, days_ago
+from tests.lifecycle.world import NOW, World, days_ago
 from tiering.ingest.seed.api import Scale, seed
+from tiering.lifecycle import install
+from tiering.lifecycle import moves as lifecycle
 from tiering.model import Tier, Unit
-from tiering.ops.lifecycle import install
-from tiering.ops.lifecycle import moves as lifecycle
 from tiering.plan.spans import add
 from tiering.settings import Settings
 from tiering.stores.postgres.connection import execute

@@ -12,7 +12,7 @@ from redis import RedisCluster
 from flows.lifecycle import hot_to_warm
 from flows.placement import placement
 from tests.flows.world import artifact, ask, run
-from tests.ops.world import NOW, World, days_ago
+from tests.lifecycle.world import NOW, World, days_ago
 from tiering.stores.postgres.connection import execute
 from tiering.stores.redis.heat import HeatCounters, Touch
 

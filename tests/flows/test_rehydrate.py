@@ -8,7 +8,7 @@ from flows.compact import compact
 from flows.lifecycle import hot_to_warm, warm_to_cold
 from flows.rehydrate import rehydrate
 from tests.flows.world import artifact, ask, run
-from tests.ops.world import World, days_ago
+from tests.lifecycle.world import World, days_ago
 
 pytestmark = pytest.mark.slow
 

@@ -19,12 +19,12 @@ from flows.restores import rehydrate_objects
 from tasks.restores import AVAILABLE_EVENT
 from tests.embedded.moto import ACCESS_KEY, SECRET_KEY, Moto
 from tests.flows.world import artifact, environment
-from tests.ops.lifecycle.file_world import POLICIES, Files
+from tests.lifecycle.file_world import POLICIES, Files
 from tests.wait import wait_until
 from tiering.cli.main import main
-from tiering.ops.lifecycle import files as ops
-from tiering.ops.lifecycle import moves as lifecycle
-from tiering.ops.lifecycle.install import install_schemas
+from tiering.lifecycle import files as ops
+from tiering.lifecycle import moves as lifecycle
+from tiering.lifecycle.install import install_schemas
 from tiering.plan.policies import parse_policies
 from tiering.plan.spans import unit_of
 from tiering.settings import Settings

@@ -15,12 +15,12 @@ from flows.lifecycle import hot_to_warm
 from tasks import lifecycle as tasks
 from tasks.options import EFFECT
 from tests.flows.world import artifact, ask, refuse_unit, run
-from tests.ops.world import NOW, World, days_ago
+from tests.lifecycle.world import NOW, World, days_ago
 from tests.wait import wait_until
+from tiering.lifecycle import install
+from tiering.lifecycle import moves as lifecycle
+from tiering.lifecycle.plan.steps import name_units
 from tiering.model import Transition, Unit
-from tiering.ops.lifecycle import install
-from tiering.ops.lifecycle import moves as lifecycle
-from tiering.plan.lifecycle.steps import name_units
 from tiering.stores.postgres.connection import execute
 
 DAYS = range(27, 19, -1)

@@ -12,7 +12,7 @@ from redis import RedisCluster
 from flows.preload import collect_reads, train_preload
 from flows.warming import warm_cache
 from tests.flows.world import artifact, run
-from tests.ops.world import NOW, World, days_ago
+from tests.lifecycle.world import NOW, World, days_ago
 from tiering.access import PRICE
 from tiering.stores.redis import reads
 from tiering.stores.redis.heat import HeatCounters, Touch

@@ -26,7 +26,7 @@ from deployments.lateness import look_at_runs
 from tests.deployments.test_prefect_yaml import DEPLOYMENTS as ENTRIES
 from tests.deployments.test_prefect_yaml import flow_of
 from tests.flows.world import PROJECT, environment, refuse_unit, states
-from tests.ops.world import NOW, World, days_ago
+from tests.lifecycle.world import NOW, World, days_ago
 from tests.wait import wait_until
 from tiering.embedded import Stack
 from tiering.embedded.processes import Command, inherited_environment, spawn, stop

@@ -18,7 +18,7 @@ from prefect.flow_runs import resume_flow_run
 from psycopg2 import sql
 from pydantic import SecretStr
 
-from tests.ops.world import NOW, World
+from tests.lifecycle.world import NOW, World
 from tests.wait import wait_until
 from tiering.settings import Settings
 from tiering.stores.postgres.connection import execute, fetch

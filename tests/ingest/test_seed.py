@@ -8,13 +8,13 @@ from decimal import Decimal
 
 import pytest
 
-from tests.ops.world import NOW, World, open_world
+from tests.lifecycle.world import NOW, World, open_world
 from tiering.ingest.seed import plan as seeds
 from tiering.ingest.seed.api import Scale, seed, seed_dataset
 from tiering.ingest.seed.documents import load_documents, make_document
+from tiering.lifecycle import install, plans
+from tiering.lifecycle import moves as lifecycle
 from tiering.model import Form, Tier, Transition, Unit
-from tiering.ops.lifecycle import install, plans
-from tiering.ops.lifecycle import moves as lifecycle
 from tiering.settings import Settings
 from tiering.stores.bson.encode import encode_documents
 from tiering.stores.postgres.connection import fetch

@@ -20,8 +20,8 @@ from tests.backup.postgres_world import DATABASE, MEMORY, PgWorld
 from tests.backup.test_redis import contents, fill
 from tests.faults.recovery.mongo_pitr import Archiver
 from tests.faults.tables.shapes import AUDIT, BARS, Shape
-from tests.ops.lifecycle.documents.document_world import open_documents, raw
-from tests.ops.world import World, days_ago, open_world
+from tests.lifecycle.documents.document_world import open_documents, raw
+from tests.lifecycle.world import World, days_ago, open_world
 from tests.wait import wait_until
 from tiering.access import QUOTE, SESSION
 from tiering.backup import api as kit
@@ -31,10 +31,10 @@ from tiering.backup.stores.postgres.programs import find_programs
 from tiering.backup.vault.opening import vault_of
 from tiering.embedded.scratch.postgres import LocalScratchPostgres
 from tiering.embedded.scratch.servers import scratch_mongo
+from tiering.lifecycle.fsck import fsck
+from tiering.lifecycle.sweep import sweep
 from tiering.model import State, Transition
 from tiering.model.backup import Backup, BackupKind, BackupState, StoreName
-from tiering.ops.fsck import fsck
-from tiering.ops.sweep import sweep
 from tiering.plan.spans import add
 from tiering.query.api import query
 from tiering.settings import Settings

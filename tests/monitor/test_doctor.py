@@ -10,7 +10,7 @@ import pytest
 from pydantic import SecretStr
 
 from tests.cli.test_commands import environment
-from tests.ops.world import POLICIES, open_world
+from tests.lifecycle.world import POLICIES, open_world
 from tests.wait import run_program
 from tiering.embedded.ports import choose_port
 from tiering.monitor.doctor import examine

@@ -12,8 +12,8 @@ from typing import Any, Protocol
 from psycopg2 import sql
 
 import tiering.sql
-from tests.ops.lifecycle.documents.document_world import ANCHOR, DocumentWorld, open_documents
-from tests.ops.world import NOW, POLICIES
+from tests.lifecycle.documents.document_world import ANCHOR, DocumentWorld, open_documents
+from tests.lifecycle.world import NOW, POLICIES
 from tests.query.predicate_rows import (
     LABELS,
     choose_units,
@@ -24,9 +24,9 @@ from tests.query.predicate_rows import (
     unit_times,
 )
 from tests.query.predicates import MICROSECOND, Predicate, source_sql, truth_of
+from tiering.lifecycle import install
+from tiering.lifecycle import moves as lifecycle
 from tiering.model import Column, Dataset, Form, Span, State, Tier, Transition, Unit
-from tiering.ops.lifecycle import install
-from tiering.ops.lifecycle import moves as lifecycle
 from tiering.plan.policies import parse_policies
 from tiering.plan.spans import subtract, unit_of
 from tiering.settings import Settings

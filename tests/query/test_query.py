@@ -8,12 +8,12 @@ from decimal import Decimal
 import pytest
 
 from tests.fakes import Tripwire, wired_databases
-from tests.ops.world import NOW, World, days_ago, open_world
+from tests.lifecycle.world import NOW, World, days_ago, open_world
 from tiering import errors
+from tiering.lifecycle import install
+from tiering.lifecycle import moves as lifecycle
+from tiering.lifecycle.sweep import sweep
 from tiering.model import Transition
-from tiering.ops.lifecycle import install
-from tiering.ops.lifecycle import moves as lifecycle
-from tiering.ops.sweep import sweep
 from tiering.plan.spans import add
 from tiering.query.api import query
 from tiering.query.plan.syntax import BadQuery

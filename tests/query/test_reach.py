@@ -14,7 +14,7 @@ from pathlib import Path
 import duckdb
 import pytest
 
-from tests.ops.world import World, days_ago, open_world
+from tests.lifecycle.world import World, days_ago, open_world
 from tiering.access.read.ranges import Range
 from tiering.access.read.tickets import as_sql
 from tiering.model import Transition

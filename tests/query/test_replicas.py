@@ -11,12 +11,12 @@ import pytest
 from psycopg2.extensions import make_dsn, parse_dsn
 from pydantic import SecretStr
 
-from tests.ops.world import NOW, World, days_ago, open_world
+from tests.lifecycle.world import NOW, World, days_ago, open_world
 from tests.wait import wait_until
 from tiering.embedded import Stack
 from tiering.embedded.postgres import Postgres as Server
-from tiering.ops.lifecycle import install
-from tiering.ops.lifecycle import moves as lifecycle
+from tiering.lifecycle import install
+from tiering.lifecycle import moves as lifecycle
 from tiering.query import api as ask
 from tiering.query.replicas import last_end, with_replica
 from tiering.settings import Settings

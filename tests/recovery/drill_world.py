@@ -15,7 +15,7 @@ from pathlib import Path
 from pydantic import SecretStr
 
 import tiering.sql
-from tests.ops.world import World
+from tests.lifecycle.world import World
 from tests.wait import wait_until
 from tiering.backup import api as cli_backup_kit
 from tiering.backup.catalogue import Catalogue
@@ -28,9 +28,9 @@ from tiering.backup.redis import take as backup_redis
 from tiering.backup.vault.opening import vault_of
 from tiering.embedded import Stack
 from tiering.ingest.seed import api as seed
+from tiering.lifecycle import install
 from tiering.model import Form, Transition
 from tiering.model.backup import BackupKind, StoreName
-from tiering.ops.lifecycle import install
 from tiering.plan.policies import parse_policies
 from tiering.recovery import api as cli_kit
 from tiering.recovery import shapes as expect

@@ -7,9 +7,9 @@ from datetime import timedelta
 
 import pytest
 
-from tests.ops.world import NOW, days_ago, open_world
+from tests.lifecycle.world import NOW, days_ago, open_world
+from tiering.lifecycle.sweep import sweep
 from tiering.model import Transition
-from tiering.ops.sweep import sweep
 from tiering.plan.spans import add
 from tiering.regions.mirror import Mirror, Pair
 from tiering.settings import Settings

@@ -18,7 +18,7 @@ from psycopg2 import sql
 from pydantic import SecretStr
 
 from tests.cli.test_commands import Run, document, environment, run  # noqa: F401 - a fixture
-from tests.ops.world import POLICIES
+from tests.lifecycle.world import POLICIES
 from tiering import errors
 from tiering.embedded import Stack
 from tiering.embedded.postgres import Postgres

@@ -12,7 +12,7 @@ from pydantic import SecretStr
 from redis import Redis
 
 from tests.access.world import one_redis, run
-from tests.ops.world import open_world
+from tests.lifecycle.world import open_world
 from tests.stores.faulty_proxy import FaultyProxy
 from tests.wait import wait_until
 from tiering.access import SESSION
@@ -20,7 +20,7 @@ from tiering.access.metrics import Metrics
 from tiering.access.read.sessions import Sessions
 from tiering.access.stores.cache.client import Cache
 from tiering.embedded.redis_cluster import CONFIGURATION
-from tiering.ops.sweep import sweep
+from tiering.lifecycle.sweep import sweep
 
 PATIENT = 30.0
 

@@ -21,8 +21,8 @@ from hypothesis import strategies as st
 
 from tests.stores.postgres.pg_tables import BARS_KEY, connect, make_bars
 from tiering.errors import CorruptCopy, SchemaMismatch
+from tiering.lifecycle.plan.columns import plan_columns
 from tiering.model import Column
-from tiering.plan.lifecycle.columns import plan_columns
 from tiering.settings import Settings
 from tiering.stores.arrow.types import arrow_schema, batch_schema
 from tiering.stores.parquet.file import read_parquet_batches, write_parquet

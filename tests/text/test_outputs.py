@@ -38,6 +38,7 @@ from tiering.cli import stack
 from tiering.cli.recovery.stream import run_in_foreground
 from tiering.erasure.plan import certificate_text
 from tiering.ingest.files.formats import open_sheets
+from tiering.lifecycle import plans
 from tiering.model.backup import StoreName
 from tiering.model.recovery import Component, Defect, DrillReport, Incident, Measured, Phase, Recovery
 from tiering.model.text import lines, one_line
@@ -48,7 +49,6 @@ from tiering.monitor.plan.notices import News
 from tiering.monitor.plan.page import State
 from tiering.monitor.rounds import Rounds
 from tiering.monitor.web import Server
-from tiering.ops.lifecycle import plans
 from tiering.plan.policies import parse_policies
 from tiering.query import export
 from tiering.recovery import evidence
@@ -330,7 +330,7 @@ def test_what_a_csv_cannot_say_is_refused(tmp_path: Path) -> None:
     assert not list(tmp_path.iterdir())
 
 
-@covers("tiering/ops/lifecycle/plans.py:write", "tiering/recovery/evidence.py:keep")
+@covers("tiering/lifecycle/plans.py:write", "tiering/recovery/evidence.py:keep")
 def test_sealed_plans_and_evidence_have_it(tmp_path: Path) -> None:
     plans.write(TEXTS | {"it": HALF}, tmp_path / "plan.json")
     assert json.loads((tmp_path / "plan.json").read_text(encoding="utf-8")) == TEXTS | {"it": HALF}

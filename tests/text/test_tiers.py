@@ -14,7 +14,7 @@ from urllib.parse import urlencode
 import pytest
 
 from tests.ingest.files.test_rows import HEADER
-from tests.ops.world import World, days_ago, open_world
+from tests.lifecycle.world import World, days_ago, open_world
 from tests.stores.objects.contract_objects import fetched
 from tests.stores.objects.test_classes import made, on_seaweed, write
 from tests.text.difficult import TEXTS, covers

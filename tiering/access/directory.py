@@ -12,8 +12,8 @@ from typing import Any
 
 from tiering import errors
 from tiering.access.stores.postgres import AsyncPostgres
+from tiering.lifecycle.plan.placement import hot_until
 from tiering.model import Dataset, Form, Policies, Tier
-from tiering.plan.lifecycle.placement import hot_until
 from tiering.plan.spans import EARLIEST, LATEST
 
 ON_ITS_WAY = timedelta(hours=1)

@@ -18,7 +18,7 @@ def install(data_class: Class = None, as_json: Json = False, at: At = None) -> N
     Examples: `tiering install` · `tiering install --class market_data` where there is no MongoDB
     """
     import tiering.sql
-    from tiering.ops.lifecycle import install as ops
+    from tiering.lifecycle import install as ops
     from tiering.stores.postgres.connection import execute
 
     now = instant(at)
@@ -121,7 +121,7 @@ def fsck(
 
     Examples: `tiering fsck` · `tiering fsck --deep --json`
     """
-    from tiering.ops import fsck as ops
+    from tiering.lifecycle import fsck as ops
 
     now = instant(at)
     with opened() as stores, out.progress("checking") as advance:

@@ -28,10 +28,10 @@ from tiering.erasure.plan import OUT_OF_REACH, Obstacle, Person, PersonRows, cer
 from tiering.erasure.stores import ledger as erasures
 from tiering.erasure.stores import redis as person_redis
 from tiering.erasure.stores.ledger import Erasure
+from tiering.lifecycle import moves as lifecycle
+from tiering.lifecycle import readable
+from tiering.lifecycle.audit import note_head
 from tiering.model import Dataset, Form
-from tiering.ops.audit import note_head
-from tiering.ops.lifecycle import moves as lifecycle
-from tiering.ops.lifecycle import readable
 from tiering.plan.spans import due, unit_of
 from tiering.stores.ledger.units import audit
 from tiering.stores.opening import Stores

@@ -22,13 +22,13 @@ from tiering.erasure.plan import Person, PersonRows, minus
 from tiering.erasure.stores import lake as person_parquet
 from tiering.erasure.stores import ledger as erasures
 from tiering.erasure.stores.ledger import Erasure
+from tiering.lifecycle.documents import rehydrate as rehydrate_documents
+from tiering.lifecycle.documents.collections import raw_of
+from tiering.lifecycle.lake_file import fetched
+from tiering.lifecycle.plan.lake_names import lake_key
+from tiering.lifecycle.readable import is_out_of_lake
+from tiering.lifecycle.work import demand_equal
 from tiering.model import Column, Dataset, Fingerprint, Form, Tier, Unit
-from tiering.ops.lifecycle.documents import rehydrate as rehydrate_documents
-from tiering.ops.lifecycle.documents.collections import raw_of
-from tiering.ops.lifecycle.lake_file import fetched
-from tiering.ops.lifecycle.readable import is_out_of_lake
-from tiering.ops.lifecycle.work import demand_equal
-from tiering.plan.lifecycle.lake_names import lake_key
 from tiering.stores.bson.batches import print_of
 from tiering.stores.bson.columns import RAW_COLUMN
 from tiering.stores.lake.compact import change_files

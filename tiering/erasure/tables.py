@@ -29,9 +29,9 @@ from tiering.erasure.stores.postgres import (
     remove_rows,
     statistics_mentions,
 )
+from tiering.lifecycle.plan.columns import plan_columns
+from tiering.lifecycle.work import demand_equal
 from tiering.model import Dataset, Fingerprint, Tier, Unit
-from tiering.ops.lifecycle.work import demand_equal
-from tiering.plan.lifecycle.columns import plan_columns
 from tiering.plan.spans import EPOCH, unit_of
 from tiering.stores.ledger.records import UnitRecord, fingerprint_to_json
 from tiering.stores.ledger.units import audit, units

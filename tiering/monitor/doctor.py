@@ -14,12 +14,12 @@ from tiering.backup.sources import sources_of
 from tiering.backup.stores.postgres.programs import find_programs, major_of
 from tiering.embedded.binaries import find_mongod, find_postgres_bin, find_redis_server
 from tiering.embedded.errors import StackError
+from tiering.lifecycle.hot_table import misfits
+from tiering.lifecycle.plan.columns import plan_columns
 from tiering.model import Dataset, Form, Policies
 from tiering.model.backup import StoreName
 from tiering.monitor.plan.doctor import Remark, Verdict, judge_bucket, judge_mongo, judge_postgres, judge_redis
 from tiering.monitor.stores.facts import bucket_facts, mongo_facts, postgres_facts, redis_facts
-from tiering.ops.lifecycle.hot_table import misfits
-from tiering.plan.lifecycle.columns import plan_columns
 from tiering.settings import Settings
 from tiering.stores.objects.s3 import S3Objects
 from tiering.stores.opening import Stores, open_stores

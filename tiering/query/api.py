@@ -23,8 +23,8 @@ from typing import Any
 import pyarrow as pa
 
 from tiering import errors
+from tiering.lifecycle.columns import read_layout
 from tiering.model import Column, Form, Kind
-from tiering.ops.lifecycle.columns import read_layout
 from tiering.plan.spans import EPOCH
 from tiering.query import documents as query_documents
 from tiering.query import tables as query_tables

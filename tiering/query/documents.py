@@ -14,9 +14,9 @@ from typing import Any
 import pyarrow as pa
 
 from tiering.errors import NotFound
+from tiering.lifecycle import readable
+from tiering.lifecycle.documents import places
 from tiering.model import EXACT_COLUMN, Tier
-from tiering.ops.lifecycle import readable
-from tiering.ops.lifecycle.documents import places
 from tiering.plan.spans import EARLIEST, LATEST, joined, unit_of
 from tiering.query.engine import Progress, Scan, define_view, fill, fill_superseded
 from tiering.stores.arrow.types import arrow_schema

@@ -15,10 +15,10 @@ import pyarrow as pa
 from psycopg2 import sql
 from psycopg2.extensions import connection as Connection
 
+from tiering.lifecycle import readable
+from tiering.lifecycle.columns import aligner
+from tiering.lifecycle.plan.columns import plan_columns
 from tiering.model import Tier
-from tiering.ops.lifecycle import readable
-from tiering.ops.lifecycle.columns import aligner
-from tiering.plan.lifecycle.columns import plan_columns
 from tiering.query.engine import Progress, Scan, define_view, fill
 from tiering.stores.ledger.records import UnitRecord
 from tiering.stores.ledger.survey import homes as homes_of

@@ -10,12 +10,12 @@ from dataclasses import dataclass
 
 from tiering import errors
 from tiering.backup.recoverer import Restored
+from tiering.lifecycle import moves as lifecycle
+from tiering.lifecycle.fsck import fsck
+from tiering.lifecycle.plan import audit as chain
 from tiering.model import Form
 from tiering.model.backup import StoreName
 from tiering.model.recovery import Probe
-from tiering.ops.fsck import fsck
-from tiering.ops.lifecycle import moves as lifecycle
-from tiering.plan import audit as chain
 from tiering.query.api import query
 from tiering.recovery.stores import probes as questions
 from tiering.stores.ledger import audit

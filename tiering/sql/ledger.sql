@@ -67,7 +67,7 @@ CREATE UNIQUE INDEX IF NOT EXISTS move_open ON tiering.move (dataset, begin_at)
 CREATE INDEX IF NOT EXISTS move_unit ON tiering.move (dataset, begin_at, move_id);
 CREATE INDEX IF NOT EXISTS move_committed ON tiering.move (dataset, move_id) WHERE state = 'COMMITTED';
 
--- Superseded copies inside their undo window. Only ops/sweep.py destroys what stands here.
+-- Superseded copies inside their undo window. Only lifecycle/sweep.py destroys what stands here.
 CREATE TABLE IF NOT EXISTS tiering.trash (
     trash_id     bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY,
     move_id      bigint      NOT NULL,
@@ -206,7 +206,7 @@ CREATE OR REPLACE TRIGGER audit_is_append_only BEFORE UPDATE OR DELETE OR TRUNCA
     FOR EACH STATEMENT EXECUTE FUNCTION tiering.refuse_audit_change();
 
 -- The chain: each link's hash covers the link before and a row of the audit trail, so that a row changed, taken out
--- or put in shows in every link that follows. stores/ledger/audit.py reads it, plan/audit.py computes it again.
+-- or put in shows in every link that follows. stores/ledger/audit.py reads it, lifecycle/plan/audit.py computes it again.
 CREATE OR REPLACE FUNCTION tiering.audit_content(audit tiering.audit) RETURNS text LANGUAGE sql STABLE AS $$
     -- Instants as bytes: their text depends on who asks. jsonb has one text for one value.
     SELECT jsonb_build_object('audit_id', audit.audit_id, 'at', encode(timestamptz_send(audit.at), 'hex'),

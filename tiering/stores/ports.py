@@ -134,7 +134,7 @@ class ObjectStore(Protocol):
     def delete(self, keys: Iterable[str]) -> None:
         """Delete objects with all their versions; a key that does not exist is not an error: call it twice.
 
-        Not atomic: when it raises, some of the keys may be gone already. Only `ops/sweep.py` calls this.
+        Not atomic: when it raises, some of the keys may be gone already. Only `lifecycle/sweep.py` calls this.
 
         Raises:
             ObjectLocked: a version is under lock; names the date. All that was not locked is gone.

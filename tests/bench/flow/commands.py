@@ -21,7 +21,7 @@ DATABASE = "bench_commands"
 SECONDS_MAX = 1.5
 
 COMMAND = "from tiering.cli.main import main; main()"
-ALL = f"import tiering.ops.lifecycle.moves, tiering.stores.lake.tables; {COMMAND}"
+ALL = f"import tiering.lifecycle.moves, tiering.stores.lake.tables; {COMMAND}"
 """What every command imported before each imported what it needs: all that moves data."""
 
 

@@ -8,7 +8,7 @@ from typing import Any
 def ask_and_plan(values: dict[str, Any], questions: list[str]) -> dict[str, Any]:
     """Answer questions, and plan the moves of the bars."""
     from tests.bench.world import DAY, NOW, opened
-    from tiering.ops.lifecycle import plans
+    from tiering.lifecycle import plans
     from tiering.query.api import query
     from tiering.settings import Settings
 

@@ -15,9 +15,9 @@ from tests.bench.ground import Ground
 from tests.bench.growth.cost import cost, in_step, level, unit_counts
 from tests.bench.rows import WITH_MONGO, Group, Row
 from tests.bench.world import NOW, POLICIES, begin, carry_out
+from tiering.lifecycle import install, plans
+from tiering.lifecycle.survey import dataset_named
 from tiering.model import Dataset, Span, Transition
-from tiering.ops.lifecycle import install, plans
-from tiering.ops.lifecycle.survey import dataset_named
 from tiering.plan.policies import parse_policies
 from tiering.query.api import query
 from tiering.stores.bson.batches import RawBatch

@@ -23,9 +23,9 @@ from tiering.backup.api import gaps_of
 from tiering.backup.catalogue import Catalogue
 from tiering.backup.vault.opening import vault_of
 from tiering.ingest.files.api import load_file
+from tiering.lifecycle import plans
 from tiering.model import Transition, Unit
 from tiering.model.backup import lsn_text
-from tiering.ops.lifecycle import plans
 from tiering.plan.spans import unit_of
 from tiering.query.api import query
 from tiering.stores.kernels import warm_up

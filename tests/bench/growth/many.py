@@ -15,11 +15,11 @@ from tests.bench.growth.documents import fill_hours, opened_hourly
 from tests.bench.moves import bars
 from tests.bench.rows import WITH_MONGO, Group, Row, at_most
 from tests.bench.world import DATASET, DAY, NOW, OWNER, opened
+from tiering.lifecycle import moves as lifecycle
+from tiering.lifecycle.plan.steps import Step, group_moves
+from tiering.lifecycle.steps import take_group
+from tiering.lifecycle.survey import dataset_named
 from tiering.model import Dataset, State, Transition, Unit
-from tiering.ops.lifecycle import moves as lifecycle
-from tiering.ops.lifecycle.steps import take_group
-from tiering.ops.lifecycle.survey import dataset_named
-from tiering.plan.lifecycle.steps import Step, group_moves
 from tiering.plan.spans import unit_of
 from tiering.stores.ledger.objects import ObjectRecord, put_objects
 from tiering.stores.opening import Stores

@@ -9,7 +9,7 @@ from tests.bench.ground import Ground
 from tests.bench.growth.cost import cost, in_step
 from tests.bench.rows import WITH_MONGO, Group, Row
 from tests.erasure.erase_world import PERSON, open_people
-from tests.ops.world import NOW, days_ago
+from tests.lifecycle.world import NOW, days_ago
 from tiering.erasure.api import erase
 from tiering.erasure.plan import Person
 from tiering.query.api import query

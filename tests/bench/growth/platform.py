@@ -20,8 +20,8 @@ from tests.bench.growth.many import fill_files
 from tests.bench.rows import WITH_MONGO, Group, Row, at_most
 from tests.bench.world import DAY, NOW, POLICIES
 from tiering.ingest.files.api import load_file
+from tiering.lifecycle import plans
 from tiering.model import Dataset, Form
-from tiering.ops.lifecycle import plans
 from tiering.plan.policies import parse_policies
 from tiering.query.api import query
 from tiering.stores.bson.batches import RawBatch

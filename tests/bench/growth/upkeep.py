@@ -16,10 +16,10 @@ from tests.bench.growth.questions import fill_lake
 from tests.bench.rows import Group, Row
 from tests.bench.world import DATASET, DAY, OWNER, begin, carry_out, opened
 from tiering.ingest.files.api import load_file
+from tiering.lifecycle.compact import compact
+from tiering.lifecycle.plan.compact import SMALL_BYTES
+from tiering.lifecycle.sweep import sweep
 from tiering.model import Span, Transition
-from tiering.ops.compact import compact
-from tiering.ops.sweep import sweep
-from tiering.plan.lifecycle.compact import SMALL_BYTES
 
 JOINED_DAYS, JOINED_MONTHS = 90, 3
 

@@ -16,8 +16,8 @@ from tests.bench.rows import Group, Row
 from tests.bench.world import DATASET, DAY, POLICIES, YEAR, begin, carry_out, opened
 from tests.embedded.timescale import Timescale, find_missing_program
 from tiering.embedded.errors import StackError
+from tiering.lifecycle.plan.columns import plan_columns
 from tiering.model import Dataset, Span, Tier, Transition, Unit
-from tiering.plan.lifecycle.columns import plan_columns
 from tiering.plan.policies import parse_policies
 from tiering.plan.spans import unit_of
 from tiering.stores.ledger.records import UnitRecord

@@ -21,7 +21,7 @@ import tiering.sql
 from tests.bench.ground import Ground, as_values
 from tests.bench.rows import WITH_MONGO, Group, Row, alternate, at_most, higher
 from tests.bench.world import NOW, opened_documents
-from tiering.ops.lifecycle import install
+from tiering.lifecycle import install
 from tiering.settings import Settings
 from tiering.stores.bson.batches import RawBatch, ids
 from tiering.stores.mongo.remove import with_ids

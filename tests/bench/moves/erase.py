@@ -9,7 +9,7 @@ from datetime import timedelta
 from tests.bench.ground import Ground
 from tests.bench.rows import WITH_MONGO, Group, Row, at_most
 from tests.erasure.erase_world import PERSON, People, open_people
-from tests.ops.world import NOW, days_ago
+from tests.lifecycle.world import NOW, days_ago
 from tiering.erasure.api import erase
 from tiering.erasure.plan import Person
 from tiering.model import Tier

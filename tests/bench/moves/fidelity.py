@@ -36,8 +36,8 @@ from tests.bench.moves.export import find_rivet
 from tests.bench.rows import WITH_MONGO, Group, Row
 from tests.bench.world import PROJECT
 from tests.stores.bson.bson_torture import KEPT, document, element, int32
+from tiering.lifecycle.plan.columns import plan_columns
 from tiering.model import Dataset, Field, Kind, Policy, Span
-from tiering.plan.lifecycle.columns import plan_columns
 from tiering.stores.bson.batches import RawBatch
 from tiering.stores.bson.columns import RAW_COLUMN, document_columns
 from tiering.stores.bson.typed import typed

@@ -11,8 +11,8 @@ from statistics import median
 from tests.bench.ground import Ground, lay_out
 from tests.bench.rows import Group, Row, at_most
 from tests.bench.world import DATASET, DAY, NOW, opened
+from tiering.lifecycle import install, plans
 from tiering.model import Dataset
-from tiering.ops.lifecycle import install, plans
 from tiering.stores.opening import Stores
 from tiering.stores.postgres.connection import execute
 

@@ -13,7 +13,7 @@ from decimal import Decimal
 from pathlib import Path
 from typing import Any
 
-from tests.ops.world import POLICIES
+from tests.lifecycle.world import POLICIES
 from tiering import errors
 from tiering.access import Access, Budgets, open_access
 from tiering.plan.policies import parse_policies

@@ -30,11 +30,11 @@ from tests.faults.ports import GroundKind, Send
 from tests.faults.tables.grounds import POLICIES, stop_writers
 from tests.faults.verdict import Verdict
 from tiering.embedded import Stack
+from tiering.lifecycle import install
+from tiering.lifecycle import moves as lifecycle
+from tiering.lifecycle.documents import merge as document_merge
+from tiering.lifecycle.work import Work
 from tiering.model import Dataset, Policies, State, Tier, Transition
-from tiering.ops.lifecycle import install
-from tiering.ops.lifecycle import moves as lifecycle
-from tiering.ops.lifecycle.documents import merge as document_merge
-from tiering.ops.lifecycle.work import Work
 from tiering.plan.policies import parse_policies
 from tiering.settings import Settings
 from tiering.stores.opening import Stores, open_stores

@@ -17,9 +17,9 @@ from bson.raw_bson import RawBSONDocument
 from tests.faults.documents.journal import Version, identity, written
 from tests.faults.verdict import Verdict
 from tiering.errors import NotFound
+from tiering.lifecycle.lake_file import fetched
+from tiering.lifecycle.sweep import sweep
 from tiering.model import Span, State, Tier
-from tiering.ops.lifecycle.lake_file import fetched
-from tiering.ops.sweep import sweep
 from tiering.query.api import query
 from tiering.stores.ledger.records import OPEN_STATES, UnitRecord
 

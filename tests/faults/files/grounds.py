@@ -28,10 +28,10 @@ from tests.faults.ports import GroundKind, Send
 from tests.faults.tables.grounds import POLICIES, stop_writers
 from tests.faults.verdict import Verdict
 from tiering.embedded import Stack
+from tiering.lifecycle import install
+from tiering.lifecycle import moves as lifecycle
+from tiering.lifecycle.sweep import sweep
 from tiering.model import Dataset, Policies, Span, State, Tier, Transition
-from tiering.ops.lifecycle import install
-from tiering.ops.lifecycle import moves as lifecycle
-from tiering.ops.sweep import sweep
 from tiering.plan.policies import parse_policies
 from tiering.plan.spans import unit_of
 from tiering.settings import Settings

@@ -46,8 +46,8 @@ from tests.wait import wait_until
 from tiering import errors
 from tiering.backup import api as backup_kit
 from tiering.embedded import Stack
+from tiering.lifecycle.fsck import fsck
 from tiering.model.backup import BackupState
-from tiering.ops.fsck import fsck
 from tiering.plan.policies import parse_policies
 from tiering.query.api import query
 from tiering.settings import Settings

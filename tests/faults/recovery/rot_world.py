@@ -24,9 +24,9 @@ from redis import RedisCluster
 
 from tests.backup.postgres_world import MEMORY, SOURCE, PgWorld
 from tests.faults.recovery.mongo_pitr import Archiver
-from tests.ops.world import World as LakeWorld
-from tests.ops.world import days_ago
-from tests.ops.world import open_world as open_lake_world
+from tests.lifecycle.world import World as LakeWorld
+from tests.lifecycle.world import days_ago
+from tests.lifecycle.world import open_world as open_lake_world
 from tests.wait import wait_until
 from tiering.backup.catalogue import Catalogue
 from tiering.backup.files import restore as restore_files

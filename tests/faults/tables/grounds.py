@@ -30,9 +30,9 @@ from tests.faults.tables.journal import Journal, Key
 from tests.faults.tables.shapes import ACTIVITY, AUDIT, BARS, Shape
 from tests.faults.verdict import Verdict
 from tiering.embedded import Stack
+from tiering.lifecycle import install
+from tiering.lifecycle import moves as lifecycle
 from tiering.model import Dataset, Policies, Tier, Transition
-from tiering.ops.lifecycle import install
-from tiering.ops.lifecycle import moves as lifecycle
 from tiering.plan.policies import parse_policies
 from tiering.settings import Settings
 from tiering.stores.opening import Stores, open_stores

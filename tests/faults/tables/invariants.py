@@ -16,10 +16,10 @@ from tests.faults.tables.grounds import TableGround
 from tests.faults.tables.journal import Key
 from tests.faults.verdict import Verdict
 from tiering.errors import NotFound
+from tiering.lifecycle.lake_file import fetched
+from tiering.lifecycle.plan.columns import plan_columns
+from tiering.lifecycle.sweep import sweep
 from tiering.model import Span
-from tiering.ops.lifecycle.lake_file import fetched
-from tiering.ops.sweep import sweep
-from tiering.plan.lifecycle.columns import plan_columns
 from tiering.stores.ledger import units as ledger
 from tiering.stores.ledger.records import UnitRecord
 from tiering.stores.parquet import file as parquet

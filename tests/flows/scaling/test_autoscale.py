@@ -8,7 +8,7 @@ import pytest
 
 from flows.scaling import autoscale
 from tests.flows.world import run
-from tests.ops.world import POLICIES, World
+from tests.lifecycle.world import POLICIES, World
 from tiering.embedded import Stack
 
 pytestmark = pytest.mark.slow

@@ -13,7 +13,7 @@ from pymongo import MongoClient
 
 import tiering.sql
 from tests.ingest.platform.platform_database import PASSWORD, Expected, PlatformDatabase
-from tests.ops.world import POLICIES
+from tests.lifecycle.world import POLICIES
 from tiering.ingest.platform.documents import ASIDE
 from tiering.ingest.platform.ready import make_ready
 from tiering.ingest.platform.stores.mongo import HOME, Platform

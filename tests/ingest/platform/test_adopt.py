@@ -14,7 +14,7 @@ import pytest
 
 from tests.ingest.platform.adoption import Adoption, demand_all, quiet
 from tests.ingest.platform.platform_database import LATE
-from tests.ops.world import POLICIES
+from tests.lifecycle.world import POLICIES
 from tests.wait import wait_until
 from tiering.cli.commands import run
 from tiering.ingest.platform import copy as ops
@@ -22,8 +22,8 @@ from tiering.ingest.platform import documents, reading
 from tiering.ingest.platform.plan.estimates import estimate_copy
 from tiering.ingest.platform.plan.routes import UNKNOWN
 from tiering.ingest.platform.stores.mongo import Platform
-from tiering.ops.lifecycle import install
-from tiering.ops.lifecycle import moves as lifecycle
+from tiering.lifecycle import install
+from tiering.lifecycle import moves as lifecycle
 from tiering.plan.policies import parse_policies
 from tiering.query.api import query
 from tiering.settings import Settings

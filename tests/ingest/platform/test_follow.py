@@ -22,8 +22,8 @@ from tiering.ingest.platform import record
 from tiering.ingest.platform.follow import ROUNDS_PER_COMPARISON, follow_once
 from tiering.ingest.platform.plan.routes import DATASETS
 from tiering.ingest.platform.stores.mongo import HOME
-from tiering.ops.lifecycle import install
-from tiering.ops.lifecycle import moves as lifecycle
+from tiering.lifecycle import install
+from tiering.lifecycle import moves as lifecycle
 from tiering.query.api import query
 
 pytestmark = pytest.mark.slow

@@ -9,7 +9,7 @@ import pytest
 
 from tiering.ingest.platform.plan import work
 from tiering.ingest.platform.tables import PART_CHARACTERS, compared, load_wanted
-from tiering.ops.lifecycle.survey import dataset_named
+from tiering.lifecycle.survey import dataset_named
 
 pytestmark = pytest.mark.slow
 

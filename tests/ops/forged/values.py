@@ -25,7 +25,7 @@ from tiering.access.preload.plan.habits import Habits
 from tiering.access.preload.reads import _table, parse_log
 from tiering.access.stores.journal.segments import FORMAT, pack_record, read_segment
 from tiering.errors import CorruptCopy
-from tiering.plan.lifecycle.columns import plan_columns
+from tiering.lifecycle.plan.columns import plan_columns
 from tiering.stores.arrow.stream import read_stream
 from tiering.stores.arrow.types import columns_in
 from tiering.stores.parquet.file import read_parquet_batches, write_parquet

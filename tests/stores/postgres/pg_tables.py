@@ -5,8 +5,8 @@ from __future__ import annotations
 import psycopg2
 from psycopg2.extensions import connection as Connection
 
+from tiering.lifecycle.plan.columns import plan_columns
 from tiering.model import Column
-from tiering.plan.lifecycle.columns import plan_columns
 
 TORTURE_TYPES = """
     id bigint PRIMARY KEY, small smallint, whole integer, price numeric(18,8), wide numeric(38,10),

@@ -10,7 +10,7 @@ import pytest
 from pydantic import SecretStr
 
 from tests.access.world import client, run
-from tests.ops.world import days_ago, open_world
+from tests.lifecycle.world import days_ago, open_world
 from tiering.model import Transition
 from tiering.settings import Settings
 

@@ -10,7 +10,7 @@ import pytest
 from pydantic import SecretStr
 
 from tests.access.world import run
-from tests.ops.world import open_world
+from tests.lifecycle.world import open_world
 from tiering.access.stores.cache.trust import Trust
 from tiering.access.stores.postgres import AsyncPostgres, connection_arguments
 from tiering.stores.postgres.connection import Postgres, execute, fetch

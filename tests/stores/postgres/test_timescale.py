@@ -15,8 +15,8 @@ import tiering.sql
 from tests.builders import BAR_COLUMNS, bars, dataset, unit
 from tests.embedded.timescale import Timescale, find_missing_program
 from tiering.embedded import Stack
+from tiering.lifecycle.plan.columns import plan_columns
 from tiering.model import Dataset, Span, Tier, Unit
-from tiering.plan.lifecycle.columns import plan_columns
 from tiering.stores.ledger.columns import Wanted, follow
 from tiering.stores.ledger.records import UnitRecord
 from tiering.stores.postgres import partitions as tables

@@ -1,4 +1,4 @@
-"""Write rows of old units into the lake (ops/backfill.py), and drop from the cache what they change."""
+"""Write rows of old units into the lake (lifecycle/backfill.py), and drop from the cache what they change."""
 
 from __future__ import annotations
 
@@ -15,8 +15,8 @@ from tiering.access.directory import Directory, Shape
 from tiering.access.metrics import Metrics
 from tiering.access.stores.cache.client import Cache
 from tiering.access.touched import touched_by_lines
+from tiering.lifecycle.backfill import backfill
 from tiering.model import Dataset
-from tiering.ops.backfill import backfill
 from tiering.stores.postgres.copy.text import encode_rows
 
 log = logging.getLogger(__name__)

@@ -3,7 +3,7 @@
 The catalog comes back with PostgreSQL: pointers and ledger. Each object that they lead to is looked for in the bucket,
 then among the bucket's older versions, then in the inventories of the vault. All are found before anything is written;
 if one is nowhere, nothing is restored, and the error names it.
-Does not: remove what the catalog does not name; `ops/sweep.py` does, in its time.
+Does not: remove what the catalog does not name; `lifecycle/sweep.py` does, in its time.
 """
 
 from __future__ import annotations

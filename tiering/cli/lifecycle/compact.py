@@ -11,7 +11,7 @@ from tiering.cli import output as out
 from tiering.cli.common import Json, OneDataset, actor, chosen, opened
 
 if TYPE_CHECKING:
-    from tiering.ops.compact import Joined
+    from tiering.lifecycle.compact import Joined
 
 
 def compact(
@@ -23,7 +23,7 @@ def compact(
 
     Examples: `tiering compact --dry-run` · `tiering compact --dataset social_posts`
     """
-    from tiering.ops import compact as ops
+    from tiering.lifecycle import compact as ops
 
     joined: list[Joined] = []
     problems: list[errors.TieringError] = []

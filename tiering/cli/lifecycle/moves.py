@@ -83,8 +83,8 @@ def _run_dataset(
 
     A move that another run works on is noted, and no problem: it is being done.
     """
-    from tiering.ops.lifecycle import install
-    from tiering.ops.lifecycle import moves as lifecycle
+    from tiering.lifecycle import install
+    from tiering.lifecycle import moves as lifecycle
 
     install.install_dataset(stores, dataset)
     install.prepare_units(stores, dataset, now)
@@ -118,7 +118,7 @@ def release(
 
     Examples: `tiering release market_bars/2024-01-05` · `tiering release market_bars --force --reason "adjusted"`
     """
-    from tiering.ops.lifecycle import moves as lifecycle
+    from tiering.lifecycle import moves as lifecycle
 
     if force != bool(reason.strip()):
         raise typer.BadParameter("--force and --reason go together", param_hint="--force")
@@ -143,7 +143,7 @@ def sweep(
 
     Examples: `tiering sweep --dry-run` · `tiering sweep`
     """
-    from tiering.ops import sweep as ops
+    from tiering.lifecycle import sweep as ops
 
     now = instant(at)
     with opened() as stores:

@@ -48,7 +48,7 @@ def restore(
 
     Example: `tiering objects restore --dataset chart_images --from 2024-01-01T00:00Z --to 2024-02-01T00:00Z`
     """
-    from tiering.ops.lifecycle import deep_archive as ops
+    from tiering.lifecycle import deep_archive as ops
 
     if not dataset and not prefix:
         hint = "Give --dataset or --prefix: a restore is paid for by the gigabyte."
@@ -65,7 +65,7 @@ def status(dataset: _Dataset = None, prefix: _Prefix = "", at: At = None, as_jso
 
     Example: `tiering objects status --dataset chart_images --json`
     """
-    from tiering.ops.lifecycle import deep_archive as ops
+    from tiering.lifecycle import deep_archive as ops
 
     with opened() as stores:
         changes = ops.poll(stores, instant(at), actor(), dataset=dataset)
@@ -76,8 +76,8 @@ def status(dataset: _Dataset = None, prefix: _Prefix = "", at: At = None, as_jso
 
 
 def _find_objects(dataset: str | None, prefix: str, begin: str | None, end: str | None) -> list[ObjectRecord]:
-    from tiering.ops.lifecycle import deep_archive as ops
-    from tiering.ops.lifecycle import moves as lifecycle
+    from tiering.lifecycle import deep_archive as ops
+    from tiering.lifecycle import moves as lifecycle
 
     first, last = (instant(text) if text else None for text in (begin, end))
     with opened() as stores:

@@ -10,7 +10,7 @@ from tiering.cli import output as out
 from tiering.cli.common import At, Json, OneDataset, actor, chosen, instant, opened
 
 if TYPE_CHECKING:
-    from tiering.plan.lifecycle.placement import Decision
+    from tiering.lifecycle.plan.placement import Decision
 
 
 def placement(
@@ -23,7 +23,7 @@ def placement(
 
     Examples: `tiering placement --dataset market_bars` · `tiering placement --apply --json`
     """
-    from tiering.ops.lifecycle import placement as ops
+    from tiering.lifecycle import placement as ops
 
     now = instant(at)
     with opened() as stores:

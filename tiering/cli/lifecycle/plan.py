@@ -15,9 +15,9 @@ from tiering.cli.common import At, Class, Json, OneDataset, actor, chosen, insta
 from tiering.model import State
 
 if TYPE_CHECKING:
+    from tiering.lifecycle.plan.estimates import Totals
+    from tiering.lifecycle.plans import Applied, EstimatedPlans, Surveyed
     from tiering.model import Dataset, Move, Pin, Reason, Residence, Stay
-    from tiering.ops.lifecycle.plans import Applied, EstimatedPlans, Surveyed
-    from tiering.plan.lifecycle.estimates import Totals
 
 UNITS_MAX = 60
 """Units of a dataset shown without --all; --json has them all."""
@@ -41,7 +41,7 @@ def plan(
 
     Examples: `tiering plan` · `tiering plan --dataset market_bars --out plan.json` · `tiering plan --apply plan.json`
     """
-    from tiering.ops.lifecycle import plans
+    from tiering.lifecycle import plans
 
     now = instant(at)
     if apply_file:
@@ -123,7 +123,7 @@ def _total_tables(totals: Totals, bases: Sequence[str]) -> list[Any]:
 
 
 def _apply(path: Path, now: datetime, as_json: bool) -> None:
-    from tiering.ops.lifecycle import plans
+    from tiering.lifecycle import plans
 
     document = plans.read(path)
     with opened() as stores, out.progress("applying", len(document["moves"])) as advance:
@@ -164,7 +164,7 @@ def explain(
 
     Examples: `tiering explain market_bars` · `tiering explain market_bars market_bars/2024-01-05 --json`
     """
-    from tiering.ops.lifecycle import placement, plans
+    from tiering.lifecycle import placement, plans
 
     now, name = instant(at), unit or unit_option
     in_full = bool(name) or everything
@@ -196,7 +196,7 @@ def explain(
 
 
 def _say_resting(dataset: Dataset, now: datetime, as_json: bool) -> None:
-    from tiering.plan.lifecycle.moves import resting_reason
+    from tiering.lifecycle.plan.moves import resting_reason
 
     reason = resting_reason(dataset)
     document = {"now": now, "dataset": dataset.name, "reference": None, "notes": [reason], "units": []}
@@ -205,7 +205,7 @@ def _say_resting(dataset: Dataset, now: datetime, as_json: bool) -> None:
 
 
 def _explained(survey: Surveyed, home: Residence, move: Move | None, stay: Stay | None) -> dict[str, Any]:
-    from tiering.plan.lifecycle.explain import pins_on, rules_of
+    from tiering.lifecycle.plan.explain import pins_on, rules_of
 
     coming = move.transition if move else None
     reasons = stay.reasons if stay else ()
@@ -274,7 +274,7 @@ def _unit_tables(row: dict[str, Any], heads: Sequence[str]) -> list[Any]:
 
 
 def _pin_table(pin: Pin) -> Any:
-    from tiering.plan.lifecycle.placement import describe
+    from tiering.lifecycle.plan.placement import describe
 
     title = f"pinned: {pin.transition} {describe(pin.shift_seconds)}, until {out.shown(pin.until)} unless renewed"
     terms = [(t.name, t.value, t.threshold, t.tier, f"{t.contribution:+d}") for t in pin.terms]

@@ -11,7 +11,7 @@ from tiering.cli import output as out
 from tiering.cli.common import At, Json, actor, instant, opened
 
 if TYPE_CHECKING:
-    from tiering.ops.rehydrate import Rehydrated
+    from tiering.lifecycle.rehydrate import Rehydrated
 
 
 def rehydrate(
@@ -28,9 +28,9 @@ def rehydrate(
 
     Example: `tiering rehydrate market_bars --from 2024-01-05T00:00Z --to 2024-02-01T00:00Z --for 14d`
     """
-    from tiering.ops import rehydrate as ops
-    from tiering.ops.lifecycle import install
-    from tiering.ops.lifecycle import moves as lifecycle
+    from tiering.lifecycle import install
+    from tiering.lifecycle import moves as lifecycle
+    from tiering.lifecycle import rehydrate as ops
     from tiering.plan.spans import add, parse_span
 
     now, first, last, span = instant(at), instant(begin), instant(end), parse_span(keep_for)

@@ -24,8 +24,8 @@ from tiering.ingest.files.plan.values import Spelling, are_exact
 from tiering.ingest.files.plan.zones import zone_given
 from tiering.ingest.files.reading import Judged, Target, Understood, judge, understand
 from tiering.ingest.files.staged import late_rows, load_staged, make_units
+from tiering.lifecycle.survey import dataset_named
 from tiering.model import Dataset
-from tiering.ops.lifecycle.survey import dataset_named
 from tiering.plan.lifecycle.checkpoints import rules_of
 from tiering.plan.spans import unit_of
 from tiering.stores.opening import Stores

@@ -13,8 +13,8 @@ from tiering import errors
 from tiering.ingest.files.feed import copied_in, copy_in, silent
 from tiering.ingest.files.plan.values import are_exact
 from tiering.ingest.files.reading import LINE, Understood
+from tiering.lifecycle import install
 from tiering.model import Dataset
-from tiering.ops.lifecycle import install
 from tiering.plan.spans import unit_of
 from tiering.stores.opening import Stores
 from tiering.stores.postgres import partitions as tables

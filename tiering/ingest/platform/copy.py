@@ -20,8 +20,8 @@ from tiering.ingest.platform.plan.routes import NEWS, ROUTES, Route
 from tiering.ingest.platform.reading import Count, Progress, Reader, digest_of, open_reader
 from tiering.ingest.platform.stores.mongo import Platform
 from tiering.ingest.platform.tables import compared, load_wanted
+from tiering.lifecycle.survey import dataset_named
 from tiering.model import Dataset, Form
-from tiering.ops.lifecycle.survey import dataset_named
 from tiering.stores.opening import Stores
 
 

@@ -13,8 +13,8 @@ from typing import Any
 import numpy as np
 
 from tiering.ingest.platform.plan.values import without_secrets
+from tiering.lifecycle.documents import places
 from tiering.model import Dataset
-from tiering.ops.lifecycle.documents import places
 from tiering.query.api import query
 from tiering.query.engine import quoted
 from tiering.stores.bson.batches import RawBatch

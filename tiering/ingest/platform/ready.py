@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from tiering.ingest.platform.plan.routes import DATASETS
-from tiering.ops.lifecycle import install
-from tiering.ops.lifecycle.survey import dataset_named
+from tiering.lifecycle import install
+from tiering.lifecycle.survey import dataset_named
 from tiering.stores.opening import Stores
 from tiering.stores.postgres.connection import execute
 

@@ -17,7 +17,7 @@ from tiering.ingest.platform.plan.routes import DATASETS, is_watched
 from tiering.ingest.platform.reading import Progress, open_reader
 from tiering.ingest.platform.record import SUBJECT, Switched
 from tiering.ingest.platform.stores.mongo import Platform
-from tiering.ops.lifecycle.survey import dataset_named
+from tiering.lifecycle.survey import dataset_named
 from tiering.query.api import query
 from tiering.query.engine import quoted
 from tiering.stores.opening import Stores

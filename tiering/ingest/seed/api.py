@@ -24,9 +24,9 @@ from tiering.ingest.seed import documents as seed_documents
 from tiering.ingest.seed import plan as seeds
 from tiering.ingest.seed import samples as seed_shapes
 from tiering.ingest.seed import users as seed_users
+from tiering.lifecycle import install
+from tiering.lifecycle import moves as lifecycle
 from tiering.model import Dataset, Form, Unit
-from tiering.ops.lifecycle import install
-from tiering.ops.lifecycle import moves as lifecycle
 from tiering.plan.spans import unit_of
 from tiering.stores.opening import Stores
 from tiering.stores.postgres import partitions as tables

@@ -14,8 +14,8 @@ from random import Random
 
 from tiering import errors
 from tiering.ingest.seed.samples import SHAPES, Document, Sampler
+from tiering.lifecycle.documents import places
 from tiering.model import Dataset, Unit
-from tiering.ops.lifecycle.documents import places
 from tiering.stores.bson.encode import encode_documents
 from tiering.stores.ledger.objects import ObjectRecord, put_objects
 from tiering.stores.opening import Stores

@@ -1,6 +1,6 @@
 """Checkpoint suites as code: what must be true of a unit's rows before they are moved.
 
-A rule names its columns and what must hold; `ops/lifecycle/checkpoints.py` turns all rules of a suite into one
+A rule names its columns and what must hold; `lifecycle/checkpoints.py` turns all rules of a suite into one
 aggregate scan. An empty (NULL) value breaks only `not_null`: whether a column may be empty is the table's affair.
 Does not: know SQL.
 """

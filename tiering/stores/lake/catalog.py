@@ -261,7 +261,7 @@ class ObjectFiles(FileIO):
         return _Output(location, self._objects(location))
 
     def delete(self, location: str | InputFile | OutputFile) -> None:
-        """Leave it: pyiceberg tidies up after failed commits here, but only `ops/sweep.py` destroys data."""
+        """Leave it: pyiceberg tidies up after failed commits here, but only `lifecycle/sweep.py` destroys data."""
 
 
 class _Recent:

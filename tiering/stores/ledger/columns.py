@@ -2,7 +2,7 @@
 
 A companion (the sealed, warm and packed tables, and stages) carries each column's field id as its comment, so that
 it is known under any name, after any crash. Functions join the caller's transaction.
-Does not: recognise columns (plan/lifecycle/columns.py).
+Does not: recognise columns (lifecycle/plan/columns.py).
 """
 
 from __future__ import annotations

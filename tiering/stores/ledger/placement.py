@@ -1,7 +1,7 @@
 """Keep the decisions of placement: one row per dataset or unit and transition, in the ledger's database.
 
 Lapsed rows stay, because residency counts from them; there are at most two per unit, and each is written over.
-Does not: decide (plan/lifecycle/placement.py).
+Does not: decide (lifecycle/plan/placement.py).
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """Documents in cold files that count no more: the same `_id` went on with another time, into another unit.
 
 Functions join the caller's transaction.
-Does not: find them (ops/lifecycle/documents/collections.py), or take them out of the files
-(ops/lifecycle/documents/merge.py).
+Does not: find them (lifecycle/documents/collections.py), or take them out of the files
+(lifecycle/documents/merge.py).
 """
 
 from __future__ import annotations

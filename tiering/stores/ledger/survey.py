@@ -1,6 +1,6 @@
 """Read where every unit of a dataset is, set by set: a few statements however many units there are. Writes nothing.
 
-Does not: decide what is due (plan/lifecycle/moves.py), or put the answers together (ops/lifecycle/moves.py).
+Does not: decide what is due (lifecycle/plan/moves.py), or put the answers together (lifecycle/moves.py).
 """
 
 from __future__ import annotations

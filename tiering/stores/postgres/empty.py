@@ -1,6 +1,6 @@
 """Partitions without a row: made ahead of rows that never came. List them, note when they were seen so, drop them.
 
-Does not: decide which may go (`ops/sweep.py`).
+Does not: decide which may go (`lifecycle/sweep.py`).
 """
 
 from __future__ import annotations

@@ -8,7 +8,7 @@ one counts 2^-32 and less, and is left to its time to live. That, and `FIELDS_MA
 Why forward decay: value and time stamp would need a read before every write.
 Source: Cormode, Shkapenyuk, Srivastava, Xu: "Forward Decay", ICDE 2009.
 Losing it all loses no data: placement then knows no heat, and changes nothing.
-Does not: decide what is hot (plan/lifecycle/placement.py).
+Does not: decide what is hot (lifecycle/plan/placement.py).
 """
 
 from __future__ import annotations

@@ -2,7 +2,7 @@
 
 A copy is never authoritative: the ledger says that the unit is cold, and whoever changes the unit drops its copy in
 the same transaction. Functions join the caller's transaction.
-Does not: make a copy (ops/rehydrate.py).
+Does not: make a copy (lifecycle/rehydrate.py).
 """
 
 from __future__ import annotations

@@ -1,0 +1,231 @@
+"""A warm unit is judged while it is copied: a look at its rows misses nothing that the server would find in them."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+import psycopg2
+import pytest
+from psycopg2 import sql
+from psycopg2.extensions import connection as Connection
+from psycopg2.extras import execute_values
+
+from tests.builders import bars, dataset, unit
+from tests.lifecycle.world import World, days_ago, open_world
+from tiering import errors
+from tiering.lifecycle import moves as lifecycle
+from tiering.lifecycle.checkpoints import run_checkpoint
+from tiering.lifecycle.plan.columns import plan_columns
+from tiering.lifecycle.tables.validate import Look
+from tiering.model import Dataset, State, Transition
+from tiering.settings import Settings
+from tiering.stores.postgres import copy as pgcopy
+from tiering.stores.postgres import partitions as tables
+from tiering.stores.postgres.connection import execute
+
+SEED = 20240105
+FRIDAY = unit("2024-01-05")
+TABLE = sql.Identifier("pg_temp", "judged")
+BARS = """symbol text, market text, timeframe text, ts timestamptz, open numeric(18, 8), high numeric(18, 8),
+          low numeric(18, 8), close numeric(18, 8), volume bigint, amount numeric(18, 2), source text"""
+ONE_BAR = "WHERE symbol = '600003' AND ts = '2024-01-05T00:07:00Z'"
+
+
+@pytest.fixture
+def connection(settings: Settings) -> Iterator[Connection]:
+    opened = psycopg2.connect(settings.hot_pg_url.get_secret_value())
+    yield opened
+    opened.close()
+
+
+def judge(connection: Connection, of: Dataset) -> tuple[Look, bool]:
+    """Look at the table's rows as they are copied; give also whether they pass before the server."""
+    with connection.cursor() as cursor:
+        cursor.execute("SELECT pg_my_temp_schema()::regnamespace::text")
+        (schema,) = cursor.fetchone() or ("",)
+    columns = plan_columns(tables.described_columns(connection, f"{schema}.judged"))
+    look = Look(of, FRIDAY, columns)
+    for _ in look.passing(pgcopy.read_batches(connection, TABLE, columns, rows_per_batch=100)):
+        pass
+    return look, run_checkpoint(connection, TABLE, of, FRIDAY, columns, None, True, "sealed").passed
+
+
+def fill(connection: Connection) -> None:
+    with connection.cursor() as cursor:
+        cursor.execute(f"CREATE TEMPORARY TABLE judged ({BARS})")
+        execute_values(cursor, "INSERT INTO judged VALUES %s", bars(500, SEED))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "change",
+    [
+        "volume = 0, amount = 0",
+        "open = NULL, volume = NULL, amount = NULL",
+        "open = 0.00000001, low = 0.00000001",
+        "ts = '2024-01-05T23:59:59.999999Z'",
+        "ts = '2024-01-05T00:00:00Z'",
+    ],
+)
+def test_good_bars_are_good_at_a_look(connection: Connection, change: str) -> None:
+    fill(connection)
+    look, passed = judge(connection, dataset())
+    assert look.is_good
+    assert passed
+    assert look.row_count == 500
+    report = look.report()
+    assert report.passed
+    assert dict(report.metrics)["row_count"] == 500
+    with connection.cursor() as cursor:
+        cursor.execute(f"UPDATE judged SET {change} {ONE_BAR}")
+    look, passed = judge(connection, dataset())
+    assert passed
+    # Prices that are missing cannot be compared here: the server is asked then.
+    assert look.is_good == ("NULL" not in change)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "change",
+    [
+        "open = 0, low = 0",
+        "open = -1, low = -1",
+        "low = 'NaN'",
+        "low = high + 1",
+        "open = high + 1",
+        "close = low - 0.00000001",
+        "volume = -1",
+        "amount = -0.01",
+        "amount = 'NaN'",
+        "market = ''",
+        "symbol = ''",
+        "source = NULL",
+        "ts = NULL",
+        "ts = '2024-01-04T23:59:59.999999Z'",
+        "ts = '2024-01-06T00:00:00Z'",
+        "ts = '-infinity'",
+        "ts = '0044-03-15T00:00:00Z BC'",
+        "ts = '294276-12-31T00:00:00Z'",
+    ],
+)
+def test_one_bad_bar_among_500_is_odd(connection: Connection, change: str) -> None:
+    fill(connection)
+    with connection.cursor() as cursor:
+        cursor.execute(f"UPDATE judged SET {change} {ONE_BAR}")
+    look, passed = judge(connection, dataset())
+    assert not passed
+    assert not look.is_good
+
+
+AMOUNTS = "symbol text, report_type text, revenue {0}, net_income {0}, total_equity {0}, total_assets {0}, ts date"
+
+
+KINDS = ("integer", "float8", "real", "numeric(18, 2)", "numeric(30, 2)", "numeric")
+JUDGED = (((1, -2, -3, 0), True), ((1, -2, -3, -1), False), ((1, "NaN", 3, 1), False))
+
+
+@pytest.mark.parametrize(
+    ("kind", "amounts", "is_good"),
+    [(kind, *judged) for kind in KINDS for judged in JUDGED if kind != "integer" or "NaN" not in judged[0]],
+)
+def test_numbers_of_every_kind(connection: Connection, kind: str, amounts: tuple[object, ...], is_good: bool) -> None:
+    of = dataset(key=("symbol", "ts"), suite="financial_statements")
+    with connection.cursor() as cursor:
+        cursor.execute(f"CREATE TEMPORARY TABLE judged ({AMOUNTS.format(kind)})")
+        row = ("600000", "annual", *amounts, "2024-01-05")
+        cursor.execute("INSERT INTO judged VALUES (%s, %s, %s, %s, %s, %s, %s)", row)
+    look, passed = judge(connection, of)
+    assert passed == is_good
+    # Numbers wider than a word are the server's to judge, good ones too.
+    assert look.is_good == (is_good and kind not in ("numeric(30, 2)", "numeric"))
+
+
+@pytest.fixture
+def world(fresh_settings: Settings) -> Iterator[World]:
+    with open_world(fresh_settings) as opened:
+        opened.insert_day(days_ago(900))
+        opened.insert_day(days_ago(0))
+        opened.run(Transition.HOT_TO_WARM)
+        yield opened
+
+
+def seal(world: World) -> int:
+    (move_id,) = world.begin(Transition.WARM_TO_COLD)
+    lifecycle.seal(world.stores, move_id, world.now, "test")
+    return move_id
+
+
+def spoil(world: World, change: str) -> None:
+    """Change a bar of the warm unit, past its fence."""
+    (unit_record,) = world.stores.ledger.units(world.dataset.name)
+    with world.stores.warm.transaction("spoil", unit_record.location) as connection:
+        execute(connection, f"ALTER TABLE {unit_record.location} DISABLE TRIGGER USER")
+        assert execute(connection, f"UPDATE {unit_record.location} SET {change} WHERE symbol = 'S1' AND volume = 300")
+
+
+def stored(world: World) -> list[str]:
+    return [stat.key for stat in world.stores.objects.list("lake/market_bars/") if stat.key.endswith(".parquet")]
+
+
+def test_the_checkpoint_makes_the_copy_that_counts(world: World) -> None:
+    rows, move_id = world.rows(), seal(world)
+    record, report = lifecycle.check(world.stores, move_id, world.now, "test")
+    assert report is not None
+    assert report.passed
+    assert (record.state, record.row_count) == (State.SEALED, 60)
+    (key,) = stored(world)
+    assert lifecycle.copy(world.stores, move_id, world.now, "test").details["key"] == key
+    assert lifecycle.run_move(world.stores, move_id, world.now, "test").state is State.COMMITTED
+    assert stored(world) == [key]
+    assert world.rows() == rows
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("change", ["low = high + 1", "low = -low"])
+def test_a_bad_unit_is_not_stored_until_somebody_says_so(world: World, change: str) -> None:
+    spoil(world, change)
+    rows, move_id = world.rows(), seal(world)
+    record, report = lifecycle.check(world.stores, move_id, world.now, "test")
+    assert record.state is State.QUARANTINED
+    assert report is not None
+    assert "symbol=S1" in report.failures[0].samples[0]
+    assert stored(world) == []
+    lifecycle.release(world.stores, record.unit, "test", "prices checked against the exchange")
+    assert lifecycle.run_move(world.stores, move_id, world.now, "test").state is State.COMMITTED
+    assert world.rows() == rows
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("change", "named"),
+    [
+        ("low = low - 0.00000001", "low"),
+        ("volume = volume + 1", "volume"),
+        ("close = NULL", "close"),
+        ("close = -close", "close"),
+        ("source = 'tesu'", "market"),
+    ],
+)
+def test_a_source_that_changes_after_the_check_is_found(world: World, change: str, named: str) -> None:
+    move_id = seal(world)
+    lifecycle.check(world.stores, move_id, world.now, "test")
+    lifecycle.copy(world.stores, move_id, world.now, "test")
+    spoil(world, change)
+    with pytest.raises(errors.FingerprintMismatch, match=named):
+        lifecycle.verify(world.stores, move_id, world.now, "test")
+
+
+@pytest.mark.slow
+def test_a_move_that_was_only_checked_is_carried_on(world: World) -> None:
+    """As versions left it whose checkpoint made no copy."""
+    rows, move_id = world.rows(), seal(world)
+    with world.stores.warm.transaction("note", "a check") as connection:
+        assert execute(
+            connection,
+            """UPDATE tiering.move SET details = details || '{"checked": true}', checkpoints_passed = 1
+               WHERE move_id = %s""",
+            (move_id,),
+        )
+    assert stored(world) == []
+    assert lifecycle.run_move(world.stores, move_id, world.now, "test").state is State.COMMITTED
+    assert world.rows() == rows

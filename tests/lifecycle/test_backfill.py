@@ -1,0 +1,143 @@
+"""Rows of old units go to the lake at once: as first or next generation, all or nothing, and never twice."""
+
+from __future__ import annotations
+
+import multiprocessing
+import random
+from collections.abc import Iterator
+from datetime import datetime, timedelta
+from decimal import Decimal
+
+import pytest
+
+from tests.fakes import Tripwire, wired
+from tests.lifecycle.world import NOW, World, days_ago, open_world
+from tiering import errors
+from tiering.lifecycle.backfill import Backfilled, backfill
+from tiering.model import Tier, Transition, Unit
+from tiering.query.api import query
+from tiering.settings import Settings
+from tiering.stores.opening import Stores, open_stores
+from tiering.stores.postgres.copy.text import encode_rows
+
+SEED = 20261217
+KILLS = 4
+COLUMNS = ("symbol", "market", "timeframe", "ts", "open", "high", "low", "close", "volume", "amount", "source")
+TYPES = ("text", "text", "text", "timestamp with time zone", *["numeric"] * 4, "bigint", "numeric", "text")
+OLD = days_ago(900)
+
+
+@pytest.fixture
+def world(fresh_settings: Settings) -> Iterator[World]:
+    with open_world(fresh_settings) as opened:
+        opened.insert_day(days_ago(1), symbols=1, minutes=1)
+        yield opened
+
+
+def lines(day: datetime, close: str = "10.5", minutes: int = 5) -> bytes:
+    price = Decimal(close)
+    bars = [
+        (
+            f"B{minute % 2}",
+            "US",
+            "1m",
+            day + timedelta(minutes=minute),
+            price,
+            price,
+            price,
+            price,
+            7,
+            price * 7,
+            "test",
+        )
+        for minute in range(minutes)
+    ]
+    return encode_rows(bars, TYPES)
+
+
+def write(world: World, *parts: bytes, stores: Stores | None = None) -> Backfilled:
+    return backfill(stores or world.stores, world.dataset, COLUMNS, parts, NOW, "test")
+
+
+def closes(world: World, day: datetime) -> dict[str, int]:
+    """What a reader of all tiers sees of a day: how many rows have which price."""
+    end = day + timedelta(days=1)
+    statement = f"""SELECT close::VARCHAR AS close, count(*) AS count FROM market_bars
+                    WHERE ts >= '{day.isoformat()}' AND ts < '{end.isoformat()}' GROUP BY 1"""
+    return {str(Decimal(row["close"]).normalize()): row["count"] for row in query(world.stores, statement).to_pylist()}
+
+
+def home(world: World, day: datetime) -> tuple[Tier, int, int]:
+    found = world.stores.ledger.unit(world.dataset.name, day)
+    assert found is not None
+    return found.tier, found.unit.generation, found.row_count
+
+
+def test_first_and_next_generation(world: World) -> None:
+    assert write(world, lines(OLD, "1"), lines(OLD, "10.5")) == Backfilled(
+        (Unit("market_bars", OLD, OLD + timedelta(days=1)),), 5
+    )
+    assert home(world, OLD) == (Tier.COLD, 1, 5)
+    assert closes(world, OLD) == {"10.5": 5}, "of rows of one key the last counts"
+    assert write(world, lines(OLD)).changed == 0
+    assert home(world, OLD) == (Tier.COLD, 1, 5), "the same call changes nothing"
+    assert write(world, lines(OLD, "11", minutes=2)).changed == 2
+    assert home(world, OLD) == (Tier.COLD, 2, 5)
+    assert closes(world, OLD) == {"10.5": 3, "11": 2}
+
+
+@pytest.mark.slow
+def test_units_wherever_they_are(world: World) -> None:
+    """Hot, warm and with late rows: all of them end in the lake, each row once."""
+    hot, warm, late = days_ago(901), days_ago(902), days_ago(903)
+    for day in (warm, late):
+        world.insert_day(day, symbols=1, minutes=3)
+    world.run(Transition.HOT_TO_WARM)
+    world.insert_day(hot, symbols=1, minutes=3)
+    world.insert_day(late, symbols=2, minutes=3)
+    done = write(world, lines(hot), lines(warm), lines(late))
+    assert done.changed == 15
+    assert [home(world, day)[::2] for day in (hot, warm, late)] == [(Tier.COLD, 8), (Tier.COLD, 8), (Tier.COLD, 11)]
+    assert [sum(closes(world, day).values()) for day in (hot, warm, late)] == [8, 8, 11]
+
+
+@pytest.mark.slow
+def test_refused_before_anything_is_written(world: World) -> None:
+    with pytest.raises(errors.PermanentError, match="belongs into the lake from"):
+        write(world, lines(OLD), lines(days_ago(3)))
+    with pytest.raises(errors.SchemaMismatch):
+        backfill(world.stores, world.dataset, (*COLUMNS[:-1], "sauce"), [lines(OLD)], NOW, "test")
+    assert closes(world, OLD) == {}
+
+
+@pytest.mark.slow
+def test_what_a_checkpoint_refuses_is_seen_and_said(world: World) -> None:
+    with pytest.raises(errors.VerificationError, match="tiering release"):
+        write(world, lines(OLD, "-1"))
+    assert closes(world, OLD) == {"-1": 5}
+
+
+def _die(settings: Settings, world: World, day: datetime, at: int, after: bool) -> None:
+    with open_stores(settings, world.stores.policies) as stores:
+        wire = Tripwire()
+        wire.arm(at, after=after)
+        write(world, lines(day), stores=wired(stores, wire))
+
+
+@pytest.mark.slow
+def test_killed_anywhere_all_or_nothing_is_seen(world: World, fresh_settings: Settings) -> None:
+    wire = Tripwire()
+    wire.arm(None)
+    write(world, lines(OLD), stores=wired(world.stores, wire))
+    dice = random.Random(SEED)
+    context = multiprocessing.get_context("fork")
+    for kill in range(KILLS):
+        day, at, after = OLD - timedelta(days=kill + 1), dice.randint(1, len(wire.calls)), dice.random() < 0.5
+        where = f"seed {SEED}, killed {'after' if after else 'before'} call {at}: {wire.names[at - 1]}"
+        process = context.Process(target=_die, args=(fresh_settings, world, day, at, after))
+        process.start()
+        process.join()
+        assert process.exitcode == -9, where
+        assert closes(world, day) in ({}, {"10.5": 5}), where
+        write(world, lines(day))
+        assert (closes(world, day), home(world, day)) == ({"10.5": 5}, (Tier.COLD, 1, 5)), where

@@ -1,0 +1,380 @@
+"""Installing beside what users made themselves: what moves as it is, and what is refused by name before anything is
+sealed. And under settings that contradict each other.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import secrets
+from collections import Counter
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+
+import psycopg2
+import pytest
+from pydantic import SecretStr
+
+import tiering.sql
+from tests.growth import calls
+from tests.lifecycle.world import NOW, World, days_ago, open_world
+from tests.wait import wait_until
+from tiering import errors
+from tiering.embedded import Stack
+from tiering.lifecycle import install
+from tiering.lifecycle import moves as lifecycle
+from tiering.model import Transition, Unit
+from tiering.query.api import query
+from tiering.settings import Settings
+from tiering.stores.opening import open_stores
+from tiering.stores.postgres import partitions as tables
+from tiering.stores.postgres.connection import execute, fetch_one
+
+
+@pytest.fixture
+def world(fresh_settings: Settings) -> Iterator[World]:
+    with open_world(fresh_settings) as opened:
+        yield opened
+
+
+def test_one_database_spelt_in_two_ways_is_refused(world: World, fresh_settings: Settings) -> None:
+    url = fresh_settings.hot_pg_url.get_secret_value()
+    spelt = SecretStr(url + ("&" if "?" in url else "?") + "application_name=x")
+    changed = fresh_settings.model_copy(update={"hot_pg_url": spelt})
+    with (
+        open_stores(changed, world.stores.policies) as stores,
+        pytest.raises(errors.SettingsError, match=r"TIERING_HOT_PG_URL: names the same database.*HINT: Give both"),
+    ):
+        install.install_schemas(stores, tiering.sql.read("rooms"), tiering.sql.read("ledger"))
+
+
+def test_two_databases_of_one_server_are_two(fresh_two_database_settings: Settings) -> None:
+    with open_world(fresh_two_database_settings) as world:
+        assert not world.stores.is_one_database
+
+
+def test_partitions_of_another_length_are_left_alone(world: World) -> None:
+    """A unit inside a partition that a user made is not created beside it; the other units are."""
+    first, last = days_ago(3), days_ago(-1)
+    with world.stores.hot.transaction("create", "by hand") as connection:
+        execute(
+            connection,
+            "CREATE TABLE hot.by_hand PARTITION OF hot.market_bars FOR VALUES FROM (%s) TO (%s)",
+            (first, last),
+        )
+    world.insert_day(days_ago(0))
+    world.insert_day(days_ago(4))
+    rows = world.rows()
+    created = install.prepare_units(world.stores, world.dataset, world.now)
+    assert [unit.begin for unit in created] == [days_ago(4)]
+    install.create_units(world.stores, world.dataset, [(days_ago(2), days_ago(1)), (days_ago(5), days_ago(4))])
+    with world.stores.hot.transaction("list", "partitions") as connection:
+        begins = [p.begin for p in tables.partitions(connection, tables.hot_parent("market_bars")) if p.begin]
+    assert begins == [days_ago(5), days_ago(4), first, last, days_ago(-2)]
+    assert world.rows() == rows
+    world.run(Transition.HOT_TO_WARM)
+    assert world.rows() == rows
+
+
+def test_a_table_that_others_refer_to_is_refused_before_a_row_moves(world: World) -> None:
+    """With ON DELETE CASCADE the rows of the other table would go when bars move into their partition."""
+    world.insert_day(days_ago(30))
+    with world.stores.hot.transaction("refer", "notes") as connection:
+        execute(
+            connection,
+            """CREATE TABLE notes AS SELECT symbol, market, timeframe, ts, source FROM hot.market_bars;
+               ALTER TABLE notes ADD CONSTRAINT of_a_bar FOREIGN KEY (symbol, market, timeframe, ts, source)
+                 REFERENCES hot.market_bars ON DELETE CASCADE""",
+        )
+    for attempt in (
+        lambda: install.prepare_units(world.stores, world.dataset, world.now),
+        lambda: install.install_dataset(world.stores, world.dataset),
+    ):
+        with pytest.raises(errors.SchemaMismatch, match="notes: of_a_bar"):
+            attempt()
+    with world.stores.hot.transaction("count", "notes") as connection:
+        assert fetch_one(connection, "SELECT count(*) FROM notes") == (60,)
+
+
+def test_a_list_of_partitions_has_sizes_only_where_they_are_asked_for(world: World) -> None:
+    world.insert_day(days_ago(0))
+    install.prepare_units(world.stores, world.dataset, NOW)
+    parent, unit = tables.hot_parent(world.dataset.name), Unit(world.dataset.name, days_ago(0), days_ago(-1))
+    with world.stores.hot.transaction("list", parent) as connection:
+        assert {part.size_bytes for part in tables.partitions(connection, parent)} == {0}
+        sizes = {part.name: part.size_bytes for part in tables.partitions(connection, parent, with_sizes=True)}
+        found = tables.find(connection, parent, unit)
+    assert found is not None
+    assert 0.3 * found.size_bytes < sizes.pop(found.name) <= found.size_bytes
+    assert sizes[tables.hot_partition(Unit(unit.dataset, days_ago(-1), days_ago(-2)))] == 0, "it has no page"
+
+
+@pytest.mark.slow
+def test_a_move_reads_the_bounds_of_as_many_partitions_among_many_as_among_few(world: World) -> None:
+    def read(day: int) -> int:
+        world.insert_day(days_ago(day))
+        (move_id,) = world.begin(Transition.HOT_TO_WARM)
+        return calls(lambda: lifecycle.run_move(world.stores, move_id, NOW, "test"), "_bounds")
+
+    world.insert_day(days_ago(0))
+    among_few = read(20)
+    install.create_units(world.stores, world.dataset, [(days_ago(day + 1), days_ago(day)) for day in range(30, 50)])
+    assert read(21) == among_few
+
+
+COLUMNS = """symbol text {collation} NOT NULL, market text NOT NULL {reference}, timeframe text NOT NULL,
+    ts {time} NOT NULL, open numeric(18, 8), high numeric(18, 8), low numeric(18, 8), close numeric(18, 8),
+    volume bigint, amount numeric(18, 2), source text NOT NULL {more}"""
+PLAIN = {"collation": "", "reference": "", "time": "timestamptz", "more": ""}
+OWN = {
+    "collation": 'COLLATE "C"',
+    "reference": "REFERENCES markets ON DELETE CASCADE",
+    "more": """, number bigint GENERATED {identity} AS IDENTITY,
+               change numeric(18, 8) GENERATED ALWAYS AS (close - open) STORED""",
+}
+
+
+def create(settings: Settings, **parts: str) -> None:
+    """Make the table of bars as its owner would, before the tiering has seen the database."""
+    columns = COLUMNS.format(**PLAIN | parts)
+    ask(
+        settings,
+        f"""CREATE SCHEMA hot;
+            CREATE TABLE markets (market text PRIMARY KEY);
+            INSERT INTO markets VALUES ('US'), ('CN');
+            CREATE TABLE hot.market_bars ({columns}, PRIMARY KEY (symbol, market, timeframe, ts, source))
+              PARTITION BY RANGE (ts)""",
+    )
+
+
+def ask(settings: Settings, statement: str) -> list[tuple[object, ...]]:
+    """Run statements as the owner of the database; return the rows of the last one."""
+    connection = psycopg2.connect(settings.hot_pg_url.get_secret_value())
+    with contextlib.closing(connection), connection, connection.cursor() as cursor:
+        cursor.execute(statement)
+        return list(cursor.fetchall()) if cursor.description else []
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("identity", ["ALWAYS", "BY DEFAULT"])
+def test_columns_and_keys_of_the_owners(fresh_settings: Settings, identity: str) -> None:
+    """Identity, computed and collated columns and a foreign key live through every tier, and hold nobody up."""
+    create(fresh_settings, **OWN | {"more": OWN["more"].format(identity=identity)})
+    with open_world(fresh_settings) as world:
+        for days in (800, 30, 29, 0):
+            world.insert_day(days_ago(days))
+        rows = world.rows()
+        assert len({row[11] for row in rows}) == len(rows), "each has a number of its own"
+        for transition in (Transition.HOT_TO_WARM, Transition.COMPRESS, Transition.WARM_TO_COLD):
+            assert world.run(transition), transition
+            assert world.rows() == rows, transition
+        world.insert_day(days_ago(30), source="late")
+        world.run(Transition.HOT_TO_WARM, Transition.MERGE)
+        assert len(world.rows()) == len(rows) + 60
+        assert ask(fresh_settings, "SELECT count(*) FROM live.market_bars WHERE symbol = 'S1' AND symbol < 'a'") != [
+            (0,)
+        ]
+        ask(fresh_settings, "DELETE FROM markets WHERE market = 'CN'")
+        referring = ask(fresh_settings, "SELECT conrelid::regclass::text FROM pg_constraint WHERE contype = 'f'")
+        assert not [name for (name,) in referring if str(name).startswith(("warm", "tier"))]
+
+
+@pytest.mark.slow
+def test_partitions_of_the_owners(fresh_settings: Settings) -> None:
+    """One that states no bounds is read before it leaves, and not while everybody waits; one without an end stays."""
+    create(fresh_settings)
+    with open_world(fresh_settings) as world:
+        for name, begin, end in (
+            ("old", "MINVALUE", f"'{days_ago(100)}'"),
+            ("by_hand", f"'{days_ago(30)}'", f"'{days_ago(29)}'"),
+            ("future", f"'{days_ago(-50)}'", "MAXVALUE"),
+        ):
+            ask(
+                fresh_settings,
+                f"CREATE TABLE hot.{name} PARTITION OF hot.market_bars FOR VALUES FROM ({begin}) TO ({end})",
+            )
+        for days in (400, 30, 0, -60):
+            world.insert_day(days_ago(days))
+        rows = world.rows()
+        receipts = world.run(Transition.HOT_TO_WARM)
+        assert [receipt.unit.begin for receipt in receipts] == [days_ago(30)]
+        assert world.rows() == rows
+        (check,) = ask(
+            fresh_settings,
+            """SELECT convalidated FROM pg_constraint WHERE conname = 'tiering_bounds'
+               AND conrelid = (SELECT inhrelid FROM pg_inherits WHERE inhparent = 'warm.market_bars'::regclass)""",
+        )
+        assert check == (True,)
+
+
+WATCH = """
+    CREATE TABLE public.scans (at_begin bigint, meanwhile bigint);
+    CREATE FUNCTION watch() RETURNS event_trigger LANGUAGE plpgsql AS $$
+    DECLARE so_far bigint := pg_stat_get_xact_numscans({table});
+    BEGIN
+        IF tg_event = 'ddl_command_start' THEN
+            INSERT INTO public.scans SELECT so_far FROM pg_locks
+            WHERE pid = pg_backend_pid() AND relation = 'hot.market_bars'::regclass AND mode = 'AccessExclusiveLock';
+        ELSE
+            UPDATE public.scans SET meanwhile = so_far - at_begin WHERE meanwhile IS NULL;
+        END IF;
+    END $$;
+    CREATE EVENT TRIGGER begins ON ddl_command_start WHEN TAG IN ('ALTER TABLE') EXECUTE FUNCTION watch();
+    CREATE EVENT TRIGGER ends ON ddl_command_end WHEN TAG IN ('ALTER TABLE') EXECUTE FUNCTION watch()"""
+"""Counts how often an ALTER TABLE reads a table while its session keeps everybody from the bars."""
+
+
+@pytest.mark.slow
+def test_a_partition_of_the_owners_is_not_read_while_everybody_waits(world: World, fresh_settings: Settings) -> None:
+    bounds = f"FROM ('{days_ago(30)}') TO ('{days_ago(29)}')"
+    ask(fresh_settings, f"CREATE TABLE hot.by_hand PARTITION OF hot.market_bars FOR VALUES {bounds}")
+    for days in (30, 0):
+        world.insert_day(days_ago(days))
+    ((table,),) = ask(fresh_settings, "SELECT 'hot.by_hand'::regclass::oid")
+    ask(fresh_settings, WATCH.format(table=table))
+    assert world.run(Transition.HOT_TO_WARM)
+    assert ask(fresh_settings, "SELECT sum(meanwhile) FROM scans") == [(0,)]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("parts", "then", "cause"),
+    [
+        ({"time": "timestamp"}, "", "ts is no timestamp with time zone.*ts timestamptz"),
+        ({"time": "date"}, "", "ts is no timestamp with time zone"),
+        (
+            {},
+            "CREATE TABLE hot.market_bars_default PARTITION OF hot.market_bars DEFAULT",
+            "another name, hot.market_bars_default.*ALTER TABLE hot.market_bars_default RENAME TO market_bars_late",
+        ),
+        (
+            {"more": ", change numeric(18, 8) GENERATED ALWAYS AS (close - open) VIRTUAL"},
+            "",
+            "computes change when it is read.*STORED",
+        ),
+    ],
+)
+def test_what_cannot_move_is_refused_by_name(
+    fresh_settings: Settings, parts: dict[str, str], then: str, cause: str
+) -> None:
+    create(fresh_settings, **parts)
+    if then:
+        ask(fresh_settings, then)
+    with pytest.raises(errors.SchemaMismatch, match=cause), open_world(fresh_settings):
+        pass
+    assert ask(fresh_settings, "SELECT to_regclass('hot.market_bars_sealed')") == [(None,)], "nothing was made"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("encoding", "name_of_source"), [("LATIN1", "Börse"), ("EUC_CN", "东方财富")])
+def test_a_database_of_another_encoding_moves(stack, fresh_settings, encoding, name_of_source):
+    name = f"latin_{secrets.token_hex(3)}"
+    with stack.postgres.connect("postgres") as connection, connection.cursor() as cursor:
+        locale = "LOCALE_PROVIDER libc LOCALE 'C' TEMPLATE template0"
+        cursor.execute(f"CREATE DATABASE {name} ENCODING '{encoding}' {locale}")
+        url = SecretStr(stack.postgres.url(name))
+        with open_world(fresh_settings.model_copy(update={"hot_pg_url": url, "warm_pg_url": url})) as world:
+            for days in (800, 0):
+                world.insert_day(days_ago(days))
+            with world.stores.hot.transaction("name", "the source") as hot, hot.cursor() as change:
+                change.execute("UPDATE hot.market_bars SET source = %s WHERE symbol = 'S1'", (name_of_source,))
+            rows = world.rows()
+            assert name_of_source in str(rows)
+            for transition in (Transition.HOT_TO_WARM, Transition.WARM_TO_COLD):
+                assert {receipt.state for receipt in world.run(transition)} == {"COMMITTED"}, transition
+            assert world.rows() == rows
+        cursor.execute(f"DROP DATABASE {name} WITH (FORCE)")
+
+
+@pytest.fixture(scope="module")
+def followed(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Stack]:
+    """A server whose log can be followed: `wal_level = logical`."""
+    with Stack(tmp_path_factory.mktemp("followed"), services={"postgres", "s3"}) as stack:
+        with stack.postgres.connect("postgres") as connection, connection.cursor() as cursor:
+            cursor.execute("ALTER SYSTEM SET wal_level = logical")
+        stack.restart("postgres")
+        yield stack
+
+
+def open_followed(stack: Stack, name: str, published: str) -> Settings:
+    """Make a database of bars that somebody follows, and whose owner logs every DELETE."""
+    with stack.postgres.connect("postgres") as connection, connection.cursor() as cursor:
+        cursor.execute(f"CREATE DATABASE {name}")
+    url = SecretStr(stack.postgres.url(name))
+    settings = stack.settings().model_copy(update={"hot_pg_url": url, "warm_pg_url": url})
+    create(settings)
+    ask(
+        settings,
+        """CREATE TABLE deleted (ts timestamptz);
+           CREATE FUNCTION log() RETURNS trigger LANGUAGE plpgsql AS
+             'BEGIN INSERT INTO deleted VALUES (old.ts); RETURN NULL; END';
+           CREATE TRIGGER log AFTER DELETE ON hot.market_bars FOR EACH ROW EXECUTE FUNCTION log();
+           CREATE TABLE hot.market_bars_late PARTITION OF hot.market_bars DEFAULT""",
+    )
+    ask(settings, f"CREATE PUBLICATION feed FOR {published}")
+    ask(settings, f"SELECT pg_create_logical_replication_slot('{name}', 'pgoutput')")
+    return settings
+
+
+def heard(settings: Settings, name: str) -> Counter[str]:
+    """Count what a follower is told of hot tables: I for INSERT, D for DELETE, T for TRUNCATE."""
+    news = ask(
+        settings,
+        f"""SELECT data FROM pg_logical_slot_get_binary_changes('{name}', NULL, NULL,
+              'proto_version', '1', 'publication_names', 'feed')""",
+    )
+    hot, kinds = set(), Counter[str]()
+    for (message,) in news:
+        kind, table = bytes(message[:1]), bytes(message[1:5])
+        if kind == b"R" and bytes(message[5:9]) == b"hot\0":
+            hot.add(table)
+        elif table in hot:
+            kinds[kind.decode()] += 1
+    return kinds
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("published", ["ALL TABLES", "TABLE hot.market_bars", "TABLES IN SCHEMA hot"])
+def test_rows_that_change_their_table_are_news_to_nobody(followed: Stack, published: str) -> None:
+    """Followers hear of each row once, and the owner's trigger of no DELETE: not while rows that came early find their
+    partition, not when units leave, and not when late rows are merged.
+    """
+    name = "f_" + published.split()[-1].replace(".", "_").lower()
+    settings = open_followed(followed, name, published)
+    with open_world(settings) as world:
+        told = 0
+        for source in ("test", "late"):
+            told += world.insert_day(days_ago(30), source=source) + world.insert_day(days_ago(0), source=source)
+            rows = world.rows()
+            assert world.run(Transition.HOT_TO_WARM, Transition.MERGE)
+            assert world.rows() == rows
+        ask(settings, "DELETE FROM hot.market_bars WHERE symbol = 'S1'")
+        assert heard(settings, name) == {"I": told, "D": 40}
+        assert ask(settings, "SELECT count(*) FROM deleted") == [(40,)], "the trigger works as before"
+
+
+@pytest.mark.slow
+def test_a_query_finds_rows_that_leave_a_followed_late_partition_after_its_snapshot(followed: Stack) -> None:
+    settings = open_followed(followed, "f_asked", "TABLE hot.market_bars")
+    with open_world(settings) as world, ThreadPoolExecutor() as pool:
+        rows = world.insert_day(days_ago(30))
+        with world.stores.warm.transaction("hold up", "the query") as connection:
+            tables.lock(connection, "tiering.rehydrated", "ACCESS EXCLUSIVE")  # it is read before any row
+            answer = pool.submit(query, world.stores, "SELECT ts FROM market_bars")
+            wait_until(lambda: ask(settings, "SELECT pid FROM pg_locks WHERE NOT granted"))
+            assert install.prepare_units(world.stores, world.dataset, NOW)
+        assert answer.result().num_rows == rows
+
+
+@pytest.mark.slow
+def test_a_published_late_partition_keeps_its_rows(followed: Stack) -> None:
+    settings = open_followed(followed, "f_late", "TABLE hot.market_bars_late")
+    with open_world(settings) as world:
+        world.insert_day(days_ago(30))
+        world.insert_day(days_ago(0))
+        with pytest.raises(errors.SchemaMismatch, match=r"subscribers of feed .* ALTER PUBLICATION feed DROP TABLE"):
+            world.run(Transition.HOT_TO_WARM)
+        assert len(world.rows()) == 120
+        ask(settings, "ALTER PUBLICATION feed DROP TABLE hot.market_bars_late")
+        ask(settings, "ALTER PUBLICATION feed ADD TABLE hot.market_bars")
+        assert world.run(Transition.HOT_TO_WARM)
+        assert len(world.rows()) == 120

@@ -1,0 +1,32 @@
+"""Engines of other people read what a move wrote, as docs/guides/reading-the-lake.md tells them to."""
+
+from __future__ import annotations
+
+from contextlib import closing
+
+import pytest
+
+from tests.faults.tables.shapes import AUDIT, BARS
+from tests.lifecycle.world import open_world
+from tests.matrix.cells import JOURNEYS, ROWS, insert_day
+from tests.stores.test_lake import outside_catalog
+from tiering.query.stores.duck import duckdb_connection
+
+
+@pytest.mark.parametrize("shape", [BARS, AUDIT], ids=["decimals", "UUIDs and JSON"])
+def test_pyiceberg_polars_and_duckdb_read_the_same_rows(fresh_settings, shape):
+    import polars
+
+    with open_world(fresh_settings, shape.dataset) as world:
+        for days in (0, 900):
+            insert_day(world, shape, days, ROWS)
+        for transition in next(transitions for one, transitions in JOURNEYS if one is shape):
+            world.run(transition)
+        table = outside_catalog(fresh_settings).load_table(("lake", shape.dataset))
+        with closing(duckdb_connection(world.stores.objects)) as duck:
+            by_duckdb = duck.execute("FROM iceberg_scan($1)", [table.metadata_location]).fetchall()
+    expected = table.scan().to_arrow()
+    assert len(expected) == ROWS
+    assert by_duckdb == [tuple(row.values()) for row in expected.to_pylist()]
+    by_polars = polars.scan_iceberg(table).collect().rows()
+    assert by_polars == [tuple(getattr(value, "bytes", value) for value in row) for row in by_duckdb]

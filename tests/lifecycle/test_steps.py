@@ -1,0 +1,75 @@
+"""A step over several moves at once: what one of them meets is neither lost nor anybody else's."""
+
+from __future__ import annotations
+
+import pickle
+
+import pytest
+
+from tests.lifecycle.world import World, days_ago, open_world
+from tiering import errors
+from tiering.lifecycle import moves as lifecycle
+from tiering.lifecycle.checkpoints import CheckpointReport
+from tiering.lifecycle.plan.steps import Step
+from tiering.lifecycle.steps import Outcome, UnitsFailed, take_group
+from tiering.model import State, Transition
+from tiering.settings import Settings
+from tiering.stores.postgres.connection import execute, fetch, identifier
+
+pytestmark = pytest.mark.slow
+
+REFUSE_ONCE = """
+CREATE SEQUENCE tiering.refusals;
+CREATE FUNCTION tiering.refuse() RETURNS trigger LANGUAGE plpgsql AS $$BEGIN
+    IF NEW.move_id = {move_id} AND NEW.state = 'VERIFIED' AND nextval('tiering.refusals') = 1 THEN
+        RAISE EXCEPTION 'refused by the test' USING ERRCODE = '57P03';
+    END IF;
+    RETURN NEW;
+END$$;
+CREATE TRIGGER refuse BEFORE UPDATE ON tiering.move FOR EACH ROW EXECUTE FUNCTION tiering.refuse()"""
+
+
+def take(world: World, ids: list[int], step: Step) -> Outcome:
+    shown: list[CheckpointReport] = []
+    outcome = take_group(world.stores, world.dataset, ids, step, world.now, "the group's run", shown.append)
+    assert shown == []
+    return outcome
+
+
+def test_an_unequal_copy_is_still_told_when_the_step_is_tried_again_for_another(
+    fresh_two_database_settings: Settings,
+) -> None:
+    with open_world(fresh_two_database_settings) as world:
+        for days in (30, 31, 32, 0):
+            world.insert_day(days_ago(days))
+        rows = world.rows()
+        ids = unequal, broken, sound = world.begin(Transition.HOT_TO_WARM)
+        for step in (Step.SEAL, Step.CHECK, Step.COPY):
+            assert take(world, ids, step) == Outcome(tuple(ids), {}, {})
+        copy = identifier(world.stores.ledger.move(unequal).target)
+        with world.stores.warm.transaction("spoil", "a copy") as connection:
+            execute(connection, "UPDATE " + copy.as_string(connection) + " SET volume = volume + 1 WHERE symbol = 'S1'")
+            execute(connection, REFUSE_ONCE.format(move_id=broken))
+
+        with pytest.raises(UnitsFailed, match="refused by the test") as first:
+            take(world, ids, Step.VERIFY)
+        assert {move: type(error) for move, error in first.value.outcome.failed.items()} == {
+            unequal: errors.FingerprintMismatch,
+            broken: errors.StoreUnavailable,
+        }
+        assert first.value.outcome.going_on == (sound,)
+        crossed = pickle.loads(pickle.dumps(first.value))
+        assert crossed.outcome.going_on == (sound,)
+
+        with pytest.raises(UnitsFailed, match="volume") as again:
+            take(world, ids, Step.VERIFY)
+        assert [type(error) for error in again.value.outcome.failed.values()] == [errors.VerificationError]
+        assert again.value.outcome.going_on == (broken, sound)
+        assert take(world, [broken, sound], Step.COMMIT).going_on == (broken, sound)
+
+        with world.stores.warm.transaction("count", "audit") as connection:
+            noted = "SELECT count(*) FROM tiering.audit WHERE action = 'verification-failed'"
+            assert fetch(connection, noted) == [(1,)]
+        (found,) = lifecycle.receipts(world.stores, [unequal])
+        assert found.state is State.QUARANTINED
+        assert world.rows() == rows

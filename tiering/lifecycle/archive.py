@@ -1,0 +1,78 @@
+"""ARCHIVE of the lake: a cold unit's Parquet object goes to a colder storage class, under its own name.
+
+In DEEP_ARCHIVE it cannot be read before it was restored, so it leaves the live Iceberg table: an outside reader would
+fail on it. The ledger keeps it, and whoever needs it is told when it can be read (readable.py).
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from tiering import errors
+from tiering.lifecycle.plan.storage_class import RANKS, next_class
+from tiering.lifecycle.readable import UNREADABLE, is_out_of_lake, object_of
+from tiering.lifecycle.work import Work
+from tiering.model import State, StorageClass, Tier
+from tiering.stores.lake.compact import change_files
+from tiering.stores.ledger.objects import put_objects
+from tiering.stores.ledger.records import MoveRecord
+
+
+def seal(work: Work) -> MoveRecord:
+    """Record the object and the class it shall have."""
+    unit = work.home(Tier.COLD)
+    step = next_class(work.dataset.storage, unit.storage_class, unit.unit.end, work.now)
+    wanted = step[0] if step and step[1] <= work.now else unit.storage_class
+    return work.advance_alone(
+        State.SEALED,
+        source=unit.location,
+        target=unit.location,
+        row_count=unit.row_count,
+        bytes_before=unit.size_bytes,
+        details={"storage_class": wanted, "class_before": unit.storage_class},
+    )
+
+
+def copy(work: Work) -> MoveRecord:
+    """Change the object's class; whoever comes after a crash finds it changed, and goes on."""
+    objects, key = work.stores.objects, work.stores.key(work.record.source)
+    stat = objects.stat(key)
+    wanted = StorageClass(work.record.details["storage_class"])
+    if stat.storage_class != wanted and RANKS[wanted] > RANKS[StorageClass(work.record.details["class_before"])]:
+        stat = objects.change_class(key, wanted, stat.etag, keep_source=True)
+    created = {"etag": stat.etag, "key": key}
+    return work.advance_alone(State.COPIED, bytes_after=stat.size, details=created)
+
+
+def verify(work: Work) -> MoveRecord:
+    """Compare what the store says of the object with what the ledger says of the unit.
+
+    Raises:
+        CorruptCopy: its size or hash is another, or its class is not the one that was asked for.
+    """
+    unit, wanted = work.home(Tier.COLD), work.record.details["storage_class"]
+    stat = work.stores.objects.finish_change(work.record.details["key"])
+    actual = (stat.storage_class, stat.size, stat.sha256 or unit.sha256)
+    if actual != (wanted, unit.size_bytes, unit.sha256):
+        raise errors.CorruptCopy(
+            "verify",
+            str(work.unit),
+            f"{unit.location} is {stat.storage_class}, {stat.size} bytes, sha256 {stat.sha256}; expected {wanted}, "
+            f"{unit.size_bytes} bytes, sha256 {unit.sha256}",
+            "Does the object store know this class? Compare the object with a backup, then `tiering release` the unit.",
+        )
+    return work.advance_alone(State.VERIFIED, checkpoints_passed=work.record.checkpoints_passed + 1)
+
+
+def commit(work: Work) -> MoveRecord:
+    """Record the class; what went into deep archive leaves the live Iceberg table in the same transaction."""
+    stores, name, details = work.stores, work.dataset.name, work.record.details
+    unit = work.home(Tier.COLD)
+    wanted = StorageClass(details["storage_class"])
+    with work.commit() as connection:
+        if wanted is UNREADABLE and not is_out_of_lake(unit):
+            change_files(connection, stores.lake, name, remove=[unit.location])
+        stores.ledger.put_unit(connection, replace(unit, storage_class=wanted))
+        put_objects(connection, [object_of(stores, unit, details["etag"], wanted)])
+        work.audit(connection, "archive", object=unit.location, storage_class=wanted, before=details["class_before"])
+        return work.advance(connection, State.COMMITTED)

@@ -1,0 +1,211 @@
+"""Write rows of old units into the lake, now: for history that is loaded, and corrections of it.
+
+They take the same steps as all rows, only at once. One transaction puts them where every reader sees them; then
+their units are carried through the moves that lead to the lake (lifecycle/moves.py): sealed, checked, copied to
+Parquet, read back, compared and committed. A unit that has a copy already gets its next generation. Killed before that
+transaction, nothing has happened; killed after it, the next call or the next run of the flows goes on.
+Does not: write rows that are there already, so that a call made twice changes nothing.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Iterator
+from contextlib import closing
+from dataclasses import dataclass
+from datetime import datetime
+from io import BytesIO
+
+import pyarrow as pa
+import pyarrow.compute as pc
+from psycopg2 import sql
+from psycopg2.extensions import connection as Connection
+from tenacity import Retrying, retry_if_exception_type, stop_after_attempt, wait_random_exponential
+
+from tiering import errors
+from tiering.lifecycle import install, readable
+from tiering.lifecycle import lake_file as export
+from tiering.lifecycle import moves as lifecycle
+from tiering.lifecycle.columns import record_layout
+from tiering.lifecycle.plan.backfill import demand_old, plan_backfill
+from tiering.model import Column, Dataset, State, Tier, Unit
+from tiering.plan.spans import unit_of
+from tiering.stores.arrow.types import columns_in
+from tiering.stores.ledger.records import UnitRecord
+from tiering.stores.opening import Stores
+from tiering.stores.parquet import file as parquet
+from tiering.stores.postgres import copy as pgcopy
+from tiering.stores.postgres import partitions as tables
+from tiering.stores.postgres.connection import execute, fetch, identifier, mapped, names
+
+ATTEMPTS = 60
+"""While another run works on a unit: a minute or so."""
+
+ROUNDS = 12
+"""Of moves: a unit needs three at most, and others may write late rows meanwhile."""
+
+_GIVEN, _THERE = "pg_temp.backfill_given", "pg_temp.backfill_there"
+
+
+@dataclass(frozen=True, slots=True)
+class Backfilled:
+    """What a backfill did.
+
+    Attributes:
+        units: that the rows belong to; all of them are in the lake.
+        changed: rows that were not there as they were given.
+    """
+
+    units: tuple[Unit, ...]
+    changed: int
+
+
+def backfill(
+    stores: Stores, dataset: Dataset, columns: tuple[str, ...], lines: Iterable[bytes], now: datetime, owner: str
+) -> Backfilled:
+    """Write rows into the lake; return when their units are committed there, each object read back.
+
+    `lines` are rows as COPY takes them, in parts of any size; of one key the last counts.
+
+    Raises:
+        PermanentError: a unit is not old enough for the lake, or expired; nothing was written.
+        InDeepArchive: a unit must be restored first, which was asked for; nothing was written.
+        VerificationError: a checkpoint refuses the rows; they are written and seen, and their unit is in quarantine.
+    """
+    with closing(stores.hot.connect(f"backfill {dataset.name}")) as connection, mapped("backfill", dataset.name):
+        units = _stage(connection, dataset, columns, lines)
+        demand_old(dataset, units, now)
+        _run_moves(stores, dataset, units, now, owner, is_first=True)
+        _load_copies(stores, connection, dataset, units, now)
+        install.create_units(stores, dataset, [(unit.begin, unit.end) for unit in units])
+        changed = _insert(connection, dataset, columns)
+        connection.commit()
+    _run_moves(stores, dataset, units, now, owner, is_first=False)
+    return Backfilled(units, changed)
+
+
+def _stage(
+    connection: Connection, dataset: Dataset, columns: tuple[str, ...], lines: Iterable[bytes]
+) -> tuple[Unit, ...]:
+    """Put the rows into a table of this session, typed as they will be; return their units."""
+    hot = identifier(tables.hot_parent(dataset.name))
+    for table in (_GIVEN, _THERE):
+        execute(
+            connection,
+            sql.SQL("CREATE TEMP TABLE {} AS SELECT * FROM {} WITH NO DATA").format(identifier(table), hot),
+        )
+    statement = sql.SQL("COPY {} ({}) FROM STDIN").format(identifier(_GIVEN), names(columns))
+    for part in lines:
+        with connection.cursor() as cursor:
+            cursor.copy_expert(statement, BytesIO(part))
+    execute(connection, sql.SQL("ANALYZE {}").format(identifier(_GIVEN)))
+    rows = fetch(
+        connection,
+        sql.SQL("SELECT DISTINCT date_trunc({}, {}, 'UTC') FROM {}").format(
+            sql.Literal("hour" if dataset.unit.hours else "day"),
+            sql.Identifier(dataset.time_column),
+            identifier(_GIVEN),
+        ),
+    )
+    connection.commit()  # no lock may be held while units move
+    if any(instant is None for (instant,) in rows):
+        raise errors.PermanentError("write", dataset.name, f"a row without {dataset.time_column}", "Its key.")
+    return tuple(Unit(dataset.name, *bounds) for bounds in sorted({unit_of(at, dataset.unit) for (at,) in rows}))
+
+
+def _load_copies(
+    stores: Stores, connection: Connection, dataset: Dataset, units: Collection[Unit], now: datetime
+) -> None:
+    """Bring what the units' copies hold of the time of the given rows, to tell which of these are new."""
+    columns = record_layout(stores, dataset.name).stored
+    time = sql.Identifier(dataset.time_column)
+    homes = [home for unit in units if (home := stores.ledger.unit(dataset.name, unit.begin))]
+    readable.ask_for_all(stores, [home for home in homes if home.tier is Tier.COLD], now)
+    for home in homes:
+        ((first, last),) = fetch(
+            connection,
+            sql.SQL("SELECT min({0}), max({0}) FROM {1} WHERE {0} >= %s AND {0} < %s").format(time, identifier(_GIVEN)),
+            (home.unit.begin, home.unit.end),
+        )
+        for known, batches in _read(stores, dataset, home, columns):
+            of_interest = (_within(batch, dataset.time_column, first, last) for batch in batches)
+            pgcopy.write_rows(connection, identifier(_THERE), known, of_interest)
+    connection.commit()
+
+
+def _read(
+    stores: Stores, dataset: Dataset, home: UnitRecord, columns: tuple[Column, ...]
+) -> Iterator[tuple[tuple[Column, ...], Iterator[pa.RecordBatch]]]:
+    if home.tier is Tier.COLD:
+        with export.fetched(stores, home) as file:
+            known = columns_in(file, columns)
+            yield known, parquet.read_parquet_batches(file, known)
+    elif home.tier is Tier.WARM:
+        with closing(stores.warm.connect(f"read {home.unit}")) as reading:
+            relation = stores.warm_tables.relation(reading, dataset, home, columns)
+            yield columns, pgcopy.read_batches(reading, relation, columns)
+
+
+def _within(batch: pa.RecordBatch, time_column: str, first: datetime, last: datetime) -> pa.RecordBatch:
+    at = batch.column(time_column)
+    return batch.filter(
+        pc.and_(pc.greater_equal(at, pa.scalar(first, at.type)), pc.less_equal(at, pa.scalar(last, at.type)))
+    )
+
+
+def _insert(connection: Connection, dataset: Dataset, columns: tuple[str, ...]) -> int:
+    """Put into the hot table what differs from what is there: late rows of units that left it."""
+    others = [name for name in columns if name not in dataset.key] or list(dataset.key[:1])
+    return execute(
+        connection,
+        sql.SQL(
+            """INSERT INTO {hot} AS h ({columns})
+               SELECT {columns} FROM (SELECT DISTINCT ON ({key}) * FROM {given} ORDER BY {key}, ctid DESC) g
+               WHERE NOT EXISTS (SELECT 1 FROM {there} t WHERE {same_there} AND ROW({t})::text = ROW({g})::text)
+                  OR EXISTS (SELECT 1 FROM {hot} n WHERE {same_hot})
+               ON CONFLICT ({key}) DO UPDATE SET {sets} WHERE ROW({h})::text <> ROW({new})::text"""
+        ).format(
+            hot=identifier(tables.hot_parent(dataset.name)),
+            given=identifier(_GIVEN),
+            there=identifier(_THERE),
+            columns=names(columns),
+            key=names(dataset.key),
+            same_there=_same(dataset.key, "t"),
+            same_hot=_same(dataset.key, "n"),
+            t=names(columns, "t"),
+            g=names(columns, "g"),
+            h=names(columns, "h"),
+            new=names(columns, "excluded"),
+            sets=sql.SQL(", ").join(sql.SQL("{0} = excluded.{0}").format(sql.Identifier(name)) for name in others),
+        ),
+    )
+
+
+def _same(key: Iterable[str], other: str) -> sql.Composed:
+    return sql.SQL(" AND ").join(
+        sql.SQL("{}.{} = g.{}").format(sql.Identifier(other), sql.Identifier(name), sql.Identifier(name))
+        for name in key
+    )
+
+
+def _run_moves(
+    stores: Stores, dataset: Dataset, units: Collection[Unit], now: datetime, owner: str, *, is_first: bool
+) -> None:
+    """Carry units through their moves until each is in the lake with all its rows; see `plan_backfill`."""
+    attempts = Retrying(
+        retry=retry_if_exception_type((errors.LeaseHeld, errors.CommitConflict)),
+        wait=wait_random_exponential(multiplier=0.1, max=2.0),
+        stop=stop_after_attempt(ATTEMPTS),
+        reraise=True,
+    )
+    for _ in range(ROUNDS):
+        residences, _newest = lifecycle.survey(stores, dataset)
+        plan = plan_backfill(dataset, residences, units, now, is_first=is_first)
+        if not plan.moves:
+            return
+        for move_id in lifecycle.begin_moves(stores, plan):
+            receipt = attempts(lifecycle.run_move, stores, move_id, now, owner)
+            if receipt.state is State.QUARANTINED:
+                hint = f"The rows are kept and seen. Settle that, then `tiering release {receipt.unit.name}`."
+                raise errors.VerificationError("write", str(receipt.unit), receipt.problem, hint)
+    cause = "its units change faster than they get into the lake"
+    raise errors.CommitConflict("write", dataset.name, cause, "The rows are written and seen; call again.")

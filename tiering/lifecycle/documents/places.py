@@ -1,0 +1,100 @@
+"""Where a dataset's documents are, and which units they belong to. Reads only.
+
+Apart from collections.py: whoever only looks need not import what copies them.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator
+from dataclasses import dataclass
+from datetime import datetime, timedelta
+from typing import TYPE_CHECKING
+
+from tiering.lifecycle.documents.pipe import read_ahead
+from tiering.model import Dataset, Residence, Tier, Unit
+from tiering.plan.spans import LATEST, unit_of
+from tiering.stores.ledger.superseded import list_superseded
+from tiering.stores.mongo.documents import Documents
+from tiering.stores.opening import Stores
+
+if TYPE_CHECKING:
+    from tiering.stores.bson.batches import RawBatch
+
+COUNTED_AT_ONCE = timedelta(days=10)
+"""By one question: one for each unit would be thousands, and one for all a single scan of any length."""
+
+
+@dataclass(frozen=True, slots=True)
+class Place:
+    """A collection of a dataset: in which server, under which name, and the field that says a document's time."""
+
+    documents: Documents
+    collection: str
+    time_field: str
+
+    def read(self, unit: Unit) -> Iterator[RawBatch]:
+        """Read the unit's documents in batches of raw bytes."""
+        return self.documents.read(self.collection, self.time_field, unit.begin, unit.end)
+
+    def read_at_once(self, unit: Unit) -> Iterator[RawBatch]:
+        """As `read`, in no order: both halves of the unit's time at once."""
+        return read_ahead(*(self.documents.read(self.collection, self.time_field, *half) for half in _halves(unit)))
+
+    def count(self, unit: Unit) -> int:
+        """Count the unit's documents."""
+        return self.documents.count(self.collection, self.time_field, unit.begin, unit.end)
+
+    def ids(self, unit: Unit) -> set[bytes]:
+        """Read the `_id`s of the unit's documents: 20 to 50 bytes each, all in memory."""
+        halves = (self.documents.read_ids(self.collection, self.time_field, *half) for half in _halves(unit))
+        return {identity for batch in read_ahead(*halves) for identity in batch}
+
+
+def _halves(unit: Unit) -> tuple[tuple[datetime, datetime], tuple[datetime, datetime]]:
+    middle = unit.begin + (unit.end - unit.begin) / 2
+    return (unit.begin, middle), (middle, unit.end)
+
+
+def hot(stores: Stores, dataset: Dataset) -> Place:
+    """The collection that applications write: named as the dataset."""
+    return Place(stores.hot_documents, dataset.name, dataset.time_column)
+
+
+def warm(stores: Stores, dataset: Dataset) -> Place:
+    """The collection of the warm tier, in its own server or beside the hot one."""
+    return Place(stores.warm_documents, f"warm_{dataset.name}", dataset.time_column)
+
+
+def survey_hot(stores: Stores, dataset: Dataset) -> tuple[list[Residence], list[tuple[Unit, int]], datetime | None]:
+    """List the units that have documents in the hot collection, the documents waiting per unit, and the newest time.
+
+    Of units that went cold the documents left in the warm collection wait as well: they changed while copied.
+    """
+    place = hot(stores, dataset)
+    newest = place.documents.newest(place.collection, place.time_field)
+    waiting = _count_by_unit(place, dataset) if newest else Counter[Unit]()
+    residences = [Residence(unit, Tier.HOT, place.collection, row_count=count) for unit, count in waiting.items()]
+    cold = {
+        r.unit.begin: r.unit.end for r in stores.ledger.units(dataset.name, fingerprints=False) if r.tier is Tier.COLD
+    }
+    if cold:
+        left = _count_by_unit(warm(stores, dataset), dataset, until=max(cold.values()))
+        waiting.update({unit: count for unit, count in left.items() if unit.begin in cold})
+        with stores.warm.transaction("list superseded of", dataset.name, read_only=True) as connection:
+            for entry in list_superseded(connection, dataset.name):
+                if entry.begin in cold:
+                    waiting[Unit(dataset.name, entry.begin, entry.end)] += 1
+    return residences, sorted(waiting.items()), newest
+
+
+def _count_by_unit(place: Place, dataset: Dataset, until: datetime = LATEST) -> Counter[Unit]:
+    """Count the documents of each unit that has any, oldest first; times without any are jumped by the index."""
+    counts = Counter[Unit]()
+    at = place.documents.first_at_or_after(place.collection, place.time_field, None)
+    while at is not None and at < until:
+        end = at + min(COUNTED_AT_ONCE, until - at)
+        for hour, count in sorted(place.documents.count_by_hour(place.collection, place.time_field, at, end).items()):
+            counts[Unit(dataset.name, *unit_of(hour, dataset.unit))] += count
+        at = place.documents.first_at_or_after(place.collection, place.time_field, end)
+    return counts

@@ -1,0 +1,181 @@
+"""Look where every unit of a dataset is, and plan what is due. Reads only.
+
+Apart from moves.py: whoever only plans need not import what carries a move out.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from collections.abc import Callable, Collection, Sequence
+from dataclasses import replace
+from datetime import datetime
+from typing import Any, TypeVar
+
+from psycopg2.extensions import connection as Connection
+
+from tiering import errors
+from tiering.lifecycle import files
+from tiering.lifecycle.documents import places
+from tiering.lifecycle.plan.moves import plan_moves
+from tiering.lifecycle.plan.placement import Pins, collect
+from tiering.model import Dataset, Form, Plan, Residence, State, Tier, Transition, Unit
+from tiering.plan.spans import unit_of
+from tiering.stores.ledger import catalogue as backup_rows
+from tiering.stores.ledger.placement import list_pins
+from tiering.stores.ledger.records import OPEN_STATES, MoveRecord, UnitRecord
+from tiering.stores.ledger.survey import filled, homes, lease_owners, newest_in, read_copies
+from tiering.stores.opening import Stores
+from tiering.stores.postgres import partitions as tables
+
+T = TypeVar("T")
+
+PARTITIONS_AT_ONCE = 1000
+"""Hot partitions looked into in one transaction: it holds their locks to its end, and the server has some thousand."""
+
+
+def dataset_named(stores: Stores, name: str) -> Dataset:
+    """Find a dataset that moves by age, or say which there are."""
+    dataset = stores.policies.dataset(name)
+    if dataset is None:
+        known = ", ".join(d.name for d in stores.policies.datasets)
+        raise errors.BadArgument("find dataset", name, "not in the policy file", f"Known datasets: {known}.")
+    return dataset
+
+
+def survey(stores: Stores, dataset: Dataset) -> tuple[list[Residence], datetime | None]:
+    """Find where every unit of a dataset is now, and the time of its newest row. Reads only.
+
+    Hot first, ledger second: a unit handed over in between is found at its new place, and never missed.
+    """
+    if dataset.form is Form.FILES:
+        return files.survey(stores, dataset)
+    survey_hot = places.survey_hot if dataset.form is Form.DOCUMENTS else _survey_hot
+    hot, waiting, newest = survey_hot(stores, dataset)
+    late = {unit.begin: count for unit, count in waiting}
+    open_moves = {move.unit.begin: move for move in stores.ledger.moves(dataset.name, OPEN_STATES)}
+    holds = {hold.begin: hold.reason for hold in stores.ledger.holds(dataset.name)}
+    with stores.warm.transaction("survey", dataset.name, read_only=True) as connection:
+        records = homes(connection, dataset.name)
+        leases = lease_owners(connection, dataset.name) if open_moves else {}
+        copies = read_copies(connection, dataset.name)
+        saved = backup_rows.newest(connection) if dataset.wait_for_backup else {}
+    # Rows may come before their unit's partition does: they lie in the late partition, and are hot all the same.
+    location = tables.late_partition(dataset.name)
+    by_begin = {unit.begin: Residence(unit, Tier.HOT, location, row_count=count) for unit, count in waiting}
+    by_begin |= {r.unit.begin: r for r in hot} | {record.unit.begin: _at_home(record) for record in records}
+    is_homeless = any(home.location == location for home in by_begin.values())
+    taken = sorted(home.unit for home in by_begin.values() if home.location != location) if is_homeless else []
+    residences = []
+    for begin, home in sorted(by_begin.items()):
+        move = open_moves.get(begin)
+        facts: dict[str, Any] = {
+            "late_count": 0 if home.tier is Tier.HOT else late.get(begin, 0),
+            "move_state": move.state if move else None,
+            "move_transition": move.transition if move else None,
+            "quarantine": move.problem if move and move.state is State.QUARANTINED else "",
+            "hold": holds.get(begin) or holds.get(None) or "",
+            "lease_owner": leases.get(move.move_id, "") if move else "",
+            "rehydrated_until": copies.get(begin),
+            "overlaps": _cut(home.unit, taken) if home.location == location else "",
+            "backed_up_at": files.backed_up_at(dataset, home.tier, saved),
+        }
+        residences.append(replace(home, **facts) if any(facts.values()) else home)
+    if newest is None and records:
+        newest = max(record.unit.end for record in records)
+    return [_with_open_merge(r, open_moves.get(r.unit.begin)) for r in residences], newest
+
+
+def _at_home(record: UnitRecord) -> Residence:
+    return Residence(
+        unit=record.unit,
+        tier=record.tier,
+        location=record.location,
+        is_compressed=record.is_compressed,
+        row_count=record.row_count,
+        size_bytes=record.size_bytes,
+        storage_class=record.storage_class,
+        written_at=record.changed_at,
+    )
+
+
+def _cut(unit: Unit, taken: Sequence[Unit]) -> str:
+    """Name the first of the taken units, in order and disjoint, that a unit overlaps; empty if none."""
+    at = bisect_right(taken, unit.begin, key=lambda other: other.end)
+    return taken[at].name if at < len(taken) and taken[at].begin < unit.end else ""
+
+
+def _survey_hot(stores: Stores, dataset: Dataset) -> tuple[list[Residence], list[tuple[Unit, int]], datetime | None]:
+    """List the hot units, count the late rows by unit, find the newest row."""
+    with stores.hot.transaction("survey", dataset.name, read_only=True) as connection:
+        parents = (tables.hot_parent(dataset.name), tables.sealed_parent(dataset.name))
+        parts = [part for parent in parents for part in tables.partitions(connection, parent, with_sizes=True)]
+        waiting = late_units(connection, dataset)
+        newest = newest_in(connection, tables.late_partition(dataset.name), dataset.time_column)
+    hot = _hot_units(stores, dataset, parts)
+    for home in reversed(hot):
+        last = _unless_gone(stores, [home.location], lambda c, names: newest_in(c, names[0], dataset.time_column))
+        if last:
+            newest = max(newest or last, last)
+            break
+    return hot, waiting, newest
+
+
+def late_units(connection: Connection, dataset: Dataset) -> list[tuple[Unit, int]]:
+    """Count the rows of the late partition by the unit they belong to, oldest first."""
+    counts: dict[tuple[datetime, datetime], int] = {}
+    for instant, count in tables.late_counts(connection, dataset):
+        bounds = unit_of(instant, dataset.unit)
+        counts[bounds] = counts.get(bounds, 0) + count
+    return [(Unit(dataset.name, begin, end), count) for (begin, end), count in sorted(counts.items())]
+
+
+def _hot_units(stores: Stores, dataset: Dataset, parts: Sequence[tables.Partition]) -> list[Residence]:
+    """List the hot partitions that hold rows, oldest first; an empty one is no unit yet."""
+    names, kept = [part.name for part in parts if part.is_bounded and part.size_bytes], set[str]()
+    for start in range(0, len(names), PARTITIONS_AT_ONCE):
+        kept |= _unless_gone(stores, names[start : start + PARTITIONS_AT_ONCE], filled) or set()
+    residences = [
+        Residence(Unit(dataset.name, p.begin, p.end), Tier.HOT, p.name, False, p.row_estimate, p.size_bytes)
+        for p in parts
+        if p.begin and p.end and p.name in kept
+    ]
+    return sorted(residences, key=lambda home: home.unit.begin)
+
+
+def _unless_gone(stores: Stores, names: list[str], look: Callable[[Connection, list[str]], T]) -> T | None:
+    """Look into hot tables, again without those that another run has handed over since they were listed.
+
+    Their units are found in the ledger, which is read later. Why it happens even in one snapshot: names are resolved
+    by the newest catalog.
+    """
+    while names:
+        try:
+            with stores.hot.transaction("survey", names[0], read_only=True) as connection:
+                return look(connection, names)
+        except errors.NotFound:
+            with stores.hot.transaction("survey", names[0], read_only=True) as connection:
+                there = tables.existing(connection, names)
+            if len(there) == len(names):
+                raise
+            names = there
+    return None
+
+
+def _with_open_merge(residence: Residence, move: MoveRecord | None) -> Residence:
+    # The late rows of an open move are sealed already: still late, until the move is committed.
+    if move and move.state is not State.QUARANTINED and move.unit.generation > residence.unit.generation:
+        return replace(residence, late_count=max(residence.late_count, 1))
+    return residence
+
+
+def plan_dataset(
+    stores: Stores, dataset: Dataset, now: datetime, transitions: Collection[Transition] | None = None
+) -> Plan:
+    """Plan a dataset's moves at `now`; only the given transitions if any are given. Writes nothing."""
+    residences, newest = survey(stores, dataset)
+    return plan_moves(dataset, residences, newest, now, transitions or tuple(Transition), pins_of(stores, dataset, now))
+
+
+def pins_of(stores: Stores, dataset: Dataset, now: datetime) -> Pins:
+    """Read what placement decided about a dataset and is in force at `now`."""
+    return collect(list_pins(stores.warm, dataset.name), stores.policies.placement, now)
