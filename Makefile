@@ -71,7 +71,7 @@ $(STAMP): pyproject.toml constraints.txt
 	  && quietly $(PY) -m uv pip install --quiet --python $(PY) -c constraints.txt -e '.[$(EXTRAS)]' \
 	  || { echo "== uv could not; again with pip (two minutes)"
 	       quietly $(PY) -m pip install --quiet --no-compile -c constraints.txt -e '.[$(EXTRAS)]'; }
-	quietly $(PY) -m tiering.stores.kernels
+	quietly $(PY) -m tiering.kernels
 	echo "== installed in $$((SECONDS - began)) s"
 	pwd -P > $@
 
@@ -172,7 +172,7 @@ engines: $(STAMP) $(ENGINES)/etcd $(ENGINES)/kube-apiserver $(ENGINES)/promtool 
 	$(VENV)/bin/tiering servers install >/dev/null
 	$(PY) -m pip install --quiet -c constraints.txt -r <($(PY) infra/requirements.py ha,operators)
 	$(PY) -m pytest -q -n 2 tests/regions/test_patroni.py tests/monitor/plan/test_rules.py \
-	  tests/infra/test_monitoring.py tests/operators/test_kubernetes.py tests/stores/test_redis_services.py
+	  tests/infra/test_monitoring.py tests/stores/operators/test_kubernetes.py tests/stores/test_redis_services.py
 
 installed: $(STAMP) ## build the wheel, install it elsewhere, and take its first steps as docs/getting-started/installed.md has them
 	@$(PY) -m pytest -q -s tests/installed/first_run.py

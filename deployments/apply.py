@@ -37,7 +37,7 @@ from prefect.workers.process import ProcessWorker
 from deployments.definitions import Entry, apply_deployments, find_definitions, is_plain, policy_file, read_all
 from tiering.launch import PROJECT, command_of
 from tiering.model.scaling import Scaled
-from tiering.plan.scaling.policy import parse_scaling
+from tiering.policy.scaling import parse_scaling
 from tiering.settings import read_policies
 
 POOL = "local"

@@ -10,7 +10,7 @@ from prefect.deployments import run_deployment
 from flows.backup import LATE
 from tiering.backup import api as kit
 from tiering.errors import TieringError
-from tiering.wiring.service import Service, Tell
+from tiering.service import Service, Tell
 
 EVERY_SECONDS = 60.0
 DEPLOYMENT = "log-gaps/all"

@@ -1,5 +1,5 @@
 # How long each class of data stays in each tier, and which dataset belongs to which class.
-# Checked by `tiering plan` and by every flow before anything moves; see tiering/plan/policies.py for the rules.
+# Checked by `tiering plan` and by every flow before anything moves; see tiering/policy/parser.py for the rules.
 #
 # Ages count from a row's own time (its time_column) back from min(now, the dataset's newest row), in UTC,
 # by the calendar: `6m` and `6mo` are six months, minutes are refused. `–` means never.
@@ -47,7 +47,7 @@ disaster_recovery:
   # full: everything of the tier. partial: only what failed.
   incidents: {complete_outage: full, data_corruption: full, partial_outage: partial, performance_degradation: partial}
 
-# What is backed up when, and how long it is kept (plan/backup/schedule.py; docs/reference/policies.md). All times are UTC. `every 4h` counts
+# What is backed up when, and how long it is kept (policy/backups.py; docs/reference/policies.md). All times are UTC. `every 4h` counts
 # from midnight. log: continuous brings back any moment of the last `retention.log`; older backups are points in time.
 backup_strategy:
   postgresql:

@@ -17,7 +17,7 @@ from pathlib import Path
 from deployments.memory import give_back_often
 from tiering.errors import TieringError
 from tiering.model.text import lines
-from tiering.wiring.service import Service, Tell
+from tiering.service import Service, Tell
 
 NAMES = ("postgresql-log", "mongodb-log", "heartbeat", "log-gaps", "monitor", "mirror")
 AGAIN_SECONDS, AGAIN_SECONDS_MAX = 2.0, 300.0

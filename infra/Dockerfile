@@ -30,7 +30,7 @@ RUN case ",${EXTRAS}," in *,embedded,*) tiering servers install && rm -r "${TIER
 ENV NUMBA_CPU_NAME=${CPU} \
     NUMBA_CPU_FEATURES=
 WORKDIR /
-RUN python -m tiering.stores.kernels
+RUN python -m tiering.kernels
 
 FROM ${PYTHON}
 ARG CPU=x86-64-v3

@@ -42,7 +42,7 @@ def bring_unit(subject: str, wish: RequestedUnit, now: datetime, keep_for: str, 
     """Make or extend the read copy of one unit, or ask for the restore of its object."""
     from tiering.lifecycle import moves as lifecycle
     from tiering.lifecycle import rehydrate
-    from tiering.plan.spans import add, parse_span
+    from tiering.policy.spans import add, parse_span
 
     with opened() as stores:
         dataset = lifecycle.dataset_named(stores, wish.unit.dataset)

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING
 
 from tiering import errors
 from tiering.model import Dataset, Policies
-from tiering.plan.policies import parse_policies
+from tiering.policy.parser import parse_policies
 from tiering.settings import load_settings, read_policies
 
 if TYPE_CHECKING:

@@ -9,7 +9,7 @@ from decimal import Decimal
 from typing import Any
 
 from tiering.model import Dataset, Policy, Residence, Span, Tier, Unit
-from tiering.plan.spans import unit_of
+from tiering.policy.spans import unit_of
 
 NOW = datetime(2026, 7, 1, 12, tzinfo=UTC)
 DAY = Span(days=1)

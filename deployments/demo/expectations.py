@@ -19,7 +19,7 @@ from tiering.ingest.seed import documents, users
 from tiering.ingest.seed.api import Scale, units_of
 from tiering.ingest.seed.samples import SHAPES, user_name
 from tiering.model import Dataset, Form, Policies, StorageClass, Tier, Unit
-from tiering.plan.spans import subtract
+from tiering.policy.spans import subtract
 
 SEED = 2026
 SYMBOLS, DAYS = 20, 4

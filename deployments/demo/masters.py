@@ -10,7 +10,7 @@ from datetime import UTC, datetime
 
 from deployments.demo.report import Broken
 from tiering.access import SESSION, SyncAccess, open_sync_access
-from tiering.plan.policies import parse_policies
+from tiering.policy.parser import parse_policies
 from tiering.scaling.redis import change_to, look
 from tiering.settings import Settings, read_policies
 

@@ -13,8 +13,8 @@ from tiering.embedded import Stack
 from tiering.embedded.progress import Progress
 from tiering.errors import HeldError, TieringError
 from tiering.model.regions import RegionPolicy, Role, Switch
-from tiering.plan.policies import parse_policies
-from tiering.plan.regions.policy import parse_regions
+from tiering.policy.parser import parse_policies
+from tiering.policy.regions import parse_regions
 from tiering.recovery.heartbeat import HeartbeatWriter, ledgers_of
 from tiering.regions.api.embedded import demand_lead, open_embedded_region, start_embedded_regions
 from tiering.regions.api.failover import open_candidate, open_failover

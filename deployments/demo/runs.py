@@ -18,7 +18,7 @@ from tiering.embedded import Stack
 from tiering.embedded.errors import read_log_tail
 from tiering.embedded.processes import is_running
 from tiering.embedded.progress import Progress
-from tiering.plan.policies import parse_policies
+from tiering.policy.parser import parse_policies
 from tiering.settings import Settings, read_policies
 from tiering.stores.opening import Stores, open_stores
 

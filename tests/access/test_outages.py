@@ -256,7 +256,7 @@ def test_nothing_there_at_all(settings: Settings) -> None:
     async def work() -> None:
         from tests.lifecycle.world import POLICIES
         from tiering.access import open_access
-        from tiering.plan.policies import parse_policies
+        from tiering.policy.parser import parse_policies
 
         policies = parse_policies(POLICIES.read_text(), str(POLICIES))
         async with open_access(lost, policies=policies, budgets=EASY) as access:

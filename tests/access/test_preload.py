@@ -27,7 +27,7 @@ from tiering.access.preload.plan.habits import FEATURES, Habits
 from tiering.access.preload.plan.model import Model, Scores, judge
 from tiering.embedded import Stack
 from tiering.lifecycle import sweep
-from tiering.plan.policies import parse_policies
+from tiering.policy.parser import parse_policies
 from tiering.stores.opening import Stores, open_stores
 from tiering.stores.redis import reads
 from tiering.stores.redis.reads import model_objects

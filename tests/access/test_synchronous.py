@@ -19,7 +19,7 @@ from tiering.access import INFERENCE, SESSION, SyncAccess, open_sync_access, rea
 from tiering.access.read.reads import _reader
 from tiering.lifecycle import install
 from tiering.lifecycle import moves as lifecycle
-from tiering.plan.policies import parse_policies
+from tiering.policy.parser import parse_policies
 from tiering.settings import Settings
 
 PAGE = Path(__file__).parents[2] / "docs/guides/platform.md"

@@ -26,7 +26,7 @@ from tiering.access.watch import HEATED
 from tiering.cli.main import main
 from tiering.lifecycle import install
 from tiering.lifecycle import moves as lifecycle
-from tiering.plan.policies import parse_policies
+from tiering.policy.parser import parse_policies
 from tiering.settings import Settings
 from tiering.stores.postgres.connection import execute
 from tiering.stores.redis.heat import HeatCounters, Touch

@@ -21,7 +21,7 @@ from tests.lifecycle.world import POLICIES, World, open_world
 from tests.wait import eventually, finish, wait_until
 from tiering.access import Access, Budgets, open_access
 from tiering.embedded.binaries import find_redis_server
-from tiering.plan.policies import parse_policies
+from tiering.policy.parser import parse_policies
 from tiering.settings import Settings
 
 EASY = Budgets(hot=5.0, warm=10.0, cold=60.0, write=10.0)

@@ -26,8 +26,8 @@ from tiering.backup.mongo import oplog
 from tiering.backup.plan.wal import merge_spans
 from tiering.backup.vault.encrypted import Keyring, Vault
 from tiering.model.backup import Backup, BackupKind, BackupState, StoreName, decode_position, encode_position
-from tiering.ops.epochs import past_epoch_names
 from tiering.settings import Settings
+from tiering.stores.epochs import past_epoch_names
 from tiering.stores.objects.s3 import S3Objects
 from tiering.stores.ports import ObjectStore
 

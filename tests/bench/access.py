@@ -26,7 +26,7 @@ from tests.bench.rows import Group, Row, higher, lower
 from tests.lifecycle.world import POLICIES, open_world
 from tiering.access import PREFS, PRICE, Access, Key, open_access
 from tiering.access.codec import decode, encode
-from tiering.plan.policies import parse_policies
+from tiering.policy.parser import parse_policies
 from tiering.settings import Settings
 
 DATABASE = "bench_access"

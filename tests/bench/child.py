@@ -86,7 +86,7 @@ def parts(values: dict[str, str], table: str, size_bytes: int, program: str, env
 
     from tests.bench.world import YEAR, opened
     from tiering.lifecycle.plan.columns import plan_columns
-    from tiering.plan.lifecycle.checkpoints import unsigned_columns
+    from tiering.policy.suites import unsigned_columns
     from tiering.stores.postgres.connection import identifier
     from tiering.stores.postgres.fingerprint import hash_sums
     from tiering.stores.postgres.partitions import described_columns
@@ -161,7 +161,7 @@ def documents_copy(values: dict[str, str], days: int) -> Found:
     from tests.bench.world import NOW, opened_documents
     from tiering.lifecycle.documents import collections as ops
     from tiering.lifecycle.documents.pipe import read_ahead, write_behind
-    from tiering.plan.spans import unit_of
+    from tiering.policy.spans import unit_of
     from tiering.stores.bson.columns import document_columns
     from tiering.stores.bson.typed import typed
     from tiering.stores.parquet import file as parquet
@@ -330,7 +330,7 @@ def tier(values: dict[str, str], now: str, servers: list[int]) -> Found:
 
 def _warm_up() -> None:
     """Have the compiled code ready."""
-    from tiering.stores.kernels import warm_up
+    from tiering.kernels import warm_up
 
     warm_up()
 

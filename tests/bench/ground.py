@@ -23,7 +23,7 @@ from tests.bench.world import DATASET, NOW, PROJECT, YEAR, begin, carry_out, ope
 from tiering.embedded import Stack
 from tiering.lifecycle import install
 from tiering.model import Dataset, Transition, Unit
-from tiering.plan.spans import unit_of
+from tiering.policy.spans import unit_of
 from tiering.settings import Settings
 from tiering.stores.opening import Stores
 from tiering.stores.postgres.connection import execute, identifier

@@ -16,7 +16,7 @@ from tests.lifecycle.world import POLICIES, open_world
 from tiering import errors
 from tiering.access import SESSION, Access, open_access
 from tiering.embedded import Stack
-from tiering.plan.policies import parse_policies
+from tiering.policy.parser import parse_policies
 from tiering.scaling import redis as scaling
 from tiering.settings import Settings
 

@@ -13,7 +13,7 @@ from pathlib import Path
 
 from tiering.lifecycle.survey import dataset_named, plan_dataset
 from tiering.model import Dataset, Receipt, Span, Transition
-from tiering.plan.policies import parse_policies
+from tiering.policy.parser import parse_policies
 from tiering.settings import Settings
 from tiering.stores.opening import Stores, open_stores
 

@@ -21,7 +21,7 @@ from tests.wait import run_program
 from tiering.cli.main import app, main
 from tiering.lifecycle import moves as lifecycle
 from tiering.model import Transition
-from tiering.plan.policies import parse_policies
+from tiering.policy.parser import parse_policies
 from tiering.settings import Settings
 from tiering.stores.ledger.records import OPEN_STATES
 from tiering.stores.opening import open_stores

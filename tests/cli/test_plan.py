@@ -10,7 +10,7 @@ import pytest
 
 from tests.cli.test_commands import AT, POLICIES, Run, document, run  # noqa: F401 - a fixture
 from tiering.model import Pin, Placement, Term, Transition
-from tiering.plan.policies import parse_policies
+from tiering.policy.parser import parse_policies
 from tiering.settings import Settings
 from tiering.stores.ledger.placement import put_pin
 from tiering.stores.opening import open_stores

@@ -22,7 +22,7 @@ from tiering.ingest.seed.plan import SESSION_BEGIN, SESSION_MINUTES, trading_day
 from tiering.lifecycle.plan.moves import next_storage, plan_moves
 from tiering.lifecycle.plan.storage_class import tier_of
 from tiering.model import Dataset, Form, Move, Policies, Residence, StorageClass, Tier, Transition, Unit
-from tiering.plan.policies import parse_policies
+from tiering.policy.parser import parse_policies
 
 FIRST = datetime(2026, 12, 18, tzinfo=UTC)
 DAYS = 3 * 365 + 1

@@ -30,8 +30,8 @@ from tiering.access.plan.calendars import ZONES
 from tiering.access.plan.warming import HOURS, Mode
 from tiering.model import Dataset
 from tiering.model.backup import BackupSchedule
-from tiering.plan.backup.schedule import parse_strategy
-from tiering.plan.policies import parse_policies
+from tiering.policy.backups import parse_strategy
+from tiering.policy.parser import parse_policies
 from tiering.settings import Settings
 
 PROJECT = Path(__file__).parents[2]

@@ -10,7 +10,7 @@ from deployments.memory import unchanged_libraries
 from deployments.services import NAMES, keep_running, make_service
 from tests.wait import wait_until
 from tiering.errors import StoreUnavailable
-from tiering.wiring.service import Service
+from tiering.service import Service
 
 SMAPS = """\
 7f0000000000-7f0000001000 r-xp 00000000 fd:00 12 /usr/lib/libone.so

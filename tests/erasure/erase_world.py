@@ -13,7 +13,7 @@ from tests.lifecycle.world import NOW, POLICIES, World, days_ago
 from tiering.lifecycle import install
 from tiering.lifecycle import moves as lifecycle
 from tiering.model import Dataset, Span
-from tiering.plan.policies import parse_policies
+from tiering.policy.parser import parse_policies
 from tiering.settings import Settings
 from tiering.stores.opening import Stores, open_stores
 from tiering.stores.postgres.connection import execute, fetch

@@ -17,7 +17,7 @@ from tiering.erasure.plan import ErasureRefused, Person
 from tiering.lifecycle.fsck import fsck
 from tiering.lifecycle.sweep import sweep
 from tiering.model import Tier
-from tiering.plan.spans import due
+from tiering.policy.spans import due
 from tiering.settings import Settings
 from tiering.stores.ledger.records import UnitRecord
 

@@ -29,10 +29,10 @@ from tiering.ingest.platform import copy, record
 from tiering.ingest.platform.follow import follow_once
 from tiering.ingest.platform.stores.mongo import HOME, Platform
 from tiering.ingest.platform.switch import go_back, switch
-from tiering.plan.policies import parse_policies
+from tiering.kernels import compile_all
+from tiering.policy.parser import parse_policies
 from tiering.query.api import query
 from tiering.settings import Settings
-from tiering.stores.kernels import compile_all
 from tiering.stores.opening import open_stores
 from tiering.stores.postgres.connection import fetch
 

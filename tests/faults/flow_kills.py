@@ -37,7 +37,7 @@ from tests.faults.rows import OUT, merge
 from tests.wait import wait_until
 from tiering.embedded import Stack
 from tiering.embedded.processes import Process, find_descendants, is_running, read_start
-from tiering.plan.policies import parse_policies
+from tiering.policy.parser import parse_policies
 from tiering.stores.opening import Stores, open_stores
 
 WORKER, RESIDENT, COMMAND, KEEPER, RUN = "worker", "resident process", "command", "keeper", "run"

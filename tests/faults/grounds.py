@@ -10,8 +10,8 @@ from tests.faults.documents import grounds as documents
 from tests.faults.files import grounds as files
 from tests.faults.ports import GroundKind
 from tests.faults.tables import grounds as bars
+from tiering import kernels
 from tiering.embedded import Stack
-from tiering.stores import kernels
 from tiering.stores.objects.s3 import S3Objects
 
 GROUNDS: tuple[GroundKind, ...] = (*bars.MODES, *documents.MODES, *files.MODES)

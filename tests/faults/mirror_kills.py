@@ -24,8 +24,8 @@ from pydantic import SecretStr
 from deployments.interrupts import run_in_charge
 from tests.faults.rows import OUT, merge
 from tiering.embedded import Stack
-from tiering.ops.regions.inventory import Kind
 from tiering.regions.mirror import OWN, Mirror, Pair
+from tiering.stores.objects.inventory import Kind
 from tiering.stores.objects.s3 import S3Objects
 
 SECONDS_MAX = 3.0

@@ -18,7 +18,7 @@ from tiering.ingest.seed.api import Scale, seed
 from tiering.lifecycle import install
 from tiering.lifecycle import moves as lifecycle
 from tiering.model import Tier, Unit
-from tiering.plan.spans import add
+from tiering.policy.spans import add
 from tiering.settings import Settings
 from tiering.stores.postgres.connection import execute
 

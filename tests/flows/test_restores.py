@@ -25,8 +25,8 @@ from tiering.cli.main import main
 from tiering.lifecycle import files as ops
 from tiering.lifecycle import moves as lifecycle
 from tiering.lifecycle.install import install_schemas
-from tiering.plan.policies import parse_policies
-from tiering.plan.spans import unit_of
+from tiering.policy.parser import parse_policies
+from tiering.policy.spans import unit_of
 from tiering.settings import Settings
 from tiering.stores.ledger.objects import put_objects
 from tiering.stores.opening import open_stores

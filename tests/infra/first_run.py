@@ -32,7 +32,7 @@ from tests.wait import wait_until
 from tiering.embedded import Stack
 from tiering.embedded.ports import choose_port
 from tiering.embedded.processes import find_descendants
-from tiering.plan.policies import parse_policies
+from tiering.policy.parser import parse_policies
 from tiering.settings import Settings
 from tiering.stores.opening import open_stores
 

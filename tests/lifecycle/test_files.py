@@ -19,8 +19,8 @@ from tiering.lifecycle import moves as lifecycle
 from tiering.lifecycle.install import install_schemas
 from tiering.lifecycle.sweep import sweep
 from tiering.model import State, StorageClass, Tier, Transition
-from tiering.plan.policies import parse_policies
-from tiering.plan.spans import unit_of
+from tiering.policy.parser import parse_policies
+from tiering.policy.spans import unit_of
 from tiering.settings import Settings
 from tiering.stores.opening import open_stores
 

@@ -13,7 +13,7 @@ from tiering import errors
 from tiering.lifecycle import moves as lifecycle
 from tiering.lifecycle.sweep import sweep
 from tiering.model import State, Tier, Transition, Unit
-from tiering.plan.spans import add
+from tiering.policy.spans import add
 from tiering.stores.postgres import partitions as tables
 from tiering.stores.postgres.connection import execute, fetch
 

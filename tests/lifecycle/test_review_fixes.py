@@ -21,7 +21,7 @@ from tiering.lifecycle.tables import compress as pack
 from tiering.lifecycle.tables import hot_to_warm as handover
 from tiering.lifecycle.work import Work
 from tiering.model import State, Transition
-from tiering.plan.spans import add
+from tiering.policy.spans import add
 from tiering.settings import Settings
 from tiering.stores.ledger.records import MoveRecord, TrashRecord, UnitRecord
 from tiering.stores.postgres import partitions as tables

@@ -12,7 +12,7 @@ from tiering import errors
 from tiering.lifecycle import install
 from tiering.lifecycle.sweep import sweep
 from tiering.model import Transition
-from tiering.plan.spans import add
+from tiering.policy.spans import add
 from tiering.settings import Settings
 from tiering.stores.postgres import partitions as tables
 from tiering.stores.postgres.connection import execute

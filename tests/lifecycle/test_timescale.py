@@ -16,7 +16,7 @@ from tiering.lifecycle import moves as lifecycle
 from tiering.lifecycle.fsck import fsck
 from tiering.lifecycle.sweep import sweep
 from tiering.model import State, Tier, Transition
-from tiering.plan.spans import add
+from tiering.policy.spans import add
 from tiering.query.api import query
 from tiering.stores.postgres import partitions as tables
 from tiering.stores.postgres.connection import Postgres, execute, fetch

@@ -17,7 +17,7 @@ from tiering.lifecycle import install
 from tiering.lifecycle import moves as lifecycle
 from tiering.lifecycle.lake_file import fetched
 from tiering.model import State, Tier, Transition
-from tiering.plan.policies import parse_policies
+from tiering.policy.parser import parse_policies
 from tiering.settings import Settings
 from tiering.stores.opening import open_stores
 from tiering.stores.parquet import file as parquet

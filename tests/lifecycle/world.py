@@ -16,7 +16,7 @@ from tiering.lifecycle import install
 from tiering.lifecycle import moves as lifecycle
 from tiering.lifecycle.lake_file import fetched
 from tiering.model import Dataset, Policies, Receipt, Transition
-from tiering.plan.policies import parse_policies
+from tiering.policy.parser import parse_policies
 from tiering.settings import Settings
 from tiering.stores.arrow.types import columns_in
 from tiering.stores.opening import Stores, open_stores

@@ -35,7 +35,7 @@ from tiering.lifecycle.fsck import fsck
 from tiering.lifecycle.sweep import sweep
 from tiering.model import State, Transition
 from tiering.model.backup import Backup, BackupKind, BackupState, StoreName
-from tiering.plan.spans import add
+from tiering.policy.spans import add
 from tiering.query.api import query
 from tiering.settings import Settings
 from tiering.stores.mongo.server.connection import MongoServer

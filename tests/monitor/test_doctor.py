@@ -15,7 +15,7 @@ from tests.wait import run_program
 from tiering.embedded.ports import choose_port
 from tiering.monitor.doctor import examine
 from tiering.monitor.plan.doctor import Remark, Verdict
-from tiering.plan.policies import parse_policies
+from tiering.policy.parser import parse_policies
 from tiering.settings import Settings
 from tiering.stores.postgres.connection import execute, fetch
 

@@ -13,7 +13,7 @@ import bson
 
 from tests.query.predicates import EPOCH, MICROSECOND, Literal, float_literal, text_literal, time_literal
 from tiering.model import EXACT_COLUMN, Column, Dataset, Kind, Unit
-from tiering.plan.spans import unit_of
+from tiering.policy.spans import unit_of
 
 NAN, INFINITY = float("nan"), float("inf")
 TEXTS = (

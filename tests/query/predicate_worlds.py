@@ -27,8 +27,8 @@ from tests.query.predicates import MICROSECOND, Predicate, source_sql, truth_of
 from tiering.lifecycle import install
 from tiering.lifecycle import moves as lifecycle
 from tiering.model import Column, Dataset, Form, Span, State, Tier, Transition, Unit
-from tiering.plan.policies import parse_policies
-from tiering.plan.spans import subtract, unit_of
+from tiering.policy.parser import parse_policies
+from tiering.policy.spans import subtract, unit_of
 from tiering.settings import Settings
 from tiering.stores.bson.columns import document_columns
 from tiering.stores.opening import Stores, open_stores

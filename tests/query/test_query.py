@@ -14,7 +14,7 @@ from tiering.lifecycle import install
 from tiering.lifecycle import moves as lifecycle
 from tiering.lifecycle.sweep import sweep
 from tiering.model import Transition
-from tiering.plan.spans import add
+from tiering.policy.spans import add
 from tiering.query.api import query
 from tiering.query.plan.syntax import BadQuery
 from tiering.stores.postgres.connection import execute

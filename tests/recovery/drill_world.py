@@ -31,7 +31,7 @@ from tiering.ingest.seed import api as seed
 from tiering.lifecycle import install
 from tiering.model import Form, Transition
 from tiering.model.backup import BackupKind, StoreName
-from tiering.plan.policies import parse_policies
+from tiering.policy.parser import parse_policies
 from tiering.recovery import api as cli_kit
 from tiering.recovery import shapes as expect
 from tiering.recovery.heartbeat import HeartbeatWriter, ledgers_of

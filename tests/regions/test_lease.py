@@ -16,10 +16,10 @@ from tests.stores.objects.directory import DirectoryObjects
 from tests.wait import wait_until
 from tiering import errors
 from tiering.backup.lease import take as take_backup_lease
-from tiering.ops.epochs import CLOSED, HELD, Records
 from tiering.regions.lease import RegionLease, Tenure
 from tiering.regions.stores.witness import PlainRecords
 from tiering.settings import Settings
+from tiering.stores.epochs import CLOSED, HELD, Records
 from tiering.stores.objects.s3 import S3Objects
 
 NOW = datetime(2026, 12, 21, 2, tzinfo=UTC)

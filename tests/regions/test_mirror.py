@@ -15,9 +15,9 @@ import pytest
 
 from tests.stores.faulty_proxy import Fault, FaultyProxy
 from tests.wait import wait_until
-from tiering.ops.regions.inventory import Difference, Kind, is_proven, paired
 from tiering.regions.mirror import Mirror, Pair
 from tiering.settings import Settings
+from tiering.stores.objects.inventory import Difference, Kind, is_proven, paired
 from tiering.stores.objects.s3 import S3Objects
 from tiering.stores.ports import ObjectStat
 

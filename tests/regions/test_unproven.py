@@ -10,7 +10,7 @@ import pytest
 from tests.lifecycle.world import NOW, days_ago, open_world
 from tiering.lifecycle.sweep import sweep
 from tiering.model import Transition
-from tiering.plan.spans import add
+from tiering.policy.spans import add
 from tiering.regions.mirror import Mirror, Pair
 from tiering.settings import Settings
 

@@ -15,7 +15,7 @@ from pymongo import MongoClient
 from tiering.embedded import Stack
 from tiering.embedded.regions import RegionStack
 from tiering.model.regions import Copy, Picture, RegionPolicy
-from tiering.plan.policies import parse_policies
+from tiering.policy.parser import parse_policies
 from tiering.recovery.heartbeat import HeartbeatWriter, ledgers_of
 from tiering.regions.api.embedded import open_embedded_region, start_embedded_regions
 from tiering.regions.api.status import look

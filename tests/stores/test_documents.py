@@ -18,7 +18,7 @@ from tests.seeds import choose_seed
 from tests.stores.bson.bson_torture import STORED, document, double, element, int32, int64, string, torture
 from tests.stores.faulty_proxy import Fault, FaultyProxy
 from tiering import errors
-from tiering.plan.spans import EARLIEST, LATEST
+from tiering.policy.spans import EARLIEST, LATEST
 from tiering.settings import Settings
 from tiering.stores.bson.batches import RawBatch, ids, print_of
 from tiering.stores.mongo.documents import Documents

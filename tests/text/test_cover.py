@@ -28,7 +28,7 @@ EXCUSED = {
     for why, places in {
         "its own words alone": {
             "tiering/cli/main.py": ("_leave",),
-            "tiering/stores/kernels.py": ("",),
+            "tiering/kernels.py": ("",),
             "deployments/apply.py": ("main", "apply_all"),
             "deployments/definitions.py": ("describe_flows",),
             "deployments/engine.py": ("say_once",),

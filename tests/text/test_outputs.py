@@ -49,13 +49,13 @@ from tiering.monitor.plan.notices import News
 from tiering.monitor.plan.page import State
 from tiering.monitor.rounds import Rounds
 from tiering.monitor.web import Server
-from tiering.plan.policies import parse_policies
+from tiering.policy.parser import parse_policies
 from tiering.query import export
 from tiering.recovery import evidence
 from tiering.recovery.notify import Notice, tell
 from tiering.recovery.plan.report import markdown_of, summary_of
 from tiering.recovery.recover import RecoveryPlan, Step
-from tiering.wiring.service import Service, Tell
+from tiering.service import Service, Tell
 
 NOON = datetime(2026, 11, 23, 12, tzinfo=UTC)
 each = pytest.mark.parametrize("text", [*TEXTS.values(), NUL, HALF], ids=[*TEXTS, "NUL", "half a character"])

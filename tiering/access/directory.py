@@ -14,7 +14,7 @@ from tiering import errors
 from tiering.access.stores.postgres import AsyncPostgres
 from tiering.lifecycle.plan.placement import hot_until
 from tiering.model import Dataset, Form, Policies, Tier
-from tiering.plan.spans import EARLIEST, LATEST
+from tiering.policy.spans import EARLIEST, LATEST
 
 ON_ITS_WAY = timedelta(hours=1)
 """A row accepted now may reach its table this much later: it waits in the journal while the database is away."""

@@ -14,7 +14,7 @@ from tiering.access.client import DRAIN_SECONDS, Access
 from tiering.access.metrics import Metrics
 from tiering.access.read.by_key import Budgets
 from tiering.model import Policies
-from tiering.plan.policies import parse_policies
+from tiering.policy.parser import parse_policies
 from tiering.settings import Settings, load_settings, read_policies
 
 Asked = ParamSpec("Asked")

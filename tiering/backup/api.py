@@ -17,7 +17,7 @@ from tiering.backup.port import StoreBackups
 from tiering.backup.sources import sources_of
 from tiering.backup.vault.opening import vault_of
 from tiering.model.backup import Backup, BackupKind, BackupStrategy, CatalogueEntry, StoreName
-from tiering.plan.backup import schedule
+from tiering.policy import backups as schedule
 from tiering.settings import Settings, load_settings, read_policies
 from tiering.stores.ledger import catalogue as backup_rows
 from tiering.stores.postgres.connection import Postgres

@@ -1,6 +1,6 @@
 """Leases in the vault: of two who want to back up the same thing at once, one is refused.
 
-To take over from a holder without a sign of life, its epoch (`ops/epochs.py`) is closed first; the holder closes it,
+To take over from a holder without a sign of life, its epoch (`stores/epochs.py`) is closed first; the holder closes it,
 too, before it publishes. So of a holder that was thought dead and its successor only one publishes, whatever their
 clocks say (fencing).
 """
@@ -15,7 +15,7 @@ from dataclasses import dataclass, field
 from datetime import datetime, timedelta
 
 from tiering.errors import AlreadyExists, PermanentError, TransientError
-from tiering.ops.epochs import CLOSED, HELD, Epochs, Records
+from tiering.stores.epochs import CLOSED, HELD, Epochs, Records
 
 EXPIRES_AFTER = timedelta(minutes=2)
 _BEATS_PER_LIFE = 4

@@ -19,7 +19,7 @@ from tiering.backup.plan.wal import parse_history
 from tiering.backup.postgres.wal.archive import histories
 from tiering.errors import LeaseHeld
 from tiering.model.backup import BackupStrategy, CatalogueEntry, StoreName, StoreStrategy, lsn_text
-from tiering.ops.epochs import past_epoch_names
+from tiering.stores.epochs import past_epoch_names
 
 log = logging.getLogger(__name__)
 

@@ -12,8 +12,8 @@ import typer
 
 from tiering import errors
 from tiering.model import Unit
-from tiering.plan.instants import parse_instant
-from tiering.plan.spans import unit_of
+from tiering.policy.instants import parse_instant
+from tiering.policy.spans import unit_of
 
 if TYPE_CHECKING:
     from tiering.model import Dataset
@@ -79,7 +79,7 @@ def instant(text: str | None) -> datetime:
 @contextmanager
 def opened() -> Iterator[Stores]:
     """Open the stores that the settings name."""
-    from tiering.plan.policies import parse_policies
+    from tiering.policy.parser import parse_policies
     from tiering.settings import load_settings, read_policies
     from tiering.stores.opening import open_stores
 

@@ -17,7 +17,7 @@ def doctor(as_json: Json = False) -> None:
     """
     from tiering.monitor.doctor import examine
     from tiering.monitor.plan.doctor import Verdict
-    from tiering.plan.policies import parse_policies
+    from tiering.policy.parser import parse_policies
     from tiering.settings import load_settings, read_policies
 
     settings = load_settings()

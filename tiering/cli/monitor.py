@@ -118,7 +118,7 @@ def silence_alert(
     """
     from tiering.monitor.plan.alerts import BY_NAME
     from tiering.monitor.stores.silences import silence
-    from tiering.plan.spans import add, parse_span
+    from tiering.policy.spans import add, parse_span
     from tiering.settings import load_settings
     from tiering.stores.postgres.connection import Postgres
 

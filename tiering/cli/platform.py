@@ -43,7 +43,7 @@ def _start_compiling(stack: Any) -> Any:
         return None
     _say("kernels", "compiling functions for this processor, once per installation")
     log = stack.directory / "logs" / "kernels.log"
-    return spawn(Command("kernels", command_of("tiering.stores.kernels"), log, inherited_environment()))
+    return spawn(Command("kernels", command_of("tiering.kernels"), log, inherited_environment()))
 
 
 @contextmanager

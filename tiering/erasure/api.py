@@ -32,7 +32,7 @@ from tiering.lifecycle import moves as lifecycle
 from tiering.lifecycle import readable
 from tiering.lifecycle.audit import note_head
 from tiering.model import Dataset, Form
-from tiering.plan.spans import due, unit_of
+from tiering.policy.spans import due, unit_of
 from tiering.stores.ledger.units import audit
 from tiering.stores.opening import Stores
 

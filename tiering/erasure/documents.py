@@ -15,7 +15,7 @@ from tiering.erasure.stores import ledger as erasures
 from tiering.erasure.stores import mongo as person_documents
 from tiering.erasure.stores.ledger import Erasure
 from tiering.model import Dataset, Tier, Unit
-from tiering.plan.spans import unit_of
+from tiering.policy.spans import unit_of
 from tiering.stores.mongo.documents import Documents
 from tiering.stores.opening import Stores
 from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS

@@ -32,7 +32,7 @@ from tiering.erasure.stores.postgres import (
 from tiering.lifecycle.plan.columns import plan_columns
 from tiering.lifecycle.work import demand_equal
 from tiering.model import Dataset, Fingerprint, Tier, Unit
-from tiering.plan.spans import EPOCH, unit_of
+from tiering.policy.spans import EPOCH, unit_of
 from tiering.stores.ledger.records import UnitRecord, fingerprint_to_json
 from tiering.stores.ledger.units import audit, units
 from tiering.stores.opening import Stores

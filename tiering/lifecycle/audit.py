@@ -13,7 +13,7 @@ from tiering import errors
 from tiering.lifecycle.plan import audit as chain
 from tiering.lifecycle.plan.fsck import Code, Finding
 from tiering.model import Span
-from tiering.plan.spans import add
+from tiering.policy.spans import add
 from tiering.stores.ledger import audit
 from tiering.stores.opening import Stores
 

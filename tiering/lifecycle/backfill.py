@@ -28,7 +28,7 @@ from tiering.lifecycle import moves as lifecycle
 from tiering.lifecycle.columns import record_layout
 from tiering.lifecycle.plan.backfill import demand_old, plan_backfill
 from tiering.model import Column, Dataset, State, Tier, Unit
-from tiering.plan.spans import unit_of
+from tiering.policy.spans import unit_of
 from tiering.stores.arrow.types import columns_in
 from tiering.stores.ledger.records import UnitRecord
 from tiering.stores.opening import Stores

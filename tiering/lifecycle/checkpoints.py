@@ -2,7 +2,7 @@
 
 One aggregate scan counts what breaks each rule; Great Expectations judges the counts as a frame of one row:
 the same verdict as pushing every expectation down by itself, at a twentieth of its time.
-Does not: decide the rules (`plan/lifecycle/checkpoints.py`), or what becomes of a unit that fails.
+Does not: decide the rules (`policy/suites.py`), or what becomes of a unit that fails.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from psycopg2.extensions import connection as Connection
 
 from tiering.lifecycle.lazy_import import importing_later
 from tiering.model import Column, Dataset, Fingerprint, Kind, Unit
-from tiering.plan.lifecycle.checkpoints import WARN_BELOW, Must, Rule, is_comparable, row_count_floor, rules_of
+from tiering.policy.suites import WARN_BELOW, Must, Rule, is_comparable, row_count_floor, rules_of
 from tiering.stores.postgres.connection import mapped
 
 SAMPLES_MAX = 5

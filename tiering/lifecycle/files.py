@@ -20,7 +20,7 @@ from tiering import errors
 from tiering.lifecycle.plan.moves import store_to_back_up
 from tiering.lifecycle.plan.storage_class import RANKS, known_class, next_class, tier_of
 from tiering.model import Dataset, Residence, State, StorageClass, Tier, Transition, Unit
-from tiering.plan.spans import unit_of
+from tiering.policy.spans import unit_of
 from tiering.stores.ledger import catalogue as backup_rows
 from tiering.stores.ledger.objects import ObjectRecord, forget_objects, list_objects, put_objects
 from tiering.stores.ledger.records import OPEN_STATES, MoveRecord, UnitRecord

@@ -24,7 +24,7 @@ from tiering.lifecycle.plan.fsck import Code, Finding, lasting
 from tiering.lifecycle.readable import is_out_of_lake
 from tiering.lifecycle.sweep import STAGE_KINDS
 from tiering.model import Dataset, Fingerprint, Form, Tier
-from tiering.plan.spans import subtract
+from tiering.policy.spans import subtract
 from tiering.stores.bson.columns import RAW_COLUMN, document_columns
 from tiering.stores.lake.compact import JoinedFile, list_joined
 from tiering.stores.ledger.records import OPEN_STATES, TrashRecord, UnitRecord

@@ -20,7 +20,7 @@ from tiering.lifecycle.documents import install as documents
 from tiering.lifecycle.hot_table import demand_shape, refuse_references
 from tiering.lifecycle.survey import late_units
 from tiering.model import Column, Dataset, Form, Unit
-from tiering.plan.spans import joined, overlaps, unit_of
+from tiering.policy.spans import joined, overlaps, unit_of
 from tiering.stores.ledger.columns import Wanted, changes_types, follow
 from tiering.stores.ledger.records import OPEN_STATES
 from tiering.stores.opening import Stores

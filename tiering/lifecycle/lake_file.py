@@ -23,8 +23,8 @@ from tiering import errors
 from tiering.lifecycle.plan.lake_names import lake_key
 from tiering.lifecycle.work import Work, both, compared_columns, fingerprint_of, made_at, prove_copy
 from tiering.model import Column, Fingerprint, State, StorageClass, Tier
-from tiering.plan.lifecycle.checkpoints import unsigned_columns
-from tiering.plan.spans import due
+from tiering.policy.spans import due
+from tiering.policy.suites import unsigned_columns
 from tiering.stores.lake.compact import change_files
 from tiering.stores.lake.file import LakeFile
 from tiering.stores.ledger.records import MoveRecord, UnitRecord, fingerprint_from_json

@@ -25,7 +25,7 @@ from tiering.lifecycle.moves import survey
 from tiering.lifecycle.plan.rehydrate import RequestedUnit, Verb, plan_rehydration
 from tiering.lifecycle.work import demand_equal
 from tiering.model import Dataset, Form, Span, Tier, Unit
-from tiering.plan.spans import add
+from tiering.policy.spans import add
 from tiering.stores.arrow.types import columns_in
 from tiering.stores.ledger.records import UnitRecord
 from tiering.stores.ledger.units import audit, units

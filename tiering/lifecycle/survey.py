@@ -19,7 +19,7 @@ from tiering.lifecycle.documents import places
 from tiering.lifecycle.plan.moves import plan_moves
 from tiering.lifecycle.plan.placement import Pins, collect
 from tiering.model import Dataset, Form, Plan, Residence, State, Tier, Transition, Unit
-from tiering.plan.spans import unit_of
+from tiering.policy.spans import unit_of
 from tiering.stores.ledger import catalogue as backup_rows
 from tiering.stores.ledger.placement import list_pins
 from tiering.stores.ledger.records import OPEN_STATES, MoveRecord, UnitRecord

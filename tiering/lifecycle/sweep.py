@@ -28,11 +28,11 @@ from tiering.lifecycle.audit import note_head
 from tiering.lifecycle.documents.collections import read_trash_location
 from tiering.lifecycle.tables import hot_to_warm as handover
 from tiering.model import Dataset, Form, Unit
-from tiering.ops.regions.inventory import LANES, is_proven
-from tiering.plan.spans import subtract
+from tiering.policy.spans import subtract
 from tiering.stores.ledger.objects import forget_objects, list_objects
 from tiering.stores.ledger.records import OPEN_STATES, TrashRecord, UnitRecord
 from tiering.stores.ledger.units import audit
+from tiering.stores.objects.inventory import LANES, is_proven
 from tiering.stores.opening import Stores
 from tiering.stores.postgres import partitions as tables
 from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS, Postgres, execute, fetch, fetch_one

@@ -244,7 +244,7 @@ class Dataset:
         key: columns that identify a row; the time column is one of them.
         unit: length of a unit: whole hours, one day, n days, one month or whole years.
         fingerprint: columns compared between copies; empty means every column.
-        suite: name of its checkpoint suite (plan/lifecycle/checkpoints.py).
+        suite: name of its checkpoint suite (policy/suites.py).
         sort: order of the rows in a lake file; empty means the key.
         state: "moves" for those that move by age; "state" for tables of the present, which never do and which
             backups carry; "declared" for those that are known and left alone.

@@ -31,15 +31,15 @@ from tiering.monitor.stores.postgres import look_at_postgres
 from tiering.monitor.stores.redis import RedisLook
 from tiering.monitor.stores.silences import list_silences
 from tiering.monitor.web import Server
-from tiering.plan.policies import parse_policies
+from tiering.policy.parser import parse_policies
 from tiering.recovery import notify
 from tiering.recovery.evidence import newest_passed, signers_of
 from tiering.regions.api.status import watch_copies
+from tiering.service import Service, Tell
 from tiering.settings import Settings, load_settings, read_policies
 from tiering.stores.mongo.server.connection import MongoServer
 from tiering.stores.opening import open_stores
 from tiering.stores.postgres.connection import Postgres
-from tiering.wiring.service import Service, Tell
 
 LOOK_SECONDS = 15.0
 DATA_LOOKS = 20

@@ -25,7 +25,7 @@ import pyarrow as pa
 from tiering import errors
 from tiering.lifecycle.columns import read_layout
 from tiering.model import Column, Form, Kind
-from tiering.plan.spans import EPOCH
+from tiering.policy.spans import EPOCH
 from tiering.query import documents as query_documents
 from tiering.query import tables as query_tables
 from tiering.query.engine import HALF_TYPED, Bound, Progress, Scan, opened

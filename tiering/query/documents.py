@@ -17,7 +17,7 @@ from tiering.errors import NotFound
 from tiering.lifecycle import readable
 from tiering.lifecycle.documents import places
 from tiering.model import EXACT_COLUMN, Tier
-from tiering.plan.spans import EARLIEST, LATEST, joined, unit_of
+from tiering.policy.spans import EARLIEST, LATEST, joined, unit_of
 from tiering.query.engine import Progress, Scan, define_view, fill, fill_superseded
 from tiering.stores.arrow.types import arrow_schema
 from tiering.stores.bson.batches import only_ids

@@ -22,9 +22,9 @@ from tiering.backup.recoverer import Recoverer, Restored
 from tiering.backup.vault.opening import vault_of
 from tiering.model.backup import StoreName
 from tiering.model.recovery import DrillReport, Incident
-from tiering.plan.backup.schedule import longest_pause, parse_strategy
-from tiering.plan.policies import parse_policies
-from tiering.plan.recovery.objectives import parse_objectives
+from tiering.policy.backups import longest_pause, parse_strategy
+from tiering.policy.parser import parse_policies
+from tiering.policy.recovery import parse_objectives
 from tiering.recovery import evidence
 from tiering.recovery import notify as notices
 from tiering.recovery import recover as recovery

@@ -9,14 +9,14 @@ from collections.abc import Callable
 from contextlib import ExitStack, suppress
 
 from tiering import errors
-from tiering.plan.policies import parse_policies
+from tiering.policy.parser import parse_policies
 from tiering.recovery import heartbeat
 from tiering.recovery.api import describe_primary
 from tiering.recovery.notify import Notice, tell
+from tiering.service import Service, Tell
 from tiering.settings import load_settings, read_policies
 from tiering.stores.opening import open_stores
 from tiering.stores.postgres.connection import Postgres
-from tiering.wiring.service import Service, Tell
 
 ROUND_SECONDS, ROUNDS_PER_DESCRIPTION = 20.0, 15
 

@@ -16,7 +16,7 @@ from tiering import errors
 from tiering.backup.recoverer import Recoverer
 from tiering.model.backup import StoreName
 from tiering.model.text import markdown
-from tiering.plan.instants import EXAMPLE, parse_instant
+from tiering.policy.instants import EXAMPLE, parse_instant
 from tiering.recovery.plan.drill import choose_points, find_hole
 
 log = logging.getLogger(__name__)

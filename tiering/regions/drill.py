@@ -18,11 +18,11 @@ from datetime import UTC, datetime, timedelta
 from tiering import errors
 from tiering.model.recovery import Component, DrillReport, Measured, Phase, Recovery, RegionIncident
 from tiering.model.regions import Copy, Picture, RegionPolicy, Role
-from tiering.ops.epochs import Records
 from tiering.recovery.run import Findings
 from tiering.regions.failover import Candidate, Failover
 from tiering.regions.lease import RegionLease
 from tiering.regions.mirror import Mirror
+from tiering.stores.epochs import Records
 from tiering.stores.ports import ObjectStat
 
 PLACE = "drill/"

@@ -22,9 +22,9 @@ from tiering import errors
 from tiering.backup.plan.heartbeat import first_beat
 from tiering.model.recovery import Beat
 from tiering.model.regions import Picture, RegionPolicy, Step, Switch, SwitchPlan
-from tiering.ops.epochs import Records
 from tiering.regions.lease import RegionLease, Tenure
 from tiering.regions.plan.failover import plan_failover, still_writing
+from tiering.stores.epochs import Records
 from tiering.stores.limits import parse_json
 from tiering.stores.servers.heartbeat import BeatLedger
 

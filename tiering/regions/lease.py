@@ -22,7 +22,7 @@ from dataclasses import dataclass
 from datetime import datetime, timedelta
 
 from tiering.errors import BadArgument, LeaseHeld, NotFound, StoreUnavailable, TieringError, VerificationError
-from tiering.ops.epochs import BEAT, CLOSED, HELD, Epochs, Records
+from tiering.stores.epochs import BEAT, CLOSED, HELD, Epochs, Records
 
 LIFE = timedelta(seconds=45)
 SUBJECT = "region"

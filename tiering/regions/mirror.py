@@ -27,9 +27,9 @@ from pathlib import Path
 from typing import IO, cast
 
 from tiering.errors import AlreadyExists, NotFound, ObjectLocked, TieringError
-from tiering.ops.regions.inventory import LANES, Both, Difference, compare, has, paired
 from tiering.regions.stores.witness import PlainRecords
 from tiering.stores.limits import fetch_bytes, parse_json
+from tiering.stores.objects.inventory import LANES, Both, Difference, compare, has, paired
 from tiering.stores.objects.s3 import S3Objects
 from tiering.stores.ports import ObjectStat
 

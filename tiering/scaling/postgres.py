@@ -9,7 +9,7 @@ from datetime import datetime
 from tiering import errors
 from tiering.embedded.replicas import REPLICAS_MAX
 from tiering.model.scaling import Action, Decision, Sample, Scaled, ScalingPolicy, ScalingState
-from tiering.plan.scaling.policy import DEFAULTS, parse_scaling
+from tiering.policy.scaling import DEFAULTS, parse_scaling
 from tiering.scaling.notes import Notes, read_notes
 from tiering.scaling.plan.decide import decide
 from tiering.scaling.replicas import ProcessorUse, Replicas, open_replicas

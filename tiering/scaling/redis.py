@@ -16,7 +16,7 @@ from pydantic import SecretStr
 from tiering import errors
 from tiering.embedded import Stack
 from tiering.model.scaling import Decision, Sample, Scaled, ScalingPolicy, ScalingState
-from tiering.plan.scaling.policy import DEFAULTS, parse_scaling
+from tiering.policy.scaling import DEFAULTS, parse_scaling
 from tiering.scaling.notes import Notes, read_notes
 from tiering.scaling.operated import Operated
 from tiering.scaling.plan.decide import decide

@@ -23,7 +23,7 @@ from tests.wait import wait_until
 from tiering.embedded import Stack
 from tiering.ingest.seed import api as history
 from tiering.model import State, Unit
-from tiering.plan.spans import unit_of
+from tiering.policy.spans import unit_of
 from tiering.stores.opening import Stores
 
 DEPLOYMENT = "hot-to-warm/market-data"

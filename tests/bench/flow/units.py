@@ -12,7 +12,7 @@ from tests.bench.world import DATASET, DAY, NOW, opened
 from tests.flows.world import environment
 from tests.prefect_server import serve
 from tiering.model import Unit
-from tiering.plan.spans import add, unit_of
+from tiering.policy.spans import add, unit_of
 
 WARM_UP = 3
 MINUTES = 20

@@ -20,7 +20,7 @@ from tests.bench.ground import Ground
 from tests.bench.rows import Group, Row, at_most
 from tests.wait import wait_until
 from tiering.embedded import Stack
-from tiering.plan.policies import parse_policies
+from tiering.policy.parser import parse_policies
 from tiering.stores.opening import open_stores
 
 PAUSE = timedelta(hours=62)

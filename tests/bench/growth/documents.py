@@ -18,7 +18,7 @@ from tests.bench.world import NOW, POLICIES, begin, carry_out
 from tiering.lifecycle import install, plans
 from tiering.lifecycle.survey import dataset_named
 from tiering.model import Dataset, Span, Transition
-from tiering.plan.policies import parse_policies
+from tiering.policy.parser import parse_policies
 from tiering.query.api import query
 from tiering.stores.bson.batches import RawBatch
 from tiering.stores.opening import Stores, open_stores

@@ -23,12 +23,12 @@ from tiering.backup.api import gaps_of
 from tiering.backup.catalogue import Catalogue
 from tiering.backup.vault.opening import vault_of
 from tiering.ingest.files.api import load_file
+from tiering.kernels import warm_up
 from tiering.lifecycle import plans
 from tiering.model import Transition, Unit
 from tiering.model.backup import lsn_text
-from tiering.plan.spans import unit_of
+from tiering.policy.spans import unit_of
 from tiering.query.api import query
-from tiering.stores.kernels import warm_up
 from tiering.stores.opening import Stores
 
 RANGES_EACH, BACKUPS_BAR = 100, 3.0

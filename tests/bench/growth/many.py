@@ -20,7 +20,7 @@ from tiering.lifecycle.plan.steps import Step, group_moves
 from tiering.lifecycle.steps import take_group
 from tiering.lifecycle.survey import dataset_named
 from tiering.model import Dataset, State, Transition, Unit
-from tiering.plan.spans import unit_of
+from tiering.policy.spans import unit_of
 from tiering.stores.ledger.objects import ObjectRecord, put_objects
 from tiering.stores.opening import Stores
 

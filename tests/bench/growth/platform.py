@@ -20,12 +20,12 @@ from tests.bench.growth.many import fill_files
 from tests.bench.rows import WITH_MONGO, Group, Row, at_most
 from tests.bench.world import DAY, NOW, POLICIES
 from tiering.ingest.files.api import load_file
+from tiering.kernels import warm_up
 from tiering.lifecycle import plans
 from tiering.model import Dataset, Form
-from tiering.plan.policies import parse_policies
+from tiering.policy.parser import parse_policies
 from tiering.query.api import query
 from tiering.stores.bson.batches import RawBatch
-from tiering.stores.kernels import warm_up
 from tiering.stores.opening import Stores, open_stores
 from tiering.stores.postgres import partitions as tables
 

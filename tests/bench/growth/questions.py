@@ -24,7 +24,7 @@ from tiering.embedded.binaries import find_postgres_bin
 from tiering.lifecycle.columns import record_layout
 from tiering.lifecycle.plan.lake_names import lake_key
 from tiering.model import EXACT_COLUMN, Dataset, Tier, Transition, Unit
-from tiering.plan.spans import unit_of
+from tiering.policy.spans import unit_of
 from tiering.query.api import query
 from tiering.query.stores import duck
 from tiering.stores.arrow.types import arrow_schema

@@ -18,8 +18,8 @@ from tests.embedded.timescale import Timescale, find_missing_program
 from tiering.embedded.errors import StackError
 from tiering.lifecycle.plan.columns import plan_columns
 from tiering.model import Dataset, Span, Tier, Transition, Unit
-from tiering.plan.policies import parse_policies
-from tiering.plan.spans import unit_of
+from tiering.policy.parser import parse_policies
+from tiering.policy.spans import unit_of
 from tiering.stores.ledger.records import UnitRecord
 from tiering.stores.postgres import partitions as tables
 from tiering.stores.postgres.connection import SESSION, fetch_one

@@ -9,10 +9,10 @@ from tests.bench.ground import OLD, Ground, fill, lay_out, reach
 from tests.bench.moves import bars
 from tests.bench.rows import Group, Row, flat
 from tests.bench.world import DATASET, DAY, NOW, begin, carry_out, opened
+from tiering.kernels import warm_up
 from tiering.lifecycle import checkpoints
 from tiering.model import Receipt, Span, Transition, Unit
-from tiering.plan.spans import add, unit_of
-from tiering.stores.kernels import warm_up
+from tiering.policy.spans import add, unit_of
 
 DATABASE = "bench_metadata"
 UNITS = 8

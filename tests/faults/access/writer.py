@@ -16,7 +16,7 @@ from typing import Any
 from tests.lifecycle.world import POLICIES
 from tiering import errors
 from tiering.access import Access, Budgets, open_access
-from tiering.plan.policies import parse_policies
+from tiering.policy.parser import parse_policies
 from tiering.settings import Settings
 
 THROUGH, BEHIND = "through", "behind"

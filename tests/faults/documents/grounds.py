@@ -35,7 +35,7 @@ from tiering.lifecycle import moves as lifecycle
 from tiering.lifecycle.documents import merge as document_merge
 from tiering.lifecycle.work import Work
 from tiering.model import Dataset, Policies, State, Tier, Transition
-from tiering.plan.policies import parse_policies
+from tiering.policy.parser import parse_policies
 from tiering.settings import Settings
 from tiering.stores.opening import Stores, open_stores
 

@@ -32,8 +32,8 @@ from tiering.lifecycle import install
 from tiering.lifecycle import moves as lifecycle
 from tiering.lifecycle.sweep import sweep
 from tiering.model import Dataset, Policies, Span, State, Tier, Transition
-from tiering.plan.policies import parse_policies
-from tiering.plan.spans import unit_of
+from tiering.policy.parser import parse_policies
+from tiering.policy.spans import unit_of
 from tiering.settings import Settings
 from tiering.stores.ledger.objects import ObjectRecord, list_objects, put_objects
 from tiering.stores.opening import Stores, open_stores

@@ -48,7 +48,7 @@ from tiering.backup import api as backup_kit
 from tiering.embedded import Stack
 from tiering.lifecycle.fsck import fsck
 from tiering.model.backup import BackupState
-from tiering.plan.policies import parse_policies
+from tiering.policy.parser import parse_policies
 from tiering.query.api import query
 from tiering.settings import Settings
 from tiering.stores.opening import Stores, open_stores

@@ -23,7 +23,7 @@ from tiering.embedded import Stack
 from tiering.embedded.regions.line import Line
 from tiering.embedded.stack import REGIONS, SERVICES
 from tiering.model.regions import Role
-from tiering.plan.policies import parse_policies
+from tiering.policy.parser import parse_policies
 from tiering.recovery.heartbeat import HeartbeatWriter, ledgers_of
 from tiering.regions.api.embedded import start_embedded_regions
 from tiering.regions.api.status import look

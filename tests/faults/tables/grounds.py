@@ -33,7 +33,7 @@ from tiering.embedded import Stack
 from tiering.lifecycle import install
 from tiering.lifecycle import moves as lifecycle
 from tiering.model import Dataset, Policies, Tier, Transition
-from tiering.plan.policies import parse_policies
+from tiering.policy.parser import parse_policies
 from tiering.settings import Settings
 from tiering.stores.opening import Stores, open_stores
 from tiering.stores.postgres.connection import execute

@@ -12,7 +12,7 @@ from tiering.ingest.files.plan.columns import Wishes
 from tiering.ingest.files.plan.values import Problems, Spelling, spelling_given
 from tiering.ingest.files.plan.zones import zone_given
 from tiering.ingest.files.reading import Target
-from tiering.plan.lifecycle.checkpoints import SUITES
+from tiering.policy.suites import SUITES
 
 PRICES = ("open", "high", "low", "close")
 TARGET = Target(

@@ -17,7 +17,7 @@ from tests.lifecycle.world import POLICIES
 from tiering.ingest.platform.documents import ASIDE
 from tiering.ingest.platform.ready import make_ready
 from tiering.ingest.platform.stores.mongo import HOME, Platform
-from tiering.plan.policies import parse_policies
+from tiering.policy.parser import parse_policies
 from tiering.query.api import query
 from tiering.settings import Settings
 from tiering.stores.opening import Stores, open_stores

@@ -24,7 +24,7 @@ from tiering.ingest.platform.plan.routes import UNKNOWN
 from tiering.ingest.platform.stores.mongo import Platform
 from tiering.lifecycle import install
 from tiering.lifecycle import moves as lifecycle
-from tiering.plan.policies import parse_policies
+from tiering.policy.parser import parse_policies
 from tiering.query.api import query
 from tiering.settings import Settings
 from tiering.stores.opening import open_stores

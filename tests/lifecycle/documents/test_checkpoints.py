@@ -15,7 +15,7 @@ from tiering.lifecycle import moves as lifecycle
 from tiering.lifecycle.checkpoints import _broken_number
 from tiering.lifecycle.documents.validate import _broken
 from tiering.model import State, Transition
-from tiering.plan.lifecycle.checkpoints import Must, Rule
+from tiering.policy.suites import Must, Rule
 from tiering.settings import Settings
 
 VALUES = (-math.inf, -1.5, -1.0, -0.5, -0.0, 0.0, 0.5, 1.0, 1.0000001, math.inf, math.nan, None)

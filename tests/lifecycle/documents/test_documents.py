@@ -18,7 +18,7 @@ from tiering.lifecycle import moves as lifecycle
 from tiering.lifecycle.survey import survey
 from tiering.lifecycle.sweep import sweep
 from tiering.model import Span, State, Tier, Transition
-from tiering.plan.spans import add, unit_of
+from tiering.policy.spans import add, unit_of
 from tiering.settings import Settings
 
 STEPS = (lifecycle.seal, lifecycle.check, lifecycle.copy, lifecycle.verify, lifecycle.commit)

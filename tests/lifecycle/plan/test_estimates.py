@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 
 from tests.builders import NOW, dataset, residence
-from tests.plan.strategies import ledgers
+from tests.policy.strategies import ledgers
 from tiering.lifecycle.plan.estimates import GIB, Estimate, Estimator, Sample, learn
 from tiering.lifecycle.plan.moves import plan_moves
 from tiering.model import Dataset, Prices, Residence, Span, StorageClass, Tier, Transition

@@ -11,7 +11,7 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from tests import builders
-from tests.plan import strategies
+from tests.policy import strategies
 from tiering.lifecycle.plan.placement import (
     NO_PINS,
     WEIGHTS,
@@ -45,7 +45,7 @@ from tiering.model import (
     Transition,
     Unit,
 )
-from tiering.plan.spans import LATEST, add, due, subtract
+from tiering.policy.spans import LATEST, add, due, subtract
 
 NOW = datetime(2026, 7, 1, 12, tzinfo=UTC)
 LONG_AGO = NOW - timedelta(days=30)

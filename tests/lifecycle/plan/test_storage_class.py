@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from tiering.lifecycle.plan import storage_class as storage
 from tiering.model import Span, StorageClass, Tier
-from tiering.plan.spans import add, subtract
+from tiering.policy.spans import add, subtract
 
 IA, IR, DEEP = StorageClass.STANDARD_IA, StorageClass.GLACIER_IR, StorageClass.DEEP_ARCHIVE
 LADDER = ((IA, Span(months=1)), (IR, Span(months=6)), (DEEP, Span(months=24)))

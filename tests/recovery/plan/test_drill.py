@@ -16,7 +16,7 @@ from hypothesis import strategies as st
 from tiering.errors import PolicyError
 from tiering.model.backup import StoreName
 from tiering.model.recovery import Component, Incident, Pick, Recovery, Window
-from tiering.plan.recovery.objectives import parse_objectives
+from tiering.policy.recovery import parse_objectives
 from tiering.recovery.plan import drill as drills
 
 POLICIES = Path(__file__).resolve().parents[3] / "deployments" / "policies.yaml"

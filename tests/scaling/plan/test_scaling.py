@@ -11,8 +11,8 @@ import pytest
 from tests.scaling.plan.series import broken_promise
 from tiering.errors import PolicyError
 from tiering.model.scaling import Action, Sample, Scaled, ScalingPolicy, ScalingState
-from tiering.plan.policies import parse_policies
-from tiering.plan.scaling.policy import DEFAULTS, parse_scaling
+from tiering.policy.parser import parse_policies
+from tiering.policy.scaling import DEFAULTS, parse_scaling
 from tiering.scaling.plan.decide import MINUTE, decide
 from tiering.scaling.plan.slots import plan_slots
 

@@ -23,7 +23,7 @@ from tiering.access.directory import Directory, Shape
 from tiering.access.stores.mongo import AsyncDocuments
 from tiering.access.stores.postgres import AsyncPostgres, quoted
 from tiering.model import Dataset, Form, Tier
-from tiering.plan.spans import EARLIEST, joined
+from tiering.policy.spans import EARLIEST, joined
 
 LOOKS_MAX = 4
 IDS_AT_ONCE = 20_000

@@ -19,7 +19,7 @@ from tiering.backup.files.take import backup as take_backup
 from tiering.backup.port import LATEST, RestoreOrder, StoreBackups
 from tiering.launch import PROJECT
 from tiering.model.backup import Backup, BackupKind, StoreName
-from tiering.plan.instants import parse_instant
+from tiering.policy.instants import parse_instant
 from tiering.settings import Settings
 from tiering.stores.postgres.connection import Postgres
 

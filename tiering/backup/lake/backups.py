@@ -20,7 +20,7 @@ from tiering.backup.stores.lake import pointers
 from tiering.backup.vault.opening import bucket_of
 from tiering.embedded.scratch.servers import scratch_objects
 from tiering.model.backup import Backup, BackupKind
-from tiering.plan.instants import parse_instant
+from tiering.policy.instants import parse_instant
 from tiering.settings import Settings
 from tiering.stores.postgres.connection import Postgres
 

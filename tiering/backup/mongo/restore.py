@@ -24,7 +24,7 @@ from tiering.backup.stores.mongo.oplog import RawEntry
 from tiering.backup.stores.mongo.replay import Replay
 from tiering.errors import BadArgument, CorruptCopy, FingerprintMismatch, HeldError, NotFound
 from tiering.model.backup import Backup, BackupState, LogRange, StoreName
-from tiering.plan.instants import EXAMPLE, parse_instant
+from tiering.policy.instants import EXAMPLE, parse_instant
 from tiering.stores.limits import LOG_RATIO_MAX
 from tiering.stores.mongo.server.connection import MongoServer
 from tiering.stores.mongo.server.dump import clear

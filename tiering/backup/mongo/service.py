@@ -12,8 +12,8 @@ from tiering.backup.mongo.take import backup
 from tiering.backup.sources import choose_source
 from tiering.backup.vault.opening import vault_of
 from tiering.model.backup import StoreName
+from tiering.service import Service, Tell
 from tiering.settings import load_recovery_settings, load_settings
-from tiering.wiring.service import Service, Tell
 
 AGAIN_SECONDS = 30.0
 

@@ -6,7 +6,7 @@ it: users and roles, which whoever sets a server up makes anew.
 
 Objects: `shapes.json` (options and indexes), `dump/<database>/<collection>.bson.…`, `oplog.bson.…`.
 
-Does not: restore (`restore.py`), prove (`prove.py`), or choose when (`plan/backup/schedule.py`).
+Does not: restore (`restore.py`), prove (`prove.py`), or choose when (`policy/backups.py`).
 
 Why no snapshot read: MongoDB keeps the past for five minutes, which a large dump outlasts.
 """

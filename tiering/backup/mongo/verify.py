@@ -4,7 +4,7 @@ VERIFIED says that every object is what was stored. PROVEN says that a server wa
 and the archived one were carried out, that every document was read back as it must be, that the indexes could be built,
 and that the heartbeat's chain, where there is one, is unbroken.
 
-Does not: choose the backup (`plan/backup/schedule.py`) or know how a server is started: whoever calls brings one.
+Does not: choose the backup (`policy/backups.py`) or know how a server is started: whoever calls brings one.
 """
 
 from __future__ import annotations

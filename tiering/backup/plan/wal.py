@@ -24,7 +24,7 @@ from tiering.model.backup import (
     lsn_number,
     lsn_text,
 )
-from tiering.plan.instants import EXAMPLE, parse_instant
+from tiering.policy.instants import EXAMPLE, parse_instant
 
 END = 1 << 64
 

@@ -12,8 +12,8 @@ from tiering.backup.postgres.wal.watch import Watch
 from tiering.backup.sources import choose_source
 from tiering.backup.vault.opening import vault_of
 from tiering.model.backup import BackupKind, StoreName
+from tiering.service import Service, Tell
 from tiering.settings import load_recovery_settings, load_settings
-from tiering.wiring.service import Service, Tell
 
 LEAVE_SECONDS = 5.0
 """Told to end, the service waits no longer for a full backup under way: retention removes what that has stored."""

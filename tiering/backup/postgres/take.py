@@ -3,7 +3,7 @@
 An increment rests on the newest full backup (not on the increment before it): a restore needs two links at most, and a
 bad increment harms only itself. Only the parent's manifest is needed to take one, and it is an object of its own.
 
-Does not: restore (`restore.py`), prove (`prove.py`), or choose when (`plan/backup/schedule.py`).
+Does not: restore (`restore.py`), prove (`prove.py`), or choose when (`policy/backups.py`).
 """
 
 from __future__ import annotations

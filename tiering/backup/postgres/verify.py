@@ -3,7 +3,7 @@
 VERIFIED says that what is stored is what was backed up; PROVEN, that a server ran on it and its data was whole. A check
 that fails marks the backup FAILED and raises: retention then counts on others.
 
-Does not: choose what is proven when (`plan/backup/schedule.py`).
+Does not: choose what is proven when (`policy/backups.py`).
 """
 
 from __future__ import annotations

@@ -17,7 +17,7 @@ from tiering.backup.redis import verify as proof
 from tiering.backup.redis.recover import RedisRecoverer
 from tiering.embedded.scratch.redis import scratch_redis
 from tiering.model.backup import Backup, BackupKind, StoreName
-from tiering.plan.instants import parse_instant
+from tiering.policy.instants import parse_instant
 from tiering.settings import Settings
 
 

@@ -4,7 +4,7 @@ The masters' snapshots are of N moments close together, and nothing ties keys of
 value that spans slots may be restored half. Redis is a cache here and never counts as a copy; only sessions are nowhere
 else, and each of them fits into one slot.
 
-Does not: restore (`restore.py`), prove (`prove.py`), or choose when (`plan/backup/schedule.py`).
+Does not: restore (`restore.py`), prove (`prove.py`), or choose when (`policy/backups.py`).
 """
 
 from __future__ import annotations

@@ -218,7 +218,7 @@ def policies_lint(
 
     Example: `tiering policies lint deployments/policies.yaml`
     """
-    from tiering.plan.policies import parse_policies
+    from tiering.policy.parser import parse_policies
     from tiering.settings import find_policies, read_policies
 
     file = find_policies() if file == DEFAULT_POLICIES else file

@@ -31,7 +31,7 @@ def rehydrate(
     from tiering.lifecycle import install
     from tiering.lifecycle import moves as lifecycle
     from tiering.lifecycle import rehydrate as ops
-    from tiering.plan.spans import add, parse_span
+    from tiering.policy.spans import add, parse_span
 
     now, first, last, span = instant(at), instant(begin), instant(end), parse_span(keep_for)
     brought: list[Rehydrated] = []

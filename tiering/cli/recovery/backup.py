@@ -15,7 +15,7 @@ from tiering.model.backup import BackupKind, BackupState, StoreName
 if TYPE_CHECKING:
     from tiering.backup.catalogue import Catalogue
     from tiering.model.backup import BackupStrategy, CatalogueEntry
-    from tiering.plan.backup.schedule import Due
+    from tiering.policy.backups import Due
     from tiering.settings import Settings
 
 Only = Annotated[StoreName | None, typer.Option("--store", help="Only this store.")]
@@ -223,7 +223,7 @@ def _counted(advance: Any) -> Any:
 
 
 def _due(strategy: BackupStrategy, entries: list[CatalogueEntry], now: datetime, store: StoreName | None) -> list[Due]:
-    from tiering.plan.backup.schedule import due_next
+    from tiering.policy.backups import due_next
 
     due: list[Due] = []
     for store_strategy in strategy.stores:

@@ -16,7 +16,7 @@ from tiering.cli.common import Json
 from tiering.model.text import one_line
 
 if TYPE_CHECKING:
-    from tiering.wiring.service import Service
+    from tiering.service import Service
 
 Source = Annotated[str | None, typer.Option(help="main, or hot and warm where they are two servers.  [the only one]")]
 

@@ -26,8 +26,8 @@ from tiering.ingest.files.reading import Judged, Target, Understood, judge, unde
 from tiering.ingest.files.staged import late_rows, load_staged, make_units
 from tiering.lifecycle.survey import dataset_named
 from tiering.model import Dataset
-from tiering.plan.lifecycle.checkpoints import rules_of
-from tiering.plan.spans import unit_of
+from tiering.policy.spans import unit_of
+from tiering.policy.suites import rules_of
 from tiering.stores.opening import Stores
 from tiering.stores.postgres import partitions as tables
 from tiering.stores.postgres.connection import identifier, mapped

@@ -22,7 +22,7 @@ from tiering.ingest.files.plan.layout import Layout, find_table, is_remark
 from tiering.ingest.files.plan.names import Unclear, coded_name
 from tiering.ingest.files.plan.units import weigh_units
 from tiering.ingest.files.sheet import Batch, Sheet, batches_of
-from tiering.plan.lifecycle.checkpoints import Rule
+from tiering.policy.suites import Rule
 
 SAMPLE_ROWS = 2_000
 PREVIEW_ROWS = 5

@@ -15,7 +15,7 @@ from tiering.ingest.files.plan.values import are_exact
 from tiering.ingest.files.reading import LINE, Understood
 from tiering.lifecycle import install
 from tiering.model import Dataset
-from tiering.plan.spans import unit_of
+from tiering.policy.spans import unit_of
 from tiering.stores.opening import Stores
 from tiering.stores.postgres import partitions as tables
 from tiering.stores.postgres.connection import execute, fetch, fetch_one, identifier, names

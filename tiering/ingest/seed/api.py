@@ -27,7 +27,7 @@ from tiering.ingest.seed import users as seed_users
 from tiering.lifecycle import install
 from tiering.lifecycle import moves as lifecycle
 from tiering.model import Dataset, Form, Unit
-from tiering.plan.spans import unit_of
+from tiering.policy.spans import unit_of
 from tiering.stores.opening import Stores
 from tiering.stores.postgres import partitions as tables
 from tiering.stores.postgres.connection import execute, identifier, names

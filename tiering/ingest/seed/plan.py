@@ -12,7 +12,7 @@ from itertools import pairwise
 from math import ceil
 
 from tiering.model import Dataset, Form, Policy, Span
-from tiering.plan.spans import in_utc, subtract, unit_of
+from tiering.policy.spans import in_utc, subtract, unit_of
 
 SESSION_BEGIN = time(14, 30)
 SESSION_MINUTES = 390

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 
 from tiering.lifecycle.documents.pipe import read_ahead
 from tiering.model import Dataset, Residence, Tier, Unit
-from tiering.plan.spans import LATEST, unit_of
+from tiering.policy.spans import LATEST, unit_of
 from tiering.stores.ledger.superseded import list_superseded
 from tiering.stores.mongo.documents import Documents
 from tiering.stores.opening import Stores

@@ -16,7 +16,7 @@ import pyarrow.compute as pc
 from tiering.lifecycle.checkpoints import CheckpointReport, Metric, Refused, check_counts, check_metrics
 from tiering.lifecycle.work import Work
 from tiering.model import Dataset, Transition
-from tiering.plan.lifecycle.checkpoints import Must, Rule, rules_of
+from tiering.policy.suites import Must, Rule, rules_of
 from tiering.stores.bson.batches import RawBatch
 from tiering.stores.bson.typed import typed
 

@@ -12,7 +12,7 @@ from datetime import datetime
 from tiering import errors
 from tiering.lifecycle.plan.moves import OPEN
 from tiering.model import Dataset, Form, Move, Plan, Residence, Tier, Transition, Unit
-from tiering.plan.spans import due
+from tiering.policy.spans import due
 
 
 def demand_old(dataset: Dataset, units: Collection[Unit], now: datetime) -> None:

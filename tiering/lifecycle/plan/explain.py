@@ -11,7 +11,7 @@ from datetime import datetime, timedelta
 from tiering.lifecycle.plan.placement import SHIFTED, Pins, shifted
 from tiering.lifecycle.plan.storage_class import RANKS
 from tiering.model import Dataset, Form, Pin, Residence, Span, StorageClass, Tier, Transition
-from tiering.plan.spans import due, subtract
+from tiering.policy.spans import due, subtract
 
 _RANK = {Tier.HOT: 0, Tier.WARM: 1, Tier.COLD: 2, Tier.EXPIRED: 3}
 

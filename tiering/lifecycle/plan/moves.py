@@ -31,7 +31,7 @@ from tiering.model import (
     Transition,
 )
 from tiering.model.backup import StoreName
-from tiering.plan.spans import due, in_utc, subtract
+from tiering.policy.spans import due, in_utc, subtract
 
 OPEN = (State.PLANNED, State.SEALED, State.COPIED, State.VERIFIED)
 """A move in one of these is carried on; a COMMITTED one only waits for the sweep and blocks nothing."""

@@ -35,7 +35,7 @@ from tiering.model import (
     Transition,
     Unit,
 )
-from tiering.plan.spans import LATEST, add, due, subtract, unit_of
+from tiering.policy.spans import LATEST, add, due, subtract, unit_of
 
 HOT_ABOVE, COLD_BELOW = 100.0, 10.0
 """Accesses a day; exactly 100 and exactly 10 are warm."""

@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from datetime import datetime, timedelta
 
 from tiering.model import Span, StorageClass, Tier
-from tiering.plan.spans import due, subtract
+from tiering.policy.spans import due, subtract
 
 Ladder = Sequence[tuple[StorageClass, Span]]
 

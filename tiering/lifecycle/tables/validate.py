@@ -19,8 +19,8 @@ import pyarrow.compute as pc
 
 from tiering.lifecycle.checkpoints import CheckpointReport, check_counts
 from tiering.model import EXACT_COLUMN, Column, Dataset, Kind, Unit
-from tiering.plan.lifecycle.checkpoints import Must, Rule, rules_of
-from tiering.plan.spans import EPOCH
+from tiering.policy.spans import EPOCH
+from tiering.policy.suites import Must, Rule, rules_of
 from tiering.stores.arrow.buffers import valid_of, values_of
 from tiering.stores.arrow.types import DECIMAL64_DIGITS_MAX
 

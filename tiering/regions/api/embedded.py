@@ -13,7 +13,7 @@ from tiering.embedded.regions.stack import FOLLOWING, WITNESS_BUCKET
 from tiering.embedded.s3 import REGION
 from tiering.embedded.stack import REGIONS, Report
 from tiering.model.regions import RegionPolicy
-from tiering.plan.regions.policy import parse_regions
+from tiering.policy.regions import parse_regions
 from tiering.regions.lease import RegionLease, Tenure
 from tiering.regions.stores.witness import PlainRecords
 from tiering.settings import load_settings, read_policies

@@ -14,9 +14,9 @@ from tiering.regions.api.mirror import Regions, read_regions
 from tiering.regions.api.operators import postgres_fence, redis_fence
 from tiering.regions.guard import Ground, Guard, Watcher
 from tiering.regions.stores.mongo import RegionMembers
+from tiering.service import Service, Tell
 from tiering.settings import RegionSettings, Settings, load_region_settings, load_settings
 from tiering.stores.mongo.server.connection import places_of as mongo_places
-from tiering.wiring.service import Service, Tell
 
 
 class RegionGuard(Service):

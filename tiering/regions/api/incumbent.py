@@ -15,7 +15,7 @@ from tiering.backup.sources import servers_of
 from tiering.backup.stores.postgres.wal import WalServer
 from tiering.backup.stores.postgres.wal import places_of as postgres_places
 from tiering.model.regions import RegionPolicy
-from tiering.plan.spans import subtract
+from tiering.policy.spans import subtract
 from tiering.regions.api.mirror import read_regions
 from tiering.regions.api.operators import elasticache_of, postgres_fence, promoter_of, redis_fence
 from tiering.regions.api.status import region_settings

@@ -11,16 +11,16 @@ from datetime import UTC, datetime
 from tiering.errors import NotFound, PolicyError, TieringError
 from tiering.model import Policies
 from tiering.model.regions import RegionPolicy
-from tiering.ops.regions.inventory import Difference
-from tiering.plan.policies import parse_policies
-from tiering.plan.regions.policy import parse_regions
-from tiering.plan.spans import subtract
+from tiering.policy.parser import parse_policies
+from tiering.policy.regions import parse_regions
+from tiering.policy.spans import subtract
 from tiering.regions.lease import RegionLease
 from tiering.regions.mirror import Mirror, Pair
 from tiering.regions.stores.witness import PlainRecords
+from tiering.service import Service, Tell
 from tiering.settings import RegionSettings, Settings, load_region_settings, load_settings, read_policies
+from tiering.stores.objects.inventory import Difference
 from tiering.stores.objects.s3 import S3Objects
-from tiering.wiring.service import Service, Tell
 
 ANSWER_SECONDS = 3
 """Who has to fence in time asks a bucket once, and no longer than this."""

@@ -13,7 +13,7 @@ from tiering.backup.sources import servers_of
 from tiering.backup.stores.postgres.wal import places_of as postgres_places
 from tiering.model.regions import Picture, RegionPolicy, Role
 from tiering.model.watched import Look, Series
-from tiering.plan.regions.policy import parse_regions
+from tiering.policy.regions import parse_regions
 from tiering.regions.api.operators import elasticache_of, promoter_of
 from tiering.regions.status import Place, look_at_regions, see_mongo, see_objects, see_postgres, see_redis
 from tiering.regions.stores.mongo import RegionMembers

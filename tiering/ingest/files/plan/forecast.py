@@ -1,4 +1,4 @@
-"""Tell which rows a checkpoint would hold later, by the rules of `plan/lifecycle/checkpoints.py`."""
+"""Tell which rows a checkpoint would hold later, by the rules of `policy/suites.py`."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from typing import Any
 
 import numpy as np
 
-from tiering.plan.lifecycle.checkpoints import Must, Rule
+from tiering.policy.suites import Must, Rule
 
 JUDGED = (Must.POSITIVE, Must.NON_NEGATIVE, Must.FINITE, Must.SHARE, Must.SCORE, Must.BETWEEN)
 """What one row alone can break, by its numbers."""

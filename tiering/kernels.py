@@ -1,4 +1,4 @@
-"""`python -m tiering.stores.kernels`: compile all machine code now, on every processor, when installing.
+"""`python -m tiering.kernels`: compile all machine code now, on every processor, when installing.
 
 Else its first use does, in each of the processes that need it at that moment: twenty seconds of a processor each time.
 """
@@ -110,7 +110,7 @@ def compile_all() -> float:
     """
     began = time.monotonic()
     with ThreadPoolExecutor(os.cpu_count()) as pool:
-        commands = [[sys.executable, "-P", "-m", "tiering.stores.kernels", part.__name__] for part in PARTS]
+        commands = [[sys.executable, "-P", "-m", "tiering.kernels", part.__name__] for part in PARTS]
         for done in [pool.submit(subprocess.run, command, check=True) for command in commands]:
             done.result()
     return time.monotonic() - began

@@ -11,12 +11,12 @@ from typing import Any
 
 import pytest
 
-from tests.ops.forged import __main__ as forged
-from tests.ops.forged import forgery
+from tests.forged import __main__ as forged
+from tests.forged import forgery
 
 pytestmark = pytest.mark.slow
 
-ROOT = Path(__file__).parents[3]
+ROOT = Path(__file__).parents[2]
 
 
 @pytest.fixture(scope="module")

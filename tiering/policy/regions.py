@@ -9,7 +9,7 @@ import yaml
 
 from tiering.errors import PolicyError
 from tiering.model.regions import Decide, RegionPolicy
-from tiering.plan.yaml_text import read_yaml
+from tiering.policy.yaml_text import read_yaml
 
 SECTION = "regions"
 KEYS = ("primary", "backups", "witness", "lag", "failover", "decide")

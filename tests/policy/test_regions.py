@@ -8,8 +8,8 @@ import pytest
 
 from tiering.errors import PolicyError
 from tiering.model.regions import Decide
-from tiering.plan.policies import parse_policies
-from tiering.plan.regions.policy import parse_regions
+from tiering.policy.parser import parse_policies
+from tiering.policy.regions import parse_regions
 
 OWNER = """
 market_data: 7d/2y/7d/10y

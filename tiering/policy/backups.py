@@ -13,8 +13,8 @@ from datetime import UTC, datetime, time, timedelta
 
 from tiering.errors import PolicyError
 from tiering.model.backup import BackupKind, BackupSchedule, BackupStrategy, StoreName, StoreStrategy
-from tiering.plan.spans import parse_span
-from tiering.plan.yaml_text import read_section, refuse
+from tiering.policy.spans import parse_span
+from tiering.policy.yaml_text import read_section, refuse
 
 SECTION = "backup_strategy"
 LOG = "log"

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from datetime import timedelta
 
 from tiering.model.recovery import Component, Incident, Objective, Objectives, Recovery
-from tiering.plan.yaml_text import read_section, refuse
+from tiering.policy.yaml_text import read_section, refuse
 
 SECTION = "disaster_recovery"
 KEYS = ("tiers", "incidents", "detection", "probe")

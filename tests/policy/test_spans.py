@@ -8,10 +8,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from tests.plan.strategies import instants, spans, units_of_time
+from tests.policy.strategies import instants, spans, units_of_time
 from tiering.errors import PolicyError
 from tiering.model import Span
-from tiering.plan.spans import (
+from tiering.policy.spans import (
     LATEST,
     add,
     due,

@@ -18,7 +18,7 @@ import pyarrow as pa
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from pydantic import SecretStr
 
-from tests.ops.forged.forgery import NOW, Forge, Kind, cut, forged_json, large
+from tests.forged.forgery import NOW, Forge, Kind, cut, forged_json, large
 from tests.stores.objects.directory import DirectoryObjects
 from tiering.backup.catalogue import RECORDS, UPLOADED, Catalogue, _to_json
 from tiering.backup.chunks import read_list

@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 
 from tests import builders
 from tiering.model import Dataset, Policy, Residence, Span, State, Tier, Transition, Unit
-from tiering.plan.spans import never_longer, unit_of
+from tiering.policy.spans import never_longer, unit_of
 
 instants = st.datetimes(datetime(1971, 1, 1), datetime(2200, 1, 1), timezones=st.just(UTC))
 recent_instants = st.datetimes(datetime(2010, 1, 1), datetime(2030, 1, 1), timezones=st.just(UTC))

@@ -8,7 +8,7 @@ import yaml
 
 from tiering.errors import PolicyError
 from tiering.model.scaling import Scaled, ScalingPolicy
-from tiering.plan.yaml_text import read_yaml
+from tiering.policy.yaml_text import read_yaml
 
 SECTION = "auto_scaling"
 DEFAULTS = {

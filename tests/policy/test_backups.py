@@ -12,10 +12,10 @@ import yaml
 
 from tiering.errors import PolicyError
 from tiering.model.backup import BackupKind, StoreName
-from tiering.plan.backup import schedule as backups
-from tiering.plan.policies import parse_policies
+from tiering.policy import backups
+from tiering.policy.parser import parse_policies
 
-TEXT = (Path(__file__).resolve().parents[3] / "deployments" / "policies.yaml").read_text(encoding="utf-8")
+TEXT = (Path(__file__).resolve().parents[2] / "deployments" / "policies.yaml").read_text(encoding="utf-8")
 STRATEGY = backups.parse_strategy(TEXT, "policies.yaml")
 FULL, INCREMENTAL, AOF = BackupKind.FULL, BackupKind.INCREMENTAL, BackupKind.AOF
 HOURLY = [f"{hour:02}:00" for hour in range(24)]

@@ -11,7 +11,7 @@ import pytest
 from numba.core.registry import CPUDispatcher
 
 import tiering.stores
-from tiering.stores import kernels
+from tiering import kernels
 
 
 def test_no_kernel_is_left_to_its_first_use() -> None:
@@ -24,7 +24,7 @@ def test_no_kernel_is_left_to_its_first_use() -> None:
     # A kernel that others call is compiled into them.
     inner = {name for kernel in known for name in kernel.py_func.__code__.co_names}
     left = [k.py_func.__name__ for k in known if not k.signatures and k.py_func.__name__ not in inner]
-    assert left == [], "name them in tiering/stores/kernels.py or pgcopy.py"
+    assert left == [], "name them in tiering/kernels.py or pgcopy.py"
 
 
 @pytest.mark.slow

@@ -16,8 +16,8 @@ from pathlib import Path
 
 import pyarrow as pa
 
-from tests.ops.forged import backups, values
-from tests.ops.forged.forgery import SEED, Kind
+from tests.forged import backups, values
+from tests.forged.forgery import SEED, Kind
 from tiering.errors import TieringError
 
 COUNT = 40

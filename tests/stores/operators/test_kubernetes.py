@@ -16,7 +16,7 @@ from pydantic import SecretStr
 from tests.embedded.etcd import ETCD
 from tests.faults.regions.pair import execute
 from tests.infra.checkers import INFRA
-from tests.operators.apiserver import APISERVER, NAMESPACE, open_apiserver
+from tests.stores.operators.apiserver import APISERVER, NAMESPACE, open_apiserver
 from tests.wait import wait_until
 from tiering import errors
 from tiering.embedded import Stack

@@ -8,10 +8,10 @@ import pytest
 
 from tests.builders import dataset, unit
 from tiering.model import Form, Span, Unit
-from tiering.plan.lifecycle.checkpoints import SUITES, WARN_BELOW, Must, is_comparable, row_count_floor, rules_of
-from tiering.plan.policies import parse_policies
+from tiering.policy.parser import parse_policies
+from tiering.policy.suites import SUITES, WARN_BELOW, Must, is_comparable, row_count_floor, rules_of
 
-FILE = Path(__file__).parents[3] / "deployments" / "policies.yaml"
+FILE = Path(__file__).parents[2] / "deployments" / "policies.yaml"
 FRIDAY, SATURDAY, SUNDAY = (unit(day) for day in ("2024-01-05", "2024-01-06", "2024-01-07"))
 
 

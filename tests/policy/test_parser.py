@@ -8,7 +8,7 @@ import pytest
 
 from tiering.errors import PolicyError
 from tiering.model import Span
-from tiering.plan.policies import CLASSES, NEVER, STAGES, parse_policies
+from tiering.policy.parser import CLASSES, NEVER, STAGES, parse_policies
 
 FILE = Path("deployments/policies.yaml")
 OWNERS = """

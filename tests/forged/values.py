@@ -18,7 +18,7 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.parquet as pq
 
-from tests.ops.forged.forgery import NOW, Forge, Kind, cut, forged_json, large
+from tests.forged.forgery import NOW, Forge, Kind, cut, forged_json, large
 from tiering.access import codec
 from tiering.access.preload.model import parse_trained, unpack_arrays
 from tiering.access.preload.plan.habits import Habits

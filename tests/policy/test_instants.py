@@ -8,7 +8,7 @@ from datetime import UTC, datetime
 import pytest
 
 from tiering.errors import BadArgument
-from tiering.plan.instants import parse_instant
+from tiering.policy.instants import parse_instant
 
 
 def test_the_hint_shows_the_persons_own_offset(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -17,13 +17,11 @@ import yaml
 
 from tiering.errors import PolicyError
 from tiering.model import Dataset, Field, Importance, Kind, Placement, Policies, Policy, Prices, Span, StorageClass
-from tiering.plan.backup import schedule as backups
-from tiering.plan.lifecycle import checkpoints as checks
-from tiering.plan.recovery import objectives as drills
-from tiering.plan.regions import policy as regions
-from tiering.plan.scaling import policy as scaling
-from tiering.plan.spans import never_longer, parse_span, unit_problem
-from tiering.plan.yaml_text import read_yaml
+from tiering.policy import backups, regions, scaling
+from tiering.policy import recovery as drills
+from tiering.policy import suites as checks
+from tiering.policy.spans import never_longer, parse_span, unit_problem
+from tiering.policy.yaml_text import read_yaml
 
 CLASSES = ("market_data", "news_data", "social_data", "analysis_results", "user_data", "audit_logs")
 STAGES = ("hot_to_warm", "warm_to_cold", "compression", "retention")
