@@ -27,7 +27,8 @@ KEEP ?=
 N ?=
 # Minutes after which `make test-slow` starts no further test.
 BUDGET ?= 10
-PURE := tests/test_tidy.py tests/text/test_cover.py tests/test_docs.py tests/plan tests/wiring tests/upgrade/test_offered.py
+PURE := tests/test_tidy.py tests/text/test_cover.py tests/test_docs.py tests/upgrade/test_offered.py \
+  tests/policy $(wildcard tests/*/plan tests/*/*/plan)
 # Narrows the test targets to a path, or to a feature or any other expression as pytest's -k takes it.
 T ?=
 export T

@@ -41,7 +41,7 @@ NEEDED = (
     *("tiering.stores.opening", "tiering.lifecycle.install", "tiering.lifecycle.moves"),
     *("deployments.lateness", "deployments.gaps", "tiering.recovery.heartbeat_service"),
     *("tiering.backup.postgres.service", "tiering.backup.mongo.service"),
-    *(f"tiering.wiring.{store}" for store in ("postgres", "mongo", "redis", "lake", "files")),
+    *(f"tiering.backup.{store}.backups" for store in ("postgres", "mongo", "redis", "lake", "files")),
 )
 PR_SET_PDEATHSIG = 1
 BACKLOG = 128

@@ -17,7 +17,7 @@ from pathlib import Path, PurePosixPath
 import pytest
 
 COMMITS = 20
-LAYERS = {"tiering", "tests", "ops", "plan", "stores", "wiring", "tasks", "flows", "deployments", "cli", "__init__"}
+LAYERS = {"tiering", "tests", "plan", "stores", "api", "tasks", "flows", "deployments", "cli", "__init__"}
 """Parts of a path that name no feature."""
 
 

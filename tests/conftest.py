@@ -50,16 +50,17 @@ def pytest_configure() -> None:
     share_no_lock_with_forks()
 
 
-MINUTES = ("tests/flows/", "tests/faults/", "tests/cli/", "tests/embedded/", "tests/ops/")
-MOMENTS = ("tests/plan/", "tests/test_", "tests/wiring/", "tests/deployments/test_prefect_yaml")
+LONGEST = ("tests/flows/", "tests/faults/", "tests/regions/", "tests/cli/", "tests/embedded/", "tests/recovery/")
+SHORTEST = ("tests/policy/", "tests/test_", "tests/deployments/test_prefect_yaml")
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Begin with what takes minutes and end with what takes moments: else all wait for the last long file."""
+    """Run the longest files first and the pure ones last, so that no worker waits for a long file at the end."""
 
     def rank(item: pytest.Item) -> int:
-        place = next((n for n, begin in enumerate(MINUTES) if item.nodeid.startswith(begin)), len(MINUTES))
-        return place + item.nodeid.startswith(MOMENTS)
+        if item.nodeid.startswith(SHORTEST) or "/plan/" in item.nodeid:
+            return len(LONGEST) + 1
+        return next((n for n, prefix in enumerate(LONGEST) if item.nodeid.startswith(prefix)), len(LONGEST))
 
     items.sort(key=rank)
 

@@ -33,7 +33,7 @@ def test_what_is_on_disk_is_loaded_without_the_compiler() -> None:
     kernels.warm_documents()
     program = """
 from numba.core.runtime import rtsys
-from tiering.stores import kernels
+from tiering import kernels
 kernels.warm_documents()
 sys.exit(rtsys._init)"""
     assert subprocess.run([sys.executable, "-c", f"import sys{program}"], check=False).returncode == 0

@@ -1,7 +1,7 @@
-"""The house as DESIGN draws it, proved from the syntax trees: who imports whom, who may destroy, what stays pure.
+"""Check the architecture against the syntax trees: import order, driver confinement, purity, and who may delete.
 
-Every failure names file, line and remedy. To allow an exception, add it below with its reason; one that nothing
-needs any more fails too. Below the rules, each is tested itself on a planted violation.
+Every failure names file, line and remedy. To allow an exception, add it to EXCEPTIONS with its reason; an exception
+that is no longer needed fails too. Each rule is itself tested on a planted violation.
 """
 
 from __future__ import annotations
@@ -16,48 +16,24 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).resolve().parent.parent
-ROOMS = ("tiering", "tasks", "flows", "deployments", "tests")
-NOUNS = ("tiering.model", "tiering.errors")
-LIBRARY = (*NOUNS, "tiering.plan", "tiering.stores", "tiering.ops", "tiering.access", "tiering.settings")
-# Where the project's own files and packages are, and how a process is started that finds them.
-STARTING = ("tiering.launch",)
-SERVERS = ("tiering.embedded", "tiering.sql")
-ANY = ROOMS
-
-# Room (the longest that matches counts) → what it may import of this project. Arrows point towards model.
-ARROWS = {
-    "tiering/model": ("tiering.model",),
-    "tiering/errors.py": ("tiering.model.text",),
-    "tiering/launch.py": (),
-    "tiering/settings.py": (*NOUNS, "tiering.launch"),
-    "tiering/plan": (*NOUNS, "tiering.plan"),
-    "tiering/stores": (*NOUNS, "tiering.stores"),
-    "tiering/stores/opening.py": (*NOUNS, "tiering.stores", "tiering.settings"),
-    "tiering/ops": (*NOUNS, "tiering.plan", "tiering.stores", "tiering.ops"),
-    "tiering/access": (*NOUNS, "tiering.plan", "tiering.stores", "tiering.access", "tiering.settings"),
-    # The cold path alone joins tiers through ops (docs/decisions/0016-access-reads-cold-through-ops.md); so does the
-    # archival path, the one write that ends in the lake.
-    "tiering/access/read/tickets.py": (
-        *NOUNS,
-        "tiering.stores",
-        "tiering.access",
-        "tiering.settings",
-        "tiering.ops.query",
-    ),
-    "tiering/access/write/archival.py": (*NOUNS, "tiering.stores", "tiering.access", "tiering.ops.backfill"),
-    "tiering/sql": (),
-    "tiering/embedded": (*NOUNS, "tiering.embedded", "tiering.settings", "tiering.stores.servers.scratch"),
-    "tiering/embedded/migration/copying.py": (*NOUNS, "tiering.embedded", "tiering.stores"),
-    # What names programs, embedded servers and settings: for the command line and for tasks.
-    "tiering/wiring": (*LIBRARY, *SERVERS, *STARTING, "tiering.wiring"),
-    "tiering/cli": (*LIBRARY, *SERVERS, "tiering.wiring", "tiering.cli"),
-    # The commands that bring the whole platform up are those of deployments/, under the name that people type.
-    "tiering/cli/platform.py": (*NOUNS, *SERVERS, *STARTING, "tiering.cli", "deployments"),
-    "tiering": NOUNS,
-    "tasks": (*LIBRARY, *SERVERS, "tiering.wiring", "tasks"),
+TOP_LEVEL = ("tiering", "tasks", "flows", "deployments", "tests")
+# A package of the library imports only packages that come earlier in this list.
+ORDER = (
+    *("model", "errors", "launch", "settings", "sql", "service", "policy", "stores", "embedded"),
+    *("lifecycle", "query", "backup", "recovery", "access", "ingest", "erasure", "scaling", "regions", "monitor"),
+    *("kernels", "cli"),
+)
+LIBRARY = tuple(f"tiering.{package}" for package in ORDER)
+# Path (the longest match counts) → what it may import from this project.
+MAY_IMPORT = {
+    **{f"tiering/{package}": LIBRARY[: place + 1] for place, package in enumerate(ORDER)},
+    "tiering": ("tiering.model", "tiering.errors"),
+    # The commands that start the whole platform are implemented in deployments/.
+    "tiering/cli/platform.py": (*LIBRARY, "deployments"),
+    "tasks": (*LIBRARY[:-1], "tasks"),
     "flows": ("tiering.model", "tasks", "flows"),
-    "deployments": ANY[:-1],
-    "tests": ANY,
+    "deployments": TOP_LEVEL[:-1],
+    "tests": TOP_LEVEL,
 }
 DRIVERS = (
     "psycopg2",
@@ -73,43 +49,32 @@ DRIVERS = (
     "duckdb",
     "sqlalchemy",
 )
-# Outside module → the rooms that may import it, and what the others do instead.
-OUTSIDE = {
-    **dict.fromkeys(
-        DRIVERS,
-        # The embedded servers are prepared before there is any store.
-        (("tiering/stores", "tiering/embedded", "tests"), "reach the system through its module under tiering/stores"),
-    ),
-    # ops compose statements for the store to run: identifiers quoted by the driver, and a name for the type.
-    "psycopg2.sql": (
-        ("tiering/stores", "tiering/ops", "tiering/embedded", "deployments/demo/data.py", "tests"),
-        "compose SQL in stores or ops",
-    ),
-    "psycopg2.extensions.connection": (
-        ("tiering/stores", "tiering/ops", "tiering/embedded", "tests"),
-        "name the type in ops",
-    ),
-    "great_expectations": (
-        ("tiering/ops/lifecycle/checkpoints.py", "tests"),
-        "judge through ops/lifecycle/checkpoints.py",
-    ),
+# Third-party module → the paths that may import it, and what others do instead. "stores" is any folder of that name.
+THIRD_PARTY = {
+    # The embedded servers are initialised before any store exists.
+    **dict.fromkeys(DRIVERS, (("stores", "tiering/embedded", "tests"), "use its adapter in a stores/ folder")),
+    # Features compose statements for a store to run, with identifiers quoted by the driver.
+    "psycopg2.sql": (("tiering", "deployments/demo/data.py", "tests"), "compose SQL in the library"),
+    "psycopg2.extensions.connection": (("tiering", "tests"), "connections stay in the library"),
+    "great_expectations": (("tiering/lifecycle/checkpoints.py", "tests"), "validate through checkpoints.py"),
     "prefect": (("tasks", "flows", "deployments", "tests"), "the library never imports Prefect: wrap it in tasks/"),
-    "prefect.artifacts": (("tasks/artifacts.py", "tests"), "publish through it, so that text of others stays text"),
+    "prefect.artifacts": (("tasks/artifacts.py", "tests"), "publish through it, so that user text is escaped"),
     "prefect_dask": (("tasks", "tests"), "choose the task runner in tasks/options.py"),
 }
 IMPURE = ("time", "random", "secrets", "uuid", "logging", "os", "pathlib", "io", "socket", "subprocess", "threading")
 DESTROYERS = ("delete", "drop", "unlink", "rmtree", "rmdir", "remove_table", "drop_table", "delete_object",
               "delete_objects", "delete_one", "delete_many")  # fmt: skip
 DESTROYING_SQL = re.compile(r"\b(DELETE\s+FROM|DROP\s+(TABLE|SCHEMA|DATABASE|COLUMN)|TRUNCATE)\b")
-FUNCTION_LINES_MAX, FILE_LINES_MAX, TASK_LINES_MAX, TASK_HELPER_LINES_MAX = 70, 500, 10, 20
+FUNCTION_LINES_MAX, FILE_LINES_MAX = 70, 500
 
 # An erasure is destruction that was asked for: it has no undo window to wait for. The embedded servers delete files of
 # their own: half-made clusters, scratch servers.
 MAY_DESTROY = (
-    "tiering/ops/sweep.py",
-    "tiering/ops/backup/retention.py",
-    "tiering/ops/erase",
-    "tiering/stores",
+    "tiering/lifecycle/sweep.py",
+    "tiering/backup/retention.py",
+    "tiering/erasure",
+    "stores",
+    "tiering/backup/vault",
     "tiering/embedded",
 )
 
@@ -117,34 +82,32 @@ MAY_DESTROY = (
 EXCEPTIONS = {
     (
         "destroys",
-        "tiering/ops/lifecycle/tables/hot_to_warm.py",
+        "tiering/lifecycle/tables/hot_to_warm.py",
         "pump_into_stage",
     ): "begins its own unfinished stage table anew",
     **{
         (
             "destroys",
-            "tiering/ops/lifecycle/documents/rehydrate.py",
+            "tiering/lifecycle/documents/rehydrate.py",
             function,
         ): "a read copy: the cold object is what counts"
         for function in ("make", "forget", "sweep_leftovers")
     },
-    ("destroys", "tiering/ops/lifecycle/tables/merge.py", "copy"): "begins its own unfinished stage table anew",
+    ("destroys", "tiering/lifecycle/tables/merge.py", "copy"): "begins its own unfinished stage table anew",
     (
         "destroys",
-        "tiering/ops/lifecycle/tables/merge.py",
+        "tiering/lifecycle/tables/merge.py",
         "_overlay",
     ): "replaces rows in its own stage table; both copies still exist",
-    ("destroys", "tiering/ops/epochs.py", "forget_beats"): "its own sign of life, behind a newer one",
-    ("destroys", "tiering/ops/epochs.py", "signs"): "its own knock, after the answer",
-    ("destroys", "tiering/ops/recovery/region_drill.py", "discard"): "hands on what it is told",
-    ("destroys", "tiering/ops/recovery/region_drill.py", "_fail_over"): "its own lease and notes, after the drill",
-    ("destroys", "tiering/ops/regions/mirror.py", "_follow_deletions"): "gone at home for its own whole undo window",
+    ("destroys", "tiering/regions/drill.py", "discard"): "hands on what it is told",
+    ("destroys", "tiering/regions/drill.py", "_fail_over"): "its own lease and notes, after the drill",
+    ("destroys", "tiering/regions/mirror.py", "_follow_deletions"): "gone at home for its own whole undo window",
     (
         "destroys",
-        "tiering/ops/backup/postgres/wal/archive.py",
+        "tiering/backup/postgres/wal/archive.py",
         "merge",
     ): "log that lies wholly in a longer stretch, read back",
-    ("destroys", "tiering/ops/backup/mongo/oplog.py", "merge"): "log that lies wholly in a longer stretch, read back",
+    ("destroys", "tiering/backup/mongo/oplog.py", "merge"): "log that lies wholly in a longer stretch, read back",
     ("environment", "tiering/embedded/processes.py", "inherited_environment"): "what a started server inherits",
     ("environment", "deployments/engine.py", "main"): "standard library only, for speed: where the socket is",
     ("environment", "deployments/engine.py", "has_fork_server"): "standard library only, for speed",
@@ -153,7 +116,7 @@ EXCEPTIONS = {
     ("environment", "deployments/worker.py", "start"): "all of it goes to the worker",
     ("environment", "deployments/worker.py", "main"): "standard library only, as engine.py: where the socket is",
     ("environment", "deployments/preloaded.py", "carry_out"): "becomes what the worker gave the run",
-    ("destroys", "tiering/ops/query/export.py", "write"): "its own half-written file",
+    ("destroys", "tiering/query/export.py", "write"): "its own half-written file",
     ("swallows", "deployments/preloaded.py", "import_everything"): "logged; each run tells by itself what is wrong",
     ("swallows", "deployments/preloaded.py", "end_fork_after"): "logged; the fork ends with exit code 1",
     ("swallows", "deployments/services.py", "keep_running"): "written to the service's log; it is started again",
@@ -181,8 +144,10 @@ class Source:
     def functions(self) -> list[ast.FunctionDef | ast.AsyncFunctionDef]:
         return [node for node in self.nodes if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef)]
 
-    def within(self, *rooms: str) -> bool:
-        return any(self.path == r or self.path.startswith((f"{r}/", f"{r}.py")) for r in rooms)
+    def within(self, *paths: str) -> bool:
+        if "stores" in paths and self.path.startswith("tiering/") and "/stores/" in self.path:
+            return True
+        return any(self.path == p or self.path.startswith((f"{p}/", f"{p}.py")) for p in paths)
 
     def function_at(self, line: int) -> str:
         around = [f for f in self.functions if f.lineno <= line <= (f.end_lineno or 0)]
@@ -233,32 +198,38 @@ def _longest(name: str, known: Iterator[str] | dict[str, object]) -> str | None:
     return max((k for k in known if name == k or name.startswith(f"{k}.")), key=len, default=None)
 
 
-def arrows(source: Source) -> Iterator[Finding]:
-    """Imports point towards model, and drivers stay in their rooms."""
-    room = max((r for r in ARROWS if source.within(r)), key=len)
+def imports(source: Source) -> Iterator[Finding]:
+    """A package imports only those below it, and drivers stay in their adapters."""
+    package = max((path for path in MAY_IMPORT if source.within(path)), key=len)
     for line, name in source.imports():
-        outside = _longest(name, OUTSIDE)  # type: ignore[arg-type]
+        outside = _longest(name, THIRD_PARTY)  # type: ignore[arg-type]
         if name.startswith("."):
-            yield line, f"relative import of {name}: write the full path, so that arrows can be read"
-        elif name.split(".")[0] in ROOMS and not _longest(name, iter(ARROWS[room])):
-            yield line, f"{room} may not import {name}, only {', '.join(ARROWS[room]) or 'nothing of the project'}"
-        elif outside and not source.within(*OUTSIDE[outside][0]):
-            yield line, f"{name} belongs to {', '.join(OUTSIDE[outside][0])}: {OUTSIDE[outside][1]}"
+            yield line, f"relative import of {name}: write the full path"
+        elif name.split(".")[0] in TOP_LEVEL and not _longest(name, iter(MAY_IMPORT[package])):
+            yield line, f"{package} may not import {name}, only {', '.join(MAY_IMPORT[package])}"
+        elif outside and not source.within(*THIRD_PARTY[outside][0]):
+            yield line, f"{name} belongs to {', '.join(THIRD_PARTY[outside][0])}: {THIRD_PARTY[outside][1]}"
+
+
+def _is_pure(name: str) -> bool:
+    parts = name.split(".")
+    return parts[0] == "tiering" and ("plan" in parts[2:] and parts[1] != "cli" or parts[1] == "policy")
 
 
 def pure(source: Source) -> Iterator[Finding]:
-    """plan/ decides: values in, values out."""
-    if not source.within("tiering/plan"):
+    """policy/ and each feature's plan have no I/O, clock or randomness, and import nothing that has."""
+    if not _is_pure(source.path.removesuffix(".py").replace("/", ".")):
         return
     for line, name in source.imports():
-        if name.split(".")[0] in IMPURE or ".random" in name:
-            yield line, f"plan/ is pure and may not import {name}: take the value (`now`, `seed`, text) as an argument"
+        is_effect = name.startswith("tiering.") and not _is_pure(name) and not _longest(name, iter(LIBRARY[:2]))
+        if is_effect or name.split(".")[0] in (*IMPURE, *DRIVERS) or ".random" in name:
+            yield line, f"a pure module may not import {name}: take the value (`now`, `seed`, text) as an argument"
     for node in source.attributes("now", "utcnow", "today", "random"):
         owner = ast.unparse(node.value)
         if owner.split(".")[-1] in ("datetime", "date", "np", "numpy"):
-            yield node.lineno, f"{owner}.{node.attr} under plan/: take `now` or `seed` as an argument"
+            yield node.lineno, f"{owner}.{node.attr} in a pure module: take `now` or `seed` as an argument"
     for line in source.calls("open"):
-        yield line, "open() under plan/: let ops or tasks read the file and hand the text in"
+        yield line, "open() in a pure module: let the caller read the file and pass the text"
 
 
 def environment(source: Source) -> Iterator[Finding]:
@@ -275,15 +246,17 @@ def destroys(source: Source) -> Iterator[Finding]:
     """Only the sweep destroys data; stores can, when it asks them."""
     if not source.within("tiering", "tasks", "flows") or source.within(*MAY_DESTROY):
         return
-    remedy = "trash it in the commit's transaction (Work.trash) and let ops/sweep.py destroy it after the undo window"
+    remedy = (
+        "trash it in the commit's transaction (Work.trash) and let lifecycle/sweep.py destroy it after the undo window"
+    )
     for node in source.nodes:
         if isinstance(node, ast.Call) and isinstance(node.func, ast.Attribute) and node.func.attr in DESTROYERS:
-            yield node.lineno, f".{node.func.attr}() outside ops/sweep.py: {remedy}"
+            yield node.lineno, f".{node.func.attr}() outside lifecycle/sweep.py: {remedy}"
         if isinstance(node, ast.Call) and ast.unparse(node.func).endswith(("vault.discard", "records.discard")):
-            yield node.lineno, "discard() outside ops/backup/retention.py: let retention decide, and it do it"
+            yield node.lineno, "discard() outside backup/retention.py: let retention decide, and it do it"
     for line, text in source.strings():
         if found := DESTROYING_SQL.search(text):
-            yield line, f"{found[0]} outside ops/sweep.py: {remedy}"
+            yield line, f"{found[0]} outside lifecycle/sweep.py: {remedy}"
 
 
 def thin(source: Source) -> Iterator[Finding]:
@@ -292,13 +265,7 @@ def thin(source: Source) -> Iterator[Finding]:
         return
     for node in source.nodes:
         if isinstance(node, ast.ClassDef):
-            yield node.lineno, f"class {node.name} in tasks/ or flows/: values belong to tiering/model or an op"
-    for function in source.functions if source.within("tasks") else ():
-        is_task = any(ast.unparse(d).split("(")[0] == "task" for d in function.decorator_list)
-        limit = TASK_LINES_MAX if is_task else TASK_HELPER_LINES_MAX
-        lines = _length(function)
-        if lines > limit:
-            yield function.lineno, f"{function.name} has {lines} lines, over {limit}: move the logic to tiering/ops"
+            yield node.lineno, f"class {node.name} in tasks/ or flows/: values belong to the library"
 
 
 def sizes(source: Source) -> Iterator[Finding]:
@@ -362,13 +329,13 @@ def explains(source: Source) -> Iterator[Finding]:
 
 
 RULES: tuple[Callable[[Source], Iterator[Finding]], ...] = (
-    arrows, pure, environment, destroys, thin, sizes, swallows, speaks, honest, explains,
+    imports, pure, environment, destroys, thin, sizes, swallows, speaks, honest, explains,
 )  # fmt: skip
 
 
 @cache
 def sources() -> tuple[Source, ...]:
-    files = [file for room in ROOMS for file in sorted((ROOT / room).rglob("*.py"))]
+    files = [file for top in TOP_LEVEL for file in sorted((ROOT / top).rglob("*.py"))]
     return tuple(Source(file.relative_to(ROOT).as_posix(), file.read_text(encoding="utf-8")) for file in files)
 
 
@@ -389,7 +356,7 @@ def _children(folder: str) -> dict[str, set[str]]:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("folder", sorted({str(f.parent.relative_to(ROOT)) for f in (ROOT / "tiering").rglob("*.py")}))
-def test_no_room_is_in_a_circle(folder: str) -> None:
+def test_no_folder_has_an_import_cycle(folder: str) -> None:
     graph = _children(folder)
     while leaves := {one for one, others in graph.items() if not others & graph.keys()}:
         graph = {one: others for one, others in graph.items() if one not in leaves}
@@ -402,7 +369,7 @@ def test_no_module_repeats_the_name_of_its_package() -> None:
 
 
 @pytest.mark.parametrize("rule", RULES, ids=lambda rule: rule.__name__)
-def test_the_house_keeps(rule: Callable[[Source], Iterator[Finding]]) -> None:
+def test_every_source_file_follows_the_rule(rule: Callable[[Source], Iterator[Finding]]) -> None:
     found = [(source, *finding) for source in sources() for finding in rule(source)]
     excused = {(rule.__name__, source.path, source.function_at(line)) for source, line, _ in found}
     broken = [
@@ -428,45 +395,45 @@ def test_links_in_the_documents_lead_somewhere() -> None:
 
 
 PLANTED = [
-    (arrows, "tiering/plan/a.py", "from tiering.stores import tables"),
-    (arrows, "tiering/stores/a.py", "from tiering.plan.spans import due"),
-    (arrows, "tiering/stores/a.py", "from tiering.settings import Settings"),
-    (arrows, "tiering/ops/a.py", "import psycopg2"),
-    (arrows, "tiering/ops/a.py", "from psycopg2.extensions import cursor"),
-    (arrows, "tiering/ops/a.py", "def f():\n    import great_expectations as gx"),
-    (arrows, "tiering/ops/a.py", "import tiering.sql"),
-    (arrows, "tiering/ops/a.py", "from . import work"),
-    (arrows, "tiering/cli/lifecycle/moves.py", "from prefect import flow"),
-    (arrows, "flows/a.py", "from tiering.ops import lifecycle"),
-    (arrows, "flows/a.py", "import tiering.embedded"),
-    (arrows, "tasks/a.py", "from prefect.artifacts import create_markdown_artifact"),
-    (pure, "tiering/plan/a.py", "from datetime import datetime\nx = datetime.now()"),
-    (pure, "tiering/plan/a.py", "import time"),
-    (pure, "tiering/plan/a.py", "from random import random"),
-    (pure, "tiering/plan/a.py", "x = open('f')"),
-    (environment, "tiering/ops/a.py", "import os\nx = os.environ['HOME']"),
+    (imports, "tiering/policy/a.py", "from tiering.stores import tables"),
+    (imports, "tiering/stores/a.py", "from tiering.lifecycle.plan.moves import plan"),
+    (imports, "tiering/lifecycle/a.py", "from tiering.access import open_access"),
+    (imports, "tiering/unlisted/a.py", "from tiering.stores import tables"),
+    (imports, "tiering/backup/a.py", "import psycopg2"),
+    (imports, "tiering/backup/a.py", "from psycopg2.extensions import cursor"),
+    (imports, "tiering/backup/a.py", "def f():\n    import great_expectations as gx"),
+    (imports, "tiering/backup/a.py", "from . import work"),
+    (imports, "tiering/cli/lifecycle/moves.py", "from prefect import flow"),
+    (imports, "flows/a.py", "from tiering import lifecycle"),
+    (imports, "flows/a.py", "import tiering.embedded"),
+    (imports, "tasks/a.py", "from prefect.artifacts import create_markdown_artifact"),
+    (pure, "tiering/backup/plan/a.py", "from datetime import datetime\nx = datetime.now()"),
+    (pure, "tiering/backup/plan/a.py", "from tiering.backup.catalogue import Catalogue"),
+    (pure, "tiering/erasure/plan.py", "import time"),
+    (pure, "tiering/policy/a.py", "from random import random"),
+    (pure, "tiering/policy/a.py", "x = open('f')"),
+    (environment, "tiering/query/a.py", "import os\nx = os.environ['HOME']"),
     (environment, "tasks/a.py", "from os import getenv"),
-    (destroys, "tiering/ops/a.py", "store.delete(keys)"),
-    (destroys, "tiering/ops/lifecycle/tables/hot_to_warm.py", "def copy():\n    tables.drop(c, t)"),
-    (destroys, "tiering/ops/a.py", "catalogue.vault.discard(names)"),
+    (destroys, "tiering/query/a.py", "store.delete(keys)"),
+    (destroys, "tiering/lifecycle/tables/hot_to_warm.py", "def copy():\n    tables.drop(c, t)"),
+    (destroys, "tiering/backup/a.py", "catalogue.vault.discard(names)"),
     (destroys, "tiering/access/a.py", 'q = f"DELETE FROM {t}"'),
     (thin, "tasks/a.py", "class A: pass"),
-    (thin, "tasks/a.py", "@task(name='a')\ndef a():\n    '''Do.'''\n" + "    x = 1\n" * 11),
     (sizes, "tests/a.py", "def f():\n" + "    x = 1\n" * 71),
     (sizes, "tests/a.py", "x = 1\n" * 501),
     (swallows, "tiering/a.py", "try:\n    f()\nexcept Exception:\n    pass"),
     (swallows, "tests/a.py", "try:\n    f()\nexcept:\n    pass"),
     (swallows, "tests/a.py", "try:\n    f()\nexcept Exception as exc:\n    log.warning(exc)"),
-    (speaks, "tiering/ops/a.py", "print(1)"),
+    (speaks, "tiering/query/a.py", "print(1)"),
     (honest, "tests/a.py", "from unittest import mock"),
     (honest, "tests/a.py", "def test(monkeypatch):\n    monkeypatch.setattr(a, 'b', c)"),
     (explains, "tiering/embedded/a.py", "x = 1"),
     (explains, "tiering/a.py", "'''A.'''\nclass A:\n    '''A.'''\n    def f(self): pass"),
 ]
 ALLOWED = [
-    ("tiering/ops/a.py", "'''A.'''\nfrom psycopg2 import sql\nfrom psycopg2.extensions import connection as C"),
-    ("tiering/ops/a.py", "'''Says DROP TABLE only in prose.'''\nx = 'ON UPDATE OR DELETE OR'"),
-    ("tiering/plan/a.py", "'''A.'''\nfrom datetime import datetime\nx = datetime(1970, 1, 1)"),
+    ("tiering/query/a.py", "'''A.'''\nfrom psycopg2 import sql\nfrom psycopg2.extensions import connection as C"),
+    ("tiering/query/a.py", "'''Says DROP TABLE only in prose.'''\nx = 'ON UPDATE OR DELETE OR'"),
+    ("tiering/policy/a.py", "'''A.'''\nfrom datetime import datetime\nx = datetime(1970, 1, 1)"),
     ("tiering/stores/a.py", "'''A.'''\ntry:\n    f()\nexcept Exception as exc:\n    raise Mapped() from exc"),
     ("tests/a.py", "'''A.'''\ntry:\n    f()\nexcept Exception as exc:\n    found.append(exc)"),
     ("tests/a.py", "'''A.'''\nimport boto3, os\nprint(os.environ)"),

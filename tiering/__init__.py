@@ -1,8 +1,8 @@
-"""Storage tiering for a trading platform: every row in the right place for its age, and proof that none is lost.
+"""Storage tiering and recovery for PostgreSQL, MongoDB, Redis and S3.
 
-model/       the nouns          plan/    decide (pure)            ops/     do (effects; stores come in as arguments)
-errors.py    three families     stores/  reach (one per system)   access/  the client that applications use
-settings.py  the environment    cli/     the `tiering` command    embedded/  servers for one machine
+There is one package per feature, and a package imports only those listed after it: cli, monitor, regions, scaling,
+erasure, ingest, access, recovery, backup, query, lifecycle, embedded, stores, policy, model. Inside a feature, `plan`
+holds the pure decisions, `stores` the adapters that only this feature uses, and `api` what commands and tasks call.
 
 Applications import this package; it never imports Prefect.
 """

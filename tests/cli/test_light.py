@@ -14,6 +14,8 @@ from tiering.settings import Settings
 
 NEVER = {"prefect", "great_expectations", "pandas", "pyarrow", "pyiceberg", "duckdb", "sqlalchemy", "numpy", "numba"}
 DRIVERS = {"psycopg2", "pymongo", "botocore", "boto3", "redis", "asyncpg"}
+LIGHT = {"cli", "model", "policy", "embedded"}
+"""Of the other packages, only the pure `plan` may be imported."""
 
 LISTS_IMPORTS = """
 import atexit, sys
@@ -42,7 +44,8 @@ def test_what_asks_no_server_imports_no_driver(tmp_path: Path, arguments: str) -
     words = [*arguments.split(), *([str(POLICIES)] if "lint" in arguments else [])]
     found = imported_by(tmp_path, None, *words)
     assert not packages(found) & (NEVER | DRIVERS)
-    assert not [module for module in found if module.startswith(("tiering.stores.", "tiering.ops.", "tiering.wiring."))]
+    library = [module.split(".")[1:] for module in found if module.startswith("tiering.")]
+    assert not [path for path in library if path[0] not in LIGHT and path[1:2] not in ([], ["plan"])]
 
 
 def test_help_of_one_command_imports_no_other(tmp_path: Path) -> None:

@@ -22,7 +22,7 @@ ROOT = Path(__file__).parents[2]
 @pytest.fixture(scope="module")
 def attempts() -> dict[str, list[dict[str, Any]]]:
     """Read all forgeries in one child, which prints what became of each; a crash ends it, and the rest is missing."""
-    child = subprocess.run([sys.executable, "-m", "tests.ops.forged"], cwd=ROOT, capture_output=True, text=True)
+    child = subprocess.run([sys.executable, "-m", "tests.forged"], cwd=ROOT, capture_output=True, text=True)
     print(child.stderr[-4000:])
     found = defaultdict(list)
     for line in child.stdout.splitlines():

@@ -80,4 +80,4 @@ def test_every_output_is_tried_with_difficult_text() -> None:
     "text", ["def f(x):\n    print(x)", "def f(x):\n    sys.stdout.write(x)", "def f(t):\n    csv.write_csv(t, 'x')"]
 )
 def test_a_new_output_is_found(text: str) -> None:
-    assert list(outputs(Source("tiering/ops/a.py", text))) == ["tiering/ops/a.py:f"]
+    assert list(outputs(Source("tiering/query/a.py", text))) == ["tiering/query/a.py:f"]

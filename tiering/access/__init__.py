@@ -1,34 +1,26 @@
-"""The application client: `open_access`, `open_sync_access`, and the kinds of keys. See docs/guides/access.md."""
+"""The application client: `open_access`, `open_sync_access`, and the kinds of keys. See docs/guides/access.md.
 
-from tiering.access.client import Access
-from tiering.access.opening import SyncAccess, open_access, open_sync_access
-from tiering.access.plan.keys import (
-    ANALYSIS,
-    INFERENCE,
-    LATEST,
-    NEWS,
-    OHLCV,
-    PREFS,
-    PRICE,
-    QUOTE,
-    SENTIMENT,
-    SESSION,
-    SIGNALS,
-    SUMMARY,
-    TECH,
-    VOLUME,
-    WATCHLIST,
-    Key,
-    Kind,
-)
-from tiering.access.read.by_key import Answer, Budgets
-from tiering.access.read.reads import reading_as
-from tiering.access.read.tickets import Ticket, TicketState, TicketStatus
-from tiering.access.read.trends import Correlation
-from tiering.access.write.through import Written
+The names are imported on first use, so that commands can use `tiering.access.plan` without loading the drivers.
+"""
+
+# ruff: noqa: F403, F405
+from importlib import import_module
+from typing import TYPE_CHECKING
 
 __all__ = [
     "ANALYSIS", "INFERENCE", "LATEST", "NEWS", "OHLCV", "PREFS", "PRICE", "QUOTE", "SENTIMENT", "SESSION", "SIGNALS",
     "SUMMARY", "TECH", "VOLUME", "WATCHLIST", "Access", "Answer", "Budgets", "Correlation", "Key", "Kind", "SyncAccess",
     "Ticket", "TicketState", "TicketStatus", "Written", "open_access", "open_sync_access", "reading_as",
 ]  # fmt: skip
+
+if TYPE_CHECKING:
+    from tiering.access.api import *
+else:
+
+    def __getattr__(name: str) -> object:
+        if name not in __all__:
+            raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+        return getattr(import_module("tiering.access.api"), name)
+
+    def __dir__() -> list[str]:
+        return [*globals(), *__all__]

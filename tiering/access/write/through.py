@@ -9,7 +9,7 @@ Step 3 is under way when the write is acknowledged, and nobody waits for its ans
 database until then. That counts while nothing can have happened to the fences: SURE_SECONDS from when they were
 asked for, on the same connections. A write that takes longer waits.
 
-Where Redis cannot be told, the database is (access/stores/cache/trust.py): every client leaves its cache alone until this is
+Where Redis cannot be told, the database is (cache/trust.py): every client leaves its cache alone until this is
 over; the first write of an outage waits a second for that, the next ones do not. Where the database does not answer in
 time, the outcome is unknown: TimedOut, and the fences stay until the server's own limit for the statement is over.
 """

@@ -4,7 +4,7 @@ A commit has two halves. `stage` writes manifests and new metadata to the object
 `apply` swaps the pointer by compare-and-set in the caller's transaction, together with the ledger and whatever else
 must happen at once. A crash or rollback between the two leaves orphan objects for the sweep, and nothing else.
 
-Does not: write or delete data files, or delete anything at all. `lifecycle/sweep.py` does, after asking `snapshot_files`.
+Does not: write or delete data files, or delete anything at all. The sweep does, after asking `snapshot_files`.
 """
 
 from __future__ import annotations

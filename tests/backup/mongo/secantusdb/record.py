@@ -26,8 +26,8 @@ NAMES = {
     "7ade208": "infra.local:Stack tests.faults.mongo_pitr:Archiver tiering.ops.backup_mongo:backup "
     "tiering.ops.catalogue:Catalogue tiering.stores.vault:Vault tiering.stores.vault:Keyring "
     "tiering.stores.directory:DirectoryObjects tiering.stores.mongo_entries:Position tests.wait:wait_until",
-    "647879d": "tiering.embedded:Stack tests.faults.recovery.mongo_pitr:Archiver tiering.backup.mongo.take:backup "
-    "tiering.backup.catalogue:Catalogue tiering.backup.vault.encrypted:Vault tiering.backup.vault.encrypted:Keyring "
+    "647879d": "tiering.embedded:Stack tests.faults.recovery.mongo_pitr:Archiver tiering.ops.backup.mongo.take:backup "
+    "tiering.ops.backup.catalogue:Catalogue tiering.stores.vault.sealing:Vault tiering.stores.vault.sealing:Keyring "
     "tests.stores.objects.directory:DirectoryObjects tiering.stores.mongo.server.entries:Position "
     "tests.wait:wait_until",
 }

@@ -11,7 +11,7 @@ alone from before its commit; and it goes before the next commit begins. So a va
 would answer now. Source: Nishtala et al., "Scaling Memcache at Facebook", NSDI 2013, §3.2.1; a fence instead of
 their delete after the write, because a writer may die between the two.
 What a server forgot (a crash, a failover) is recognised by the *stamp*: of the process that took the value, and of the
-epoch that the database keeps (access/stores/cache/trust.py). A value counts only with the stamp of the connection that reads
+epoch that the database keeps (trust.py). A value counts only with the stamp of the connection that reads
 it. A fence that was forgotten is nowhere to be seen, so a server that began or took over less than FENCE_SECONDS ago
 gets no values: by then every writer whose fence it may have forgotten is done.
 """

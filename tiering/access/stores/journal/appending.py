@@ -4,7 +4,7 @@ Why a local log and not a Redis stream: Redis Cluster replicates after it has an
 acknowledged, whatever `appendfsync` says; a log on disk survives `kill -9` of everybody. It does not survive the loss
 of its disk: where that matters, `real_time` writes go to the database before they are acknowledged.
 
-A directory of segments (access/stores/journal/segments.py), each named by the number of its first record. One process owns a
+A directory of segments (segments.py), each named by the number of its first record. One process owns a
 directory at a time (flock); whoever opens the root takes over the directories of dead processes.
 Does not: know what is in a record.
 """

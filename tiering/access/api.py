@@ -1,0 +1,34 @@
+"""The public names of `tiering.access`."""
+
+from tiering.access.client import Access
+from tiering.access.opening import SyncAccess, open_access, open_sync_access
+from tiering.access.plan.keys import (
+    ANALYSIS,
+    INFERENCE,
+    LATEST,
+    NEWS,
+    OHLCV,
+    PREFS,
+    PRICE,
+    QUOTE,
+    SENTIMENT,
+    SESSION,
+    SIGNALS,
+    SUMMARY,
+    TECH,
+    VOLUME,
+    WATCHLIST,
+    Key,
+    Kind,
+)
+from tiering.access.read.by_key import Answer, Budgets
+from tiering.access.read.reads import reading_as
+from tiering.access.read.tickets import Ticket, TicketState, TicketStatus
+from tiering.access.read.trends import Correlation
+from tiering.access.write.through import Written
+
+__all__ = [
+    "ANALYSIS", "INFERENCE", "LATEST", "NEWS", "OHLCV", "PREFS", "PRICE", "QUOTE", "SENTIMENT", "SESSION", "SIGNALS",
+    "SUMMARY", "TECH", "VOLUME", "WATCHLIST", "Access", "Answer", "Budgets", "Correlation", "Key", "Kind", "SyncAccess",
+    "Ticket", "TicketState", "TicketStatus", "Written", "open_access", "open_sync_access", "reading_as",
+]  # fmt: skip
