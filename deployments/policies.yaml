@@ -1,9 +1,10 @@
-# How long each class of data stays in each tier, and which dataset belongs to which class.
-# Checked by `tiering plan` and by every flow before anything moves; see tiering/policy/parser.py for the rules.
+# The policy file: datasets, tier ages, retention, backups and recovery objectives.
+# Reference: docs/reference/policies.md. Check it with `tiering policies lint`; every flow and `tiering plan` also
+# validate it before anything moves.
 #
-# Ages count from a row's own time (its time_column) back from min(now, the dataset's newest row), in UTC,
-# by the calendar: `6m` and `6mo` are six months, minutes are refused. `–` means never.
-# Stages must come in this order: hot_to_warm, compression, warm_to_cold, retention.
+# A unit's age is the calendar time, in UTC, from its end to the dataset's newest row (by time_column), or to the
+# current time if that is earlier. `6m` and `6mo` both mean six months; minutes are not accepted. `–` means never.
+# The ages must be in this order: hot_to_warm <= compression <= warm_to_cold <= retention.
 
 market_data: {hot_to_warm: 7d, warm_to_cold: 2y, compression: 7d, retention: 10y}
 news_data: {hot_to_warm: 1d, warm_to_cold: 6m, compression: –, retention: 5y}
@@ -12,43 +13,45 @@ analysis_results: {hot_to_warm: 7d, warm_to_cold: 1y, compression: –, retentio
 user_data: {hot_to_warm: 30d, warm_to_cold: 2y, compression: –, retention: 7y}
 audit_logs: {hot_to_warm: 1d, warm_to_cold: 1y, compression: –, retention: 7y}
 
-# What a sweep waits for: a superseded copy can be brought back for `undo_window`; a file that nothing
-# names any more is destroyed `grace` after it was last seen in use.
+# The sweep keeps a superseded copy for `undo_window`, so that its rows can be recovered. It deletes an unreferenced
+# file `grace` after the file was last in use.
 sweep: {undo_window: 1d, grace: 1d}
 
-# What the tiers cost, for the estimates of `tiering plan`: list prices of one region, yours to set.
+# Storage prices for the cost estimates of `tiering plan`. These are list prices of one region; set your own.
 prices:
   currency: USD
   gib_month: {hot: 0.25, warm: 0.115, STANDARD: 0.023, STANDARD_IA: 0.0125, GLACIER_IR: 0.004, DEEP_ARCHIVE: 0.00099}
   put_thousand: 0.005
   get_thousand: 0.0004
 
-# Heat may make a transition come earlier or later by this share of its age, never beyond; retention never shifts.
+# Read frequency can move a transition earlier or later by up to `shift_max` of its age. Retention is never shifted.
 placement: {shift_max: 0.5, residency: 1d}
 
-# Which regions there are, for who has more than one (docs/guides/regions.md): their stores are named in .env.<region>.
+# Multi-region deployments only (docs/guides/regions.md). The stores of each region are configured in .env.<region>.
 regions:
   primary: us-east-1
   backups: [us-west-2, eu-west-1]
-  witness: eu-west-1  # its bucket says who may be primary
+  witness: eu-west-1  # its bucket records which region may be the primary
   lag: 30s
   failover: 5min
   decide: person
 
-# What is promised after a disaster; drills measure against it (`tiering drill`, recovery/plan/drill.py). Tier 1 comes back first.
-# rto: from the incident until it answers again, `detection` included. rpo: how much of the last writes may be gone.
+# Recovery objectives, which `tiering drill` measures against. Tier 1 is restored first.
+# rto: the time from the incident until the tier is back in service, including `detection`.
+# rpo: the period of most recent writes that may be lost.
 disaster_recovery:
-  detection: 60s  # the dead-man alarms of heartbeat and Prefect
-  probe: 1s  # a component's query answers within so long
+  detection: 60s  # time until a missing heartbeat, of the stores or of Prefect, raises an alarm
+  probe: 1s  # time within which a component must answer a test query
   tiers:
     1: {components: [redis, postgresql_primary, trading_api], rto: 15min, rpo: 1min}
     2: {components: [mongodb, analytics_api, user_interface], rto: 1h, rpo: 15min}
     3: {components: [reporting, batch_jobs, archival_data], rto: 4h, rpo: 1h}
-  # full: everything of the tier. partial: only what failed.
+  # full: restore the whole tier. partial: restore only the failed components.
   incidents: {complete_outage: full, data_corruption: full, partial_outage: partial, performance_degradation: partial}
 
-# What is backed up when, and how long it is kept (policy/backups.py; docs/reference/policies.md). All times are UTC. `every 4h` counts
-# from midnight. log: continuous brings back any moment of the last `retention.log`; older backups are points in time.
+# Backup schedules and retention. Times are UTC, and `every 4h` counts from midnight.
+# `log: continuous` archives the WAL or oplog, which allows point-in-time recovery (PITR) within `retention.log`.
+# Older backups can be restored only to the time at which they were taken.
 backup_strategy:
   postgresql:
     full: daily 02:00 UTC
@@ -60,22 +63,23 @@ backup_strategy:
     log: continuous
     retention: {full: 30d, log: 7d}
   redis:
-    full: every 6h  # RDB of every master
+    full: every 6h  # an RDB file of every master
     aof: daily 04:00 UTC
     retention: 7d
   application_data:
-    full: every 1h  # tier 3 promises an RPO of 1 h; what did not change is stored once
+    full: every 1h  # recovery tier 3 has an RPO of 1 hour; unchanged files are stored once
     retention: 90d
   configuration:
     full: [on change, daily 01:30 UTC]
     retention: 1y
   lake:
-    full: every 1h  # the archive is of tier 3, which may lose one hour
+    full: every 1h  # the lake is in recovery tier 3, which has an RPO of 1 hour
     retention: 30d
 
-# Per dataset; docs/reference/policies.md explains every key. Required: class, time_column, key, unit. Optional: hot and warm
-# (postgresql, mongodb or s3), fingerprint, suite, sort, overrides, state (`moves`, `state`, `declared`), fields (typed
-# columns of documents), subject (who a row is about), lock, importance, storage (ages of colder classes), prefix.
+# To add a dataset, see docs/guides/add-a-dataset.md. Required keys: class, time_column, key, unit.
+# Optional keys: hot and warm (postgresql, mongodb or s3), fingerprint, suite, sort, overrides, state (`moves`, `state`
+# or `declared`), fields (typed columns of documents), subject (the person that a row is about), lock, importance,
+# storage (ages for colder S3 storage classes), prefix, wait_for_backup.
 datasets:
   market_bars:
     class: market_data
@@ -92,7 +96,7 @@ datasets:
     unit: 1y
     suite: market_bars
     sort: [symbol, ts, market, timeframe, source]
-    # Daily series of decades: backtests need them whole, so the class's ten years are too short.
+    # Backtests need decades of daily bars, so the class's retention of ten years is too short.
     overrides: {retention: 50y}
 
   technical_indicators:
@@ -111,7 +115,7 @@ datasets:
     unit: 1y
     suite: financial_statements
     sort: [symbol, ts, report_period, report_type, source]
-    # Warm for ten years, which is also the class's retention: they expire from warm and never go cold.
+    # This equals the class's retention, so statements expire from the warm tier and never become cold.
     overrides: {warm_to_cold: 10y}
 
   news:
@@ -211,7 +215,7 @@ datasets:
     suite: user_activity
     subject: user_id
 
-  # Under S3 object lock in the lake until its retention is over: nobody can change what was logged.
+  # S3 Object Lock keeps the lake objects immutable until their retention ends.
   audit_log:
     class: audit_logs
     time_column: ts
@@ -221,7 +225,7 @@ datasets:
     subject: user_id
     lock: true
 
-  # State tables: the present, not a history. They never move by age; backups carry them.
+  # State tables hold current values instead of history. They are backed up but never move.
   user_configurations:
     class: user_data
     time_column: updated_at
@@ -246,7 +250,7 @@ datasets:
     subject: user_id
     state: state
 
-  # Objects of the files bucket. Their hot tier is STANDARD; a colder class is the same object, cheaper to keep.
+  # Objects in the files bucket. They start in STANDARD and move to cheaper storage classes under the same key.
   chart_images:
     class: analysis_results
     hot: s3

@@ -75,7 +75,7 @@ TABLES: tuple[tuple[str, str, str], ...] = (
     ("interval", "interval", "'1 year -2 mons 3 days -04:05:06.789'"),
     ("interval, microseconds", "interval", "'00:00:00.000001'"),
     ("jsonb, big number", "jsonb", "'{\"n\": 123456789012345678901234567890.12300}'"),
-    ("json, keys twice", "json", '\'{"a":  1, "a": 2}\''),
+    ("json, duplicate keys", "json", '\'{"a":  1, "a": 2}\''),
     ("range", "int4range", "'[1,5)'"),
     ("enum", "mood", "'very happy'"),
     ("time 24:00", "time", "'24:00'"),
@@ -91,7 +91,7 @@ TABLES: tuple[tuple[str, str, str], ...] = (
     ("text, empty", "text", "''"),
     ("text \\N", "text", r"'\N'"),
     ("text, beyond the BMP", "text", "'💹 e\u0301 \u200d'"),
-    ("char(5), blanks", "char(5)", "'x'"),
+    ("char(5), padded", "char(5)", "'x'"),
 )
 """What it is called, its type, and the value."""
 
@@ -146,10 +146,15 @@ def run(ground: Ground) -> Iterator[Row]:
 def write(matrix: dict[str, Answers]) -> None:
     """Write the matrix as a page."""
     lines = [
-        "# Which values come back as they were",
-        "Measured by `make bench` (tests/bench/moves/fidelity.py): each value alone, exported, read back, given",
-        "to its database again. *exact*: the same text and bits, of documents the same bytes. DuckDB is its PostgreSQL",
-        "scanner with `COPY … TO` Parquet; it has no MongoDB source. rivet is `run` in mode `full`, its defaults.",
+        "# Type fidelity",
+        "",
+        "This table shows which PostgreSQL and BSON values survive a round trip through Parquet, in this system and in",
+        "two other exporters. `make bench` generates it: each value is exported alone, read back and passed to its",
+        "database again.",
+        "",
+        "*exact* means the same text and bits, or for a document the same bytes. DuckDB was tested with its PostgreSQL",
+        "scanner and `COPY … TO` Parquet; it has no MongoDB source. rivet was tested with `run` in mode `full` and its",
+        "defaults.",
         "",
         f"| value | ours | {' | '.join(PEERS)} |",
         "|---|---|---|---|",
