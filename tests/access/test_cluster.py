@@ -30,7 +30,7 @@ from tests.wait import wait_until
 from tiering import errors
 from tiering.access import PREFS, SESSION, Access
 from tiering.access import rebalance as sessions
-from tiering.access.plan.sessions import range_of, slot_of, tags
+from tiering.access.plan.sessions import range_of, tags
 from tiering.access.stores.cache.entries import FENCE_SECONDS
 from tiering.embedded import Stack
 from tiering.embedded.binaries import find_redis_server
@@ -38,11 +38,12 @@ from tiering.embedded.ports import choose_port
 from tiering.embedded.processes import Command, bare_environment, spawn, stop
 from tiering.embedded.redis_cluster import CONFIGURATION, NODES
 from tiering.embedded.state import write_private
+from tiering.model.hash_slots import slot_of
 from tiering.settings import Settings
 from tiering.stores.redis.heat import HeatCounters
 from tiering.stores.redis.sessions import put_command, remove_ended
-from tiering.stores.redis.slots import homes, unfinished
-from tiering.stores.redis.snapshot import Master, read_topology
+from tiering.stores.redis.slots import homes, read_topology, unfinished
+from tiering.stores.redis.topology import Master
 
 SEED = 20261217
 TIMEOUT_MS = 500

@@ -8,8 +8,8 @@ from hypothesis import strategies as st
 
 from tiering.access.plan import keys
 from tiering.access.plan.keys import KINDS, Kind, market_of, parse_key
-from tiering.access.stores.cache.servers import slot_of
 from tiering.errors import PermanentError
+from tiering.model.hash_slots import slot_of
 
 DOCUMENT = {
     "quote:{symbol}:{market}": 60,

@@ -26,8 +26,8 @@ from tiering.model.scaling import Action
 from tiering.scaling import redis as scaling
 from tiering.scaling.shares import is_shared_out
 from tiering.settings import Settings
-from tiering.stores.redis.slots import finish_moves, homes, move_slots, unfinished
-from tiering.stores.redis.snapshot import Master, read_topology
+from tiering.stores.redis.slots import finish_moves, homes, move_slots, read_topology, unfinished
+from tiering.stores.redis.topology import Master
 
 USERS = 600
 

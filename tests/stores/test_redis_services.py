@@ -16,7 +16,9 @@ from tiering.backup.stores.configuration import redis_settings
 from tiering.embedded.certificates import make_certificate
 from tiering.embedded.ports import choose_port
 from tiering.monitor.stores.facts import redis_facts
-from tiering.stores.redis.snapshot import _sizes, master_url, read_topology, snapshot
+from tiering.stores.redis.slots import read_topology
+from tiering.stores.redis.snapshot import _sizes, snapshot
+from tiering.stores.redis.topology import node_url
 
 
 @pytest.fixture
@@ -52,7 +54,7 @@ def test_a_cluster_with_its_own_authority_and_client_certificates_is_used_and_co
         wait_until(lambda: plain.cluster("info")["cluster_state"] == "ok")
         run(write())
         (master,) = read_topology(url).masters
-        assert (master.host, count_keys(master_url(url, master))) == ("localhost", 1)
+        assert (master.host, count_keys(node_url(url, master))) == ("localhost", 1)
         with pytest.raises(errors.StoreUnavailable, match="certificate verify failed"):
             count_keys(SecretStr(stranger))
         with pytest.raises(errors.SettingsError, match="ssl_ca_certs"):

@@ -11,9 +11,11 @@ from dataclasses import dataclass
 from pydantic import SecretStr
 
 from tiering import errors
-from tiering.access.plan.sessions import SLOTS, TOLERANCE, Shift, plan_rebalance, slot_of, stretches, tags
+from tiering.access.plan.sessions import TOLERANCE, Shift, plan_rebalance, stretches, tags
+from tiering.model.hash_slots import SLOTS, slot_of
 from tiering.stores.redis import slots as redis_slots
-from tiering.stores.redis.snapshot import Master, Topology, read_topology
+from tiering.stores.redis.slots import read_topology
+from tiering.stores.redis.topology import Master, Topology
 
 
 @dataclass(frozen=True, slots=True)

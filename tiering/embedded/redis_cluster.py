@@ -23,10 +23,11 @@ from tiering.embedded.processes import Command, bare_environment
 from tiering.embedded.programs import program_path
 from tiering.embedded.progress import Progress
 from tiering.embedded.state import State, write_private
+from tiering.model.hash_slots import SLOTS
+from tiering.stores.redis.topology import Node, cluster_nodes
 
 MASTERS = 3
 NODES = 2 * MASTERS
-SLOTS = 16384
 AGAIN_SECONDS = 4.0
 """Longer than the node timeout, after which an introduction that was not answered is forgotten."""
 
@@ -227,9 +228,12 @@ class RedisCluster:
         # Who takes a replica for a master without slots would have it given some.
         self._wait("follow", lambda node: self._masters_seen(node) <= self.pairs)
 
+    def _known_nodes(self, node: str) -> list[Node]:
+        with self.connect(node) as connection:
+            return cluster_nodes(connection)
+
     def _masters_seen(self, node: str) -> int:
-        flags = [line.split()[2].split(",") for line in str(self._call(node, "CLUSTER", "NODES")).splitlines()]
-        return sum("master" in words and "fail" not in words for words in flags)
+        return sum("master" in peer.flags and "fail" not in peer.flags for peer in self._known_nodes(node))
 
     def _forget_removed(self) -> None:
         """Have every node forget those that were taken away; while one knows them, it would tell the others again."""
@@ -237,10 +241,9 @@ class RedisCluster:
         removed = list(itertools.takewhile(lambda node: self._state.known_port(node), (f"redis-{n}" for n in numbers)))
         ports = {self._state.known_port(node) for node in removed}
         for node in self._nodes if removed else ():
-            for line in str(self._call(node, "CLUSTER", "NODES")).splitlines():
-                node_id, address = line.split()[:2]
-                if int(address.partition("@")[0].rpartition(":")[2]) in ports:
-                    self._call(node, "CLUSTER", "FORGET", node_id)
+            for peer in self._known_nodes(node):
+                if peer.port in ports:
+                    self._call(node, "CLUSTER", "FORGET", peer.node_id)
         for node in removed:
             shutil.rmtree(self._directory(node), ignore_errors=True)
         self._state.drop_ports(*(f"{node}{kind}" for node in removed for kind in ("", ".bus")))

@@ -26,7 +26,7 @@ from tiering.scaling.steps import carry_out, change, demand_unhindered, end_begu
 from tiering.scaling.stores.redis import MemoryUse, find_stack, measure_use, read_note, write_note
 from tiering.settings import Settings, read_policies
 from tiering.stores.operators.opening import open_redis_operator
-from tiering.stores.redis.snapshot import read_topology
+from tiering.stores.redis.slots import read_topology
 
 NOTE = "tiering:scaling"
 

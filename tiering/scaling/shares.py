@@ -10,9 +10,10 @@ from collections.abc import Collection
 from pydantic import SecretStr
 
 from tiering import errors
+from tiering.model.hash_slots import SLOTS
 from tiering.scaling.plan.slots import plan_slots
-from tiering.stores.redis.slots import finish_moves, homes, move_slots
-from tiering.stores.redis.snapshot import SLOTS, Topology, read_topology
+from tiering.stores.redis.slots import finish_moves, homes, move_slots, read_topology
+from tiering.stores.redis.topology import Topology
 
 
 def share_out(url: SecretStr, without: Collection[int] = ()) -> int:

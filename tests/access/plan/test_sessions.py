@@ -9,8 +9,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from tiering.access.plan.sessions import RANGES, SLOTS, plan_rebalance, range_of, slot_of, stretches, tags, user_key
+from tiering.access.plan.sessions import RANGES, plan_rebalance, range_of, stretches, tags, user_key
 from tiering.access.stores.cache.servers import slot_of as slot_of_key
+from tiering.model.hash_slots import SLOTS, slot_of
 
 MASTERS = ("a", "b", "c")
 

@@ -42,8 +42,8 @@ from tiering.embedded.scratch.postgres import LocalScratchPostgres
 from tiering.embedded.scratch.redis import scratch_redis
 from tiering.embedded.scratch.servers import scratch_mongo, scratch_s3
 from tiering.model.backup import Backup, BackupKind, StoreName
+from tiering.model.hash_slots import Slots
 from tiering.stores.objects.s3 import S3Objects
-from tiering.stores.redis.snapshot import Slots
 from tiering.stores.servers.scratch import ScratchServer
 
 WHOLE_RESTORES = 30

@@ -50,10 +50,10 @@ from tiering.embedded.scratch.postgres import LocalScratchPostgres
 from tiering.errors import CorruptCopy
 from tiering.model import Transition
 from tiering.model.backup import Backup, BackupKind, BackupState, StoreName, lsn_number
+from tiering.model.hash_slots import Slots
 from tiering.recovery import evidence
 from tiering.recovery import shapes as expect
 from tiering.stores.objects.s3 import S3Objects
-from tiering.stores.redis.snapshot import Slots
 
 KEY = SecretStr(b64encode(bytes(range(32))).decode())
 SIGNER = evidence.Signer.of(bytes(range(32)))

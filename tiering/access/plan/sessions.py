@@ -9,7 +9,6 @@ Does not: reach a server.
 
 from __future__ import annotations
 
-from binascii import crc_hqx
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from functools import cache
@@ -18,12 +17,12 @@ from string import ascii_lowercase, digits
 from zlib import crc32
 
 from tiering.access.plan.key_text import escaped
+from tiering.model.hash_slots import SLOTS, slot_of
 
 KINDS = ("session", "watchlist", "prefs", "reader")
 """What a user has in the cache; `reader` is the number that stands for them in the log of reads."""
 
 RANGES = 256
-SLOTS = 16384
 TOLERANCE = 0.1
 """A master may be so much busier than the mean before anything is moved."""
 
@@ -38,11 +37,6 @@ def tags() -> tuple[str, ...]:
         if len(by_range) == RANGES:
             break
     return tuple(by_range[number] for number in range(RANGES))
-
-
-def slot_of(tag: str) -> int:
-    """The slot that Redis Cluster gives to keys with this hash tag."""
-    return crc_hqx(tag.encode(), 0) % SLOTS
 
 
 def range_of(user: str) -> int:

@@ -17,8 +17,9 @@ from tiering.backup.redis import restore as restore_redis
 from tiering.backup.redis.take import moment_of, snapshot_at
 from tiering.backup.stores.redis.keys import count_keys
 from tiering.model.backup import StoreName
+from tiering.model.hash_slots import SLOTS
 from tiering.model.recovery import Beat, Defect, Window
-from tiering.stores.redis.snapshot import SLOTS, read_topology
+from tiering.stores.redis.slots import read_topology
 from tiering.stores.servers.heartbeat import RedisBeats
 
 BEATS_MAX = 10_000

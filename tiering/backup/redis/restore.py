@@ -22,7 +22,7 @@ from tiering.backup.redis.take import Part, parts_of
 from tiering.backup.stores.redis.keys import copy_keys, count_keys, loaded
 from tiering.errors import CorruptCopy, HeldError, StoreFull, VerificationError
 from tiering.model.backup import Backup, StoredObject
-from tiering.stores.redis.snapshot import SLOTS, Slots
+from tiering.model.hash_slots import SLOTS, Slots
 from tiering.stores.temporary import temporary_directory
 
 Servers = Callable[[Sequence[Path], Sequence[Slots]], AbstractContextManager[Sequence[SecretStr]]]

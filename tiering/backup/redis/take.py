@@ -20,7 +20,10 @@ from tiering.backup.catalogue import Catalogue, Progress, new_backup_id
 from tiering.backup.stores.redis.append_only import FilePrefix, open_aof_files
 from tiering.errors import CommitConflict, NotFound, PermanentError, StoreUnavailable
 from tiering.model.backup import Backup, BackupKind, BackupState, StoredObject, StoreName
-from tiering.stores.redis.snapshot import SLOTS, Master, Slots, Topology, master_url, read_topology, snapshot
+from tiering.model.hash_slots import SLOTS, Slots
+from tiering.stores.redis.slots import read_topology
+from tiering.stores.redis.snapshot import snapshot
+from tiering.stores.redis.topology import Master, Topology, node_url
 
 
 @dataclass(frozen=True, slots=True)
@@ -158,7 +161,7 @@ def snapshot_at(catalogue: Catalogue, source: str, at: datetime) -> Backup:
 
 def _take(catalogue: Catalogue, url: SecretStr, master: Master, prefix: str, progress: Progress) -> Part:
     subject = f"{master.host}:{master.port}"
-    with snapshot(master_url(url, master), subject) as (about, stream):
+    with snapshot(node_url(url, master), subject) as (about, stream):
         objects = catalogue.vault.put_stream(f"{prefix}rdb.", stream)
     progress(sum(stored.size_bytes for stored in objects), subject)
     return Part(master.node_id, master.slots, about.keys, about.expiring, about.offset, objects)
@@ -166,7 +169,7 @@ def _take(catalogue: Catalogue, url: SecretStr, master: Master, prefix: str, pro
 
 def _take_aof(catalogue: Catalogue, url: SecretStr, master: Master, prefix: str, progress: Progress) -> Part:
     subject = f"{master.host}:{master.port}"
-    with open_aof_files(master_url(url, master), subject) as aof:
+    with open_aof_files(node_url(url, master), subject) as aof:
         vault = catalogue.vault
         listed = vault.put(f"{prefix}aof.manifest", aof.manifest)
         files: list[tuple[str, tuple[StoredObject, ...]]] = [(aof.manifest_name, (listed,))]

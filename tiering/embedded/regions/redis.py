@@ -53,8 +53,5 @@ class RedisCopies(RedisCluster):
 
     def _masters(self, node: str) -> list[str]:
         """List the masters with slots that a node knows of and hears, by their names."""
-        found = []
-        for fields in (line.split() for line in str(self._call(node, "CLUSTER", "NODES")).splitlines()):
-            if "master" in fields[2].split(",") and len(fields) > 8 and fields[7] == "connected":
-                found.append(fields[0])
-        return found
+        peers = self._known_nodes(node)
+        return [peer.node_id for peer in peers if "master" in peer.flags and peer.slots and peer.is_connected]

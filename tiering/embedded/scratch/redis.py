@@ -25,8 +25,8 @@ from tiering.embedded.processes import Command, Process, bare_environment, spawn
 from tiering.embedded.progress import Progress
 from tiering.embedded.redis_cluster import AGAIN_SECONDS
 from tiering.embedded.state import write_private
-
-SLOTS = 16384
+from tiering.model.hash_slots import SLOTS
+from tiering.stores.redis.topology import own_node
 
 # `appendonly no`: with it on, a server takes an empty AOF for the truth and does not look at its snapshot.
 CONFIGURATION = """\
@@ -125,7 +125,7 @@ def _wait_loaded(client: Redis, process: Process, log: Path) -> None:
 def _form(clients: Sequence[Redis], processes: Sequence[Process], slots: Sequence[Sequence[tuple[int, int]]]) -> None:
     """Give each master what it does not claim yet, then make them one cluster."""
     for number, (client, ranges) in enumerate(zip(clients, slots, strict=True), start=1):
-        claimed = own_slots(client)
+        claimed = {slot for begin, end in own_node(client).slots for slot in range(begin, end + 1)}
         _call(client, "CLUSTER SET-CONFIG-EPOCH", number)
         missing = [slot for begin, end in ranges for slot in range(begin, end + 1) if slot not in claimed]
         if missing:
@@ -149,14 +149,6 @@ def _ports(client: Redis) -> tuple[int, int]:
     """Return a node's port and its port on the cluster's bus."""
     bus = client.config_get("cluster-port")["cluster-port"]
     return int(client.connection_pool.connection_kwargs["port"]), int(str(bus))
-
-
-def own_slots(client: Redis) -> set[int]:
-    """Read which slots a node holds itself to serve."""
-    client.set_response_callback("CLUSTER NODES", str)
-    mine = next(line for line in str(_call(client, "CLUSTER NODES")).splitlines() if "myself" in line)
-    spans = [word.partition("-") for word in mine.split()[8:] if not word.startswith("[")]
-    return {slot for begin, _, end in spans for slot in range(int(begin), int(end or begin) + 1)}
 
 
 def _is_settled(client: Redis, nodes: int, slots: Sequence[Sequence[tuple[int, int]]]) -> bool:

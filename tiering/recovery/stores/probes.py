@@ -10,13 +10,12 @@ from pydantic import SecretStr
 from pymongo import DESCENDING
 
 from tiering import errors
+from tiering.model.hash_slots import SLOTS
 from tiering.stores.mongo.documents import Documents
 from tiering.stores.mongo.errors import mapped
 from tiering.stores.postgres.connection import Postgres, execute, fetch, fetch_one
 from tiering.stores.redis.errors import connect_redis, redis_mapped
 from tiering.stores.servers.heartbeat import TAGS
-
-SLOTS = 16384
 
 
 def write_to_postgres(database: Postgres) -> int:

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import time
 from contextlib import closing, suppress
-from dataclasses import dataclass
 from typing import Any
 
 from pydantic import SecretStr
@@ -20,10 +19,9 @@ from typing_extensions import override
 from tiering import errors
 from tiering.model.regions import Role
 from tiering.stores.redis.errors import redis_mapped
-from tiering.stores.redis.snapshot import address_of, node_url
+from tiering.stores.redis.topology import Node, cluster_nodes, node_url
 from tiering.stores.servers.heartbeat import RedisBeats
 
-PASSIVE = "nofailover"
 STAY = ("cluster-migration-barrier", "99")
 """Else a copy leaves its master for one that has none, as one that was just promoted, and its region lacks a shard."""
 
@@ -33,32 +31,6 @@ ATTEMPTS, FAILOVER_SECONDS = 5, 6.0
 
 HEARD_SECONDS = 30.0
 """All have heard of each other by then, at the usual timeout of a cluster."""
-
-
-@dataclass(frozen=True, slots=True)
-class Node:
-    """One node, as another one knows it.
-
-    Attributes:
-        node_id: its name in the cluster.
-        host: of it.
-        port: of it.
-        flags: such as master, slave, nofailover.
-        master_id: whom it follows; `-`: nobody.
-        slots: that it serves, as ranges with both ends in them.
-    """
-
-    node_id: str
-    host: str
-    port: int
-    flags: frozenset[str]
-    master_id: str
-    slots: tuple[tuple[int, int], ...]
-
-    @property
-    def is_passive(self) -> bool:
-        """Tell whether it takes over only when told to."""
-        return PASSIVE in self.flags
 
 
 class RegionRedis:
@@ -76,7 +48,7 @@ class RegionRedis:
         """Ask the node at the URL who is there, and where."""
         with redis_mapped("look at", "Redis"), closing(self._connect()) as client:
             try:
-                told = str(client.execute_command("CLUSTER", "NODES"))
+                every = cluster_nodes(client, self._url)
             except ResponseError as exc:
                 if "cluster support disabled" not in str(exc):
                     raise
@@ -84,7 +56,6 @@ class RegionRedis:
                     "A single server cannot say which copy is whose: use a cluster, or recover Redis from its backup."
                 )
                 raise errors.Unsupported("look at", "Redis", "it is no cluster", hint) from exc
-        every = [_node(line, self._url) for line in told.splitlines() if line]
         myself = next(node for node in every if "myself" in node.flags)
         alive = [node for node in every if "fail" not in node.flags]
         self._nodes = [node for node in alive if node.is_passive is myself.is_passive]
@@ -196,7 +167,7 @@ class RegionRedis:
         return self._clients[node.node_id]
 
     def _connect(self, node: Node | None = None) -> Any:
-        url = self._url if node is None else node_url(self._url, node.host, node.port)
+        url = self._url if node is None else node_url(self._url, node)
         options: dict[str, Any] = {"socket_timeout": ASK_SECONDS, "socket_connect_timeout": ASK_SECONDS}
         options |= {"decode_responses": True, "retry": Retry(NoBackoff(), 0), "single_connection_client": True}
         return Redis.from_url(url.get_secret_value(), **options)
@@ -212,11 +183,3 @@ class RegionRedisBeats(RedisBeats):
     @override
     def _connected(self) -> Any:
         return self._redis
-
-
-def _node(line: str, url: SecretStr) -> Node:
-    """Read a line of CLUSTER NODES: id, address, flags, master, ping, pong, epoch, link, slots."""
-    node_id, address, flags, master_id, _, _, _, _, *slots = line.split()
-    ranges = [part.partition("-") for part in slots if not part.startswith("[")]
-    held = tuple((int(first), int(last or first)) for first, _, last in ranges)
-    return Node(node_id, *address_of(address, url), frozenset(flags.split(",")), master_id, held)

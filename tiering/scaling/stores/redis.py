@@ -19,7 +19,7 @@ from redis.exceptions import ResponseError
 from tiering import errors
 from tiering.stores.redis.errors import connect_redis, redis_mapped
 from tiering.stores.redis.slots import connected_to
-from tiering.stores.redis.snapshot import Topology
+from tiering.stores.redis.topology import Topology
 
 KEYS_SAMPLED = 200
 IDLE_SECONDS_MAX = 3600

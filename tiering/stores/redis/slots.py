@@ -7,7 +7,6 @@ Does not: choose what moves (access/plan/sessions.py).
 
 from __future__ import annotations
 
-import re
 import time
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import closing, contextmanager, suppress
@@ -21,8 +20,9 @@ from redis.exceptions import ResponseError
 from redis.retry import Retry
 
 from tiering import errors
-from tiering.stores.redis.errors import redis_mapped
-from tiering.stores.redis.snapshot import SLOTS, Master, Topology, master_url
+from tiering.model.hash_slots import SLOTS
+from tiering.stores.redis.errors import connect_node, redis_mapped
+from tiering.stores.redis.topology import Master, Topology, cluster_nodes, node_url, own_node
 
 SLOTS_AT_ONCE = 256
 KEYS_AT_ONCE, KEYS_AT_FIRST = 256, 16
@@ -34,6 +34,42 @@ _STATISTICS = "cluster-slot-stats-enabled"
 
 Move = tuple[int, Master, Master]
 """Slot, from where, to where."""
+
+
+def read_topology(url: SecretStr, *, with_empty: bool = False) -> Topology:
+    """Read the topology from a server and, in a cluster, from every master. `with_empty` adds masters without slots.
+
+    Raises:
+        StoreUnavailable: a master does not respond or is flagged as failed.
+        AccessDenied: the password is wrong.
+    """
+    with redis_mapped("look at", "Redis"), closing(connect_node(url)) as client:
+        info = client.info("server") | client.info("cluster")
+        version = str(info["redis_version"])
+        if not int(info.get("cluster_enabled", 0)):
+            parts = urlsplit(url.get_secret_value())
+            only = Master(str(info["run_id"]), parts.hostname or "127.0.0.1", parts.port or 6379, 0, ())
+            return Topology(False, 0, (only,), (), version)
+        masters = _masters(client, url, with_empty)
+        moving: list[str] = []
+        epochs = set()
+        for master in masters:
+            with closing(connect_node(node_url(url, master))) as node:
+                moving += map(str, own_node(node).migrations)
+                epochs.add(int(node.cluster("INFO")["cluster_current_epoch"]))
+        return Topology(True, max(epochs), masters, tuple(moving), version)
+
+
+def _masters(client: Any, url: SecretStr, with_empty: bool) -> tuple[Master, ...]:
+    masters = []
+    for node in cluster_nodes(client, url):
+        is_usable = not node.flags & {"fail", "fail?", "nofailover"}
+        if "master" in node.flags and (node.slots or (with_empty and is_usable)):
+            if "fail" in node.flags:
+                hint = "Wait for its replica to take over."
+                raise errors.StoreUnavailable("look at", "Redis", f"master {node.node_id} is down", hint)
+            masters.append(Master(node.node_id, node.host, node.port, node.config_epoch, node.slots))
+    return tuple(sorted(masters, key=lambda master: master.slots))
 
 
 def homes(topology: Topology) -> list[Master | None]:
@@ -124,19 +160,12 @@ def _marks(url: SecretStr, topology: Topology) -> Iterator[tuple[int, Master, Ma
     by_id, where = {master.node_id: master for master in topology.masters}, homes(topology)
     for master in topology.masters:
         with connected_to(url, master) as node:
-            own_line = next(
-                line for line in str(node.execute_command("CLUSTER NODES")).splitlines() if "myself" in line
-            )
-        for slot, arrow, other in re.findall(r"\[(\d+)-([<>])-(\w+)\]", own_line):
-            source = where[int(slot)]
-            target = by_id.get(other) if arrow == ">" else master
+            migrations = own_node(node).migrations
+        for slot, direction, peer_id in migrations:
+            source = where[slot]
+            target = by_id.get(peer_id) if direction == ">" else master
             if source is not None and target is not None:
-                yield int(slot), source, target, master
-
-
-def move_slot(url: SecretStr, slot: int, source: Master, target: Master) -> int:
-    """Move one slot, as `move_slots`."""
-    return move_slots(url, [(slot, source, target)])
+                yield slot, source, target, master
 
 
 def move_slots(url: SecretStr, moves: Iterable[Move]) -> int:
@@ -261,13 +290,12 @@ def connected_to(url: SecretStr, master: Master) -> Iterator[Any]:
     """Open one connection to one master; the driver's exceptions come out as ours."""
     with redis_mapped("ask", f"Redis {master.host}:{master.port}"):
         client = Redis.from_url(
-            master_url(url, master).get_secret_value(),
+            node_url(url, master).get_secret_value(),
             decode_responses=True,
             encoding_errors="surrogateescape",  # keys are any bytes
             max_connections=1,  # WAIT is about what its own connection wrote
             socket_timeout=10,
             retry=Retry(NoBackoff(), 0),
         )
-        client.set_response_callback("CLUSTER NODES", str)
         with closing(client):
             yield client

@@ -1,4 +1,4 @@
-"""What backups need of Redis: which master serves which slots, and each master's snapshot as its replicas get it.
+"""Stream an RDB snapshot from a Redis master, as a replica receives it.
 
 A snapshot comes over the replication protocol, so the server may be anywhere: nothing is read from its disk.
 
@@ -24,110 +24,12 @@ from tiering import errors
 from tiering.stores.redis.errors import connect_node, redis_mapped
 from tiering.stores.redis.tls import tls_context
 
-SLOTS = 16384
 TIMEOUT_SECONDS = 60.0
 BLOCK = 1 << 16
 HEAD_BYTES = 1 << 16
 RESIZE_DB, SELECT_DB, AUX, MODULE_AUX, FUNCTION, END = 0xFB, 0xFE, 0xFA, 0xF7, 0xF5, 0xFF
 _MODULE_LETTERS = f"{string.ascii_uppercase}{string.ascii_lowercase}{string.digits}-_"
 _ITS_OWN = "Use the provider's snapshots, and take `redis` out of the policy file's backup strategy."
-Slots = tuple[tuple[int, int], ...]
-
-
-@dataclass(frozen=True, slots=True)
-class Master:
-    """One master of a cluster, or the whole of a server that is none.
-
-    Attributes:
-        node_id: its name in the cluster; its run id outside of one.
-        config_epoch: of its claim to its slots.
-        slots: inclusive ranges; empty outside of a cluster.
-    """
-
-    node_id: str
-    host: str
-    port: int
-    config_epoch: int
-    slots: Slots
-
-
-@dataclass(frozen=True, slots=True)
-class Topology:
-    """Who serves what.
-
-    Attributes:
-        masters: those with slots, by their first.
-        moving: slots on their way between masters, in Redis's own words.
-    """
-
-    is_cluster: bool
-    epoch: int
-    masters: tuple[Master, ...]
-    moving: tuple[str, ...]
-    version: str
-
-    @property
-    def slots_served(self) -> int:
-        """Count the slots that have a master."""
-        return sum(end - begin + 1 for master in self.masters for begin, end in master.slots)
-
-
-def read_topology(url: SecretStr, *, with_empty: bool = False) -> Topology:
-    """Ask a server, and in a cluster every master, who serves what.
-
-    `with_empty`: list masters too that have no slots yet.
-
-    Raises:
-        StoreUnavailable: a master does not answer, or calls itself not well.
-        AccessDenied: the password is wrong.
-    """
-    with redis_mapped("look at", "Redis"), closing(connect_node(url)) as client:
-        info = client.info("server") | client.info("cluster")
-        version = str(info["redis_version"])
-        if not int(info.get("cluster_enabled", 0)):
-            parts = urlsplit(url.get_secret_value())
-            only = Master(str(info["run_id"]), parts.hostname or "127.0.0.1", parts.port or 6379, 0, ())
-            return Topology(False, 0, (only,), (), version)
-        masters = _masters(client, url, with_empty)
-        moving: list[str] = []
-        epochs = set()
-        for master in masters:
-            with closing(connect_node(master_url(url, master))) as node:
-                moving += [word for word in own_line(node)[8:] if word.startswith("[")]
-                epochs.add(int(node.cluster("INFO")["cluster_current_epoch"]))
-        return Topology(True, max(epochs), masters, tuple(moving), version)
-
-
-def own_line(node: Any) -> list[str]:
-    """Read what a node of a cluster says of itself, as words; see `slots_of`."""
-    return next(words for words in _node_lines(node) if "myself" in words[2])
-
-
-def slots_of(words: list[str]) -> Slots:
-    """Read the ranges of slots that a node claims in its line of CLUSTER NODES."""
-    spans = [word.split("-") for word in words[8:] if not word.startswith("[")]
-    return tuple((int(span[0]), int(span[-1])) for span in spans)
-
-
-def address_of(word: str, url: SecretStr) -> tuple[str, int]:
-    """Read `ip:port@bus,hostname` of CLUSTER NODES. Over TLS the name counts, since certificates have names."""
-    address, name, *_ = f"{word},".split(",")
-    ip, _, port = address.partition("@")[0].rpartition(":")
-    asked = urlsplit(url.get_secret_value())
-    return name if name and asked.scheme == "rediss" else ip.strip("[]") or asked.hostname or "", int(port)
-
-
-def master_url(url: SecretStr, master: Master) -> SecretStr:
-    """Return the URL of one master, with the user and password of the cluster's."""
-    return node_url(url, master.host, master.port)
-
-
-def node_url(url: SecretStr, host: str, port: int) -> SecretStr:
-    """Return the URL of one node, with the user and password of the cluster's."""
-    parts = urlsplit(url.get_secret_value())
-    login, at_sign, _ = parts.netloc.rpartition("@")
-    place = f"[{host}]" if ":" in host else host
-    return SecretStr(parts._replace(netloc=f"{login}{at_sign}{place}:{port}").geturl())
 
 
 @dataclass
@@ -344,21 +246,3 @@ def _call(wire: socket.socket, file: IO[bytes], subject: str, *words: bytes) -> 
         cause = text[1:] if text else "it hung up"
         raise errors.StoreUnavailable("copy", subject, cause, "Is it a master, and not loading?")
     return text[1:]
-
-
-def _node_lines(client: Any) -> list[list[str]]:
-    client.set_response_callback("CLUSTER NODES", str)  # the driver would keep one node for each address
-    return [line.split() for line in client.cluster("NODES").splitlines()]
-
-
-def _masters(client: Any, url: SecretStr, with_empty: bool) -> tuple[Master, ...]:
-    masters = []
-    for words in _node_lines(client):
-        slots = slots_of(words)
-        if "master" in words[2] and (slots or (with_empty and "fail" not in words[2])):
-            if "fail" in words[2].split(","):
-                raise errors.StoreUnavailable(
-                    "look at", "Redis", f"master {words[0]} is down", "Wait for its replica to take over."
-                )
-            masters.append(Master(words[0], *address_of(words[1], url), int(words[6]), slots))
-    return tuple(sorted(masters, key=lambda master: master.slots))

@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import time
-from binascii import crc_hqx
 from collections.abc import Iterator, Sequence
 from typing import Any
 
@@ -20,23 +19,12 @@ from tiering import errors
 from tiering.access.stores.cache.connection import CALL_SECONDS, Address, ServerConnection, ignore_failure
 from tiering.access.stores.cache.entries import SCRIPTS
 from tiering.access.stores.fair_timeout import FairTimeout
+from tiering.model.hash_slots import SLOTS, slot_of
 from tiering.model.secret import part_of
 from tiering.stores.redis.tls import tls_context
 
-SLOTS = 16384
 MAP_SECONDS = 0.05
 """After a failure the map of slots is asked for at most so often."""
-
-
-def slot_of(key: str) -> int:
-    """The slot of a key: of the part in its first braces, where there is one."""
-    data = key.encode()
-    begin = data.find(b"{")
-    if begin >= 0:
-        end = data.find(b"}", begin + 1)
-        if end > begin + 1:
-            data = data[begin + 1 : end]
-    return crc_hqx(data, 0) % SLOTS
 
 
 class Servers:

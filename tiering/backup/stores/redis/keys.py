@@ -13,7 +13,7 @@ from redis.exceptions import ResponseError
 
 from tiering.backup.stores.redis.by_type import write_by_type
 from tiering.stores.redis.errors import connect_node, connect_redis, redis_mapped
-from tiering.stores.redis.snapshot import own_line, slots_of
+from tiering.stores.redis.topology import own_node
 
 BATCH = 512
 SECONDS = 30.0
@@ -40,7 +40,7 @@ def loaded(url: SecretStr) -> LoadedKeys:
     """Ask a server what it took from its snapshot."""
     with redis_mapped("look at", "restored Redis"), closing(connect_node(url, SECONDS)) as node:
         info = node.info("persistence")
-        ranges = slots_of(own_line(node)) if int(node.info("cluster").get("cluster_enabled", 0)) else ()
+        ranges = own_node(node).slots if int(node.info("cluster").get("cluster_enabled", 0)) else ()
         return LoadedKeys(
             int(info["rdb_last_load_keys_loaded"]),
             int(info["rdb_last_load_keys_expired"]),

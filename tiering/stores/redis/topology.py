@@ -1,0 +1,121 @@
+"""Redis Cluster topology, and the parser of `CLUSTER NODES`. Imports no driver.
+
+Source: https://redis.io/docs/latest/commands/cluster-nodes/
+"""
+
+from __future__ import annotations
+
+import re
+from dataclasses import dataclass
+from typing import Any, NamedTuple
+from urllib.parse import urlsplit
+
+from pydantic import SecretStr
+
+from tiering.model.hash_slots import Slots
+
+
+class Migration(NamedTuple):
+    """A slot that a node is migrating to a peer (direction `>`) or importing from one (`<`)."""
+
+    slot: int
+    direction: str
+    peer_id: str
+
+    def __str__(self) -> str:
+        return f"[{self.slot}-{self.direction}-{self.peer_id}]"
+
+
+@dataclass(frozen=True, slots=True)
+class Node:
+    """One line of `CLUSTER NODES`. A master's `master_id` is `-`; only the queried node lists its `migrations`."""
+
+    node_id: str
+    host: str
+    port: int
+    flags: frozenset[str]
+    master_id: str
+    config_epoch: int
+    is_connected: bool
+    slots: Slots
+    migrations: tuple[Migration, ...]
+
+    @property
+    def is_passive(self) -> bool:
+        """Whether automatic failover to this node is disabled (`cluster-replica-no-failover`)."""
+        return "nofailover" in self.flags
+
+
+@dataclass(frozen=True, slots=True)
+class Master:
+    """A cluster master, or a standalone server, whose `node_id` is its run ID and whose `slots` are empty."""
+
+    node_id: str
+    host: str
+    port: int
+    config_epoch: int
+    slots: Slots
+
+
+@dataclass(frozen=True, slots=True)
+class Topology:
+    """A cluster's masters, ordered by first slot. `moving` lists open slot migrations in `CLUSTER NODES` notation."""
+
+    is_cluster: bool
+    epoch: int
+    masters: tuple[Master, ...]
+    moving: tuple[str, ...]
+    version: str
+
+    @property
+    def slots_served(self) -> int:
+        """The number of slots that have a master."""
+        return sum(end - begin + 1 for master in self.masters for begin, end in master.slots)
+
+
+def parse_nodes(reply: str, url: SecretStr | None = None) -> list[Node]:
+    """Parse the reply to `CLUSTER NODES`.
+
+    `url` is that of the queried node. With TLS, announced hostnames replace IP addresses, because certificates name
+    hosts. A node that does not know its own address yet gets the URL's host.
+    """
+    queried = urlsplit(url.get_secret_value() if url else "")
+    nodes = []
+    for line in filter(None, reply.splitlines()):
+        node_id, address, flags, master_id, _ping, _pong, epoch, link, *entries = line.split()
+        endpoint, hostname, *_ = f"{address},".split(",")  # ip:port@cport[,hostname[,auxiliary fields]]
+        ip, _, port = endpoint.partition("@")[0].rpartition(":")
+        ranges = [entry.split("-") for entry in entries if not entry.startswith("[")]
+        migrations = re.findall(r"\[(\d+)-([<>])-(\w+)\]", line)
+        node = Node(
+            node_id=node_id,
+            host=hostname if hostname and queried.scheme == "rediss" else ip.strip("[]") or queried.hostname or "",
+            port=int(port),
+            flags=frozenset(flags.split(",")),
+            master_id=master_id,
+            config_epoch=int(epoch),
+            is_connected=link == "connected",
+            slots=tuple((int(ends[0]), int(ends[-1])) for ends in ranges),
+            migrations=tuple(Migration(int(slot), direction, peer) for slot, direction, peer in migrations),
+        )
+        nodes.append(node)
+    return nodes
+
+
+def cluster_nodes(client: Any, url: SecretStr | None = None) -> list[Node]:
+    """List the nodes that one node knows. `client` must decode responses; `url` is as in `parse_nodes`."""
+    # Two arguments bypass redis-py's parser, which keeps only one node per address.
+    return parse_nodes(client.execute_command("CLUSTER", "NODES"), url)
+
+
+def own_node(client: Any) -> Node:
+    """Return a node's own line of `CLUSTER NODES`."""
+    return next(node for node in cluster_nodes(client) if "myself" in node.flags)
+
+
+def node_url(url: SecretStr, node: Node | Master) -> SecretStr:
+    """Return a node's URL, with the credentials and options of the cluster's `url`."""
+    parts = urlsplit(url.get_secret_value())
+    login, at_sign, _ = parts.netloc.rpartition("@")
+    host = f"[{node.host}]" if ":" in node.host else node.host
+    return SecretStr(parts._replace(netloc=f"{login}{at_sign}{host}:{node.port}").geturl())
