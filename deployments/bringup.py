@@ -232,9 +232,8 @@ def _start_server(stack: Stack, report: Report) -> None:
     if has_old_login(stack):
         for name in (WORKER, RESIDENT, SERVER):
             _end(stack, name, report)
-    if is_running(stack.state.process(SERVER)):
-        report(SERVER, "already up")
-    else:
+    was_up = is_running(stack.state.process(SERVER))
+    if not was_up:
         wanted = stack.state.known_port(SERVER) or UI_PORT
         if not keep_port(_server_port(stack)):
             stack.state.drop_ports(SERVER)
@@ -256,7 +255,7 @@ def _start_server(stack: Stack, report: Report) -> None:
         _spawn(stack, SERVER, ["prefect", *arguments], stack.directory, environment | SERVER_TUNING)
     _wait_healthy(stack)
     stack.state.forget_former(*OF_SERVER)
-    report(SERVER, f"up, UI on http://{HOST}:{_server_port(stack)}")
+    report(SERVER, f"{'already up' if was_up else 'up'}, UI on http://{HOST}:{_server_port(stack)}")
 
 
 def _apply(stack: Stack, project: Path, report: Report) -> None:
@@ -302,7 +301,7 @@ def _start_resident(stack: Stack, project: Path, services: Collection[str], repo
         "TIERING_MONITOR_FILE": str(stack.directory / "monitor.npz"),
     }
     _spawn(stack, RESIDENT, arguments, project, environment)
-    report(RESIDENT, f"started, with {', '.join(services) or 'no services'}")
+    report(RESIDENT, f"up, with {', '.join(services) or 'no services'}")
 
 
 def _spawn(stack: Stack, name: str, module: list[str], directory: Path, environment: dict[str, str]) -> None:

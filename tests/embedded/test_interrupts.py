@@ -79,12 +79,14 @@ def test_ctrl_c_pressed_twice_ends_the_demo_and_leaves_no_server(tmp_path: Path,
     assert left_in(tmp_path) == []
 
 
-@pytest.mark.parametrize("places", ["redis: starting", "prefect-server: up|deployments: applying"])
+@pytest.mark.parametrize("places", ["redis-1.log", "prefect-server: up|resident: up"])
 def test_ctrl_c_while_the_platform_comes_up_leaves_nothing_of_it(tmp_path: Path, places: str) -> None:
     words = one_of(places)
     port = Stack(tmp_path / ".stack").state.port("prefect-server")
     with socket.create_server(("127.0.0.1", port)), start(tmp_path, "tiering.cli", "up") as up:
-        before = "".join(lines_until(up, words))
+        if words.endswith(".log"):  # a server that is still starting has printed no line
+            wait_until((tmp_path / ".stack" / "logs" / words).exists, "Redis to be started")
+        before = "" if words.endswith(".log") else "".join(lines_until(up, words))
         os.killpg(up.pid, signal.SIGINT)
         seen = list(lines_until(up, "never said"))
     assert f"another program has port {port}" in before or "prefect-server" not in before

@@ -8,16 +8,19 @@ import shutil
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
 from tiering import errors
 from tiering.cli import output as out
 from tiering.cli.common import Json
-from tiering.cli.stack import DEFAULT_DIRECTORY, Directory
+from tiering.cli.stack import DEFAULT_DIRECTORY, Directory, show_progress
 from tiering.cli.stack import status as stack_status
 from tiering.launch import PROJECT
+
+if TYPE_CHECKING:
+    from tiering.embedded.stack import Report
 
 SPACE_BYTES, FULL_BYTES = 3_000_000_000, 50_000_000
 
@@ -30,24 +33,20 @@ def _ours(name: str) -> Any:
     return importlib.import_module(f"deployments.{name}")
 
 
-def _say(name: str, text: str) -> None:
-    out.note(f"  {name}: {text}")
-
-
-def _start_compiling(stack: Any) -> Any:
+def _start_compiling(stack: Any, report: Report) -> Any:
     """Compile what would else be compiled by the first flow runs, each for itself; `make` does it at installation."""
     from tiering.embedded.processes import Command, inherited_environment, spawn
     from tiering.launch import command_of
 
     if any(Path(__file__).parents[1].glob("stores/vault/__pycache__/*.nbi")):
         return None
-    _say("kernels", "compiling functions for this processor, once per installation")
+    report("kernels", "compiling functions for this CPU, once per installation")
     log = stack.directory / "logs" / "kernels.log"
     return spawn(Command("kernels", command_of("tiering.kernels"), log, inherited_environment()))
 
 
 @contextmanager
-def _all_or_nothing(directory: Path) -> Iterator[Any]:
+def _all_or_nothing(directory: Path, report: Report) -> Iterator[Any]:
     """Yield the module that brings everything up; where the body fails or is interrupted, stop what it started."""
     interrupts = _ours("interrupts")
     interrupts.take_charge()
@@ -59,7 +58,7 @@ def _all_or_nothing(directory: Path) -> Iterator[Any]:
         is_full = directory.exists() and shutil.disk_usage(directory).free < FULL_BYTES
         if directory.exists():
             with suppress(errors.TieringError, OSError, ValueError):  # e.g. no room to note that a server is stopped
-                bringup.undo(directory, _say)
+                bringup.undo(directory, report)
         interrupts.end_children()
         if is_full and isinstance(exc, Exception):  # whatever fell first, and could not even log why
             hint = f"Free {SPACE_BYTES / 1e9:.0f} GB, or work on another disk."
@@ -72,10 +71,10 @@ def up(directory: Directory = DEFAULT_DIRECTORY, as_json: Json = False) -> None:
 
     A service whose TIERING_*_URL is set in the environment is yours: it is neither started nor written.
     """
-    with _all_or_nothing(directory) as bringup:
+    with show_progress() as report, _all_or_nothing(directory, report) as bringup:
         stack = bringup.Stack(directory)
-        compiling = _start_compiling(stack)
-        timings = bringup.up(directory, Path.cwd(), _say)
+        compiling = _start_compiling(stack, report)
+        timings = bringup.up(directory, Path.cwd(), report)
         if compiling:
             log = stack.directory / "logs" / "kernels.log"
             bringup.wait_ready("kernels", compiling, log, lambda: not bringup.is_running(compiling))
@@ -87,7 +86,8 @@ def up(directory: Directory = DEFAULT_DIRECTORY, as_json: Json = False) -> None:
 
 def down(directory: Directory = DEFAULT_DIRECTORY, as_json: Json = False) -> None:
     """Stop what `tiering up` started; data stays."""
-    _ours("bringup").down(directory, _say)
+    with show_progress() as report:
+        _ours("bringup").down(directory, report)
     if as_json:
         out.emit({"stopped": directory.resolve()}, as_json)
 
@@ -142,7 +142,8 @@ def change_secrets(
             hint = "Change it at your server (docs/concepts/security.md), or work in a shell without that variable."
             raise errors.BadArgument("change", name, "the environment sets it, so it is yours", hint)
     _state(directory)
-    _ours("rotation").change_secrets(list(dict.fromkeys(chosen)), directory, Path.cwd(), _say)
+    with show_progress() as report:
+        _ours("rotation").change_secrets(list(dict.fromkeys(chosen)), directory, Path.cwd(), report)
     if "backup" in chosen:
         out.note("TIERING_BACKUP_KEY in .env begins with a new key: copy the line to where you keep the old one.")
     if as_json:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import sys
 from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager
@@ -23,6 +24,9 @@ Directory = Annotated[
     Path, typer.Option("--dir", envvar="TIERING_STACK_DIR", help="Where ports, passwords, data and logs live.")
 ]
 DEFAULT_DIRECTORY = Path(".stack")
+UNDER_WAY = re.compile("starting|stopping|applying")
+IN_TABLE = re.compile(f"{UNDER_WAY.pattern}|up in .*|already up|stopped")
+"""Reports that the table of servers makes redundant."""
 
 
 @app.command()
@@ -42,7 +46,7 @@ def up(
     from tiering.embedded import SERVICES, Stack, find_given_services
 
     external = find_given_services()
-    with show_progress() as report:
+    with show_progress(IN_TABLE) as report:
         stack = Stack(directory, services=[name for name in SERVICES if name not in external], report=report)
         if regions > 1:
             _start_regions(stack, env, external, report)
@@ -62,7 +66,7 @@ def down(directory: Directory = DEFAULT_DIRECTORY, as_json: Json = False) -> Non
     """Stop the servers; their data stays."""
     from tiering.embedded import Stack
 
-    with show_progress() as report:
+    with show_progress(IN_TABLE) as report:
         stack = Stack(directory, report=report)
         stack.down()
     _show(stack, as_json)
@@ -91,25 +95,29 @@ def _start_regions(stack: Stack, env: Path, external: Collection[str], report: C
 
 
 @contextmanager
-def show_progress() -> Iterator[Callable[[str, str], None]]:
-    """Show each service's news on stderr: as one changing line on a terminal, as lines elsewhere."""
+def show_progress(hidden: re.Pattern[str] = UNDER_WAY) -> Iterator[Callable[[str, str], None]]:
+    """Yield a callback that prints one line on stderr for each report of a service.
+
+    Reports that match `hidden` get no line. On a terminal they appear beside a spinner until the next one arrives.
+    """
+    from tiering.embedded.install import NOTICE, PROGRESS
+
     if not sys.stderr.isatty():
-        yield lambda service, text: out.note(f"{service}: {text}")
+        yield lambda service, text: None if hidden.fullmatch(text) else out.note(f"{service}: {text}")
         return
     from rich.console import Console
     from rich.text import Text
 
-    from tiering.embedded.install import NOTICE
-
     latest: dict[str, str] = {}
-    with Console(stderr=True).status("the stack") as line:
+    with Console(stderr=True).status("") as spinner:
 
         def report(service: str, text: str) -> None:
-            if service == NOTICE:
-                line.console.print(Text(one_line(text)))
-                return
-            latest[service] = text
-            line.update(Text(one_line(" · ".join(f"{name} {text}" for name, text in sorted(latest.items())))))
+            if service == PROGRESS or hidden.fullmatch(text):
+                latest[service] = text
+            else:
+                latest.pop(service, None)
+                spinner.console.print(Text(one_line(text if service == NOTICE else f"{service}: {text}")))
+            spinner.update(Text(one_line(" · ".join(" ".join(pair) for pair in sorted(latest.items())))))
 
         yield report
 

@@ -5,7 +5,7 @@ Only `install` and `download_to` use the network. Importing this package imports
 
 from tiering.embedded.install.cache import find_installed
 from tiering.embedded.install.errors import Unavailable
-from tiering.embedded.install.installer import NOTICE, download_to, install, verify
+from tiering.embedded.install.installer import NOTICE, PROGRESS, download_to, install, verify
 from tiering.embedded.install.machine import check_cpu
 
-__all__ = ["NOTICE", "Unavailable", "check_cpu", "download_to", "find_installed", "install", "verify"]
+__all__ = ["NOTICE", "PROGRESS", "Unavailable", "check_cpu", "download_to", "find_installed", "install", "verify"]
