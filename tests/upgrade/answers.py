@@ -1,8 +1,8 @@
-"""The keys of what commands answer with --json, and the columns of the `live` views: what scripts and SQL rely on.
+"""Record the keys of each command's --json output and the columns of the `live` views, which scripts and SQL rely on.
 
-    python -m tests.upgrade.answers DIRECTORY/live.json > tests/upgrade/answered.yaml
+    python -m tests.upgrade.answers DIRECTORY/live.json > tests/upgrade/answered-COMMIT.yaml
 
-Does not: ask; live.py did, on a state that has everything.
+The input is the file that live.py wrote with the code of that release.
 """
 
 from __future__ import annotations
@@ -15,14 +15,23 @@ from typing import Any
 
 from tests.upgrade.offered import as_text
 
+GROUPS = (
+    "adopt", "alerts", "backups", "evidence", "hold", "lake", "objects", "policies", "preload", "scale", "sessions",
+    "stack", "stream",
+)  # fmt: skip
+# Options that make a command print a different document.
+MODES = {"plan": ("--apply",), "erase": ("--reason", "--verify")}
+# Objects whose keys are data, not field names.
+KEYED_BY_DATA = ("adopted[].set_aside", "collections[].set_aside", "silent", "training.sha256")
+
 
 def keys_of(document: Any, place: str = "") -> Iterator[str]:
-    """Name every key with the way to it: `units[].unit`. Whatever a list holds counts as one item."""
+    """Yield the path of every key, such as `units[].unit`. All items of a list share one path."""
     if isinstance(document, dict):
         for key, value in document.items():
             path = f"{place}.{key}" if place else str(key)
             yield path
-            yield from keys_of(value, path)
+            yield from () if path in KEYED_BY_DATA else keys_of(value, path)
     elif isinstance(document, list):
         for item in document:
             yield f"{place}[]"
@@ -30,17 +39,16 @@ def keys_of(document: Any, place: str = "") -> Iterator[str]:
 
 
 def command_of(line: str) -> str:
-    """Leave out of a command line what is not the command's name: `hold place x --reason y` is `hold place`."""
+    """Reduce a command line to the command's name: `hold place x --reason y` becomes `hold place`."""
     words = line.split()
-    if "--apply" in words:  # a document of its own, which the record does not have
-        return "plan --apply"
-    groups = ("backups", "evidence", "hold", "objects", "policies", "preload", "sessions", "stack", "stream")
-    return " ".join(words[:2] if words[0] in groups and len(words) > 1 and words[1][0] != "-" else words[:1])
+    if modes := [mode for mode in MODES.get(words[0], ()) if mode in words]:
+        return f"{words[0]} {modes[0]}"
+    return " ".join(words[:2] if words[0] in GROUPS and len(words) > 1 and words[1][0] != "-" else words[:1])
 
 
 def record_of(lived: dict[str, Any]) -> dict[str, Any]:
-    """Gather the keys of each command's documents, errors left out, and those that only some of them have."""
-    documents = [(command_of(line), told) for line, told in lived["answers"].items() if told and "error" not in told]
+    """Collect the keys of each command's documents. Error documents and optional keys are omitted."""
+    documents = [(command_of(line), one) for line, one in lived["answers"].items() if one and "error" not in one]
     keys: dict[str, set[str]] = {}
     for command, document in documents:
         keys.setdefault(command, set()).update(keys_of(document))
@@ -50,7 +58,7 @@ def record_of(lived: dict[str, Any]) -> dict[str, Any]:
 
 
 def lost_keys(recorded: Sequence[str], document: Any) -> list[str]:
-    """Name the recorded keys that a document lacks, where what they stand in is there: an empty list tells nothing."""
+    """List the recorded keys that a document lacks although their parent exists. Empty lists are not checked."""
     today = set(keys_of(document))
     places = today | {""}
     return [key for key in recorded if key not in today and not key.endswith("[]") and key.rpartition(".")[0] in places]

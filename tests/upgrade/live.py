@@ -1,12 +1,13 @@
-"""Live with one version of this system, by its own commands; then look with another at what it left.
+"""Build a complete state with one version's commands, then open it with another version.
 
     python tests/upgrade/live.py live PROJECT DIRECTORY
     python tests/upgrade/live.py look PROJECT DIRECTORY
 
-PROJECT is the checkout whose code runs. `live` makes in DIRECTORY a state that has everything: `.stack` and `.env`,
-units in each tier, packed, merged, quarantined and held, documents, files, sessions, a sealed plan, backups of every
-store with their logs, and a journal whose rows no database has yet. `look` opens all of it. Both write down what they
-saw: `live.json` and `look.json`. Does not: judge; see test_state.py.
+PROJECT is the checkout whose code runs. `live` creates in DIRECTORY: `.stack` and `.env`; units in every tier, among
+them compressed, merged, quarantined and held ones; documents, files and sessions; a saved plan; backups of every store
+with WAL and oplog; a journal with rows that have not reached the database; and, if the release has these features, the
+state listed in features.py. `look` opens all of it. They write what they saw to `live.json` and `look.json`; the
+assertions are in test_state.py.
 """
 
 from __future__ import annotations
@@ -27,16 +28,17 @@ from decimal import Decimal
 from pathlib import Path
 from typing import Any
 
+import features  # this file runs as a script, so its siblings are top-level modules
 import psycopg2
-from offered import call, entry_point  # beside this file, which is run as a script
+from offered import call, entry_point
 
 AT = ("--at", "2024-06-20T12:00Z")
 BAD_DAY, LATE_HOUR = "2024-05-20", 22
 MOVED = ("market_bars", "news", "audit_log")
-"""A dataset of each kind goes through the tiers; the others stay hot, with moves due."""
+"""One dataset of each kind moves through the tiers. The others stay hot, with moves due."""
 
-SEALED = "technical_indicators"
-"""What the sealed plan is for."""
+PLANNED = "technical_indicators"
+"""The dataset of the saved plan."""
 
 USER = "u-upgrade"
 BACKED_UP = (
@@ -44,8 +46,8 @@ BACKED_UP = (
     ("application_data", "full"), ("configuration", "full"), ("lake", "full"),
 )  # fmt: skip
 
-# What only looks; both versions are asked, so that the keys of the answers can be compared.
-LOOKS = (
+# Read-only commands that both versions run, so that the keys of their output can be compared.
+INSPECTIONS = (
     "backups", "backups retention", "compact --dry-run", "evidence key", "evidence list", "explain news",
     f"explain market_bars market_bars/{BAD_DAY}", "hold list", "objects list", "objects status", "placement",
     "plan --at 2024-06-20T12:00Z", "policies lint", "preload show", "sessions show", "stack status",
@@ -54,7 +56,7 @@ LOOKS = (
 
 
 class Life:
-    """The commands of one version in one directory, and what they answered."""
+    """Runs the commands of one version in one directory, and records their output and exit codes."""
 
     def __init__(self, project: Path, directory: Path) -> None:
         self.main, self.directory = entry_point(project), directory
@@ -62,22 +64,22 @@ class Life:
         self.codes: dict[str, int] = {}
 
     def run(self, line: str, *more: str) -> Any:
-        """Run a command; keep and return its document."""
+        """Run a command; record and return its JSON document."""
         began = time.process_time()
         self.codes[line], out = call(self.main, [*line.split(), *more, "--json"])
-        sys.stderr.write(f"{time.process_time() - began:6.2f} s of a processor, exit code {self.codes[line]}: {line}\n")
+        sys.stderr.write(f"{time.process_time() - began:6.2f} CPU seconds, exit code {self.codes[line]}: {line}\n")
         self.answers[line] = json.loads(out) if out else None
         return self.answers[line]
 
     def must(self, line: str, *more: str, code: int = 0) -> Any:
-        """Run a command that has to end with this code."""
+        """Run a command that must exit with the given code."""
         answer = self.run(line, *more)
         if self.codes[line] != code:
             raise SystemExit(f"{line}: exit code {self.codes[line]}, not {code}: {answer}")
         return answer
 
     def stream(self, store: str) -> subprocess.Popen[str]:
-        """Archive the log of a store in a process of its own, as a service does."""
+        """Archive the WAL or oplog of a store in a subprocess, as a service would."""
         code = f"import sys, {self.main.__module__} as m; m.{self.main.__name__}(sys.argv[1:])"
         words = ["stream", store, "--no-full", "--json"]
         return subprocess.Popen([sys.executable, "-c", code, *words], stdout=subprocess.PIPE, text=True)
@@ -91,7 +93,7 @@ class Life:
         self.must("load bars.csv --on-conflict replace")
 
     def rows(self) -> dict[str, list[str]]:
-        """Read every row of every dataset that moves from tier to tier, as text; files have no rows."""
+        """Read every row of every tiered dataset as text. File datasets have no rows and are omitted."""
         datasets = self.must("policies lint")["datasets"]
         moving = [row["dataset"] for row in datasets if row["state"] == "moves" and row["hot_to_warm"]]
         found = {}
@@ -102,7 +104,7 @@ class Life:
 
 
 def views() -> dict[str, list[str]]:
-    """List the columns of every view that SQL clients read, and the functions beside them."""
+    """List the columns of every view in the `live` schema, and the arguments of its functions."""
     (url,) = (line.partition("=")[2] for line in Path(".env").read_text().splitlines() if "WARM_PG_URL" in line)
     statement = """
         SELECT table_name, array_agg(column_name::text || ' ' || data_type ORDER BY ordinal_position)
@@ -127,24 +129,27 @@ def live(life: Life) -> dict[str, Any]:
     try:
         life.must("seed --symbols 2 --days 1", *AT)
         move(life)
-        life.must(f"plan --dataset {SEALED} --out plan.json", *AT)
+        has_features = call(life.main, ["adopt", "--help"])[0] == 0  # false for the first release
+        stored = features.store_before_backups(life) if has_features else {}
+        life.must(f"plan --dataset {PLANNED} --out plan.json", *AT)
         for store, kind in BACKED_UP:
             life.must(f"backup {store} --kind {kind} --no-prove")
-        for line in LOOKS:
+        stored |= features.store(life) if has_features else {}
+        for line in INSPECTIONS:
             life.run(line)
         life.run("fsck --deep", *AT)
         rows = life.rows()
     finally:
         for stream in streams:
             stream.send_signal(signal.SIGTERM)
-        told = [json.loads(stream.communicate()[0] or "null") for stream in streams]
-    life.answers |= dict(zip(("stream postgresql", "stream mongodb"), told, strict=True))
-    return {"rows": rows, "views": views()}
+        outputs = [json.loads(stream.communicate()[0] or "null") for stream in streams]
+    life.answers |= dict(zip(("stream postgresql", "stream mongodb"), outputs, strict=True))
+    return {"rows": rows, "views": views(), "features": stored}
 
 
 def move(life: Life) -> None:
-    """Bring units to every tier and into every condition."""
-    life.load(BAD_DAY, low=9)  # above its high: no checkpoint lets it pass
+    """Move units into every tier and every condition."""
+    life.load(BAD_DAY, low=9)  # low is above high, so a checkpoint quarantines the unit
     due = life.must("plan --dataset market_bars", *AT)["plans"][0]["moves"]
     held = min(move["unit"]["begin"] for move in due)[:10]
     life.must(f"hold place market_bars/{held} --reason upgrade")
@@ -166,35 +171,40 @@ def look(life: Life) -> dict[str, Any]:
     life.must("install", *AT)
     found: dict[str, Any] = {"rows": life.rows(), "views": views()}
     life.run("fsck --deep", *AT)
-    for line in LOOKS:
+    for line in INSPECTIONS:
         life.run(line)
     found["journal"] = asyncio.run(recover())
-    for backup in proofs(before["answers"]["backups"]["backups"]):
+    for backup in leaf_backups(before["answers"]["backups"]["backups"]):
         life.run(f"verify {backup} --prove")
-    found["log file"], _ = call(life.main, ["wal-fetch", log_file(before["answers"]), "log"])
+    found["wal-fetch"], _ = call(life.main, ["wal-fetch", wal_segment(before["answers"]), "log"])
     life.run("plan --apply plan.json", *AT)
     life.run("run merge --dataset market_bars", *AT)
     life.run(f"release market_bars/{BAD_DAY} --force --reason upgrade")
     life.run("run hot-to-warm --dataset market_bars", *AT)
+    found["features"] = features.reopen(life) if before["features"] else {}
+    life.load(BAD_DAY, LATE_HOUR)  # these write, and run here only so that the keys of their output are compared
+    life.must("seed --symbols 2 --days 1", *AT)
+    life.must(f"hold place market_bars/{BAD_DAY} --reason upgrade")
+    life.must("backup configuration --kind full --no-prove")
     life.run("fsck", *AT)
     return found
 
 
-def proofs(backups: Sequence[dict[str, Any]]) -> Iterator[str]:
-    """Choose the backups whose proof restores all others with them."""
+def leaf_backups(backups: Sequence[dict[str, Any]]) -> Iterator[str]:
+    """Select the backups that have no child. Their test restores include all other backups."""
     parents = {backup["parent_id"] for backup in backups}
     yield from (backup["backup_id"] for backup in backups if backup["backup_id"] not in parents)
 
 
-def log_file(answers: dict[str, Any]) -> str:
-    """Name the file of PostgreSQL's log in which the newest backup ends."""
+def wal_segment(answers: dict[str, Any]) -> str:
+    """Return the name of the WAL segment in which the newest PostgreSQL backup ends."""
     ends = [b["ends"].split("/") for b in answers["backups"]["backups"] if b["store"] == "postgresql"]
     high, low = max((int(high, 16), int(low, 16)) for high, low in ends)
     return f"{answers['stream postgresql']['timeline']:08X}{high:08X}{(low - 1) >> 24:08X}"
 
 
 def bars() -> list[dict[str, Any]]:
-    """What is written last, and only to the journal."""
+    """Return the rows that are written last, through the journal."""
     first = datetime.fromisoformat("2024-06-20T10:00:00+00:00")
     bar = {"symbol": "LAST", "market": "US", "timeframe": "1m", "source": "upgrade", "volume": 1, "amount": None}
     prices = dict.fromkeys(("open", "high", "low", "close"), Decimal(7))
@@ -202,7 +212,7 @@ def bars() -> list[dict[str, Any]]:
 
 
 async def write_and_die() -> None:
-    """Keep a session; have rows acknowledged, and end as a killed process does, before their database has them."""
+    """Store a session, write rows, and exit abruptly after they are acknowledged but before they are flushed."""
     from tiering.access import SESSION, open_access
 
     async with open_access() as access:
@@ -214,7 +224,7 @@ async def write_and_die() -> None:
 
 
 async def recover() -> dict[str, Any]:
-    """Say what a new client finds of it, before and after it took the journal over."""
+    """Report what a new client sees before and after it recovers the journal."""
     from tiering.access import SESSION, open_access
 
     async def count() -> int:

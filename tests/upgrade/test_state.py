@@ -1,6 +1,7 @@
-"""What each release stored opens whole: its code makes a state that has everything, today's code lives on in it.
+"""The current code opens everything that each release stored.
 
-Both run in processes of their own (live.py), on one stack. The old code comes from the history of this checkout.
+The released code builds a complete state and the current code continues on it. Both run live.py in a subprocess,
+against the same stack. The released code is extracted from the Git history of this checkout.
 """
 
 from __future__ import annotations
@@ -26,7 +27,8 @@ from tests.upgrade.test_offered import HERE, PROJECT, RELEASES, offered_by, read
 
 CODE = ("tiering", "tasks", "flows", "deployments", "infra", "Makefile", "prefect.yaml", "pyproject.toml")
 STORES = {"postgresql", "mongodb", "redis", "application_data", "configuration", "lake"}
-ANSWERED: dict[str, Any] = read_record("answered", RELEASES[0])
+MAGIC = b"TIERBK1"  # the first bytes of every encrypted object
+FEATURES = {"adopt", "erasure", "evidence", "monitor", "preload", "recovery", "scaling", "silences"}
 pytestmark = [
     pytest.mark.slow,
     pytest.mark.skipif(sys.version_info >= (3, 14), reason="the releases' servers have no wheels for this Python"),
@@ -35,21 +37,22 @@ pytestmark = [
 
 @dataclass(frozen=True)
 class Upgrade:
-    """Where it happened, and what the two versions saw."""
+    """One upgrade: the old release, the working directory, and what the old and the current version saw."""
 
+    release: str
     directory: Path
     live: dict[str, Any]
     look: dict[str, Any]
 
 
 def check_out(commit: str) -> Path:
-    """Unpack released code, in a place where what it compiles is found again."""
+    """Extract a release into a fixed directory, so that its compiled kernels are reused by later runs."""
     place = PROJECT / "build" / "upgrade" / commit
     if not place.exists():
         done = subprocess.run(["git", "archive", commit, *CODE], cwd=PROJECT, capture_output=True, check=False)
         if done.returncode != 0:
             why = done.stderr.decode().strip()
-            pytest.fail(f"needs commit {commit}: clone fully, or run `git fetch --unshallow`. Git says: {why}")
+            pytest.fail(f"needs commit {commit}: clone fully, or run `git fetch --unshallow`. Git reports: {why}")
         place.parent.mkdir(parents=True, exist_ok=True)
         unfinished = Path(tempfile.mkdtemp(dir=place.parent))
         with tarfile.open(fileobj=io.BytesIO(done.stdout)) as archive:
@@ -77,19 +80,19 @@ def run_live(what: str, project: Path, directory: Path) -> dict[str, Any]:
 
 @pytest.fixture(scope="module", params=RELEASES)
 def upgrade(request: pytest.FixtureRequest) -> Iterator[Upgrade]:
-    # Not pytest's own directory, which is closed to the user that PostgreSQL runs as.
+    # Not pytest's own directory, which the user that runs PostgreSQL cannot enter.
     directory = Path(tempfile.mkdtemp(prefix="tiering-upgrade-"))
     directory.chmod(0o755)
     try:
         lived = run_live("live", check_out(request.param), directory)
-        yield Upgrade(directory, lived, run_live("look", PROJECT, directory))
+        yield Upgrade(request.param, directory, lived, run_live("look", PROJECT, directory))
     finally:
         subprocess.run([sys.executable, "-m", "tiering.cli", "stack", "down"], cwd=directory, check=False)
         shutil.rmtree(directory, ignore_errors=True)
 
 
-def test_the_state_had_everything(upgrade: Upgrade) -> None:
-    """Else the tests below would say little."""
+def test_the_old_state_covers_every_tier_and_store(upgrade: Upgrade) -> None:
+    """Otherwise the tests below could pass without checking anything."""
     answers = upgrade.live["answers"]
     units = answers["explain market_bars"]["units"]
     assert {unit["tier"] for unit in units} == {"hot", "warm", "cold"}
@@ -98,10 +101,10 @@ def test_the_state_had_everything(upgrade: Upgrade) -> None:
     assert answers["hold list"]["holds"]
     assert answers["run merge --dataset market_bars"]["receipts"]
     assert {backup["store"] for backup in answers["backups"]["backups"]} == STORES
-    assert [name for name, rows in upgrade.live["rows"].items() if not rows] == ["index_bars"]  # no seed makes them
+    assert [name for name, rows in upgrade.live["rows"].items() if not rows] == ["index_bars"]  # it is never seeded
 
 
-def test_the_servers_of_the_wheels_were_replaced_and_mongodb_has_a_new_backup(upgrade: Upgrade) -> None:
+def test_servers_from_wheels_are_replaced_and_mongodb_has_a_new_backup(upgrade: Upgrade) -> None:
     stack = upgrade.directory / ".stack"
     programs = json.loads((stack / "stack.json").read_text())["programs"]
     assert {name for name, one in programs.items() if one["origin"] == "conda-forge"} == {"postgres", "redis", "mongo"}
@@ -113,35 +116,35 @@ def test_the_servers_of_the_wheels_were_replaced_and_mongodb_has_a_new_backup(up
     assert [(after[new]["store"], after[new]["state"]) for new in after.keys() - before] == [("mongodb", "PROVEN")]
 
 
-def test_every_row_is_there_unchanged(upgrade: Upgrade) -> None:
+def test_every_row_is_unchanged(upgrade: Upgrade) -> None:
     before, after = upgrade.live["rows"], upgrade.look["rows"]
     assert before.keys() <= after.keys()
     for name, rows in before.items():
-        found = [row for row in after[name] if '"symbol": "LAST"' not in row]  # written after the old code had counted
+        found = [row for row in after[name] if '"symbol": "LAST"' not in row]  # written after the old version's read
         assert (len(found), set(rows) - set(found)) == (len(rows), set()), name
 
 
-def test_the_stores_agree_before_and_after_life_goes_on(upgrade: Upgrade) -> None:
+def test_fsck_is_clean_before_and_after_new_moves(upgrade: Upgrade) -> None:
     for line in ("fsck --deep", "fsck"):
         assert upgrade.look["codes"][line] == 0, upgrade.look["answers"][line]
 
 
-def test_every_backup_is_read_restored_and_proven(upgrade: Upgrade) -> None:
-    proofs = {line: answer for line, answer in upgrade.look["answers"].items() if line.startswith("verify ")}
-    assert {answer["backups"][0]["store"] for answer in proofs.values()} == STORES
-    for line, answer in proofs.items():
+def test_every_backup_passes_a_test_restore(upgrade: Upgrade) -> None:
+    restores = {line: answer for line, answer in upgrade.look["answers"].items() if line.endswith(" --prove")}
+    assert {answer["backups"][0]["store"] for answer in restores.values()} == STORES
+    for line, answer in restores.items():
         assert (upgrade.look["codes"][line], answer["backups"][0]["state"]) == (0, "PROVEN"), answer
-    assert upgrade.look["log file"] == 0
+    assert upgrade.look["wal-fetch"] == 0
 
 
-def test_what_only_the_journal_had_is_written_once(upgrade: Upgrade) -> None:
+def test_unflushed_journal_rows_are_written_exactly_once(upgrade: Upgrade) -> None:
     journal = upgrade.look["journal"]
-    assert journal["before"] < journal["expected"], "nothing was left for the journal to bring"
+    assert journal["before"] < journal["expected"], "the journal had no unflushed rows"
     assert (journal["is_written"], journal["after"]) == (True, journal["expected"])
     assert journal["session"] == {"page": "desk"}
 
 
-def test_the_sealed_plan_applies_or_is_refused_for_a_reason(upgrade: Upgrade) -> None:
+def test_the_saved_plan_applies_or_is_refused_with_a_reason(upgrade: Upgrade) -> None:
     applied, code = (upgrade.look[kind]["plan --apply plan.json"] for kind in ("answers", "codes"))
     if code == 0:
         assert applied["receipts"]
@@ -151,35 +154,48 @@ def test_the_sealed_plan_applies_or_is_refused_for_a_reason(upgrade: Upgrade) ->
         assert applied["error"]["hint"]
 
 
-def test_what_was_held_back_goes_on(upgrade: Upgrade) -> None:
+def test_pending_moves_complete_and_holds_remain(upgrade: Upgrade) -> None:
     codes = {line: upgrade.look["codes"][line] for line in upgrade.look["codes"] if line.startswith(("run", "release"))}
     assert set(codes.values()) == {0}, codes
     assert upgrade.look["answers"]["hold list"] == upgrade.live["answers"]["hold list"]
 
 
-def test_every_key_of_every_document_is_there(upgrade: Upgrade) -> None:
-    """Of those documents that both versions gave; lists that are empty now tell nothing."""
+def test_feature_state_is_read_and_continued(upgrade: Upgrade) -> None:
+    """See features.py. The first release lacks most of these features, so it stores none of this state."""
+    stored = upgrade.live["features"]
+    assert {name for name, state in stored.items() if state} == (set() if upgrade.release == RELEASES[0] else FEATURES)
+    assert upgrade.look["features"] == stored
+
+
+def test_no_command_that_worked_reports_an_error(upgrade: Upgrade) -> None:
+    """The next test ignores error documents, so they are caught here."""
+    worked = {command_of(line) for line, document in upgrade.live["answers"].items() if "error" not in (document or {})}
+    failed = {line: document for line, document in upgrade.look["answers"].items() if "error" in (document or {})}
+    assert not {line: document for line, document in failed.items() if command_of(line) in worked}
+
+
+def test_json_output_keeps_every_key(upgrade: Upgrade) -> None:
+    """Covers the commands that both versions ran. The items of lists that are now empty are not checked."""
+    recorded = read_record("answered", upgrade.release)["documents"]
     lost = {
         line: found
         for line, document in upgrade.look["answers"].items()
         if document and "error" not in document
-        if (found := lost_keys(ANSWERED["documents"].get(command_of(line), ()), document))
+        if (found := lost_keys(recorded.get(command_of(line), ()), document))
     }
-    assert not lost, "Scripts read these keys of the answer with --json."
+    assert not lost, "Scripts read these keys of the --json output."
 
 
-def test_the_views_have_their_columns(upgrade: Upgrade) -> None:
-    problems = list(lost(ANSWERED["views"], upgrade.look["views"], "live"))
+def test_the_views_keep_their_columns(upgrade: Upgrade) -> None:
+    problems = list(lost(read_record("answered", upgrade.release)["views"], upgrade.look["views"], "live"))
     assert not problems, "SQL clients read these."
 
 
-def test_a_changed_header_of_stored_objects_is_noticed(upgrade: Upgrade, tmp_path: Path) -> None:
-    """The same code but for the first bytes by which it knows a sealed object."""
+def test_a_changed_header_of_encrypted_objects_is_detected(upgrade: Upgrade, tmp_path: Path) -> None:
+    """Verification fails with a copy of the code that expects different magic bytes in encrypted objects."""
     shutil.copytree(PROJECT / "tiering", tmp_path / "tiering", ignore=shutil.ignore_patterns("__pycache__"))
-    file = tmp_path / "tiering" / "stores" / "vault" / "sealing.py"
-    text = file.read_text(encoding="utf-8")
-    assert 'MAGIC = b"' in text
-    file.write_text(text.replace('MAGIC = b"', 'MAGIC = b"~'), encoding="utf-8")
+    (file,) = (path for path in tmp_path.rglob("*.py") if b'= b"' + MAGIC in path.read_bytes())
+    file.write_bytes(file.read_bytes().replace(b'= b"' + MAGIC, b'= b"~' + MAGIC))
     command = [sys.executable, "-m", "tiering.cli", "verify", "--store", "configuration", "--json"]
     environment = os.environ | {"PYTHONPATH": str(tmp_path)}
     done = subprocess.run(command, cwd=upgrade.directory, env=environment, capture_output=True, text=True, check=False)
