@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from deployments.definitions import policy_file
-from tasks.stores import load_policies
+from tiering.context import load_policies
 
 
 def limits() -> dict[str, int]:

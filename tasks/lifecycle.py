@@ -11,7 +11,8 @@ from prefect import task
 import tiering.sql
 from tasks import report
 from tasks.options import CHAIN, EFFECT, PLAN
-from tasks.stores import chosen, load_policies, opened
+from tasks.stores import opened
+from tiering.context import load_policies, select_datasets
 from tiering.lifecycle.plan.steps import Step, group_moves, name_units
 from tiering.model import Plan, Receipt, Transition, Unit
 from tiering.settings import load_settings
@@ -26,7 +27,7 @@ Problems = dict[str, str]
 @task(name="choose datasets", **PLAN)
 def choose_datasets(data_class: str | None, dataset: str | None) -> tuple[str, ...]:
     """Name the datasets that a run is about. Opens no store."""
-    found = chosen(load_policies(load_settings().policies), data_class, dataset)
+    found = select_datasets(load_policies(load_settings().policies), dataset, data_class)
     return tuple(d.name for d in found)
 
 

@@ -11,7 +11,8 @@ from prefect import task
 
 from tasks.artifacts import ROWS_MAX, artifact_key, move_progress, publish_table, start_progress
 from tasks.options import EFFECT, PLAN
-from tasks.stores import load_policies, opened
+from tasks.stores import opened
+from tiering.context import load_policies
 from tiering.settings import load_settings
 
 if TYPE_CHECKING:

@@ -19,7 +19,7 @@ ROOT = Path(__file__).resolve().parent.parent
 TOP_LEVEL = ("tiering", "tasks", "flows", "deployments", "tests")
 # A package of the library imports only packages that come earlier in this list.
 ORDER = (
-    *("model", "errors", "launch", "settings", "sql", "service", "policy", "stores", "embedded"),
+    *("model", "errors", "launch", "settings", "sql", "service", "policy", "stores", "context", "embedded"),
     *("lifecycle", "query", "backup", "recovery", "access", "ingest", "erasure", "scaling", "regions", "monitor"),
     *("kernels", "cli"),
 )

@@ -10,9 +10,9 @@ from datetime import UTC, datetime
 
 from deployments.demo.report import Broken
 from tiering.access import SESSION, SyncAccess, open_sync_access
-from tiering.policy.parser import parse_policies
+from tiering.context import load_policies
 from tiering.scaling.redis import change_to, look
-from tiering.settings import Settings, read_policies
+from tiering.settings import Settings
 
 USERS = 300
 
@@ -44,7 +44,7 @@ class Sessions:
 
 def scale_redis(settings: Settings) -> Iterator[str]:
     """Add a master and remove it; yield a line for each."""
-    policies = parse_policies(read_policies(settings.policies), str(settings.policies))
+    policies = load_policies(settings.policies)
     with open_sync_access(settings, policies=policies) as access, ThreadPoolExecutor(1, "sessions") as pool:
         sessions = Sessions(access)
         work = pool.submit(sessions.work)

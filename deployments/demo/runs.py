@@ -14,12 +14,12 @@ from uuid import UUID
 from deployments import bringup
 from deployments.demo import data, terminal
 from deployments.demo.report import Broken
+from tiering.context import load_policies
 from tiering.embedded import Stack
 from tiering.embedded.errors import read_log_tail
 from tiering.embedded.processes import is_running
 from tiering.embedded.progress import Progress
-from tiering.policy.parser import parse_policies
-from tiering.settings import Settings, read_policies
+from tiering.settings import Settings
 from tiering.stores.opening import Stores, open_stores
 
 IDLE_SECONDS_MAX = 180.0
@@ -111,7 +111,7 @@ def open_demo(stack: Stack, place: Path, now: datetime) -> Iterator[Demo]:
     with (
         temporary_settings(login),
         get_client(sync_client=True) as client,
-        open_stores(settings, parse_policies(read_policies(file), str(file))) as stores,
+        open_stores(settings, load_policies(file)) as stores,
     ):
         yield Demo(place, stack, settings, stores, client, now)
 

@@ -301,7 +301,7 @@ def test_a_dataset_that_fails_does_not_hide_what_the_others_did(run: Run, fresh_
     [
         (("plan", "--at", "2024-06-20T12:00"), 2, "no time zone"),
         (("plan", "--at", "yesterday"), 2, "no instant"),
-        (("plan", "--dataset", "bars"), 2, "no such dataset moves"),
+        (("plan", "--dataset", "bars"), 2, "no such tiered dataset"),
         (("explain", "market_bars", "market_bars/yesterday"), 2, "is no date"),
         (("release", "weather/2024-01-05"), 2, "no unit of a known dataset"),
         (("release", "index_bars/2024-01-05"), 2, "You mean"),

@@ -198,9 +198,12 @@ def test_two_runs_at_once_move_every_unit_once(world: World) -> None:
 @pytest.mark.parametrize(
     ("parameters", "told"),
     [
-        ({"dataset": "market_bar"}, "choose datasets market_bar: no such dataset moves. HINT: These do: market_data"),
-        ({"data_class": "weather"}, "choose datasets weather: no such dataset moves"),
-        ({"dataset": "positions"}, "choose datasets positions: no such dataset moves"),
+        (
+            {"dataset": "market_bar"},
+            "choose datasets market_bar: no such tiered dataset. HINT: Tiered datasets: market_bars",
+        ),
+        ({"data_class": "weather"}, "choose datasets weather: no such tiered dataset"),
+        ({"dataset": "positions"}, "choose datasets positions: no such tiered dataset"),
         ({"at": "2024-06-20T12:00:00"}, "timezone"),
         ({"at": "soon"}, "datetime"),
         ({"datasets": "market_bars"}, "unexpected"),

@@ -13,9 +13,9 @@ from prometheus_client import CollectorRegistry
 from tiering.access.client import DRAIN_SECONDS, Access
 from tiering.access.metrics import Metrics
 from tiering.access.read.by_key import Budgets
+from tiering.context import load_policies
 from tiering.model import Policies
-from tiering.policy.parser import parse_policies
-from tiering.settings import Settings, load_settings, read_policies
+from tiering.settings import Settings, load_settings
 
 Asked = ParamSpec("Asked")
 Answered = TypeVar("Answered")
@@ -45,7 +45,7 @@ async def open_access(
         SettingsError, PolicyError: a setting or the policy file is wrong.
     """
     chosen = settings or load_settings()
-    known = policies or parse_policies(read_policies(chosen.policies), str(chosen.policies))
+    known = policies or load_policies(chosen.policies)
     kind: type[Access] = Access
     if chosen.traces:
         from tiering.access.tracing import TracedAccess  # what it imports is paid by those who trace

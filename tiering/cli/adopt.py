@@ -16,7 +16,8 @@ import typer
 import tiering.sql
 from tiering import errors
 from tiering.cli import output as out
-from tiering.cli.common import At, Json, instant, opened
+from tiering.cli.common import At, Json, instant
+from tiering.context import opened
 
 if TYPE_CHECKING:
     from tiering.ingest.platform.copy import Compared

@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import getpass
-from collections.abc import Iterator
-from contextlib import contextmanager
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Annotated
 
@@ -16,7 +14,6 @@ from tiering.policy.instants import parse_instant
 from tiering.policy.spans import unit_of
 
 if TYPE_CHECKING:
-    from tiering.model import Dataset
     from tiering.stores.opening import Stores
 
 
@@ -74,27 +71,3 @@ def instant(text: str | None) -> datetime:
         return parse_instant(text)
     except errors.BadArgument as exc:
         raise typer.BadParameter(f"{text!r}: {exc.cause}. {exc.hint}", param_hint="--at") from None
-
-
-@contextmanager
-def opened() -> Iterator[Stores]:
-    """Open the stores that the settings name."""
-    from tiering.policy.parser import parse_policies
-    from tiering.settings import load_settings, read_policies
-    from tiering.stores.opening import open_stores
-
-    settings = load_settings()
-    text = read_policies(settings.policies)
-    with open_stores(settings, parse_policies(text, str(settings.policies))) as stores:
-        yield stores
-
-
-def chosen(stores: Stores, dataset: str | None, data_class: str | None = None) -> list[Dataset]:
-    """List the datasets that move and are asked for; BadArgument if there is none."""
-    moving = [d for d in stores.policies.datasets if d.state == "moves"]
-    datasets = [d for d in moving if dataset in (None, d.name) and data_class in (None, d.policy.name)]
-    if not datasets:
-        known = ", ".join(d.name for d in moving)
-        subject = dataset or data_class or "any"
-        raise errors.BadArgument("find dataset", subject, "no such dataset moves", f"These do: {known}.")
-    return datasets

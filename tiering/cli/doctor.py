@@ -15,13 +15,13 @@ def doctor(as_json: Json = False) -> None:
 
     Example: `tiering doctor`
     """
+    from tiering.context import load_policies
     from tiering.monitor.doctor import examine
     from tiering.monitor.plan.doctor import Verdict
-    from tiering.policy.parser import parse_policies
-    from tiering.settings import load_settings, read_policies
+    from tiering.settings import load_settings
 
     settings = load_settings()
-    policies = parse_policies(read_policies(settings.policies), str(settings.policies))
+    policies = load_policies(settings.policies)
     with out.progress("looking at") as advance:
         remarks = []
         for remark in examine(settings, policies):

@@ -13,7 +13,8 @@ import tiering.sql
 from tiering import errors
 from tiering.cli import output as out
 from tiering.cli.adopt import datasets_shown, flaws_shown, share_heaps
-from tiering.cli.common import Json, chosen, opened
+from tiering.cli.common import Json
+from tiering.context import opened, select_datasets
 
 if TYPE_CHECKING:
     from tiering.ingest.files.api import Ready
@@ -89,7 +90,7 @@ def load(
     spelling = spelling_given(decimal, date_order, zone_given(zone) if is_zone_given else None, is_rounded)
     codec = codec_named(encoding)
     with opened() as stores:
-        chosen(stores, dataset)
+        select_datasets(stores.policies, dataset)
         target = ops.target_of(stores, dataset)
         with out.progress("reading") as advance:
             ready = ops.prepare_all(paths, target, wishes, spelling, encoding=codec, progress=advance)

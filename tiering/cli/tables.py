@@ -9,7 +9,8 @@ from typing import Annotated
 import typer
 
 from tiering.cli import output as out
-from tiering.cli.common import At, Class, Json, chosen, instant, opened
+from tiering.cli.common import At, Class, Json, instant
+from tiering.context import opened, select_datasets
 
 
 def install(data_class: Class = None, as_json: Json = False, at: At = None) -> None:
@@ -27,7 +28,7 @@ def install(data_class: Class = None, as_json: Json = False, at: At = None) -> N
         with stores.hot.transaction("install", "application tables") as connection:
             execute(connection, tiering.sql.read_tables())
         rows = []
-        for dataset in chosen(stores, None, data_class):
+        for dataset in select_datasets(stores.policies, data_class=data_class):
             columns = ops.install_dataset(stores, dataset)
             adopted = ops.prepare_units(stores, dataset, now)
             rows.append({"dataset": dataset.name, "columns": len(columns), "units_adopted": len(adopted)})
@@ -53,7 +54,7 @@ def seed(
     with opened() as stores, out.progress("seeding") as advance:
         scale = ops.Scale(symbols, days, rows, number)
         if data_class:
-            chosen(stores, None, data_class)
+            select_datasets(stores.policies, data_class=data_class)
         seeded = ops.seed(stores, now, scale, lambda dataset, count: advance(count, dataset), data_class)
     heads = ["dataset", "units", "units left alone", "rows"]
     table = out.table_of("seeded", heads, [(s.dataset, s.units, s.units_left_alone, s.rows) for s in seeded])

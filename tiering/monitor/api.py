@@ -17,6 +17,7 @@ from types import MappingProxyType
 from tiering.access.plan.calendars import EXCHANGES, sessions_for
 from tiering.backup.sources import sources_of
 from tiering.backup.vault.opening import vault_of
+from tiering.context import load_policies
 from tiering.model.backup import StoreName
 from tiering.model.watched import Look, Series
 from tiering.monitor.cache import CacheLook
@@ -31,12 +32,11 @@ from tiering.monitor.stores.postgres import look_at_postgres
 from tiering.monitor.stores.redis import RedisLook
 from tiering.monitor.stores.silences import list_silences
 from tiering.monitor.web import Server
-from tiering.policy.parser import parse_policies
 from tiering.recovery import notify
 from tiering.recovery.evidence import newest_passed, signers_of
 from tiering.regions.api.status import watch_copies
 from tiering.service import Service, Tell
-from tiering.settings import Settings, load_settings, read_policies
+from tiering.settings import Settings, load_settings
 from tiering.stores.mongo.server.connection import MongoServer
 from tiering.stores.opening import open_stores
 from tiering.stores.postgres.connection import Postgres
@@ -64,7 +64,7 @@ def watch(
 
     `more`: what else is looked at, as often as the data.
     """
-    policies = parse_policies(read_policies(settings.policies), str(settings.policies))
+    policies = load_policies(settings.policies)
     looks: dict[str, Callable[[], Look]] = {}
     with ExitStack() as until_end:
         for source, url in sources_of(settings, StoreName.POSTGRESQL).items():

@@ -7,7 +7,8 @@ from dataclasses import asdict
 import typer
 
 from tiering.cli import output as out
-from tiering.cli.common import At, Json, instant, opened
+from tiering.cli.common import At, Json, instant
+from tiering.context import opened
 
 app = typer.Typer(no_args_is_help=True, help="Learned pre-loading: train the model, show it, ask it.")
 

@@ -10,7 +10,8 @@ import typer
 from tiering import errors
 from tiering.access.plan.warming import Mode
 from tiering.cli import output as out
-from tiering.cli.common import At, Json, instant, opened
+from tiering.cli.common import At, Json, instant
+from tiering.context import opened
 
 if TYPE_CHECKING:
     from tiering.access.preload.plan.model import Prediction

@@ -8,7 +8,8 @@ import typer
 
 from tiering import errors
 from tiering.cli import output as out
-from tiering.cli.common import Json, OneDataset, actor, chosen, opened
+from tiering.cli.common import Json, OneDataset, actor
+from tiering.context import opened, select_datasets
 
 if TYPE_CHECKING:
     from tiering.lifecycle.compact import Joined
@@ -28,7 +29,7 @@ def compact(
     joined: list[Joined] = []
     problems: list[errors.TieringError] = []
     with opened() as stores:
-        for target in chosen(stores, dataset):
+        for target in select_datasets(stores.policies, dataset):
             try:
                 joined += ops.compact(stores, target, actor(), dry_run=dry_run)
             except errors.TieringError as exc:

@@ -9,7 +9,8 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from tiering.cli import output as out
-from tiering.cli.common import At, Json, actor, instant, opened
+from tiering.cli.common import At, Json, actor, instant
+from tiering.context import opened
 
 if TYPE_CHECKING:
     from tiering.erasure.api import ErasurePlan

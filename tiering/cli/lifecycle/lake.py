@@ -7,7 +7,8 @@ from typing import Annotated
 import typer
 
 from tiering.cli import output as out
-from tiering.cli.common import Json, opened
+from tiering.cli.common import Json
+from tiering.context import opened
 
 app = typer.Typer(help="The lake's Iceberg tables, for engines of your own.", no_args_is_help=True)
 

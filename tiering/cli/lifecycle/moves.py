@@ -10,7 +10,8 @@ import typer
 
 from tiering import errors
 from tiering.cli import output as out
-from tiering.cli.common import At, Json, OneDataset, actor, chosen, instant, opened, unit_named
+from tiering.cli.common import At, Json, OneDataset, actor, instant, unit_named
+from tiering.context import opened, select_datasets
 from tiering.model import State, Transition
 
 if TYPE_CHECKING:
@@ -38,7 +39,7 @@ def run(
     receipts: list[Receipt] = []
     problems: list[errors.TieringError] = []
     with opened() as stores:
-        for target in chosen(stores, dataset):
+        for target in select_datasets(stores.policies, dataset):
             try:
                 _run_dataset(stores, target, transition, now, receipts, problems)
             except errors.TieringError as exc:
@@ -218,11 +219,11 @@ def policies_lint(
 
     Example: `tiering policies lint deployments/policies.yaml`
     """
-    from tiering.policy.parser import parse_policies
-    from tiering.settings import find_policies, read_policies
+    from tiering.context import load_policies
+    from tiering.settings import find_policies
 
     file = find_policies() if file == DEFAULT_POLICIES else file
-    policies = parse_policies(read_policies(file), str(file))
+    policies = load_policies(file)
     rows = [
         {
             "dataset": d.name,

@@ -9,7 +9,8 @@ import typer
 
 from tiering import errors
 from tiering.cli import output as out
-from tiering.cli.common import At, Json, actor, instant, opened
+from tiering.cli.common import At, Json, actor, instant
+from tiering.context import opened
 
 if TYPE_CHECKING:
     from tiering.stores.ledger.objects import ObjectRecord

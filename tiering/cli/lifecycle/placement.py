@@ -7,7 +7,8 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from tiering.cli import output as out
-from tiering.cli.common import At, Json, OneDataset, actor, chosen, instant, opened
+from tiering.cli.common import At, Json, OneDataset, actor, instant
+from tiering.context import opened, select_datasets
 
 if TYPE_CHECKING:
     from tiering.lifecycle.plan.placement import Decision
@@ -27,7 +28,10 @@ def placement(
 
     now = instant(at)
     with opened() as stores:
-        results = [ops.Applied(ops.place(stores, stores.heat, target, now)) for target in chosen(stores, dataset)]
+        results = [
+            ops.Applied(ops.place(stores, stores.heat, target, now))
+            for target in select_datasets(stores.policies, dataset)
+        ]
         if apply:
             results = [ops.apply(stores, result.outcome, actor()) for result in results]
     outcomes = [result.outcome for result in results]

@@ -11,7 +11,8 @@ import typer
 
 from tiering import errors
 from tiering.cli import output as out
-from tiering.cli.common import At, Class, Json, OneDataset, actor, chosen, instant, opened, unit_named
+from tiering.cli.common import At, Class, Json, OneDataset, actor, instant, unit_named
+from tiering.context import opened, select_datasets
 from tiering.model import State
 
 if TYPE_CHECKING:
@@ -50,7 +51,7 @@ def plan(
         _apply(apply_file, now, as_json)
         return
     with opened() as stores:
-        made = plans.make(stores, chosen(stores, dataset, data_class), now)
+        made = plans.make(stores, select_datasets(stores.policies, dataset, data_class), now)
         version = stores.policies.version
     if out_file:
         plans.write(plans.sealed(made, version), out_file)
@@ -173,7 +174,7 @@ def explain(
         if resting and resting.state != "moves":
             _say_resting(resting, now, as_json)
             return
-        (target,) = chosen(stores, dataset)
+        (target,) = select_datasets(stores.policies, dataset)
         wanted = unit_named(stores, name) if name else None
         (survey,) = plans.make(stores, [target], now).surveyed
         notes = plans.notes_of(stores, target)
