@@ -1,24 +1,24 @@
-# Deployments of the flows. `make up` applies it; `prefect --no-prompt deploy --all` does by hand.
-# Prefect ignores a key that it does not know: tests/deployments/test_prefect_yaml.py does not.
-# One deployment per data class and transition that its policy has (deployments/policies.yaml); `all` are for all classes.
+# The flows' deployments. `make up` applies this file; `prefect --no-prompt deploy --all` does the same by hand.
+# Prefect ignores unknown keys, so tests/deployments/test_prefect_yaml.py checks for them.
+# There is one deployment per data class and transition (deployments/policies.yaml); `all` covers every class.
 name: tiering
 prefect-version: 3.8.8
 
 definitions:
-  # UTC, as ages and units are. In the order of a day: what leaves the hot tier, then (after the Chinese markets' close,
-  # while the night there is long) what reads much, then what expires, then the sweep. No two classes begin at once.
-  # No `active` key: what was paused in the UI stays paused when this is applied again.
+  # Schedules are in UTC, like ages and units. Daily order: hot to warm, then the read-heavy steps (during the night
+  # in China), then expiry, then the sweep. No two classes start at the same time.
+  # There is no `active` key, so a schedule paused in the UI stays paused when this file is applied again.
   timezone: &timezone UTC
   work_pool: &work_pool
     name: local
     job_variables:
-      # The library's log lines with the run's; a beat every 30 s, which deployments/automations.yaml listens for; and
-      # Arrow's memory from the system, which takes it back: its own pool keeps 30 MB of every run.
+      # Include the library's log lines in the run's log; send a heartbeat every 30 s for deployments/automations.yaml;
+      # and use the system allocator for Arrow, whose own pool retains 30 MB per run.
       env:
         PREFECT_LOGGING_EXTRA_LOGGERS: tiering
         PREFECT_FLOWS_HEARTBEAT_FREQUENCY: "30"
         ARROW_DEFAULT_MEMORY_POOL: system
-  # A second run of a deployment waits for the first; what it then finds done it leaves alone.
+  # A second run of a deployment waits for the first, and then skips what is already done.
   one_at_a_time: &one_at_a_time {limit: 1, collision_strategy: ENQUEUE}
   market_data: &market_data {data_class: market_data, dataset: null, at: null, dry_run: false}
   news_data: &news_data {data_class: news_data, dataset: null, at: null, dry_run: false}
@@ -29,7 +29,7 @@ definitions:
 
 deployments:
   - name: market-data
-    description: Hands bars, indicators and statements older than their hot age over to the warm tier; merges late rows.
+    description: Moves bars, indicators and statements past their hot age to the warm tier, and merges late rows.
     tags: [lifecycle, market_data]
     entrypoint: flows.lifecycle.hot_to_warm
     parameters: *market_data
@@ -59,7 +59,7 @@ deployments:
       - {cron: "0 17 * * *", timezone: *timezone, slug: warm-to-cold-market-data-nightly}
 
   - name: market-data
-    description: Lets market data past its retention go, unless a legal hold keeps it.
+    description: Expires market data past its retention, unless it is under legal hold.
     tags: [lifecycle, market_data]
     entrypoint: flows.lifecycle.expire
     parameters: *market_data
@@ -69,7 +69,7 @@ deployments:
       - {cron: "0 20 * * *", timezone: *timezone, slug: expire-market-data-daily}
 
   - name: all
-    description: Gives files and the oldest lake objects the storage class that their age asks for.
+    description: Moves files and the oldest lake objects to the S3 storage class for their age.
     tags: [lifecycle, archive]
     entrypoint: flows.lifecycle.archive
     parameters: {data_class: null, dataset: null, at: null, dry_run: false}
@@ -79,7 +79,7 @@ deployments:
       - {cron: "0 19 * * *", timezone: *timezone, slug: archive-all-daily}
 
   - name: all
-    description: Looks at the restores of archived objects and tells which can be read; give it a dataset to ask for more.
+    description: Polls restores from Deep Archive and reports which objects are readable; pass a dataset to request more.
     tags: [lifecycle, restores]
     entrypoint: flows.restores.rehydrate_objects
     parameters: {dataset: null, begin: null, end: null, prefix: "", days: 7, speed: Standard, at: null}
@@ -89,7 +89,7 @@ deployments:
       - {cron: "*/15 * * * *", timezone: *timezone, slug: restores-all-quarter-hourly}
 
   - name: news-data
-    description: Hands articles of days past over to the warm tier; merges those that came or changed late.
+    description: Moves articles past their hot age to the warm tier, and merges late or changed ones.
     tags: [lifecycle, news_data]
     entrypoint: flows.lifecycle.hot_to_warm
     parameters: *news_data
@@ -109,7 +109,7 @@ deployments:
       - {cron: "10 17 * * *", timezone: *timezone, slug: warm-to-cold-news-data-daily}
 
   - name: news-data
-    description: Lets news past the retention go, unless a legal hold keeps it.
+    description: Expires news past its retention, unless it is under legal hold.
     tags: [lifecycle, news_data]
     entrypoint: flows.lifecycle.expire
     parameters: *news_data
@@ -119,7 +119,7 @@ deployments:
       - {cron: "10 20 * * *", timezone: *timezone, slug: expire-news-data-daily}
 
   - name: social-data
-    description: Hands posts over to the warm tier when their four hot hours are over; merges late ones.
+    description: Moves posts to the warm tier after their four hot hours, and merges late ones.
     tags: [lifecycle, social_data]
     entrypoint: flows.lifecycle.hot_to_warm
     parameters: *social_data
@@ -139,7 +139,7 @@ deployments:
       - {cron: "20 17 * * *", timezone: *timezone, slug: warm-to-cold-social-data-daily}
 
   - name: social-data
-    description: Lets posts and their sentiment past the retention go, unless a legal hold keeps it.
+    description: Expires posts and their sentiment past their retention, unless they are under legal hold.
     tags: [lifecycle, social_data]
     entrypoint: flows.lifecycle.expire
     parameters: *social_data
@@ -149,7 +149,7 @@ deployments:
       - {cron: "20 20 * * *", timezone: *timezone, slug: expire-social-data-daily}
 
   - name: analysis-results
-    description: Hands sessions, results, reports and signals past their hot week over to the warm tier.
+    description: Moves sessions, results, reports and signals to the warm tier after their hot week.
     tags: [lifecycle, analysis_results]
     entrypoint: flows.lifecycle.hot_to_warm
     parameters: *analysis_results
@@ -169,7 +169,7 @@ deployments:
       - {cron: "30 17 * * *", timezone: *timezone, slug: warm-to-cold-analysis-results-daily}
 
   - name: analysis-results
-    description: Lets analysis and its files past their retention go, unless a legal hold keeps them.
+    description: Expires analysis results and their files past their retention, unless they are under legal hold.
     tags: [lifecycle, analysis_results]
     entrypoint: flows.lifecycle.expire
     parameters: *analysis_results
@@ -179,7 +179,7 @@ deployments:
       - {cron: "30 20 * * *", timezone: *timezone, slug: expire-analysis-results-daily}
 
   - name: user-data
-    description: Hands user activity past its hot month over to the warm tier; state tables never move.
+    description: Moves user activity to the warm tier after its hot month; state tables never move.
     tags: [lifecycle, user_data]
     entrypoint: flows.lifecycle.hot_to_warm
     parameters: *user_data
@@ -199,7 +199,7 @@ deployments:
       - {cron: "40 17 * * *", timezone: *timezone, slug: warm-to-cold-user-data-daily}
 
   - name: user-data
-    description: Lets user activity past the retention go, unless a legal hold keeps it.
+    description: Expires user activity past its retention, unless it is under legal hold.
     tags: [lifecycle, user_data]
     entrypoint: flows.lifecycle.expire
     parameters: *user_data
@@ -209,7 +209,7 @@ deployments:
       - {cron: "40 20 * * *", timezone: *timezone, slug: expire-user-data-daily}
 
   - name: audit-logs
-    description: Hands the audit log of days past over to the warm tier; merges late rows.
+    description: Moves audit log rows past their hot age to the warm tier, and merges late rows.
     tags: [lifecycle, audit_logs]
     entrypoint: flows.lifecycle.hot_to_warm
     parameters: *audit_logs
@@ -229,7 +229,7 @@ deployments:
       - {cron: "50 17 * * *", timezone: *timezone, slug: warm-to-cold-audit-logs-daily}
 
   - name: audit-logs
-    description: Lets the audit log past the retention go, unless a legal hold keeps it.
+    description: Expires audit log rows past their retention, unless they are under legal hold.
     tags: [lifecycle, audit_logs]
     entrypoint: flows.lifecycle.expire
     parameters: *audit_logs
@@ -239,7 +239,7 @@ deployments:
       - {cron: "50 20 * * *", timezone: *timezone, slug: expire-audit-logs-daily}
 
   - name: all
-    description: Destroys superseded copies after their undo window, and what crashed runs left behind.
+    description: Deletes superseded copies after their undo window, and the leftovers of crashed runs.
     tags: [lifecycle, sweep]
     entrypoint: flows.sweep.sweep
     parameters: {at: null, dry_run: false}
@@ -249,7 +249,7 @@ deployments:
       - {cron: "30 21 * * *", timezone: *timezone, slug: sweep-all-daily}
 
   - name: all
-    description: Pins what is read much to its tier for longer and lets what is not go sooner, inside the policy's bounds.
+    description: Delays the moves of frequently read data and advances those of rarely read data, within the policy's bounds.
     tags: [lifecycle, placement]
     entrypoint: flows.placement.placement
     parameters: {data_class: null, dataset: null, at: null, dry_run: false}
@@ -259,7 +259,7 @@ deployments:
       - {cron: "15 * * * *", timezone: *timezone, slug: placement-all-hourly}
 
   - name: reads
-    description: Moves the log of what applications read through tiering.access from Redis to S3.
+    description: Moves the read log of tiering.access clients from Redis to S3.
     tags: [cache, preload]
     entrypoint: flows.preload.collect_reads
     parameters: {}
@@ -269,7 +269,7 @@ deployments:
       - {cron: "25 * * * *", timezone: *timezone, slug: collect-reads-hourly}
 
   - name: desk
-    description: Learns from the log of reads what the desk reads next; deploys the model only if it beats simple rules.
+    description: Trains the preload model on the read log, and deploys it only if it beats simple baselines.
     tags: [cache, preload]
     entrypoint: flows.preload.train_preload
     parameters: {market: CN, at: null}
@@ -279,7 +279,7 @@ deployments:
       - {cron: "45 18 * * *", timezone: *timezone, slug: train-preload-desk-nightly}
 
   - name: redis
-    description: Gives the Redis Cluster a node more or less; each minute if the policy file has auto_scaling (docs/guides/scaling.md).
+    description: Adds or removes a Redis Cluster node; runs each minute if the policy file has auto_scaling (docs/guides/scaling.md).
     tags: [cache, scaling]
     entrypoint: flows.scaling.autoscale
     parameters: {at: null, store: redis}
@@ -288,7 +288,7 @@ deployments:
     schedules: []
 
   - name: postgresql
-    description: Gives PostgreSQL a replica more or less; each minute if the policy file has auto_scaling (docs/guides/scaling.md).
+    description: Adds or removes a PostgreSQL replica; runs each minute if the policy file has auto_scaling (docs/guides/scaling.md).
     tags: [hot, scaling]
     entrypoint: flows.scaling.autoscale
     parameters: {at: null, store: postgresql}
@@ -297,7 +297,7 @@ deployments:
     schedules: []
 
   - name: range
-    description: Brings the cold rows of a range back into the warm tier as read copies, for a while; give it the range.
+    description: Copies a range of cold rows into the warm tier as temporary read copies; pass the range.
     tags: [lifecycle, rehydrate]
     entrypoint: flows.rehydrate.rehydrate
     parameters:
@@ -307,7 +307,7 @@ deployments:
     schedules: []
 
   - name: all
-    description: Joins small files of the lake, so that those who read it through Iceberg open fewer.
+    description: Compacts small lake files, so that Iceberg readers open fewer.
     tags: [lifecycle, compact]
     entrypoint: flows.compact.compact
     parameters: {data_class: null, dataset: null, at: null, dry_run: false}
@@ -316,9 +316,9 @@ deployments:
     schedules:
       - {cron: "0 22 * * 6", timezone: *timezone, slug: compact-all-weekly}
 
-  # The platform that TIERING_PLATFORM_URL names. By hand; whoever wants to follow it by schedule adds one in the UI.
+  # Migration from the database at TIERING_PLATFORM_URL. These run on demand; add a schedule in the UI to keep up.
   - name: survey
-    description: Says what is in the database of TradingAgents-CN, what becomes of it and what is wrong with it; writes nothing.
+    description: Reports the contents of the TradingAgents-CN database, their target datasets and their defects; writes nothing.
     tags: [adopt]
     entrypoint: flows.adopt.adopt
     parameters: {step: survey}
@@ -327,7 +327,7 @@ deployments:
     schedules: []
 
   - name: copy
-    description: Copies the histories of TradingAgents-CN that are missing here or were changed there, and compares all of them.
+    description: Copies missing and changed history from TradingAgents-CN, and compares all of it.
     tags: [adopt]
     entrypoint: flows.adopt.adopt
     parameters: {step: copy}
@@ -336,7 +336,7 @@ deployments:
     schedules: []
 
   - name: follow
-    description: Brings what TradingAgents-CN wrote since the last round; give it a schedule to keep up.
+    description: Copies what TradingAgents-CN has written since the last round; add a schedule to keep up.
     tags: [adopt]
     entrypoint: flows.adopt.adopt
     parameters: {step: follow}
@@ -353,9 +353,9 @@ deployments:
     concurrency_limit: *one_at_a_time
     schedules: []
 
-  # The cache, at the hours of tiering/access/plan/warming.py in each exchange's own time; a holiday's run ends at once.
+  # Cache warming, at the times in tiering/access/plan/warming.py, in each exchange's time zone. Holidays are skipped.
   - name: pre-market
-    description: Loads what desks open with, yesterday's bars, indicators, the morning's news, each user's own lists.
+    description: Before the open, loads yesterday's bars, indicators, the morning's news and each user's lists into the cache.
     tags: [cache, warming]
     entrypoint: flows.warming.warm_cache
     parameters: {mode: pre-market, market: null, at: null, dry_run: false}
@@ -367,7 +367,7 @@ deployments:
       - {cron: "0 8 * * 1-5", timezone: America/New_York, slug: warm-cache-pre-market-us, parameters: {market: US}}
 
   - name: predicted
-    description: Loads what the model of pre-loading expects to be read in the next ten minutes, and nothing else.
+    description: Loads only the keys that the preload model expects to be read in the next ten minutes.
     tags: [cache, warming, preload]
     entrypoint: flows.warming.warm_cache
     parameters: {mode: predicted, market: CN, at: null, dry_run: false}
@@ -377,7 +377,7 @@ deployments:
       - {cron: "*/10 8-16 * * 1-5", timezone: Asia/Shanghai, slug: warm-cache-predicted-cn, parameters: {market: CN}}
 
   - name: refresh-active
-    description: Renews prices, quotes, volumes and indicators of symbols that users hold, wait for or read, as trading begins.
+    description: At the open, refreshes prices, quotes, volumes and indicators of the symbols that users hold, watch or read.
     tags: [cache, warming]
     entrypoint: flows.warming.warm_cache
     parameters: {mode: refresh-active, market: null, at: null, dry_run: false}
@@ -389,7 +389,7 @@ deployments:
       - {cron: "30 9 * * 1-5", timezone: America/New_York, slug: warm-cache-refresh-active-us, parameters: {market: US}}
 
   - name: refresh-popular
-    description: Renews at noon all that is read of popular symbols.
+    description: At noon, refreshes the cached data of popular symbols.
     tags: [cache, warming]
     entrypoint: flows.warming.warm_cache
     parameters: {mode: refresh-popular, market: null, at: null, dry_run: false}
@@ -401,7 +401,7 @@ deployments:
       - {cron: "0 12 * * 1-5", timezone: America/New_York, slug: warm-cache-refresh-popular-us, parameters: {market: US}}
 
   - name: cache-summaries
-    description: Loads after the close what reports are made of, the market's summaries, the day's bars, sentiment.
+    description: After the close, loads the inputs of reports, which are market summaries, the day's bars and sentiment.
     tags: [cache, warming]
     entrypoint: flows.warming.warm_cache
     parameters: {mode: cache-summaries, market: null, at: null, dry_run: false}
@@ -413,7 +413,7 @@ deployments:
       - {cron: "30 16 * * 1-5", timezone: America/New_York, slug: warm-cache-cache-summaries-us, parameters: {market: US}}
 
   - name: tier-1
-    description: Brings PostgreSQL, Redis and the trading API back from the backups alone, beside the primary; measures RTO and RPO, tells the truth.
+    description: Restores PostgreSQL, Redis and the trading API from backups onto scratch servers, and measures RTO and RPO.
     tags: [recovery, drill]
     entrypoint: flows.drill.dr_drill
     parameters: {tier: 1, incident: complete_outage, seed: null, at: null, check: null, quick: false}
@@ -423,7 +423,7 @@ deployments:
       - {cron: "0 6 * * 0", timezone: *timezone, slug: dr-drill-tier-1-weekly}
 
   - name: tier-2
-    description: Brings MongoDB, the analytics API and the user interface back from the backups alone, beside the primary; measures RTO and RPO, tells the truth.
+    description: Restores MongoDB, the analytics API and the user interface from backups onto scratch servers, and measures RTO and RPO.
     tags: [recovery, drill]
     entrypoint: flows.drill.dr_drill
     parameters: {tier: 2, incident: complete_outage, seed: null, at: null, check: null, quick: false}
@@ -433,7 +433,7 @@ deployments:
       - {cron: "30 6 * * 0", timezone: *timezone, slug: dr-drill-tier-2-weekly}
 
   - name: tier-3
-    description: Brings reports, batch jobs and the archive back from the backups alone, beside the primary; measures RTO and RPO, tells the truth.
+    description: Restores reports, batch jobs and the archive from backups onto scratch servers, and measures RTO and RPO.
     tags: [recovery, drill]
     entrypoint: flows.drill.dr_drill
     parameters: {tier: 3, incident: complete_outage, seed: null, at: null, check: null, quick: false}
@@ -443,7 +443,7 @@ deployments:
       - {cron: "0 7 * * 0", timezone: *timezone, slug: dr-drill-tier-3-weekly}
 
   - name: on-demand
-    description: Brings stores back for good, to one moment; waits for a person's approval here in the UI before it writes.
+    description: Recovers stores to a point in time; waits for approval in the UI before it writes.
     tags: [recovery]
     entrypoint: flows.drill.recover
     parameters: {to: latest, into: {}}
@@ -452,7 +452,7 @@ deployments:
     schedules: []
 
   - name: all
-    description: Shows what the copies in other regions are good for. The monitor looks each minute, and starts it when one falls behind or has caught up.
+    description: Shows the replication status of all regions. The monitor starts it when a replica falls behind or catches up.
     tags: [regions]
     entrypoint: flows.regions.replication
     parameters: {}
@@ -461,7 +461,7 @@ deployments:
     schedules: []
 
   - name: on-demand
-    description: Lets another region take writes, after the primary was lost or as planned; waits for a person's approval here in the UI.
+    description: Promotes another region, after the loss of the primary or as a planned switchover; waits for approval in the UI.
     tags: [regions, recovery]
     entrypoint: flows.regions.failover
     parameters: {to: us-west-2}
@@ -470,7 +470,7 @@ deployments:
     schedules: []
 
   - name: on-demand
-    description: Lets the policy's primary take writes again, without loss; waits for a person's approval here in the UI.
+    description: Switches back to the policy's primary region without data loss; waits for approval in the UI.
     tags: [regions, recovery]
     entrypoint: flows.regions.failback
     parameters: {}
@@ -479,7 +479,7 @@ deployments:
     schedules: []
 
   - name: monthly
-    description: Drills the failover to another region, while the primary goes on; fails when a copy could not take over in time.
+    description: Drills a failover while the primary keeps running; fails if a replica could not be promoted in time.
     tags: [regions, drill]
     entrypoint: flows.regions.region_drill
     parameters: {at: null}
@@ -490,7 +490,7 @@ deployments:
 
   # Backups, at the times of `backup_strategy:` in deployments/policies.yaml; a test compares.
   - name: postgresql-full
-    description: Backs PostgreSQL up in full and proves it by restoring it and starting a server on it.
+    description: Takes a full base backup of PostgreSQL and verifies it by a test restore.
     tags: [backup, postgresql]
     entrypoint: flows.backup.backup
     parameters: {store: postgresql, kind: full, source: null, proof: true, if_changed: false, at: null}
@@ -500,7 +500,7 @@ deployments:
       - {cron: "0 2 * * *", timezone: *timezone, slug: backup-postgresql-full-daily}
 
   - name: postgresql-incremental
-    description: Backs up what changed in PostgreSQL since the last full backup, and proves the chain.
+    description: Takes an incremental backup of PostgreSQL since the last full one, and verifies the chain by a test restore.
     tags: [backup, postgresql]
     entrypoint: flows.backup.backup
     parameters: {store: postgresql, kind: incremental, source: null, proof: true, if_changed: false, at: null}
@@ -510,7 +510,7 @@ deployments:
       - {cron: "0 0,4,8,12,16,20 * * *", timezone: *timezone, slug: backup-postgresql-incremental-four-hourly}
 
   - name: mongodb-full
-    description: Dumps MongoDB at one moment and proves it by restoring it.
+    description: Takes a consistent dump of MongoDB and verifies it by a test restore.
     tags: [backup, mongodb]
     entrypoint: flows.backup.backup
     parameters: {store: mongodb, kind: full, source: null, proof: true, if_changed: false, at: null}
@@ -520,7 +520,7 @@ deployments:
       - {cron: "0 3 * * *", timezone: *timezone, slug: backup-mongodb-full-daily}
 
   - name: redis-full
-    description: Takes a snapshot of every Redis master with the map of slots, and proves it by loading it.
+    description: Takes an RDB snapshot of every Redis master with the slot map, and verifies it by a test restore.
     tags: [backup, redis]
     entrypoint: flows.backup.backup
     parameters: {store: redis, kind: full, source: null, proof: true, if_changed: false, at: null}
@@ -530,7 +530,7 @@ deployments:
       - {cron: "0 0,6,12,18 * * *", timezone: *timezone, slug: backup-redis-full-six-hourly}
 
   - name: redis-aof
-    description: Copies the append-only files of every Redis master, held still meanwhile, and proves them by loading.
+    description: Takes a consistent copy of every Redis master's append-only files, and verifies it by a test restore.
     tags: [backup, redis]
     entrypoint: flows.backup.backup
     parameters: {store: redis, kind: aof, source: null, proof: true, if_changed: false, at: null}
@@ -540,7 +540,7 @@ deployments:
       - {cron: "0 4 * * *", timezone: *timezone, slug: backup-redis-aof-daily}
 
   - name: application-data-full
-    description: Takes a snapshot of the application's files, and proves it by bringing it back.
+    description: Takes a snapshot of the application's files and verifies it by a test restore.
     tags: [backup, application_data]
     entrypoint: flows.backup.backup
     parameters: {store: application_data, kind: full, source: null, proof: true, if_changed: false, at: null}
@@ -550,7 +550,7 @@ deployments:
       - {cron: "0 * * * *", timezone: *timezone, slug: backup-application-data-full-hourly}
 
   - name: configuration-full
-    description: Takes a snapshot of every configuration the project owns, and proves it by bringing it back.
+    description: Takes a snapshot of the project's configuration and verifies it by a test restore.
     tags: [backup, configuration]
     entrypoint: flows.backup.backup
     parameters: {store: configuration, kind: full, source: null, proof: true, if_changed: false, at: null}
@@ -560,7 +560,7 @@ deployments:
       - {cron: "30 1 * * *", timezone: *timezone, slug: backup-configuration-full-daily}
 
   - name: configuration-on-change
-    description: Looks every ten minutes whether any configuration changed, and takes and proves a snapshot if so.
+    description: Checks the configuration every ten minutes, and takes and verifies a snapshot if it has changed.
     tags: [backup, configuration]
     entrypoint: flows.backup.backup
     parameters: {store: configuration, kind: full, source: null, proof: true, if_changed: true, at: null}
@@ -570,7 +570,7 @@ deployments:
       - {cron: "5-59/10 * * * *", timezone: *timezone, slug: backup-configuration-on-change}
 
   - name: lake-full
-    description: Takes an inventory of the lake's and the files' buckets, copies what is new, and proves it.
+    description: Takes an inventory of the lake and files buckets, copies new objects, and verifies the backup.
     tags: [backup, lake]
     entrypoint: flows.backup.backup
     parameters: {store: lake, kind: full, source: null, proof: true, if_changed: false, at: null}
@@ -580,7 +580,7 @@ deployments:
       - {cron: "0 * * * *", timezone: *timezone, slug: backup-lake-full-hourly}
 
   - name: all
-    description: Lets go the backups and the log that the owner's strategy no longer keeps; says why for every backup.
+    description: Deletes the backups, WAL and oplog that the retention policy no longer keeps, with a reason for every backup.
     tags: [backup, retention]
     entrypoint: flows.backup.backup_retention
     parameters: {at: null, dry_run: false}
@@ -590,12 +590,12 @@ deployments:
       - {cron: "45 5 * * *", timezone: *timezone, slug: backup-retention-all-daily}
 
   - name: all
-    description: Looks whether the logs of PostgreSQL and MongoDB are whole in the bucket and keep up; alarms. The resident process looks each minute, and starts it when something changes.
+    description: Checks the WAL and oplog archives for gaps and lag, and alerts. The fork server polls each minute and starts it on a change.
     tags: [backup, log]
     entrypoint: flows.backup.log_gaps
     parameters: {at: null}
     work_pool: *work_pool
     concurrency_limit: *one_at_a_time
     schedules:
-      # Known by this name since it ran every minute: who paused it in the UI finds it paused.
+      # The slug dates from when this ran every minute. Keeping it keeps a paused schedule paused.
       - {cron: "55 * * * *", timezone: *timezone, slug: log-gaps-all-minutely}

@@ -1,7 +1,7 @@
-"""The flow that brings the database of TradingAgents-CN along: looked at, copied, followed, compared.
+"""The flow that migrates a TradingAgents-CN database: survey, copy, follow, verify.
 
-How a run ends: **Failed** where the comparison finds a row that is missing or different, else Completed. The switch is
-a person's decision, and a command: `tiering adopt switch`.
+A run ends as **Failed** if the comparison finds a missing or different row. The cutover is an operator's decision,
+so it is a command: `tiering adopt switch`.
 """
 
 from __future__ import annotations
@@ -12,20 +12,21 @@ from prefect import State, flow
 from prefect.states import Completed, Failed
 
 from tasks import adopt as tasks
+from tiering.model.text import plural
 
 
 @flow(name="adopt", flow_run_name="adopt {step}")
 def adopt(step: Literal["survey", "copy", "follow", "verify"]) -> State[None]:
-    """Take one step with the platform that TIERING_PLATFORM_URL names; its database is only read.
+    """Run one step of the migration from the database at TIERING_PLATFORM_URL, which is only read.
 
     Args:
-        step: `survey` says what is there; `copy` brings all of it, and compares; `follow` brings what was written since
-            the last round; `verify` compares.
+        step: `survey` reports its contents; `copy` copies everything and compares; `follow` copies what was written
+            since the last round; `verify` compares.
     """
     if step == "survey":
         counts = tasks.survey()
         tasks.show_collections(step, counts)
-        return Completed(message=f"{sum(one.documents for one in counts):,} documents looked at, nothing written")
+        return Completed(message=f"{plural(sum(one.documents for one in counts), 'document')} read, nothing written")
     if step == "follow":
         done = tasks.follow()
         tasks.show_datasets(step, done.datasets)
@@ -38,7 +39,7 @@ def adopt(step: Literal["survey", "copy", "follow", "verify"]) -> State[None]:
         written = sum(one.written for one in copied)
     compared, _ = tasks.verify()
     tasks.show_datasets(step, compared)
-    summary = f"{written:,} rows written, {sum(one.expected for one in compared):,} compared"
+    summary = f"{plural(written, 'row')} written, {sum(one.expected for one in compared):,} compared"
     wrong = [
         f"{one.dataset}: {one.missing:,} missing, {one.different:,} different"
         for one in compared

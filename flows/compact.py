@@ -1,4 +1,4 @@
-"""The flow that joins small lake files, so that those who read them through Iceberg open fewer."""
+"""The flow that compacts small lake files, so that Iceberg readers open fewer."""
 
 from __future__ import annotations
 
@@ -18,23 +18,22 @@ def compact(
     at: AwareDatetime | None = None,
     dry_run: bool = False,
 ) -> State[None]:
-    """Join the small neighbours among the lake's files, one dataset after the other; a failing one stops no other.
+    """Compact adjacent small lake files, one dataset at a time. A failure in one dataset does not stop the others.
 
     Args:
-        data_class: only its datasets.
-        dataset: only this one.
-        at: names the run; joining does not depend on time.
-        dry_run: publish what would be joined and change nothing.
+        data_class: only the datasets of this class.
+        dataset: only this dataset.
+        at: used only in the run's name; compaction does not depend on time.
+        dry_run: publish what would be compacted, and change nothing.
     """
     joined, problems = [], []
     for name in choose_datasets(data_class, dataset):
-        ended = tasks.join_files(name, owner(), dry_run, return_state=True)
+        ended = tasks.compact_dataset(name, owner(), dry_run, return_state=True)
         if ended.is_completed():
             joined += ended.result()
         else:
             problems.append(f"{name}: {ended.message}")
-    tasks.show_joined(joined, dry_run)
-    summary = f"{sum(one.files for one in joined)} files {'would become' if dry_run else 'became'} {len(joined)}"
+    summary = tasks.show_compacted(joined, dry_run)
     if problems:
         return Failed(message=f"{len(problems)} failed; {summary}. {'; '.join(problems[:5])}")
     return Completed(message=summary)

@@ -1,7 +1,7 @@
-"""The flows of disaster recovery: drill it, and do it.
+"""The disaster recovery flows: a drill, and a real recovery.
 
-A drill ends as **Failed** whenever it found a defect or missed an objective; the page, the evidence and the
-notifications are there all the same. A recovery waits for a person before it overwrites anything that lives.
+A drill ends as **Failed** if it finds a defect or misses an objective; its report, evidence and notifications are
+produced either way. A recovery waits for approval before it overwrites anything.
 """
 
 from __future__ import annotations
@@ -26,16 +26,16 @@ def dr_drill(
     check: str | None = None,
     quick: bool = False,
 ) -> State[None]:
-    """Bring a tier back from the backups alone, on servers of its own; measure, judge, sign, tell.
+    """Restore a recovery tier from backups alone onto scratch servers, measure RTO and RPO, sign the report, notify.
 
     Args:
         tier: 1, 2 or 3.
-        incident: that is assumed.
-        seed: of the random recovery point and of what fails; default: of the day.
-        at: when the incident is assumed to have happened, with time zone; default: when the run was scheduled. The
-            objective's clock starts there, so that waiting for a worker counts.
-        check: of data corruption: one SELECT that returns rows only where data is wrong; default: the corruption is
-            assumed, from a random second on.
+        incident: the incident to simulate.
+        seed: seeds the random recovery point and the choice of what fails; default: derived from the date.
+        at: the time of the simulated incident, with time zone; default: when the run was scheduled. The RTO counts
+            from then, so it includes the wait for a worker.
+        check: for data corruption, a SELECT that returns rows only if the data is wrong; default: assume that
+            corruption started at a random second.
         quick: restore only the latest recovery point, not also a random one and the oldest.
     """
     now = run_now(at)
@@ -43,31 +43,31 @@ def dr_drill(
 
 
 def conclude(report: DrillReport) -> State[None]:
-    """Sign a drill's report, tell people, publish the page, and say how the run ends."""
+    """Sign a drill's report, send notifications, publish the report, and return the run's final state."""
     title, body = tasks.summary_of(report)
     evidence = tasks.keep_evidence(report)
-    told = tasks.tell(title, body, report.passed)
-    tasks.show_report(report, told, evidence)
+    outcomes = tasks.notify(title, body, report.passed)
+    tasks.show_report(report, outcomes, evidence)
     get_run_logger().info(body)
     return Completed(message=title) if report.passed else Failed(message=body)
 
 
 @flow(name="recover", flow_run_name="recover to {to}")
 def recover(to: str, into: dict[str, str]) -> State[None]:
-    """Bring stores back for good. It pauses for a person's approval in the Prefect UI before it writes anywhere.
+    """Recover stores to a point in time. The run pauses for approval in the Prefect UI before it writes anything.
 
     Args:
-        to: the moment: an instant with time zone, or `latest`.
-        into: where each store goes: `{"postgresql": DIRECTORY, "mongodb": URL, "redis": DIRECTORY}`; `mongodb` may be
-            the name of an environment variable that holds the URL, so that no secret stands in a parameter.
+        to: the recovery target: a time with time zone, or `latest`.
+        into: each store's destination: `{"postgresql": DIRECTORY, "mongodb": URL, "redis": DIRECTORY}`. `mongodb` may
+            name an environment variable that holds the URL, which keeps its password out of the parameters.
     """
     plan = tasks.plan_recovery(to, into)
-    answer = tasks.ask_approval(plan, APPROVAL_SECONDS)
+    answer = tasks.request_approval(plan, APPROVAL_SECONDS)
     if not answer.approve or answer.confirm != plan.phrase:
         return Cancelled(message=f"not approved: nothing was written. To approve, write {plan.phrase!r}.")
     done = tasks.recover(to, into, plan, answer.approved_by or "somebody")
     tasks.show_recovery(plan, done)
     title = f"Recovered to {to}, approved by {answer.approved_by}"
-    tasks.tell(title, "\n".join(one.text for one in done), all(one.is_good for one in done))
+    tasks.notify(title, "\n".join(one.text for one in done), all(one.is_good for one in done))
     bad = [one.text for one in done if not one.is_good]
     return Failed(message="; ".join(bad)) if bad else Completed(message=title)

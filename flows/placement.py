@@ -1,6 +1,6 @@
-"""The flow that pins: datasets and units that are read much stay hotter for longer, those that are not go sooner.
+"""The placement flow: frequently read datasets and units stay in a tier longer, rarely read ones leave sooner.
 
-It moves nothing: the next lifecycle run finds units due later or earlier, inside the bounds of the policy.
+It moves nothing itself. It shifts the due dates that the next lifecycle run uses, within the policy's bounds.
 """
 
 from __future__ import annotations
@@ -12,6 +12,7 @@ from pydantic import AwareDatetime
 from flows.lifecycle import name_run, owner, run_now
 from tasks.lifecycle import choose_datasets
 from tasks.placement import place_dataset, show_placement
+from tiering.model.text import plural
 
 
 @flow(name="placement", flow_run_name=name_run)
@@ -24,10 +25,10 @@ def placement(
     """Decide from access frequency, age and importance which transitions come earlier or later.
 
     Args:
-        data_class: only its datasets.
-        dataset: only this one.
-        at: the run's instant, with time zone; default: when the run was scheduled.
-        dry_run: publish every term of every score and record nothing.
+        data_class: only the datasets of this class.
+        dataset: only this dataset.
+        at: the run's time, with time zone; default: when the run was scheduled.
+        dry_run: publish the terms of every score, and record nothing.
     """
     changed, problems = 0, []
     for name in choose_datasets(data_class, dataset):
@@ -39,7 +40,7 @@ def placement(
         show_placement(applied)
         changed += applied.shifts_changed
         get_run_logger().info("%s: %s; %d dates changed", name, applied.outcome.heat, applied.shifts_changed)
-    summary = "dry run, nothing was changed" if dry_run else f"{changed} dates changed"
+    summary = "dry run, nothing was changed" if dry_run else f"{plural(changed, 'date')} changed"
     if problems:
         return Failed(message=f"{len(problems)} failed; {summary}. {'; '.join(problems)}")
     return Completed(message=summary)

@@ -1,4 +1,4 @@
-"""The flows that learn what the desk will read next: one keeps the log, one trains. Warming asks the model."""
+"""The flows of learned preloading: one stores the read log, the other trains the model that cache warming uses."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ from pydantic import AwareDatetime
 
 from flows.lifecycle import run_now
 from tasks import preload as tasks
+from tiering.model.text import plural
 
 
 @flow(name="train-preload")
@@ -17,8 +18,8 @@ def train_preload(market: Literal["CN", "HK", "US"] = "CN", at: AwareDatetime | 
     """Train on the reads of the last six weeks. A model that is no better than simple rules is not deployed.
 
     Args:
-        market: whose hours and holidays the desk keeps.
-        at: the run's instant, with time zone; default: when the run was scheduled.
+        market: the market whose trading hours and holidays the users follow.
+        at: the run's time, with time zone; default: when the run was scheduled.
     """
     trained = tasks.train(run_now(at), market)
     tasks.show_trained(trained)
@@ -27,5 +28,5 @@ def train_preload(market: Literal["CN", "HK", "US"] = "CN", at: AwareDatetime | 
 
 @flow(name="collect-reads")
 def collect_reads() -> State[None]:
-    """Move the log of reads from Redis, which forgets, to S3."""
-    return Completed(message=f"{tasks.collect()} minutes of clients kept")
+    """Move the read log from its capped Redis stream to S3."""
+    return Completed(message=f"{plural(tasks.collect(), 'client minute')} of reads stored")

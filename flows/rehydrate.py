@@ -1,4 +1,4 @@
-"""The flow that brings a range of cold rows back into the warm tier as read copies, for a while."""
+"""The flow that copies a range of cold rows into the warm tier, as temporary read copies."""
 
 from __future__ import annotations
 
@@ -8,38 +8,39 @@ from pydantic import AwareDatetime
 
 from flows.lifecycle import name_run, owner, run_now
 from tasks import rehydrate as tasks
+from tiering.model.text import plural
 
 
 @flow(name="rehydrate", flow_run_name=name_run)
 def rehydrate(
     dataset: str, begin: AwareDatetime, end: AwareDatetime, keep_for: str = "7d", at: AwareDatetime | None = None
 ) -> State[None]:
-    """Make read copies of the range's cold units in the warm tier. Run again, it extends and completes them.
+    """Create read copies of a range's cold units in the warm tier. Another run extends and completes them.
 
-    Objects in deep archive are asked for; the run then ends as **Waiting for restores**, and one that comes later
-    goes on where this one stopped.
+    If objects are in Deep Archive, their restore is requested and the run ends as **Waiting for restores**. A later
+    run resumes from there.
 
     Args:
-        dataset: whose rows.
-        begin: of the range; whole units are copied.
-        end: of the range, not in it.
-        keep_for: how long the copies stay: `7d`, `12h`, `1mo`.
-        at: the run's instant, with time zone; default: when the run was scheduled.
+        dataset: the dataset to read.
+        begin: start of the range; whole units are copied.
+        end: end of the range, exclusive.
+        keep_for: how long to keep the copies: `7d`, `12h`, `1mo`.
+        at: the run's time, with time zone; default: when the run was scheduled.
     """
-    now, me, brought, problems = run_now(at), owner(), [], []
+    now, me, done, problems = run_now(at), owner(), [], []
     tasks.prepare(dataset)
-    for wish in tasks.find_wishes(dataset, begin, end):
-        ended = tasks.bring_unit(wish.unit.name, wish, now, keep_for, me, return_state=True)
+    for requested in tasks.find_units(dataset, begin, end):
+        ended = tasks.rehydrate_unit(requested.unit.name, requested, now, keep_for, me, return_state=True)
         if ended.is_completed():
-            brought.append(ended.result())
-            get_run_logger().info("%s: %s %s", wish.unit, brought[-1].state, brought[-1].text)
+            done.append(ended.result())
+            get_run_logger().info("%s: %s %s", requested.unit, done[-1].state, done[-1].text)
         else:
-            problems.append(f"{wish.unit}: {ended.message}")
-    tasks.show_brought(dataset, brought)
-    waiting = [one for one in brought if one.state == "waiting"]
-    summary = f"{sum(one.until is not None for one in brought)} units are readable in the warm tier"
+            problems.append(f"{requested.unit}: {ended.message}")
+    tasks.show_rehydrated(dataset, done)
+    waiting = [one for one in done if one.state == "waiting"]
+    summary = f"{plural(sum(one.until is not None for one in done), 'unit')} readable in the warm tier"
     if problems:
         return Failed(message=f"{len(problems)} failed; {summary}. {'; '.join(problems[:5])}")
     if waiting:
-        return Completed(name="Waiting for restores", message=f"{summary}; {len(waiting)} wait: {waiting[0].text}")
+        return Completed(name="Waiting for restores", message=f"{summary}; {len(waiting)} waiting: {waiting[0].text}")
     return Completed(message=summary)

@@ -1,6 +1,6 @@
-"""The flow of restores: asks for archived objects and tells when they can be read.
+"""The flow that requests restores of archived objects, and reports when they become readable.
 
-A restore takes hours, and no worker waits for it: each run looks once, and the schedule runs again.
+A restore takes hours, so no worker waits for it: each scheduled run polls once.
 """
 
 from __future__ import annotations
@@ -11,6 +11,7 @@ from pydantic import AwareDatetime
 
 from flows.lifecycle import name_run, owner, run_now
 from tasks import restores as tasks
+from tiering.model.text import plural
 
 
 @flow(name="rehydrate-objects", flow_run_name=name_run)
@@ -23,29 +24,27 @@ def rehydrate_objects(
     speed: str = "Standard",
     at: AwareDatetime | None = None,
 ) -> State[None]:
-    """Ask for the restore of what is named, if anything is, and tell which restores came to an end.
+    """Request restores for a dataset or prefix, if one is given, and report the restores that have completed.
 
-    Every object that became readable is told of once: by an event `tiering.object.available` and in the artifact
-    `restores-changed`. May be run at any time and twice.
+    Each object that became readable is reported once, by the event `tiering.object.available` and in the artifact
+    `restores-changed`. The flow is idempotent.
 
     Args:
-        dataset: ask for its objects in deep archive.
-        begin: only those of units that end after this.
-        end: only those of units that begin before this.
-        prefix: ask for the objects whose keys begin so, of any dataset.
-        days: how long they shall be readable.
+        dataset: restore this dataset's objects from Deep Archive.
+        begin: only units that end after this time.
+        end: only units that begin before this time.
+        prefix: restore the objects with this key prefix, of any dataset.
+        days: how long the restored objects stay readable.
         speed: "Standard" (12 hours) or "Bulk" (48 hours, cheapest).
-        at: the run's instant, with time zone; default: when the run was scheduled.
+        at: the run's time, with time zone; default: when the run was scheduled.
     """
-    now, asked = run_now(at), []
+    now, requested = run_now(at), []
     if dataset or prefix:
-        asked = tasks.request_restores(dataset, begin, end, prefix, now, owner(), days, speed)
-        tasks.show_asked(asked)
+        requested = tasks.request_restores(dataset, begin, end, prefix, now, owner(), days, speed)
+        tasks.show_requested(requested)
     changes = tasks.poll_restores(now, owner())
-    tasks.tell(changes)
+    tasks.report_changes(changes)
     ready = sum(change.record.restore_state.value == "AVAILABLE" for change in changes)
-    waiting = [record for record in asked if record.ready_at]
-    until = (
-        f", the last ready about {max(r.ready_at for r in waiting if r.ready_at):%Y-%m-%d %H:%M}Z" if waiting else ""
-    )
-    return Completed(message=f"{len(asked)} objects asked for{until}; {ready} became readable")
+    expected = [record.ready_at for record in requested if record.ready_at]
+    until = f", the last ready about {max(expected):%Y-%m-%d %H:%M}Z" if expected else ""
+    return Completed(message=f"{plural(len(requested), 'restore')} requested{until}; {ready} became readable")

@@ -1,4 +1,4 @@
-"""The flow that destroys what nobody can need any more: superseded copies after the undo window, crash leftovers."""
+"""The flow that deletes superseded copies after their undo window, and the leftovers of crashed runs."""
 
 from __future__ import annotations
 
@@ -9,16 +9,17 @@ from pydantic import AwareDatetime
 from flows.lifecycle import name_run, owner, run_now
 from tasks import report
 from tasks.sweep import sweep_copies
+from tiering.model.text import plural
 
 
 @flow(name="sweep", flow_run_name=name_run)
 def sweep(at: AwareDatetime | None = None, dry_run: bool = False) -> State[None]:
-    """Destroy superseded copies whose undo window is over, and what crashed runs left behind.
+    """Delete superseded copies whose undo window is over, and the leftovers of crashed runs.
 
     Args:
-        at: the run's instant, with time zone; default: when the run was scheduled.
-        dry_run: list what would go and destroy nothing.
+        at: the run's time, with time zone; default: when the run was scheduled.
+        dry_run: list what would be deleted, and delete nothing.
     """
     swept = sweep_copies(run_now(at), owner(), dry_run)
     report.show_swept(runtime.flow_run.flow_name, swept, dry_run)
-    return Completed(message=f"{len(swept)} copies {'would go' if dry_run else 'destroyed'}")
+    return Completed(message=f"{plural(len(swept), 'copy', 'copies')} {'to delete' if dry_run else 'deleted'}")

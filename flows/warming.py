@@ -1,6 +1,6 @@
-"""The flow that fills the cache before anybody asks, at four hours of each exchange's day, and on demand.
+"""The flow that warms the cache, at four times of each exchange's trading day and on demand.
 
-On a day without trading it ends at once, and says so.
+On a day without trading it ends immediately.
 """
 
 from __future__ import annotations
@@ -32,12 +32,12 @@ def warm_cache(
     at: AwareDatetime | None = None,
     dry_run: bool = False,
 ) -> State[None]:
-    """Load what is worth its memory: by heat, watchlists, positions and what a model expects.
+    """Load the keys that are worth their memory, ranked by heat, watchlists, positions and the preload model.
 
     Args:
-        mode: what is loaded.
-        market: whose keys; default: all three, those that trade today.
-        at: the run's instant, with time zone; default: when the run was scheduled.
+        mode: which keys to load.
+        market: the market whose keys to load; default: each market that trades today.
+        at: the run's time, with time zone; default: when the run was scheduled.
         dry_run: publish what would be loaded, and load nothing.
     """
     now, log = run_now(at), get_run_logger()

@@ -1,6 +1,6 @@
-"""The way of a platform's database into the datasets as Prefect tasks, and the artifacts that say what came of it.
+"""Prefect tasks and artifacts for migrating a TradingAgents-CN database into the datasets.
 
-Where that database is says TIERING_PLATFORM_URL: a parameter would show its password in the UI.
+Its URL comes from TIERING_PLATFORM_URL, because a parameter would show the password in the UI.
 """
 
 from __future__ import annotations
@@ -16,6 +16,7 @@ import tiering.sql
 from tasks.artifacts import artifact_key, publish_table
 from tasks.options import EFFECT, PLAN
 from tasks.stores import opened
+from tiering.model.text import plural
 from tiering.settings import load_settings
 
 if TYPE_CHECKING:
@@ -27,7 +28,7 @@ if TYPE_CHECKING:
 
 @task(name="survey platform", **PLAN)
 def survey() -> list[Count]:
-    """Read all of the platform's database, and write nothing."""
+    """Read the whole source database without writing anything."""
     from tiering.ingest.platform import reading
 
     with _platform() as platform:
@@ -36,7 +37,7 @@ def survey() -> list[Count]:
 
 @task(name="copy from platform", **EFFECT)
 def copy() -> Result:
-    """Write what is missing or was changed; tried again, it goes on."""
+    """Copy missing and changed documents. A retry resumes."""
     from tiering.ingest.platform import copy as ops
     from tiering.ingest.platform.ready import make_ready
 
@@ -47,7 +48,7 @@ def copy() -> Result:
 
 @task(name="follow platform", **EFFECT)
 def follow() -> Round:
-    """Bring what the platform wrote since the last round."""
+    """Copy what the platform has written since the last round."""
     from tiering.ingest.platform.follow import follow_once
     from tiering.ingest.platform.ready import make_ready
 
@@ -72,11 +73,11 @@ def _platform() -> closing[Platform]:
 
 
 def _silent(_count: int, _name: str) -> None:
-    """The log of a run has no room for every document."""
+    """Discard progress reports, which would flood the run's log."""
 
 
 def show_datasets(step: str, found: Sequence[Compared]) -> None:
-    """Publish what each dataset has, and what it lacks."""
+    """Publish the expected, written, missing and different rows of each dataset."""
     rows = [
         {
             "dataset": one.dataset,
@@ -87,25 +88,26 @@ def show_datasets(step: str, found: Sequence[Compared]) -> None:
         }
         for one in found
     ]
-    publish_table(rows, artifact_key("adopt", step, "datasets"), f"{sum(one.written for one in found):,} rows written.")
+    text = f"{plural(sum(one.written for one in found), 'row')} written."
+    publish_table(rows, artifact_key("adopt", step, "datasets"), text)
 
 
 def show_collections(step: str, counts: Sequence[Count]) -> None:
-    """Publish what became of each collection's documents, and what was wrong with them."""
+    """Publish each collection's target dataset, and the defects found in its documents."""
     rows = [
         {
             "collection": one.collection,
             "becomes": one.dataset,
             "documents": one.documents,
             "usable": one.usable,
-            "said twice": one.twice,
-            "settled": _listed(one.mended),
+            "duplicates": one.twice,
+            "repaired": _listed(one.mended),
             "set aside": _listed(one.set_aside),
         }
         for one in counts
     ]
     aside = sum(one.set_aside.total() for one in counts)
-    text = f"{sum(one.documents for one in counts):,} documents read; no rule settles {aside:,} of them."
+    text = f"{plural(sum(one.documents for one in counts), 'document')} read; {aside:,} set aside as unusable."
     publish_table(rows, artifact_key("adopt", step, "collections"), text)
 
 

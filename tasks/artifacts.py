@@ -1,7 +1,4 @@
-"""What a run publishes in the Prefect UI, which reads Markdown: here the text of others becomes text, and nowhere else.
-
-Does not: know what is shown; each task does.
-"""
+"""Publish artifacts to the Prefect UI. The UI renders Markdown, so all user text is escaped here."""
 
 from __future__ import annotations
 
@@ -20,26 +17,26 @@ from prefect.artifacts import (
 
 from tiering.model.text import log_record, markdown
 
-# The run's log is shown there too, and in the worker's. Every flow imports this module.
+# Escape log records too: the UI and the worker show them. Every flow imports this module.
 logging.setLogRecordFactory(log_record)
 
 ROWS_MAX = 500
-"""Rows of an artifact's table: it is for reading; `tiering explain` and the ledger have all."""
+"""The most rows in a table artifact. `tiering explain` and the ledger have all of them."""
 
 
 def artifact_key(*words: str) -> str:
-    """Join words to a key as Prefect allows them: lower-case letters, digits and dashes."""
+    """Join words into a valid artifact key: lowercase letters, digits and dashes."""
     return re.sub("[^a-z0-9]", "-", "-".join(words).lower())
 
 
 def publish_table(rows: Sequence[Mapping[str, Any]], key: str, text: str) -> None:
-    """Publish the first rows of a table, and a line about it."""
+    """Publish the first ROWS_MAX rows of a table, with a one-line description."""
     cells = [{name: markdown(v) if isinstance(v, str) else v for name, v in row.items()} for row in rows[:ROWS_MAX]]
     create_table_artifact(cells, key, markdown(text))
 
 
 def publish_page(page: str, key: str, text: str | None = None) -> None:
-    """Publish a page of Markdown. Whoever wrote it has put the text of others through `markdown`."""
+    """Publish a Markdown page. The caller must have escaped user text in it with `markdown`."""
     create_markdown_artifact(page, key, text and markdown(text))
 
 
@@ -49,6 +46,6 @@ def start_progress(key: str, text: str) -> UUID:
 
 
 def move_progress(progress: UUID, before: int, done: int, total: int) -> None:
-    """Move the bar, in steps of five per cent at least: each is a request to the server."""
+    """Update a progress bar in steps of at least 5 %, because each update is a request to the server."""
     if done == total or done * 20 // total > before * 20 // total:
         update_progress_artifact(progress, 100.0 * done / total)

@@ -1,4 +1,4 @@
-"""Compaction as a Prefect task, and the artifact that says what was joined."""
+"""The Prefect task and artifact for compaction."""
 
 from __future__ import annotations
 
@@ -11,14 +11,15 @@ import tiering.sql
 from tasks.artifacts import artifact_key, publish_table
 from tasks.options import EFFECT
 from tasks.stores import opened
+from tiering.model.text import plural
 
 if TYPE_CHECKING:
     from tiering.lifecycle.compact import Joined
 
 
 @task(name="join files", task_run_name="join files of {dataset}", **EFFECT)
-def join_files(dataset: str, owner: str, dry_run: bool) -> list[Joined]:
-    """Join a dataset's small lake files, or list what would be joined."""
+def compact_dataset(dataset: str, owner: str, dry_run: bool) -> list[Joined]:
+    """Compact a dataset's small lake files, or list what would be compacted."""
     from tiering.lifecycle import compact, install
     from tiering.lifecycle import moves as lifecycle
 
@@ -28,8 +29,8 @@ def join_files(dataset: str, owner: str, dry_run: bool) -> list[Joined]:
         return compact.compact(stores, lifecycle.dataset_named(stores, dataset), owner, dry_run=dry_run)
 
 
-def show_joined(joined: Sequence[Joined], dry_run: bool) -> None:
-    """Publish what was joined."""
+def show_compacted(joined: Sequence[Joined], dry_run: bool) -> str:
+    """Publish the compacted files, and return a summary."""
     rows = [
         {
             "dataset": one.dataset,
@@ -42,5 +43,6 @@ def show_joined(joined: Sequence[Joined], dry_run: bool) -> None:
         }
         for one in joined
     ]
-    text = f"{sum(one.files for one in joined)} lake files {'would become' if dry_run else 'became'} {len(joined)}."
-    publish_table(rows, artifact_key("compact", "all"), text)
+    text = f"{plural(sum(one.files for one in joined), 'file')} {'would become' if dry_run else 'became'} {len(joined)}"
+    publish_table(rows, artifact_key("compact", "all"), f"{text}.")
+    return text

@@ -1,4 +1,4 @@
-"""Drills and recoveries as Prefect tasks, the page a manager reads, and the form a person approves with."""
+"""Prefect tasks for drills and recoveries, their report pages, and the approval form."""
 
 from __future__ import annotations
 
@@ -20,14 +20,14 @@ if TYPE_CHECKING:
     from tiering.recovery.recover import Recovered, RecoveryPlan
 
 ONCE: dict[str, Any] = {"cache_policy": NO_CACHE}
-"""Never tried again by itself: a drill that needed two attempts has failed its objective; a recovery is decided on."""
+"""No retries: a drill that needs a second attempt has missed its objective, and a recovery needs a new approval."""
 
 
 @task(name="drill", task_run_name="drill tier {tier}: {incident}", **ONCE)
 def run_drill(
     tier: int, incident: Incident, seed: int, incident_at: datetime, check: str | None, quick: bool
 ) -> DrillReport:
-    """Bring the tier back from the backup bucket, on servers of its own; whatever is wrong is in the report."""
+    """Restore the tier from the backup bucket onto scratch servers. Defects go into the report."""
     from tiering.recovery import api as cli_kit
 
     logging.getLogger("tiering").setLevel(logging.INFO)
@@ -36,15 +36,15 @@ def run_drill(
 
 @task(name="keep evidence", **ONCE)
 def keep_evidence(report: DrillReport) -> str:
-    """Sign the report, keep it in the vault, and say where."""
+    """Sign the report, store it in the vault, and return its location."""
     from tiering.recovery import api as cli_kit
 
     return cli_kit.keep_evidence(report)
 
 
 @task(name="notify", **ONCE)
-def tell(title: str, body: str, is_good: bool) -> tuple[tuple[str, str], ...]:
-    """Tell people; what became of each channel is returned, and fails nothing."""
+def notify(title: str, body: str, is_good: bool) -> tuple[tuple[str, str], ...]:
+    """Send a notification and return the outcome per channel. A failed channel does not fail the task."""
     from tiering.recovery import api as cli_kit
     from tiering.recovery.notify import Notice
 
@@ -52,7 +52,7 @@ def tell(title: str, body: str, is_good: bool) -> tuple[tuple[str, str], ...]:
 
 
 def show_report(report: DrillReport, told: tuple[tuple[str, str], ...], evidence: str) -> None:
-    """Publish the page that a manager reads."""
+    """Publish the drill's report."""
     from tiering.recovery.plan.report import markdown_of
 
     key = artifact_key("drill", *([f"tier-{report.tier}"] if report.tier else []), report.incident)
@@ -60,7 +60,7 @@ def show_report(report: DrillReport, told: tuple[tuple[str, str], ...], evidence
 
 
 def summary_of(report: DrillReport) -> tuple[str, str]:
-    """Say the result in one line, and in a few."""
+    """Return the report's title and a short summary."""
     from tiering.recovery.plan import report as drill_report
 
     return drill_report.title_of(report), drill_report.summary_of(report)
@@ -68,7 +68,7 @@ def summary_of(report: DrillReport) -> tuple[str, str]:
 
 @task(name="plan recovery", **ONCE)
 def plan_recovery(to: str, into: dict[str, str]) -> RecoveryPlan:
-    """Choose what leads to the moment, and look what is in the places it would go to. Changes nothing."""
+    """Choose the backups for the recovery target, and inspect the destinations. Changes nothing."""
     from tiering.recovery import api as cli_kit
 
     return cli_kit.plan_recovery(to, into)
@@ -76,14 +76,14 @@ def plan_recovery(to: str, into: dict[str, str]) -> RecoveryPlan:
 
 @task(name="recover", task_run_name="recover to {to}", **ONCE)
 def recover(to: str, into: dict[str, str], plan: RecoveryPlan, approved_by: str) -> list[Recovered]:
-    """Bring the stores back into their places, once a person has agreed."""
+    """Restore the stores to their destinations, after approval."""
     from tiering.recovery import api as cli_kit
 
     return cli_kit.recover(to, into, plan, approved_by)
 
 
-def ask_approval(plan: RecoveryPlan | SwitchPlan, seconds: int) -> Approval:
-    """Pause the run until a person has filled in the form in the UI; it shows what will be overwritten."""
+def request_approval(plan: RecoveryPlan | SwitchPlan, seconds: int) -> Approval:
+    """Pause the run until an operator submits the form in the UI, which shows what will be overwritten."""
     bases: Any = (RunInput, Approval)
     form: type[RunInput] = create_model("ApprovalForm", __base__=bases)
     answer = pause_flow_run(form.with_initial_data(description=plan.markdown), timeout=seconds, poll_interval=2)
@@ -91,6 +91,6 @@ def ask_approval(plan: RecoveryPlan | SwitchPlan, seconds: int) -> Approval:
 
 
 def show_recovery(plan: RecoveryPlan, done: list[Recovered]) -> None:
-    """Publish what was brought back where."""
+    """Publish what was restored, and where."""
     lines = [plan.markdown, "", "## Done", "", *(f"- {markdown(one.text)}" for one in done)]
     publish_page("\n".join(lines), artifact_key("recovery"), plan.moment)

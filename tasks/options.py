@@ -1,7 +1,7 @@
-"""How tasks are run: when they are tried again, and on what they fan out.
+"""Task options: retries, and the task runner.
 
-A driver's call is tried again by its store (milliseconds), a step by these options (minutes); nothing else retries,
-or attempts would multiply. No task has tags: Prefect asks its server for a slot per tag, before every task run.
+A store retries a driver call for milliseconds, and these options retry a step for minutes. Nothing else retries, or
+attempts would multiply. No task has tags, because Prefect requests a concurrency slot per tag before each task run.
 """
 
 from __future__ import annotations
@@ -19,9 +19,9 @@ from tiering.settings import load_settings
 
 
 def is_transient(task: Task[..., Any], task_run: TaskRun, state: State[Any]) -> bool:
-    """Tell whether trying again may help, with one unit of a group at least.
+    """Return whether a retry may help, for at least one unit of a group.
 
-    A leased unit is being worked on by another run: leave it to that one.
+    A unit that another run has leased is left to that run.
     """
     error = state.result(raise_on_failure=False)
     causes = error.exceptions if isinstance(error, ExceptionGroup) else (error,)
@@ -29,7 +29,7 @@ def is_transient(task: Task[..., Any], task_run: TaskRun, state: State[Any]) -> 
 
 
 PLAN: dict[str, Any] = {
-    # Never cached: the answer depends on the stores, which no cache key can see.
+    # Never cached: the result depends on the stores, which no cache key covers.
     "cache_policy": NO_CACHE,
     "retries": 3,
     "retry_delay_seconds": exponential_backoff(backoff_factor=1),
@@ -40,17 +40,17 @@ PLAN: dict[str, Any] = {
 
 _PAUSES = [2, 4, 8, 16, 30, 45, 45]
 EFFECT: dict[str, Any] = PLAN | {"retries": len(_PAUSES), "retry_delay_seconds": _PAUSES}
-"""For tasks that change something: enough patience for a database to restart, and for what a killed run still holds.
+"""For tasks that write. The retries outlast a database restart, and the locks that a killed run still holds.
 
-MongoDB ends a killed client's transaction after 90 s at most: it lives for 60, and is looked for every 30.
+MongoDB aborts a killed client's transaction within 90 s: its lifetime is 60 s, and is checked every 30 s.
 """
 
 CHAIN: dict[str, Any] = {"cache_policy": NO_CACHE}
-"""For tasks that only call others: those have retries of their own."""
+"""For tasks that only call other tasks, which have their own retries."""
 
 
 def open_runner() -> TaskRunner[Any]:
-    """Choose what a flow fans out on: the Dask cluster of TIERING_DASK_SCHEDULER, else TIERING_FAN_OUT threads."""
+    """Create the task runner: the Dask cluster of TIERING_DASK_SCHEDULER, or else TIERING_FAN_OUT threads."""
     settings = load_settings()
     if settings.dask_scheduler is None:
         return ThreadPoolTaskRunner(max_workers=settings.fan_out)

@@ -1,4 +1,4 @@
-"""Placement as Prefect tasks, and the artifact that shows every term."""
+"""The Prefect task and artifact for placement."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 @task(name="place dataset", task_run_name="place {dataset}", **EFFECT)
 def place_dataset(dataset: str, now: datetime, owner: str, dry_run: bool) -> Applied:
-    """Decide from heat, age and importance what is pinned, and record it unless this is a dry run."""
+    """Score heat, age and importance, and record the resulting pins unless this is a dry run."""
     from tiering.lifecycle import install, placement
     from tiering.lifecycle import moves as lifecycle
 
@@ -33,7 +33,7 @@ def place_dataset(dataset: str, now: datetime, owner: str, dry_run: bool) -> App
 
 
 def show_placement(applied: Applied) -> None:
-    """Publish every decision with every term of its score, those that change something first."""
+    """Publish every decision with the terms of its score, changes first."""
     outcome = applied.outcome
     rows = [_row(decision) for decision in sorted(outcome.decisions, key=lambda d: (d.pin is None, d.verb == "none"))]
     symbols = ", ".join(score.symbol for score in outcome.hot_symbols[:50])

@@ -1,4 +1,4 @@
-"""Learned pre-loading as Prefect tasks, and the artifact that says how the model did beside simple rules."""
+"""Prefect tasks for learned preloading, and the artifact that compares the model with simple baselines."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 @task(name="train preload", **EFFECT)
 def train(now: datetime, market: str) -> Trained:
-    """Learn from the log of reads; deploy the model only if it is better than simple rules."""
+    """Train on the read log. The model is deployed only if it beats the baselines."""
     from tiering.access.preload import model as preload
 
     with opened() as stores:
@@ -27,7 +27,7 @@ def train(now: datetime, market: str) -> Trained:
 
 @task(name="collect reads", **EFFECT)
 def collect() -> int:
-    """Keep what clients have read since the last time."""
+    """Store the reads that clients have logged since the last run."""
     from tiering.access.preload import reads as preload_log
 
     with opened() as stores:
@@ -35,7 +35,7 @@ def collect() -> int:
 
 
 def show_trained(trained: Trained) -> None:
-    """Publish what share of the keys was read that the model, frequency and recency would have loaded."""
+    """Publish the precision of the model and of the frequency and recency baselines."""
     rules = asdict(trained.scores) if trained.scores else {}
     rows = [{"rule": name, "read": f"{share:.1%}"} for name, share in rules.items() if name != "loads"]
     publish_table(rows, artifact_key("train-preload", trained.market), str(trained))

@@ -1,4 +1,4 @@
-"""Rehydration as Prefect tasks, and the artifact that says what came back."""
+"""Prefect tasks and the artifact for rehydration."""
 
 from __future__ import annotations
 
@@ -11,6 +11,7 @@ from prefect import task
 from tasks.artifacts import artifact_key, publish_table
 from tasks.options import EFFECT, PLAN
 from tasks.stores import opened
+from tiering.model.text import plural
 
 if TYPE_CHECKING:
     from tiering.lifecycle.plan.rehydrate import RequestedUnit
@@ -18,8 +19,8 @@ if TYPE_CHECKING:
 
 
 @task(name="find cold units", task_run_name="find cold units of {dataset}", **PLAN)
-def find_wishes(dataset: str, begin: datetime, end: datetime) -> tuple[RequestedUnit, ...]:
-    """Say what is to be done for each unit of the range. Writes nothing."""
+def find_units(dataset: str, begin: datetime, end: datetime) -> tuple[RequestedUnit, ...]:
+    """Plan what to do for each unit in the range. Writes nothing."""
     from tiering.lifecycle import moves as lifecycle
     from tiering.lifecycle import rehydrate
 
@@ -29,7 +30,7 @@ def find_wishes(dataset: str, begin: datetime, end: datetime) -> tuple[Requested
 
 @task(name="prepare rehydration", task_run_name="prepare {dataset}", **EFFECT)
 def prepare(dataset: str) -> None:
-    """Bring the warm table's columns up to date before rows are put beside it."""
+    """Update the warm table's columns before read copies are attached to it."""
     from tiering.lifecycle import install
     from tiering.lifecycle import moves as lifecycle
 
@@ -38,18 +39,18 @@ def prepare(dataset: str) -> None:
 
 
 @task(name="bring unit", task_run_name="bring {subject}", **EFFECT)
-def bring_unit(subject: str, wish: RequestedUnit, now: datetime, keep_for: str, owner: str) -> Rehydrated:
-    """Make or extend the read copy of one unit, or ask for the restore of its object."""
+def rehydrate_unit(subject: str, unit: RequestedUnit, now: datetime, keep_for: str, owner: str) -> Rehydrated:
+    """Create or extend one unit's read copy, or request the restore of its archived object."""
     from tiering.lifecycle import moves as lifecycle
     from tiering.lifecycle import rehydrate
     from tiering.policy.spans import add, parse_span
 
     with opened() as stores:
-        dataset = lifecycle.dataset_named(stores, wish.unit.dataset)
-        return rehydrate.rehydrate_unit(stores, dataset, wish, now, add(now, parse_span(keep_for)), owner)
+        dataset = lifecycle.dataset_named(stores, unit.unit.dataset)
+        return rehydrate.rehydrate_unit(stores, dataset, unit, now, add(now, parse_span(keep_for)), owner)
 
 
-def show_brought(dataset: str, brought: Sequence[Rehydrated]) -> None:
+def show_rehydrated(dataset: str, units: Sequence[Rehydrated]) -> None:
     """Publish what was done for each unit."""
     rows = [
         {
@@ -59,6 +60,6 @@ def show_brought(dataset: str, brought: Sequence[Rehydrated]) -> None:
             "until": one.until.isoformat() if one.until else "",
             "what": one.text,
         }
-        for one in brought
+        for one in units
     ]
-    publish_table(rows, artifact_key("rehydrate", dataset), f"{len(rows)} units of {dataset}")
+    publish_table(rows, artifact_key("rehydrate", dataset), f"{plural(len(rows), 'unit')} of {dataset}")

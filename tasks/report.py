@@ -1,4 +1,4 @@
-"""What a run shows in the Prefect UI: the plan, the receipts, progress, and why a unit is in quarantine."""
+"""The artifacts of lifecycle runs: the plan, the receipts, quarantined units, and what a sweep deleted."""
 
 from __future__ import annotations
 
@@ -9,15 +9,15 @@ from typing import TYPE_CHECKING, Any
 
 from tasks.artifacts import ROWS_MAX, artifact_key, publish_page, publish_table
 from tiering.model import Plan, Receipt, Stay
-from tiering.model.text import markdown, one_line
+from tiering.model.text import markdown, one_line, plural
 
 if TYPE_CHECKING:
     from tiering.lifecycle.checkpoints import CheckpointReport
     from tiering.lifecycle.sweep import Swept
 
 STAYS_MAX = 50
-NEED_A_LOOK = ("quarantined", "overlap", "leased", "held")
-"""Reasons that do not pass by themselves, or not by waiting alone."""
+NEED_ATTENTION = ("quarantined", "overlap", "leased", "held")
+"""Reasons that waiting alone may not resolve."""
 
 
 def show_plan(flow_name: str, plan: Plan) -> None:
@@ -32,14 +32,14 @@ def show_plan(flow_name: str, plan: Plan) -> None:
         }
         for move in plan.moves
     ]
-    count = _shown(len(rows))
-    text = f"Dry run at {plan.now:%Y-%m-%d %H:%M}Z: {len(plan.moves)} moves due{count}, {len(plan.stays)} units stay."
+    due = f"{plural(len(rows), 'move')} due{_shown(len(rows))}"
+    text = f"Dry run at {_at(plan.now)}: {due}, {plural(len(plan.stays), 'unit stays', 'units stay')}."
     publish_table(rows, artifact_key(flow_name, plan.dataset, "plan"), text)
     show_stays(flow_name, plan)
 
 
 def show_stays(flow_name: str, plan: Plan) -> None:
-    """Publish why the other units stay: how many for which reason, then those that need a look, then the soonest."""
+    """Publish why the other units stay: first those that need attention, then those that are due soonest."""
     if not plan.stays:
         return
     rows = [
@@ -54,19 +54,19 @@ def show_stays(flow_name: str, plan: Plan) -> None:
     counts = Counter(stay.reasons[0].code for stay in plan.stays)
     listed = ", ".join(f"{count} {code}" for code, count in counts.most_common())
     shown = "" if len(plan.stays) <= STAYS_MAX else f"; {STAYS_MAX} shown"
-    text = f"{len(plan.stays)} units stay{shown}: {listed}."
+    text = f"{plural(len(plan.stays), 'unit stays', 'units stay')}{shown}: {listed}."
     publish_table(rows, artifact_key(flow_name, plan.dataset, "stays"), text)
 
 
 def quarantined(plan: Plan) -> tuple[str, ...]:
-    """Name the units that an earlier run put in quarantine."""
+    """List the units that an earlier run quarantined."""
     return tuple(str(stay.unit) for stay in plan.stays if any(r.code == "quarantined" for r in stay.reasons))
 
 
 def show_receipts(
     flow_name: str, dataset: str, receipts: Sequence[Receipt], problems: Mapping[str, str], seconds: Mapping[str, float]
 ) -> None:
-    """Publish what became of each unit, those with a problem first; and where the time went."""
+    """Publish each unit's result, problems first, and the time spent in each step."""
     rows = [
         {
             "unit": str(receipt.unit),
@@ -83,12 +83,13 @@ def show_receipts(
     ]
     rows.sort(key=lambda row: not row["problem"])
     times = ", ".join(f"{name} {value:.1f} s" for name, value in seconds.items())
-    text = f"{len(rows)} units{_shown(len(rows))}, {sum(r.row_count for r in receipts):,} rows; {times}."
+    moved = plural(sum(receipt.row_count for receipt in receipts), "row")
+    text = f"{plural(len(rows), 'unit')}{_shown(len(rows))}, {moved}; {times}."
     publish_table(rows, artifact_key(flow_name, dataset), text)
 
 
 def show_quarantine(report: CheckpointReport) -> None:
-    """Publish why a unit failed its checkpoint: expectation, what was seen, and some of the rows."""
+    """Publish why a unit failed its checkpoint: the expectation, the observed value, and sample rows."""
     lines = [
         f"# {markdown(report.subject)} is in quarantine",
         "",
@@ -101,20 +102,21 @@ def show_quarantine(report: CheckpointReport) -> None:
         lines += [*(f"    {one_line(sample)}" for sample in failure.samples), ""]
     unit = "/".join(report.subject.split("/")[:2])  # as `tiering release` reads it, with or without generation
     lines += [
-        f'Overrule it: `tiering release {unit} --force --reason "…"`.',
-        f"Or correct the rows and `tiering release {unit}`: their table is sealed, that is, fenced against writes;",
-        "`docs/runbooks/quarantine.md` says how to lift the fence for one transaction.",
+        f'To move it anyway: `tiering release {unit} --force --reason "…"`.',
+        f"Or correct the rows and run `tiering release {unit}`. Their table is sealed against writes;",
+        "`docs/runbooks/quarantine.md` explains how to lift the fence for one transaction.",
     ]
     publish_page("\n".join(lines), artifact_key("quarantine", report.subject))
 
 
 def show_swept(flow_name: str, swept: Sequence[Swept], dry_run: bool) -> None:
-    """Publish what a sweep destroyed, or would."""
+    """Publish what a sweep deleted, or would delete."""
     rows = [
         {"store": item.store, "location": item.location, "bytes": item.size_bytes, "why": item.reason} for item in swept
     ]
     size = sum(item.size_bytes for item in swept)
-    text = f"{len(rows)} copies{_shown(len(rows))}, {size:,} bytes {'would go' if dry_run else 'gone'}."
+    copies = f"{plural(len(rows), 'copy', 'copies')}{_shown(len(rows))}"
+    text = f"{copies}, {size:,} bytes {'to delete' if dry_run else 'deleted'}."
     publish_table(rows, artifact_key(flow_name), text)
 
 
@@ -132,5 +134,5 @@ def _next_date(stay: Stay) -> datetime | None:
 
 def _urgency(stay: Stay) -> tuple[bool, float, Any]:
     at = _next_date(stay)
-    is_calm = all(reason.code not in NEED_A_LOOK for reason in stay.reasons)
-    return is_calm, at.timestamp() if at else float("inf"), stay.unit
+    is_routine = all(reason.code not in NEED_ATTENTION for reason in stay.reasons)
+    return is_routine, at.timestamp() if at else float("inf"), stay.unit

@@ -1,4 +1,4 @@
-"""Restores of archived objects as Prefect tasks; an event and an artifact tell when something became readable."""
+"""Prefect tasks for restoring archived objects. An event and an artifact report when one becomes readable."""
 
 from __future__ import annotations
 
@@ -13,6 +13,7 @@ import tiering.sql
 from tasks.artifacts import artifact_key, publish_table
 from tasks.options import EFFECT
 from tasks.stores import opened
+from tiering.model.text import plural
 
 if TYPE_CHECKING:
     from tiering.lifecycle.deep_archive import Change
@@ -32,7 +33,7 @@ def request_restores(
     days: int,
     speed: str,
 ) -> list[ObjectRecord]:
-    """Ask for the restore of a dataset's, a range's or a prefix's objects that are in deep archive."""
+    """Request the restore of the Deep Archive objects of a dataset, a range or a prefix."""
     from tiering.lifecycle import deep_archive as restores
     from tiering.lifecycle import moves as lifecycle
 
@@ -44,7 +45,7 @@ def request_restores(
 
 @task(name="poll restores", **EFFECT)
 def poll_restores(now: datetime, owner: str) -> list[Change]:
-    """Look once at every restore under way."""
+    """Poll each restore in progress once."""
     from tiering.lifecycle import deep_archive as restores
     from tiering.lifecycle import install
 
@@ -53,21 +54,21 @@ def poll_restores(now: datetime, owner: str) -> list[Change]:
         return restores.poll(stores, now, owner)
 
 
-def tell(changes: Sequence[Change]) -> None:
-    """Emit an event for each change, which automations may send on to people, and publish all of them."""
+def report_changes(changes: Sequence[Change]) -> None:
+    """Emit an event per change, which automations can forward, and publish all changes."""
     for change in changes:
         record = change.record
         payload = {"dataset": record.dataset, "unit": record.begin.isoformat(), "until": _at(record.until)}
         event = AVAILABLE_EVENT if record.restore_state.value == "AVAILABLE" else GONE_EVENT
         emit_event(event, {"prefect.resource.id": f"tiering.object.{record.location}"}, payload=payload)
     if changes:
-        _show("restores-changed", [change.record for change in changes], f"{len(changes)} restores changed.")
+        _show("restores-changed", [change.record for change in changes], f"{plural(len(changes), 'restore')} changed.")
 
 
-def show_asked(records: Sequence[ObjectRecord]) -> None:
-    """Publish what was asked for, and when it is ready."""
+def show_requested(records: Sequence[ObjectRecord]) -> None:
+    """Publish the requested restores, and when each is expected."""
     if records:
-        _show("restores-requested", records, f"{len(records)} objects are asked for.")
+        _show("restores-requested", records, f"{plural(len(records), 'restore')} requested.")
 
 
 def _show(key: str, records: Sequence[ObjectRecord], text: str) -> None:

@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
 @task(name="sweep copies", **EFFECT)
 def sweep_copies(now: datetime, owner: str, dry_run: bool) -> list[Swept]:
-    """Destroy superseded copies whose undo window is over, and what crashed runs left; or list them only."""
+    """Delete, or only list, superseded copies past their undo window and the leftovers of crashed runs."""
     from tiering.lifecycle.sweep import sweep
 
     with opened() as stores:

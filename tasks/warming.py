@@ -1,4 +1,4 @@
-"""Warming the cache as Prefect tasks, and the artifacts that say what was loaded, why, and what did not fit."""
+"""Prefect tasks for cache warming, and artifacts that show what was loaded, why, and what did not fit."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
 
 def closed(market: str, now: datetime) -> str:
-    """Say why there is nothing to warm for a market today; empty where its exchange trades."""
+    """Return why a market needs no warming today; empty on a trading day."""
     from tiering.access.plan.calendars import sessions_for
     from tiering.access.plan.warming import closed
 
@@ -30,7 +30,7 @@ def closed(market: str, now: datetime) -> str:
 
 @task(name="predict keys", **PLAN)
 def predict_keys(now: datetime) -> tuple[Prediction, ...]:
-    """Ask the deployed model which keys are read next; nothing where there is none."""
+    """Predict the next reads with the deployed model; empty if there is none."""
     from tiering.access.preload import model as preload
 
     with opened() as stores:
@@ -39,19 +39,19 @@ def predict_keys(now: datetime) -> tuple[Prediction, ...]:
 
 @task(name="warm cache", task_run_name="{mode} {market}", **EFFECT)
 def warm_market(market: str, mode: str, now: datetime, predicted: Sequence[Prediction], dry_run: bool) -> Warmed:
-    """Load what is worth its memory. Tried again, it goes on with what is not there yet."""
+    """Load the keys that are worth their memory. A retry loads only those still missing."""
     from tiering.access.plan.warming import Mode
     from tiering.access.warm import warming
 
-    settings, told = load_settings(), _progress(mode, market)
+    settings, advance = load_settings(), _progress(mode, market)
     policies = load_policies(settings.policies)
     return warming.warm_market(
-        settings, policies, market, Mode(mode), now, predicted=predicted, dry_run=dry_run, advance=told
+        settings, policies, market, Mode(mode), now, predicted=predicted, dry_run=dry_run, advance=advance
     )
 
 
 def _progress(mode: str, market: str) -> Callable[[int, int], None]:
-    """Publish a progress bar; return what moves it."""
+    """Publish a progress bar, and return the function that updates it."""
     key = artifact_key("warm-cache", mode, market, "progress")
     progress, before = start_progress(key, f"{mode} {market}"), 0
 
@@ -69,7 +69,7 @@ def show_warmed(warmed: Warmed) -> None:
         {
             "key": one.candidate.label,
             "bytes": one.size_bytes,
-            "asked for, probably": f"{one.candidate.probability:.2f}",
+            "read probability": f"{one.candidate.probability:.2f}",
             "why": one.candidate.why,
             "left out": one.left_out,
         }

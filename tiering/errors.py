@@ -1,13 +1,13 @@
-"""The exception tree: three families, because there are three reactions.
+"""The exception hierarchy. There are three families, one for each way to react.
 
     TieringError(operation, subject, cause, hint)
-    ├─ TransientError      retry may help        StoreUnavailable (TimedOut) · Throttled · LeaseHeld · CommitConflict
-    ├─ PermanentError      retrying is futile    PolicyError · SettingsError · AccessDenied · NotFound (BadArgument) ·
+    ├─ TransientError      retry                 StoreUnavailable (TimedOut) · Throttled · LeaseHeld · CommitConflict
+    ├─ PermanentError      do not retry          PolicyError · SettingsError · AccessDenied · NotFound (BadArgument) ·
     │                                            AlreadyExists · SchemaMismatch · StoreFull · HeldError ·
     │                                            ObjectLocked · InDeepArchive · KeyMissing
     └─ VerificationError   stop, keep every copy, page someone   FingerprintMismatch · CorruptCopy
 
-Drivers' exceptions are mapped to these in their module under `stores/` and nowhere else.
+Only the adapters in `stores/` folders map drivers' exceptions to these.
 """
 
 from __future__ import annotations
@@ -18,17 +18,17 @@ from tiering.model.text import lines
 
 
 class TieringError(Exception):
-    """Say what was being done, to what, why it failed and what to do next.
+    """The base of all errors: what failed, on what, why, and what to do next.
 
     Args:
-        operation: the verb that failed, e.g. "copy".
-        subject: what it was done to, e.g. "market_bars/2024-01-05/g1".
+        operation: the operation that failed, such as "copy".
+        subject: its target, such as "market_bars/2024-01-05/g1".
         cause: the reason, in lower case, without secrets.
         hint: the remedy as a full sentence; may be empty.
     """
 
     def __init__(self, operation: str, subject: str, cause: str, hint: str = "") -> None:
-        # All four go to Exception.args, so that the error pickles and crosses a process.
+        # All four go to Exception.args, so that the error can be pickled and passed between processes.
         super().__init__(operation, subject, cause, hint)
         self.operation = operation
         self.subject = subject
@@ -41,19 +41,19 @@ class TieringError(Exception):
 
 
 class TransientError(TieringError):
-    """Fail for a reason that may pass: the caller may try again."""
+    """A temporary failure; the caller may retry."""
 
 
 class StoreUnavailable(TransientError):
-    """A server did not answer, or the connection broke."""
+    """A server is unreachable, or the connection was lost."""
 
 
 class TimedOut(StoreUnavailable):
-    """A store did not answer within the time that the caller gave it; the server may yet do what was asked."""
+    """A store did not respond within the caller's timeout. The request may still take effect."""
 
 
 class Throttled(TransientError):
-    """A server asked us to slow down."""
+    """A server is rate-limiting our requests."""
 
 
 class LeaseHeld(TransientError):
@@ -61,39 +61,39 @@ class LeaseHeld(TransientError):
 
 
 class CommitConflict(TransientError):
-    """Somebody else changed the same row or pointer first; nothing was changed by us."""
+    """A concurrent writer changed the same row or pointer first; this operation changed nothing."""
 
 
 class PermanentError(TieringError):
-    """Fail for a reason that will not pass by itself."""
+    """A failure that a retry will not fix."""
 
 
 class Unsupported(PermanentError):
-    """The server has no such thing, in its version or at its provider."""
+    """The server's version or provider does not support this feature."""
 
 
 class PolicyError(PermanentError):
-    """The policy file breaks a rule."""
+    """The policy file is invalid."""
 
 
 class SettingsError(PermanentError):
-    """A setting is missing or wrong."""
+    """A setting is missing or invalid."""
 
 
 class AccessDenied(PermanentError):
-    """The server refused our credentials or rights."""
+    """The server rejected the credentials, or they lack a privilege."""
 
 
 class NotFound(PermanentError):
-    """The thing named does not exist."""
+    """The requested object does not exist."""
 
 
 class BadArgument(NotFound):
-    """What the caller named does not exist, or cannot be read: the command line's exit code 2."""
+    """An argument is invalid or refers to something that does not exist. Commands exit with code 2."""
 
 
 class AlreadyExists(PermanentError):
-    """A write-once name is taken."""
+    """A write-once object of this name already exists."""
 
 
 class SchemaMismatch(PermanentError):
@@ -101,11 +101,11 @@ class SchemaMismatch(PermanentError):
 
 
 class IncompatibleColumns(SchemaMismatch):
-    """A column changed in a way that data stored before cannot follow: the unit waits, others go on."""
+    """A column changed incompatibly with data that is already stored. The unit waits; other units continue."""
 
 
 class StoreFull(PermanentError):
-    """The store has no room left."""
+    """The store is out of disk space or memory."""
 
 
 class HeldError(PermanentError):
@@ -113,7 +113,7 @@ class HeldError(PermanentError):
 
 
 class ObjectLocked(PermanentError):
-    """The object store keeps an object under lock; `until` is when that ends."""
+    """An object is protected by S3 Object Lock; `until` is when its retention ends."""
 
     def __init__(
         self, operation: str, subject: str, cause: str, hint: str = "", *, until: datetime | None = None
@@ -123,16 +123,16 @@ class ObjectLocked(PermanentError):
 
 
 class KeyMissing(PermanentError):
-    """A backup was sealed with a key that is not on this machine."""
+    """A backup was encrypted with a key that is not configured on this machine."""
 
 
 class InDeepArchive(PermanentError):
-    """An object cannot be read before it was restored, which takes hours.
+    """An archived object must be restored before it can be read, which takes hours.
 
     Attributes:
-        key: of the object.
-        is_requested: its restore was asked for and is under way.
-        ready_about: when it can be read, as far as that is known.
+        key: the object's key.
+        is_requested: its restore is in progress.
+        ready_about: when it is expected to be readable, if known.
     """
 
     def __init__(
@@ -153,7 +153,7 @@ class InDeepArchive(PermanentError):
 
 
 class VerificationError(TieringError):
-    """Two accounts of the same data differ: every copy is kept, a person must look."""
+    """Two copies of the same data differ. Every copy is kept, and an operator must investigate."""
 
 
 class FingerprintMismatch(VerificationError):
@@ -161,4 +161,4 @@ class FingerprintMismatch(VerificationError):
 
 
 class CorruptCopy(VerificationError):
-    """A copy's bytes are not the bytes that were written."""
+    """A stored copy differs from the bytes that were written."""

@@ -1,8 +1,8 @@
-"""Run a module as `python -m` does, with this project's packages found first: `python -P tiering/launch.py MODULE …`.
+"""Run a module like `python -m`, but prefer this project's packages: `python -P tiering/launch.py MODULE …`.
 
-Why: whoever installs this may have a package `flows` or `tasks` of his own where he works. Python takes the working
-directory's first, and ours would be missing from every flow run. His modules stay within reach: `flows.his` is found
-beside our `flows.lifecycle`, and so is whatever else the directory has, after what is installed.
+Users may have their own `flows` or `tasks` package in the working directory. Python would import that one, and every
+flow run would fail to find ours. Their modules remain importable: `flows.theirs` is found beside our
+`flows.lifecycle`, and the rest of the working directory is searched after the installed packages.
 """
 
 from __future__ import annotations
@@ -18,13 +18,13 @@ _PACKAGE = os.path.dirname(os.path.abspath(__file__))
 _CARRIED = os.path.join(_PACKAGE, "project")
 IS_INSTALLED = os.path.isdir(_CARRIED)
 PROJECT = _CARRIED if IS_INSTALLED else os.path.dirname(_PACKAGE)
-"""Where `flows/`, `tasks/`, `deployments/` and `prefect.yaml` are: in a wheel inside this package, else beside it."""
+"""The directory of `flows/`, `tasks/`, `deployments/` and `prefect.yaml`; in a wheel it is inside this package."""
 
 PLACES = {"tiering": os.path.dirname(_PACKAGE), "tasks": PROJECT, "flows": PROJECT, "deployments": PROJECT}
 
 
 class _OursFirst:
-    """Python's way to look for a module, asked before its own: answers for the packages of this project alone."""
+    """An import finder that runs before Python's own and resolves only this project's packages."""
 
     @staticmethod
     def find_spec(name: str, path: Sequence[str] | None = None, target: object = None) -> ModuleSpec | None:
@@ -37,7 +37,7 @@ class _OursFirst:
 
 
 def prefer_our_packages() -> None:
-    """Find `tiering`, `tasks`, `flows` and `deployments` where this file says, whatever stands earlier on the path."""
+    """Import `tiering`, `tasks`, `flows` and `deployments` from this project, whatever comes first on `sys.path`."""
     if _OursFirst not in sys.meta_path:
         sys.meta_path.insert(0, _OursFirst)
 
@@ -48,8 +48,8 @@ def command_of(module: str, *arguments: str) -> list[str]:
 
 
 def main() -> None:
-    """Run the module that the first argument names, with the others as its own."""
-    # A million objects are made by imports, and stay: looking for garbage among them takes a tenth of a start.
+    """Run the module named by the first argument, and pass it the remaining arguments."""
+    # Imports create a million long-lived objects; collecting garbage among them takes a tenth of the start-up time.
     gc.set_threshold(50_000, 20, 20)
     sys.path.append(os.getcwd())
     prefer_our_packages()

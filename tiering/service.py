@@ -1,4 +1,4 @@
-"""What runs beside the stores until it is told to end: in the foreground of a command, or in the resident process."""
+"""The interface of a long-running service, which runs in the foreground of a command or in the fork server."""
 
 from __future__ import annotations
 
@@ -7,24 +7,24 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable
 
 Tell = Callable[[str], None]
-"""Told what a person should know, a line at a time."""
+"""Receives a service's progress messages, one line at a time."""
 
 
 class Service(ABC):
-    """A service. Making one reads the settings, so that wrong ones show at once."""
+    """A service. Its constructor reads the settings, so that invalid ones fail early."""
 
     @abstractmethod
     def run(self, stop: threading.Event) -> None:
-        """Work until the event is set.
+        """Run until the event is set.
 
         Raises:
-            TieringError: it cannot go on; started anew it may.
+            TieringError: it cannot continue; a restart may succeed.
         """
 
     @abstractmethod
     def status(self) -> str:
-        """Say in a line how far it is."""
+        """Describe its progress in one line."""
 
     @abstractmethod
     def result(self) -> dict[str, object]:
-        """Say what was done, for the command's one document."""
+        """Return a summary of its work, for the command's JSON output."""

@@ -1,6 +1,6 @@
-"""Settings: the only reader of the environment (and of `.env`). Build one where work starts; pass it on.
+"""Settings, from the environment and `.env`; no other module reads either. Load them once and pass them on.
 
-Does not: open a connection. `stores/opening.py` takes a `Settings` apart and hands each store its share.
+This module opens no connection. `stores/opening.py` creates the stores from a `Settings`.
 """
 
 from __future__ import annotations
@@ -29,9 +29,9 @@ OfRedis = Annotated[str, AfterValidator(lambda text: text and parse_operator(tex
 
 
 class Settings(BaseSettings):
-    """Where the stores are and how hard to work them. Every field is `TIERING_<NAME>` in the environment.
+    """The stores' addresses, and tuning. Each field is read from the variable `TIERING_<NAME>`.
 
-    URLs may carry a password, so they are secret; `str()` of a Settings shows none of them.
+    URLs may contain a password, so they are secrets and `str()` does not show them.
     """
 
     model_config = SettingsConfigDict(env_prefix="TIERING_", env_file=".env", extra="ignore", frozen=True)
@@ -44,48 +44,48 @@ class Settings(BaseSettings):
     platform_url: SecretStr | None = Field(
         default=None, description="mongodb://user:password@host:port/database of TradingAgents-CN, for the flow `adopt`"
     )
-    s3_url: str = Field(description="http(s)://host:port of the object store; credentials apart")
-    s3_access_key: SecretStr = Field(default=SecretStr(""), description="none: AWS's own variables, profile or role")
+    s3_url: str = Field(description="http(s)://host:port of the object store, without credentials")
+    s3_access_key: SecretStr = Field(default=SecretStr(""), description="default: AWS's variables, profile or role")
     s3_secret_key: SecretStr = SecretStr("")
     s3_region: str = "us-east-1"
     lake_bucket: str = "tiering-lake"
     backup_bucket: str = "tiering-backup"
     backup_key: SecretStr | None = Field(
-        default=None, description="32 bytes in base64 that seal the backups; older ones behind it, parted by commas"
+        default=None, description="the backup encryption key, 32 bytes in base64; older keys follow, comma-separated"
     )
     files_bucket: str = "tiering-files"
     notify_urls: SecretStr | None = Field(
         default=None,
-        description="who is told of drills and alarms: Apprise URLs (json://, mailto://, slack://), blanks between",
+        description="space-separated Apprise URLs (json://, mailto://, slack://) to notify of drills and alerts",
     )
     evidence_key: SecretStr | None = Field(
-        default=None, description="32 bytes in base64 that sign the evidence of drills; default: made from backup_key"
+        default=None, description="the key that signs drill reports, 32 bytes in base64; default: from backup_key"
     )
     policies: Path = Path("deployments/policies.yaml")
-    app_data_dir: Path | None = Field(default=None, description="files of the application that are backed up")
-    scratch_dir: Path | None = Field(default=None, description="for files being written; default: the system's")
+    app_data_dir: Path | None = Field(default=None, description="a directory of application files to back up")
+    scratch_dir: Path | None = Field(default=None, description="for temporary files; default: the system's")
     journal_dir: Path = Field(
         default=Path(".tiering-journal"),
-        description="where an access client keeps buffered writes until their database has them: a disk that lasts",
+        description="where an access client journals write-behind writes until they are flushed; must be durable",
     )
     warming_bytes_max: int = Field(
         default=256 << 20,
         ge=0,
-        description="what one warming of the cache may add to Redis; less where it has less room",
+        description="the most that one cache warming may add to Redis; less if Redis has less free memory",
     )
-    monitor_listen: str = Field(default="127.0.0.1:9464", description="where the monitor shows its page")
+    monitor_listen: str = Field(default="127.0.0.1:9464", description="the address that the monitor listens on")
     monitor_login: SecretStr | None = Field(
-        default=None, description="user:password for the monitor's page; none: whoever reaches the port may read it"
+        default=None, description="user:password for the monitor's page; default: no authentication"
     )
     monitor_url: str | None = Field(
-        default=None, description="http://host:port of a monitor that the flow `log-gaps` is to look after"
+        default=None, description="http://host:port of a monitor whose liveness the flow `log-gaps` checks"
     )
     monitor_file: Path | None = Field(
-        default=None, description="keeps the monitor's last day over a restart; none: its pictures begin anew"
+        default=None, description="keeps the monitor's last 24 hours across restarts; default: they are lost"
     )
-    region: str | None = Field(default=None, description="which of the policy's `regions:` this is; none: the primary")
-    regions_dir: Path = Field(default=Path("."), description="where `.env.<region>` says what the other regions have")
-    witness_bucket: str = Field(default="tiering-witness", description="in the witness region: who may be primary")
+    region: str | None = Field(default=None, description="this region's name in `regions:`; default: the primary")
+    regions_dir: Path = Field(default=Path("."), description="the directory of the other regions' `.env.<region>`")
+    witness_bucket: str = Field(default="tiering-witness", description="the bucket that records the primary region")
     hot_patroni_url: SecretStr | None = Field(default=None, description="http://user:password@host:8008, for failovers")
     warm_patroni_url: SecretStr | None = Field(
         default=None, description="same, where warm tables have their own server"
@@ -93,8 +93,8 @@ class Settings(BaseSettings):
     hot_pg_operator: OfPostgres | None = Field(default=None, description="the CloudNativePG or Aurora that runs it")
     warm_pg_operator: OfPostgres | None = Field(default=None, description="same, for a server of the warm tables")
     redis_operator: OfRedis | None = Field(default=None, description="the RedisCluster or ElastiCache that runs it")
-    traces: bool = Field(default=False, description="an access client makes OpenTelemetry spans of its calls")
-    fan_out: int = Field(default=2, ge=1, le=64, description="units worked on at once in one flow run")
+    traces: bool = Field(default=False, description="an access client emits OpenTelemetry spans for its calls")
+    fan_out: int = Field(default=2, ge=1, le=64, description="units moved concurrently in one flow run")
     dask_scheduler: str | None = Field(
         default=None, description="tcp://host:port: fan out over Dask instead of threads"
     )
@@ -104,35 +104,35 @@ class Settings(BaseSettings):
     def _check_redis_url(cls, url: SecretStr | None) -> SecretStr | None:
         scheme = url.get_secret_value().partition(":")[0] if url else "redis"
         if "sentinel" in scheme:
-            raise ValueError("sentinels are not asked: name the primary, or what leads to it wherever it is")
+            raise ValueError("sentinel is not supported: use the primary's address, or one that follows the primary")
         if scheme not in ("redis", "rediss", "unix"):
             raise ValueError("write redis://:password@host:port/0")
         return url
 
     @property
     def is_one_database(self) -> bool:
-        """Hot and warm tables share a database: a hand-over then costs no copy."""
+        """Whether hot and warm tables share a database, so that a hot-to-warm move copies nothing."""
         return self.hot_pg_url.get_secret_value() == self.warm_pg_url.get_secret_value()
 
 
 class RecoverySettings(BaseSettings):
-    """What a drill or a recovery needs and may have: bucket and key of the backups, and nothing of the primary."""
+    """The settings of a drill or a recovery: the backup bucket and key, and no access to the primary."""
 
     model_config = SettingsConfigDict(env_prefix="TIERING_", env_file=".env", extra="ignore", frozen=True)
 
     s3_url: str = Field(description="http(s)://host:port of the object store that holds the backups")
-    s3_access_key: SecretStr = Field(default=SecretStr(""), description="none: AWS's own variables, profile or role")
+    s3_access_key: SecretStr = Field(default=SecretStr(""), description="default: AWS's variables, profile or role")
     s3_secret_key: SecretStr = SecretStr("")
     s3_region: str = "us-east-1"
     backup_bucket: str = "tiering-backup"
-    backup_key: SecretStr = Field(description="32 bytes in base64 that seal the backups, from their escrow")
+    backup_key: SecretStr = Field(description="the backup encryption key from escrow, 32 bytes in base64")
     evidence_key: SecretStr | None = None
     notify_urls: SecretStr | None = None
     scratch_dir: Path | None = None
 
 
 class RegionSettings(BaseSettings):
-    """Where the stores of one region are: what it has, and no more. A region may have a bucket alone."""
+    """The addresses of one region's stores. Each is optional: a region may have only a bucket."""
 
     model_config = SettingsConfigDict(env_prefix="TIERING_", extra="ignore", frozen=True)
 
@@ -160,7 +160,7 @@ class RegionSettings(BaseSettings):
         cls, settings_cls: type[BaseSettings], init_settings: Source, env_settings: Source, dotenv_settings: Source,
         file_secret_settings: Source,
     ) -> tuple[Source, ...]:  # fmt: skip
-        """Leave the environment out: it tells of this region, and would pass for the other one."""
+        """Ignore the environment, which describes this region and not the other one."""
         return init_settings, dotenv_settings
 
 
@@ -174,7 +174,7 @@ class ServerSettings(BaseSettings):
     servers_archives: Path | None = Field(default=None, description="install from this folder, without network")
     servers_lock: Path | None = Field(default=None, description="a lock file to use instead of the shipped one")
     servers_prefer_path: bool = Field(default=False, description="new data and scratch servers run on PATH's programs")
-    servers_timeout_seconds: int = Field(default=30, ge=1, description="how long a download may receive nothing")
+    servers_timeout_seconds: int = Field(default=30, ge=1, description="how long a download may stall")
     xdg_cache_home: Path | None = Field(default=None, validation_alias="XDG_CACHE_HOME")
 
     @field_validator("servers_mirror")
@@ -198,7 +198,7 @@ def load_server_settings() -> ServerSettings:
 
 
 def load_region_settings(own: Settings, name: str, is_own: bool) -> RegionSettings | None:
-    """Read where a region's stores are: this one's are in `own`, another one's in `.env.<name>`; None: nobody said.
+    """Read a region's settings: this region's from `own`, another's from `.env.<name>`; None if that file is missing.
 
     Raises:
         SettingsError: a line is malformed; the message names it.
@@ -211,21 +211,20 @@ def load_region_settings(own: Settings, name: str, is_own: bool) -> RegionSettin
 
 
 def load_recovery_settings(env_file: Path | None = None) -> RecoverySettings:
-    """Read what a recovery needs, as `load_settings` does.
+    """Read the settings of a recovery, from the same sources as `load_settings`.
 
     Raises:
         SettingsError: a variable is missing or malformed; the message names it.
     """
-    return _load(
-        RecoverySettings, env_file, "Set the TIERING_S3_*, TIERING_BACKUP_BUCKET and TIERING_BACKUP_KEY of the kit."
-    )
+    hint = "Set TIERING_S3_*, TIERING_BACKUP_BUCKET and TIERING_BACKUP_KEY from the recovery kit."
+    return _load(RecoverySettings, env_file, hint)
 
 
 def load_settings(env_file: Path | None = None) -> Settings:
     """Read the environment, then `.env` (or `env_file`).
 
-    Where `.env` stands and no policy file does, the one that comes along is in force. Elsewhere nothing is assumed:
-    whoever keeps a file of his own, and is in another directory for once, must not lose data by our ages.
+    The shipped policy file is the default only in a directory that has a `.env` and no policy file. Elsewhere there is
+    no default: a user with a custom policy who runs from another directory must not lose data to the shipped ages.
 
     Raises:
         SettingsError: a variable is missing or malformed; the message names it.
@@ -237,7 +236,7 @@ def load_settings(env_file: Path | None = None) -> Settings:
 
 
 def find_policies() -> Path:
-    """Name the policy file of this directory, or the one that comes along."""
+    """Return the path of this directory's policy file, or else of the shipped one."""
     default: Path = Settings.model_fields["policies"].default
     return default if default.exists() else Path(PROJECT, default)
 
@@ -246,7 +245,7 @@ def read_policies(file: Path) -> str:
     """Read a policy file.
 
     Raises:
-        PolicyError: it is not there, or no UTF-8.
+        PolicyError: it is missing, or not UTF-8.
     """
     try:
         return read_text(file)
@@ -258,10 +257,10 @@ def read_policies(file: Path) -> str:
 
 
 def read_text(file: Path) -> str:
-    """Read a file that a person may have saved with any editor.
+    """Read a UTF-8 text file, with or without a byte order mark.
 
     Raises:
-        SettingsError: it is no UTF-8; the message says what it seems to be.
+        SettingsError: it is not UTF-8; the message names the likely encoding.
     """
     content = file.read_bytes()
     try:
@@ -269,20 +268,20 @@ def read_text(file: Path) -> str:
     except UnicodeDecodeError as exc:
         is_utf16 = content[:2] in (b"\xff\xfe", b"\xfe\xff")
         line = content[: exc.start].count(b"\n") + 1
-        cause = "it is UTF-16" if is_utf16 else f"line {line} is not UTF-8; an editor of Windows writes GBK or cp1252"
+        cause = "it is UTF-16" if is_utf16 else f"line {line} is not UTF-8; Windows editors often write GBK or cp1252"
         raise SettingsError("read", str(file), cause, "Save it as UTF-8, then run again.") from exc
 
 
 @dataclass
 class _Lines:
-    """The lines of `.env`, read again when the file is another one. One that cannot be read changes nothing."""
+    """The values of `.env`, reloaded when the file changes. If it cannot be read, the previous values stay."""
 
     file: Path
     values: dict[str, str] = field(default_factory=dict, repr=False)
     seen: tuple[int, int] = (0, 0)
 
     def read(self, name: str, before: str) -> str:
-        """Return today's value of a variable; `before` where the file has none."""
+        """Return a variable's current value, or `before` if the file does not set it."""
         try:
             found = self.file.stat()
             if self.seen != (now := (found.st_ino, found.st_mtime_ns)):
@@ -295,7 +294,7 @@ class _Lines:
 
 
 def _live(found: AnySettings, file: Path) -> AnySettings:
-    """Let secrets that stand in `.env` follow it: they can be changed while this program runs."""
+    """Make the secrets that come from `.env` follow that file, so that they can be rotated while the program runs."""
     given, lines = {name.upper() for name in os.environ}, _Lines(file.absolute())
     changed: dict[str, SecretStr] = {}
     for key in found.model_fields_set:
@@ -312,12 +311,12 @@ def _load(kind: type[AnySettings], env_file: Path | None, hint: str) -> AnySetti
     except ValidationError as exc:
         raise _missing(exc, hint) from None
     except UnicodeDecodeError:
-        read_text(file)  # says what is wrong with it
+        read_text(file)  # raises a clearer error
         raise
 
 
 def load_url(variable: str) -> SecretStr:
-    """Read a URL from an environment variable: on a command line everybody would see its password.
+    """Read a URL from an environment variable; on a command line, other users could see its password.
 
     Raises:
         SettingsError: it is not set.

@@ -36,9 +36,9 @@ def test_a_platform_is_surveyed_copied_followed_and_compared(adoption: Adoption)
         state: State[None] = adopt(step, return_state=True)
         return f"{state.name}: {state.message}"
 
-    assert message("survey").endswith("documents looked at, nothing written")
+    assert message("survey").endswith("documents read, nothing written")
     (news,) = [row for row in artifact("adopt-survey-collections") if row["becomes"] == "news"]
-    assert (news["documents"], news["said twice"]) == (4, 1)
+    assert (news["documents"], news["duplicates"]) == (4, 1)
     total = sum(adoption.expected.counts.values()) + sum(adoption.expected.states.values())
     assert message("verify").startswith("Failed: ")
     assert message("copy") == f"Completed: {total} rows written, {total} compared"

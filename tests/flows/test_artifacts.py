@@ -112,7 +112,7 @@ def described(key: str) -> str:
 
 
 @pytest.mark.usefixtures("prefect")
-@covers("tasks/drill.py:ask_approval")
+@covers("tasks/drill.py:request_approval")
 def test_the_form_to_approve_with_shows_it() -> None:
     forms: dict[str, str] = {}
 
@@ -120,7 +120,7 @@ def test_the_form_to_approve_with_shows_it() -> None:
     def ask(text: str) -> None:
         run_id = flow_run.id
         with pytest.raises(FlowPauseTimeout):
-            drill.ask_approval(recovery_plan(text), 1)
+            drill.request_approval(recovery_plan(text), 1)
         with get_client(sync_client=True) as client:
             body = {"prefix": "", "limit": 20}
             found = client.request("POST", f"/flow_runs/{run_id}/input/filter", json=body).json()
@@ -132,7 +132,7 @@ def test_the_form_to_approve_with_shows_it() -> None:
 
 
 @pytest.mark.usefixtures("prefect")
-@covers("tasks/backup.py:tell_failed", "tasks/backup.py:tell_gaps", "tasks/restores.py:tell")
+@covers("tasks/backup.py:tell_failed", "tasks/backup.py:tell_gaps", "tasks/restores.py:report_changes")
 def test_events_carry_it_unchanged() -> None:
     """Where an automation puts them, they are text: Prefect fills them in after its templates are read."""
     for text in SHORT:
@@ -141,7 +141,7 @@ def test_events_carry_it_unchanged() -> None:
     record = ObjectRecord(
         "files", "charts/a", "charts", NOON, "e", 1, NOON, "GLACIER", RestoreState.AVAILABLE, until=NOON
     )
-    restores.tell([Change(replace(record, key=text), RestoreState.REQUESTED) for text in SHORT])
+    restores.report_changes([Change(replace(record, key=text), RestoreState.REQUESTED) for text in SHORT])
     for name in (backup.FAILED_EVENT, backup.GAP_EVENT):
         assert {told["payload"]["problem"] for told in events(name, len(SHORT))} == set(SHORT)
     for text, row in zip(SHORT, artifact("log-gaps"), strict=True):

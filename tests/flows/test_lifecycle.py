@@ -53,9 +53,9 @@ def test_each_flow_moves_what_is_due_and_shows_it(world: World) -> None:
     after_window = add(NOW, world.stores.policies.undo_window).replace(minute=1)
     would = run(sweep, at=after_window, dry_run=True)
     assert would.message
-    assert would.message.endswith("would go")
+    assert would.message.endswith("to delete")
     done = run(sweep, at=after_window)
-    assert done.message == would.message.replace("would go", "destroyed")
+    assert done.message == would.message.replace("to delete", "deleted")
     assert len(artifact("sweep")) > 0
 
 

@@ -38,7 +38,7 @@ def heated(world: World, redis_url: SecretStr, monkeypatch: pytest.MonkeyPatch) 
 def test_a_run_pins_what_is_read_and_the_next_lifecycle_run_leaves_it(heated: World) -> None:
     assert run(placement, dataset=BARS, dry_run=True).message == "dry run, nothing was changed"
     assert ask(heated, "SELECT * FROM tiering.pin") == []
-    assert run(placement, dataset=BARS).message == "1 dates changed"
+    assert run(placement, dataset=BARS).message == "1 date changed"
     shown = artifact("placement-market-bars")
     assert shown[0]["subject"] == "market_bars 2024-06-12T00:00Z"
     assert shown[0]["heat"] == "336.7/day (> 100/day): +60"

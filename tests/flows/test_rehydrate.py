@@ -24,8 +24,8 @@ def test_cold_days_are_joined_and_brought_back(world: World) -> None:
     assert run(compact, dataset=BARS).message == "2 files became 1"
     assert [row["files"] for row in artifact("compact-all")] == [2]
     bring = {"dataset": BARS, "begin": days_ago(802), "end": days_ago(800), "keep_for": "3d"}
-    assert run(rehydrate, **bring).message == "2 units are readable in the warm tier"
+    assert run(rehydrate, **bring).message == "2 units readable in the warm tier"
     assert [row["state"] for row in artifact("rehydrate-market-bars")] == ["copied", "copied"]
-    assert run(rehydrate, **bring).message == "2 units are readable in the warm tier"
+    assert run(rehydrate, **bring).message == "2 units readable in the warm tier"
     assert [row["state"] for row in artifact("rehydrate-market-bars")] == ["extended", "extended"]
     assert ask(world, "SELECT count(*) FROM live.market_bars") == [(180,)]

@@ -94,7 +94,7 @@ def test_archived_asked_for_and_told_of(files: Files, capsys: pytest.CaptureFixt
             files.stores.files.stat(row.key)
     state = run(rehydrate_objects, dataset="charts", days=3)
     assert state.is_completed()
-    assert "2 objects asked for, the last ready about" in state.message
+    assert "2 restores requested, the last ready about" in state.message
     assert {row["state"] for row in artifact("restores-requested")} == {"REQUESTED"}
     assert run(rehydrate_objects).message.endswith("0 became readable")
 
@@ -104,11 +104,11 @@ def test_archived_asked_for_and_told_of(files: Files, capsys: pytest.CaptureFixt
     for row in files.rows():
         for _ in range(LOOKS):
             files.stores.files.stat(row.key)
-    assert run(rehydrate_objects).message == "0 objects asked for; 2 became readable"
+    assert run(rehydrate_objects).message == "0 restores requested; 2 became readable"
     assert {row["state"] for row in artifact("restores-changed")} == {"AVAILABLE"}
     told = events(AVAILABLE_EVENT, 2)
     assert {event["payload"]["dataset"] for event in told} == {"charts"}
-    assert run(rehydrate_objects).message == "0 objects asked for; 0 became readable"
+    assert run(rehydrate_objects).message == "0 restores requested; 0 became readable"
     assert files.body("old1") == b"chart"
 
     listed = command(capsys, "objects", "list", "--prefix", "charts/", "--json")

@@ -62,7 +62,7 @@ def test_reads_are_kept_and_a_few_of_them_teach_nothing(
     heat._connected().delete(reads.STREAM)
     packed = reads.pack(int(NOW.timestamp()) - 2 * 86400, {("tech:600519:rsi", 0): 1})
     heat._connected().xadd(reads.STREAM, {reads.FIELD: packed})
-    assert collect_reads(return_state=True).message == "1 minutes of clients kept"
+    assert collect_reads(return_state=True).message == "1 client minute of reads stored"
     assert reads.waiting(heat) == []
     heat.close()
     ended = run(train_preload)

@@ -1,4 +1,4 @@
-"""The nouns, as frozen values: they read no clock, file or environment and know no store. All else points here."""
+"""The shared data model, as immutable values. It reads no clock, file or environment and imports no store."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from tiering.model.regions import RegionPolicy
 
 
 class Tier(StrEnum):
-    """Where a unit lives: its one authoritative copy."""
+    """The tier that holds a unit's authoritative copy."""
 
     HOT = "hot"
     WARM = "warm"
@@ -20,7 +20,7 @@ class Tier(StrEnum):
 
 
 class Form(StrEnum):
-    """What a dataset is made of: rows of a PostgreSQL table, MongoDB documents, or objects of a bucket."""
+    """What a dataset consists of: rows of a PostgreSQL table, MongoDB documents, or objects in a bucket."""
 
     TABLE = "table"
     DOCUMENTS = "documents"
@@ -31,7 +31,7 @@ _FORM_BY_HOT_STORE = {"postgresql": Form.TABLE, "mongodb": Form.DOCUMENTS, "s3":
 
 
 class Importance(StrEnum):
-    """How much it hurts when a dataset is slow to read; a term of its placement score."""
+    """How sensitive a dataset is to read latency; one term of its placement score."""
 
     CRITICAL = "critical"
     IMPORTANT = "important"
@@ -39,7 +39,7 @@ class Importance(StrEnum):
 
 
 class StorageClass(StrEnum):
-    """S3 storage classes that objects move through, warmest first. Only DEEP_ARCHIVE cannot be read at once."""
+    """The S3 storage classes that objects move through, warmest first. Only DEEP_ARCHIVE needs a restore to be read."""
 
     STANDARD = "STANDARD"
     STANDARD_IA = "STANDARD_IA"
@@ -48,8 +48,10 @@ class StorageClass(StrEnum):
 
 
 class Transition(StrEnum):
-    """What a move does. `MERGE` joins late rows (a new generation) to a unit that left the hot tier; `ARCHIVE`
-    gives the unit's objects the next colder storage class.
+    """The kind of a move.
+
+    `MERGE` adds late rows (a new generation) to a unit that has left the hot tier. `ARCHIVE` moves a unit's objects
+    to the next colder storage class.
     """
 
     HOT_TO_WARM = "hot-to-warm"
@@ -61,7 +63,7 @@ class Transition(StrEnum):
 
 
 class State(StrEnum):
-    """How far a move is; each step follows only from the one before (DESIGN §4)."""
+    """The state of a move. It advances one state at a time, in this order, unless it is quarantined."""
 
     PLANNED = "PLANNED"
     SEALED = "SEALED"
@@ -74,7 +76,7 @@ class State(StrEnum):
 
 @dataclass(frozen=True, slots=True, order=True)
 class Unit:
-    """The thing that moves: a dataset's rows in `[begin, end)` UTC, one generation of them."""
+    """What moves as a whole: one generation of a dataset's rows in the range `[begin, end)`, in UTC."""
 
     dataset: str
     begin: datetime
@@ -86,7 +88,7 @@ class Unit:
 
     @property
     def name(self) -> str:
-        """The unit without its generation, as people type it: `market_bars/2024-01-05`."""
+        """The unit without its generation, as commands accept it: `market_bars/2024-01-05`."""
         whole_day = self.begin.strftime("%H%M%S") == "000000"
         return f"{self.dataset}/{self.begin.strftime('%Y-%m-%d' if whole_day else '%Y-%m-%dT%H')}"
 
@@ -99,7 +101,7 @@ class Unit:
 
 @dataclass(frozen=True, slots=True)
 class Span:
-    """A calendar length: months, days and hours kept apart, because a month is not 30 days."""
+    """A calendar interval. Months, days and hours are separate, because a month is not always 30 days."""
 
     months: int = 0
     days: int = 0
@@ -111,7 +113,7 @@ class Span:
 
 
 class Kind(StrEnum):
-    """How a PostgreSQL column is carried in the lake; EXACT_TEXT, its text form, brings back every type there is."""
+    """How the lake stores a PostgreSQL column. EXACT_TEXT, PostgreSQL's text form, round-trips any type."""
 
     BOOL = "bool"
     INT2 = "int2"
@@ -131,7 +133,7 @@ class Kind(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Column:
-    """One column as PostgreSQL declares it and as the lake carries it.
+    """A column as PostgreSQL declares it and as the lake stores it.
 
     Attributes:
         name: as in PostgreSQL; unique in its table.
@@ -152,14 +154,14 @@ class Column:
 
 @dataclass(frozen=True, slots=True)
 class LakeColumn:
-    """What the ledger remembers of a column: its field id is given once and never again.
+    """The ledger's record of a column, for schema evolution.
 
     Attributes:
-        field_id: for life, through every rename; never that of another column, not even after a drop.
-        name: now; of a retired column the last one, changed where a new column took it.
-        pg_type: as the warm tier and the lake carry it.
-        attnum: its number in the hot table, by which a rename is known.
-        is_live: False once the hot table has lost it: warm and cold copies still hold it.
+        field_id: survives renames and is never reused, not even after the column is dropped.
+        name: the current name. A dropped column keeps its last one, unless a new column takes it.
+        pg_type: its type in the warm tier and the lake.
+        attnum: its number in the hot table, which identifies it across a rename.
+        is_live: False once it is dropped from the hot table; warm and cold copies still contain it.
     """
 
     field_id: int
@@ -177,7 +179,10 @@ typed column is then null. NULL in nearly every row."""
 
 @dataclass(frozen=True, slots=True)
 class ColumnPrint:
-    """An order-free fingerprint: the sum, modulo 2**64, of values' hashes seeded by their row's key: a swap shows."""
+    """An order-independent checksum of a column: the sum of its values' hashes, modulo 2**64.
+
+    Each hash is seeded with the row's key, so values swapped between rows are detected.
+    """
 
     name: str
     value_count: int
@@ -186,13 +191,13 @@ class ColumnPrint:
 
 @dataclass(frozen=True, slots=True)
 class Fingerprint:
-    """What a unit contains, whatever store holds it and in whatever order."""
+    """A checksum of a unit's content, independent of the store and of row order."""
 
     row_count: int
     columns: tuple[ColumnPrint, ...]
 
     def differences(self, other: Fingerprint) -> list[str]:
-        """Name what differs, in words, empty when equal: `rows 10 != 9`, `column close: hash …`."""
+        """Describe each difference, such as `rows 10 != 9` or `column close: hash …`; empty if equal."""
         found = []
         if self.row_count != other.row_count:
             found.append(f"rows {self.row_count} != {other.row_count}")
@@ -210,7 +215,7 @@ class Fingerprint:
 
 @dataclass(frozen=True, slots=True)
 class Policy:
-    """A data class's ages. A None stage never happens. Ages count from the row's own time."""
+    """The ages at which a data class changes tier, counted from the row's own time. None skips a stage."""
 
     name: str
     hot_to_warm: Span | None
@@ -221,10 +226,10 @@ class Policy:
 
 @dataclass(frozen=True, slots=True)
 class Field:
-    """A declared field of a document: the typed column that the lake and queries have of it.
+    """A declared field of a document, which becomes a typed column in the lake and in queries.
 
     Attributes:
-        path: where it stands in the document, sub-documents joined by dots.
+        path: its path in the document, in dot notation.
         kind: TEXT, FLOAT8, INT8, BOOL, TIMESTAMPTZ, UUID or EXACT_TEXT (any value, as canonical extended JSON).
     """
 
@@ -235,25 +240,25 @@ class Field:
 
 @dataclass(frozen=True, slots=True)
 class Dataset:
-    """One table, collection or prefix of a bucket and how it is tiered; overrides are applied to its policy.
+    """A table, collection or bucket prefix, and how it is tiered. Its policy includes its overrides.
 
     Attributes:
         name: identifier, `[a-z][a-z0-9_]*`.
-        hot, warm: the kind of store that holds it there: "postgresql", "mongodb" or "s3".
-        time_column: the column whose value is the row's age.
-        key: columns that identify a row; the time column is one of them.
+        hot, warm: the store of each tier: "postgresql", "mongodb" or "s3".
+        time_column: the column that determines a row's age.
+        key: the columns that identify a row, including the time column.
         unit: length of a unit: whole hours, one day, n days, one month or whole years.
         fingerprint: columns compared between copies; empty means every column.
         suite: name of its checkpoint suite (policy/suites.py).
         sort: order of the rows in a lake file; empty means the key.
-        state: "moves" for those that move by age; "state" for tables of the present, which never do and which
-            backups carry; "declared" for those that are known and left alone.
-        fields: of a documents dataset: its typed columns besides `_id` and the time.
-        subject: the column or field that names a person, whose rows `tiering erase` finds by it; empty: none.
-        lock: its lake objects are under S3 object lock until the end of retention.
-        storage: (storage class, age) in order, of its lake objects or files; empty: they stay STANDARD.
-        prefix: of a files dataset: the keys that belong to it.
-        wait_for_backup: a unit leaves its store only when a backup of that store holds it.
+        state: "moves" if it moves by age; "state" for current-state tables, which are only backed up;
+            "declared" if it is known but left alone.
+        fields: the typed columns of a documents dataset, besides `_id` and the time column.
+        subject: the column or field that identifies a person for `tiering erase`; empty if there is none.
+        lock: whether its lake objects are under S3 Object Lock until retention ends.
+        storage: (storage class, age) pairs for its lake objects or files, in order; empty means STANDARD.
+        prefix: the key prefix of a files dataset.
+        wait_for_backup: whether a unit may leave a store only once a backup of that store contains it.
     """
 
     name: str
@@ -277,17 +282,17 @@ class Dataset:
 
     @property
     def form(self) -> Form:
-        """What the dataset is made of."""
+        """What the dataset consists of."""
         return _FORM_BY_HOT_STORE[self.hot]
 
 
 @dataclass(frozen=True, slots=True)
 class Prices:
-    """What the tiers cost, in the currency of the bill, for the estimates of a plan.
+    """Storage and request prices, for a plan's cost estimates.
 
     Attributes:
-        gib_month: (tier or storage class, price of one GiB for a month).
-        put_thousand, get_thousand: of a thousand requests to the object store.
+        gib_month: (tier or storage class, price per GiB and month) pairs.
+        put_thousand, get_thousand: price per 1,000 requests to the object store.
     """
 
     gib_month: tuple[tuple[str, float], ...] = ()
@@ -298,11 +303,11 @@ class Prices:
 
 @dataclass(frozen=True, slots=True)
 class Placement:
-    """How far heat may shift a transition's age: between `1 - shift_max` and `1 + shift_max` of it.
+    """How far placement may shift a transition's age: by a factor between `1 - shift_max` and `1 + shift_max`.
 
     Attributes:
-        shift_max: a share of the age, in [0, 1); 0 turns placement off. Retention is never shifted.
-        residency: once decided, a pin stays at least so long.
+        shift_max: a fraction of the age, in [0, 1); 0 disables placement. Retention is never shifted.
+        residency: the minimum time for which a pin stays in effect.
     """
 
     shift_max: float = 0.5
@@ -311,11 +316,11 @@ class Placement:
 
 @dataclass(frozen=True, slots=True)
 class Heat:
-    """How often a dataset is read now, in accesses a day, as the decayed counters tell.
+    """A dataset's current read rate in accesses per day, from exponentially decayed counters.
 
     Attributes:
-        since: when counting began; None: nothing is known, and the rates below mean nothing.
-        units, symbols: of those that were read at all, by the unit's begin and by name.
+        since: when counting started; None if there is no data, in which case the rates are meaningless.
+        units, symbols: the rates of those that were read, by unit start and by symbol.
     """
 
     since: datetime | None = None
@@ -326,14 +331,14 @@ class Heat:
 
 @dataclass(frozen=True, slots=True)
 class Term:
-    """One term of a placement score: what was seen, which threshold it crossed, and what that counts.
+    """One term of a placement score: the observed value, the threshold it crossed, and its contribution.
 
     Attributes:
         name: "heat", "age" or "importance".
-        value: what was seen, in words: `250.0/day`.
+        value: the observed value as text: `250.0/day`.
         threshold: the rule it met: `> 100/day`.
-        tier: where this term alone would place it; empty when unknown.
-        weight: of the hundred points that all terms share.
+        tier: the tier that this term alone would choose; empty when unknown.
+        weight: its share of the 100 points of all terms.
         points: +1 hotter, 0, -1 colder.
     """
 
@@ -355,14 +360,14 @@ class Term:
 
 @dataclass(frozen=True, slots=True)
 class Pin:
-    """A decision of placement: one transition of a unit, or of all units of a dataset, comes earlier or later.
+    """A placement decision that advances or delays one transition of a unit, or of all units of a dataset.
 
     Attributes:
-        begin: of the unit; None: every unit of the dataset that has no pin of its own.
-        symbol: empty; a symbol's heat moves no unit alone.
-        shift_seconds: later when positive; 0 records the decision to follow the policy.
-        decided_at: when the shift was last changed.
-        until: it lapses then, unless placement renews it.
+        begin: the unit's start; None applies to every unit that has no pin of its own.
+        symbol: always empty, because one symbol's heat does not move a unit.
+        shift_seconds: positive delays the transition; 0 records the decision to follow the policy.
+        decided_at: when the shift last changed.
+        until: when it expires, unless placement renews it.
     """
 
     dataset: str
@@ -377,7 +382,7 @@ class Pin:
 
 @dataclass(frozen=True, slots=True)
 class Policies:
-    """The whole policy file, already valid: nothing downstream checks it again."""
+    """The parsed and validated policy file. Later code does not validate it again."""
 
     classes: tuple[Policy, ...]
     datasets: tuple[Dataset, ...]
@@ -399,21 +404,22 @@ class Policies:
 
 @dataclass(frozen=True, slots=True)
 class Residence:
-    """What the ledger knows of a unit now: where its authoritative copy is.
+    """A unit's current location and status, according to the ledger.
 
     Attributes:
-        unit: with the generation that the copy holds.
+        unit: with the generation that the authoritative copy holds.
         location: `schema.table` in PostgreSQL or `s3://bucket/key`.
-        is_compressed: the warm copy is packed or in the columnstore.
-        row_count, size_bytes: of the copy; an estimate while hot.
-        late_count: rows waiting in the hot table's late partition for this unit.
+        is_compressed: the warm copy is in compressed segments or in TimescaleDB's columnstore.
+        row_count, size_bytes: of the copy; estimates while it is hot.
+        late_count: its rows in the hot table's late partition.
         move_state, move_transition: of its open move, if any.
-        quarantine, hold: why its open move is in quarantine, why it is under legal hold; else empty.
-        storage_class: of its object, where it is cold or a file.
-        lease_owner: the run that works on its open move at this moment, else empty.
-        rehydrated_until: while a read copy of a cold unit is in the warm tier.
-        overlaps: the partition or unit of another length that its range cuts into, else empty.
-        written_at, backed_up_at: when its copy was written (None while hot), and the newest backup of its store begun.
+        quarantine, hold: the reason for its move's quarantine and for its legal hold; otherwise empty.
+        storage_class: of its object, if it is cold or a file.
+        lease_owner: the run that holds the lease on its open move; otherwise empty.
+        rehydrated_until: when the warm read copy of a cold unit expires.
+        overlaps: a partition or unit of a different length that its range overlaps; otherwise empty.
+        written_at: when its copy was written; None while it is hot.
+        backed_up_at: when the newest backup of its store started.
     """
 
     unit: Unit
@@ -437,7 +443,7 @@ class Residence:
 
 @dataclass(frozen=True, slots=True)
 class Reason:
-    """Why a unit is not moved now, for machines (`code`) and people (`text`), and when that changes."""
+    """Why a unit does not move now, as a stable `code` and readable `text`, and until when."""
 
     code: str
     text: str
@@ -446,7 +452,7 @@ class Reason:
 
 @dataclass(frozen=True, slots=True)
 class Move:
-    """One transition of one unit, to be carried out."""
+    """One planned transition of one unit."""
 
     unit: Unit
     transition: Transition
@@ -469,7 +475,7 @@ class Stay:
 
 @dataclass(frozen=True, slots=True)
 class Plan:
-    """What would be done at `now`, and why the rest stays. Making one writes nothing."""
+    """The moves that are due at `now`, and why the other units stay. Planning writes nothing."""
 
     dataset: str
     now: datetime
@@ -480,7 +486,7 @@ class Plan:
 
 @dataclass(frozen=True, slots=True)
 class Receipt:
-    """What a move did, or how far it came."""
+    """The result of a move, complete or not."""
 
     unit: Unit
     transition: Transition

@@ -1,7 +1,7 @@
-"""The nouns of backup and recovery. A *backup* is one restorable set of objects; a *log* is what happened since.
+"""Data model of backups. A *backup* is one restorable set of objects; a *log* is a store's WAL or oplog.
 
-Positions are texts in the store's own notation, comparable only within one incarnation: an LSN `0/3000028` for
-PostgreSQL, `seconds,increment` for MongoDB, an offset for Redis, empty where a store has none.
+Positions are strings in the store's own notation and are comparable only within one incarnation: an LSN such as
+`0/3000028` for PostgreSQL, `seconds,increment` for MongoDB, an offset for Redis, and empty for other stores.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from enum import StrEnum
 
 
 class StoreName(StrEnum):
-    """What is backed up."""
+    """A store that is backed up."""
 
     POSTGRESQL = "postgresql"
     MONGODB = "mongodb"
@@ -25,7 +25,7 @@ class StoreName(StrEnum):
 
 
 class BackupKind(StrEnum):
-    """How much of a store one backup holds."""
+    """The type of a backup."""
 
     FULL = "full"
     INCREMENTAL = "incremental"
@@ -33,7 +33,7 @@ class BackupKind(StrEnum):
 
 
 class BackupState(StrEnum):
-    """How far a backup is trusted. Each state is written once, and none is taken back but by FAILED."""
+    """How far a backup has been verified. Each state is recorded once, and only FAILED overrides an earlier one."""
 
     UPLOADED = "UPLOADED"
     VERIFIED = "VERIFIED"
@@ -43,13 +43,13 @@ class BackupState(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class StoredObject:
-    """One object of the vault.
+    """An object in the vault.
 
     Attributes:
-        name: in the vault; bound into the encryption, so that objects cannot be exchanged for one another.
-        size_bytes: of the plain bytes.
-        stored_bytes: of the object, compressed and encrypted.
-        sha256: of the object as it is stored, hexadecimal; empty where that was not looked up.
+        name: its name in the vault. The encryption authenticates it, so objects cannot be swapped.
+        size_bytes: size of the plaintext.
+        stored_bytes: size after compression and encryption.
+        sha256: hex digest of the stored object; empty if it was not looked up.
     """
 
     name: str
@@ -59,23 +59,23 @@ class StoredObject:
 
 
 HAS_ALL_BLOCKS = "has_all_blocks"
-"""Among the facts of an increment that was checked: see backup/stores/postgres/incremental.py."""
+"""The fact that marks an incremental backup as checked against the server's WAL summaries."""
 
 
 @dataclass(frozen=True, slots=True)
 class Backup:
-    """One backup, as the catalogue keeps it.
+    """A backup as recorded in the catalogue.
 
     Attributes:
-        backup_id: `<UTC time>-<kind>-<random>`: unique, in order of beginning.
-        source: which of several servers or databases of that store, e.g. "hot".
-        parent_id: what an incremental rests on.
-        incarnation: which history the positions belong to; another after every restore.
+        backup_id: `<UTC time>-<kind>-<random>`; unique, and sorted by start time.
+        source: which server or database of that store, such as "hot".
+        parent_id: the backup that an incremental backup is based on.
+        incarnation: the history that the positions belong to; every restore starts a new one.
         ended_at: when its last object was stored.
-        begins: the log position from which a restore has to replay.
+        begins: the WAL or oplog position at which a restore starts to replay.
         ends: the position from which the restored store is consistent.
-        objects: everything it consists of, in the order of restoring.
-        facts: what the store's own restore needs to know (versions, slot map, file names); no secret.
+        objects: all its objects, in restore order.
+        facts: store-specific metadata for the restore (versions, slot map, file names); contains no secret.
     """
 
     backup_id: str
@@ -93,32 +93,32 @@ class Backup:
 
     @property
     def may_lack_blocks(self) -> bool:
-        """Say whether it is an increment that nobody held to the server's summaries of its log."""
+        """Whether it is an incremental backup that was not checked against the server's WAL summaries."""
         return self.kind is BackupKind.INCREMENTAL and not self.facts.get(HAS_ALL_BLOCKS)
 
     @property
     def size_bytes(self) -> int:
-        """Count the plain bytes."""
+        """The size of its plaintext."""
         return sum(stored.size_bytes for stored in self.objects)
 
     @property
     def stored_bytes(self) -> int:
-        """Count the bytes in the bucket."""
+        """Its size in the bucket."""
         return sum(stored.stored_bytes for stored in self.objects)
 
     @property
     def prefix(self) -> str:
-        """Return the place of its objects in the vault."""
+        """The prefix of its objects in the vault."""
         return f"backups/{self.store}/{self.source}/{self.backup_id}/"
 
 
 @dataclass(frozen=True, slots=True)
 class CatalogueEntry:
-    """A backup with how far it is trusted.
+    """A backup with its verification state.
 
     Attributes:
-        proven_at: when a server was last started on it and found right.
-        problem: why a check failed; empty if none did.
+        proven_at: when it last passed a test restore.
+        problem: why a verification failed; empty if none did.
     """
 
     backup: Backup
@@ -129,11 +129,11 @@ class CatalogueEntry:
 
 @dataclass(frozen=True, slots=True)
 class LogRange:
-    """A stretch of a store's log in the vault: every change with `begins <= position < ends`.
+    """An archived range of WAL or oplog: every change with `begins <= position < ends`.
 
     Attributes:
-        timeline: PostgreSQL's timeline; 0 elsewhere.
-        stored_at: when the bucket had it, by the bucket's clock.
+        timeline: PostgreSQL's timeline; 0 for other stores.
+        stored_at: when it was stored, by the object store's clock.
     """
 
     store: StoreName
@@ -148,11 +148,11 @@ class LogRange:
 
 @dataclass(frozen=True, slots=True)
 class BackupSchedule:
-    """When backups of one kind are taken of a store.
+    """The schedule for one kind of backup of a store.
 
     Attributes:
-        times: of every day, in UTC, ascending.
-        on_change: also whenever something changed.
+        times: daily times in UTC, ascending.
+        on_change: also take a backup whenever something has changed.
     """
 
     kind: BackupKind
@@ -162,11 +162,11 @@ class BackupSchedule:
 
 @dataclass(frozen=True, slots=True)
 class StoreStrategy:
-    """What the owner promises for one store.
+    """The backup schedules and retention of one store.
 
     Attributes:
-        schedules: one per kind, in the order of the file.
-        log_window: over how long any moment can be brought back; None without a continuous log.
+        schedules: one per kind, in the order of the policy file.
+        log_window: the PITR window; None without continuous archiving.
     """
 
     store: StoreName
@@ -177,12 +177,12 @@ class StoreStrategy:
 
 @dataclass(frozen=True, slots=True)
 class BackupStrategy:
-    """The owner's `backup_strategy:`."""
+    """The `backup_strategy:` section of the policy file."""
 
     stores: tuple[StoreStrategy, ...]
 
     def of(self, store: StoreName) -> StoreStrategy | None:
-        """Return what is promised for a store; None if nothing is."""
+        """Return a store's strategy, or None if it has none."""
         return next((one for one in self.stores if one.store is store), None)
 
 
@@ -192,7 +192,7 @@ _OFFSET = re.compile(r"\d{1,20}")
 
 
 def lsn_number(text: str) -> int:
-    """Read PostgreSQL's `0/3000028`; ValueError for anything else."""
+    """Parse an LSN such as `0/3000028`; raise ValueError for anything else."""
     high, slash, low = text.partition("/")
     if not slash:
         raise ValueError(f"not an LSN: {text!r}")
@@ -200,15 +200,15 @@ def lsn_number(text: str) -> int:
 
 
 def lsn_text(position: int) -> str:
-    """Write `0/3000028`."""
+    """Format an LSN as `0/3000028`."""
     return f"{position >> 32:X}/{position & 0xFFFFFFFF:X}"
 
 
 def encode_position(position: str) -> str:
-    """Write a position so that texts sort as positions do, and may stand in an object's name.
+    """Encode a position for an object name, so that names sort in the order of positions.
 
     Raises:
-        ValueError: it is no LSN, no `seconds,increment` and no offset.
+        ValueError: it is not an LSN, a `seconds,increment` timestamp or an offset.
     """
     if found := _LSN.fullmatch(position):
         return f"{int(found[1], 16):08X}{int(found[2], 16):08X}"
@@ -220,7 +220,7 @@ def encode_position(position: str) -> str:
 
 
 def decode_position(encoded: str) -> str:
-    """Read what `encode_position` wrote; ValueError for anything else."""
+    """Reverse `encode_position`; raise ValueError for anything else."""
     if len(encoded) == 16 and "." not in encoded:
         return lsn_text(int(encoded, 16))
     if len(encoded) == 21 and encoded[10] == ".":

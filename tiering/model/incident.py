@@ -1,4 +1,4 @@
-"""What a drill assumes to have happened: apart from recovery.py, whose reports take a library that imports slowly."""
+"""The incidents that a drill simulates. Separate from recovery.py, which imports pydantic and so loads slowly."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from enum import StrEnum
 
 
 class Incident(StrEnum):
-    """What happened."""
+    """An incident that is resolved by restoring from backups."""
 
     COMPLETE_OUTAGE = "complete_outage"
     PARTIAL_OUTAGE = "partial_outage"
@@ -15,6 +15,6 @@ class Incident(StrEnum):
 
 
 class RegionIncident(StrEnum):
-    """What happened to a whole region: another one takes over, and no backup is needed."""
+    """An incident that is resolved by a failover to another region, without backups."""
 
     REGION_OUTAGE = "region_outage"

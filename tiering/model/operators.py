@@ -1,4 +1,4 @@
-"""How a setting names the operator of a store: a resource of Kubernetes, or an ARN of AWS."""
+"""Parse the settings that identify a store's operator: a Kubernetes resource or an AWS ARN."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ _IN_AWS = r"arn:aws[a-z-]*:{}:(?P<place>[a-z0-9-]+):[0-9]{{12}}:{}:(?P<name>[a-z
 
 
 class OperatorKind(Enum):
-    """Who runs it: the pattern of such a name, and how it is shown to people."""
+    """A supported operator, with the pattern of its names and their syntax as shown in messages."""
 
     CLOUDNATIVE_PG = f"cnpg{_IN_KUBERNETES}", "cnpg:namespace/name@context"
     OPSTREE = f"opstree{_IN_KUBERNETES}", "opstree:namespace/name@context"
@@ -31,14 +31,14 @@ OF_REDIS = (OperatorKind.OPSTREE, OperatorKind.ELASTICACHE)
 
 @dataclass(frozen=True, slots=True)
 class OperatorName:
-    """A name, taken apart.
+    """A parsed operator name.
 
     Attributes:
-        text: as it was written.
-        kind: of the operator.
-        place: a namespace, or a region of AWS.
-        name: of the resource there.
-        context: of KUBECONFIG; empty: the cluster that this pod is in.
+        text: the name as written.
+        kind: the operator.
+        place: a Kubernetes namespace or an AWS region.
+        name: the resource's name.
+        context: a KUBECONFIG context; empty for the cluster that this pod runs in.
     """
 
     text: str
@@ -49,7 +49,7 @@ class OperatorName:
 
 
 def parse_operator(text: str, kinds: tuple[OperatorKind, ...] = tuple(OperatorKind)) -> OperatorName:
-    """Read the name of an operator of one of these kinds; ValueError shows how those are written."""
+    """Parse the name of an operator of one of these kinds; raise ValueError with the expected syntax."""
     for kind in kinds:
         if parts := re.fullmatch(kind.pattern, text):
             return OperatorName(text, kind, **parts.groupdict(""))

@@ -1,4 +1,4 @@
-"""The nouns of disaster recovery: what is promised, what happened, what was measured, and whether that is enough."""
+"""Data model of disaster recovery: objectives, recovery points, measurements and drill reports."""
 
 from __future__ import annotations
 
@@ -15,14 +15,14 @@ from tiering.model.incident import RegionIncident as RegionIncident
 
 
 class Recovery(StrEnum):
-    """How much is brought back: everything of a tier, or only what failed."""
+    """Whether a recovery restores all stores of a tier, or only those that failed."""
 
     FULL = "full"
     PARTIAL = "partial"
 
 
 class Component(StrEnum):
-    """What the owner counts as one thing that is up or down."""
+    """A part of the platform that has its own RTO and RPO."""
 
     REDIS = "redis"
     POSTGRESQL_PRIMARY = "postgresql_primary"
@@ -45,12 +45,12 @@ class Pick(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Objective:
-    """What is promised of one tier.
+    """The objectives of one recovery tier.
 
     Attributes:
-        tier: 1 is the first to come back.
-        rto: at most so long from the incident until it serves again.
-        rpo: at most so much of the last writes may be gone.
+        tier: tier 1 is recovered first.
+        rto: the maximum time from the incident until it serves again.
+        rpo: the maximum span of recent writes that may be lost.
     """
 
     tier: int
@@ -61,11 +61,11 @@ class Objective:
 
 @dataclass(frozen=True, slots=True)
 class Objectives:
-    """The owner's `disaster_recovery:`.
+    """The `disaster_recovery:` section of the policy file.
 
     Attributes:
-        detection: how long it takes to notice an incident; part of every RTO.
-        probe: a component's query answers within so long.
+        detection: the time to detect an incident; added to every measured RTO.
+        probe: the time within which a component's probe query must return.
     """
 
     tiers: tuple[Objective, ...]
@@ -74,16 +74,16 @@ class Objectives:
     probe: timedelta
 
     def of(self, tier: int) -> Objective:
-        """Return the promise of a tier; KeyError where there is none."""
+        """Return a tier's objectives; raise KeyError if there is no such tier."""
         return {objective.tier: objective for objective in self.tiers}[tier]
 
 
 @dataclass(frozen=True, slots=True)
 class Probe:
-    """A query whose answer shows that a component works.
+    """A query whose result shows that a component works.
 
     Attributes:
-        stores: that must be back for it.
+        stores: the stores that it needs.
     """
 
     name: str
@@ -93,12 +93,12 @@ class Probe:
 
 @dataclass(frozen=True, slots=True)
 class Scope:
-    """What a drill has to bring back.
+    """What a drill has to restore.
 
     Attributes:
-        components: that must work afterwards.
-        failed: the stores that are taken for lost.
-        stores: that are restored: those, and stand-ins for survivors, which a drill must not reach.
+        components: those that must work afterwards.
+        failed: the stores that are assumed lost.
+        stores: those to restore: the failed ones, and stand-ins for the surviving ones, which a drill must not touch.
     """
 
     recovery: Recovery
@@ -110,12 +110,12 @@ class Scope:
 
 @dataclass(frozen=True, slots=True)
 class Window:
-    """What of one store can be brought back.
+    """The recovery window of one store.
 
     Attributes:
-        moments: the only ones there are; empty: every moment between, the log reaches all.
-        gap: what is missing in the log between the moments or behind them; empty: nothing.
-        holes: open intervals that cannot be restored, each between the end of an archive and the next backup.
+        moments: the only restorable times; empty if WAL or oplog makes every time in the window restorable.
+        gap: describes what is missing from the archive between or after them; empty if nothing is.
+        holes: open intervals that cannot be restored, each from the end of an archive to the next backup.
     """
 
     store: StoreName
@@ -129,7 +129,7 @@ class Window:
 
 @dataclass(frozen=True, slots=True)
 class RecoveryPoint:
-    """A moment that a drill brings back, and why this one."""
+    """A recovery target of a drill, and why it was chosen."""
 
     pick: Pick
     at: datetime
@@ -137,12 +137,12 @@ class RecoveryPoint:
 
 @dataclass(frozen=True, slots=True)
 class Beat:
-    """One row of the heartbeat ledger: the same in every store that is up.
+    """One heartbeat record, written identically to every available store.
 
     Attributes:
-        chain: which history; another after a person began one.
-        seq: counts from 1 without a gap.
-        at: when it was made, by the primary's clock.
+        chain: identifies the chain; changes when an operator starts a new one.
+        seq: counts from 1 without gaps.
+        at: when it was created, by the primary's clock.
         digest: sha256(previous digest || payload), hexadecimal.
     """
 
@@ -154,12 +154,12 @@ class Beat:
 
 @dataclass(frozen=True, slots=True)
 class ChainVerdict:
-    """What the heartbeats of one restored store say.
+    """The result of validating the heartbeat chain of a restored store.
 
     Attributes:
-        first: the oldest beat looked at; None if there is none.
-        last: the newest one, up to which the chain is unbroken.
-        problem: why the chain is no good; empty if it is.
+        first: the oldest heartbeat examined; None if there is none.
+        last: the newest heartbeat up to which the chain is unbroken.
+        problem: why the chain is invalid; empty if it is valid.
     """
 
     store: str
@@ -170,7 +170,7 @@ class ChainVerdict:
 
 @dataclass(frozen=True, slots=True)
 class Phase:
-    """A stretch of a drill: what was done, to what, how long."""
+    """A timed phase of a drill."""
 
     name: str
     subject: str
@@ -180,7 +180,7 @@ class Phase:
 
 @dataclass(frozen=True, slots=True)
 class Defect:
-    """A reason for which a drill failed: a code for machines, whose, and what was seen."""
+    """A reason why a drill failed: a stable code, the affected store or component, and a description."""
 
     code: str
     subject: str
@@ -189,13 +189,13 @@ class Defect:
 
 @dataclass(frozen=True, slots=True)
 class Measured:
-    """What one component measured against what was promised.
+    """A component's measured RTO and RPO, beside its objectives.
 
     Attributes:
-        is_recovered: its stores are back and its queries answered.
-        rto: from the incident to its first right answer; None if there was none.
-        rpo: between the incident and the last write that is back; None if that cannot be told.
-        text: what was asked and what came.
+        is_recovered: its stores were restored and its probes passed.
+        rto: the time from the incident to its first correct result; None if there was none.
+        rpo: the time between the last recovered write and the incident; None if unknown.
+        text: the probes and their results.
     """
 
     component: Component
@@ -208,22 +208,22 @@ class Measured:
 
     @property
     def is_met(self) -> bool:
-        """Tell whether it came back, and in time, and with enough of the data."""
+        """Whether it recovered within both objectives."""
         in_time = self.rto is not None and self.rto <= self.rto_objective
         return self.is_recovered and in_time and self.rpo is not None and self.rpo <= self.rpo_objective
 
 
 @dataclass(frozen=True, slots=True)
 class DrillReport:
-    """What a drill found. It passed only if there is no defect and every objective was met.
+    """The result of a drill.
 
     Attributes:
         drill_id: `<UTC time>-tier<n>-<incident>`.
-        tier: 0: of all that a region has.
-        scope: why these stores and components.
-        seed: of every choice.
-        incident_at: from when the RTO counts, and back from which the RPO.
-        common_seq: the last heartbeat that all stores had at the latest point; 0: none.
+        tier: the recovery tier; 0 for a drill of a whole region.
+        scope: why these stores and components were chosen.
+        seed: the seed of every random choice.
+        incident_at: the time from which the RTO counts forward and the RPO backward.
+        common_seq: the last heartbeat that all stores had at the latest recovery point; 0 if there is none.
     """
 
     drill_id: str
@@ -244,17 +244,17 @@ class DrillReport:
 
     @property
     def passed(self) -> bool:
-        """Tell the truth in one word."""
+        """Whether there is no defect and every objective was met."""
         return bool(self.measured) and not self.defects and all(one.is_met for one in self.measured)
 
 
 class Approval(BaseModel):
-    """A person's answer to a recovery plan.
+    """An operator's response to a recovery plan.
 
     Attributes:
-        approve: go on.
-        approved_by: the person's name.
-        confirm: the words that the plan shows, written by hand.
+        approve: whether to proceed.
+        approved_by: the operator's name.
+        confirm: the confirmation phrase shown in the plan.
     """
 
     approve: bool = False

@@ -1,4 +1,4 @@
-"""The nouns of regions: who is to be the primary, what each one's copies are good for, and the picture of all."""
+"""Data model of regions: their policy, replication status, and failovers."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from tiering.model.text import markdown
 
 
 class Decide(StrEnum):
-    """Who says that another region takes over."""
+    """Who decides to fail over."""
 
     PERSON = "person"
     AUTOMATIC = "automatic"
@@ -18,15 +18,15 @@ class Decide(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class RegionPolicy:
-    """The owner's `regions:`.
+    """The `regions:` section of the policy file.
 
     Attributes:
-        primary: the region that takes writes when all is well.
-        backups: those that keep copies, the first choice first.
-        witness: where the bucket is that says who may be primary; never the primary itself.
-        lag: a copy further behind than this is told to people.
-        failover: at most so long from the decision until another region serves.
-        decide: who decides.
+        primary: the region that normally accepts writes.
+        backups: the regions with replicas, in order of preference.
+        witness: the region of the bucket that records which region is primary; never the primary itself.
+        lag: replication lag above this is reported.
+        failover: the maximum time from the decision until another region serves.
+        decide: who decides to fail over.
     """
 
     primary: str
@@ -43,7 +43,7 @@ class RegionPolicy:
 
 
 class Role(StrEnum):
-    """What a store is in its region now."""
+    """A store's current role in its region: primary, replica, or unreachable."""
 
     PRIMARY = "primary"
     COPY = "copy"
@@ -52,15 +52,15 @@ class Role(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Copy:
-    """One store in one region.
+    """The status of one store in one region.
 
     Attributes:
-        store: `<store>/<source>`, as the heartbeat names it.
-        region: where.
-        role: it takes writes, follows, or does not answer.
-        reached: when the newest heartbeat in it was made; None: there is none, or it does not answer.
-        lag: how far it is behind the primary; None where that cannot be told.
-        why_not: why it cannot take over; empty: it can.
+        store: `<store>/<source>`, as in the heartbeat.
+        region: the region's name.
+        role: primary, replica, or unreachable.
+        reached: the time of its newest heartbeat; None if it has none or is unreachable.
+        lag: its replication lag; None if unknown.
+        why_not: why it cannot be promoted; empty if it can.
     """
 
     store: str
@@ -72,18 +72,18 @@ class Copy:
 
     @property
     def can_take_over(self) -> bool:
-        """Tell whether it could be the primary, or is."""
+        """Whether it is the primary or can be promoted."""
         return not self.why_not
 
 
 @dataclass(frozen=True, slots=True)
 class Region:
-    """A region with its stores.
+    """The status of a region and its stores.
 
     Attributes:
-        name: as the policy has it.
-        copies: of every store that is there.
-        why_not: what keeps the whole region from taking over, besides its copies.
+        name: its name in the policy file.
+        copies: the status of each of its stores.
+        why_not: why the region cannot be promoted, apart from the reasons of its stores.
     """
 
     name: str
@@ -92,18 +92,18 @@ class Region:
 
     @property
     def is_primary(self) -> bool:
-        """Tell whether every store that answers here takes writes."""
+        """Whether every reachable store here accepts writes."""
         roles = {copy.role for copy in self.copies} - {Role.SILENT}
         return roles == {Role.PRIMARY}
 
     @property
     def can_take_over(self) -> bool:
-        """Tell whether all of it could be the primary, or is."""
+        """Whether the whole region is the primary or can be promoted."""
         return bool(self.copies) and not self.why_not and all(copy.can_take_over for copy in self.copies)
 
     @property
     def lag(self) -> timedelta | None:
-        """How far the last of its stores is behind; None where that cannot be told of one."""
+        """The largest replication lag of its stores; None if any is unknown."""
         lags = [copy.lag for copy in self.copies]
         known = [lag for lag in lags if lag is not None]
         return max(known) if known and len(known) == len(lags) else None
@@ -111,13 +111,13 @@ class Region:
 
 @dataclass(frozen=True, slots=True)
 class Picture:
-    """All regions at one moment.
+    """The status of all regions at one time.
 
     Attributes:
-        at: when it was taken.
-        primary: the region that takes writes; empty: none does, or two do.
-        regions: in the policy's order.
-        problems: what a person should look at, in words.
+        at: when it was collected.
+        primary: the region that accepts writes; empty if none does, or more than one (split-brain).
+        regions: in the order of the policy file.
+        problems: descriptions of what needs attention.
     """
 
     at: datetime
@@ -126,12 +126,12 @@ class Picture:
     problems: tuple[str, ...] = ()
 
     def of(self, name: str) -> Region:
-        """Return a region; KeyError where there is none of this name."""
+        """Return a region; raise KeyError if there is none of this name."""
         return {region.name: region for region in self.regions}[name]
 
 
 class Step(StrEnum):
-    """A failover's steps, in their order; each may be killed and done again."""
+    """The steps of a failover, in order. Each is idempotent, so an interrupted failover can be repeated."""
 
     LOOK = "look"
     APPROVED = "approved"
@@ -145,18 +145,18 @@ class Step(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class SwitchPlan:
-    """What a failover would do.
+    """The plan of a failover or switchover.
 
     Attributes:
-        to: the region that takes over.
-        old: the one that was the primary.
-        reached: by store, until when its copy there has everything; None: it has nothing.
+        to: the region to promote.
+        old: the current primary.
+        reached: for each store, the time up to which its replica has all writes; None if it has none.
         refusals: why it cannot be done now.
-        is_guarded: the old region stops by itself when its lease is ended; else a person has to be sure that it is off.
-        phrase: what a person writes to approve.
-        is_planned: the old region lives: its writers are stopped first, its copies get everything, and nothing is lost.
-        approved_by: who approved what an earlier run has begun and not ended: the old region is fenced already.
-        silent: the stores of the old region that do not answer, each with the cause.
+        is_guarded: the old region's guard fences it when its lease ends. Otherwise an operator must shut it down.
+        phrase: the confirmation phrase that approves it.
+        is_planned: a switchover. The old region is up, so writes stop first, replicas catch up, and nothing is lost.
+        approved_by: who approved an earlier, unfinished run, which has already fenced the old region.
+        silent: the unreachable stores of the old region, each with the cause.
     """
 
     to: str
@@ -171,24 +171,24 @@ class SwitchPlan:
 
     @property
     def outlook(self) -> str:
-        """Say whether anything is lost, and why."""
+        """Whether data is lost, and why."""
         if self.is_planned:
-            return f"{self.old} lives: its writers are stopped, {self.to} gets everything, and nothing is lost."
-        lost = f"{self.old} does not answer as a whole: what came after these moments is lost."
-        return f"{lost} Silent: {'; '.join(self.silent)}" if self.silent else lost
+            return f"{self.old} is up: its writes are stopped, {self.to} catches up, and nothing is lost."
+        lost = f"{self.old} is not fully reachable: writes after these times are lost."
+        return f"{lost} Unreachable: {'; '.join(self.silent)}" if self.silent else lost
 
     @property
     def is_sure(self) -> bool:
-        """Tell whether nobody has to see to it that the old region is off."""
+        """Whether the old region stops accepting writes without an operator's help."""
         return self.is_guarded or self.is_planned
 
     @property
     def markdown(self) -> str:
-        """What a person reads before approving."""
-        lines = [f"## Let {self.to} take over from {self.old}", "", markdown(self.outlook)]
+        """The plan as shown for approval."""
+        lines = [f"## Fail over from {self.old} to {self.to}", "", markdown(self.outlook)]
         if not self.is_sure:
-            lines += ["", f"**Nothing guards {self.old}: be sure that its servers are off, and stay so.**"]
-        lines += ["", "| store | everything until |", "|---|---|"]
+            lines += ["", f"**{self.old} has no guard: make sure that its servers are off and stay off.**"]
+        lines += ["", "| store | replicated up to |", "|---|---|"]
         lines += [
             f"| {markdown(store)} | {f'{at:%Y-%m-%d %H:%M:%S}Z' if at else 'nothing has arrived'} |"
             for store, at in self.reached
@@ -198,15 +198,15 @@ class SwitchPlan:
 
 @dataclass(frozen=True, slots=True)
 class Switch:
-    """A failover that was done.
+    """A completed failover.
 
     Attributes:
-        to: the region that takes writes now.
-        old: the one that was the primary.
-        epoch: its number: whoever has a lower one writes no more.
-        approved_by: the person.
-        reached: by store, until when the data is there.
-        seconds: that each step took; of one that an earlier run had done, what finding that out took.
+        to: the new primary.
+        old: the previous primary.
+        epoch: the fencing epoch; a region with a lower one must not write.
+        approved_by: who approved it.
+        reached: for each store, the time up to which it has all writes.
+        seconds: the duration of each step, or of detecting that an earlier run had completed it.
     """
 
     to: str
@@ -219,10 +219,10 @@ class Switch:
 
 @dataclass(frozen=True, slots=True)
 class Lost:
-    """What a table of a replaced primary had, and no other region got.
+    """The changes to one table of a replaced primary that reached no other region.
 
     Attributes:
-        table: with its schema; empty: it is not there any more, or was made meanwhile.
+        table: its qualified name; empty if it was dropped or created since.
     """
 
     database: str

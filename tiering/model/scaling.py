@@ -1,4 +1,4 @@
-"""The nouns of scaling: how many nodes a store is to have, what was measured, and what is decided from it."""
+"""Data model of autoscaling: policies, utilisation samples and decisions."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from enum import StrEnum
 
 
 class Scaled(StrEnum):
-    """What is scaled, in the owner's words."""
+    """A store that can be scaled, by its key in the policy file."""
 
     REDIS = "redis_cluster"
     POSTGRESQL = "postgresql_replicas"
@@ -16,14 +16,14 @@ class Scaled(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class ScalingPolicy:
-    """What the owner wants of one store, from `auto_scaling:`.
+    """One store's entry in the `auto_scaling:` section of the policy file.
 
     Attributes:
-        scale_out: share in use at which a node is added.
-        scale_in: share in use below which one is taken away.
-        nodes_min, nodes_max: never fewer, never more. Of Redis, a node is a master with its replica.
-        out_after, in_after: that many minutes in a row it must have been so.
-        out_rest, in_rest: after any change, so long until the next step out, and the next step in.
+        scale_out: the utilisation at which a node is added.
+        scale_in: the utilisation below which a node is removed.
+        nodes_min, nodes_max: bounds on the number of nodes. For Redis, a node is a master with its replica.
+        out_after, in_after: for how many consecutive minutes the threshold must be crossed.
+        out_rest, in_rest: the cooldown after any change, before the next scale-out and scale-in.
     """
 
     scale_out: float
@@ -38,12 +38,12 @@ class ScalingPolicy:
 
 @dataclass(frozen=True, slots=True)
 class Sample:
-    """How much of all nodes together was in use at one moment.
+    """The combined utilisation of all nodes at one time.
 
     Attributes:
-        at: when.
-        use: as a share.
-        nodes: that there were.
+        at: when it was measured.
+        use: utilisation, as a fraction.
+        nodes: the number of nodes then.
     """
 
     at: datetime
@@ -53,12 +53,12 @@ class Sample:
 
 @dataclass(frozen=True, slots=True)
 class ScalingState:
-    """How things stand.
+    """A store's current scaling state.
 
     Attributes:
-        nodes: that there are.
-        changed_at: when their number last changed; None: it never did, as far as is known.
-        busy: why nothing may change now, in words; empty: it may.
+        nodes: the number of nodes.
+        changed_at: when that number last changed; None if no change is known.
+        busy: why scaling is blocked now; empty if it is not.
     """
 
     nodes: int
@@ -67,7 +67,7 @@ class ScalingState:
 
 
 class Action(StrEnum):
-    """What to do."""
+    """Scale out, scale in, or do nothing."""
 
     OUT = "out"
     IN = "in"
@@ -76,13 +76,13 @@ class Action(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Decision:
-    """What to do, and why.
+    """A scaling decision and its reason.
 
     Attributes:
         action: one step out or in, or none.
-        nodes: that there are to be.
-        reason: in words, also of a refusal.
-        not_before: earliest time at which it could be another; None: that depends on the load alone.
+        nodes: the target number of nodes.
+        reason: why, also when nothing is done.
+        not_before: the earliest time at which the decision can change; None if that depends only on the load.
     """
 
     action: Action

@@ -1,4 +1,4 @@
-"""A secret that is read where it stands each time it is used: it may have been changed since the program began."""
+"""A secret that is read from its source on each use, so that it can be rotated while the program runs."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from pydantic import SecretStr
 
 
 class LiveSecret(SecretStr):
-    """Ask for the value anew whenever a connection is opened. Two are equal while their values are."""
+    """A `SecretStr` that calls `read` for its value each time. Equality compares the current values."""
 
     def __init__(self, read: Callable[[], str]) -> None:
         self._read = read
@@ -25,5 +25,5 @@ class LiveSecret(SecretStr):
 
 
 def part_of(secret: SecretStr, take: Callable[[str], str]) -> SecretStr:
-    """Make a secret of a part of another (the password of a URL) that changes with it."""
+    """Derive a secret from another one, such as the password from a URL. It follows rotations of the original."""
     return LiveSecret(lambda: take(secret.get_secret_value()))

@@ -1,4 +1,4 @@
-"""What servers say of themselves, and of what they let us do."""
+"""The versions, settings and privileges that servers report, for `tiering doctor`."""
 
 from __future__ import annotations
 
@@ -7,18 +7,18 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True, slots=True)
 class PostgresFacts:
-    """What a PostgreSQL server says of itself and of us.
+    """The configuration of a PostgreSQL server, and our role's privileges on it.
 
     Attributes:
         version: `server_version_num`.
         may_create: whether our role may create schemas in the database.
-        may_replicate: whether it may read the server's log.
-        provider: who runs it and keeps the log to himself, e.g. "Amazon RDS"; empty for a server of one's own.
+        may_replicate: whether it may stream WAL.
+        provider: a managed service that does not expose WAL, such as "Amazon RDS"; empty if self-hosted.
         wal_level, summarize_wal, slot_keeps: settings; `slot_keeps` is `max_slot_wal_keep_size`.
-        tablespaces: of its own.
-        lost: settings of our sessions that did not arrive.
-        timescaledb: its version; empty without it.
-        programs: major version of PostgreSQL's programs on this machine; 0 without any.
+        tablespaces: its non-default tablespaces.
+        lost: our session settings that did not take effect.
+        timescaledb: the extension's version; empty if it is not installed.
+        programs: the major version of the PostgreSQL programs on this machine; 0 if there are none.
     """
 
     version: int
@@ -38,7 +38,7 @@ class PostgresFacts:
 
 @dataclass(frozen=True, slots=True)
 class MongoFacts:
-    """What a MongoDB server says of itself; `oplog` is why we may not read its log, empty if we may."""
+    """The configuration of a MongoDB server. `oplog` is why we cannot read its oplog; empty if we can."""
 
     version: str
     replica_set: str = "rs0"
@@ -48,11 +48,11 @@ class MongoFacts:
 
 @dataclass(frozen=True, slots=True)
 class RedisFacts:
-    """What a Redis says of itself.
+    """The configuration of a Redis server.
 
     Attributes:
-        missing: commands that it does not know, or does not let us use.
-        ending_fields: hashes of a Valkey whose fields end one by one.
+        missing: commands that it lacks or does not allow us to use.
+        ending_fields: the number of Valkey hashes with per-field expiry.
     """
 
     version: str
@@ -65,7 +65,7 @@ class RedisFacts:
 
 @dataclass(frozen=True, slots=True)
 class BucketFacts:
-    """What a bucket is like; `lock` is its default retention, empty without one."""
+    """The configuration of a bucket. `lock` is its default Object Lock retention; empty if it has none."""
 
     exists: bool
     is_versioned: bool = False

@@ -1,4 +1,4 @@
-"""What is watched: numbers, each with a name and a place, as stores and clients told them at one look."""
+"""Data model of monitoring: time series, and the values collected from a store in one poll."""
 
 from __future__ import annotations
 
@@ -8,11 +8,11 @@ from dataclasses import dataclass, field
 
 @dataclass(frozen=True, slots=True, order=True)
 class Series:
-    """A number over time.
+    """Identifies a time series.
 
     Attributes:
-        name: of `monitor/plan/metrics.py`.
-        of: what it belongs to: a store, a disk, a path of calls; empty: there is one for all.
+        name: a metric of `monitor/plan/metrics.py`.
+        of: its label: a store, a disk or a request path; empty for a global metric.
     """
 
     name: str
@@ -21,11 +21,11 @@ class Series:
 
 @dataclass(frozen=True, slots=True)
 class Look:
-    """What one store said at one look.
+    """The metrics collected from one store in one poll.
 
     Attributes:
-        values: as they are now.
-        counts: since its server started; their growth a second is what people want to know.
+        values: gauges.
+        counts: counters since the server started; the monitor shows their rate per second.
     """
 
     values: Mapping[Series, float] = field(default_factory=dict)

@@ -1,4 +1,4 @@
-"""DDL as files, in the order they run: schemas (both databases), ledger (warm), application tables (hot)."""
+"""DDL scripts, in the order they run: schemas (both databases), ledger (warm), application tables (hot)."""
 
 from __future__ import annotations
 
@@ -11,10 +11,10 @@ def read(name: str) -> str:
 
 
 def read_tables() -> str:
-    """Return what creates every table that applications write to."""
+    """Return the DDL of the tables that applications write to."""
     return "\n".join(map(read, ("market_data", "user_data")))
 
 
 def read_all() -> tuple[str, str, str]:
-    """Return what creates schemas, ledger and tables."""
+    """Return the DDL of the schemas, the ledger and the application tables."""
     return read("rooms"), read("ledger"), read_tables()

@@ -1,6 +1,6 @@
--- The ledger: which copy of which unit counts, what is being moved, what waits to be destroyed.
--- Lives in the warm database, beside the warm tables and the Iceberg catalog, so that one transaction
--- can change all three. Every statement may be run again.
+-- The ledger: each unit's authoritative copy, the moves in progress, and the copies that await deletion.
+-- It is in the warm database with the warm tables and the Iceberg catalog, so that one transaction can
+-- change all three. Every statement is idempotent.
 CREATE SCHEMA IF NOT EXISTS tiering;
 
 CREATE TABLE IF NOT EXISTS tiering.unit (
@@ -46,7 +46,7 @@ CREATE TABLE IF NOT EXISTS tiering.move (
     changed_at         timestamptz NOT NULL DEFAULT clock_timestamp()
 );
 
--- Ledgers made before there were storage classes and documents. Asked first: ALTER TABLE would stop every reader.
+-- Upgrade ledgers from before storage classes and documents. Check first, because ALTER TABLE blocks all readers.
 DO $$ BEGIN
     IF NOT EXISTS (SELECT FROM information_schema.columns
                    WHERE table_schema = 'tiering' AND table_name = 'unit' AND column_name = 'storage_class') THEN
@@ -61,13 +61,13 @@ DO $$ BEGIN
     END IF;
 END $$;
 
--- At most one open move per unit: the second scheduler meets this index, not the data.
+-- At most one open move per unit: a second scheduler conflicts on this index before it touches data.
 CREATE UNIQUE INDEX IF NOT EXISTS move_open ON tiering.move (dataset, begin_at)
     WHERE state IN ('PLANNED', 'SEALED', 'COPIED', 'VERIFIED', 'QUARANTINED');
 CREATE INDEX IF NOT EXISTS move_unit ON tiering.move (dataset, begin_at, move_id);
 CREATE INDEX IF NOT EXISTS move_committed ON tiering.move (dataset, move_id) WHERE state = 'COMMITTED';
 
--- Superseded copies inside their undo window. Only lifecycle/sweep.py destroys what stands here.
+-- Superseded copies within their undo window. Only lifecycle/sweep.py deletes them.
 CREATE TABLE IF NOT EXISTS tiering.trash (
     trash_id     bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY,
     move_id      bigint      NOT NULL,
@@ -94,7 +94,7 @@ CREATE TABLE IF NOT EXISTS tiering.hold (
 CREATE UNIQUE INDEX IF NOT EXISTS hold_in_force
     ON tiering.hold (dataset, coalesce(begin_at, '-infinity')) WHERE released_at IS NULL;
 
--- What placement decided: a transition of a unit (begin_at null: of the dataset) comes earlier or later.
+-- Placement decisions that advance or delay a transition of a unit (begin_at null: of the whole dataset).
 CREATE TABLE IF NOT EXISTS tiering.pin (
     dataset       text        NOT NULL,
     begin_at      timestamptz,
@@ -108,7 +108,7 @@ CREATE TABLE IF NOT EXISTS tiering.pin (
 CREATE UNIQUE INDEX IF NOT EXISTS pin_one
     ON tiering.pin (dataset, coalesce(begin_at, '-infinity'), symbol, transition);
 
--- Read copies of cold units in the warm tier: never authoritative, gone after until_at.
+-- Read copies of cold units in the warm tier. They are never authoritative and are deleted after until_at.
 CREATE TABLE IF NOT EXISTS tiering.rehydrated (
     dataset    text        NOT NULL,
     begin_at   timestamptz NOT NULL,
@@ -122,8 +122,8 @@ CREATE TABLE IF NOT EXISTS tiering.rehydrated (
     PRIMARY KEY (dataset, begin_at)
 );
 
--- Documents in a cold unit's file that went on in another unit, under another time: readers leave them out, and the
--- unit's next merge does.
+-- Documents in a cold unit's file whose time changed, so that they now belong to another unit. Readers skip them,
+-- and the unit's next merge removes them.
 CREATE TABLE IF NOT EXISTS tiering.superseded (
     dataset  text        NOT NULL,
     begin_at timestamptz NOT NULL,
@@ -132,8 +132,8 @@ CREATE TABLE IF NOT EXISTS tiering.superseded (
     PRIMARY KEY (dataset, begin_at, id)
 );
 
--- What is known of a platform whose database is brought along: how far it was read, and when the system was switched
--- over to. `platform` is its host and port, or empty for what concerns all.
+-- The state of a migration from a platform's database: how far it has been read, and when the cutover happened.
+-- `platform` is its host and port, or empty for values that apply to all.
 CREATE TABLE IF NOT EXISTS tiering.adopted (
     platform text  NOT NULL,
     name     text  NOT NULL,
@@ -141,7 +141,7 @@ CREATE TABLE IF NOT EXISTS tiering.adopted (
     PRIMARY KEY (platform, name)
 );
 
--- Joined lake files: each stands in the Iceberg table for the objects of several units, which stay the ones that count.
+-- Compacted lake files. Each replaces several units' objects in the Iceberg table; those objects stay authoritative.
 CREATE TABLE IF NOT EXISTS tiering.joined (
     location   text        PRIMARY KEY,
     dataset    text        NOT NULL,
@@ -155,7 +155,7 @@ CREATE TABLE IF NOT EXISTS tiering.joined (
 );
 CREATE INDEX IF NOT EXISTS joined_dataset ON tiering.joined (dataset, begin_at);
 
--- Objects of files datasets and of the lake that left STANDARD: where each is, and its restore if one was asked for.
+-- Files and lake objects that have left STANDARD: their storage class, and their restore if one was requested.
 CREATE TABLE IF NOT EXISTS tiering.object (
     bucket        text        NOT NULL,
     object_key    text        NOT NULL,
@@ -163,7 +163,7 @@ CREATE TABLE IF NOT EXISTS tiering.object (
     begin_at      timestamptz NOT NULL,               -- of its unit
     etag          text        NOT NULL,
     size_bytes    bigint      NOT NULL,
-    created_at    timestamptz NOT NULL,               -- its age counts from here: a change of class renews S3's own date
+    created_at    timestamptz NOT NULL,               -- its age counts from here: a class change resets S3's own date
     storage_class text        NOT NULL,
     restore_state text        NOT NULL DEFAULT '' CHECK (restore_state IN ('', 'REQUESTED', 'AVAILABLE')),
     restore_asked_at timestamptz,
@@ -174,7 +174,7 @@ CREATE TABLE IF NOT EXISTS tiering.object (
 );
 CREATE INDEX IF NOT EXISTS object_unit ON tiering.object (dataset, begin_at);
 
--- Field ids of the lake, given once for life. `source` is the identity of the hot table whose attnums these are.
+-- Iceberg field ids, which are never reused. `source` identifies the hot table that the attnums belong to.
 CREATE TABLE IF NOT EXISTS tiering.lake_column (
     dataset    text        NOT NULL,
     field_id   integer     NOT NULL CHECK (field_id BETWEEN 1 AND 999),
@@ -205,10 +205,10 @@ END $$;
 CREATE OR REPLACE TRIGGER audit_is_append_only BEFORE UPDATE OR DELETE OR TRUNCATE ON tiering.audit
     FOR EACH STATEMENT EXECUTE FUNCTION tiering.refuse_audit_change();
 
--- The chain: each link's hash covers the link before and a row of the audit trail, so that a row changed, taken out
--- or put in shows in every link that follows. stores/ledger/audit.py reads it, lifecycle/plan/audit.py computes it again.
+-- The hash chain. Each link's hash covers the previous link and one audit row, so a changed, deleted or inserted row
+-- breaks every later link. stores/ledger/audit.py reads the chain, and lifecycle/plan/audit.py recomputes it.
 CREATE OR REPLACE FUNCTION tiering.audit_content(audit tiering.audit) RETURNS text LANGUAGE sql STABLE AS $$
-    -- Instants as bytes: their text depends on who asks. jsonb has one text for one value.
+    -- Timestamps as bytes, because their text depends on session settings. The text of jsonb is canonical.
     SELECT jsonb_build_object('audit_id', audit.audit_id, 'at', encode(timestamptz_send(audit.at), 'hex'),
         'actor', audit.actor, 'action', audit.action, 'dataset', audit.dataset,
         'begin_at', encode(timestamptz_send(audit.begin_at), 'hex'), 'details', audit.details)::text
@@ -218,8 +218,8 @@ CREATE OR REPLACE FUNCTION tiering.link_audit() RETURNS trigger LANGUAGE plpgsql
 DECLARE
     last record;
 BEGIN
-    -- Runs as a commit's last act (deferred), and nothing is waited for behind this lock: it cannot be half of a
-    -- deadlock, and moves that commit at once wait for each other only here, for as long as one commit takes.
+    -- This deferred trigger runs last in a commit and takes no further lock after this one, so it cannot deadlock.
+    -- Concurrent moves are serialised only here, for the duration of one commit.
     PERFORM pg_advisory_xact_lock(hashtextextended('tiering.audit_chain', 0));
     SELECT position, hash INTO last FROM tiering.audit_chain ORDER BY position DESC LIMIT 1;
     INSERT INTO tiering.audit_chain (position, audit_id, hash)
@@ -236,7 +236,7 @@ BEGIN
     RETURN NULL;
 END $$;
 
--- Once, with the rows that were there before there was a chain. Concurrent writers wait for the trigger's lock.
+-- Runs once, and chains the rows that predate the chain. Concurrent writers wait for the trigger's lock.
 DO $$
 DECLARE
     old tiering.audit;
@@ -265,7 +265,7 @@ BEGIN
         FOR EACH STATEMENT EXECUTE FUNCTION tiering.refuse_audit_link();
 END $$;
 
--- Erasures of persons: who asked, why, how far. The person is known by a keyed hash alone (erasure/api.py).
+-- Erasure requests: requester, reason and progress. The person is recorded only as a keyed hash (erasure/api.py).
 CREATE TABLE IF NOT EXISTS tiering.erasure (
     erasure_id   bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY,
     salt         bytea       NOT NULL,
@@ -290,8 +290,8 @@ CREATE TABLE IF NOT EXISTS tiering.erasure_place (
     PRIMARY KEY (erasure_id, place)
 );
 
--- A mirror of the catalogue of backups, to be asked in SQL. The bucket is the truth (backup/catalogue.py): this can be
--- dropped, and is written anew by every backup, check and retention.
+-- A copy of the backup catalogue for SQL queries. The bucket is authoritative (backup/catalogue.py): this table can
+-- be dropped, and every backup, verification and retention run rewrites it.
 CREATE TABLE IF NOT EXISTS tiering.backup (
     backup_id    text        PRIMARY KEY,
     store        text        NOT NULL,
@@ -314,17 +314,17 @@ CREATE TABLE IF NOT EXISTS tiering.backup (
 );
 CREATE INDEX IF NOT EXISTS backup_store ON tiering.backup (store, source, began_at);
 
--- What the caches of all access clients are worth. A writer that cannot reach the cache begins a new epoch instead:
--- within a second every client knows, and takes nothing from its cache that was stored before (tiering/access/stores/cache/trust.py).
+-- The cache epoch of all access clients. A writer that cannot invalidate the cache starts a new epoch instead. Within
+-- a second every client is notified and ignores entries of earlier epochs (tiering/access/stores/cache/trust.py).
 CREATE TABLE IF NOT EXISTS tiering.access_epoch (
     only_row       boolean     PRIMARY KEY DEFAULT true CHECK (only_row),
     epoch          bigint      NOT NULL,
     distrust_until timestamptz NOT NULL
 );
--- At random: what a cache has from a database that was there before this one does not count either.
+-- Random, so that entries cached from an earlier database are invalid too.
 INSERT INTO tiering.access_epoch VALUES (true, 1 + floor(random() * 1000000), '-infinity') ON CONFLICT DO NOTHING;
 
--- Access clients remember where units are; they are told when one moves, as its commit becomes visible.
+-- Access clients cache unit locations; they are notified when a move commits.
 CREATE OR REPLACE FUNCTION tiering.tell_of_units() RETURNS trigger LANGUAGE plpgsql AS $$
 BEGIN
     PERFORM pg_notify('tiering_units', '');

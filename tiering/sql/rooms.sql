@@ -1,4 +1,4 @@
--- Schemas and the write fence that both databases need. Every statement may be run again.
+-- The schemas and the write fence that both databases need. Every statement is idempotent.
 CREATE SCHEMA IF NOT EXISTS hot;
 CREATE SCHEMA IF NOT EXISTS warm;
 CREATE SCHEMA IF NOT EXISTS live;
@@ -6,16 +6,16 @@ CREATE SCHEMA IF NOT EXISTS tiering;
 CREATE SCHEMA IF NOT EXISTS tiering_stage;
 CREATE SCHEMA IF NOT EXISTS tier_trash;
 
--- How far each journal of buffered writes has been written to this database: changed in the transaction of its rows,
--- so that after a crash every row that was acknowledged is written once (tiering/access/write/behind.py).
+-- The position up to which each write-behind journal has been flushed to this database. It is updated in the same
+-- transaction as the rows, so every acknowledged row is written exactly once (tiering/access/write/behind.py).
 CREATE TABLE IF NOT EXISTS tiering.journal (
     journal    text        PRIMARY KEY,
     position   bigint      NOT NULL,
     changed_at timestamptz NOT NULL DEFAULT clock_timestamp()
 );
 
--- Fence of a sealed unit. Applications write to hot.<dataset>, whose late partition takes every row of a
--- sealed unit; this is the backstop for somebody who writes to a sealed partition by its own name.
+-- The fence of a sealed unit. Applications write to hot.<dataset>, whose late partition receives the rows of sealed
+-- units; this trigger rejects writes that address a sealed partition directly.
 CREATE OR REPLACE FUNCTION tiering.refuse_sealed_write() RETURNS trigger LANGUAGE plpgsql AS $$
 BEGIN
     RAISE EXCEPTION '%.% is sealed', TG_TABLE_SCHEMA, TG_TABLE_NAME

@@ -1,5 +1,5 @@
--- What users do and have (hot tier). user_activity and audit_log are histories: they move by age, and are
--- partitioned like market data. The other three are the present: they never move, and backups carry them.
+-- User data (hot tier). user_activity and audit_log are histories: they move by age and are partitioned like market
+-- data. The other three hold current state: they are backed up but never move.
 CREATE TABLE IF NOT EXISTS hot.user_activity (
     user_id     text        NOT NULL,
     activity_id uuid        NOT NULL,

@@ -54,7 +54,7 @@ def test_what_is_no_server_has_one_source():
 
 @pytest.mark.parametrize(
     ("url", "told"),
-    [("redis+sentinel://:geheim@a,b/primary", "sentinels are not asked"), ("geheim@cache:6379", "write redis://")],
+    [("redis+sentinel://:geheim@a,b/primary", "sentinel is not supported"), ("geheim@cache:6379", "write redis://")],
 )
 def test_a_redis_that_could_not_be_reached_is_refused_at_the_start(url, told, monkeypatch, tmp_path):
     for name, value in (

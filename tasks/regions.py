@@ -1,4 +1,4 @@
-"""Look at all regions, let another one take over, and drill that, as Prefect tasks. With one region they say None."""
+"""Prefect tasks for replication status, failover and its drill. With a single region they return None."""
 
 from __future__ import annotations
 
@@ -19,8 +19,8 @@ log = logging.getLogger("tiering")
 
 
 @task(name="look at the regions", **PLAN)
-def look_at_regions() -> Picture | None:
-    """Take the picture that `tiering regions` shows."""
+def check_regions() -> Picture | None:
+    """Collect the status that `tiering regions` shows."""
     from tiering.regions.api.status import find_regions, look
 
     settings = load_settings()
@@ -29,7 +29,7 @@ def look_at_regions() -> Picture | None:
 
 
 def show_picture(picture: Picture) -> None:
-    """Publish what each region's stores are good for."""
+    """Publish the role and replication lag of each store in each region."""
     rows = [
         {
             "region": copy.region,
@@ -41,12 +41,12 @@ def show_picture(picture: Picture) -> None:
         for region in picture.regions
         for copy in region.copies
     ]
-    publish_table(rows, artifact_key("regions"), "; ".join(picture.problems) or "All is well.")
+    publish_table(rows, artifact_key("regions"), "; ".join(picture.problems) or "All regions are healthy.")
 
 
 @task(name="plan a failover", **PLAN)
 def plan_switch(to: str | None) -> SwitchPlan | None:
-    """Say what would be done, to which region and until when it has everything; default: the policy's primary."""
+    """Plan a failover to a region, by default the policy's primary."""
     from tiering.regions.api.failover import open_failover
     from tiering.regions.api.status import find_regions
 
@@ -60,7 +60,7 @@ def plan_switch(to: str | None) -> SwitchPlan | None:
 
 @task(name="let a region take over", task_run_name="let {to} take over", **ONCE)
 def switch(to: str, approved_by: str, confirm: str, is_lossless: bool = False) -> Switch:
-    """Do what the command does, whole: Prefect's own database may be among those that stop taking writes."""
+    """Run the whole failover in one task, because Prefect's own database may be among those that are fenced."""
     from tiering.regions.api import failover
     from tiering.regions.api.status import read_region_policy
 
@@ -73,7 +73,7 @@ def switch(to: str, approved_by: str, confirm: str, is_lossless: bool = False) -
 
 @task(name="drill a failover", **ONCE)
 def drill_regions(now: datetime) -> DrillReport | None:
-    """Drill the failover to the next region; whatever is wrong is in the report."""
+    """Drill a failover to the next region. Defects go into the report."""
     from tiering.regions.api import drill
 
     log.setLevel(logging.INFO)
