@@ -260,7 +260,7 @@ def copy_csv(values: dict[str, str], file: str, servers: list[int]) -> Found:
 def load_csv(values: dict[str, str], file: str, servers: list[int]) -> Found:
     """`tiering load` of the same: read whole, judged, then loaded."""
     from tests.bench.world import YEAR, opened
-    from tiering.cli.adopt import share_heaps
+    from tiering.cli.ingest.adopt import share_heaps
     from tiering.ingest.files.api import load_file
 
     share_heaps()
@@ -273,7 +273,7 @@ def load_csv(values: dict[str, str], file: str, servers: list[int]) -> Found:
 def adopt(values: dict[str, str], servers: list[int]) -> Found:
     """`tiering adopt copy`, then `verify`."""
     from tests.bench.world import YEAR, opened
-    from tiering.cli.adopt import share_heaps
+    from tiering.cli.ingest.adopt import share_heaps
     from tiering.ingest.platform import copy as ops
     from tiering.ingest.platform.stores.mongo import Platform
 

@@ -53,8 +53,8 @@ def test_help_of_one_command_imports_no_other(tmp_path: Path) -> None:
     assert "tiering.cli.lifecycle.plan" in found
     assert not found & {
         "tiering.cli.lifecycle.moves",
-        "tiering.cli.stack",
-        "tiering.cli.recovery.drill",
+        "tiering.cli.embedded",
+        "tiering.cli.recovery",
         "tiering.cli.platform",
     }
 

@@ -39,7 +39,7 @@ EXCUSED = {
         },
         "typed, for this system's own readers": {
             "tiering/access/read/tickets.py": ("_keep",),
-            "tiering/cli/servers.py": ("lock",),
+            "tiering/cli/embedded.py": ("lock",),
             "tiering/access/preload/reads.py": ("_keep",),
             "tiering/stores/bson/typed.py": ("_text",),
             "tiering/stores/parquet/sort.py": ("_spill",),

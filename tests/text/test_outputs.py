@@ -33,9 +33,9 @@ from tests.text.difficult import HALF, NUL, TEXTS, acting, covers, demand_harmle
 from tiering import errors
 from tiering.access.metrics import Metrics
 from tiering.backup.vault.encrypted import Keyring, Vault
+from tiering.cli import embedded
 from tiering.cli import output as out
-from tiering.cli import stack
-from tiering.cli.recovery.stream import run_in_foreground
+from tiering.cli.common import run_in_foreground
 from tiering.erasure.plan import certificate_text
 from tiering.ingest.files.formats import open_sheets
 from tiering.lifecycle import plans
@@ -141,16 +141,16 @@ class Talker(Service):
 
 @covers(
     "tiering/cli/output.py:progress",
-    "tiering/cli/stack.py:show_progress",
-    "tiering/cli/stack.py:report",
-    "tiering/cli/recovery/stream.py:_tell_progress",
+    "tiering/cli/embedded.py:show_progress",
+    "tiering/cli/embedded.py:report",
+    "tiering/cli/common.py:_tell_progress",
 )
 def test_what_moves_on_a_terminal_does_nothing_to_it() -> None:
     text = " ".join(text for text in TEXTS.values() if len(text) < 200)
     with terminal() as written:
         with out.progress(text) as advance:
             advance(1, text)
-        with stack.show_progress() as report:
+        with embedded.show_progress() as report:
             report("server", text)
             report("notice", text)
         run_in_foreground(Talker(text))

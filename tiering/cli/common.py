@@ -1,8 +1,11 @@
-"""What the commands share: options, open stores, the chosen datasets, instants and names."""
+"""Options and helpers that several commands share."""
 
 from __future__ import annotations
 
 import getpass
+import signal
+import sys
+import threading
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Annotated
 
@@ -10,12 +13,13 @@ import typer
 
 from tiering import errors
 from tiering.model import Unit
+from tiering.model.text import one_line
 from tiering.policy.instants import parse_instant
 from tiering.policy.spans import unit_of
 
 if TYPE_CHECKING:
+    from tiering.service import Service
     from tiering.stores.opening import Stores
-
 
 Json = Annotated[bool, typer.Option("--json", help="One JSON document on stdout; everything else goes to stderr.")]
 Class = Annotated[str | None, typer.Option("--class", help="Only datasets of this data class.")]
@@ -71,3 +75,28 @@ def instant(text: str | None) -> datetime:
         return parse_instant(text)
     except errors.BadArgument as exc:
         raise typer.BadParameter(f"{text!r}: {exc.cause}. {exc.hint}", param_hint="--at") from None
+
+
+def run_in_foreground(service: Service) -> dict[str, object]:
+    """Run a service until SIGTERM or Ctrl-C, with a status line on a terminal; return what it did."""
+    stop = threading.Event()
+    for number in (signal.SIGTERM, signal.SIGINT):
+        signal.signal(number, lambda *_: stop.set())
+    ended = threading.Event()
+    teller = threading.Thread(target=_tell_progress, args=(service, ended), name="progress")
+    teller.start()
+    try:
+        service.run(stop)
+    finally:
+        ended.set()
+        teller.join()
+    return service.result()
+
+
+def _tell_progress(service: Service, ended: threading.Event) -> None:
+    if not sys.stderr.isatty():
+        return
+    while not ended.wait(1.0):
+        sys.stderr.write(f"\r\x1b[K{one_line(service.status())}")
+        sys.stderr.flush()
+    sys.stderr.write("\n")

@@ -1,4 +1,4 @@
-"""The part of the `tiering` command that watches: monitor, health, alerts."""
+"""Commands for monitoring: `doctor`, `monitor`, `health` and `alerts`."""
 
 from __future__ import annotations
 
@@ -11,9 +11,38 @@ import typer
 
 from tiering import errors
 from tiering.cli import output as out
-from tiering.cli.common import Json, actor
+from tiering.cli.common import Json, actor, run_in_foreground
 
 BETWEEN_SECONDS, ANSWER_SECONDS = 1.0, 15.0
+alerts_app = typer.Typer(help="Alerts: what rings when, who is told; silence one for a while.", no_args_is_help=True)
+
+
+def doctor(as_json: Json = False) -> None:
+    """Look at every server that the settings name: what works there, what does not, and what to do. Changes nothing.
+
+    Exit code 3 where something keeps data from moving.
+
+    Example: `tiering doctor`
+    """
+    from tiering.context import load_policies
+    from tiering.monitor.doctor import examine
+    from tiering.monitor.plan.doctor import Verdict
+    from tiering.settings import load_settings
+
+    settings = load_settings()
+    policies = load_policies(settings.policies)
+    with out.progress("looking at") as advance:
+        remarks = []
+        for remark in examine(settings, policies):
+            remarks.append(remark)
+            advance(1, remark.server)
+    problems = [remark for remark in remarks if remark.verdict is Verdict.PROBLEM]
+    rows = [(one.server, one.topic, one.verdict, one.text, one.remedy) for one in remarks]
+    heads = ["server", "what", "verdict", "found", "what to do"]
+    out.emit({"remarks": remarks, "problems": len(problems)}, as_json, out.table_of("", heads, rows))
+    if problems:
+        out.note(f"{len(problems)} of {len(remarks)} findings keep data from moving.")
+        raise typer.Exit(out.DIFFERENCES)
 
 
 def monitor(
@@ -28,7 +57,6 @@ def monitor(
 
     Example: `tiering monitor` · `tiering monitor --listen 0.0.0.0:9464 --no-alerts`
     """
-    from tiering.cli.recovery.stream import run_in_foreground
     from tiering.monitor.api import Monitor
 
     service = Monitor(out.note, listen, alerts, seconds=math.inf if seconds is None else seconds)
@@ -77,10 +105,7 @@ def health(as_json: Json = False) -> None:
         raise typer.Exit(out.DIFFERENCES)
 
 
-app = typer.Typer(help="Alerts: what rings when, who is told; silence one for a while.", no_args_is_help=True)
-
-
-@app.command("list")
+@alerts_app.command("list")
 def list_alerts(as_json: Json = False) -> None:
     """List the alerts with their limits, and which are silenced.
 
@@ -105,7 +130,7 @@ def list_alerts(as_json: Json = False) -> None:
     out.emit(document, as_json, out.table_of("", heads, [(*row[:3], row[3] or "", row[4]) for row in rows]))
 
 
-@app.command("silence")
+@alerts_app.command("silence")
 def silence_alert(
     name: Annotated[str, typer.Argument(help="As `tiering alerts list` has it.")],
     reason: Annotated[str, typer.Option(help="Why; others read it.")],
@@ -131,7 +156,7 @@ def silence_alert(
     )
 
 
-@app.command("test")
+@alerts_app.command("test")
 def send_test(as_json: Json = False) -> None:
     """Send a notice to everybody who would be told of an alert; exit code 1 where one does not arrive.
 
@@ -152,7 +177,7 @@ def send_test(as_json: Json = False) -> None:
         raise typer.Exit(out.FAILED)
 
 
-@app.command("rules")
+@alerts_app.command("rules")
 def write_rules(as_json: Json = False) -> None:
     """Write the same alerts as rules for Prometheus; run the monitor with `--no-alerts` then.
 
@@ -167,7 +192,7 @@ def write_rules(as_json: Json = False) -> None:
         out.say(text.rstrip())
 
 
-@app.command("dashboard")
+@alerts_app.command("dashboard")
 def write_dashboard(as_json: Json = False) -> None:
     """Write a dashboard for Grafana, of what Prometheus reads from `/metrics`.
 

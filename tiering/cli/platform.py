@@ -15,8 +15,8 @@ import typer
 from tiering import errors
 from tiering.cli import output as out
 from tiering.cli.common import Json
-from tiering.cli.stack import DEFAULT_DIRECTORY, Directory, show_progress
-from tiering.cli.stack import status as stack_status
+from tiering.cli.embedded import DEFAULT_DIRECTORY, Directory, show_progress
+from tiering.cli.embedded import status as stack_status
 from tiering.launch import PROJECT
 
 if TYPE_CHECKING:

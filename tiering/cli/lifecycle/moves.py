@@ -1,9 +1,8 @@
-"""The part of the `tiering` command that changes where data is: run, release, hold, sweep; and the policy lint."""
+"""Commands that move data or control moves: `run`, `release`, `hold` and `rehydrate`."""
 
 from __future__ import annotations
 
 from datetime import datetime
-from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
@@ -15,12 +14,11 @@ from tiering.context import opened, select_datasets
 from tiering.model import State, Transition
 
 if TYPE_CHECKING:
+    from tiering.lifecycle.rehydrate import Rehydrated
     from tiering.model import Dataset, Receipt
     from tiering.stores.opening import Stores
 
 hold_app = typer.Typer(help="Legal holds: what is held does not expire.", no_args_is_help=True)
-policies_app = typer.Typer(help="The policy file.", no_args_is_help=True)
-
 Subject = Annotated[str, typer.Argument(help="A dataset (market_bars) or one unit (market_bars/2024-01-05).")]
 Reason = Annotated[str, typer.Option("--reason", help="Why: it goes into the audit trail.")]
 
@@ -135,26 +133,6 @@ def release(
     out.emit(document, as_json, out.table_of("released", list(document), [list(document.values())]))
 
 
-def sweep(
-    dry_run: Annotated[bool, typer.Option("--dry-run", help="List what would be destroyed.")] = False,
-    at: At = None,
-    as_json: Json = False,
-) -> None:
-    """Destroy superseded copies whose undo window is over, and what crashed runs left behind.
-
-    Examples: `tiering sweep --dry-run` · `tiering sweep`
-    """
-    from tiering.lifecycle import sweep as ops
-
-    now = instant(at)
-    with opened() as stores:
-        swept = ops.sweep(stores, now, actor(), dry_run=dry_run)
-    rows = [(s.store, s.location, out.bytes_shown(s.size_bytes), s.reason) for s in swept]
-    title = f"{'would be destroyed' if dry_run else 'destroyed'}: {len(rows)}"
-    document = {"now": now, "dry_run": dry_run, "swept": swept}
-    out.emit(document, as_json, out.table_of(title, ["store", "location", "size", "why"], rows))
-
-
 @hold_app.command("place")
 def hold_place(subject: Subject, reason: Reason, as_json: Json = False) -> None:
     """Put a legal hold on a dataset or a unit.
@@ -207,35 +185,43 @@ def _say_hold(state: str, subject: str, reason: str, as_json: bool) -> None:
     out.emit(document, as_json, out.table_of("", list(document), [list(document.values())]))
 
 
-DEFAULT_POLICIES = Path("deployments/policies.yaml")
-
-
-@policies_app.command("lint")
-def policies_lint(
-    file: Annotated[Path, typer.Argument(dir_okay=False)] = DEFAULT_POLICIES,
+def rehydrate(
+    dataset: Annotated[str, typer.Argument(help="Whose rows.")],
+    begin: Annotated[str, typer.Option("--from", help="Begin of the range, with time zone; whole units are copied.")],
+    end: Annotated[str, typer.Option("--to", help="End of the range, not in it.")],
+    keep_for: Annotated[str, typer.Option("--for", help="How long the copies stay.")] = "7d",
+    at: At = None,
     as_json: Json = False,
 ) -> None:
-    """Check a policy file and show the ages in force; exit code 2 names file, key and rule that is broken.
+    """Bring a range of cold rows back into the warm tier as read copies that go again by themselves.
 
-    Example: `tiering policies lint deployments/policies.yaml`
+    The cold objects stay the ones that count. Run again, it extends the copies and makes those that are missing.
+
+    Example: `tiering rehydrate market_bars --from 2024-01-05T00:00Z --to 2024-02-01T00:00Z --for 14d`
     """
-    from tiering.context import load_policies
-    from tiering.settings import find_policies
+    from tiering.lifecycle import install
+    from tiering.lifecycle import moves as lifecycle
+    from tiering.lifecycle import rehydrate as ops
+    from tiering.policy.spans import add, parse_span
 
-    file = find_policies() if file == DEFAULT_POLICIES else file
-    policies = load_policies(file)
-    rows = [
-        {
-            "dataset": d.name,
-            "class": d.policy.name,
-            "unit": str(d.unit),
-            "hot_to_warm": d.policy.hot_to_warm and str(d.policy.hot_to_warm),
-            "compression": d.policy.compression and str(d.policy.compression),
-            "warm_to_cold": d.policy.warm_to_cold and str(d.policy.warm_to_cold),
-            "retention": d.policy.retention and str(d.policy.retention),
-            "state": d.state,
-        }
-        for d in policies.datasets
-    ]
-    table = out.table_of(f"{file}: in order", list(rows[0]) if rows else ["dataset"], [list(r.values()) for r in rows])
-    out.emit({"file": file, "version": policies.version, "datasets": rows}, as_json, table)
+    now, first, last, span = instant(at), instant(begin), instant(end), parse_span(keep_for)
+    brought: list[Rehydrated] = []
+    problems: list[errors.TieringError] = []
+    with opened() as stores, out.progress("rehydrating") as advance:
+        target = lifecycle.dataset_named(stores, dataset)
+        requested = ops.preview(stores, target, first, last)
+        install.install_dataset(stores, target)
+        for unit in requested:
+            try:
+                brought.append(ops.rehydrate_unit(stores, target, unit, now, add(now, span), actor()))
+            except errors.TieringError as exc:
+                problems.append(exc)
+            advance(1, str(unit.unit), len(requested))
+    heads = ["unit", "state", "rows", "until", "what"]
+    rows = [(str(b.unit), b.state, b.row_count, b.until or "", b.text) for b in brought]
+    document = {"now": now, "units": brought, "failed": [str(problem) for problem in problems]}
+    out.emit(document, as_json, out.table_of(f"{dataset}: read copies in the warm tier", heads, rows))
+    for problem in problems:
+        out.note(str(problem))
+    if problems:
+        raise typer.Exit(out.FAILED)

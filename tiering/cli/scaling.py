@@ -1,4 +1,4 @@
-"""The part of the `tiering` command that adds nodes to the Redis Cluster and to PostgreSQL, and takes them away."""
+"""`tiering scale`: add and remove Redis masters and PostgreSQL replicas."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The part of the `tiering` command that brings the database of TradingAgents-CN along: adopt."""
+"""`tiering adopt`: migrate the database of TradingAgents-CN."""
 
 from __future__ import annotations
 
@@ -31,7 +31,6 @@ app = typer.Typer(
 )
 M_ARENA_MAX = -8
 """As glibc's malloc.h has it."""
-
 Source = Annotated[
     str, typer.Argument(metavar="PLATFORM", help="The platform's .env, or mongodb://host:27017 without a password.")
 ]

@@ -1,4 +1,4 @@
-"""The command that loads files: what it takes, and how it shows what it understood."""
+"""Commands that add rows: `load` reads files, `seed` generates test data."""
 
 from __future__ import annotations
 
@@ -12,8 +12,8 @@ import typer
 import tiering.sql
 from tiering import errors
 from tiering.cli import output as out
-from tiering.cli.adopt import datasets_shown, flaws_shown, share_heaps
-from tiering.cli.common import Json
+from tiering.cli.common import At, Class, Json, instant
+from tiering.cli.ingest.adopt import datasets_shown, flaws_shown, share_heaps
 from tiering.context import opened, select_datasets
 
 if TYPE_CHECKING:
@@ -232,3 +232,29 @@ def _show(dataset: str, tables: Sequence[Ready], as_json: bool) -> None:
 
 def _shown(cell: Any) -> str:
     return "" if cell is None else str(cell)
+
+
+def seed(
+    symbols: Annotated[int, typer.Option(min=1, help="Symbols per day; users are as many.")] = 20,
+    days: Annotated[int, typer.Option(min=1, help="Days, or units, per age range (hot, warm, cold, expired).")] = 5,
+    rows: Annotated[int | None, typer.Option(min=1, help="At least so many minute bars; instead of --days.")] = None,
+    number: Annotated[int, typer.Option("--seed", help="The same seed makes the same rows.")] = 1,
+    data_class: Class = None,
+    at: At = None,
+    as_json: Json = False,
+) -> None:
+    """Make deterministic history in the age ranges of all tiers. Units that have rows are left alone.
+
+    Examples: `tiering seed` · `tiering seed --symbols 500 --rows 2000000 --seed 42`
+    """
+    from tiering.ingest.seed import api as ops
+
+    now = instant(at)
+    with opened() as stores, out.progress("seeding") as advance:
+        scale = ops.Scale(symbols, days, rows, number)
+        if data_class:
+            select_datasets(stores.policies, data_class=data_class)
+        seeded = ops.seed(stores, now, scale, lambda dataset, count: advance(count, dataset), data_class)
+    heads = ["dataset", "units", "units left alone", "rows"]
+    table = out.table_of("seeded", heads, [(s.dataset, s.units, s.units_left_alone, s.rows) for s in seeded])
+    out.emit({"at": now, "seeded": seeded}, as_json, table)

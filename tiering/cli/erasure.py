@@ -1,4 +1,4 @@
-"""The part of the `tiering` command that erases a person, or proves that nobody knows them any more."""
+"""`tiering erase`: erase a person's data, or verify that none is left."""
 
 from __future__ import annotations
 
