@@ -11,7 +11,8 @@ from datetime import UTC, datetime
 from deployments.demo.report import Broken
 from tiering.access import SESSION, SyncAccess, open_sync_access
 from tiering.context import load_policies
-from tiering.scaling.redis import change_to, look
+from tiering.scaling import api as scaling
+from tiering.scaling.redis import RedisStore
 from tiering.settings import Settings
 
 USERS = 300
@@ -49,9 +50,9 @@ def scale_redis(settings: Settings) -> Iterator[str]:
         sessions = Sessions(access)
         work = pool.submit(sessions.work)
         try:
-            masters = look(settings, datetime.now(UTC)).nodes
+            masters = scaling.inspect(RedisStore(settings), datetime.now(UTC)).nodes
             for wanted in (masters + 1, masters):
-                change_to(settings, wanted, datetime.now(UTC))
+                scaling.scale_to(RedisStore(settings), wanted, datetime.now(UTC))
                 written = max(sessions.written.values(), default=0)
                 yield f"{wanted} masters share the keys; sessions were written {written:,} times so far"
         finally:

@@ -42,7 +42,7 @@ from tiering.model.hash_slots import slot_of
 from tiering.settings import Settings
 from tiering.stores.redis.heat import HeatCounters
 from tiering.stores.redis.sessions import put_command, remove_ended
-from tiering.stores.redis.slots import homes, read_topology, unfinished
+from tiering.stores.redis.slots import read_topology, slot_owners, unfinished
 from tiering.stores.redis.topology import Master
 
 SEED = 20261217
@@ -96,14 +96,14 @@ def quick_to_see_a_death(cluster: Stack) -> Iterator[None]:
 
 
 def master_of(url: SecretStr, user: str) -> Master:
-    found = homes(read_topology(url))[slot_of(tags()[range_of(user)])]
+    found = slot_owners(read_topology(url))[slot_of(tags()[range_of(user)])]
     assert found is not None
     return found
 
 
 def users_of(url: SecretStr, master: Master, count: int) -> list[str]:
     """Name users whose range a master has."""
-    where = homes(read_topology(url))
+    where = slot_owners(read_topology(url))
     names = (f"u-{number}" for number in itertools.count())
     mine = (name for name in names if where[slot_of(tags()[range_of(name)])] == master)
     return list(itertools.islice(mine, count))

@@ -17,7 +17,8 @@ from tiering import errors
 from tiering.access import SESSION, Access, open_access
 from tiering.embedded import Stack
 from tiering.policy.parser import parse_policies
-from tiering.scaling import redis as scaling
+from tiering.scaling import api as scaling
+from tiering.scaling.redis import RedisStore
 from tiering.settings import Settings
 
 DATABASE, NAME = "bench_scaling", "regions.redis_scale_s"
@@ -47,7 +48,7 @@ async def _measure(settings: Settings) -> Row:
             await asyncio.sleep(0.1)
         for nodes in NODES:
             began = time.monotonic()
-            await asyncio.to_thread(scaling.change_to, settings, nodes, datetime.now(UTC))
+            await asyncio.to_thread(scaling.scale_to, RedisStore(settings), nodes, datetime.now(UTC))
             seconds.append(time.monotonic() - began)
         until.set()
         await asyncio.gather(*writers)

@@ -23,8 +23,8 @@ from tiering import errors
 from tiering.embedded import Stack
 from tiering.embedded.postgres import Postgres
 from tiering.model.scaling import Action
-from tiering.scaling import postgres as scaling
-from tiering.scaling.replicas import NOTE, Reading, shares
+from tiering.scaling import api as scaling
+from tiering.scaling.postgres import HISTORY_NAME, PostgresStore, Reading, cpu_use
 from tiering.settings import Settings
 
 NOW = datetime(2026, 12, 22, 9, tzinfo=UTC)
@@ -51,7 +51,7 @@ def want(running: Stack, settings: Settings, tmp_path: Path) -> Iterator[Want]:
 
     yield write
     running.set_replicas(0)
-    (running.directory / NOTE).unlink(missing_ok=True)
+    (running.directory / HISTORY_NAME).unlink(missing_ok=True)
 
 
 def slots(stack: Stack) -> int:
@@ -81,34 +81,36 @@ def busy(server: Postgres) -> Iterator[None]:
 @pytest.mark.slow
 def test_nothing_comes_by_itself_that_the_policy_file_does_not_name(running: Stack, want: Want) -> None:
     settings = want("")
-    found = scaling.step(settings, NOW)
+    found = scaling.step(PostgresStore(settings), NOW)
     assert (found.nodes, found.is_automatic, found.decision.action) == (0, False, Action.STAY)
     assert "auto_scaling.postgresql_replicas" in found.decision.reason
     assert [one.reader for one in found.use] == ["postgres"]
-    assert scaling.change_to(settings, 1, NOW) == 0
-    assert [one.reader for one in scaling.look(settings, NOW).use] == ["replica-1"]
-    assert scaling.change_to(settings, 0, NOW) == 1
+    assert scaling.scale_to(PostgresStore(settings), 1, NOW) == 0
+    assert [one.reader for one in scaling.inspect(PostgresStore(settings), NOW).use] == ["replica-1"]
+    assert scaling.scale_to(PostgresStore(settings), 0, NOW) == 1
     assert slots(running) == 0
     with pytest.raises(errors.BadArgument, match="0 to 5"):
-        scaling.change_to(settings, 6, NOW)
+        scaling.scale_to(PostgresStore(settings), 6, NOW)
 
 
 def test_the_policys_bounds_are_kept(running: Stack, want: Want) -> None:
     settings = want("{min_nodes: 2, max_nodes: 3}")
-    assert scaling.look(settings, NOW).decision.nodes == 2
+    assert scaling.inspect(PostgresStore(settings), NOW).decision.nodes == 2
     assert running.replicas.count == 0, "only looked"
-    scaling.step(settings, NOW)
+    scaling.step(PostgresStore(settings), NOW)
     assert (running.replicas.count, slots(running)) == (2, 2)
     for number in (1, 4):
         with pytest.raises(errors.BadArgument, match="2 to 3"):
-            scaling.change_to(settings, number, NOW)
+            scaling.scale_to(PostgresStore(settings), number, NOW)
     running.kill("replica-2")
-    assert scaling.step(settings, NOW + MINUTE).decision.action is Action.STAY
+    assert scaling.step(PostgresStore(settings), NOW + MINUTE).decision.action is Action.STAY
     assert running.replicas.are_settled(), "what fell is started by the next step"
 
     settings = want("{max_nodes: 1}")
-    assert scaling.look(settings, NOW + 2 * MINUTE).decision.action is Action.STAY, "so soon after a change"
-    assert scaling.step(settings, NOW + 40 * MINUTE).decision.action is Action.IN
+    assert scaling.inspect(PostgresStore(settings), NOW + 2 * MINUTE).decision.action is Action.STAY, (
+        "so soon after a change"
+    )
+    assert scaling.step(PostgresStore(settings), NOW + 40 * MINUTE).decision.action is Action.IN
     assert (running.replicas.count, slots(running)) == (1, 1)
 
 
@@ -116,12 +118,12 @@ def test_the_policys_bounds_are_kept(running: Stack, want: Want) -> None:
 def test_one_comes_when_the_readers_are_busy(running: Stack, want: Want) -> None:
     share = 0.1 / (os.cpu_count() or 1)
     settings = want(f"{{scale_out: {share}, scale_in: {share / 10}}}")
-    scaling.step(settings, NOW)
+    scaling.step(PostgresStore(settings), NOW)
     (replica,) = running.replicas.wanted()
     decisions = []
     with busy(replica):
         for minute in range(1, 8):
-            decisions.append(scaling.step(settings, NOW + minute * MINUTE).decision)
+            decisions.append(scaling.step(PostgresStore(settings), NOW + minute * MINUTE).decision)
             if decisions[-1].action is Action.OUT:
                 break
     assert [one.action for one in decisions] == [Action.STAY] * 4 + [Action.OUT], decisions
@@ -131,7 +133,7 @@ def test_one_comes_when_the_readers_are_busy(running: Stack, want: Want) -> None
 def test_a_share_is_of_all_processors() -> None:
     earlier = Reading(100.0, {"replica-1 7/a": 5.0, "replica-2 8/b": 1.0})
     later = Reading(110.0, {"replica-1 7/a": 15.0, "replica-2 8/b": 0.5})
-    assert [(one.reader, one.used) for one in shares(earlier, later, 4)] == [
+    assert [(one.reader, one.used) for one in cpu_use(earlier, later, 4)] == [
         ("replica-1", 0.25),
         ("replica-2", 0.0),
     ]
@@ -145,7 +147,7 @@ def test_a_postgresql_of_somebody_else(running: Stack, want: Want) -> None:
     port = running.state.port("postgres")
     theirs = SecretStr(f"postgresql://guest:guest@127.0.0.1:{port}/trading")
     with pytest.raises(errors.Unsupported, match="embedded stack"):
-        scaling.look(settings.model_copy(update={"hot_pg_url": theirs}), NOW)
+        scaling.inspect(PostgresStore(settings.model_copy(update={"hot_pg_url": theirs})), NOW)
 
 
 @pytest.mark.slow

@@ -23,10 +23,10 @@ from tiering.access import SESSION, Access
 from tiering.embedded import Stack
 from tiering.embedded.redis_cluster import NODES
 from tiering.model.scaling import Action
-from tiering.scaling import redis as scaling
-from tiering.scaling.shares import is_shared_out
+from tiering.scaling import api as scaling
+from tiering.scaling.redis import RedisStore, is_balanced
 from tiering.settings import Settings
-from tiering.stores.redis.slots import finish_moves, homes, move_slots, read_topology, unfinished
+from tiering.stores.redis.slots import finish_moves, move_slots, read_topology, slot_owners, unfinished
 from tiering.stores.redis.topology import Master
 
 USERS = 600
@@ -86,15 +86,15 @@ def test_a_node_more_and_one_less(settings: Settings, cluster: Stack, url: Secre
         async with client(settings) as access, client(settings) as sleeper:
             async with busy(access) as told:
                 await asyncio.to_thread(cluster.add_redis)
-                assert not await asyncio.to_thread(is_shared_out, url), "the new one has nothing yet"
-                found = await asyncio.to_thread(scaling.step, settings, now)
+                assert not await asyncio.to_thread(is_balanced, url), "the new one has nothing yet"
+                found = await asyncio.to_thread(scaling.step, RedisStore(settings), now)
                 assert (found.nodes, found.decision.action) == (4, Action.STAY)
                 counts = [sum(end - begin + 1 for begin, end in m.slots) for m in read_topology(url).masters]
                 assert counts == [4096] * 4
             keys = [SESSION.key(user) for user in told]
             assert await sleeper.get_many(keys) == list(told.values())
             async with busy(access) as told:
-                assert await asyncio.to_thread(scaling.change_to, settings, 3, now) == 4
+                assert await asyncio.to_thread(scaling.scale_to, RedisStore(settings), 3, now) == 4
             for reader in (access, sleeper):
                 assert await reader.get_many(keys) == list(told.values())
 
@@ -105,12 +105,12 @@ def test_a_node_more_and_one_less(settings: Settings, cluster: Stack, url: Secre
     assert len(cluster.status()) == NODES
     cluster.up()  # as after a restart of the machine: it knows what belongs to it
     with pytest.raises(errors.BadArgument, match="3 to 12"):
-        scaling.change_to(settings, 2, now)
+        scaling.scale_to(RedisStore(settings), 2, now)
 
 
 def test_a_redis_of_somebody_else(settings: Settings) -> None:
     with one_redis() as server, pytest.raises(errors.Unsupported, match="embedded stack"):
-        scaling.look(settings.model_copy(update={"redis_url": server.url}), datetime.now(UTC))
+        scaling.inspect(RedisStore(settings.model_copy(update={"redis_url": server.url})), datetime.now(UTC))
 
 
 def test_a_master_gives_all_its_slots_away(settings: Settings, url: SecretStr) -> None:
@@ -139,7 +139,7 @@ def move_all(url: SecretStr, giver: Master, takers: tuple[Master, ...]) -> int:
     """Finish what was begun, and move every slot of a master; return how many keys went."""
     finished, count = finish_moves(url, read_topology(url))
     assert finished == (16_000,)
-    mine = [slot for slot, master in enumerate(homes(read_topology(url))) if master and master.port == giver.port]
+    mine = [slot for slot, master in enumerate(slot_owners(read_topology(url))) if master and master.port == giver.port]
     return count + move_slots(url, [(slot, giver, takers[slot % 2]) for slot in mine])
 
 
@@ -155,5 +155,5 @@ def leave_noted(url: SecretStr, slot: int, giver: Master, taker: Master) -> None
     begin_and_leave(url, slot, giver, taker)
     with node(url, taker.port) as target:
         target.execute_command("CLUSTER SETSLOT", slot, "NODE", taker.node_id)
-    wait_until(lambda: homes(read_topology(url))[slot].node_id == taker.node_id, "all have heard")
+    wait_until(lambda: slot_owners(read_topology(url))[slot].node_id == taker.node_id, "all have heard")
     assert read_topology(url).moving

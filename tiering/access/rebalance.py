@@ -10,7 +10,6 @@ from dataclasses import dataclass
 
 from pydantic import SecretStr
 
-from tiering import errors
 from tiering.access.plan.sessions import TOLERANCE, Shift, plan_rebalance, stretches, tags
 from tiering.model.hash_slots import SLOTS, slot_of
 from tiering.stores.redis import slots as redis_slots
@@ -67,7 +66,7 @@ def show(url: SecretStr) -> list[Stretch]:
     if not topology.is_cluster:
         only = topology.masters[0]
         return [Stretch(0, len(slots) - 1, (tags()[0], tags()[-1]), (slots[0], slots[-1]), _name(only), 0)]
-    where, counts = redis_slots.homes(topology), redis_slots.key_counts(url, topology, slots)
+    where, counts = redis_slots.slot_owners(topology), redis_slots.key_counts(url, topology, slots)
     return [
         Stretch(
             first, last, (tags()[first], tags()[last]), (slots[first], slots[last]), name, sum(counts[first : last + 1])
@@ -87,17 +86,11 @@ def rebalance(
     Raises:
         StoreUnavailable: a master does not answer. Nothing is lost; what was begun is ended by the next call.
     """
-    topology = read_topology(url, with_empty=True)
+    topology, finished, count = redis_slots.settled_topology(url, dry_run=dry_run)
     if not topology.is_cluster:
         return Rebalanced("keys", {}, ())
-    finished, count = ((), 0) if dry_run else redis_slots.finish_moves(url, topology)
-    if finished:
-        topology = read_topology(url, with_empty=True)
-    if topology.slots_served != SLOTS:
-        cause = f"only {topology.slots_served} of {SLOTS} slots have a master"
-        raise errors.StoreUnavailable("rebalance", "Redis", cause, "`redis-cli --cluster check` tells what is missing.")
     masters = {_name(master): master for master in topology.masters}
-    where = [_name(master) for master in redis_slots.homes(topology)]
+    where = [_name(master) for master in redis_slots.slot_owners(topology)]
     measure, loads = _measured(url, topology, wait)
     ranges = [slot_of(tag) for tag in tags()]
     totals = dict.fromkeys(masters, 0.0)
@@ -124,4 +117,4 @@ def _measured(url: SecretStr, topology: Topology, wait: Callable[[], object]) ->
 
 
 def _name(master: Master | None) -> str:
-    return f"{master.host}:{master.port}" if master else "nobody"
+    return master.address if master else "nobody"

@@ -44,39 +44,34 @@ def apply(
 
     Examples: `tiering scale apply` · `tiering scale apply --to 6` · `tiering scale apply --replicas 2`
     """
-    from tiering.scaling import api as both
-    from tiering.scaling import postgres, redis
+    from tiering.scaling import api as scaling
+    from tiering.scaling.postgres import PostgresStore
+    from tiering.scaling.redis import RedisStore
     from tiering.settings import load_settings
 
     settings, now = load_settings(), datetime.now(UTC)
     if to is None and replicas is None:
-        of_redis, of_postgres = both.ask_both(
-            settings,
-            lambda: redis.step(settings, now, out.note),
-            lambda: postgres.step(settings, now, out.note),
-            out.note,
-        )
+        of_redis, of_postgres = scaling.on_both(settings, lambda store: scaling.step(store, now, out.note), out.note)
         _emit(of_redis, of_postgres, as_json)
         return
     document: dict[str, Any] = {}
     rows = []
     if to is not None:
-        document = {"before": redis.change_to(settings, to, now, out.note), "nodes": to}
+        document = {"before": scaling.scale_to(RedisStore(settings), to, now, out.note), "nodes": to}
         rows.append(("Redis Cluster", document["before"], to))
     if replicas is not None:
-        before = postgres.change_to(settings, replicas, now, out.note)
+        before = scaling.scale_to(PostgresStore(settings), replicas, now, out.note)
         document["postgresql"] = {"before": before, "nodes": replicas}
         rows.append(("PostgreSQL replicas", before, replicas))
     out.emit(document, as_json, out.table_of("", ["", "nodes before", "now"], rows))
 
 
 def _look(as_json: bool, with_nodes: bool = False) -> None:
-    from tiering.scaling import api as both
-    from tiering.scaling import postgres, redis
+    from tiering.scaling import api as scaling
     from tiering.settings import load_settings
 
     settings, now = load_settings(), datetime.now(UTC)
-    found = both.ask_both(settings, lambda: redis.look(settings, now), lambda: postgres.look(settings, now), out.note)
+    found = scaling.on_both(settings, lambda store: scaling.inspect(store, now), out.note)
     _emit(*found, as_json, with_nodes)
 
 

@@ -1,6 +1,6 @@
 """The Redis Cluster of the stack: three masters or more with a replica each, as a cache (LRU) that survives restarts.
 
-Does not: share out slots among masters that were added (ops/scaling/redis.py).
+Does not: share out slots among masters that were added (scaling/redis.py).
 """
 
 from __future__ import annotations

@@ -1,0 +1,5 @@
+"""Autoscaling of Redis Cluster masters and PostgreSQL read replicas.
+
+Start with `api.py`, the scaler. It works on a `Store` (`store.py`), implemented in `redis.py` and `postgres.py`.
+`plan/decide.py` holds the scaling rules.
+"""

@@ -1,44 +1,104 @@
-"""Ask the same of both stores that scale, where each of them may be somebody else's to scale."""
+"""The scaler: measure a store, decide, and resize it. Raises StoreUnavailable if the store does not respond."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TypeVar
+from datetime import datetime
 
 from tiering import errors
-from tiering.scaling.postgres import read_policy
+from tiering.model.scaling import Action, Scaled
+from tiering.model.text import plural
+from tiering.scaling.postgres import PostgresStore
+from tiering.scaling.redis import RedisStore
+from tiering.scaling.store import History, Nodes, Status, Store, read_policy
 from tiering.settings import Settings
 
-Redis = TypeVar("Redis")
-Replicas = TypeVar("Replicas")
-NOT_OURS = (errors.SettingsError, errors.Unsupported)
+Report = Callable[[str], None]
+NOT_SCALABLE = (errors.SettingsError, errors.Unsupported)
 
 
-def ask_both(
-    settings: Settings, redis: Callable[[], Redis], postgres: Callable[[], Replicas], say: Callable[[str], None]
-) -> tuple[Redis | None, Replicas | None]:
-    """Return what each answers; None: it can't be scaled from here, which `say` is told if the policy file wants it.
+def inspect(store: Store, now: datetime) -> Status:
+    """Measure and decide without changing anything."""
+    return store.evaluate(now)[0]
+
+
+def step(store: Store, now: datetime, report: Report = lambda _: None) -> Status:
+    """Measure, decide, apply the decision and save the history."""
+    if store.nodes.blocker() and not store.samples_while_blocked:
+        return inspect(store, now)
+    with store.nodes.lock():
+        _settle(store.nodes, report)
+        status, history = store.evaluate(now)
+        decision = status.decision
+        if decision.action is not Action.STAY and _resize(store.nodes, decision.nodes, report, f": {decision.reason}"):
+            history = History(now)
+        store.save(history)
+    return status
+
+
+def scale_to(store: Store, count: int, now: datetime, report: Report = lambda _: None) -> int:
+    """Set the node count manually and return the previous one.
 
     Raises:
-        TieringError: Redis refuses, and the policy file does not name the replicas; or one of them failed.
+        BadArgument: the count is outside the policy's limits.
+        Unsupported: the store is replicated to another region, or its operator is busy.
     """
-    _, is_named = read_policy(settings)
+    if not store.nodes_min <= count <= store.policy.nodes_max:
+        cause = f"the policy allows {store.nodes_min} to {store.policy.nodes_max}"
+        hint = "See auto_scaling in the policy file."
+        raise errors.BadArgument("scale", f"{store.name} to {plural(count, store.noun)}", cause, hint)
+    if cause := store.nodes.blocker():
+        hint = "Nothing was changed. See the limits in docs/guides/scaling.md."
+        raise errors.Unsupported("scale", store.name, cause, hint)
+    with store.nodes.lock():
+        before = store.nodes.count()
+        _settle(store.nodes, report)
+        if _resize(store.nodes, count, report):
+            store.save(History(now))
+    return before
+
+
+def on_both(
+    settings: Settings, operation: Callable[[Store], Status], report: Report
+) -> tuple[Status | None, Status | None]:
+    """Run an operation on Redis and on PostgreSQL. A store that cannot be scaled from here gives None.
+
+    Raises:
+        TieringError: neither store can be scaled, or Redis cannot and the policy file does not scale PostgreSQL; or
+            the operation failed on Redis, or on a PostgreSQL that the policy file scales.
+    """
+    _, scales_postgres = read_policy(settings, Scaled.POSTGRESQL)
     try:
-        of_redis = redis()
-    except NOT_OURS as exc:
-        if not is_named:
+        redis = operation(RedisStore(settings))
+    except NOT_SCALABLE as exc:
+        if not scales_postgres:
             raise
-        say(str(exc))
-        of_redis = None
+        report(str(exc))
+        redis = None
     try:
-        return of_redis, postgres()
-    except NOT_OURS as exc:
-        if of_redis is None:
+        return redis, operation(PostgresStore(settings))
+    except NOT_SCALABLE as exc:
+        if redis is None:
             raise
-        if is_named:
-            say(str(exc))
+        if scales_postgres:
+            report(str(exc))
     except errors.TieringError as exc:
-        if is_named:
+        if scales_postgres:
             raise
-        say(str(exc))
-    return of_redis, None
+        report(str(exc))
+    return redis, None
+
+
+def _settle(nodes: Nodes, report: Report) -> None:
+    if not (nodes.blocker() or nodes.is_settled()):
+        report("completing an interrupted change")
+        nodes.settle()
+
+
+def _resize(nodes: Nodes, count: int, report: Report, reason: str = "") -> bool:
+    """Resize, and return whether the count changed."""
+    before = nodes.count()
+    if count != before:
+        report(f"{before} → {plural(count, 'node')}{reason}")
+        nodes.resize(count)
+    return count != before

@@ -1,118 +1,205 @@
-"""Scale the replicas of PostgreSQL: measure, decide, and carry it out. Where notes are lost, counting begins anew."""
+"""Scale PostgreSQL read replicas by CPU use. A node is a replica; the primary does not count."""
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from dataclasses import dataclass, replace
+import json
+import os
+import time
+from collections.abc import Iterator
+from contextlib import AbstractContextManager, closing
+from dataclasses import asdict, dataclass, replace
 from datetime import datetime
+from statistics import fmean
+
+from pydantic import SecretStr
+from typing_extensions import override
 
 from tiering import errors
+from tiering.embedded import Stack
+from tiering.embedded.progress import measure_work
 from tiering.embedded.replicas import REPLICAS_MAX
-from tiering.model.scaling import Action, Decision, Sample, Scaled, ScalingPolicy, ScalingState
-from tiering.policy.scaling import DEFAULTS, parse_scaling
-from tiering.scaling.notes import Notes, read_notes
-from tiering.scaling.plan.decide import decide
-from tiering.scaling.replicas import ProcessorUse, Replicas, open_replicas
-from tiering.scaling.steps import carry_out, change, demand_unhindered, end_begun, why_busy
-from tiering.settings import Settings, read_policies
+from tiering.embedded.stack import REGIONS
+from tiering.embedded.state import write_private
+from tiering.model.scaling import Action, Decision, Sample, Scaled, ScalingState
+from tiering.scaling.plan.decide import GAP_MAX, decide
+from tiering.scaling.store import History, Nodes, OperatedNodes, Status, Store, busy_reason, read_policy
+from tiering.settings import Settings
+from tiering.stores.operators.opening import open_postgres_operator
+from tiering.stores.operators.port import PostgresOperator
+from tiering.stores.postgres.connection import Postgres, execute, fetch
+from tiering.stores.postgres.standby import directory_of
+
+HISTORY_NAME = "scaling-postgres.json"
+MEASURE_SECONDS = 1.0
+"""How long CPU use is measured if there is no recent reading to compare with."""
+
+# Created on first use, because older installations do not have it.
+_CREATE = "CREATE TABLE IF NOT EXISTS tiering.note (name text PRIMARY KEY, content text NOT NULL)"
+_SAVE = "INSERT INTO tiering.note VALUES (%s, %s) ON CONFLICT (name) DO UPDATE SET content = excluded.content"
 
 
 @dataclass(frozen=True, slots=True)
-class ReplicaScaling:
-    """How the replicas stand, and what is decided.
+class CpuUse:
+    """The fraction of its machine's or pod's CPUs that a replica uses, or the primary if there is no replica."""
 
-    Attributes:
-        policy: the owner's, or the usual one.
-        is_automatic: the policy file has it.
-        nodes: replicas that there are.
-        use: of each; of the primary while there is none.
-        used: by all of them together; None: nothing was measured.
-        changed_at: when their number last changed, or since when it is noted.
-        decision: for now.
-    """
-
-    policy: ScalingPolicy
-    is_automatic: bool
-    nodes: int
-    use: tuple[ProcessorUse, ...]
-    used: float | None
-    changed_at: datetime
-    decision: Decision
+    reader: str
+    used: float
 
 
-def look(settings: Settings, now: datetime) -> ReplicaScaling:
-    """Measure the readers, and decide; change nothing.
+@dataclass(frozen=True, slots=True)
+class Reading:
+    """Cumulative CPU seconds by server name and process, at an instant of the monotonic clock."""
+
+    clock: float
+    seconds: dict[str, float]
+
+
+class PostgresStore(Store):
+    """The hot PostgreSQL of an operator or of the embedded stack.
 
     Raises:
-        Unsupported: it is not the embedded one, and no operator is named.
-        StoreUnavailable: it does not answer.
+        Unsupported: no operator is configured and the server is not part of an embedded stack on this machine.
     """
-    return _look(settings, open_replicas(settings), now)[0]
+
+    name, noun, samples_while_blocked = "PostgreSQL", "replica", True
+    nodes: EmbeddedReplicas | OperatedReplicas
+
+    def __init__(self, settings: Settings) -> None:
+        policy, self._is_automatic = read_policy(settings, Scaled.POSTGRESQL)
+        if settings.hot_pg_operator:
+            self.nodes = OperatedReplicas(open_postgres_operator(settings.hot_pg_operator), settings.warm_pg_url)
+        else:
+            self.nodes = EmbeddedReplicas(settings.hot_pg_url)
+            nodes_min, nodes_max = min(policy.nodes_min, REPLICAS_MAX), min(policy.nodes_max, REPLICAS_MAX)
+            policy = replace(policy, nodes_min=nodes_min, nodes_max=nodes_max)
+        self.policy, self.nodes_min = policy, policy.nodes_min if self._is_automatic else 0
+
+    @override
+    def evaluate(self, now: datetime) -> tuple[Status, History]:
+        count, history = self.nodes.count(), History.from_json(self.nodes.load(), now)
+        use, used = self.nodes.measure(now)
+        if used is not None:
+            history = history.with_sample(Sample(now, used, count))
+        decision = self._decide(history, count, now)
+        return Status(self.policy, self._is_automatic, count, use, used, history.changed_at, decision), history
+
+    def _decide(self, history: History, count: int, now: datetime) -> Decision:
+        if not self._is_automatic:
+            return Decision(Action.STAY, count, f"the policy file has no auto_scaling.{Scaled.POSTGRESQL}")
+        # Below the minimum, all missing replicas are added at once and the cooldown does not apply.
+        is_short = count < self.nodes_min
+        state = ScalingState(count, None if is_short else history.changed_at, busy_reason(self.nodes))
+        decision = decide(history.samples, self.policy, state, now)
+        return replace(decision, nodes=self.nodes_min) if is_short and decision.action is Action.OUT else decision
+
+    @override
+    def save(self, history: History) -> None:
+        self.nodes.save(history)
 
 
-def step(settings: Settings, now: datetime, say: Callable[[str], None] = lambda _: None) -> ReplicaScaling:
-    """Measure, note it, decide, and carry the decision out; raises as `look`."""
-    executor = open_replicas(settings)
-    with executor.alone():
-        end_begun(executor, say)
-        found, notes = _look(settings, executor, now)
-        executor.keep(Notes(now) if carry_out(executor, found.decision, say) else notes)
-    return found
+class EmbeddedReplicas(Nodes):
+    """The replicas of the embedded stack. The history is a file in the stack's directory."""
+
+    def __init__(self, url: SecretStr) -> None:
+        with closing(Postgres(url, "postgresql/main")) as database:
+            data = directory_of(database)
+        if data is None or data.name != "postgres" or not os.access(data.parent / "stack.json", os.W_OK):
+            hint = "Set TIERING_HOT_PG_OPERATOR, or add replicas with your installation's own tools."
+            raise errors.Unsupported("scale", "PostgreSQL", "it is not part of an embedded stack on this machine", hint)
+        self._stack = Stack(data.parent, services={"postgres"})
+        self._file = self._stack.directory / HISTORY_NAME
+        self._reading: Reading | None = None
+
+    @override
+    def lock(self) -> AbstractContextManager[None]:
+        return self._stack.state.locked("scaling-postgres")
+
+    @override
+    def blocker(self) -> str:
+        # After a region failover, the replicas would still follow the former primary.
+        is_replicated = self._stack.regions() or self._stack.directory.parent.name == REGIONS
+        return "this PostgreSQL is replicated across regions" if is_replicated else ""
+
+    @override
+    def count(self) -> int:
+        return self._stack.replicas.count
+
+    @override
+    def resize(self, nodes: int) -> None:
+        self._stack.set_replicas(nodes)
+
+    @override
+    def is_settled(self) -> bool:
+        return self._stack.replicas.are_settled()
+
+    @override
+    def settle(self) -> None:
+        self._stack.up()
+
+    def measure(self, now: datetime) -> tuple[tuple[CpuUse, ...], float | None]:
+        """Return each reader's CPU use since the saved reading, and the sum: the readers share one machine."""
+        try:
+            saved = json.loads(self.load())["reading"]
+            earlier = Reading(float(saved["clock"]), dict(saved["seconds"]))
+        except (ValueError, KeyError, TypeError):  # missing, or written by another version
+            earlier = None
+        self._reading = self._read_cpu()
+        if (
+            earlier is None
+            or earlier.seconds.keys() != self._reading.seconds.keys()
+            or not MEASURE_SECONDS <= self._reading.clock - earlier.clock <= GAP_MAX.total_seconds()
+        ):
+            time.sleep(MEASURE_SECONDS)
+            earlier, self._reading = self._reading, self._read_cpu()
+        use = tuple(cpu_use(earlier, self._reading, os.cpu_count() or 1))
+        return use, sum(one.used for one in use)
+
+    def _read_cpu(self) -> Reading:
+        names = [replica.name for replica in self._stack.replicas.wanted()] or [self._stack.postgres.name]
+        servers = {name: process for name in names if (process := self._stack.state.process(name))}
+        seconds = {f"{name} {one.pid}/{one.started}": measure_work([one.pid])[0] for name, one in servers.items()}
+        return Reading(time.monotonic(), seconds)
+
+    def load(self) -> str:
+        """Return the saved history as JSON, or an empty string."""
+        return self._file.read_text() if self._file.exists() else ""
+
+    def save(self, history: History) -> None:
+        """Save the history, with the reading that the next measurement starts from."""
+        write_private(self._file, history.to_json(reading=asdict(self._reading) if self._reading else None))
 
 
-def change_to(settings: Settings, nodes: int, now: datetime, say: Callable[[str], None] = lambda _: None) -> int:
-    """Have a number of replicas that a person wants; return how many there were.
+class OperatedReplicas(OperatedNodes):
+    """The replicas of CloudNativePG or Aurora. The history is in the ledger database, which every worker can reach."""
 
-    Raises:
-        BadArgument: the policy does not allow so many, or so few.
-        Unsupported: there are further regions, or its operator is at work.
-    """
-    executor = open_replicas(settings)
-    policy, is_automatic = read_policy(settings)
-    fewest = policy.nodes_min if is_automatic else 0
-    if not fewest <= nodes <= policy.nodes_max:
-        cause = f"there may be {fewest} to {policy.nodes_max}"
-        hint = "See auto_scaling in the policy file."
-        raise errors.BadArgument("scale", f"PostgreSQL to {nodes} replicas", cause, hint)
-    demand_unhindered(executor, "PostgreSQL")
-    with executor.alone():
-        before = executor.count()
-        end_begun(executor, say)
-        if change(executor, nodes, say):
-            executor.keep(Notes(now))
-    return before
+    def __init__(self, operator: PostgresOperator, ledger_url: SecretStr) -> None:
+        super().__init__(operator)
+        self._measure_readers, self._ledger = operator.measure_readers, Postgres(ledger_url, "warm")
 
+    def measure(self, now: datetime) -> tuple[tuple[CpuUse, ...], float | None]:
+        """Return each reader's CPU use, and the mean (None without metrics): each reader has its own CPUs."""
+        use = tuple(CpuUse(*reader) for reader in self._measure_readers(now).items())
+        return use, fmean(one.used for one in use) if use else None
 
-def read_policy(settings: Settings) -> tuple[ScalingPolicy, bool]:
-    """Read what the owner wants of the replicas; where the policy file says nothing, the usual, and False.
+    def load(self) -> str:
+        """Return the saved history as JSON, or an empty string."""
+        with closing(self._ledger), self._ledger.transaction("read", HISTORY_NAME, read_only=True) as connection:
+            if not fetch(connection, "SELECT to_regclass('tiering.note')")[0][0]:
+                return ""
+            rows = fetch(connection, "SELECT content FROM tiering.note WHERE name = %s", (HISTORY_NAME,))
+        return str(rows[0][0]) if rows else ""
 
-    Never more than the embedded server has room for.
-    """
-    found = parse_scaling(read_policies(settings.policies), str(settings.policies)).get(Scaled.POSTGRESQL)
-    policy = found or DEFAULTS[Scaled.POSTGRESQL]
-    if settings.hot_pg_operator:
-        return policy, found is not None
-    nodes_min, nodes_max = min(policy.nodes_min, REPLICAS_MAX), min(policy.nodes_max, REPLICAS_MAX)
-    return replace(policy, nodes_min=nodes_min, nodes_max=nodes_max), found is not None
+    def save(self, history: History) -> None:
+        """Save the history."""
+        with closing(self._ledger), self._ledger.transaction("save", HISTORY_NAME) as connection:
+            execute(connection, _CREATE)
+            execute(connection, _SAVE, (HISTORY_NAME, history.to_json()))
 
 
-def _look(settings: Settings, executor: Replicas, now: datetime) -> tuple[ReplicaScaling, Notes]:
-    policy, is_automatic = read_policy(settings)
-    nodes = executor.count()
-    notes = read_notes(executor.recall(), now)
-    use, used = executor.measure(now)
-    if used is not None:
-        notes = notes.with_sample(Sample(now, used, nodes))
-    if is_automatic:
-        decision = _decide(notes, policy, executor, now)
-    else:
-        decision = Decision(Action.STAY, nodes, f"the policy file has no auto_scaling.{Scaled.POSTGRESQL}")
-    return ReplicaScaling(policy, is_automatic, nodes, use, used, notes.changed_at, decision), notes
-
-
-def _decide(notes: Notes, policy: ScalingPolicy, executor: Replicas, now: datetime) -> Decision:
-    nodes, busy = executor.count(), why_busy(executor)
-    # What the owner wants at least is there at once: no rest counts, and not one replica at a time.
-    is_short = nodes < policy.nodes_min
-    decision = decide(notes.samples, policy, ScalingState(nodes, None if is_short else notes.changed_at, busy), now)
-    return replace(decision, nodes=policy.nodes_min) if is_short and decision.action is Action.OUT else decision
+def cpu_use(earlier: Reading, later: Reading, cpus: int) -> Iterator[CpuUse]:
+    """Yield each server's CPU use between two readings."""
+    available = max(later.clock - earlier.clock, 1e-3) * cpus
+    for server, seconds in later.seconds.items():
+        # The total drops if a child process has exited and its parent has not reaped it yet.
+        consumed = max(0.0, seconds - earlier.seconds.get(server, seconds))
+        yield CpuUse(server.partition(" ")[0], min(1.0, consumed / available))

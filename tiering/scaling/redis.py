@@ -1,166 +1,129 @@
-"""Scale the Redis Cluster: measure, decide, and carry it out.
-
-What is remembered between two decisions is in Redis, which may forget it: then counting begins anew, and with it the
-rest after a change.
-"""
+"""Scale the Redis Cluster by memory use. A node is a master with its replica; the history is kept in Redis."""
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Collection
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from datetime import datetime
 
 from pydantic import SecretStr
+from typing_extensions import override
 
 from tiering import errors
 from tiering.embedded import Stack
-from tiering.model.scaling import Decision, Sample, Scaled, ScalingPolicy, ScalingState
-from tiering.policy.scaling import DEFAULTS, parse_scaling
-from tiering.scaling.notes import Notes, read_notes
-from tiering.scaling.operated import Operated
+from tiering.model.hash_slots import SLOTS
+from tiering.model.scaling import Sample, Scaled, ScalingState
 from tiering.scaling.plan.decide import decide
-from tiering.scaling.port import Executor
-from tiering.scaling.shares import is_shared_out, share_out
-from tiering.scaling.steps import carry_out, change, demand_unhindered, end_begun, why_busy
-from tiering.scaling.stores.redis import MemoryUse, find_stack, measure_use, read_note, write_note
-from tiering.settings import Settings, read_policies
+from tiering.scaling.plan.slots import plan_slots
+from tiering.scaling.store import History, Nodes, OperatedNodes, Status, Store, busy_reason, read_policy
+from tiering.scaling.stores.redis import find_stack, measure_memory, read_key, write_key
+from tiering.settings import Settings
 from tiering.stores.operators.opening import open_redis_operator
-from tiering.stores.redis.slots import read_topology
+from tiering.stores.redis.slots import move_slots, read_topology, settled_topology, slot_owners
 
-NOTE = "tiering:scaling"
-
-
-class EmbeddedRedis:
-    """The embedded stack's Redis Cluster as an `Executor`: a node is a master with its replica."""
-
-    def __init__(self, url: SecretStr, stack: Stack) -> None:
-        self._url, self._stack = url, stack
-
-    def alone(self) -> AbstractContextManager[None]:
-        """See `Executor.alone`."""
-        return self._stack.state.locked("scaling")
-
-    def hindrance(self) -> str:
-        """Name further regions: they would lack the copy of a new master."""
-        return "another region keeps a copy of each master" if self._stack.regions() else ""
-
-    def count(self) -> int:
-        """Count the masters that there are to be."""
-        return self._stack.redis.pairs
-
-    def add(self, nodes: int = 1) -> None:
-        """Start masters with a replica each, and give them their share of the slots."""
-        self._stack.add_redis(nodes)
-        share_out(self._url)
-
-    def remove(self, nodes: int = 1) -> None:
-        """Give the slots of the newest masters to the others, and end them with their replicas."""
-        share_out(self._url, without=self._stack.redis.part(nodes))
-        self._stack.remove_redis(nodes)
-
-    def is_settled(self) -> bool:
-        """Tell whether every server runs and has its share."""
-        return None not in self._stack.status().values() and is_shared_out(self._url)
-
-    def settle(self) -> None:
-        """Start what does not run, end moves that were begun, and share the slots out."""
-        self._stack.up()
-        share_out(self._url)
+HISTORY_KEY = "tiering:scaling"
 
 
 @dataclass(frozen=True, slots=True)
-class Scaling:
-    """How a store stands, and what is decided.
+class RedisStatus(Status):
+    """`used` is the fraction of `maxmemory` that holds recently used keys, `taken` the fraction that is allocated."""
 
-    Attributes:
-        policy: the owner's, or the usual one.
-        is_automatic: the policy file has it.
-        nodes: that there are.
-        use: of each master.
-        used, taken: shares of all memory: what was used lately, and what is there at all.
-        changed_at: when the number of nodes last changed, or since when it is noted.
-        decision: for now.
-    """
-
-    policy: ScalingPolicy
-    is_automatic: bool
-    nodes: int
-    use: tuple[MemoryUse, ...]
-    used: float
     taken: float
-    changed_at: datetime
-    decision: Decision
 
 
-def look(settings: Settings, now: datetime) -> Scaling:
-    """Measure the Redis Cluster, and decide; change nothing.
+class RedisStore(Store):
+    """The Redis Cluster of an operator or of the embedded stack.
 
     Raises:
-        SettingsError: no Redis is set, or it is not one that can be scaled from here.
-        StoreUnavailable: a master does not answer.
+        SettingsError: TIERING_REDIS_URL is not set.
+        Unsupported: no operator is configured and the server is not part of an embedded stack on this machine.
     """
-    url, executor = _redis(settings)
-    return _look(settings, url, executor, now)[0]
+
+    name, noun, samples_while_blocked = "Redis", "node", False
+
+    def __init__(self, settings: Settings) -> None:
+        if settings.redis_url is None:
+            raise errors.SettingsError("read settings", "TIERING_REDIS_URL", "not set", "There is no Redis to scale.")
+        self._url, operator = settings.redis_url, settings.redis_operator
+        self.nodes = OperatedNodes(open_redis_operator(operator)) if operator else EmbeddedMasters(self._url)
+        self.policy, self._is_automatic = read_policy(settings, Scaled.REDIS)
+        self.nodes_min = self.policy.nodes_min
+
+    @override
+    def evaluate(self, now: datetime) -> tuple[Status, History]:
+        count, use = self.nodes.count(), measure_memory(self._url, read_topology(self._url))
+        limit = sum(one.bytes_max for one in use)
+        used, taken = sum(one.used_bytes for one in use) / limit, sum(one.taken_bytes for one in use) / limit
+        history = History.from_json(read_key(self._url, HISTORY_KEY), now).with_sample(Sample(now, used, count))
+        syncing = [one.master for one in use if one.is_being_copied]
+        busy = f"a full sync of {syncing[0]} is running" if syncing else busy_reason(self.nodes)
+        decision = decide(history.samples, self.policy, ScalingState(count, history.changed_at, busy), now)
+        status = RedisStatus(self.policy, self._is_automatic, count, use, used, history.changed_at, decision, taken)
+        return status, history
+
+    @override
+    def save(self, history: History) -> None:
+        write_key(self._url, HISTORY_KEY, history.to_json())
 
 
-def step(settings: Settings, now: datetime, say: Callable[[str], None] = lambda _: None) -> Scaling:
-    """Measure, note it, decide, and carry the decision out; raises as `look`."""
-    url, executor = _redis(settings)
-    if executor.hindrance():
-        return _look(settings, url, executor, now)[0]
-    with executor.alone():
-        end_begun(executor, say)
-        found, notes = _look(settings, url, executor, now)
-        write_note(url, NOTE, (Notes(now) if carry_out(executor, found.decision, say) else notes).as_text())
-    return found
+class EmbeddedMasters(Nodes):
+    """The masters of the embedded stack. Scaling in removes the newest ones."""
+
+    def __init__(self, url: SecretStr) -> None:
+        self._url, self._stack = url, Stack(find_stack(url), services={"redis"})
+
+    @override
+    def lock(self) -> AbstractContextManager[None]:
+        return self._stack.state.locked("scaling")
+
+    @override
+    def blocker(self) -> str:
+        # The other region would have no replica of a new master.
+        return "another region has a replica of each master" if self._stack.regions() else ""
+
+    @override
+    def count(self) -> int:
+        return self._stack.redis.pairs
+
+    @override
+    def resize(self, nodes: int) -> None:
+        if (added := nodes - self.count()) > 0:
+            self._stack.add_redis(added)
+            balance_slots(self._url)
+        else:
+            balance_slots(self._url, drain_ports=self._stack.redis.part(-added))
+            self._stack.remove_redis(-added)
+
+    @override
+    def is_settled(self) -> bool:
+        return None not in self._stack.status().values() and is_balanced(self._url)
+
+    @override
+    def settle(self) -> None:
+        self._stack.up()
+        balance_slots(self._url)
 
 
-def change_to(settings: Settings, nodes: int, now: datetime, say: Callable[[str], None] = lambda _: None) -> int:
-    """Have a number of nodes that a person wants; return how many there were.
+def balance_slots(url: SecretStr, drain_ports: Collection[int] = ()) -> None:
+    """Distribute the slots evenly while the cluster is online. The masters at `drain_ports` get none.
 
     Raises:
-        BadArgument: the policy does not allow so many, or so few.
+        StoreUnavailable: a master does not respond. No data is lost; the next call resumes.
     """
-    url, executor = _redis(settings)
-    policy, _ = read_policy(settings)
-    if not policy.nodes_min <= nodes <= policy.nodes_max:
-        cause = f"there may be {policy.nodes_min} to {policy.nodes_max}"
-        raise errors.BadArgument("scale", f"Redis to {nodes} nodes", cause, "See auto_scaling in the policy file.")
-    demand_unhindered(executor, "Redis")
-    with executor.alone():
-        before = executor.count()
-        end_begun(executor, say)
-        if change(executor, nodes, say):
-            write_note(url, NOTE, Notes(now).as_text())
-    return before
+    topology, _, _ = settled_topology(url)
+    masters = {master.node_id: master for master in topology.masters}
+    owners = [master for master in slot_owners(topology) if master is not None]
+    targets = [master.node_id for master in topology.masters if master.port not in drain_ports]
+    moves = plan_slots([master.node_id for master in owners], targets)
+    move_slots(url, [(slot, owners[slot], masters[target]) for slot, target in moves.items()])
 
 
-def read_policy(settings: Settings) -> tuple[ScalingPolicy, bool]:
-    """Read what the owner wants of Redis; where the policy file says nothing, the usual, and False."""
-    found = parse_scaling(read_policies(settings.policies), str(settings.policies)).get(Scaled.REDIS)
-    return found or DEFAULTS[Scaled.REDIS], found is not None
+def is_balanced(url: SecretStr) -> bool:
+    """Return whether no slot is migrating and every master has at least half of an even share.
 
-
-def _redis(settings: Settings) -> tuple[SecretStr, Executor]:
-    """Find what can scale Redis: its operator, or the stack whose files are where the server says."""
-    if settings.redis_url is None:
-        raise errors.SettingsError("read settings", "TIERING_REDIS_URL", "not set", "There is no Redis to scale.")
-    if settings.redis_operator:
-        return settings.redis_url, Operated(open_redis_operator(settings.redis_operator))
-    if (stack := find_stack(settings.redis_url)) is None:
-        hint = "Set TIERING_REDIS_OPERATOR, or add nodes by hand; `tiering sessions rebalance` evens out the load."
-        raise errors.Unsupported("scale", "Redis", "it is not the embedded stack's of this machine", hint)
-    return settings.redis_url, EmbeddedRedis(settings.redis_url, Stack(stack, services={"redis"}))
-
-
-def _look(settings: Settings, url: SecretStr, executor: Executor, now: datetime) -> tuple[Scaling, Notes]:
-    policy, is_automatic = read_policy(settings)
-    nodes, use = executor.count(), measure_use(url, read_topology(url))
-    limit = sum(one.bytes_max for one in use)
-    used, taken = (sum(getattr(one, name) for one in use) / limit for name in ("used_bytes", "taken_bytes"))
-    notes = read_notes(read_note(url, NOTE), now).with_sample(Sample(now, used, nodes))
-    copied = [one.master for one in use if one.is_being_copied]
-    busy = f"a copy of {copied[0]} is being made" if copied else why_busy(executor)
-    decision = decide(notes.samples, policy, ScalingState(nodes, notes.changed_at, busy), now)
-    return Scaling(policy, is_automatic, nodes, tuple(use), used, taken, notes.changed_at, decision), notes
+    Half is enough because `tiering sessions rebalance` balances by load, which differs between slots.
+    """
+    topology = read_topology(url, with_empty=True)
+    counts = [master.slot_count for master in topology.masters]
+    return not topology.moving and min(counts) * len(counts) * 2 >= SLOTS

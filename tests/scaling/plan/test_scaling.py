@@ -60,7 +60,7 @@ def test_a_step_in_leaves_room() -> None:
     postgresql = ScalingPolicy(scale_out=0.7, scale_in=0.3, nodes_min=1, nodes_max=5)
     refused = decide(measured([0.29] * 20, 2), postgresql, ScalingState(2), NOW)
     assert refused.action is Action.STAY
-    assert "58% would be in use of the other 1" in refused.reason
+    assert "58% would be in use with 1 node" in refused.reason
 
 
 def test_what_keeps_it_from_a_step() -> None:

@@ -22,7 +22,9 @@ from tiering import errors
 from tiering.embedded import Stack
 from tiering.model.scaling import Action
 from tiering.regions.api.operators import postgres_fence, promoter_of
-from tiering.scaling import postgres, redis
+from tiering.scaling import api as scaling
+from tiering.scaling.postgres import PostgresStore
+from tiering.scaling.redis import RedisStore
 from tiering.settings import RegionSettings, Settings
 from tiering.stores.operators.opening import open_postgres_operator
 
@@ -79,18 +81,18 @@ def settings(servers, tmp_path):
 
 
 def test_busy_replicas_bring_one_more_and_no_other_until_it_is_there(api, cluster, settings):
-    assert postgres.step(settings, NOW).decision.reason == "nothing was measured lately"
+    assert scaling.step(PostgresStore(settings), NOW).decision.reason == "no recent samples"
     for name, role, cpu in (("postgres-1", "primary", "10m"), ("postgres-2", "replica", "900000000n")):
         metadata = {"name": name, "labels": {"cnpg.io/cluster": "postgres", "cnpg.io/instanceRole": role}}
         api.create(METRICS | {"metadata": metadata, "containers": [{"usage": {"cpu": cpu}}]})
-    steps = [postgres.step(settings, NOW + minute * MINUTE) for minute in range(1, 13)]
+    steps = [scaling.step(PostgresStore(settings), NOW + minute * MINUTE) for minute in range(1, 13)]
     assert {step.used for step in steps} == {0.9}
     assert [step.decision.action for step in steps] == [*[Action.STAY] * 4, Action.OUT, *[Action.STAY] * 7]
     assert "2 instances are ready, and there are to be 3" in steps[-1].decision.reason
     with pytest.raises(errors.Unsupported, match="there are to be 3"):
-        postgres.change_to(settings, 1, NOW)
+        scaling.scale_to(PostgresStore(settings), 1, NOW)
     api.patch(cluster, status={"readyInstances": 3})
-    assert postgres.change_to(settings, 1, NOW) == 2
+    assert scaling.scale_to(PostgresStore(settings), 1, NOW) == 2
     assert api.spec(cluster)["instances"] == 2
 
 
@@ -104,12 +106,12 @@ def test_a_master_comes_with_as_many_replicas_as_the_others_have(api, settings, 
     spec |= {role: {"replicas": pods} for role, pods in before.items()}
     path = api.create(REDIS_CLUSTER | {"metadata": {"name": "redis"}, "spec": spec})
     api.patch(path, status={"state": "Ready", "readyLeaderReplicas": 3})
-    assert redis.change_to(settings, 4, NOW) == 3
+    assert scaling.scale_to(RedisStore(settings), 4, NOW) == 3
     spec = api.spec(path)
     assert {role: spec[role]["replicas"] for role in ("redisLeader", "redisFollower") if role in spec} == after
-    assert spec["clusterSize"] == redis.step(settings, NOW).nodes == 4
+    assert spec["clusterSize"] == scaling.step(RedisStore(settings), NOW).nodes == 4
     with pytest.raises(errors.Unsupported, match="3 masters are ready"):
-        redis.change_to(settings, 5, NOW)
+        scaling.scale_to(RedisStore(settings), 5, NOW)
 
 
 @pytest.mark.parametrize(

@@ -17,7 +17,7 @@ from tiering.stores.mongo.server.connection import MongoServer
 from tiering.stores.objects.s3 import S3Objects
 from tiering.stores.postgres.connection import SESSION, Postgres, fetch, fetch_one
 from tiering.stores.redis.errors import connect_redis, redis_mapped
-from tiering.stores.redis.snapshot import count_ending_fields
+from tiering.stores.redis.snapshot import count_field_expiry
 
 _PROVIDERS = {
     "rds_superuser": "Amazon RDS",
@@ -91,7 +91,7 @@ def redis_facts(url: SecretStr) -> RedisFacts:
     version = told.get("valkey_version") or told["redis_version"]
     return RedisFacts(
         f"{name} {version}", bool(told.get("cluster_enabled")), str(told.get("maxmemory_policy", "")),
-        int(told.get("maxmemory", 0)), missing, count_ending_fields(told),
+        int(told.get("maxmemory", 0)), missing, count_field_expiry(told),
     )  # fmt: skip
 
 

@@ -1,4 +1,4 @@
-"""Connect to Redis, and turn its exceptions into ours."""
+"""Connect to Redis and translate the driver's exceptions."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from tiering import errors
 
 
 def connect_redis(url: SecretStr, seconds: float = 5.0, **options: Any) -> Any:
-    """Connect to a cluster through any node, or to a server that is none; options and errors as of `connect_node`."""
+    """Connect to a cluster through any node, or to a standalone server. See `connect_node` for options and errors."""
     node = connect_node(url, seconds, **options)
     try:
         node.execute_command("CLUSTER SLOTS")
@@ -33,9 +33,9 @@ def connect_redis(url: SecretStr, seconds: float = 5.0, **options: Any) -> Any:
 
 
 def connect_node(url: SecretStr, seconds: float = 10.0, **options: Any) -> Any:
-    """Make a client of one server, which waits so long for an answer.
+    """Create a client for one server, with a timeout of `seconds`.
 
-    Unless told otherwise it tries nothing again: that would hide a server that goes away in the middle.
+    It does not retry by default, because a retry would hide a server that restarted during an operation.
 
     Raises:
         SettingsError: the URL is malformed.
@@ -48,19 +48,19 @@ def _client(kind: Any, url: SecretStr, seconds: float, options: dict[str, Any]) 
     usual = {"decode_responses": True, "retry": Retry(NoBackoff(), 0)}
     try:
         return kind.from_url(url.get_secret_value(), **(timeouts | usual | options))
-    except ValueError:  # its text may quote the URL, password and all
+    except ValueError:  # its message may quote the URL with the password
         hint = "Write redis://:password@host:port/0."
         raise errors.SettingsError("read settings", "TIERING_REDIS_URL", "malformed", hint) from None
 
 
 @contextmanager
 def redis_mapped(operation: str, subject: str) -> Iterator[None]:
-    """Turn the driver's exceptions into ours."""
+    """Translate the driver's exceptions into `tiering.errors`."""
     try:
         yield
     except (AuthenticationError, NoPermissionError) as exc:
-        hint = "Check the password in TIERING_REDIS_URL, and its user's rights."
+        hint = "Check the password in TIERING_REDIS_URL and the user's ACL rules."
         raise errors.AccessDenied(operation, subject, str(exc), hint) from exc
     except (RedisError, RedisClusterException, OSError) as exc:
         cause = " ".join(str(exc).split()) or type(exc).__name__
-        raise errors.StoreUnavailable(operation, subject, cause, "Is Redis up? `tiering stack status`.") from exc
+        raise errors.StoreUnavailable(operation, subject, cause, "Check Redis with `tiering stack status`.") from exc

@@ -1,14 +1,12 @@
-"""Count accesses in Redis, decayed: what was read a half-life ago counts half. Redis Cluster or a single server.
+"""Access counters with exponential decay, in a Redis Cluster or a standalone server.
 
-Per dataset and epoch one hash: `since`, the dataset, its units, its symbols. A count is kept as the sum of
-weight * 2^((t - start of epoch) / half-life), so that counting is one addition, whatever the order: exact, atomic, and
-nothing is lost between concurrent writers. Reading scales it back to the instant asked for; the epoch before the last
-one counts 2^-32 and less, and is left to its time to live. That, and `FIELDS_MAX`, bound the memory.
+There is one hash per dataset and epoch, with fields for `since`, the dataset, its units and its symbols. A counter is
+the sum of weight * 2^((t - epoch start) / half-life). This forward decay makes counting a single atomic addition, in
+any order and without a read first. Reading scales the sum back to the requested time. Epochs before the previous one
+weigh 2^-32 or less and are left to their TTL, which together with `FIELDS_MAX` bounds the memory.
 
-Why forward decay: value and time stamp would need a read before every write.
+If the counters are lost, no data is: placement (lifecycle/plan/placement.py) then changes nothing.
 Source: Cormode, Shkapenyuk, Srivastava, Xu: "Forward Decay", ICDE 2009.
-Losing it all loses no data: placement then knows no heat, and changes nothing.
-Does not: decide what is hot (lifecycle/plan/placement.py).
 """
 
 from __future__ import annotations
@@ -32,34 +30,34 @@ from tiering.model import Heat
 log = logging.getLogger(__name__)
 
 EPOCH_HALF_LIVES = 32
-"""Length of an epoch: sums stay below 2^32 times their count, which the server's 64-bit mantissa holds exactly."""
+"""The length of an epoch. Sums stay below 2^32 times their count, which the server's 64-bit mantissa holds exactly."""
 
 FIELDS_MAX = 50_000
-"""Fields of one hash, some 4 MB: beyond, only units and symbols that are counted already go on."""
+"""Fields per hash, about 4 MB. Beyond this, only existing units and symbols are counted."""
 
 TIMEOUT_SECONDS = 0.25
 REST_SECONDS = 30.0
 QUEUE_MAX = 1000
-LEAVE_SECONDS = 0.3
+CLOSE_SECONDS = 0.3
 
-# KEYS: this epoch's hash, the one before. ARGV: now, seconds to live, FIELDS_MAX, then pairs of field and increment …
+# KEYS: the hashes of this and the previous epoch. ARGV: now, TTL in seconds, FIELDS_MAX, then field-increment pairs.
 _ADD = """
 redis.call('HSETNX', KEYS[1], 'since', redis.call('HGET', KEYS[2], 'since') or ARGV[1])
 redis.call('EXPIRE', KEYS[1], ARGV[2])
-local room = ARGV[3] - redis.call('HLEN', KEYS[1])
+local free = ARGV[3] - redis.call('HLEN', KEYS[1])
 for i = 4, #ARGV, 2 do
   local known = redis.call('HEXISTS', KEYS[1], ARGV[i]) == 1
-  if known or room > 0 then redis.call('HINCRBYFLOAT', KEYS[1], ARGV[i], ARGV[i + 1]) end
-  if not known then room = room - 1 end
+  if known or free > 0 then redis.call('HINCRBYFLOAT', KEYS[1], ARGV[i], ARGV[i + 1]) end
+  if not known then free = free - 1 end
 end
 """
 
 
 @dataclass(frozen=True, slots=True)
 class Touch:
-    """One access: to a dataset, and to those of its units (by begin) and symbols that it named.
+    """An access to a dataset and to some of its units (by start time) and symbols.
 
-    Many at once have a weight, and may have one for each symbol: symbol → accesses.
+    To record many accesses at once, set `weight`, and optionally give `symbols` as a mapping of symbol → accesses.
     """
 
     dataset: str
@@ -70,13 +68,11 @@ class Touch:
 
 
 class HeatCounters:
-    """The counters behind one Redis URL. Opens no connection until asked; safe to share between threads.
+    """The counters at one Redis URL. Connects lazily and is thread-safe.
 
     Args:
-        url: of a server, or of any node of a cluster; None: there is no Redis, and no heat is known.
-        half_life: after it an access counts half.
-        timeout_seconds: longest wait for an answer.
-        rest_seconds: after a failure, `touch` leaves Redis alone for so long.
+        url: a server or any cluster node; None if there is no Redis.
+        rest_seconds: how long `touch` skips Redis after a failure.
     """
 
     def __init__(
@@ -91,7 +87,7 @@ class HeatCounters:
         self._timeout, self._rest = timeout_seconds, rest_seconds
         self._epoch = half_life * EPOCH_HALF_LIVES
         self._client: Any = None
-        # Two locks: counting an access must not wait for another thread that connects.
+        # Two locks, so that counting an access never waits for another thread that is connecting.
         self._connecting, self._starting = threading.Lock(), threading.Lock()
         self._queue: queue.Queue[Touch] = queue.Queue(QUEUE_MAX)
         self._writer: threading.Thread | None = None
@@ -103,37 +99,37 @@ class HeatCounters:
     # -- counting ------------------------------------------------------------------------------------------
 
     def record(self, touch: Touch) -> None:
-        """Count one access, in one round trip, whatever it touched.
+        """Count one access in one round trip.
 
         Raises:
-            StoreUnavailable: there is no Redis, or it does not answer.
-            ValueError: a weight that is no positive number.
+            StoreUnavailable: Redis is not configured or does not respond.
+            ValueError: a weight is not a positive number.
         """
         script, count, *words = self.command(touch)[1:]
         with self.asking("count access to", touch.dataset) as client:
             client.eval(script, count, *words)
 
     def command(self, touch: Touch) -> tuple[Any, ...]:
-        """Write the one command that counts an access, for those with connections of their own; raises as `record`."""
+        """Build the command that counts an access, for callers with their own connection. Validates like `record`."""
         symbols = touch.symbols if isinstance(touch.symbols, Mapping) else dict.fromkeys(touch.symbols, touch.weight)
         weights = {"dataset": touch.weight}
         weights |= {f"u:{_seconds(begin):.0f}": touch.weight for begin in touch.units}
         weights |= {f"s:{symbol}": weight for symbol, weight in symbols.items()}
         if not all(math.isfinite(weight) and weight > 0 for weight in weights.values()):
-            raise ValueError(f"a weight of {touch.dataset} is no positive number")
+            raise ValueError(f"a weight of {touch.dataset} is not a positive number")
         number, into = divmod(_seconds(touch.now), self._epoch.total_seconds())
         growth = 2.0 ** (into / self._half_life.total_seconds())
         pairs = [word for name, weight in weights.items() for word in (name, repr(weight * growth))]
         keys = self._key(touch.dataset, int(number)), self._key(touch.dataset, int(number) - 1)
-        lives = round(2 * self._epoch.total_seconds())
-        return "EVAL", _ADD, len(keys), *keys, repr(_seconds(touch.now)), lives, FIELDS_MAX, *pairs
+        ttl = round(2 * self._epoch.total_seconds())
+        return "EVAL", _ADD, len(keys), *keys, repr(_seconds(touch.now)), ttl, FIELDS_MAX, *pairs
 
     def touch(
         self, dataset: str, now: datetime, units: Collection[datetime] = (), symbols: Collection[str] = ()
     ) -> None:
-        """Count an access if that is possible, from a thread of its own: never waits, never fails.
+        """Count an access in a background thread. Never blocks or fails.
 
-        What comes faster than Redis takes it, or while Redis rests after a failure, is not counted.
+        Accesses are dropped while the queue is full, and for `rest_seconds` after a failure.
         """
         if self.url is None or time.monotonic() < self._rests_until:
             return
@@ -156,20 +152,20 @@ class HeatCounters:
             finally:
                 self._queue.task_done()
 
-    def flush(self, seconds: float = LEAVE_SECONDS) -> bool:
-        """Wait until every touch was dealt with, at most so long; tell whether that was so."""
+    def flush(self, seconds: float = CLOSE_SECONDS) -> bool:
+        """Wait up to `seconds` for the queue to drain, and return whether it did."""
         with self._queue.all_tasks_done:
             return self._queue.all_tasks_done.wait_for(lambda: not self._queue.unfinished_tasks, seconds)
 
     # -- reading -------------------------------------------------------------------------------------------
 
     def read(self, dataset: str, now: datetime) -> Heat:
-        """Read a dataset's accesses per day as of `now`: what a steady rate would have to be to leave these counts.
+        """Return a dataset's accesses per day at `now`: the steady rates that would produce the current counters.
 
-        A dataset that nobody counted for one or two epochs is unknown, not cold: its readers may not count.
+        After one to two epochs without counts, the heat is unknown rather than zero: its readers may not be counting.
 
         Raises:
-            StoreUnavailable: there is no Redis, or it does not answer.
+            StoreUnavailable: Redis is not configured or does not respond.
         """
         number = int(_seconds(now) // self._epoch.total_seconds())
         with self.asking("read heat of", dataset) as client:
@@ -190,21 +186,21 @@ class HeatCounters:
         )
 
     def _rate(self, epoch: int, now: datetime) -> float:
-        """Turn an epoch's sums into accesses per day: decayed to `now`, times ln 2 per half-life."""
+        """Return the factor from an epoch's sums to accesses per day: the decay to `now`, times ln 2 per half-life."""
         half_life = self._half_life.total_seconds()
         decay = 2.0 ** ((epoch * self._epoch.total_seconds() - _seconds(now)) / half_life)
         return float(decay * math.log(2) * 86400 / half_life)
 
     def _key(self, dataset: str, epoch: int) -> str:
-        # The braces put all of a dataset's keys into one slot of a cluster, where a script can use them together.
+        # The hash tag keeps a dataset's keys in one cluster slot, so that one script can use them together.
         return f"tiering:heat:{{{dataset}}}:{epoch}"
 
     # -- the server ----------------------------------------------------------------------------------------
 
     @contextlib.contextmanager
     def asking(self, operation: str, subject: str) -> Iterator[Any]:
-        """Yield the driver's client, which finds servers again that were away; its exceptions become ours."""
-        from tiering.stores.redis.errors import redis_mapped  # 0.2 s, paid only by those who count or read
+        """Yield the driver's client, which reconnects by itself, and translate its exceptions."""
+        from tiering.stores.redis.errors import redis_mapped  # deferred: the import takes 0.2 s
 
         with redis_mapped(operation, subject):
             yield self._connected()
@@ -219,15 +215,15 @@ class HeatCounters:
             raise errors.StoreUnavailable("connect", "Redis", "TIERING_REDIS_URL is not set")
         with self._connecting:
             if self._client is None:
-                again = Retry(NoBackoff(), 2)
-                self._client = connect_redis(self.url, self._timeout, decode_responses=False, retry=again)
+                retry = Retry(NoBackoff(), 2)
+                self._client = connect_redis(self.url, self._timeout, decode_responses=False, retry=retry)
             return self._client
 
     def close(self) -> None:
-        """Give what was touched a moment to be counted, and close the connections."""
+        """Wait briefly for queued accesses, then close the connections."""
         if self._writer is not None:
             self.flush()
-        if self._connecting.acquire(timeout=LEAVE_SECONDS):  # else Redis does not answer: there is nothing to close
+        if self._connecting.acquire(timeout=CLOSE_SECONDS):  # otherwise still connecting: nothing to close
             client, self._client = self._client, None
             self._connecting.release()
             if client is not None:

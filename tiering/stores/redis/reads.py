@@ -1,8 +1,7 @@
-"""The log of reads, in transit: a short Redis stream of what clients read each minute, until somebody keeps it.
+"""The Redis stream that buffers the read log: one entry per client and minute, until it is collected.
 
-An entry says how often which key was read by which reader. It is msgpack, data and never code; the stream forgets its
-oldest entries beyond ENTRIES_MAX, and losing all of it loses no data: a model then knows less.
-Does not: know people. A reader is a random number, whose meaning stands under `reader:{user_id}` in Redis alone.
+An entry counts reads by key and reader, in msgpack, which cannot carry code. The stream is trimmed to ENTRIES_MAX;
+losing it costs only training data. A reader is a random number that only the key `reader:{user_id}` links to a user.
 """
 
 from __future__ import annotations
@@ -21,10 +20,10 @@ from tiering.stores.redis.heat import HeatCounters
 
 STREAM = "tiering:reads"
 ENTRIES_MAX = 5000
-"""An hour of eighty clients. With mostly 3 kB each, and 30 kB at most, some megabytes of Redis."""
+"""One hour of 80 clients. Entries are typically 3 kB and at most 30 kB."""
 
 LOG_PREFIX, MODEL_PREFIX = "reads/", "preload/"
-"""Where the log is kept, and what was learned from it, in the lake's bucket; for KEPT, then the sweep comes."""
+"""Prefixes of the read log and the models in the lake's bucket. The sweep deletes objects older than KEPT."""
 
 KEPT = timedelta(days=60)
 MANIFEST_BYTES_MAX = 1 << 20
@@ -35,11 +34,11 @@ _UNPACKED_BYTES_MAX = 16 << 20
 
 @dataclass(frozen=True, slots=True)
 class Minute:
-    """What one client read within a minute: columns of equal length.
+    """One client's reads in one minute, as columns of equal length.
 
     Attributes:
-        entry: the name of the entry in the stream; in order of time.
-        at: when it was shipped, in seconds since 1970.
+        entry: the stream entry ID, which is ordered by time.
+        at: the Unix time of the reads.
     """
 
     entry: str
@@ -50,13 +49,13 @@ class Minute:
 
 
 def pack(at: int, reads: Mapping[tuple[str, int], int]) -> bytes:
-    """Write an entry from (key, reader) → reads."""
+    """Encode an entry from a mapping of (key, reader) → reads."""
     keys, readers = zip(*reads, strict=True) if reads else ((), ())
     return zlib.compress(msgpack.packb((at, keys, readers, tuple(reads.values()))), 1)
 
 
 def unpack(entry: str, packed: bytes) -> Minute:
-    """Read an entry; CorruptCopy where somebody else wrote it."""
+    """Decode an entry. Raises CorruptCopy if it is not in this format."""
     try:
         plain = zlib.decompressobj().decompress(packed, _UNPACKED_BYTES_MAX)
         check_nested(plain)
@@ -70,10 +69,10 @@ def unpack(entry: str, packed: bytes) -> Minute:
 
 
 def waiting(redis: HeatCounters) -> list[tuple[str, bytes]]:
-    """List what nobody has kept yet, the oldest first, AT_ONCE at most; nothing where there is no Redis.
+    """Return up to AT_ONCE uncollected entries, oldest first; none if Redis is not configured.
 
     Raises:
-        StoreUnavailable: Redis does not answer.
+        StoreUnavailable: Redis does not respond.
     """
     if redis.url is None:
         return []
@@ -83,7 +82,7 @@ def waiting(redis: HeatCounters) -> list[tuple[str, bytes]]:
 
 
 def forget(redis: HeatCounters, last: str) -> None:
-    """Drop the entries up to this one: they are kept elsewhere."""
+    """Trim the stream up to and including the entry `last`, after it has been collected."""
     milliseconds, _, number = last.partition("-")
     with redis.asking("trim", STREAM) as client:
         client.xtrim(STREAM, minid=f"{milliseconds}-{int(number) + 1}", approximate=False)

@@ -1,8 +1,7 @@
-"""Slots of a Redis Cluster: what each costs its master, and how they go to another master while they are used.
+"""Redis Cluster slots: read their owners, measure their CPU cost, and migrate them online.
 
-Each key moves in one step of both servers; whoever asks meanwhile is sent to the master that has it (ASK). A move that
-was interrupted is found again in the cluster's own state, and finished.
-Does not: choose what moves (access/plan/sessions.py).
+Each key migrates atomically, and clients are redirected with ASK meanwhile. An interrupted migration is found in the
+cluster's own state and resumed.
 """
 
 from __future__ import annotations
@@ -27,13 +26,13 @@ from tiering.stores.redis.topology import Master, Topology, cluster_nodes, node_
 SLOTS_AT_ONCE = 256
 KEYS_AT_ONCE, KEYS_AT_FIRST = 256, 16
 PAUSE_SECONDS = 0.01
-"""A master serves nobody while it gives keys away: after a round that took longer, fewer go at once."""
+"""MIGRATE blocks the source master. After a batch that took longer than this, the batch size is halved."""
 
 MIGRATE_MS, REPLICA_MS = 5000, 100
 _STATISTICS = "cluster-slot-stats-enabled"
 
 Move = tuple[int, Master, Master]
-"""Slot, from where, to where."""
+"""Slot, source, target."""
 
 
 def read_topology(url: SecretStr, *, with_empty: bool = False) -> Topology:
@@ -43,7 +42,7 @@ def read_topology(url: SecretStr, *, with_empty: bool = False) -> Topology:
         StoreUnavailable: a master does not respond or is flagged as failed.
         AccessDenied: the password is wrong.
     """
-    with redis_mapped("look at", "Redis"), closing(connect_node(url)) as client:
+    with redis_mapped("inspect", "Redis"), closing(connect_node(url)) as client:
         info = client.info("server") | client.info("cluster")
         version = str(info["redis_version"])
         if not int(info.get("cluster_enabled", 0)):
@@ -67,12 +66,12 @@ def _masters(client: Any, url: SecretStr, with_empty: bool) -> tuple[Master, ...
         if "master" in node.flags and (node.slots or (with_empty and is_usable)):
             if "fail" in node.flags:
                 hint = "Wait for its replica to take over."
-                raise errors.StoreUnavailable("look at", "Redis", f"master {node.node_id} is down", hint)
+                raise errors.StoreUnavailable("inspect", "Redis", f"master {node.node_id} is down", hint)
             masters.append(Master(node.node_id, node.host, node.port, node.config_epoch, node.slots))
     return tuple(sorted(masters, key=lambda master: master.slots))
 
 
-def homes(topology: Topology) -> list[Master | None]:
+def slot_owners(topology: Topology) -> list[Master | None]:
     """List each slot's master."""
     by_slot: list[Master | None] = [None] * SLOTS
     for master in topology.masters:
@@ -82,21 +81,18 @@ def homes(topology: Topology) -> list[Master | None]:
 
 
 def key_counts(url: SecretStr, topology: Topology, slots: Sequence[int]) -> list[int]:
-    """Count the keys in each of some slots."""
-    counts, where = dict.fromkeys(slots, 0), homes(topology)
+    """Count the keys in each of the given slots."""
+    counts, owners = dict.fromkeys(slots, 0), slot_owners(topology)
     for master in topology.masters:
         with connected_to(url, master) as node:
-            own_slots = [slot for slot in slots if where[slot] is master]
-            pipeline = node.pipeline(transaction=False)
-            for slot in own_slots:
-                pipeline.execute_command("CLUSTER COUNTKEYSINSLOT", slot)
-            counts.update(zip(own_slots, map(int, pipeline.execute()), strict=True))
+            own = [slot for slot in slots if owners[slot] is master]
+            counts.update(_with_keys(node, own))
     return [counts[slot] for slot in slots]
 
 
 @contextmanager
 def measuring(url: SecretStr, topology: Topology) -> Iterator[bool]:
-    """Have every master add up the time that each slot costs it; yield whether they do (Redis 8.2 or later)."""
+    """Enable per-slot CPU statistics on every master, and yield whether all support them (Redis 8.2 or later)."""
     before: dict[Master, str | None] = {}
     try:
         for master in topology.masters:
@@ -121,7 +117,7 @@ def _counts_cpu(statistics: str) -> bool:
 
 
 def microseconds(url: SecretStr, topology: Topology) -> list[int]:
-    """Read how much of its master's time each slot has cost since that is added up."""
+    """Read each slot's cumulative CPU time."""
     costs = [0] * SLOTS
     for master in topology.masters:
         with connected_to(url, master) as node:
@@ -136,102 +132,122 @@ def microseconds(url: SecretStr, topology: Topology) -> list[int]:
 
 
 def unfinished(url: SecretStr, topology: Topology) -> list[Move]:
-    """List the moves that somebody began and did not end: slot, from where, to where."""
-    moves = {slot: (slot, source, target) for slot, source, target, _ in _marks(url, topology) if source is not target}
+    """List the slot migrations that were started but not finished."""
+    moves = {
+        slot: (slot, source, target)
+        for slot, source, target, _ in _migration_states(url, topology)
+        if source is not target
+    }
     return list(moves.values())
 
 
 def finish_moves(url: SecretStr, topology: Topology) -> tuple[tuple[int, ...], int]:
-    """End every move that somebody began and did not end; return the slots, and how many keys went. As `move_slots`.
+    """Finish open migrations with `move_slots`. Return their slots and the number of keys moved.
 
-    Marks of moves that did end, but for a word to the source, are taken away: they would keep backups waiting.
+    Also clears the MIGRATING state that a source keeps if it missed the end of a migration: it would block backups.
     """
     begun = unfinished(url, topology)
     count = move_slots(url, begun)
-    for slot, source, target, marked in _marks(url, topology):
+    for slot, source, target, reporter in _migration_states(url, topology):
         if source is target:
-            with connected_to(url, marked) as node:
-                _ask(node, [("CLUSTER SETSLOT", slot, "STABLE")])
+            with connected_to(url, reporter) as node:
+                _run(node, [("CLUSTER SETSLOT", slot, "STABLE")])
     return tuple(slot for slot, *_ in begun), count
 
 
-def _marks(url: SecretStr, topology: Topology) -> Iterator[tuple[int, Master, Master, Master]]:
-    """Yield what masters note of slots on their way: slot, who has it, who is to have it, and who noted it."""
-    by_id, where = {master.node_id: master for master in topology.masters}, homes(topology)
+def settled_topology(url: SecretStr, *, dry_run: bool = False) -> tuple[Topology, tuple[int, ...], int]:
+    """Finish open migrations (unless `dry_run`). Return the topology with empty masters, and `finish_moves`' result.
+
+    Raises:
+        StoreUnavailable: a master does not respond, or a slot of the cluster has no master.
+    """
+    topology = read_topology(url, with_empty=True)
+    finished, keys = finish_moves(url, topology) if topology.is_cluster and not dry_run else ((), 0)
+    if finished:
+        topology = read_topology(url, with_empty=True)
+    if topology.is_cluster and topology.slots_served != SLOTS:
+        cause = f"only {topology.slots_served} of {SLOTS} slots have a master"
+        raise errors.StoreUnavailable("rebalance", "Redis", cause, "Run `redis-cli --cluster check` for details.")
+    return topology, finished, keys
+
+
+def _migration_states(url: SecretStr, topology: Topology) -> Iterator[tuple[int, Master, Master, Master]]:
+    """Yield each MIGRATING or IMPORTING state: slot, current owner, target, and the master that reports it."""
+    by_id, owners = {master.node_id: master for master in topology.masters}, slot_owners(topology)
     for master in topology.masters:
         with connected_to(url, master) as node:
             migrations = own_node(node).migrations
         for slot, direction, peer_id in migrations:
-            source = where[slot]
+            source = owners[slot]
             target = by_id.get(peer_id) if direction == ">" else master
             if source is not None and target is not None:
                 yield slot, source, target, master
 
 
 def move_slots(url: SecretStr, moves: Iterable[Move]) -> int:
-    """Move slots with their keys, while they are read and written; return how many keys went.
+    """Migrate slots with their keys while they are read and written. Return the number of keys moved.
 
-    May be broken off anywhere and called again. A master that gives its last slot away becomes a replica of the one
-    that got it, unless its `cluster-allow-replica-migration` is off.
+    Safe to interrupt and call again. A master that gives away its last slot becomes a replica of the target, unless
+    its `cluster-allow-replica-migration` is off.
 
     Raises:
-        StoreUnavailable: one of them does not answer, or refuses; nothing is lost, and all go on serving.
+        StoreUnavailable: a master does not respond or rejects a command. No data is lost, and all keep serving.
     """
-    by_way: dict[tuple[Master, Master], list[int]] = {}
+    by_route: dict[tuple[Master, Master], list[int]] = {}
     for slot, source, target in moves:
-        by_way.setdefault((source, target), []).append(slot)
+        by_route.setdefault((source, target), []).append(slot)
     count = 0
-    for (source, target), slots in by_way.items():
-        with connected_to(url, source) as giver, connected_to(url, target) as taker:
-            keys = _Keys(giver, target, _login(url))
+    for (source, target), slots in by_route.items():
+        with connected_to(url, source) as from_node, connected_to(url, target) as to_node:
+            keys = _KeyMigrator(from_node, target, _login(url))
             for begin in range(0, len(slots), SLOTS_AT_ONCE):
                 some = slots[begin : begin + SLOTS_AT_ONCE]
-                # What an earlier move left noted would come back to life with the slot.
-                _ask(taker, [("CLUSTER SETSLOT", slot, "STABLE") for slot in some])
-                _ask(taker, [("CLUSTER SETSLOT", slot, "IMPORTING", source.node_id) for slot in some])
-                _ask(giver, [("CLUSTER SETSLOT", slot, "MIGRATING", target.node_id) for slot in some])
+                # State left by an earlier migration would take effect again once the target owns the slot.
+                _run(to_node, [("CLUSTER SETSLOT", slot, "STABLE") for slot in some])
+                _run(to_node, [("CLUSTER SETSLOT", slot, "IMPORTING", source.node_id) for slot in some])
+                _run(from_node, [("CLUSTER SETSLOT", slot, "MIGRATING", target.node_id) for slot in some])
                 count += keys.move(some)
-                _hand_over(giver, taker, some, target)
+                _hand_over(from_node, to_node, some, target)
     return count
 
 
-class _Keys:
-    """Moves keys from one master to another, as many at once as go in a moment: meanwhile it serves nobody else."""
+class _KeyMigrator:
+    """Migrates keys between two masters, adapting the batch size to keep the source's pauses short."""
 
-    def __init__(self, giver: Any, target: Master, login: Sequence[str]) -> None:
-        self._giver, self._at_once = giver, KEYS_AT_FIRST
-        self._has_replica = int(giver.info("replication")["connected_slaves"]) > 0
-        # A key that is at both places was copied by a step that broke off: the source's counts until it is gone.
+    def __init__(self, from_node: Any, target: Master, login: Sequence[str]) -> None:
+        self._from_node, self._at_once = from_node, KEYS_AT_FIRST
+        self._has_replica = int(from_node.info("replication")["connected_slaves"]) > 0
+        # REPLACE: an interrupted MIGRATE can leave a key on both masters, and the source's value is the valid one.
         self._words = ("MIGRATE", target.host, target.port, "", 0, MIGRATE_MS, "REPLACE", *login, "KEYS")
 
     def move(self, slots: Sequence[int]) -> int:
-        """Move all keys of slots that are marked; new ones come to be at the target alone."""
+        """Migrate all keys of slots that are in the MIGRATING state. New keys are created on the target."""
         count = 0
-        while left := _with_keys(self._giver, slots):
+        while left := _with_keys(self._from_node, slots):
             while left:
                 count += self._move_some(left)
         return count
 
     def _move_some(self, left: dict[int, int]) -> int:
         began = time.monotonic()
-        found = _ask(self._giver, [("CLUSTER GETKEYSINSLOT", *part) for part in _take(left, self._at_once)])
+        found = _run(self._from_node, [("CLUSTER GETKEYSINSLOT", *part) for part in _take(left, self._at_once)])
         between = time.monotonic()
-        _ask(self._giver, [(*self._words, *keys) for keys in found if keys])
-        # The first of the two tells what the way there and back takes; the rest is how long nobody was served.
+        _run(self._from_node, [(*self._words, *keys) for keys in found if keys])
+        # The first call measures the round-trip time. What the second takes beyond that is the source's pause.
         paused = time.monotonic() - between - (between - began)
         self._at_once = max(1, self._at_once // 2) if paused > PAUSE_SECONDS else min(KEYS_AT_ONCE, self._at_once * 2)
-        if self._has_replica:  # else one that takes over would still have what was written elsewhere since
-            self._giver.wait(1, REPLICA_MS)
+        if self._has_replica:  # otherwise a promoted replica could still have the migrated keys
+            self._from_node.wait(1, REPLICA_MS)
         return sum(map(len, found))
 
 
 def _with_keys(node: Any, slots: Sequence[int]) -> dict[int, int]:
-    counts = _ask(node, [("CLUSTER COUNTKEYSINSLOT", slot) for slot in slots])
+    counts = _run(node, [("CLUSTER COUNTKEYSINSLOT", slot) for slot in slots])
     return {slot: int(count) for slot, count in zip(slots, counts, strict=True) if count}
 
 
 def _take(left: dict[int, int], at_once: int) -> list[tuple[int, int]]:
-    """Take so many keys at most out of what is left: slot, and how many of its keys."""
+    """Remove up to `at_once` keys from `left` (slot → key count), and return them as (slot, count) pairs."""
     parts = []
     while left and at_once:
         slot, count = next(iter(left.items()))
@@ -244,36 +260,37 @@ def _take(left: dict[int, int], at_once: int) -> list[tuple[int, int]]:
     return parts
 
 
-def _hand_over(giver: Any, taker: Any, slots: Sequence[int], target: Master) -> None:
-    """Name the target as the slots' master; to itself first: there is no instant in which nobody serves them.
+def _hand_over(from_node: Any, to_node: Any, slots: Sequence[int], target: Master) -> None:
+    """Assign slots to the target, on the target first, so that they are served at all times.
 
-    It tells every node of each slot that it was importing, and all of them write that down: hundreds of times they
-    would serve nobody. So it is told of the first, which makes its word the newest; then of the others, no longer as
-    imported; and of the last, and with it everybody of all.
+    The target broadcasts every assignment of an importing slot, and each node then blocks to save its configuration.
+    To avoid hundreds of such pauses, only two slots are assigned while importing: the first, which bumps the config
+    epoch, and the last, whose broadcast announces them all.
     """
     commands = [("CLUSTER SETSLOT", slot, "NODE", target.node_id) for slot in slots]
-    silently = [("CLUSTER SETSLOT", slot, "STABLE") for slot in slots[1:-1]]
-    _ask(taker, commands[:1])
-    _ask(taker, [word for pair in zip(silently, commands[1:-1], strict=True) for word in pair] + commands[1:][-1:])
-    refusals = [answer for answer in _answers(giver, commands) if isinstance(answer, Exception)]
-    if not refusals:
+    stable = [("CLUSTER SETSLOT", slot, "STABLE") for slot in slots[1:-1]]
+    _run(to_node, commands[:1])
+    _run(to_node, [word for pair in zip(stable, commands[1:-1], strict=True) for word in pair] + commands[1:][-1:])
+    rejected = [reply for reply in pipelined(from_node, commands) if isinstance(reply, Exception)]
+    if not rejected:
         return
-    # Whoever has no slot left becomes a replica of the one that got the last; all others' refusals are true ones.
-    role = giver.info("replication")
-    if "only with masters" not in str(refusals[0]) or int(role.get("master_port", 0)) != target.port:
-        raise refusals[0]
+    # A master without slots becomes the target's replica and then rejects SETSLOT. Any other error is real.
+    role = from_node.info("replication")
+    if "only with masters" not in str(rejected[0]) or int(role.get("master_port", 0)) != target.port:
+        raise rejected[0]
 
 
-def _ask(node: Any, commands: Sequence[tuple[Any, ...]]) -> list[Any]:
-    """Run commands in one round trip; the first that is refused raises."""
-    answers = _answers(node, commands)
-    for answer in answers:
-        if isinstance(answer, Exception):
-            raise answer
-    return answers
+def _run(node: Any, commands: Sequence[tuple[Any, ...]]) -> list[Any]:
+    """Run commands in one round trip, and raise the first error reply."""
+    replies = pipelined(node, commands)
+    for reply in replies:
+        if isinstance(reply, Exception):
+            raise reply
+    return replies
 
 
-def _answers(node: Any, commands: Sequence[tuple[Any, ...]]) -> list[Any]:
+def pipelined(node: Any, commands: Sequence[tuple[Any, ...]]) -> list[Any]:
+    """Run commands in one round trip. Error replies are returned as exception objects."""
     with node.pipeline(transaction=False) as pipeline:
         for words in commands:
             pipeline.execute_command(*words)
@@ -287,13 +304,13 @@ def _login(url: SecretStr) -> tuple[str, ...]:
 
 @contextmanager
 def connected_to(url: SecretStr, master: Master) -> Iterator[Any]:
-    """Open one connection to one master; the driver's exceptions come out as ours."""
-    with redis_mapped("ask", f"Redis {master.host}:{master.port}"):
+    """Open a single connection to a master, and translate driver exceptions."""
+    with redis_mapped("query", f"Redis {master.address}"):
         client = Redis.from_url(
             node_url(url, master).get_secret_value(),
             decode_responses=True,
-            encoding_errors="surrogateescape",  # keys are any bytes
-            max_connections=1,  # WAIT is about what its own connection wrote
+            encoding_errors="surrogateescape",  # keys are arbitrary bytes
+            max_connections=1,  # WAIT covers only the writes of its own connection
             socket_timeout=10,
             retry=Retry(NoBackoff(), 0),
         )

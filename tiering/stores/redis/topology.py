@@ -56,6 +56,16 @@ class Master:
     config_epoch: int
     slots: Slots
 
+    @property
+    def address(self) -> str:
+        """`host:port`."""
+        return f"{self.host}:{self.port}"
+
+    @property
+    def slot_count(self) -> int:
+        """The number of slots it serves."""
+        return sum(end - begin + 1 for begin, end in self.slots)
+
 
 @dataclass(frozen=True, slots=True)
 class Topology:
@@ -70,7 +80,7 @@ class Topology:
     @property
     def slots_served(self) -> int:
         """The number of slots that have a master."""
-        return sum(end - begin + 1 for master in self.masters for begin, end in master.slots)
+        return sum(master.slot_count for master in self.masters)
 
 
 def parse_nodes(reply: str, url: SecretStr | None = None) -> list[Node]:
