@@ -32,6 +32,8 @@ FORK = multiprocessing.get_context("fork")
 """Importing everything takes as long as many a cell: it is done once."""
 
 RIGHT, REFUSED, WRONG, AWAY = "right", "refused", "wrong", "not here"
+LABELS = {"increments": "incremental backups", RIGHT: "passes", WRONG: "fails"}
+"""How rows and verdicts of build/matrix.json are shown in the table, where that differs."""
 
 Cells = dict[str, dict[str, str]]
 """Of a column: row → its verdict, and the reason."""
@@ -113,16 +115,17 @@ def report(found: dict[str, Cells]) -> int:
     told = {line.split("|")[1]: line for line in MANUAL.read_text().splitlines() if line.startswith("| ")}
     changed = [line for line in lines[2:] if AWAY not in line and line != told.get(line.split("|")[1], line)]
     for line in changed:
-        say(f"docs/reference/servers.md says otherwise: {told[line.split('|')[1]]}")
+        say(f"docs/reference/servers.md differs: {told[line.split('|')[1]]}")
     say(f"matrix: {len(found)} servers, {wrong} cells wrong; {OUT}")
     return 1 if wrong or changed else 0
 
 
 def table(found: dict[str, Cells]) -> list[str]:
     """Make the lines of a table as the manual has it."""
-    lines = ["| | " + " | ".join(ROWS) + " |", "|---" * (len(ROWS) + 1) + "|"]
+    lines = ["| | " + " | ".join(LABELS.get(row, row) for row in ROWS) + " |", "|---" * (len(ROWS) + 1) + "|"]
     for name, cells in found.items():
-        lines.append(f"| {name} | " + " | ".join(cells[row]["verdict"] if row in cells else "" for row in ROWS) + " |")
+        verdicts = [cells[row]["verdict"] if row in cells else "" for row in ROWS]
+        lines.append(f"| {name} | " + " | ".join(LABELS.get(verdict, verdict) for verdict in verdicts) + " |")
     return lines
 
 
