@@ -1,26 +1,26 @@
-# The same systems in containers, for machines with Docker (docs/guides/deployment.md):
-#   docker compose -f infra/compose.yaml up -d                  the stores and Prefect's server, for programs outside
-#   docker compose -f infra/compose.yaml --profile app up -d    with them our own image: installation, worker, services
-# Passwords and the TIERING_* variables come from your environment or .env; `python3 infra/make_env.py` writes one.
+# The stack in containers, for machines with Docker (docs/guides/deployment.md):
+#   docker compose -f infra/compose.yaml up -d                  the stores and the Prefect server only
+#   docker compose -f infra/compose.yaml --profile app up -d    also the installation job, worker and services
+# Passwords and TIERING_* variables come from the environment or .env, which `python3 infra/make_env.py` writes.
 name: tiering
 
 x-redis: &redis
   image: &redis-image redis:8.8.0
-  network_mode: host # a cluster tells clients its nodes' addresses: they must be the same inside and outside
+  network_mode: host # a cluster announces its nodes' addresses, which must be the same inside and outside
   restart: unless-stopped
 
 x-app: &app
   image: tiering:${TIERING_VERSION:-0.1.0}
   profiles: [app]
-  network_mode: host # finds the stores where programs outside find them, and listens on nothing
+  network_mode: host # reaches the stores at the same addresses as programs on the host
   read_only: true
   volumes:
-    - /tmp # for files on their way to the lake, a unit for each one worked on
+    - /tmp # scratch space: one lake file for each unit being exported
     - ../deployments/policies.yaml:/app/deployments/policies.yaml:ro
     - ../prefect.yaml:/app/prefect.yaml:ro
   cap_drop: [ALL]
   security_opt: ["no-new-privileges:true"]
-  environment: # a name without a value is handed on, where it is set
+  environment: # a variable without a value is passed through if it is set
     PREFECT_API_URL: ${PREFECT_API_URL:-http://127.0.0.1:4200/api}
     PREFECT_API_AUTH_STRING:
     SERVICES: ${SERVICES:-monitor heartbeat log-gaps}
@@ -79,7 +79,7 @@ services:
   redis-5: {<<: *redis, command: *node, environment: {PORT: 7005, REDIS_PASSWORD: "${REDIS_PASSWORD}"}}
   redis-6: {<<: *redis, command: *node, environment: {PORT: 7006, REDIS_PASSWORD: "${REDIS_PASSWORD}"}}
 
-  redis-cluster: # forms the cluster once, then ends
+  redis-cluster: # creates the cluster once, then exits
     image: *redis-image
     network_mode: host
     depends_on: [redis-1, redis-2, redis-3, redis-4, redis-5, redis-6]
@@ -90,7 +90,7 @@ services:
       127.0.0.1:7006 --cluster-replicas 1 --cluster-yes'
 
   mongo:
-    image: mongo:${MONGO_VERSION:-8.3.11} # data of an older mongo:8 may want its own version first
+    image: mongo:${MONGO_VERSION:-8.3.11} # data from an older mongo:8 may have to be opened by that version first
     environment:
       MONGO_INITDB_ROOT_USERNAME: tiering
       MONGO_INITDB_ROOT_PASSWORD: ${MONGO_PASSWORD:?set MONGO_PASSWORD}
@@ -113,7 +113,7 @@ services:
     command: prefect server start --host 0.0.0.0
     environment:
       PREFECT_SERVER_DATABASE_CONNECTION_URL: postgresql+asyncpg://tiering:${POSTGRES_PASSWORD}@postgres/prefect
-      PREFECT_SERVER_API_AUTH_STRING: # the login of API and UI; not set: none is asked for
+      PREFECT_SERVER_API_AUTH_STRING: # login for the API and UI; if unset, there is no authentication
       PREFECT_SERVER_ANALYTICS_ENABLED: "false"
       PREFECT_SERVER_UI_SHOW_PROMOTIONAL_CONTENT: "false"
       DO_NOT_TRACK: "1"
@@ -126,7 +126,7 @@ services:
       retries: 60
     restart: unless-stopped
 
-  prefect-database: # makes Prefect's own database once, then ends
+  prefect-database: # creates Prefect's database once, then exits
     image: *postgres-image
     depends_on: {postgres: {condition: service_healthy}}
     environment: {PGPASSWORD: "${POSTGRES_PASSWORD}"}
@@ -134,7 +134,7 @@ services:
       sh -c 'psql -h postgres -U tiering -d trading -c "CREATE DATABASE prefect" || true;
       psql -h postgres -U tiering -d prefect -c "CREATE EXTENSION IF NOT EXISTS pg_trgm"'
 
-  install: # schemas, tables, buckets, then pool and deployments; once, then ends. Again at every `up`
+  install: # creates schemas, tables, buckets, the work pool and deployments, then exits; runs at every `up`
     <<: *app
     build: {context: .., dockerfile: infra/Dockerfile}
     command: [sh, -c, tiering install && exec python -m deployments.apply /app]
@@ -153,7 +153,7 @@ services:
     init: true
     stop_grace_period: 30s
 
-  services: # the monitor, and signs of life for recoveries; SERVICES names more (docs/guides/deployment.md)
+  services: # the monitor and the heartbeat; set SERVICES to run more (docs/guides/deployment.md)
     <<: *app
     command: [sh, -c, exec python -m deployments.resident --home /tmp/prefect $$SERVICES]
     depends_on: {install: {condition: service_completed_successfully}}
@@ -161,7 +161,7 @@ services:
     init: true
     stop_grace_period: 30s
 
-  prometheus: # on port 9090. Its file wants the password by itself, which stands behind the name in the monitor's login
+  prometheus: # port 9090. It needs the password alone in a file, so it is cut from the monitor's user:password
     image: prom/prometheus:v3.5.0
     profiles: [monitoring]
     network_mode: host
@@ -171,7 +171,7 @@ services:
     volumes: ["./prometheus:/etc/prometheus:ro", "prometheus:/prometheus"]
     restart: unless-stopped
 
-  grafana: # on port 3000, with our dashboard; its login is the monitor's
+  grafana: # port 3000, with the Tiering dashboard; uses the monitor's login
     image: grafana/grafana:12.0.2
     profiles: [monitoring]
     network_mode: host

@@ -1,7 +1,7 @@
-"""Write `.env` with passwords drawn at random: `python3 infra/make_env.py [--kubernetes]`.
+"""Write `.env` with random passwords: `python3 infra/make_env.py [--kubernetes]`.
 
-For infra/compose.yaml, or for infra/kubernetes with the stores that stand there. Standard library only: a machine may
-have nothing but Docker. A file that stands is left alone, since servers keep the password of their first start.
+The file is for infra/compose.yaml, or for infra/kubernetes with its example stores. Uses only the standard library,
+because the host may have only Docker. An existing file is not overwritten, since servers keep their first password.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ KUBERNETES = {
 
 
 def make_lines(places: dict[str, str]) -> dict[str, str]:
-    """Draw passwords, and make of them what servers and programs want to know."""
+    """Generate passwords and return the variables that the servers and clients need."""
     postgres, redis, mongo, s3, prefect = (secrets.token_hex(24) for _ in range(5))
     database = f"postgresql://tiering:{postgres}@{places['postgres']}"
     documents = f"mongodb://tiering:{mongo}@{places['mongo']}/trading?authSource=admin"
@@ -60,18 +60,18 @@ def make_lines(places: dict[str, str]) -> dict[str, str]:
 def main() -> int:
     """Write the file, readable by its owner only."""
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--kubernetes", action="store_true", help="the stores are those of infra/kubernetes/stores")
+    parser.add_argument("--kubernetes", action="store_true", help="use the stores in infra/kubernetes/stores")
     parser.add_argument("--file", default=".env")
     options = parser.parse_args()
     try:
         target = os.open(options.file, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
     except FileExistsError:
-        print(f"{options.file} stands already, and stays as it is; --file names another", file=sys.stderr)
+        print(f"{options.file} already exists and was not changed; use --file to write another", file=sys.stderr)
         return 1
     lines = make_lines(KUBERNETES if options.kubernetes else COMPOSE)
     with open(target, "w", encoding="utf-8") as opened:
         opened.writelines(f"{name}={value}\n" for name, value in lines.items())
-    print(f"{options.file} written; keep a copy of its TIERING_BACKUP_KEY in another place than the backups")
+    print(f"{options.file} written; keep a copy of its TIERING_BACKUP_KEY away from the backups")
     return 0
 
 

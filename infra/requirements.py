@@ -1,4 +1,4 @@
-"""Print what pyproject.toml requires, without what is ours: `python requirements.py [EXTRA,…]`, for the image."""
+"""Print the dependencies in pyproject.toml, for the image build: `python requirements.py [EXTRA,…]`."""
 
 import sys
 import tomllib

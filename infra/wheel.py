@@ -1,8 +1,7 @@
-"""How the wheel is built (named in pyproject.toml): what a checkout has beside `tiering/` goes inside it.
+"""Wheel build step (configured in pyproject.toml) that moves the other top-level packages into `tiering/project/`.
 
-`flows`, `tasks` and `deployments` are names that other people's projects have too. Installed side by side they would
-overwrite each other; inside `tiering/project/` they cannot. `tiering.pth` lets `import flows` find them all the same,
-after everything else.
+Other projects also have packages named `flows`, `tasks` and `deployments`, which would overwrite each other if
+installed at the top level. `tiering.pth` appends `tiering/project/` to the import path, so `import flows` still works.
 """
 
 from __future__ import annotations
@@ -16,7 +15,7 @@ CARRIED = ("flows", "tasks", "deployments")
 
 
 class BuildPackages(build_py):
-    """Copy the packages as ever, then put the three, and prefect.yaml, where they are nobody else's."""
+    """Build as usual, then move the three packages and prefect.yaml into `tiering/project/`."""
 
     def run(self) -> None:
         """Build into `build/lib`; an editable installation uses the checkout as it is."""
@@ -24,7 +23,7 @@ class BuildPackages(build_py):
             super().run()
             return
         place = Path(self.build_lib)
-        for name in ("tiering", *CARRIED):  # what an earlier build left would come along
+        for name in ("tiering", *CARRIED):  # remove files left by an earlier build
             shutil.rmtree(place / name, ignore_errors=True)
         super().run()
         project = place / "tiering" / "project"

@@ -1,4 +1,4 @@
-# Lets infra/kubernetes/monitoring take these files: kustomize reads none outside a kustomization's own folder.
+# Exposes these files to infra/kubernetes/monitoring: kustomize cannot read files outside a kustomization's directory.
 apiVersion: kustomize.config.k8s.io/v1alpha1
 kind: Component
 configMapGenerator:

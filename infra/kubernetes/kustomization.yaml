@@ -1,6 +1,6 @@
-# Everything of ours with a Prefect server: `kubectl apply -k infra/kubernetes`. Whoever has a server takes `prefect` out.
-# Among the components, `monitoring` brings Prometheus and Grafana, `exports` runs long exports as Jobs, `regions` guards,
-# `operators` scales the stores.
+# Tiering with a Prefect server: `kubectl apply -k infra/kubernetes`. Remove `prefect` if you have your own server.
+# Optional components: `monitoring` (Prometheus and Grafana), `exports` (long exports as Jobs), `regions` (guard and
+# mirror) and `operators` (scaling through the stores' operators).
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 resources: [base]

@@ -1,2 +1,2 @@
-# Where the monitor is. On Kubernetes infra/kubernetes/monitoring says so.
+# The monitor's address. On Kubernetes, infra/kubernetes/monitoring overrides it.
 - targets: ["127.0.0.1:9464"]

@@ -1,5 +1,5 @@
-# Asks the monitor, and judges by the same alerts: infra/compose.yaml, profile `monitoring`, and infra/kubernetes/monitoring.
-# Who is told is the monitor's to do.
+# Scrapes the monitor and evaluates the same alert rules. Used by the Compose profile and the Kubernetes component
+# `monitoring`. Notifications are sent by the monitor, not by Prometheus.
 global: {scrape_interval: 15s, evaluation_interval: 15s}
 rule_files: [alerts.yaml]
 scrape_configs:

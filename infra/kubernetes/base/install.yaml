@@ -1,15 +1,15 @@
-# Schemas, tables and buckets, then pool, deployments and automations. It can run at any time again; a Job cannot be
-# changed, so before an upgrade: kubectl -n tiering delete job install --ignore-not-found
+# Creates schemas, tables and buckets, then the work pool, deployments and automations. Safe to rerun. A Job is
+# immutable, so before an upgrade run: kubectl -n tiering delete job install --ignore-not-found
 apiVersion: batch/v1
 kind: Job
 metadata: {name: install}
 spec:
-  backoffLimit: 10 # stores and Prefect's server may still be starting
+  backoffLimit: 10 # the stores and the Prefect server may still be starting
   ttlSecondsAfterFinished: 86400
   template:
     spec:
       automountServiceAccountToken: false
-      enableServiceLinks: false # a service called prefect would set PREFECT_PORT
+      enableServiceLinks: false # a Service named prefect would set PREFECT_PORT
       terminationGracePeriodSeconds: 30
       restartPolicy: Never
       securityContext:
@@ -22,10 +22,10 @@ spec:
           image: tiering
           command: [sh, -c, tiering install && exec python -m deployments.apply /app]
           envFrom: [{secretRef: {name: tiering}}]
-          env: # wins over a .env that was written for another place
+          env: # overrides values from a .env written for another environment
             - {name: PREFECT_HOME, value: /tmp/prefect}
             - {name: PREFECT_API_SSL_CERT_FILE, value: /etc/ssl/certs/ca-certificates.crt}
-          resources: {requests: {cpu: 100m, memory: 512Mi}, limits: {memory: 2Gi}} # a limit of processors makes exports stutter
+          resources: {requests: {cpu: 100m, memory: 512Mi}, limits: {memory: 2Gi}} # no CPU limit: throttling stalls exports
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true

@@ -1,4 +1,4 @@
-# Nothing gets in, but where a component says so. Where the stores are is yours to know: what goes out is not limited.
+# Denies all ingress unless a component allows it. Egress is not restricted, because the stores can be anywhere.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata: {name: nothing-comes-in}

@@ -1,5 +1,5 @@
-# What runs beside the stores: their logs into the backup bucket, signs of life, the monitor. Some hold a claim, so there
-# is one pod. Take out of the command what a store of yours cannot (docs/reference/servers.md).
+# Background services: WAL and oplog archivers, heartbeat and monitor. Some must run exactly once, so there is one pod.
+# Remove from the command any service that your stores do not support (docs/reference/servers.md).
 apiVersion: apps/v1
 kind: Deployment
 metadata: {name: services}
@@ -11,7 +11,7 @@ spec:
     metadata: {labels: {app.kubernetes.io/name: services}}
     spec:
       automountServiceAccountToken: false
-      enableServiceLinks: false # a service called prefect would set PREFECT_PORT
+      enableServiceLinks: false # a Service named prefect would set PREFECT_PORT
       terminationGracePeriodSeconds: 60
       securityContext:
         runAsNonRoot: true
@@ -32,10 +32,10 @@ spec:
             - log-gaps
             - monitor
           envFrom: [{secretRef: {name: tiering}}]
-          env: # wins over a .env that was written for another place
+          env: # overrides values from a .env written for another environment
             - {name: PREFECT_HOME, value: /tmp/prefect}
             - {name: PREFECT_API_SSL_CERT_FILE, value: /etc/ssl/certs/ca-certificates.crt}
-          resources: {requests: {cpu: 200m, memory: 512Mi}, limits: {memory: 2Gi}} # a limit of processors makes exports stutter
+          resources: {requests: {cpu: 200m, memory: 512Mi}, limits: {memory: 2Gi}} # no CPU limit: throttling stalls exports
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true

@@ -1,4 +1,4 @@
-# Flow runs are processes in these pods. One that dies takes its runs along; the next run goes on from the ledger.
+# Flow runs are processes in these pods. If a pod dies, its runs end, and the next run resumes from the ledger.
 apiVersion: apps/v1
 kind: Deployment
 metadata: {name: worker}
@@ -9,7 +9,7 @@ spec:
     metadata: {labels: {app.kubernetes.io/name: worker}}
     spec:
       automountServiceAccountToken: false
-      enableServiceLinks: false # a service called prefect would set PREFECT_PORT
+      enableServiceLinks: false # a Service named prefect would set PREFECT_PORT
       terminationGracePeriodSeconds: 60
       securityContext:
         runAsNonRoot: true
@@ -21,17 +21,17 @@ spec:
           image: tiering
           command: [python, -m, deployments.worker, --pool, local, --limit, "4"]
           envFrom: [{secretRef: {name: tiering}}]
-          env: # wins over a .env that was written for another place
+          env: # overrides values from a .env written for another environment
             - {name: PREFECT_HOME, value: /tmp/prefect}
             - {name: PREFECT_API_SSL_CERT_FILE, value: /etc/ssl/certs/ca-certificates.crt}
-          resources: {requests: {cpu: 500m, memory: 1Gi}, limits: {memory: 4Gi}} # a limit of processors makes exports stutter
+          resources: {requests: {cpu: 500m, memory: 1Gi}, limits: {memory: 4Gi}} # no CPU limit: throttling stalls exports
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
             capabilities: {drop: [ALL]}
           volumeMounts: [{name: scratch, mountPath: /tmp}]
       volumes:
-        # Above what is worked on at once: a unit for each of the runs, times TIERING_FAN_OUT.
+        # Must exceed the size of a unit times the number of concurrent runs times TIERING_FAN_OUT.
         - {name: scratch, emptyDir: {sizeLimit: 20Gi}}
 ---
 apiVersion: policy/v1

@@ -1,11 +1,11 @@
-# What a run of the pool `exports` gets. Memory and scratch space are decided here: above a unit, times TIERING_FAN_OUT.
+# Pod template for runs in the pool `exports`. Memory and scratch space must exceed a unit times TIERING_FAN_OUT.
 apiVersion: v1
 kind: PodTemplate
 metadata: {name: export}
 template:
   spec:
     automountServiceAccountToken: false
-    enableServiceLinks: false # a service called prefect would set PREFECT_PORT
+    enableServiceLinks: false # a Service named prefect would set PREFECT_PORT
     terminationGracePeriodSeconds: 60
     restartPolicy: Never
     securityContext:
@@ -14,10 +14,10 @@ template:
       runAsGroup: 10001
       seccompProfile: {type: RuntimeDefault}
     containers:
-      - name: prefect-job # Prefect wants it called so
+      - name: prefect-job # Prefect requires this name
         image: tiering
         envFrom: [{secretRef: {name: tiering}}]
-        resources: {requests: {cpu: "1", memory: 4Gi}, limits: {memory: 8Gi}} # a limit of processors makes exports stutter
+        resources: {requests: {cpu: "1", memory: 4Gi}, limits: {memory: 8Gi}} # no CPU limit: throttling stalls exports
         securityContext:
           allowPrivilegeEscalation: false
           readOnlyRootFilesystem: true

@@ -1,5 +1,5 @@
-# What the worker asks for, in this namespace alone: Jobs, how their pods are, and what a run gets. To make Jobs is much
-# all the same: whoever may, can give them any secret of the namespace.
+# The worker's permissions, in this namespace only: manage Jobs, read their pods and read the pod template. Creating
+# Jobs is still a broad permission, because a Job can mount any secret in the namespace.
 apiVersion: v1
 kind: ServiceAccount
 metadata: {name: exports}
@@ -20,7 +20,7 @@ metadata: {name: exports}
 roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: exports}
 subjects: [{kind: ServiceAccount, name: exports}]
 ---
-# Prefect labels its Jobs' pods as its own, not as ours.
+# Prefect puts its own labels on the Jobs' pods, not Tiering's.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata: {name: prefect-for-exports}

@@ -1,6 +1,6 @@
-"""Make the work pool `exports` of the pod template `export`, then become its worker: what the pod `exports` runs.
+"""Entry point of the pod `exports`: create the work pool from the pod template `export`, then run its worker.
 
-Why by way of a template in the cluster: kustomize writes the image's name and version into it, as into all manifests.
+The template is a cluster object so that kustomize sets its image name and tag, as in every other manifest.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ KEPT_SECONDS = 86400
 
 
 def read_template() -> dict[str, Any]:
-    """Ask the cluster for the pod template."""
+    """Fetch the pod template from the Kubernetes API."""
     namespace, token = ((ACCOUNT / name).read_text() for name in ("namespace", "token"))
     place = f"https://kubernetes.default.svc/api/v1/namespaces/{namespace}/podtemplates/{TEMPLATE}"
     asked = urllib.request.Request(place, headers={"Authorization": f"Bearer {token}"})
@@ -30,9 +30,9 @@ def read_template() -> dict[str, Any]:
 
 
 def describe_pool(found: dict[str, Any]) -> dict[str, Any]:
-    """Put the pod template into the words of a work pool: each run is a Job with such a pod."""
+    """Convert the pod template to a work pool's base job template, in which each run is a Job."""
     namespace, pod = found["metadata"]["namespace"], found["template"]
-    # Prefect refuses a pod without them. Kubernetes knows them of a Job only, and passes over them here.
+    # Prefect requires these fields on the pod. Kubernetes defines them only for Jobs and ignores them here.
     pod["spec"] |= {"parallelism": 1, "completions": 1}
     job = {
         "apiVersion": "batch/v1",
@@ -43,7 +43,7 @@ def describe_pool(found: dict[str, Any]) -> dict[str, Any]:
             "labels": "{{ labels }}",
             "annotations": {},
         },
-        # Prefect itself runs again what was evicted; both would run it twice.
+        # Prefect reschedules evicted runs itself, so a Kubernetes retry would run them twice.
         "spec": {"backoffLimit": 0, "ttlSecondsAfterFinished": KEPT_SECONDS, "template": pod},
     }
     names: dict[str, Any] = {"type": "object", "additionalProperties": {"type": "string"}}
@@ -56,11 +56,11 @@ def describe_pool(found: dict[str, Any]) -> dict[str, Any]:
 
 
 def main() -> None:
-    """Do both. A Prefect server that is not up yet ends this, and the pod starts again."""
+    """Create or update the pool and start the worker. If Prefect is not up yet, this fails and the pod restarts."""
     file = Path("/tmp/exports.json")
     file.write_text(json.dumps(describe_pool(read_template())))
     pools, template = ["prefect", "--no-prompt", "work-pool"], ["--base-job-template", str(file)]
-    # Not `create --overwrite`: that would undo a pause and a limit made in the UI.
+    # Not `create --overwrite`: that would reset a pause or concurrency limit set in the UI.
     if subprocess.run([*pools, "update", POOL, *template], check=False).returncode:
         subprocess.run([*pools, "create", POOL, "--type", "kubernetes", *template], check=True)
     os.execvp("prefect", ["prefect", "worker", "start", "--type", "kubernetes", "--pool", POOL])

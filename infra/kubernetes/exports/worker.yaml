@@ -1,4 +1,4 @@
-# Prefect's worker for Kubernetes: it makes a Job of each run, and moves no data itself.
+# Prefect's Kubernetes worker. It creates a Job for each run and moves no data itself.
 apiVersion: apps/v1
 kind: Deployment
 metadata: {name: exports}
@@ -9,8 +9,8 @@ spec:
     metadata: {labels: {app.kubernetes.io/name: exports}}
     spec:
       serviceAccountName: exports
-      automountServiceAccountToken: true # the one pod that asks the cluster for something
-      enableServiceLinks: false # a service called prefect would set PREFECT_PORT
+      automountServiceAccountToken: true # this pod calls the Kubernetes API
+      enableServiceLinks: false # a Service named prefect would set PREFECT_PORT
       terminationGracePeriodSeconds: 30
       securityContext:
         runAsNonRoot: true
@@ -21,7 +21,7 @@ spec:
         - name: exports
           image: tiering
           command: [python, /etc/tiering/start.py]
-          env: # not the whole secret: Prefect writes its settings into each Job, for everybody to read who may list Jobs
+          env: # not the whole secret: Prefect copies its settings into each Job, where anyone who can list Jobs sees them
             - name: PREFECT_API_URL
               valueFrom: {secretKeyRef: {name: tiering, key: PREFECT_API_URL}}
             - name: PREFECT_API_AUTH_STRING

@@ -1,4 +1,4 @@
-# Prometheus with our alerts, and Grafana with our dashboard: `components: [prefect, monitoring]`.
+# Prometheus with the alert rules and Grafana with the dashboard: `components: [prefect, monitoring]`.
 apiVersion: kustomize.config.k8s.io/v1alpha1
 kind: Component
 namespace: tiering
@@ -11,7 +11,7 @@ patches:
       kind: ConfigMap
       metadata: {name: prometheus}
       data: {monitor.yaml: '[{targets: ["monitor:9464"]}]'}
-  - patch: | # now that they reach it, the hourly flow `log-gaps` tells people when it is gone
+  - patch: | # workers can now reach the monitor, so the hourly flow `log-gaps` notifies if it is down
       apiVersion: apps/v1
       kind: Deployment
       metadata: {name: worker}

@@ -1,4 +1,4 @@
-# The monitor listens beyond its pod, which does not start without a login for it.
+# The monitor listens outside its pod, so the pod does not start unless a login is set.
 apiVersion: apps/v1
 kind: Deployment
 metadata: {name: services}

@@ -1,4 +1,4 @@
-# One pod, as one machine of infra/compose.yaml: Prometheus asks for no login, and only Grafana beside it can reach it.
+# Both run in one pod, like one Compose host: Prometheus has no login, so only the Grafana beside it can reach it.
 apiVersion: apps/v1
 kind: Deployment
 metadata: {name: monitoring}

@@ -1,5 +1,5 @@
-# Lets the workers ask the stores' operators for nodes: `components: [prefect, operators]`. The image needs
-# EXTRAS=operators, and the stores' namespace ../stores/rights.yaml (docs/guides/operators.md).
+# Lets the workers request nodes from the stores' operators: `components: [prefect, operators]`. Needs an image with
+# EXTRAS=operators, and ../stores/rights.yaml in the stores' namespace (docs/guides/operators.md).
 apiVersion: kustomize.config.k8s.io/v1alpha1
 kind: Component
 namespace: tiering

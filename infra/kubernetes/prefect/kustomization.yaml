@@ -1,4 +1,4 @@
-# A Prefect server, for those who have none: `components: [prefect]` beside `resources: [base]`.
+# An optional Prefect server: `components: [prefect]` beside `resources: [base]`.
 apiVersion: kustomize.config.k8s.io/v1alpha1
 kind: Component
 namespace: tiering

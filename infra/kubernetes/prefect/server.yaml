@@ -9,7 +9,7 @@ spec:
     metadata: {labels: {app.kubernetes.io/name: prefect}}
     spec:
       automountServiceAccountToken: false
-      enableServiceLinks: false # a service called prefect would set PREFECT_PORT
+      enableServiceLinks: false # a Service named prefect would set PREFECT_PORT
       terminationGracePeriodSeconds: 30
       securityContext:
         runAsNonRoot: true
@@ -23,13 +23,13 @@ spec:
           env:
             - name: PREFECT_SERVER_DATABASE_CONNECTION_URL
               valueFrom: {secretKeyRef: {name: tiering, key: PREFECT_SERVER_DATABASE_CONNECTION_URL}}
-            - name: PREFECT_SERVER_API_AUTH_STRING # whoever gets in can run commands in the workers
+            - name: PREFECT_SERVER_API_AUTH_STRING # anyone with API access can run commands in the workers
               valueFrom: {secretKeyRef: {name: tiering, key: PREFECT_API_AUTH_STRING}}
           ports: [{name: http, containerPort: 4200}]
           startupProbe: {httpGet: {path: /api/health, port: http}, periodSeconds: 5, failureThreshold: 60}
           readinessProbe: {httpGet: {path: /api/health, port: http}, timeoutSeconds: 10}
           livenessProbe: {httpGet: {path: /api/health, port: http}, timeoutSeconds: 30, periodSeconds: 30}
-          resources: {requests: {cpu: 500m, memory: 1Gi}, limits: {memory: 2Gi}} # a limit of processors makes exports stutter
+          resources: {requests: {cpu: 500m, memory: 1Gi}, limits: {memory: 2Gi}} # no CPU limit: throttling stalls exports
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true

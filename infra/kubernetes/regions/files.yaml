@@ -1,4 +1,4 @@
-# Where the other regions' stores are: for the guard, the mirror, the monitor, and the sweep, which waits for the mirror.
+# Mounts the other regions' settings for the guard, the mirror, the monitor and the sweep, which waits for the mirror.
 - op: add
   path: /spec/template/spec/volumes/-
   value: {name: regions, secret: {secretName: regions}}

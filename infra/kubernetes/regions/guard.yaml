@@ -1,4 +1,4 @@
-# Two guards, on two nodes where there are two: a pod that dies takes along the process that would fence in its place.
+# Two guards, on different nodes if possible: when a pod dies, so does the second process that would fence for it.
 apiVersion: apps/v1
 kind: Deployment
 metadata: {name: guard}
@@ -25,7 +25,7 @@ spec:
           image: tiering
           command: [tiering, guard]
           envFrom: [{secretRef: {name: tiering}}]
-          env: [] # files.yaml adds to it
+          env: [] # extended by files.yaml
           resources: {requests: {cpu: 100m, memory: 256Mi}, limits: {memory: 1Gi}}
           securityContext:
             allowPrivilegeEscalation: false

@@ -1,5 +1,5 @@
-# The guard of this region and the mirror of its buckets, in each cluster that could be the primary:
-# `components: [prefect, regions]`. The secret `regions` has the files .env.<region> (docs/guides/deployment.md).
+# The region's guard and bucket mirror, for each cluster that can become the primary:
+# `components: [prefect, regions]`. The secret `regions` holds the .env.<region> files (docs/guides/deployment.md).
 apiVersion: kustomize.config.k8s.io/v1alpha1
 kind: Component
 namespace: tiering

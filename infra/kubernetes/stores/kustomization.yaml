@@ -1,5 +1,5 @@
-# Examples of the stores, in a namespace of their own, to begin with and to change: docs/guides/deployment.md has the order.
-# PostgreSQL and MongoDB want their operators first (CloudNativePG 1.26, MongoDB Controllers for Kubernetes 1.2, or later).
+# Example stores in their own namespace, as a starting point. docs/guides/deployment.md gives the installation order.
+# Install the operators first: CloudNativePG 1.26 and MongoDB Controllers for Kubernetes 1.2, or later.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 namespace: tiering-stores

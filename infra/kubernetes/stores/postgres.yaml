@@ -1,12 +1,12 @@
-# Version 18, as the image's own programs that prove backups (EXTRAS=embedded). The operator's archiving stays off:
-# ours follows the log, and two that both believe they own it are worse than one.
+# Version 18 matches the image's binaries for test restores (EXTRAS=embedded). The operator's WAL archiving stays off,
+# because Tiering archives the WAL and only one system should own the archive.
 apiVersion: postgresql.cnpg.io/v1
 kind: Cluster
 metadata: {name: postgres}
 spec:
   instances: 2
   imageName: ghcr.io/cloudnative-pg/postgresql:18.3
-  resources: {requests: {cpu: 1}} # what a replica's use is a share of
+  resources: {requests: {cpu: 1}} # autoscaling measures a replica's CPU use relative to this
   storage: {size: 100Gi}
   bootstrap:
     initdb: {database: trading, owner: tiering, secret: {name: postgres}}
@@ -15,7 +15,7 @@ spec:
       - name: tiering
         ensure: present
         login: true
-        replication: true # backups, and the log
+        replication: true # for base backups and WAL streaming
         createdb: true
         inRoles: [pg_monitor, pg_checkpoint, pg_signal_backend]
         passwordSecret: {name: postgres}
@@ -23,9 +23,9 @@ spec:
     parameters:
       max_connections: "200"
       max_locks_per_transaction: "512"
-      max_slot_wal_keep_size: 20GB # a follower that stays away does not fill the disk
+      max_slot_wal_keep_size: 20GB # an inactive replication slot cannot fill the disk
       summarize_wal: "on" # incremental backups
-      tiering.replicas: "postgres-*" # these may be read
+      tiering.replicas: "postgres-*" # replicas that may serve reads
       track_commit_timestamp: "on"
       wal_receiver_status_interval: 1s
     pg_hba: [host replication tiering all scram-sha-256]

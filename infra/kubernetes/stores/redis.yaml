@@ -1,4 +1,4 @@
-# One server: the cache is never the only copy of anything. A cluster of yours does as well, by the address of any node.
+# A single server, because the cache never holds the only copy. A cluster also works: use the address of any node.
 apiVersion: apps/v1
 kind: StatefulSet
 metadata: {name: redis}
@@ -14,7 +14,7 @@ spec:
       containers:
         - name: redis
           image: redis:8.8.0
-          # The password comes by stdin: a command line is there for everybody to read.
+          # Pass the password on stdin, because other processes can read a command line.
           command:
             - sh
             - -c

@@ -1,4 +1,4 @@
-# What scaling, fencing and promoting ask for. Nobody has these rights without the component `operators`.
+# Permissions for scaling, fencing and promotion. They are used only with the component `operators`.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
 metadata: {name: tiering}

@@ -1,4 +1,4 @@
-# SeaweedFS in one pod, for trying things. For data that counts take your provider's object store, or SeaweedFS's operator.
+# SeaweedFS in one pod, for evaluation. In production, use your provider's object store or the SeaweedFS operator.
 apiVersion: apps/v1
 kind: StatefulSet
 metadata: {name: s3}
