@@ -1,4 +1,4 @@
-"""Builders: realistic values with one thing changed, so that a test shows only what it is about."""
+"""Builders of realistic values, so that a test states only the fields that it is about."""
 
 from __future__ import annotations
 
@@ -24,12 +24,12 @@ BAR_COLUMNS = ("symbol", "market", "timeframe", "ts", "open", "high", "low", "cl
 
 
 def policy(**changed: Any) -> Policy:
-    """Market data's policy, but for what is named."""
+    """Build the market data policy, with these fields changed."""
     return replace(MARKET_DATA, **changed)
 
 
 def dataset(**changed: Any) -> Dataset:
-    """`market_bars` as the policy file declares it, but for what is named."""
+    """Build `market_bars` as the policy file declares it, with these fields changed."""
     bars_dataset = Dataset(
         name="market_bars",
         policy=MARKET_DATA,
@@ -54,7 +54,7 @@ def unit(
 
 
 def residence(of: Unit | str = "2024-01-05", tier: Tier = Tier.HOT, **changed: Any) -> Residence:
-    """A unit of 100,000 rows at home in a tier, but for what is named."""
+    """Build a unit of 100,000 rows in a tier, with these fields changed."""
     home = unit(of) if isinstance(of, str) else of
     location = {
         Tier.HOT: f"hot.{home.dataset}_{home.slug}",
@@ -73,7 +73,7 @@ def bars(
     symbols: int = 10,
     step_minutes: int = 1,
 ) -> list[tuple[Any, ...]]:
-    """Make valid minute bars in the order of BAR_COLUMNS: symbol after symbol for each minute, keys unique."""
+    """Generate valid minute bars with unique keys, in the order of BAR_COLUMNS, sorted by minute and symbol."""
     dice = random.Random(seed)
     prices = [dice.randint(500, 50_000) for _ in range(symbols)]
     made = []

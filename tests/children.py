@@ -1,4 +1,4 @@
-"""Processes of tests that are there to be killed: forked from one that has imported all, so that work is hit."""
+"""Child processes for kill tests. They are forked after all imports, so that kills hit the work itself."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from typing import Any
 
 from tqdm import tqdm
 
-# An interpreter for each would import longer than it works, and most kills would strike the imports.
+# A new interpreter would spend longer on imports than on the work, and most kills would hit the imports.
 _FORKS = multiprocessing.get_context("forkserver")
 _FORKS.set_forkserver_preload(["tests.preloaded"])
 
@@ -18,17 +18,17 @@ GO, DONE = "go", "done"
 
 
 def share_no_lock_with_forks() -> None:
-    """Call before the first checkpoint of a process whose own forks are killed.
+    """Call this before the first checkpoint in a process whose forks are killed.
 
-    Great Expectations makes a progress bar even where it shows none, and tqdm's lock is one for a process and all its
-    forks: one that dies with it stops the others for good. tqdm's watching thread could hold it while we fork.
+    Great Expectations creates a progress bar even if it shows none, and tqdm's lock is shared with all forks: a fork
+    that dies while holding it blocks the others forever. tqdm's monitor thread could also hold it during a fork.
     """
     tqdm.set_lock(threading.RLock())
     tqdm.monitor_interval = 0
 
 
 class Child:
-    """A process that works on `work(line, *arguments)` and says on the line how far it is."""
+    """A process that runs `work(line, *arguments)` and reports its progress through the pipe `line`."""
 
     def __init__(self, work: Callable[..., None], *arguments: Any) -> None:
         self._line, theirs = _FORKS.Pipe(duplex=False)
@@ -37,23 +37,23 @@ class Child:
         theirs.close()
 
     def hear(self) -> object:
-        """Wait for its next word; None when it has ended."""
+        """Wait for its next message; None if it has exited."""
         try:
             return self._line.recv()
         except EOFError:
             return None
 
     def kill(self) -> None:
-        """End it as kill -9 does, and wait until it is gone."""
+        """Send SIGKILL and wait for it to exit."""
         self.process.kill()
         self.process.join()
 
 
 def kill_after(seconds: float, work: Callable[..., None], *arguments: Any) -> bool:
-    """Start a child and kill it so long after it said `GO`; tell whether it was faster and said `DONE`.
+    """Start a child and kill it `seconds` after it sends `GO`; return whether it sent `DONE` first.
 
     Raises:
-        AssertionError: it ended by an error of its own, so that nothing was killed.
+        AssertionError: it failed by itself, so nothing was killed.
     """
     child = Child(work, *arguments)
     assert child.hear() == GO

@@ -32,7 +32,7 @@ load_hypothesis_profile()
 
 
 class _FilesAndFlows(LoadFileScheduling):
-    """Hand out the tests of a file together, and all of flows: the fixtures of a file and a Prefect server are dear."""
+    """Give each file, and all flow tests, to one worker: module fixtures and a Prefect server are expensive."""
 
     def _split_scope(self, nodeid: str) -> str:
         file = str(super()._split_scope(nodeid))
@@ -40,12 +40,12 @@ class _FilesAndFlows(LoadFileScheduling):
 
 
 def pytest_xdist_make_scheduler(config: pytest.Config, log: Any) -> LoadFileScheduling:
-    """Share the tests among processes our own way, whatever `--dist` says."""
+    """Use this scheduler, whatever `--dist` is."""
     return _FilesAndFlows(config, log)
 
 
 def pytest_configure() -> None:
-    """End as after Ctrl-C when somebody terminates the tests: fixtures stop their servers."""
+    """Treat SIGTERM like Ctrl-C, so that fixtures stop their servers."""
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     share_no_lock_with_forks()
 
@@ -66,7 +66,7 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 
 
 def pytest_collection_finish() -> None:
-    """Spare the collector what all the imports made, and most of its rounds: a twentieth of the time went there."""
+    """Exempt imported objects from garbage collection, and collect less often; it took 5 % of the time."""
     gc.collect()
     gc.freeze()
     gc.set_threshold(10_000, 20, 50)
@@ -74,7 +74,7 @@ def pytest_collection_finish() -> None:
 
 @pytest.fixture(scope="session")
 def stack_directory() -> Iterator[Path]:
-    """A directory for the session's servers; not pytest's own, which is closed to the user PostgreSQL runs as."""
+    """A directory for the session's servers. The user that PostgreSQL runs as cannot access pytest's own."""
     directory = Path(tempfile.mkdtemp(prefix="tiering-test-"))
     yield directory
     shutil.rmtree(directory, ignore_errors=True)
@@ -85,7 +85,7 @@ def stack(stack_directory: Path) -> Iterator[Stack]:
     """PostgreSQL, MongoDB and S3, up for the session. Tests that kill servers make a stack of their own."""
     with Stack(stack_directory, services={"postgres", "s3", "mongo"}) as running:
         with running.postgres.connect("postgres") as connection, connection.cursor() as cursor:
-            # A log that nobody keeps: compressed, it takes seven eighths of the time of making a database.
+            # This WAL is not archived, and compressing it takes seven eighths of the time of CREATE DATABASE.
             for setting in ("wal_compression", "fsync"):
                 cursor.execute(f"ALTER SYSTEM SET {setting} = off")
             cursor.execute("SELECT pg_reload_conf()")
@@ -114,7 +114,7 @@ def two_database_settings(stack: Stack) -> Settings:
 
 @pytest.fixture
 def fresh_settings(stack: Stack) -> Iterator[Settings]:
-    """One empty database of each kind for hot and warm, and empty buckets; all gone after the test."""
+    """Empty buckets, and one empty database of each kind for both hot and warm; removed after the test."""
     name = f"t{next(_numbers)}_{secrets.token_hex(3)}"
     yield _open_fresh(stack, name, name, name)
     _drop_fresh(stack, [name], name)
@@ -122,7 +122,7 @@ def fresh_settings(stack: Stack) -> Iterator[Settings]:
 
 @pytest.fixture
 def fresh_two_database_settings(stack: Stack) -> Iterator[Settings]:
-    """Empty hot databases, empty warm ones, and empty buckets; all gone after the test."""
+    """Empty buckets, and separate empty hot and warm databases; removed after the test."""
     name = f"t{next(_numbers)}_{secrets.token_hex(3)}"
     hot, warm = f"{name}_hot", f"{name}_warm"
     yield _open_fresh(stack, name, hot, warm)
@@ -154,6 +154,6 @@ def _drop_fresh(stack: Stack, databases: list[str], name: str) -> None:
         for database in databases:
             client.drop_database(database)
     for kind in ("lake", "backup", "files"):
-        # SeaweedFS drops a bucket with everything in it, but for objects under lock: they go with the session's stack.
+        # SeaweedFS drops a bucket with its contents, except locked objects; those go with the session's stack.
         with contextlib.suppress(stack.s3.client().exceptions.ClientError):
             stack.s3.client().delete_bucket(Bucket=f"{name.replace('_', '-')}-{kind}")

@@ -1,7 +1,7 @@
-"""Wrappers around real stores that count the calls made to them and strike at a chosen one.
+"""Wrappers around real stores that count calls and inject a fault at a chosen one.
 
-No fake answers: every call goes through to the real store. The wire is told of each call before its effect and
-after it, so that whoever dies there dies with the request lost, or with the reply lost.
+Every call goes through to the real store. The tripwire is notified before and after each call's effect, so a kill
+there loses either the request or the reply.
 """
 
 from __future__ import annotations
@@ -29,22 +29,22 @@ BEFORE, AFTER = "before", "after"
 
 
 def kill_self() -> None:
-    """End this process as a power cut would: no handler, no finally, no goodbye to any server."""
+    """Kill this process like a power cut: no handler or finally block runs, and no connection is closed cleanly."""
     os.kill(os.getpid(), signal.SIGKILL)
 
 
 class Tripwire:
-    """Counts store calls once armed; strikes at the `at`-th, before its effect or after it.
+    """Counts store calls once armed, and injects a fault at call number `at`, before or after its effect.
 
     Args:
-        strike: what to do there.
-        statements: count every SQL statement as a call too.
-        also_at: asked with work, name and phase of every call: whether to strike there, wherever it is armed for.
+        strike: the fault to inject.
+        statements: also count every SQL statement as a call.
+        also_at: given the work, name and phase of each call, returns whether to inject the fault there too.
 
     Attributes:
-        work: what the calls are made for, as whoever makes them says.
+        work: the caller's label for the current calls.
         calls: work and name of every call.
-        struck: work, name and phase of the call that it strikes at, once it does.
+        struck: work, name and phase of the call at which the fault was injected.
     """
 
     def __init__(
@@ -72,11 +72,11 @@ class Tripwire:
         return [name for _, name in self.calls]
 
     def arm(self, at: int | None, *, after: bool = False, name: tuple[str, str] | None = None) -> None:
-        """Begin to count; `at` None only counts. With the work and name of a call: the `at`-th one of these."""
+        """Start counting; with `at` None, inject nothing. With `name` (work and name), count only those calls."""
         self._at, self._after, self._name, self._is_armed = at, after, name, True
 
     def enter(self, name: str) -> Callable[[], None]:
-        """Tell of a call before its effect; call what this returns after it."""
+        """Register a call before its effect; call the returned function after it."""
         with self._lock:
             if not self._is_armed:
                 return _nothing
@@ -106,11 +106,11 @@ class Tripwire:
 
 
 def _nothing() -> None:
-    """Follow a call at which nobody is struck."""
+    """Run after a call that gets no fault."""
 
 
 class Wired:
-    """Any store: every method is a call on the wire."""
+    """Wraps any store: each method call passes the tripwire."""
 
     def __init__(self, inner: Any, name: str, wire: Tripwire) -> None:
         self._inner, self._name, self._wire = inner, name, wire
@@ -128,10 +128,10 @@ class Wired:
 
 
 class WiredPostgres(Wired):
-    """A database: connecting, beginning and committing are calls; on a fine wire, every statement is."""
+    """Wraps a database: connect, begin and commit count as calls, and with `statements` so does each statement."""
 
     def connect(self, operation: str = "connect") -> Connection:
-        # A lease names its move, which is another one each time; the kind of call is the same.
+        # A lease's name includes its move, which differs each time; the kind of call is the same.
         with self._wire.call(f"{self._name}.connect {operation.split()[0]}"):
             return self._listening(self._inner.connect(operation))
 
@@ -167,7 +167,7 @@ class WiredPostgres(Wired):
 
 
 def wired(stores: Stores, wire: Tripwire) -> Stores:
-    """Put every store of a set on one wire."""
+    """Put all stores on one tripwire."""
     return replace(
         wired_databases(stores, wire),
         open_lake=lambda: Wired(stores.lake, "lake", wire),
@@ -176,7 +176,7 @@ def wired(stores: Stores, wire: Tripwire) -> Stores:
 
 
 def wired_databases(stores: Stores, wire: Tripwire) -> Stores:
-    """Put the databases of a set on one wire, for whoever watches the others' requests themselves."""
+    """Put only the databases on the tripwire, for callers that observe the other stores' requests themselves."""
     warm = WiredPostgres(stores.warm, "warm", wire)
     hot = warm if stores.hot is stores.warm else WiredPostgres(stores.hot, "hot", wire)
     return replace(stores, hot=hot, warm=warm, ledger=Ledger(warm))  # type: ignore[arg-type]

@@ -1,4 +1,4 @@
-"""Count what an action does, to compare it at two sizes: seconds would judge the machine."""
+"""Count function calls, to compare an action at two sizes without depending on the machine's speed."""
 
 from __future__ import annotations
 

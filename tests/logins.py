@@ -1,4 +1,4 @@
-"""Logins to a test's PostgreSQL that cost little: whoever moves a unit logs in a dozen times."""
+"""Cheap logins to a test's PostgreSQL, because moving a unit logs in a dozen times."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from tiering.embedded import Stack
 
 
 def make_logins_cheap(stack: Stack) -> None:
-    """Have the password hashed once for each login and not 4,096 times, which takes most of it."""
+    """Use one SCRAM iteration instead of 4,096, which account for most of a login's cost."""
     with stack.postgres.connect("postgres") as connection, connection.cursor() as cursor:
         cursor.execute("SET scram_iterations = 1")
         password = sql.Literal(stack.state.secret("postgres"))

@@ -43,7 +43,7 @@ def serve(stack: Stack) -> Iterator[Server]:
         wait_ready("prefect-server", process, log, lambda: _is_healthy(port))
         yield Server(process.pid, client)
     finally:
-        # What this process still has for the server must leave before it: at exit it would be tried for a minute.
+        # Flush this process's queued events before the server stops, or they are retried for a minute at exit.
         APILogWorker.drain_all(timeout=10)
         EventsWorker.drain_all(timeout=10)
         stop(process, signal.SIGTERM, 15.0)

@@ -1,4 +1,4 @@
-"""What children of tests find imported and ready: the worlds they open, and the judge of their units."""
+"""What the fork server of test children imports in advance: their worlds, and the checkpoint validator."""
 
 import tests.erasure.erase_world  # noqa: F401
 from tiering.lifecycle import checkpoints

@@ -1,4 +1,4 @@
-"""Where people have it: any folder, any shell, packages of their own beside ours, files saved by any editor."""
+"""Users' environments: any directory, any shell, their own packages beside ours, and files from any editor."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ FOLDERS = (
 
 @pytest.mark.parametrize("value", FOLDERS)
 @pytest.mark.parametrize("shell", ["sh", "bash"])
-def test_a_shell_and_a_reader_of_env_files_read_the_same(value: str, shell: str, tmp_path: Path) -> None:
+def test_shell_and_dotenv_read_the_same_value(value: str, shell: str, tmp_path: Path) -> None:
     (tmp_path / ".env").write_text(env_line("FOLDER", value) + "\n", encoding="utf-8")
     script = 'set -a; . ./.env; printf %s "$FOLDER"'
     read = subprocess.run([shell, "-c", script], cwd=tmp_path, capture_output=True, text=True, check=True).stdout
@@ -45,13 +45,13 @@ def test_a_shell_and_a_reader_of_env_files_read_the_same(value: str, shell: str,
 
 
 @pytest.mark.parametrize("value", ["it's $5", "${HOME}", "two\nlines"])
-def test_what_no_quoting_can_say_is_refused_without_showing_it(value: str) -> None:
+def test_unquotable_value_is_refused_without_being_shown(value: str) -> None:
     with pytest.raises(StackError, match="FOLDER") as caught:
         env_line("FOLDER", value)
     assert value not in str(caught.value)
 
 
-def test_packages_of_the_same_names_do_no_harm_and_stay_within_reach(tmp_path: Path) -> None:
+def test_user_packages_named_flows_or_tasks_coexist_with_ours(tmp_path: Path) -> None:
     theirs = tmp_path / "theirs"
     for name in ("flows", "tasks", "deployments"):
         (theirs / name).mkdir(parents=True)
@@ -75,7 +75,7 @@ def test_two_projects_that_start_at_once_choose_two_ports(tmp_path: Path) -> Non
     with socket.socket() as found:
         found.bind(("127.0.0.1", 0))
         port = found.getsockname()[1]
-    # Nothing listens yet while the other chooses: the first still lives, as `make up` does until its server answers.
+    # Nothing listens yet when the second chooses; the first is still running, like `make up` before its server is up.
     code = (
         "import sys; from pathlib import Path; from tiering.embedded.state import State\n"
         f"print(State(Path(sys.argv[1])).port('prefect-server', {port}), flush=True); sys.stdin.read()"
@@ -110,14 +110,14 @@ def test_a_settings_file_in_another_encoding_is_named_in_one_line(
         read_policies(Path("policies.yaml"))
 
 
-def test_our_policies_are_in_force_only_where_the_platform_was_brought_up(
+def test_shipped_policies_are_the_default_only_beside_an_env_file(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
     monkeypatch.delenv("TIERING_POLICIES", raising=False)
     for name in ("HOT_PG_URL", "WARM_PG_URL", "S3_URL", "S3_ACCESS_KEY", "S3_SECRET_KEY"):
         monkeypatch.setenv(f"TIERING_{name}", "set")
-    # Whoever has a file of his own and is in another directory for once must not lose data by our ages.
+    # A user with a custom policy who runs from another directory must not lose data to the shipped ages.
     with pytest.raises(PolicyError, match="TIERING_POLICIES"):
         read_policies(load_settings().policies)
     Path(".env").write_text("")
@@ -127,6 +127,6 @@ def test_our_policies_are_in_force_only_where_the_platform_was_brought_up(
     assert read_policies(load_settings().policies) == "mine"
 
 
-def test_the_pools_command_survives_the_way_through_prefect() -> None:
+def test_work_pool_command_survives_prefect_parsing() -> None:
     command = command_of("deployments.engine")
     assert shlex.split(shlex.join(command)) == command

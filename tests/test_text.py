@@ -1,4 +1,4 @@
-"""Text comes out as it went in, and does nothing: held against a reader of Markdown, with hostile and random text."""
+"""Escaped text renders unchanged and has no effect; checked against a Markdown parser with hostile and random text."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ MARKS = st.text(alphabet="ab1 \\`*_{}[]()<>#+-.!|&~$:/@=\n\t\x1b\u202ehttpw&;", 
 
 
 def read(text: str) -> str:
-    """Show Markdown as a browser would: a paragraph's text, blanks joined."""
+    """Render Markdown as a browser would: a paragraph's text, with whitespace collapsed."""
     page = MarkdownIt("commonmark").enable("table").enable("strikethrough").render(text)
     assert not re.sub(r"</?p>", "", page).count("<"), page
     return " ".join(html.unescape(re.sub(r"</?p>\n?", "", page)).split())

@@ -67,8 +67,8 @@ DESTROYERS = ("delete", "drop", "unlink", "rmtree", "rmdir", "remove_table", "dr
 DESTROYING_SQL = re.compile(r"\b(DELETE\s+FROM|DROP\s+(TABLE|SCHEMA|DATABASE|COLUMN)|TRUNCATE)\b")
 FUNCTION_LINES_MAX, FILE_LINES_MAX = 70, 500
 
-# An erasure is destruction that was asked for: it has no undo window to wait for. The embedded servers delete files of
-# their own: half-made clusters, scratch servers.
+# An erasure is deletion on request and has no undo window. The embedded servers delete their own files: incomplete
+# clusters and scratch servers.
 MAY_DESTROY = (
     "tiering/lifecycle/sweep.py",
     "tiering/backup/retention.py",
@@ -233,7 +233,7 @@ def pure(source: Source) -> Iterator[Finding]:
 
 
 def environment(source: Source) -> Iterator[Finding]:
-    """One reader of the environment, so that one file says what can be configured."""
+    """Only settings.py reads the environment, so that one file lists what can be configured."""
     if source.within("tiering/settings.py", "tests"):
         return
     read = [(n.lineno, f"{ast.unparse(n.value)}.{n.attr}") for n in source.attributes("environ", "getenv", "putenv")]
@@ -243,7 +243,7 @@ def environment(source: Source) -> Iterator[Finding]:
 
 
 def destroys(source: Source) -> Iterator[Finding]:
-    """Only the sweep destroys data; stores can, when it asks them."""
+    """Only the sweep deletes data; the stores do so on its behalf."""
     if not source.within("tiering", "tasks", "flows") or source.within(*MAY_DESTROY):
         return
     remedy = (
@@ -269,7 +269,7 @@ def thin(source: Source) -> Iterator[Finding]:
 
 
 def sizes(source: Source) -> Iterator[Finding]:
-    """A function fits a screen, a file one sitting."""
+    """Functions and files stay within their size limits."""
     lines = source.text.count("\n")
     if lines > FILE_LINES_MAX:
         yield FILE_LINES_MAX, f"{lines} lines, over {FILE_LINES_MAX}: split it by noun"
@@ -292,7 +292,7 @@ def swallows(source: Source) -> Iterator[Finding]:
 
 
 def speaks(source: Source) -> Iterator[Finding]:
-    """Results go to the caller and news to the log; only programs print."""
+    """The library returns results and logs messages; only programs print."""
     if source.within("tiering/cli", "deployments", "tests"):
         return
     # `python -m` on a module of the library makes it a program for that one block.
@@ -313,7 +313,7 @@ def honest(source: Source) -> Iterator[Finding]:
 
 
 def explains(source: Source) -> Iterator[Finding]:
-    """Every module says what it is, every public name of the library what it does."""
+    """Every module, and every public name of the library, has a docstring."""
     module = source.nodes[0]
     if source.text.strip() and isinstance(module, ast.Module) and not _docstring(module):
         yield 1, 'no module docstring: say in a line what it is and what it does not ("""…""")'
@@ -340,7 +340,7 @@ def sources() -> tuple[Source, ...]:
 
 
 def _children(folder: str) -> dict[str, set[str]]:
-    """Which child of a folder, a file or a folder, imports which other child of it."""
+    """Build the import graph of a folder's direct children."""
     known = {source.path.removesuffix("/__init__.py").removesuffix(".py").replace("/", ".") for source in sources()}
     graph: dict[str, set[str]] = {}
     for source in (one for one in sources() if one.path.startswith(f"{folder}/")):

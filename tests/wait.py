@@ -1,7 +1,7 @@
-"""Wait for something to become true, or for a program to end: the one place in the tests that sleeps.
+"""Wait for a condition, or for a program to exit. No other test code sleeps.
 
-No limit in seconds: on a slow or busy machine everything takes longer. A wait fails when nothing moves any more in this
-process and all that it started (tiering/embedded/progress.py).
+There is no wall-clock timeout, because everything takes longer on a slow or busy machine. A wait fails when this
+process and its descendants make no more progress (tiering/embedded/progress.py).
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from tiering.embedded.progress import LOOK_SECONDS, WORK_SECONDS_MAX, Progress
 T = TypeVar("T")
 LOOP_SECONDS = 0.01
 IDLE_SECONDS_MAX = 120.0
-"""More than the minute in which something may be bound to happen by the clock alone."""
+"""Longer than a minute, the longest interval of any timer that a test may wait for."""
 
 
 def _progress(work_seconds_max: float = WORK_SECONDS_MAX) -> Progress:
@@ -26,9 +26,7 @@ def _progress(work_seconds_max: float = WORK_SECONDS_MAX) -> Progress:
 
 
 def wait_until(test: Callable[[], T], what: str = "", work_seconds_max: float = WORK_SECONDS_MAX) -> T:
-    """Look again and again until `test()` is true, and return what it said; AssertionError when nothing moves, or when
-    that much processor time has not done it.
-    """
+    """Poll until `test()` is true and return its value; fail on a stall or after `work_seconds_max` CPU seconds."""
     progress = _progress(work_seconds_max)
     while not (found := test()):
         cause = progress.stalled()
@@ -47,10 +45,10 @@ async def eventually(test: Callable[[], object]) -> None:
 
 
 async def finish(work: Awaitable[T]) -> T:
-    """Await something, and never for ever: a hang is a failure that says so."""
+    """Await something, and fail with a message if it hangs."""
     task, progress = asyncio.ensure_future(work), _progress()
     while not (await asyncio.wait([task], timeout=LOOK_SECONDS))[0]:
-        # From another thread: the one that asks does not count, and the loop's works.
+        # Poll from another thread: the polling thread's CPU time is not counted as progress, but the loop's is.
         if cause := await asyncio.to_thread(progress.stalled):
             task.cancel()
             await asyncio.wait([task])

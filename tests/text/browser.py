@@ -1,6 +1,6 @@
 """Difficult text in a real browser: `python -m tests.text.browser` opens Prefect's pages of it in Chromium.
 
-Needs `chromium` on the PATH. Fails when a text became markup, or when the page asked for an address that stands in it.
+Needs `chromium` on the PATH. Fails if a text became markup, or if the page requested a URL that a text contains.
 """
 
 from __future__ import annotations
@@ -29,12 +29,12 @@ from tiering.embedded import Stack
 from tiering.model.text import markdown, one_line
 
 CONTROL = f'<img src="http://{SITE}/control"> [a link](http://{SITE}/link)'
-"""Not made harmless: shows that this would see it."""
+"""Left unescaped, to show that this check would detect it."""
 
 
 @contextmanager
 def listening() -> Iterator[tuple[int, list[str]]]:
-    """Be the server behind every address in the texts; the list has what was asked for."""
+    """Serve every URL in the texts, and record the requests in the list."""
     asked: list[str] = []
 
     class Handler(BaseHTTPRequestHandler):
@@ -44,7 +44,7 @@ def listening() -> Iterator[tuple[int, list[str]]]:
             self.end_headers()
 
         def log_message(self, format: str, *args: object) -> None:
-            """Nothing: the list has it."""
+            """Log nothing; the list records the request."""
 
     with ThreadingHTTPServer(("127.0.0.1", 0), Handler) as server:
         threading.Thread(target=server.serve_forever, daemon=True).start()
@@ -53,7 +53,7 @@ def listening() -> Iterator[tuple[int, list[str]]]:
 
 
 def shown(url: str, site_port: int) -> str:
-    """Open a page, let its scripts run, and return what it became."""
+    """Open a page, run its scripts, and return the resulting DOM."""
     browser = shutil.which("chromium") or sys.exit("no chromium on the PATH: install your system's package")
     flags = ["--headless", "--disable-gpu", "--disable-quic", "--no-first-run", "--disable-background-networking"]
     flags += ["--disable-component-update", "--disable-sync", "--virtual-time-budget=20000", "--dump-dom"]
@@ -65,7 +65,7 @@ def shown(url: str, site_port: int) -> str:
 
 
 def main() -> None:
-    """Publish pages and a table of the texts, open them, and say what was found."""
+    """Publish pages and a table of the texts, open them, and print the findings."""
     with (
         tempfile.TemporaryDirectory(prefix="tiering-browser-") as directory,
         listening() as (port, asked),

@@ -1,4 +1,4 @@
-"""Difficult text, what it must not do where people read it, and `covers`: which outputs a test has really seen."""
+"""Difficult texts, assertions that they have no effect where they are shown, and the `covers` decorator."""
 
 from __future__ import annotations
 
@@ -36,17 +36,17 @@ TEXTS = {
     "emoji and combining characters": "\U0001f469\u200d\U0001f4bb \U0001f1e8\U0001f1f3 e\u0301 Z\u0351\u036b\u0343",
     "very long": "\u9577" * 3000,
 }
-"""Text that every store takes. Whatever comes from outside may be like this."""
+"""Texts that every store accepts. Any external input may look like these."""
 
 NUL = "a\0b"
 HALF = "a\udcffb"
-"""Half a character: how Python has a file's name in another encoding."""
+"""A lone surrogate, as Python represents a file name in another encoding."""
 
 
 def covers(*outputs: str) -> Callable[[Callable[..., None]], Callable[..., None]]:
-    """Name the outputs that a test sends difficult text through, as `path:function`; it fails when one did not run.
+    """Declare the outputs (`path:function`) that a test sends difficult text through; it fails if one did not run.
 
-    `tests/test_tidy.py` reads these names, and fails for an output that is in none of them.
+    `test_cover.py` reads these declarations, and fails for an output that none of them lists.
     """
 
     def decorate(test: Callable[..., None]) -> Callable[..., None]:
@@ -74,12 +74,12 @@ def covers(*outputs: str) -> Callable[[Callable[..., None]], Callable[..., None]
 
 
 def acting(shown: str) -> set[str]:
-    """List characters that would do something on a screen, but for ends of lines and what joins letters."""
+    """List the characters that would affect a terminal, except line breaks and joiners."""
     return {c for c in shown if unicodedata.category(c) in ("Cc", "Cf", "Zl", "Zp")} - set("\n\u200c\u200d")
 
 
 def squeezed(shown: str) -> str:
-    """Take away what a table, a fold or a reader of Markdown puts between: blanks and lines."""
+    """Remove the whitespace and rules that tables, wrapping and Markdown renderers insert."""
     return re.sub(r"[\s\u2500-\u257f]", "", shown)
 
 
@@ -89,7 +89,7 @@ def rendered(page: str) -> str:
 
 
 def demand_harmless(page: str, *texts: str) -> None:
-    """Demand that a page in Markdown shows texts as they are, and that they do nothing."""
+    """Assert that a Markdown page shows the texts literally, without markup."""
     shown = rendered(page)
     assert not re.search(r"<(img|a|script|b)\b", shown), shown[:2000]
     assert not acting(shown)

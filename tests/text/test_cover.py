@@ -1,4 +1,4 @@
-"""Every output is tried with difficult text: one that no test sends it through is found here."""
+"""Find outputs that no test sends difficult text through."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import pytest
 
 from tests.test_tidy import Source, sources
 
-# What puts text before people or into other programs' hands.
+# Calls that show text to a user or pass it to another program.
 MOUTHS = frozenset((
     *("print", "Console", "basicConfig", "setLogRecordFactory"),
     *("create_markdown_artifact", "create_table_artifact", "create_progress_artifact", "publish_page"),
@@ -20,7 +20,7 @@ MOUTHS = frozenset((
     *("Histogram", "start_as_current_span", "stdout.write", "stderr.write"),
 ))  # fmt: skip
 
-# The servers' own configuration, and the demo, whose words are all its own.
+# The servers' configuration and the demo contain no external text.
 OWN_WORDS = ("tiering/embedded", "deployments/demo", "tests")
 
 EXCUSED = {
@@ -52,7 +52,7 @@ EXCUSED = {
 
 
 def outputs(source: Source) -> Iterator[str]:
-    """Name, as `path:function`, what puts text out."""
+    """List the functions that output text, as `path:function`."""
     for node in source.nodes:
         text = ast.unparse(node) if isinstance(node, ast.Name | ast.Attribute) else ""
         if {text.rpartition(".")[2], ".".join(text.split(".")[-2:])} & MOUTHS:
@@ -60,7 +60,7 @@ def outputs(source: Source) -> Iterator[str]:
 
 
 def covered(source: Source) -> Iterator[str]:
-    """Name the outputs that a file's tests say they cover; `covers` makes sure that these ran."""
+    """List the outputs that a file's tests declare; `covers` checks that they ran."""
     for function in source.functions:
         for one in function.decorator_list:
             if isinstance(one, ast.Call) and ast.unparse(one.func) == "covers":

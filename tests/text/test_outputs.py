@@ -1,4 +1,4 @@
-"""Difficult text through every output that needs no server: unchanged where data is, harmless where people read."""
+"""Difficult text through every output that needs no server: unchanged as data, and harmless when displayed."""
 
 from __future__ import annotations
 
@@ -70,7 +70,7 @@ def error(text: str) -> errors.TieringError:
 
 @each
 @covers("tiering/cli/output.py:emit")
-def test_a_table_shows_it_and_json_has_it(text: str, capsys: pytest.CaptureFixture[str]) -> None:
+def test_tables_and_json_preserve_text(text: str, capsys: pytest.CaptureFixture[str]) -> None:
     table = out.table_of(text, [text], [[text]])
     out.emit(None, False, table)
     shown = capsys.readouterr().out
@@ -100,7 +100,7 @@ def test_errors_and_notes_stay_text(text: str, capsys: pytest.CaptureFixture[str
 
 @contextmanager
 def terminal() -> Iterator[list[bytes]]:
-    """Put a terminal in the place of stderr; the list has what was written once the body is over."""
+    """Replace stderr with a terminal; afterwards the list holds what was written."""
     master, slave = pty.openpty()
     parts: list[bytes] = []
 
@@ -108,7 +108,7 @@ def terminal() -> Iterator[list[bytes]]:
         try:
             while part := os.read(master, 65536):
                 parts.append(part)
-        except OSError:  # how Linux tells that the other end is closed
+        except OSError:  # Linux reports a closed terminal this way
             return
 
     reader = threading.Thread(target=read)
@@ -120,7 +120,7 @@ def terminal() -> Iterator[list[bytes]]:
 
 
 class Talker(Service):
-    """A service whose news is of others, and that ends once it was looked at."""
+    """A service that reports external text, and exits once its status was read."""
 
     def __init__(self, text: str, tell: Tell = lambda text: None) -> None:
         self.text, self.tell, self.seen = text, tell, threading.Event()
@@ -145,7 +145,7 @@ class Talker(Service):
     "tiering/cli/embedded.py:report",
     "tiering/cli/common.py:_tell_progress",
 )
-def test_what_moves_on_a_terminal_does_nothing_to_it() -> None:
+def test_progress_output_is_escaped() -> None:
     text = " ".join(text for text in TEXTS.values() if len(text) < 200)
     with terminal() as written:
         with out.progress(text) as advance:
@@ -165,7 +165,7 @@ def test_what_moves_on_a_terminal_does_nothing_to_it() -> None:
 
 @each
 @covers("tiering/cli/output.py:prepare_logging", "tiering/model/text.py:log_record")
-def test_a_log_s_line_stays_one_line(text: str) -> None:
+def test_log_record_stays_on_one_line(text: str) -> None:
     handlers, factory, written = logging.root.handlers[:], logging.getLogRecordFactory(), StringIO()
     logging.root.handlers.clear()
     try:
@@ -188,7 +188,7 @@ def test_a_log_s_line_stays_one_line(text: str) -> None:
 
 @each
 @covers("deployments/services.py:tell")
-def test_a_service_s_log_does_nothing(text: str, tmp_path: Path) -> None:
+def test_service_log_is_escaped(text: str, tmp_path: Path) -> None:
     stop = threading.Event()
 
     def make(_: str, tell: Tell) -> Service:
@@ -206,7 +206,7 @@ def test_a_service_s_log_does_nothing(text: str, tmp_path: Path) -> None:
 
 @pytest.mark.slow
 @covers("tiering/recovery/notify.py:tell_all")
-def test_notices_and_mails_say_it_as_text() -> None:
+def test_notifications_and_mails_are_escaped() -> None:
     with http_receiver() as (http, posts), mail_receiver() as (smtp, mails):
         urls = f"json://127.0.0.1:{http}/hook\nmailto://127.0.0.1:{smtp}?from=a@{'x.test'}&to=b@x.test&mode=insecure"
         for text in TEXTS.values():
@@ -224,7 +224,7 @@ def test_notices_and_mails_say_it_as_text() -> None:
 
 
 def drill_report(text: str) -> DrillReport:
-    """A drill that has the text wherever text is."""
+    """Build a drill report with the text in every text field."""
     hour = timedelta(hours=1)
     measured = Measured(Component.MONGODB, True, hour, hour, hour, hour, text)
     defect, phase = Defect("restore_failed", text, text), Phase("restore", text, 1.0, 1.0)
@@ -236,7 +236,7 @@ def drill_report(text: str) -> DrillReport:
 
 @each
 @covers("tiering/recovery/plan/report.py:markdown_of")
-def test_a_drill_s_page_shows_it(text: str) -> None:
+def test_drill_report_is_escaped(text: str) -> None:
     report = drill_report(text)
     demand_harmless(markdown_of(report, [("json", text)], "evidence/1.json"), text)
     assert text in summary_of(report)
@@ -244,14 +244,14 @@ def test_a_drill_s_page_shows_it(text: str) -> None:
 
 @each
 @covers("tiering/recovery/recover.py:markdown")
-def test_a_recovery_s_plan_shows_it(text: str) -> None:
+def test_recovery_plan_is_escaped(text: str) -> None:
     plan = RecoveryPlan(NOON, (Step(StoreName.MONGODB, "main", text, text, "b1"),))
     demand_harmless(plan.markdown, text)
 
 
 @each
 @covers("tiering/erasure/plan.py:certificate_text")
-def test_a_certificate_has_its_lines_and_no_more(text: str) -> None:
+def test_text_adds_no_lines_to_a_certificate(text: str) -> None:
     place = {"store": "hot", "place": text, "row_count": 1, "state": "KEPT", "details": {"reason": text}}
     proof = {"objects": 1, "tables": 1, "collections": 1, "keys": 1, "hits": [{"place": text, "text": text}]}
     fields = dict.fromkeys(("erasure_id", "subject_hash", "asked_by", "reason", "opened_at", "closed_at"), text)
@@ -270,8 +270,8 @@ def test_a_certificate_has_its_lines_and_no_more(text: str) -> None:
 
 
 @covers("tiering/monitor/web.py:_answer", "tiering/monitor/web.py:do_GET")
-def test_the_monitor_s_page_and_numbers_have_it_as_text() -> None:
-    """Replicas, for one, are named by others."""
+def test_monitor_page_and_metrics_are_escaped() -> None:
+    """Replica names, for example, are external text."""
     rounds = Rounds([], lambda news, standings: None, dict, tells=True)
     values = {Series("replication_lag", text): 400.0 for text in TEXTS.values()}
     rounds.state = State(1.0, values, judge(judge({}, values, 0.0), values, 100.0), {}, dict.fromkeys(TEXTS, 1.0), True)
@@ -292,7 +292,7 @@ def test_the_monitor_s_page_and_numbers_have_it_as_text() -> None:
 
 @pytest.mark.slow
 @covers("tiering/monitor/api.py:_say")
-def test_an_alert_is_told_as_text(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_alert_notification_is_escaped(monkeypatch: pytest.MonkeyPatch) -> None:
     for name in ("HOT_PG_URL", "WARM_PG_URL", "S3_URL"):
         monkeypatch.setenv(f"TIERING_{name}", "postgresql://u@127.0.0.1:1/x")
     with http_receiver() as (http, posts):
@@ -313,7 +313,7 @@ def test_an_alert_is_told_as_text(monkeypatch: pytest.MonkeyPatch) -> None:
 @covers("tiering/query/export.py:write")
 @pytest.mark.parametrize("name", ["rows.csv", "rows.parquet"])
 def test_an_export_is_loaded_again_as_it_was(name: str, tmp_path: Path) -> None:
-    """Formulas too: a spreadsheet's trouble is not mended by changing the data."""
+    """Formulas too: the data is not altered to protect spreadsheets."""
     texts = [*TEXTS.values(), NUL, "", None, *TEXTS.values()]
     answer = pa.table({"symbol": texts, "source": texts[::-1]})
     export.write(answer, tmp_path / name)
@@ -324,14 +324,14 @@ def test_an_export_is_loaded_again_as_it_was(name: str, tmp_path: Path) -> None:
     assert [file.name for file in tmp_path.iterdir()] == [name]
 
 
-def test_what_a_csv_cannot_say_is_refused(tmp_path: Path) -> None:
+def test_value_that_csv_cannot_represent_is_refused(tmp_path: Path) -> None:
     with pytest.raises(errors.BadArgument, match="no form for a column"):
         export.write(pa.table({"a": [[1]]}), tmp_path / "rows.csv")
     assert not list(tmp_path.iterdir())
 
 
 @covers("tiering/lifecycle/plans.py:write", "tiering/recovery/evidence.py:keep")
-def test_sealed_plans_and_evidence_have_it(tmp_path: Path) -> None:
+def test_saved_plans_and_evidence_preserve_text(tmp_path: Path) -> None:
     plans.write(TEXTS | {"it": HALF}, tmp_path / "plan.json")
     assert json.loads((tmp_path / "plan.json").read_text(encoding="utf-8")) == TEXTS | {"it": HALF}
     key = Keyring(SecretStr(b64encode(secrets.token_bytes(32)).decode()))
@@ -344,7 +344,7 @@ def test_sealed_plans_and_evidence_have_it(tmp_path: Path) -> None:
 
 
 @covers("tiering/access/metrics.py:__init__")
-def test_a_metric_s_label_has_it() -> None:
+def test_metric_label_preserves_text() -> None:
     metrics = Metrics()
     texts = [text for text in TEXTS.values() if "\r" not in text and "\u2028" not in text]
     for text in texts:
@@ -356,7 +356,7 @@ def test_a_metric_s_label_has_it() -> None:
 
 @each
 @covers("tiering/errors.py:__str__")
-def test_a_policy_file_s_text_is_refused_as_text(text: str) -> None:
+def test_policy_error_is_escaped(text: str) -> None:
     for document in (
         {text: {"hot_to_warm": "1d", "retention": "5y"}},
         {"news_data": {"hot_to_warm": text, "retention": "5y"}},

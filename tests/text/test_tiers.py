@@ -27,7 +27,7 @@ from tiering.settings import Settings
 pytestmark = pytest.mark.slow
 
 SYMBOL_MAX = 2000
-"""A key of PostgreSQL has to fit a third of a page."""
+"""A PostgreSQL index key must fit in a third of a page."""
 
 
 @pytest.fixture
@@ -37,8 +37,8 @@ def world(fresh_settings: Settings) -> Iterator[World]:
 
 
 @covers("tiering/ingest/files/feed.py:_as_csv", "tiering/stores/parquet/file.py:_write")
-def test_every_tier_gives_it_back(world: World, tmp_path: Path) -> None:
-    texts = [text[:SYMBOL_MAX].strip(BLANKS) for text in TEXTS.values()]  # names are loaded without blanks around
+def test_every_tier_returns_text_unchanged(world: World, tmp_path: Path) -> None:
+    texts = [text[:SYMBOL_MAX].strip(BLANKS) for text in TEXTS.values()]  # loading strips surrounding spaces
     old = days_ago(1500).isoformat()
     with (tmp_path / "bars.csv").open("w", encoding="utf-8", newline="") as file:
         file.write(HEADER)
@@ -75,7 +75,7 @@ def test_an_object_keeps_its_name_and_its_tags(settings: Settings) -> None:
     whole = made(on_seaweed(settings), versioned=True)
     in_parts = replace(whole, whole_bytes_max=0, whole_copy_max=0)
     names = [re.sub(r"[\x00-\x1f]|[/\\\\]+", "|", text[:80]) for text in TEXTS.values()]  # paths are SeaweedFS's own
-    tag = "a=b+c d/\u00e9:@"  # all that S3 allows beside letters
+    tag = "a=b+c d/\u00e9:@"  # the punctuation that S3 allows in tags
     for store in (whole, in_parts):
         for name in names:
             data = name.encode()
