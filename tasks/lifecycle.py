@@ -1,4 +1,4 @@
-"""The steps of a unit's life as Prefect tasks: each opens the stores, calls the library, returns a small value."""
+"""Prefect tasks for moves. Each opens the stores, calls the library and returns a small value."""
 
 from __future__ import annotations
 
@@ -21,19 +21,19 @@ if TYPE_CHECKING:
     from tiering.lifecycle.steps import Outcome
 
 Problems = dict[str, str]
-"""Unit or dataset → what went wrong with it."""
+"""Error messages by unit or dataset name."""
 
 
 @task(name="choose datasets", **PLAN)
 def choose_datasets(data_class: str | None, dataset: str | None) -> tuple[str, ...]:
-    """Name the datasets that a run is about. Opens no store."""
+    """Return the names of the datasets that a run covers. Opens no store."""
     found = select_datasets(load_policies(load_settings().policies), dataset, data_class)
     return tuple(d.name for d in found)
 
 
 @task(name="prepare dataset", task_run_name="prepare {dataset}", **EFFECT)
 def prepare_dataset(dataset: str, now: datetime, owner: str) -> None:
-    """Create what the dataset's tables need around them, and settle what a crash left half done."""
+    """Create the dataset's supporting tables and finish what a crashed run left incomplete."""
     from tiering.lifecycle import install
     from tiering.lifecycle import moves as lifecycle
 
@@ -47,7 +47,7 @@ def prepare_dataset(dataset: str, now: datetime, owner: str) -> None:
 
 @task(name="plan moves", task_run_name="plan {dataset}", **PLAN)
 def plan_moves(dataset: str, now: datetime, transitions: Sequence[Transition]) -> Plan:
-    """Plan what is due. Writes nothing."""
+    """Plan the moves that are due. Read-only."""
     from tiering.lifecycle import moves as lifecycle
 
     with opened() as stores:
@@ -56,7 +56,7 @@ def plan_moves(dataset: str, now: datetime, transitions: Sequence[Transition]) -
 
 @task(name="begin moves", **EFFECT)
 def begin_moves(plan: Plan) -> dict[str, dict[int, Unit]]:
-    """Record the plan's moves in the ledger; return groups that take their steps together: name → move → unit."""
+    """Record the plan's moves in the ledger and return them in groups: group name → move id → unit."""
     from tiering.lifecycle import moves as lifecycle
 
     with opened() as stores:
@@ -67,52 +67,42 @@ def begin_moves(plan: Plan) -> dict[str, dict[int, Unit]]:
 
 @task(name="move units", task_run_name="move {subject}", **CHAIN)
 def move_units(subject: str, units: Mapping[int, Unit], now: datetime, owner: str) -> tuple[Problems, Problems]:
-    """Carry units of one dataset through their steps together.
+    """Move a group of units of one dataset, with one task run per step.
 
     Returns:
-        Which of them failed, and which were left to another run, each with the reason.
+        The units that failed and the units that another run has leased, each with the reason.
     """
+    from tiering.lifecycle.steps import run_group
+
+    def run(step: Step, move_ids: Sequence[int]) -> Outcome:
+        group = [units[move_id] for move_id in move_ids]
+        return STEPS[step](step, name_units(group), group[0].dataset, move_ids, now, owner)
+
     with opened():
-        return _take_steps(units, now, owner)
-
-
-def _take_steps(units: Mapping[int, Unit], now: datetime, owner: str) -> tuple[Problems, Problems]:
-    from tiering.lifecycle.steps import UnitsFailed
-
-    failed: Problems = {}
-    left: Problems = {}
-    for step, take in STEPS.items():
-        if not units:
-            break
-        try:
-            (dataset,) = {unit.dataset for unit in units.values()}
-            outcome = take(step, name_units(units.values()), dataset, tuple(units), now, owner)
-        except UnitsFailed as exc:
-            outcome = exc.outcome
-        failed |= {str(units[move_id]): str(error) for move_id, error in outcome.failed.items()}
-        left |= {str(units[move_id]): reason for move_id, reason in outcome.left.items()}
-        units = {move_id: units[move_id] for move_id in outcome.going_on}
-    return failed, left
+        outcome = run_group(tuple(units), run)
+    failed = {str(units[move_id]): str(error) for move_id, error in outcome.failed.items()}
+    return failed, {str(units[move_id]): str(error) for move_id, error in outcome.leased.items()}
 
 
 @task(name="take step", task_run_name="{step} {subject}", **EFFECT)
 def take_step(step: Step, subject: str, dataset: str, move_ids: Sequence[int], now: datetime, owner: str) -> Outcome:
-    """Take one step with each of the units; tried again, it repeats only what is not done."""
-    from tiering.lifecycle import moves as lifecycle
-    from tiering.lifecycle.steps import take_group
+    """Run one step for a group of moves. A retry repeats only the unfinished work.
+
+    `subject` and `dataset` identify the task run in the UI.
+    """
+    from tiering.lifecycle.steps import run_step
 
     with opened() as stores:
-        found = lifecycle.dataset_named(stores, dataset)
-        return take_group(stores, found, move_ids, step, now, owner, report.show_quarantine)
+        return run_step(stores, step, move_ids, now, owner, report.show_quarantine)
 
 
 STEPS = {step: take_step.with_options(name=f"{step} units") for step in Step}
-"""A task for each step, so that the UI tells them apart."""
+"""One task per step, so that the UI lists the steps separately."""
 
 
 @task(name="take receipts", **PLAN)
 def take_receipts(move_ids: Sequence[int]) -> list[Receipt]:
-    """Read what the moves did, or how far they came, in the given order."""
+    """Read the result or the progress of each move, in the given order."""
     from tiering.lifecycle import moves as lifecycle
 
     with opened() as stores:

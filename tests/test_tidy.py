@@ -83,7 +83,7 @@ EXCEPTIONS = {
     (
         "destroys",
         "tiering/lifecycle/tables/hot_to_warm.py",
-        "pump_into_stage",
+        "create_stage",
     ): "begins its own unfinished stage table anew",
     **{
         (
@@ -93,7 +93,6 @@ EXCEPTIONS = {
         ): "a read copy: the cold object is what counts"
         for function in ("make", "forget", "sweep_leftovers")
     },
-    ("destroys", "tiering/lifecycle/tables/merge.py", "copy"): "begins its own unfinished stage table anew",
     (
         "destroys",
         "tiering/lifecycle/tables/merge.py",

@@ -306,7 +306,7 @@ def tier(values: dict[str, str], now: str, servers: list[int]) -> Found:
     from tiering.ingest.platform.plan.routes import DATASETS
     from tiering.lifecycle import moves
     from tiering.lifecycle.plan.steps import Step, group_moves
-    from tiering.lifecycle.steps import take_group
+    from tiering.lifecycle.steps import run_step
     from tiering.model import Transition
 
     at, before, moved = datetime.fromisoformat(now), _work(servers), 0
@@ -318,7 +318,7 @@ def tier(values: dict[str, str], now: str, servers: list[int]) -> Found:
                 waiting = iter(move_ids)
                 for group in ([next(waiting) for _ in group] for group in group_moves(plan.moves, 1)):
                     for step in Step:
-                        take_group(stores, dataset, group, step, at, OWNER, print)
+                        run_step(stores, step, group, at, OWNER, print)
                 assert not (left := [one for one in moves.receipts(stores, move_ids) if one.state != "COMMITTED"]), (
                     left[0]
                 )

@@ -110,8 +110,7 @@ def carry_out(stores: Stores, dataset: Dataset, job: Job, wire: Tripwire, ready:
     if job.work == SWEEP:
         patiently(lambda: sweep(on_wire, job.now, job.owner))
     elif job.work != FINISH:
-        for move_id in due(on_wire, dataset, job):
-            run(on_wire, move_id, job)
+        run(on_wire, due(on_wire, dataset, job), job)
 
 
 def finish(stores: Stores, dataset: Dataset, job: Job, wire: Tripwire | None = None) -> None:
@@ -122,12 +121,13 @@ def finish(stores: Stores, dataset: Dataset, job: Job, wire: Tripwire | None = N
     patiently(lambda: lifecycle.finish_open(stores, dataset, job.now, job.owner))
     for record in stores.ledger.moves(dataset.name, MOVING):
         wire.work = str(record.transition)
-        run(stores, record.move_id, job)
+        run(stores, [record.move_id], job)
         wire.work = FINISH
 
 
-def run(stores: Stores, move_id: int, job: Job) -> None:
-    patiently(lambda: lifecycle.run_move(stores, move_id, job.now, job.owner))
+def run(stores: Stores, move_ids: list[int], job: Job) -> None:
+    """Run moves as one group, with the driver that the flows use."""
+    patiently(lambda: lifecycle.run_moves(stores, move_ids, job.now, job.owner))
 
 
 def patiently(act: Callable[[], Any]) -> Any:
@@ -164,8 +164,7 @@ def _clear_the_way(stores: Stores, dataset: Dataset, job: Job) -> None:
         ids = due(stores, dataset, replace(job, moves_max=1), Transition.MERGE)
         if not ids:
             return
-        for move_id in ids:
-            run(stores, move_id, job)
+        run(stores, ids, job)
 
 
 def settle_everything(stores: Stores, dataset: Dataset, job: Job) -> None:
@@ -176,8 +175,7 @@ def settle_everything(stores: Stores, dataset: Dataset, job: Job) -> None:
         plan = lifecycle.plan_dataset(stores, dataset, job.now)
         if not plan.moves:
             return
-        for move_id in lifecycle.begin_moves(stores, plan):
-            run(stores, move_id, job)
+        run(stores, lifecycle.begin_moves(stores, plan), job)
     raise AssertionError(f"moves are still due after {RUNS_MAX} runs: {plan.moves[:3]}")
 
 

@@ -11,7 +11,7 @@ from tiering import errors
 from tiering.lifecycle import moves as lifecycle
 from tiering.lifecycle.checkpoints import CheckpointReport
 from tiering.lifecycle.plan.steps import Step
-from tiering.lifecycle.steps import Outcome, UnitsFailed, take_group
+from tiering.lifecycle.steps import Outcome, UnitsFailed, run_step
 from tiering.model import State, Transition
 from tiering.settings import Settings
 from tiering.stores.postgres.connection import execute, fetch, identifier
@@ -31,7 +31,7 @@ CREATE TRIGGER refuse BEFORE UPDATE ON tiering.move FOR EACH ROW EXECUTE FUNCTIO
 
 def take(world: World, ids: list[int], step: Step) -> Outcome:
     shown: list[CheckpointReport] = []
-    outcome = take_group(world.stores, world.dataset, ids, step, world.now, "the group's run", shown.append)
+    outcome = run_step(world.stores, step, ids, world.now, "the group's run", shown.append)
     assert shown == []
     return outcome
 
@@ -45,7 +45,8 @@ def test_an_unequal_copy_is_still_told_when_the_step_is_tried_again_for_another(
         rows = world.rows()
         ids = unequal, broken, sound = world.begin(Transition.HOT_TO_WARM)
         for step in (Step.SEAL, Step.CHECK, Step.COPY):
-            assert take(world, ids, step) == Outcome(tuple(ids), {}, {})
+            outcome = take(world, ids, step)
+            assert (outcome.remaining, outcome.leased, outcome.failed) == (tuple(ids), {}, {})
         copy = identifier(world.stores.ledger.move(unequal).target)
         with world.stores.warm.transaction("spoil", "a copy") as connection:
             execute(connection, "UPDATE " + copy.as_string(connection) + " SET volume = volume + 1 WHERE symbol = 'S1'")
@@ -57,15 +58,15 @@ def test_an_unequal_copy_is_still_told_when_the_step_is_tried_again_for_another(
             unequal: errors.FingerprintMismatch,
             broken: errors.StoreUnavailable,
         }
-        assert first.value.outcome.going_on == (sound,)
+        assert first.value.outcome.remaining == (sound,)
         crossed = pickle.loads(pickle.dumps(first.value))
-        assert crossed.outcome.going_on == (sound,)
+        assert crossed.outcome.remaining == (sound,)
 
         with pytest.raises(UnitsFailed, match="volume") as again:
             take(world, ids, Step.VERIFY)
         assert [type(error) for error in again.value.outcome.failed.values()] == [errors.VerificationError]
-        assert again.value.outcome.going_on == (broken, sound)
-        assert take(world, [broken, sound], Step.COMMIT).going_on == (broken, sound)
+        assert again.value.outcome.remaining == (broken, sound)
+        assert take(world, [broken, sound], Step.COMMIT).remaining == (broken, sound)
 
         with world.stores.warm.transaction("count", "audit") as connection:
             noted = "SELECT count(*) FROM tiering.audit WHERE action = 'verification-failed'"

@@ -61,7 +61,7 @@ def verify(work: Work) -> MoveRecord:
             f"{unit.size_bytes} bytes, sha256 {unit.sha256}",
             "Does the object store know this class? Compare the object with a backup, then `tiering release` the unit.",
         )
-    return work.advance_alone(State.VERIFIED, checkpoints_passed=work.record.checkpoints_passed + 1)
+    return work.verified()
 
 
 def commit(work: Work) -> MoveRecord:

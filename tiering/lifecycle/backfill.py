@@ -19,7 +19,6 @@ import pyarrow as pa
 import pyarrow.compute as pc
 from psycopg2 import sql
 from psycopg2.extensions import connection as Connection
-from tenacity import Retrying, retry_if_exception_type, stop_after_attempt, wait_random_exponential
 
 from tiering import errors
 from tiering.lifecycle import install, readable
@@ -27,6 +26,7 @@ from tiering.lifecycle import lake_file as export
 from tiering.lifecycle import moves as lifecycle
 from tiering.lifecycle.columns import record_layout
 from tiering.lifecycle.plan.backfill import demand_old, plan_backfill
+from tiering.lifecycle.work import retrying
 from tiering.model import Column, Dataset, State, Tier, Unit
 from tiering.policy.spans import unit_of
 from tiering.stores.arrow.types import columns_in
@@ -191,12 +191,7 @@ def _run_moves(
     stores: Stores, dataset: Dataset, units: Collection[Unit], now: datetime, owner: str, *, is_first: bool
 ) -> None:
     """Carry units through their moves until each is in the lake with all its rows; see `plan_backfill`."""
-    attempts = Retrying(
-        retry=retry_if_exception_type((errors.LeaseHeld, errors.CommitConflict)),
-        wait=wait_random_exponential(multiplier=0.1, max=2.0),
-        stop=stop_after_attempt(ATTEMPTS),
-        reraise=True,
-    )
+    attempts = retrying(errors.LeaseHeld, errors.CommitConflict, attempts=ATTEMPTS, pause=0.1)
     for _ in range(ROUNDS):
         residences, _newest = lifecycle.survey(stores, dataset)
         plan = plan_backfill(dataset, residences, units, now, is_first=is_first)

@@ -26,7 +26,7 @@ SAMPLES_MAX = 5
 SAMPLE_TEXT_MAX = 80
 
 
-class Refused(Exception):
+class CheckpointFailed(Exception):
     """What has passed on its way to a copy is not good enough to be copied; the checkpoint's report says why."""
 
 

@@ -247,9 +247,7 @@ def verify(work: Work) -> MoveRecord:
             "Nothing is lost: they are as they were. Does the object store know this class?",
         )
     size = sum(record.size for record in kept)
-    return work.advance_alone(
-        State.VERIFIED, row_count=len(kept), bytes_after=size, checkpoints_passed=work.record.checkpoints_passed + 1
-    )
+    return work.verified(row_count=len(kept), bytes_after=size)
 
 
 def _finished(work: Work, record: ObjectRecord) -> ObjectRecord | None:

@@ -16,11 +16,12 @@ from psycopg2.extensions import connection as Connection
 
 from tiering import errors
 from tiering.lifecycle.columns import Layout, record_layout, wanted
-from tiering.lifecycle.documents import install as documents
+from tiering.lifecycle.documents import places
 from tiering.lifecycle.hot_table import demand_shape, refuse_references
 from tiering.lifecycle.survey import late_units
 from tiering.model import Column, Dataset, Form, Unit
 from tiering.policy.spans import joined, overlaps, unit_of
+from tiering.stores.bson.columns import document_columns
 from tiering.stores.ledger.columns import Wanted, changes_types, follow
 from tiering.stores.ledger.records import OPEN_STATES
 from tiering.stores.opening import Stores
@@ -33,6 +34,9 @@ log = logging.getLogger(__name__)
 
 UNITS_AHEAD = 2
 """Partitions kept ready beyond the current unit, so that a late schedule does not fill the late partition."""
+
+INDEXED_FIELDS = ("symbol", "session_id")
+"""The document fields that applications filter by (docs/guides/queries.md). They are indexed, as the time is."""
 
 
 def install_schemas(stores: Stores, rooms: str, ledger: str) -> None:
@@ -87,7 +91,10 @@ def install_dataset(stores: Stores, dataset: Dataset) -> tuple[Column, ...]:
         SchemaMismatch: units cannot be taken out of it (hot_table.py), or a column changed its type.
     """
     if dataset.form is Form.DOCUMENTS:
-        return documents.install(stores, dataset)
+        indexed = [field.path for field in dataset.fields if field.name in INDEXED_FIELDS]
+        for place in (places.hot(stores, dataset), places.warm(stores, dataset)):
+            place.documents.prepare(place.collection, place.time_field, indexed)
+        return document_columns(dataset)
     if dataset.form is Form.FILES:
         return ()
     parent = tables.hot_parent(dataset.name)

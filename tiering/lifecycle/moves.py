@@ -1,21 +1,19 @@
-"""Move units: record the moves that are due, and carry each through its states.
+"""The entry points for moving units: plan the moves that are due, record them, run them and release them.
 
-`seal → check → copy → verify → commit`: every step leases the move, does its effect, and advances the ledger;
-a step that finds its state already reached returns at once, so any step can be run again after a crash at any
-point, by anybody. Does not: destroy anything (sweep.py); know Prefect.
+A move takes the steps `seal → check → copy → verify → commit`; steps.py drives them. No step destroys data: superseded
+copies are left to the sweep (sweep.py).
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from datetime import datetime
 
 from tiering import errors
 from tiering.lifecycle.checkpoints import CheckpointReport
 from tiering.lifecycle.plan.steps import Step
-from tiering.lifecycle.steps import StepResult, note_seconds, retire_source, run_step
+from tiering.lifecycle.steps import StepResult, retire_source, run_group, run_step
 from tiering.lifecycle.survey import dataset_named as dataset_named
-from tiering.lifecycle.survey import pins_of as pins_of
 from tiering.lifecycle.survey import plan_dataset as plan_dataset
 from tiering.lifecycle.survey import survey as survey
 from tiering.lifecycle.work import Work
@@ -26,49 +24,57 @@ from tiering.stores.postgres import partitions as tables
 
 
 def begin_moves(stores: Stores, plan: Plan) -> list[int]:
-    """Record a plan's moves in the ledger and return their ids. Run twice, the second run gets the same ids."""
+    """Record a plan's moves in the ledger and return their ids. A repeated call returns the same ids."""
     return stores.ledger.open_moves(plan, stores.policies.version)
 
 
+def run_moves(
+    stores: Stores, move_ids: Sequence[int], now: datetime, owner: str, steps: Iterable[Step] = Step
+) -> list[StepResult]:
+    """Run the steps for a group of moves in this process, and return each move's last result.
+
+    A move that fails does not stop the others; the first error is raised when they have finished.
+    """
+    outcome = run_group(move_ids, lambda step, ids: run_step(stores, step, ids, now, owner), steps)
+    for error in (*outcome.failed.values(), *outcome.leased.values()):
+        raise error
+    return [outcome.done[move_id] for move_id in move_ids]
+
+
+def run_move(stores: Stores, move_id: int, now: datetime, owner: str) -> Receipt:
+    """Run all remaining steps of one move in this process."""
+    run_moves(stores, [move_id], now, owner)
+    return receipt(stores, move_id)
+
+
 def seal(stores: Stores, move_id: int, now: datetime, owner: str) -> MoveRecord:
-    """Close the unit to writers; late rows go to the late partition from here on."""
-    return _lease_and_run(stores, move_id, Step.SEAL, now, owner).record
+    """Close the unit to writes. Rows that arrive afterwards go to the late partition."""
+    return run_moves(stores, [move_id], now, owner, [Step.SEAL])[0].record
 
 
 def check(stores: Stores, move_id: int, now: datetime, owner: str) -> tuple[MoveRecord, CheckpointReport | None]:
-    """Judge a sealed unit's quality; a unit that fails is quarantined, with the failing expectation.
-
-    Returns:
-        The move, and the report, None where nothing had to be checked (again).
-    """
-    taken = _lease_and_run(stores, move_id, Step.CHECK, now, owner)
-    return taken.record, taken.report
+    """Validate a sealed unit and quarantine it if it fails. The report is None if no check was needed."""
+    (result,) = run_moves(stores, [move_id], now, owner, [Step.CHECK])
+    return result.record, result.report
 
 
 def copy(stores: Stores, move_id: int, now: datetime, owner: str) -> MoveRecord:
-    """Make the copy. Refused while the checkpoint at SEALED has not passed."""
-    return _lease_and_run(stores, move_id, Step.COPY, now, owner).record
+    """Copy the unit. Its checkpoint must have passed."""
+    return run_moves(stores, [move_id], now, owner, [Step.COPY])[0].record
 
 
 def verify(stores: Stores, move_id: int, now: datetime, owner: str) -> MoveRecord:
-    """Prove the copy equal to its source."""
-    return _lease_and_run(stores, move_id, Step.VERIFY, now, owner).record
+    """Verify that the copy equals its source."""
+    return run_moves(stores, [move_id], now, owner, [Step.VERIFY])[0].record
 
 
 def commit(stores: Stores, move_id: int, now: datetime, owner: str) -> MoveRecord:
-    """Make the copy the only one that counts, in one transaction."""
-    return _lease_and_run(stores, move_id, Step.COMMIT, now, owner).record
-
-
-def _lease_and_run(stores: Stores, move_id: int, step: Step, now: datetime, owner: str) -> StepResult:
-    with stores.ledger.lease(move_id, owner) as record:
-        taken = run_step(Work(stores, dataset_named(stores, record.unit.dataset), record, now, owner), step)
-        note_seconds(stores, step, [taken])
-        return taken
+    """Make the copy authoritative, in one transaction."""
+    return run_moves(stores, [move_id], now, owner, [Step.COMMIT])[0].record
 
 
 def finish_open(stores: Stores, dataset: Dataset, now: datetime, owner: str) -> int:
-    """Retire the sources of committed moves that a crash between two stores left in place; return how many."""
+    """Retire the sources that a crash after the commit left in another store, and return their number."""
     if dataset.form is not Form.DOCUMENTS and stores.is_one_database:
         return 0
     committed = stores.ledger.moves(dataset.name, [State.COMMITTED])
@@ -86,24 +92,13 @@ def finish_open(stores: Stores, dataset: Dataset, now: datetime, owner: str) -> 
     return len(committed)
 
 
-def run_move(stores: Stores, move_id: int, now: datetime, owner: str) -> Receipt:
-    """Carry one move through all its steps in this process. Flows run the steps as tasks of their own."""
-    seal(stores, move_id, now, owner)
-    check(stores, move_id, now, owner)
-    record = copy(stores, move_id, now, owner)
-    if record.state is not State.QUARANTINED:
-        verify(stores, move_id, now, owner)
-        commit(stores, move_id, now, owner)
-    return receipt(stores, move_id)
-
-
 def receipt(stores: Stores, move_id: int) -> Receipt:
-    """Say what a move did, or how far it came."""
+    """Return the result or the progress of a move."""
     return _receipt(stores.ledger.move(move_id))
 
 
 def receipts(stores: Stores, move_ids: Sequence[int]) -> list[Receipt]:
-    """Say it of several moves, in the given order."""
+    """Return the receipts of several moves, in the given order."""
     return [_receipt(record) for record in stores.ledger.moves_of(move_ids)]
 
 
@@ -123,15 +118,15 @@ def _receipt(record: MoveRecord) -> Receipt:
 
 
 def release(stores: Stores, unit: Unit, actor: str, force_reason: str = "") -> MoveRecord:
-    """Let a quarantined unit's move go on: its checkpoint is tried again, or overruled for a stated reason."""
+    """Release a quarantined unit. Its checkpoint runs again, or is overridden if `force_reason` is given."""
     return stores.ledger.release(unit.name, unit.dataset, unit.begin, actor, force_reason)
 
 
 def release_all(stores: Stores, dataset_name: str, actor: str, force_reason: str = "") -> list[MoveRecord]:
-    """Release every quarantined unit of a dataset, each as `release` does.
+    """Release every quarantined unit of a dataset.
 
     Raises:
-        NotFound: none is quarantined.
+        NotFound: no unit is quarantined.
     """
     held = stores.ledger.moves(dataset_name, (State.QUARANTINED,))
     if not held:

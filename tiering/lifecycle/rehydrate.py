@@ -14,16 +14,15 @@ from dataclasses import dataclass
 from datetime import datetime
 
 from psycopg2.extensions import connection as Connection
-from tenacity import Retrying, retry_if_exception_type, stop_after_attempt, wait_random_exponential
 
 from tiering import errors
 from tiering.lifecycle import readable
 from tiering.lifecycle.columns import record_layout, recorded_print
 from tiering.lifecycle.documents import rehydrate as rehydrate_documents
 from tiering.lifecycle.lake_file import fetched
-from tiering.lifecycle.moves import survey
 from tiering.lifecycle.plan.rehydrate import RequestedUnit, Verb, plan_rehydration
-from tiering.lifecycle.work import demand_equal
+from tiering.lifecycle.survey import survey
+from tiering.lifecycle.work import demand_equal, retrying
 from tiering.model import Dataset, Form, Span, Tier, Unit
 from tiering.policy.spans import add
 from tiering.stores.arrow.types import columns_in
@@ -106,12 +105,7 @@ def rehydrate_unit(
     """
     if wish.verb is Verb.NOTHING:
         return Rehydrated(wish.unit, "as it is", wish.text)
-    attempts = Retrying(
-        retry=retry_if_exception_type(errors.CommitConflict),
-        wait=wait_random_exponential(multiplier=0.1, max=2.0),
-        stop=stop_after_attempt(LOCK_ATTEMPTS),
-        reraise=True,
-    )
+    attempts = retrying(errors.CommitConflict, attempts=LOCK_ATTEMPTS, pause=0.1)
     done: Rehydrated = attempts(_rehydrate_unit, stores, dataset, wish.unit.begin, now, until, actor)
     log.info("rehydrated unit=%s state=%s rows=%d", done.unit, done.state, done.row_count)
     return done

@@ -26,7 +26,7 @@ from tiering.errors import CorruptCopy, ObjectLocked, PermanentError, TransientE
 from tiering.lifecycle import rehydrate
 from tiering.lifecycle.audit import note_head
 from tiering.lifecycle.documents.collections import read_trash_location
-from tiering.lifecycle.tables import hot_to_warm as handover
+from tiering.lifecycle.tables import hot_to_warm
 from tiering.model import Dataset, Form, Unit
 from tiering.policy.spans import subtract
 from tiering.stores.ledger.objects import forget_objects, list_objects
@@ -215,7 +215,7 @@ def _drop_hot(stores: Stores, item: TrashRecord) -> None:
     move = stores.ledger.move(item.move_id)
     with stores.hot.transaction("sweep", item.location, lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
         # With two databases, a crash after the commit leaves the hot copy attached, under its own name.
-        handover.retire_hot(connection, item.dataset, move.unit, move.source, item.location)
+        hot_to_warm.retire_hot(connection, item.dataset, move.source, item.location)
         tables.drop(connection, item.location)
 
 

@@ -1,7 +1,4 @@
-"""What every step of a move is given, and the few effects that the transitions share.
-
-Does not: decide which moves are due (lifecycle/plan/moves.py) or destroy anything (sweep.py).
-"""
+"""`Work`, the context that every step of a move receives, and the helpers that transitions share."""
 
 from __future__ import annotations
 
@@ -14,39 +11,42 @@ from typing import Any
 
 from psycopg2 import sql
 from psycopg2.extensions import connection as Connection
+from tenacity import Retrying, retry_if_exception_type, stop_after_attempt, wait_random_exponential
 
 from tiering import errors
 from tiering.lifecycle import columns
 from tiering.lifecycle.checkpoints import check_copy
 from tiering.lifecycle.columns import Layout
-from tiering.model import Column, Dataset, Fingerprint, Form, State, StorageClass, Tier
+from tiering.model import Column, Dataset, Fingerprint, Form, State, StorageClass, Tier, Transition
 from tiering.stores.bson.columns import document_columns
 from tiering.stores.lake.compact import change_files, lock_publisher
 from tiering.stores.ledger import units as ledger
 from tiering.stores.ledger.records import MoveRecord, UnitRecord
+from tiering.stores.ledger.survey import rows_before
 from tiering.stores.ledger.units import held
 from tiering.stores.opening import Stores
 from tiering.stores.postgres import fingerprint as pghash
+from tiering.stores.postgres import partitions as tables
 from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS, Postgres
 
 AT_CHECK = "copied_at_check"
-"""Among a move's details: the copy is there already. Taken off by the step that finds it, so that it counts once."""
+"""Key in a move's details: the check step made the copy. The copy step clears it, so a later attempt copies again."""
 
 
 def made_at(state: State) -> dict[str, bool | None]:
-    """Say for a move's details whether its checkpoint has made the copy, by the state that it was made in."""
+    """Return the details that record whether the check step made the copy, given the move's state afterwards."""
     return {AT_CHECK: True if state is State.SEALED else None}
 
 
 def copied_at_check(work: Work) -> MoveRecord | None:
-    """Advance a move whose checkpoint has made the copy; None where none was made, or another attempt is due."""
+    """Advance the move to COPIED if its check step made the copy. Return None if a copy is still needed."""
     if not work.record.details.get(AT_CHECK):
         return None
     return work.advance_alone(State.COPIED, details={AT_CHECK: None})
 
 
 def demand_no_hold(work: Work, connection: Connection) -> None:
-    """Raise HeldError if a legal hold is on the unit; a hold placed from now on waits for this transaction."""
+    """Raise HeldError if the unit is under legal hold. A new hold waits until this transaction ends."""
     reason = held(connection, work.unit)
     if reason:
         raise errors.HeldError(
@@ -55,20 +55,20 @@ def demand_no_hold(work: Work, connection: Connection) -> None:
 
 
 def retire_object(work: Work, connection: Connection, unit: UnitRecord) -> None:
-    """Take a cold unit's file out of the lake table and hand its object to the sweep, in the commit's transaction."""
+    """Remove a cold unit's file from the Iceberg table and trash its object, in the commit's transaction."""
     name = work.dataset.name
     lock_publisher(connection, name)
-    if unit.storage_class is not StorageClass.DEEP_ARCHIVE:  # then it has left the live table already
+    if unit.storage_class is not StorageClass.DEEP_ARCHIVE:  # such a file was removed when it was archived
         change_files(connection, work.stores.lake, name, remove=[unit.location])
     work.trash(connection, "lake", unit.location, unit.size_bytes)
 
 
 @dataclass(frozen=True, slots=True)
 class Work:
-    """One step's surroundings: the leased move, its dataset, the stores and the run's one `now`.
+    """The context of one step: the leased move, its dataset, the stores and the run's `now`.
 
     Attributes:
-        read_layout: reads the dataset's columns once for several units; None: they are read when they are asked for.
+        read_layout: returns a dataset's columns, cached for a group of moves. If None, every access reads them.
     """
 
     stores: Stores
@@ -76,7 +76,7 @@ class Work:
     record: MoveRecord
     now: datetime
     owner: str
-    read_layout: Callable[[], Layout] | None = None
+    read_layout: Callable[[str], Layout] | None = None
 
     @property
     def unit(self) -> Any:
@@ -84,10 +84,10 @@ class Work:
         return self.record.unit
 
     def home(self, *tiers: Tier) -> UnitRecord:
-        """Read from the ledger where the unit is.
+        """Read the unit's current ledger record.
 
         Raises:
-            NotFound: in none of these tiers; without any: the ledger does not know it.
+            NotFound: the unit is not in the ledger, or not in any of the given tiers.
         """
         found = self.stores.ledger.unit(self.dataset.name, self.unit.begin)
         if found is None or (tiers and found.tier not in tiers):
@@ -95,41 +95,58 @@ class Work:
             raise errors.NotFound(str(self.record.transition), str(self.unit), cause, "Run `tiering fsck`.")
         return found
 
+    def row_count_before(self) -> int | None:
+        """Return the row count of the preceding unit, if it passed its checkpoint. None except for HOT_TO_WARM."""
+        if self.record.transition is not Transition.HOT_TO_WARM:
+            return None
+        with self.stores.warm.transaction("count rows before", str(self.unit)) as connection:
+            return rows_before(connection, self.unit)
+
     def at(self, record: MoveRecord) -> Work:
-        """The same work with the move as last advanced."""
+        """Return this context with an updated move record."""
         return replace(self, record=record)
 
     def advance(self, connection: Connection, state: State, **columns: Any) -> MoveRecord:
-        """Advance the move inside a transaction that also holds the step's effects."""
+        """Advance the move in the transaction that holds the step's effects."""
         return self.stores.ledger.advance(connection, self.record, state, **columns)
 
     def advance_alone(self, state: State, **columns: Any) -> MoveRecord:
         """Advance the move in a transaction of its own."""
         return self.stores.ledger.advance_alone(self.record, state, **columns)
 
+    def seal_unit(self, unit: UnitRecord) -> MoveRecord:
+        """Advance the move to SEALED with a unit's current copy as its source."""
+        return self.advance_alone(
+            State.SEALED, source=unit.location, bytes_before=unit.size_bytes, row_count=unit.row_count
+        )
+
+    def verified(self, **columns: Any) -> MoveRecord:
+        """Advance the move to VERIFIED and count the verification as a passed checkpoint."""
+        return self.advance_alone(State.VERIFIED, checkpoints_passed=self.record.checkpoints_passed + 1, **columns)
+
     @contextmanager
     def commit(self) -> Iterator[Connection]:
-        """Open the one transaction that commits the move: short lock timeout, in the ledger's database."""
+        """Open the transaction that commits the move, in the ledger's database and with a short lock timeout."""
         with self.stores.warm.transaction("commit", str(self.record), lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
             yield connection
 
     def columns(self) -> tuple[Column, ...]:
-        """Read the dataset's columns as the hot table declares them now.
+        """Return the columns that the hot table currently has.
 
         Raises:
-            IncompatibleColumns: they changed in a way that stored data cannot follow.
+            IncompatibleColumns: a type changed in a way that the stored data cannot follow.
         """
         if self.dataset.form is Form.DOCUMENTS:
             return document_columns(self.dataset)
         return self._layout().demand()
 
     def stored_columns(self) -> tuple[Column, ...]:
-        """Return the columns that warm and cold copies have: also those that the hot table has lost."""
+        """Return the columns of the warm and cold copies, including those dropped from the hot table."""
         return self._layout().stored
 
     def _layout(self) -> Layout:
         if self.read_layout:
-            return self.read_layout()
+            return self.read_layout(self.dataset.name)
         return columns.record_layout(self.stores, self.dataset.name, self.owner)
 
     def audit(self, connection: Connection, action: str, **details: Any) -> None:
@@ -138,12 +155,31 @@ class Work:
         ledger.audit(connection, self.owner, action, self.dataset.name, self.unit.begin, details)
 
     def trash(self, connection: Connection, store: str, location: str, size_bytes: int = 0) -> None:
-        """Note a superseded copy for the sweep, in the commit's transaction."""
+        """Record a superseded copy for the sweep, in the commit's transaction."""
         self.stores.ledger.put_trash(connection, self.record, store, location, size_bytes, self.now)
+
+    def trash_partition(self, connection: Connection, unit: UnitRecord, kind: str) -> None:
+        """Detach a unit from the warm table and trash it, in the commit's transaction. `kind` ends the trash name."""
+        name = tables.trash_table(self.unit, self.record.move_id, kind)
+        if location := self.stores.warm_tables.take(connection, self.dataset, unit, name):
+            self.trash(connection, "warm", location, unit.size_bytes)
+
+
+def retrying(*retried: type[Exception], attempts: int, pause: float) -> Retrying:
+    """Build a retry policy with exponential backoff, from `pause` seconds up to 20 times that.
+
+    Jitter keeps two runs that collided once from colliding again.
+    """
+    return Retrying(
+        retry=retry_if_exception_type(retried),
+        wait=wait_random_exponential(multiplier=pause, max=20 * pause),
+        stop=stop_after_attempt(attempts),
+        reraise=True,
+    )
 
 
 def compared_columns(dataset: Dataset, columns: tuple[Column, ...]) -> tuple[Column, ...]:
-    """Choose the columns whose fingerprints are compared: the dataset's list, or all."""
+    """Return the columns to fingerprint: the dataset's `fingerprint` list plus its key, or all by default."""
     if not dataset.fingerprint:
         return columns
     return tuple(c for c in columns if c.name in dataset.fingerprint or c.name in dataset.key)
@@ -152,14 +188,14 @@ def compared_columns(dataset: Dataset, columns: tuple[Column, ...]) -> tuple[Col
 def fingerprint_of(
     database: Postgres, relation: sql.Composable, dataset: Dataset, columns: tuple[Column, ...], subject: str
 ) -> Fingerprint:
-    """Ask PostgreSQL itself for the fingerprint of a relation: one scan, none of our decoding."""
+    """Compute a relation's fingerprint inside PostgreSQL: one scan, independent of our decoders."""
     compared = compared_columns(dataset, columns)
     with database.transaction("fingerprint", subject, read_only=True) as connection:
         return pghash.fingerprint(connection, relation, compared, dataset.key)
 
 
 def demand_equal(subject: str, source: Fingerprint, copy: Fingerprint) -> None:
-    """Raise FingerprintMismatch naming every difference between a source and its copy."""
+    """Raise FingerprintMismatch, listing the differences, if a copy does not equal its source."""
     differences = source.differences(copy)
     if differences:
         raise errors.FingerprintMismatch(
@@ -171,10 +207,10 @@ def demand_equal(subject: str, source: Fingerprint, copy: Fingerprint) -> None:
 
 
 def prove_copy(subject: str, source: Fingerprint, copy: Fingerprint, size_bytes: int) -> None:
-    """Pass the checkpoint after COPIED: fingerprints prove integrity, and the suite puts it on record.
+    """Verify a copy by its fingerprint, and record the result as a Great Expectations checkpoint.
 
     Raises:
-        FingerprintMismatch: the copy differs; every difference is named.
+        FingerprintMismatch: the copy differs from its source.
     """
     demand_equal(subject, source, copy)
     report = check_copy(subject, "copied", source, copy, size_bytes)
@@ -183,7 +219,7 @@ def prove_copy(subject: str, source: Fingerprint, copy: Fingerprint, size_bytes:
 
 
 def both(first: Any, second: Any) -> tuple[Any, Any]:
-    """Run two functions at once and return both results; the first error wins, after both have ended."""
+    """Run two functions concurrently and return both results. The first one's error is raised after both finish."""
     with ThreadPoolExecutor(2) as pool:
         first_result, second_result = pool.submit(first), pool.submit(second)
         return first_result.result(), second_result.result()

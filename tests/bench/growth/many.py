@@ -17,7 +17,7 @@ from tests.bench.rows import WITH_MONGO, Group, Row, at_most
 from tests.bench.world import DATASET, DAY, NOW, OWNER, opened
 from tiering.lifecycle import moves as lifecycle
 from tiering.lifecycle.plan.steps import Step, group_moves
-from tiering.lifecycle.steps import take_group
+from tiering.lifecycle.steps import run_step
 from tiering.lifecycle.survey import dataset_named
 from tiering.model import Dataset, State, Transition, Unit
 from tiering.policy.spans import unit_of
@@ -111,7 +111,7 @@ def move_all(ground: Ground, stores: Stores, dataset: Dataset, transition: Trans
 
     def take(move_ids: list[int]) -> None:
         for step in Step:
-            take_group(stores, dataset, move_ids, step, NOW, OWNER, print)
+            run_step(stores, step, move_ids, NOW, OWNER, print)
 
     with ThreadPoolExecutor(LANES) as pool:
         list(pool.map(take, ([ids[move] for move in group] for group in group_moves(plan.moves, LANES))))

@@ -9,11 +9,12 @@ import pyarrow as pa
 import pytest
 from psycopg2 import sql
 
+from tests.builders import unit
 from tests.lifecycle.documents.document_world import open_documents
 from tests.lifecycle.world import days_ago
 from tiering.lifecycle import moves as lifecycle
 from tiering.lifecycle.checkpoints import _broken_number
-from tiering.lifecycle.documents.validate import _broken
+from tiering.lifecycle.validate import count_violations
 from tiering.model import State, Transition
 from tiering.policy.suites import Must, Rule
 from tiering.settings import Settings
@@ -33,7 +34,7 @@ def test_sql_and_batches_judge_numbers_alike(settings: Settings, must: Must) -> 
     rule = Rule("numbers", must, ("c",), "as it must")
     expected = [("nan" if value is not None and math.isnan(value) else value) in BROKEN[must] for value in VALUES]
     batches = [pa.record_batch({"c": pa.array([value], pa.float64())}) for value in VALUES]
-    assert [bool(_broken(rule, batch)) for batch in batches] == expected
+    assert [bool(count_violations(rule, batch, unit("2024-01-05"))) for batch in batches] == expected
     condition = _broken_number(must, sql.Identifier("c"), False)
     assert condition is not None
     with psycopg2.connect(settings.warm_pg_url.get_secret_value()) as connection, connection.cursor() as cursor:

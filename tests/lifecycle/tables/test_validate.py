@@ -16,7 +16,7 @@ from tiering import errors
 from tiering.lifecycle import moves as lifecycle
 from tiering.lifecycle.checkpoints import run_checkpoint
 from tiering.lifecycle.plan.columns import plan_columns
-from tiering.lifecycle.tables.validate import Look
+from tiering.lifecycle.tables.warm_to_cold import Precheck
 from tiering.model import Dataset, State, Transition
 from tiering.settings import Settings
 from tiering.stores.postgres import copy as pgcopy
@@ -38,13 +38,13 @@ def connection(settings: Settings) -> Iterator[Connection]:
     opened.close()
 
 
-def judge(connection: Connection, of: Dataset) -> tuple[Look, bool]:
+def judge(connection: Connection, of: Dataset) -> tuple[Precheck, bool]:
     """Look at the table's rows as they are copied; give also whether they pass before the server."""
     with connection.cursor() as cursor:
         cursor.execute("SELECT pg_my_temp_schema()::regnamespace::text")
         (schema,) = cursor.fetchone() or ("",)
     columns = plan_columns(tables.described_columns(connection, f"{schema}.judged"))
-    look = Look(of, FRIDAY, columns)
+    look = Precheck(of, FRIDAY, columns)
     for _ in look.passing(pgcopy.read_batches(connection, TABLE, columns, rows_per_batch=100)):
         pass
     return look, run_checkpoint(connection, TABLE, of, FRIDAY, columns, None, True, "sealed").passed
@@ -70,7 +70,7 @@ def fill(connection: Connection) -> None:
 def test_good_bars_are_good_at_a_look(connection: Connection, change: str) -> None:
     fill(connection)
     look, passed = judge(connection, dataset())
-    assert look.is_good
+    assert look.is_clean
     assert passed
     assert look.row_count == 500
     report = look.report()
@@ -80,8 +80,7 @@ def test_good_bars_are_good_at_a_look(connection: Connection, change: str) -> No
         cursor.execute(f"UPDATE judged SET {change} {ONE_BAR}")
     look, passed = judge(connection, dataset())
     assert passed
-    # Prices that are missing cannot be compared here: the server is asked then.
-    assert look.is_good == ("NULL" not in change)
+    assert look.is_clean
 
 
 @pytest.mark.slow
@@ -93,6 +92,7 @@ def test_good_bars_are_good_at_a_look(connection: Connection, change: str) -> No
         "low = 'NaN'",
         "low = high + 1",
         "open = high + 1",
+        "open = NULL, close = high + 1",
         "close = low - 0.00000001",
         "volume = -1",
         "amount = -0.01",
@@ -114,7 +114,7 @@ def test_one_bad_bar_among_500_is_odd(connection: Connection, change: str) -> No
         cursor.execute(f"UPDATE judged SET {change} {ONE_BAR}")
     look, passed = judge(connection, dataset())
     assert not passed
-    assert not look.is_good
+    assert not look.is_clean
 
 
 AMOUNTS = "symbol text, report_type text, revenue {0}, net_income {0}, total_equity {0}, total_assets {0}, ts date"
@@ -137,7 +137,7 @@ def test_numbers_of_every_kind(connection: Connection, kind: str, amounts: tuple
     look, passed = judge(connection, of)
     assert passed == is_good
     # Numbers wider than a word are the server's to judge, good ones too.
-    assert look.is_good == (is_good and kind not in ("numeric(30, 2)", "numeric"))
+    assert look.is_clean == (is_good and kind not in ("numeric(30, 2)", "numeric"))
 
 
 @pytest.fixture

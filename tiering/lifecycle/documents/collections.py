@@ -23,7 +23,7 @@ from tiering import errors
 from tiering.lifecycle import lake_file as export
 from tiering.lifecycle.documents.places import Place, hot, warm
 from tiering.lifecycle.work import Work, made_at, prove_copy
-from tiering.model import Column, Dataset, Fingerprint, Form, State, Tier, Transition, Unit
+from tiering.model import Column, Dataset, Fingerprint, Form, State, Transition, Unit
 from tiering.stores.bson.batches import RawBatch, digests, ids, print_of, sum_of_ids
 from tiering.stores.bson.columns import RAW_COLUMN, document_columns
 from tiering.stores.bson.typed import typed
@@ -52,16 +52,6 @@ def hot_of(work: Work) -> Place:
 def warm_of(work: Work) -> Place:
     """The warm collection of the move's dataset."""
     return warm(work.stores, work.dataset)
-
-
-def sources(work: Work) -> list[Place]:
-    """Name the collections that the move's documents come from, the one that wins first."""
-    if work.record.transition is Transition.WARM_TO_COLD:
-        return [warm_of(work)]
-    unit = work.stores.ledger.unit(work.dataset.name, work.unit.begin)
-    if work.record.transition is Transition.MERGE and unit is not None and unit.tier is Tier.COLD:
-        return [hot_of(work), warm_of(work)]
-    return [hot_of(work)]
 
 
 # -- copying ----------------------------------------------------------------------------------------------------

@@ -1,11 +1,11 @@
-"""EXPIRE of documents: end a unit's life after its retention. The sweep removes the documents after the undo window."""
+"""EXPIRE for documents: remove a unit whose retention has ended. The sweep deletes them after the undo window."""
 
 from __future__ import annotations
 
 from psycopg2.extensions import connection as Connection
 
 from tiering.lifecycle.documents import collections as documents
-from tiering.lifecycle.documents import rehydrate as rehydrate_documents
+from tiering.lifecycle.documents import rehydrate
 from tiering.lifecycle.work import Work, demand_no_hold, retire_object
 from tiering.model import State, Tier
 from tiering.stores.ledger.records import MoveRecord, UnitRecord, fingerprint_to_json
@@ -13,15 +13,12 @@ from tiering.stores.ledger.superseded import clear_superseded
 
 
 def seal(work: Work) -> MoveRecord:
-    """Record what is to expire."""
-    unit = work.home()
-    return work.advance_alone(
-        State.SEALED, source=unit.location, row_count=unit.row_count, bytes_before=unit.size_bytes
-    )
+    """Record the source."""
+    return work.seal_unit(work.home())
 
 
 def copy(work: Work) -> MoveRecord:
-    """Copy documents that came after their unit's end into the move's trash; nothing is copied of a living unit."""
+    """If the unit has already expired, copy its late documents to the move's trash. Otherwise copy nothing."""
     if work.home().tier is not Tier.EXPIRED:
         return work.advance_alone(State.COPIED)
     source, trash = documents.hot_of(work), documents.trash_of(work)
@@ -38,21 +35,21 @@ def copy(work: Work) -> MoveRecord:
 
 
 def verify(work: Work) -> MoveRecord:
-    """Nothing to compare: what is removed is compared byte by byte with the trash when the move is settled."""
+    """Advance the move. `retire_source` compares each document with the trash byte by byte before removing it."""
     return work.advance_alone(State.VERIFIED)
 
 
 def commit(work: Work) -> MoveRecord:
-    """Take the unit out of every reader's sight.
+    """Hide the unit from all readers.
 
     Raises:
-        HeldError: a legal hold is in force; nothing is changed.
+        HeldError: the unit is under legal hold; nothing was changed.
     """
     with work.commit() as connection:
         demand_no_hold(work, connection)
         unit = work.home()
         if unit.tier is Tier.COLD:
-            rehydrate_documents.forget(work.stores, connection, work.dataset, work.unit.begin)
+            rehydrate.forget(work.stores, connection, work.dataset, work.unit.begin)
             clear_superseded(connection, work.unit)
         _retire(work, connection, unit)
         last = UnitRecord(work.unit, Tier.EXPIRED, "", False, 0, 0, unit.fingerprint, unit.sha256)
@@ -67,7 +64,7 @@ def _retire(work: Work, connection: Connection, unit: UnitRecord) -> None:
     if unit.tier is Tier.COLD:
         retire_object(work, connection, unit)
     if unit.tier in (Tier.COLD, Tier.WARM):
-        # Of a cold unit as well: documents that changed while it was copied may have stayed in the warm collection.
+        # Also for a cold unit: documents that changed during its export may still be in the warm collection.
         place = documents.warm_of(work)
         work.trash(connection, "documents", documents.trash_location(place, "warm", work.unit), unit.size_bytes)
     else:

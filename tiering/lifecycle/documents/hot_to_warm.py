@@ -1,56 +1,56 @@
-"""HOT_TO_WARM of documents: copy a unit into the warm collection, prove it, make it count, empty the hot one.
+"""HOT_TO_WARM for documents: copy a unit to the warm collection, verify it, commit, then empty the hot range.
 
-The copies are invisible until the ledger says that the unit is warm: warm documents count only in warm units.
+The copy is invisible until the commit, because readers use warm documents only for units that the ledger lists as warm.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator
 from contextlib import closing
 
 from tiering import errors
-from tiering.lifecycle.checkpoints import Refused
+from tiering.lifecycle.checkpoints import CheckpointFailed, CheckpointReport
 from tiering.lifecycle.documents import collections as documents
 from tiering.lifecycle.documents.pipe import read_ahead, write_behind
-from tiering.lifecycle.documents.validate import Judge
+from tiering.lifecycle.documents.validate import Validator
 from tiering.lifecycle.work import Work, copied_at_check
 from tiering.model import State, Tier
-from tiering.stores.bson.batches import RawBatch
 from tiering.stores.ledger.records import MoveRecord, UnitRecord
-
-Passing = Callable[[Iterable[RawBatch]], Iterator[RawBatch]]
 
 
 def seal(work: Work) -> MoveRecord:
-    """Record the source. Writers cannot be fenced off: what changes from here on stays and supersedes the copy."""
+    """Record the source. Writes cannot be blocked, so a document changed from now on stays and supersedes its copy."""
     return work.advance_alone(State.SEALED, source=documents.hot_of(work).collection)
 
 
-def copy_judged(work: Work, judge: Judge) -> None:
-    """Copy the unit's documents as they are now and judge them; those of a unit that fails are taken back."""
+def check(work: Work) -> CheckpointReport:
+    """Copy the unit's documents and validate them on the way. The copy of a unit that fails is removed."""
+    validator = Validator(work)
     try:
-        _copy(work, judge.passing, judge.demand_good, State.SEALED)
-    except Refused:
+        _copy(work, validator)
+    except CheckpointFailed:
         _remove_copy(work)
+    return validator.report
 
 
 def copy(work: Work) -> MoveRecord:
-    """Copy the unit's documents as they are now, unless the checkpoint has done so."""
-    return copied_at_check(work) or _copy(work, iter, lambda: None, State.COPIED)
+    """Copy the unit's documents, unless the check step already did."""
+    return copied_at_check(work) or _copy(work, None)
 
 
-def _copy(work: Work, passing: Passing, end: Callable[[], None], state: State) -> MoveRecord:
+def _copy(work: Work, validator: Validator | None) -> MoveRecord:
     source, target, unit = documents.hot_of(work), documents.warm_of(work), work.unit
     if work.record.target:
-        # An earlier attempt of this move wrote here. What it copied may have changed or gone since.
+        # An earlier attempt wrote here, and the documents it copied may have been changed or deleted since.
         _remove_copy(work)
     begun = work.at(work.advance_alone(State.SEALED, target=target.collection))
-    tally = documents.Tally()
-    with closing(read_ahead(source.read(unit))) as coming:
-        read = passing(documents.each_once(coming))
+    tally, state = documents.Tally(), State.SEALED if validator else State.COPIED
+    with closing(read_ahead(source.read(unit))) as batches:
+        unique = documents.each_once(batches)
+        read = validator.passing(unique) if validator else unique
         for batch in write_behind(lambda part: documents.put(begun, target, part), read):
             tally.note(batch)
-    end()
+    if validator:
+        validator.require_passed()
     return begun.advance_alone(
         state,
         row_count=tally.fingerprint.row_count,
@@ -67,13 +67,12 @@ def _remove_copy(work: Work) -> None:
 
 
 def verify(work: Work) -> MoveRecord:
-    """Read the warm range back in full.
+    """Read the whole warm range back and compare it with what was copied.
 
-    A document may have left it meanwhile: its time was changed, and another unit's move brought it. The copy is
-    then made anew.
+    If a document has left the range meanwhile (its time changed and another unit's move copied it), copy again.
 
     Raises:
-        FingerprintMismatch: they differ; both are kept.
+        FingerprintMismatch: the copy differs from the source; both are kept.
     """
     place = documents.warm_of(work)
     for attempt in range(documents.RECOPIES_MAX + 1):
@@ -86,11 +85,11 @@ def verify(work: Work) -> MoveRecord:
                 raise
             work = work.at(work.advance_alone(State.SEALED))
             work = work.at(copy(work))
-    return work.advance_alone(State.VERIFIED, checkpoints_passed=work.record.checkpoints_passed + 1)
+    return work.verified()
 
 
 def commit(work: Work) -> MoveRecord:
-    """Make the warm copy the unit's authoritative one; the hot documents leave when the move is settled."""
+    """Make the warm copy authoritative. The hot documents are removed afterwards, by `retire_source`."""
     place = documents.warm_of(work)
     work = documents.recopy_if_outdated(work, documents.hot_of(work), lambda work: place.ids(work.unit), (copy, verify))
     record = work.record

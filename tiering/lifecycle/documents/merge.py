@@ -1,17 +1,16 @@
-"""MERGE of documents: join those that came or changed after their unit left to its copy; the newer one wins."""
+"""MERGE for documents: apply those inserted or changed after their unit left the hot tier. The newer version wins."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
 
 from tiering import errors
-from tiering.lifecycle import lake_file as export
-from tiering.lifecycle import readable
+from tiering.lifecycle import lake_file, readable
+from tiering.lifecycle.checkpoints import CheckpointReport
 from tiering.lifecycle.documents import collections as documents
-from tiering.lifecycle.documents import places
-from tiering.lifecycle.documents import rehydrate as rehydrate_documents
-from tiering.lifecycle.documents import warm_to_cold as document_export
+from tiering.lifecycle.documents import places, rehydrate, warm_to_cold
 from tiering.lifecycle.documents.hot_to_warm import seal as seal
+from tiering.lifecycle.documents.validate import Validator
 from tiering.lifecycle.work import Work
 from tiering.model import State, Tier
 from tiering.stores.bson.batches import RawBatch, ids, print_of
@@ -19,12 +18,24 @@ from tiering.stores.ledger.records import MoveRecord, UnitRecord, fingerprint_to
 from tiering.stores.ledger.superseded import clear_superseded, list_superseded
 
 
+def check(work: Work) -> CheckpointReport:
+    """Validate the late documents in a pass of their own, because a merge overwrites documents that readers use."""
+    validator, sources = Validator(work), [documents.hot_of(work)]
+    unit = work.stores.ledger.unit(work.dataset.name, work.unit.begin)
+    if unit is not None and unit.tier is Tier.COLD:
+        sources.append(documents.warm_of(work))
+    for place in sources:
+        for _ in validator.passing(place.read(work.unit)):
+            pass
+    return validator.report
+
+
 def copy(work: Work) -> MoveRecord:
-    """Put the late documents over a warm unit's; of a cold unit write the next file."""
+    """Write the late documents over those of a warm unit, or write the next file of a cold unit."""
     old = work.home(Tier.WARM, Tier.COLD)
     if old.tier is Tier.COLD:
         readable.ask_for(work.stores, old, work.now)
-        return document_export.write_file(work, _merged(work, old))
+        return warm_to_cold.write_file(work, _merged(work, old))
     source, target = documents.hot_of(work), documents.warm_of(work)
     work = work.at(work.advance_alone(State.SEALED, target=target.collection))
     for batch in source.read(work.unit):
@@ -33,18 +44,13 @@ def copy(work: Work) -> MoveRecord:
 
 
 def verify(work: Work) -> MoveRecord:
-    """Read the merged unit back in full."""
-    passed = work.record.checkpoints_passed + 1
+    """Read the whole merged unit back."""
     if work.home(Tier.WARM, Tier.COLD).tier is Tier.COLD:
-        documents.prove_file(work)
-        details = {"fingerprint": work.record.details["print"]}
-        return work.advance_alone(State.VERIFIED, checkpoints_passed=passed, details=details)
+        return warm_to_cold.verify(work)
     tally = documents.Tally()
     for _ in tally.passing(documents.warm_of(work).read(work.unit)):
         pass
-    return work.advance_alone(
-        State.VERIFIED,
-        checkpoints_passed=passed,
+    return work.verified(
         row_count=tally.fingerprint.row_count,
         bytes_after=tally.size_bytes,
         details={"print": fingerprint_to_json(tally.fingerprint)},
@@ -52,14 +58,14 @@ def verify(work: Work) -> MoveRecord:
 
 
 def commit(work: Work) -> MoveRecord:
-    """Make the merged unit the authoritative one."""
+    """Make the merged unit authoritative."""
     old, record = work.home(Tier.WARM, Tier.COLD), work.record
     with work.commit() as connection:
         documents.trash_superseded(work, connection)
         if old.tier is Tier.COLD:
-            rehydrate_documents.forget(work.stores, connection, work.dataset, work.unit.begin)
+            rehydrate.forget(work.stores, connection, work.dataset, work.unit.begin)
             clear_superseded(connection, work.unit)
-            record = export.publish(work, connection, replaces=old)
+            record = lake_file.publish(work, connection, replaces=old)
         else:
             unit = UnitRecord(work.unit, Tier.WARM, old.location, False, record.row_count, record.bytes_after)
             work.stores.ledger.put_unit(connection, unit)
@@ -69,11 +75,10 @@ def commit(work: Work) -> MoveRecord:
 
 
 def _merged(work: Work, old: UnitRecord) -> Iterator[RawBatch]:
-    """Yield each document of a cold unit once: as it is hot, else as it is still warm, else as the old file has it.
+    """Yield each document of a cold unit once, preferring the hot version, then the warm one, then the old file's.
 
-    Those of the old file that went on in another unit are left out.
-
-    What is both hot and warm leaves the warm collection here: else it would be seen again when the hot one goes.
+    Documents of the old file that have moved to another unit are omitted. A document that is both hot and warm is
+    removed from the warm collection here, or it would reappear when the hot version is retired.
     """
     seen: set[bytes] = set()
     hot, warm = documents.hot_of(work), documents.warm_of(work)
@@ -94,9 +99,9 @@ def _merged(work: Work, old: UnitRecord) -> Iterator[RawBatch]:
 
 
 def _prove_batch(work: Work, target: places.Place, batch: RawBatch) -> None:
-    """Read back what was just put: the source may change, so it cannot be asked later."""
+    """Read back a batch that was just written. The source may change, so it cannot be compared later."""
     back = target.documents.find(target.collection, ids(batch))
     if print_of([back]) != print_of([batch]):
         raise errors.FingerprintMismatch(
-            "merge", str(work.unit), "the warm collection did not take the documents as they were sent", "Run it again."
+            "merge", str(work.unit), "the warm collection did not store the documents unchanged", "Run it again."
         )

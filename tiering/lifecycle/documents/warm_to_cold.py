@@ -1,4 +1,4 @@
-"""WARM_TO_COLD of documents: write a unit as one Parquet object with typed columns and the raw documents."""
+"""WARM_TO_COLD for documents: write a unit as one Parquet object with typed columns and the raw BSON."""
 
 from __future__ import annotations
 
@@ -9,11 +9,11 @@ from typing import Any
 
 import pyarrow as pa
 
-from tiering.lifecycle import lake_file as export
-from tiering.lifecycle.checkpoints import Refused
+from tiering.lifecycle import lake_file
+from tiering.lifecycle.checkpoints import CheckpointFailed, CheckpointReport
 from tiering.lifecycle.documents import collections as documents
 from tiering.lifecycle.documents.pipe import read_ahead
-from tiering.lifecycle.documents.validate import Judge
+from tiering.lifecycle.documents.validate import Validator
 from tiering.lifecycle.work import Work, copied_at_check
 from tiering.model import State, Tier
 from tiering.stores.bson.batches import RawBatch
@@ -23,68 +23,63 @@ from tiering.stores.ledger.records import MoveRecord
 
 
 def seal(work: Work) -> MoveRecord:
-    """Record the source. Writers cannot be fenced off: what changes from here on stays and supersedes the copy."""
-    unit = work.home(Tier.WARM)
-    return work.advance_alone(
-        State.SEALED, source=unit.location, bytes_before=unit.size_bytes, row_count=unit.row_count
-    )
+    """Record the source. Writes cannot be blocked, so a document changed from now on stays and supersedes its copy."""
+    return work.seal_unit(work.home(Tier.WARM))
 
 
-def copy_judged(work: Work, judge: Judge) -> None:
-    """Write the unit's documents as they are now into a Parquet object; it is not stored if they fail."""
-    with suppress(Refused):
-        _copy(work, judge)
+def check(work: Work) -> CheckpointReport:
+    """Write the unit's documents to a Parquet object and validate them on the way. Nothing is uploaded if they fail."""
+    validator = Validator(work)
+    with suppress(CheckpointFailed):
+        _copy(work, validator)
+    return validator.report
 
 
 def copy(work: Work) -> MoveRecord:
-    """Write the unit's documents as they are now into a Parquet object, unless the checkpoint has done so."""
+    """Write the unit's documents to a Parquet object, unless the check step already did."""
     return copied_at_check(work) or _copy(work, None)
 
 
-def _copy(work: Work, judge: Judge | None) -> MoveRecord:
-    with closing(read_ahead(documents.warm_of(work).read(work.unit))) as coming:
-        return write_file(work, coming, judge)
+def _copy(work: Work, validator: Validator | None) -> MoveRecord:
+    with closing(read_ahead(documents.warm_of(work).read(work.unit))) as batches:
+        return write_file(work, batches, validator)
 
 
-def write_file(work: Work, batches: Iterable[RawBatch], judge: Judge | None = None) -> MoveRecord:
-    """Write documents as a lake file; values that are not of their field's declared type are counted.
+def write_file(work: Work, batches: Iterable[RawBatch], validator: Validator | None = None) -> MoveRecord:
+    """Write documents as a lake file, and count the values that do not have their field's declared type.
 
     Raises:
-        Refused: the judge, who sees all of them, finds them not good enough; nothing was stored.
+        CheckpointFailed: the documents failed validation; nothing was uploaded.
     """
     tally, untyped = documents.Tally(), Counter[str]()
-    state = State.SEALED if judge else State.COPIED
+    state = State.SEALED if validator else State.COPIED
 
     def rows() -> Iterator[pa.RecordBatch]:
         for batch in tally.passing(batches):
-            typed_rows, strange = typed(batch, work.dataset)
-            untyped.update(strange)
-            if judge:
-                judge.note(typed_rows, strange)
+            typed_rows, mistyped = typed(batch, work.dataset)
+            untyped.update(mistyped)
+            if validator:
+                validator.add(typed_rows, mistyped)
             yield typed_rows
-        if judge:
-            judge.demand_good()
+        if validator:
+            validator.require_passed()
 
     def details() -> dict[str, Any]:
         return tally.details(state) | {"untyped": dict(untyped)}
 
-    return export.write_batches(work, rows(), document_columns(work.dataset), details, state)
+    return lake_file.write_batches(work, rows(), document_columns(work.dataset), details, state)
 
 
 def verify(work: Work) -> MoveRecord:
-    """Read the object back in full."""
+    """Read the whole object back and compare it with what was copied."""
     documents.prove_file(work)
-    return work.advance_alone(
-        State.VERIFIED,
-        checkpoints_passed=work.record.checkpoints_passed + 1,
-        details={"fingerprint": work.record.details["print"]},
-    )
+    return work.verified(details={"fingerprint": work.record.details["print"]})
 
 
 def commit(work: Work) -> MoveRecord:
-    """Publish the object; the warm documents leave when the move is settled."""
+    """Publish the object. The warm documents are removed afterwards, by `retire_source`."""
     work = documents.recopy_if_outdated(work, documents.warm_of(work), documents.file_ids, (copy, verify))
     with work.commit() as connection:
-        record = export.publish(work, connection, replaces=None)
+        record = lake_file.publish(work, connection, replaces=None)
         work.audit(connection, "warm-to-cold", rows=record.row_count, object=record.target)
         return work.at(record).advance(connection, State.COMMITTED, details={"unsettled": True})

@@ -1,14 +1,13 @@
-"""EXPIRE: end a unit's life after its retention. Metadata only: the sweep removes the bytes after the grace.
+"""EXPIRE for tables: remove a unit whose retention has ended. Only metadata changes; the sweep deletes the data later.
 
-A legal hold is looked at inside the commit's transaction: placed a moment before, it stops the expiry.
+Legal holds are checked inside the commit's transaction, so a hold placed just before it still stops the expiry.
 """
 
 from __future__ import annotations
 
 from psycopg2.extensions import connection as Connection
 
-from tiering.lifecycle.tables import hot_to_warm as handover
-from tiering.lifecycle.tables import merge
+from tiering.lifecycle.tables import hot_to_warm, merge
 from tiering.lifecycle.work import Work, demand_no_hold, retire_object
 from tiering.model import State, Tier
 from tiering.stores.ledger.records import MoveRecord, UnitRecord
@@ -17,30 +16,26 @@ from tiering.stores.warm.rehydrate import forget_copy
 
 
 def seal(work: Work) -> MoveRecord:
-    """Record what is to expire; of a unit that has expired, take the rows that came too late into a table."""
+    """Record the source. For a unit that has already expired, seal the late rows that have arrived since."""
     unit = work.home()
-    if unit.tier is Tier.EXPIRED:
-        return merge.seal(work)
-    return work.advance_alone(
-        State.SEALED, source=unit.location, row_count=unit.row_count, bytes_before=unit.size_bytes
-    )
+    return merge.seal(work) if unit.tier is Tier.EXPIRED else work.seal_unit(unit)
 
 
 def copy(work: Work) -> MoveRecord:
-    """Nothing is copied."""
+    """Advance the move; an expiry copies nothing."""
     return work.advance_alone(State.COPIED)
 
 
 def verify(work: Work) -> MoveRecord:
-    """Nothing was copied, so there is nothing to compare."""
+    """Advance the move; there is no copy to verify."""
     return work.advance_alone(State.VERIFIED)
 
 
 def commit(work: Work) -> MoveRecord:
-    """Take the unit out of every reader's sight and leave its last fingerprint in the ledger and the audit trail.
+    """Hide the unit from all readers. Its last fingerprint stays in the ledger and the audit trail.
 
     Raises:
-        HeldError: a legal hold is in force; nothing is changed.
+        HeldError: the unit is under legal hold; nothing was changed.
     """
     with work.commit() as connection:
         demand_no_hold(work, connection)
@@ -51,10 +46,7 @@ def commit(work: Work) -> MoveRecord:
             forget_copy(connection, work.stores.warm_tables, work.dataset, work.unit.begin)
             retire_object(work, connection, unit)
         else:
-            trash = tables.trash_table(work.unit, work.record.move_id, "expired")
-            left = work.stores.warm_tables.take(connection, work.dataset, unit, trash)
-            if left:
-                work.trash(connection, "warm", left, unit.size_bytes)
+            work.trash_partition(connection, unit, "expired")
         last = UnitRecord(work.unit, Tier.EXPIRED, "", False, 0, 0, unit.fingerprint, unit.sha256)
         work.stores.ledger.put_unit(connection, last)
         work.audit(
@@ -67,4 +59,4 @@ def _retire_late(work: Work, connection: Connection) -> None:
     trash = tables.trash_table(work.unit, work.record.move_id, "hot")
     work.trash(connection, "hot", trash, work.record.bytes_before)
     if work.stores.is_one_database:
-        handover.retire_hot(connection, work.dataset.name, work.unit, work.record.source, trash)
+        hot_to_warm.retire_hot(connection, work.dataset.name, work.record.source, trash)

@@ -1,8 +1,8 @@
-"""HOT_TO_WARM: hand a sealed unit to the warm tier.
+"""HOT_TO_WARM for tables: hand a sealed unit over to the warm tier.
 
-One database: detach here, attach there, in the commit's transaction; no row is read. Two databases: the rows
-are pumped into a stage table, compared by fingerprint, and the stage table becomes the warm partition; the
-hot copy leaves in a transaction of its own afterwards, and until then readers drop it by key.
+With one database, the commit detaches the partition and attaches it to the warm table; no row is copied. With two, the
+rows are streamed into a stage table, which is verified by fingerprint and becomes the warm partition. The hot copy is
+then retired in a separate transaction; until then, readers deduplicate by key.
 """
 
 from __future__ import annotations
@@ -10,9 +10,10 @@ from __future__ import annotations
 from psycopg2.extensions import connection as Connection
 
 from tiering import errors
+from tiering.lifecycle.checkpoints import CheckpointReport, run_checkpoint
 from tiering.lifecycle.install import create_units
 from tiering.lifecycle.work import Work, both, fingerprint_of, prove_copy
-from tiering.model import State, Tier, Transition, Unit
+from tiering.model import State, Tier, Transition
 from tiering.stores.ledger.records import MoveRecord, UnitRecord
 from tiering.stores.postgres import copy as pgcopy
 from tiering.stores.postgres import partitions as tables
@@ -21,15 +22,15 @@ from tiering.stores.postgres.locks import lock_alone
 
 
 def seal(work: Work) -> MoveRecord:
-    """Fence the unit: one short transaction moves its partition from the hot parent to the sealed one.
+    """Move the unit's partition from the hot parent to the sealed one, in one short transaction.
 
-    Writers in flight are waited for; rows that come later fall into the late partition.
+    Waits for writes in progress. Rows that arrive afterwards go to the late partition.
     """
-    work.columns()  # before anything moves: what stored data cannot follow stays where it is
+    work.columns()  # raises on an incompatible type change before anything has moved
     _state_bounds(work)
     sealed = _fence(work)
     if sealed is None:
-        # Rows that came before their partition did may be planned before it was made.
+        # Rows that arrived before their partition existed can be planned before it is created.
         create_units(work.stores, work.dataset, [(work.unit.begin, work.unit.end)])
         sealed = _fence(work)
     if sealed is None:
@@ -40,7 +41,7 @@ def seal(work: Work) -> MoveRecord:
 
 
 def _state_bounds(work: Work) -> None:
-    """See that the unit's partition can be attached elsewhere without being read; others may have made it."""
+    """Give the partition a validated CHECK of its bounds, so that attaching it needs no scan. Users' may lack one."""
     hot, subject = work.stores.hot, f"bounds of {work.unit}"
     with hot.transaction("state", subject, lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
         partition = tables.find(connection, tables.hot_parent(work.dataset.name), work.unit)
@@ -65,24 +66,36 @@ def _fence(work: Work) -> tables.Partition | None:
         return partition or tables.find(connection, sealed, work.unit)
 
 
+def check(work: Work) -> CheckpointReport:
+    """Validate the sealed rows with one scan in the hot database."""
+    source, dataset, columns, before = work.record.source, work.dataset, work.columns(), work.row_count_before()
+    with work.stores.hot.transaction("check", str(work.unit), read_only=True) as connection:
+        is_unique = tables.unique_key_covers(connection, source, dataset.key)
+        return run_checkpoint(connection, identifier(source), dataset, work.unit, columns, before, is_unique, "sealed")
+
+
 def copy(work: Work) -> MoveRecord:
-    """Pump the rows into a stage table of the warm database; nothing to do in one database."""
+    """Stream the rows into a stage table of the warm database. With one database there is nothing to copy."""
     if work.stores.is_one_database:
         return work.advance_alone(State.COPIED, target=tables.warm_partition(work.unit))
     stage = tables.stage_table(work.unit, "rows")
-    rows = pump_into_stage(work, work.record.source, stage)
+    rows = copy_to_stage(work, work.record.source, stage)
     return work.advance_alone(State.COPIED, target=stage, row_count=rows)
 
 
-def pump_into_stage(work: Work, source: str, stage: str) -> int:
-    """Stream a hot table into a new stage table of the warm database; return the rows."""
-    stores, columns = work.stores, work.columns()
-    with stores.warm.transaction("stage", str(work.unit)) as connection:
-        stores.ledger.demand_lease(connection, work.record)
+def create_stage(work: Work, stage: str) -> None:
+    """Create an empty stage table in the warm database, replacing that of an earlier attempt."""
+    with work.stores.warm.transaction("stage", str(work.unit)) as connection:
+        work.stores.ledger.demand_lease(connection, work.record)
         tables.drop(connection, stage)
-        tables.create_like(
-            connection, stage, tables.warm_parent(work.dataset.name), work.unit, work.dataset.time_column
-        )
+        parent = tables.warm_parent(work.dataset.name)
+        tables.create_like(connection, stage, parent, work.unit, work.dataset.time_column)
+
+
+def copy_to_stage(work: Work, source: str, stage: str) -> int:
+    """Stream a hot table into a new stage table of the warm database, and return the row count."""
+    stores, columns = work.stores, work.columns()
+    create_stage(work, stage)
     with (
         stores.hot.transaction("read", source, read_only=True) as reading,
         stores.warm.transaction("write", stage) as writing,
@@ -92,7 +105,7 @@ def pump_into_stage(work: Work, source: str, stage: str) -> int:
 
 
 def verify(work: Work) -> MoveRecord:
-    """Compare both databases' own fingerprints; in one database the copy is the source itself."""
+    """Compare the fingerprints that the two databases compute. With one database, the copy is the source."""
     if work.stores.is_one_database:
         return work.advance_alone(State.VERIFIED)
     columns, subject = work.columns(), str(work.unit)
@@ -101,13 +114,11 @@ def verify(work: Work) -> MoveRecord:
         lambda: fingerprint_of(work.stores.warm, identifier(work.record.target), work.dataset, columns, subject),
     )
     prove_copy(subject, source, target, work.record.bytes_before)
-    return work.advance_alone(
-        State.VERIFIED, row_count=source.row_count, checkpoints_passed=work.record.checkpoints_passed + 1
-    )
+    return work.verified(row_count=source.row_count)
 
 
 def commit(work: Work) -> MoveRecord:
-    """Make the warm copy the unit's only one."""
+    """Make the warm copy authoritative."""
     with work.commit() as connection:
         table = work.record.target
         if work.stores.is_one_database:
@@ -125,18 +136,18 @@ def commit(work: Work) -> MoveRecord:
 
 
 def retire_source(work: Work) -> None:
-    """Retire the hot copy of a committed move (two databases only). May be called again."""
+    """Retire the hot copy of a committed move (two databases only). Idempotent."""
     if work.stores.is_one_database or work.record.transition in (Transition.COMPRESS, Transition.WARM_TO_COLD):
         return
     trash = tables.trash_table(work.unit, work.record.move_id, "hot")
     with work.stores.hot.transaction("settle", str(work.unit), lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
-        retire_hot(connection, work.dataset.name, work.unit, work.record.source, trash)
+        retire_hot(connection, work.dataset.name, work.record.source, trash)
 
 
-def retire_hot(connection: Connection, dataset: str, unit: Unit, source: str, trash: str) -> None:
-    """Detach a sealed table, if it still is attached, and put it into the trash schema."""
+def retire_hot(connection: Connection, dataset: str, source: str, trash: str) -> None:
+    """Move a sealed table to the trash schema, if it is still attached."""
     sealed = tables.sealed_parent(dataset)
-    # Lock first, then look: two runs may retire the same copy.
+    # Lock before checking: two runs may retire the same copy.
     tables.lock(connection, sealed, "ACCESS EXCLUSIVE")
     if tables.parent_of(connection, source) == sealed:
         tables.detach(connection, sealed, source)

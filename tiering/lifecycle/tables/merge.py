@@ -1,7 +1,7 @@
-"""MERGE: join late rows, a unit's next generation, to its copy in the warm or cold tier.
+"""MERGE for tables: apply late rows to a warm or cold unit, which produces the unit's next generation.
 
-The merged unit is built beside the old copy (copy-on-write) and swapped for it in one transaction, so no
-reader ever sees a key twice or not at all. A late row wins over the older row of the same key.
+The merged unit is built beside the old copy (copy-on-write) and swapped in with one transaction, so a reader always
+sees each key exactly once. A late row replaces the older row with the same key.
 """
 
 from __future__ import annotations
@@ -9,28 +9,27 @@ from __future__ import annotations
 from psycopg2 import sql
 from psycopg2.extensions import connection as Connection
 
-from tiering.lifecycle import lake_file as export
-from tiering.lifecycle import readable
+from tiering.lifecycle import lake_file, readable
 from tiering.lifecycle.columns import recorded_print
-from tiering.lifecycle.tables import hot_to_warm as handover
+from tiering.lifecycle.tables import hot_to_warm
+from tiering.lifecycle.tables.hot_to_warm import check as check
 from tiering.lifecycle.work import Work, demand_equal, fingerprint_of, prove_copy
-from tiering.model import Column, Dataset, Fingerprint, State, Tier
+from tiering.model import Column, Fingerprint, State, Tier
 from tiering.stores.arrow.types import columns_in
 from tiering.stores.ledger.records import MoveRecord, UnitRecord, fingerprint_to_json
-from tiering.stores.opening import Stores
 from tiering.stores.parquet import file as parquet
 from tiering.stores.postgres import copy as pgcopy
 from tiering.stores.postgres import fingerprint as pghash
 from tiering.stores.postgres import partitions as tables
 from tiering.stores.postgres.adopt import adopt_rows
-from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS, Postgres, execute, fetch_one, identifier, names
+from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS, execute, fetch_one, identifier, names
 from tiering.stores.postgres.locks import lock_alone
 from tiering.stores.warm.rehydrate import forget_copy
 
 
 def seal(work: Work) -> MoveRecord:
-    """Take the late rows that are there now into a sealed table of their own; later ones wait for the next time."""
-    work.columns()  # before anything moves: what stored data cannot follow stays where it is
+    """Move the current late rows into a sealed table. Rows that arrive afterwards wait for the next merge."""
+    work.columns()  # raises on an incompatible type change before anything has moved
     table, sealed = tables.hot_partition(work.unit), tables.sealed_parent(work.dataset.name)
     with work.stores.hot.transaction("seal", str(work.unit), lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
         if not tables.exists(connection, table):
@@ -46,20 +45,15 @@ def seal(work: Work) -> MoveRecord:
 
 
 def copy(work: Work) -> MoveRecord:
-    """Build the merged unit in a stage table; for a cold unit also write and upload its new lake file."""
+    """Build the merged unit in a stage table. For a cold unit, also write and upload the new lake file."""
     old = work.home(Tier.WARM, Tier.COLD)
     columns, stored = work.columns(), work.stored_columns()
     late = _late_in_warm(work)
     stage = tables.stage_table(work.unit, "rows")
-    with work.stores.warm.transaction("stage", str(work.unit)) as connection:
-        work.stores.ledger.demand_lease(connection, work.record)
-        tables.drop(connection, stage)
-        tables.create_like(
-            connection, stage, tables.warm_parent(work.dataset.name), work.unit, work.dataset.time_column
-        )
+    hot_to_warm.create_stage(work, stage)
     if old.tier is Tier.COLD:
         readable.ask_for(work.stores, old, work.now)
-        load_cold(work.stores, work.dataset, old, stage, stored)
+        _load_cold(work, old, stage, stored)
     with work.stores.warm.transaction("merge", str(work.unit)) as connection:
         if old.tier is Tier.WARM:
             relation = work.stores.warm_tables.relation(connection, work.dataset, old, stored)
@@ -70,53 +64,49 @@ def copy(work: Work) -> MoveRecord:
     assert rows is not None
     work = work.at(work.advance_alone(State.SEALED, row_count=rows[0], details={"stage": stage, "late": late}))
     if old.tier is Tier.COLD:
-        return export.write_object(work, identifier(stage), stored)
+        return lake_file.write_object(work, identifier(stage), stored)
     return work.advance_alone(State.COPIED, target=stage)
 
 
 def verify(work: Work) -> MoveRecord:
-    """Prove that the merged unit is the old copy less the replaced keys, and the late rows, and nothing else."""
+    """Verify that the merged unit consists of exactly the late rows and the old rows that they do not replace."""
     old, subject = work.home(Tier.WARM, Tier.COLD), str(work.unit)
     columns, stored = work.columns(), work.stored_columns()
     stage, late = work.record.details["stage"], work.record.details["late"]
     source = fingerprint_of(work.stores.hot, identifier(work.record.source), work.dataset, columns, subject)
     details = {}
     if old.tier is Tier.COLD:
-        before = None  # the old file's fingerprint was compared when it was loaded
-        details["fingerprint"] = fingerprint_to_json(export.verify_object(work, identifier(stage), stored))
+        before = None  # the old file was verified when it was loaded
+        details["fingerprint"] = fingerprint_to_json(lake_file.verify_object(work, identifier(stage), stored))
     else:
         with work.stores.warm.transaction("verify", subject) as connection:
             relation = work.stores.warm_tables.relation(connection, work.dataset, old, stored)
-        before = _print(work, work.stores.warm, _against(relation, late, work, stored, keep=False), stored)
-    replaced = _print(work, work.stores.warm, _against(identifier(stage), late, work, columns, keep=True), columns)
+        before = _fingerprint(work, relation, late, stored, is_late=False)
+    replaced = _fingerprint(work, identifier(stage), late, columns, is_late=True)
     prove_copy(f"{subject} (late rows)", source, replaced, work.record.bytes_before)
     if before is not None:
-        kept = _print(work, work.stores.warm, _against(identifier(stage), late, work, stored, keep=False), stored)
+        kept = _fingerprint(work, identifier(stage), late, stored, is_late=False)
         demand_equal(f"{subject} (older rows)", before, kept)
-    return work.advance_alone(State.VERIFIED, checkpoints_passed=work.record.checkpoints_passed + 1, details=details)
+    return work.verified(details=details)
 
 
 def commit(work: Work) -> MoveRecord:
-    """Swap the merged copy for the old one and retire the late rows."""
+    """Replace the old copy with the merged one and retire the late rows."""
     old, stage = work.home(Tier.WARM, Tier.COLD), work.record.details["stage"]
-    move_id = work.record.move_id
+    trash = tables.trash_table(work.unit, work.record.move_id, "hot")
     with work.commit() as connection:
-        # Sealed before warm, the order in which readers of the live view lock them: any other could deadlock.
+        # Lock the sealed table before the warm one, as readers of the live view do; the other order could deadlock.
         if work.stores.is_one_database:
-            trash = tables.trash_table(work.unit, move_id, "hot")
-            handover.retire_hot(connection, work.dataset.name, work.unit, work.record.source, trash)
+            hot_to_warm.retire_hot(connection, work.dataset.name, work.record.source, trash)
         else:
             _retire_table(work, connection, work.record.details["late"], "late")
-        work.trash(connection, "hot", tables.trash_table(work.unit, move_id, "hot"), work.record.bytes_before)
+        work.trash(connection, "hot", trash, work.record.bytes_before)
         if old.tier is Tier.COLD:
             forget_copy(connection, work.stores.warm_tables, work.dataset, work.unit.begin)
-            record = export.publish(work, connection, replaces=old)
+            record = lake_file.publish(work, connection, replaces=old)
             _retire_table(work, connection, stage, "stage")
         else:
-            trash = tables.trash_table(work.unit, move_id, "old")
-            left = work.stores.warm_tables.take(connection, work.dataset, old, trash)
-            if left:
-                work.trash(connection, "warm", left, old.size_bytes)
+            work.trash_partition(connection, old, "old")
             location = work.stores.warm_tables.put(connection, work.dataset, work.unit, stage)
             size = tables.size_bytes(connection, location)
             unit = UnitRecord(work.unit, Tier.WARM, location, False, work.record.row_count, size)
@@ -134,26 +124,26 @@ def _retire_table(work: Work, connection: Connection, table: str, kind: str) -> 
 
 
 def _late_in_warm(work: Work) -> str:
-    """Return a table of the warm database with the late rows: the sealed one itself, or a pumped copy."""
+    """Return a table in the warm database that holds the late rows: the sealed table itself, or a copy of it."""
     if work.stores.is_one_database:
         return work.record.source
     stage = tables.stage_table(work.unit, "late")
-    handover.pump_into_stage(work, work.record.source, stage)
+    hot_to_warm.copy_to_stage(work, work.record.source, stage)
     return stage
 
 
-def load_cold(stores: Stores, dataset: Dataset, old: UnitRecord, stage: str, columns: tuple[Column, ...]) -> None:
-    """Bring a cold unit's rows back into a table of the warm database and prove them equal to what was exported."""
-    expected = None
-    with export.fetched(stores, old) as file, stores.warm.transaction("bring back", str(old.unit)) as writing:
-        known = columns_in(file, columns)  # a file may be older than a column
+def _load_cold(work: Work, old: UnitRecord, stage: str, columns: tuple[Column, ...]) -> None:
+    """Load a cold unit into the stage table and verify it against the fingerprint recorded at its export."""
+    stores, expected = work.stores, None
+    with lake_file.fetched(stores, old) as file, stores.warm.transaction("load", str(old.unit)) as writing:
+        known = columns_in(file, columns)  # the file may predate some columns
         if old.fingerprint is not None:
             expected, compared = recorded_print(file, old.fingerprint, known)
         pgcopy.write_rows(writing, identifier(stage), known, parquet.read_parquet_batches(file, known))
     if expected is not None:
         with stores.warm.transaction("fingerprint", str(old.unit), read_only=True) as connection:
-            back = pghash.fingerprint(connection, identifier(stage), compared, dataset.key)
-        demand_equal(f"{old.unit} (brought back)", expected, back)
+            loaded = pghash.fingerprint(connection, identifier(stage), compared, work.dataset.key)
+        demand_equal(f"{old.unit} (loaded from the lake)", expected, loaded)
 
 
 def _insert(connection: Connection, stage: str, relation: sql.Composable, columns: tuple[Column, ...]) -> None:
@@ -165,7 +155,7 @@ def _insert(connection: Connection, stage: str, relation: sql.Composable, column
 
 
 def _overlay(connection: Connection, stage: str, late: str, work: Work, columns: tuple[Column, ...]) -> None:
-    """Put the late rows over the old ones: same key, the late row wins."""
+    """Upsert the late rows into the stage table by key."""
     same = sql.SQL(" AND ").join(sql.SQL("s.{0} = l.{0}").format(sql.Identifier(name)) for name in work.dataset.key)
     execute(
         connection,
@@ -174,24 +164,13 @@ def _overlay(connection: Connection, stage: str, late: str, work: Work, columns:
     _insert(connection, stage, identifier(late), columns)
 
 
-def _against(
-    relation: sql.Composable, late: str, work: Work, columns: tuple[Column, ...], *, keep: bool
-) -> sql.Composed:
-    """Build the subquery of a relation's rows whose key is (`keep`) or is not among the late rows."""
+def _fingerprint(
+    work: Work, relation: sql.Composable, late: str, columns: tuple[Column, ...], *, is_late: bool
+) -> Fingerprint:
+    """Fingerprint the rows of a relation whose key is (`is_late`) or is not among the late rows."""
     same = sql.SQL(" AND ").join(sql.SQL("r.{0} = l.{0}").format(sql.Identifier(name)) for name in work.dataset.key)
-    source = (
-        sql.SQL("{} r").format(relation)
-        if isinstance(relation, sql.Identifier)
-        else sql.SQL("(SELECT * FROM {}) r").format(relation)
+    source = sql.SQL("{} r" if isinstance(relation, sql.Identifier) else "(SELECT * FROM {}) r").format(relation)
+    rows = sql.SQL("(SELECT {} FROM {} WHERE {} EXISTS (SELECT 1 FROM {} l WHERE {})) AS compared").format(
+        names([c.name for c in columns], "r"), source, sql.SQL("" if is_late else "NOT"), identifier(late), same
     )
-    return sql.SQL("(SELECT {} FROM {} WHERE {} EXISTS (SELECT 1 FROM {} l WHERE {})) AS compared").format(
-        names([c.name for c in columns], "r"),
-        source,
-        sql.SQL("" if keep else "NOT"),
-        identifier(late),
-        same,
-    )
-
-
-def _print(work: Work, database: Postgres, relation: sql.Composable, columns: tuple[Column, ...]) -> Fingerprint:
-    return fingerprint_of(database, relation, work.dataset, columns, str(work.unit))
+    return fingerprint_of(work.stores.warm, rows, work.dataset, columns, str(work.unit))

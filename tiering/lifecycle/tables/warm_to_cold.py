@@ -1,53 +1,86 @@
-"""Warm to cold: a unit's warm rows become one Parquet file of the lake."""
+"""WARM_TO_COLD for tables: export a warm unit to the lake as one Parquet file."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator
+import time
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
+from dataclasses import replace
 
 import pyarrow as pa
-from psycopg2 import sql
 
-from tiering.lifecycle.checkpoints import CheckpointReport, Refused
+from tiering.lifecycle.checkpoints import CheckpointFailed, CheckpointReport, check_counts, run_checkpoint
 from tiering.lifecycle.lake_file import publish, verify_object, warm_relation, write_object
-from tiering.lifecycle.tables.validate import Look
+from tiering.lifecycle.validate import count_violations, matches_sql
 from tiering.lifecycle.work import Work, copied_at_check
-from tiering.model import Column, State, Tier
+from tiering.model import EXACT_COLUMN, Column, Dataset, State, Tier, Unit
+from tiering.policy.suites import rules_of
 from tiering.stores.ledger.records import MoveRecord, fingerprint_to_json
 from tiering.stores.postgres import partitions as tables
 
 
+class Precheck:
+    """Validates rows in Arrow as they are exported. `is_clean` means that the SQL checkpoint would find nothing."""
+
+    def __init__(self, dataset: Dataset, unit: Unit, columns: Sequence[Column]) -> None:
+        self._dataset, self._unit, self._rules = dataset, unit, rules_of(dataset)
+        self.row_count, self.seconds = 0, 0.0
+        self.is_clean = all(matches_sql(rule, {c.name: c for c in columns}) for rule in self._rules)
+
+    def passing(self, batches: Iterable[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
+        """Yield the batches unchanged, and validate them up to the first one that is not clean."""
+        for rows in batches:
+            began = time.perf_counter()
+            self.row_count += rows.num_rows
+            # Values that only `_exact` can hold, such as a decimal NaN, are null in their own columns.
+            self.is_clean = self.is_clean and rows.column(EXACT_COLUMN).null_count == rows.num_rows
+            self.is_clean = self.is_clean and not any(count_violations(r, rows, self._unit) for r in self._rules)
+            self.seconds += time.perf_counter() - began
+            yield rows
+
+    def report(self) -> CheckpointReport:
+        """Build the report of a clean unit whose key is known to be unique."""
+        counts = {rule.name: 0 for rule in self._rules} | {"row_count": self.row_count}
+        report = check_counts(self._unit, self._dataset, counts, None, "sealed")
+        return replace(report, seconds=report.seconds + self.seconds)
+
+
 def seal(work: Work) -> MoveRecord:
-    """Record the source. Warm copies are fenced from birth, so there is nobody to fence off."""
-    unit = work.home(Tier.WARM)
-    return work.advance_alone(
-        State.SEALED, source=unit.location, bytes_before=unit.size_bytes, row_count=unit.row_count
-    )
+    """Record the source. A warm partition has rejected writes since it was created."""
+    return work.seal_unit(work.home(Tier.WARM))
 
 
-def copy_judged(
-    work: Work, relation: sql.Composable, columns: tuple[Column, ...], ask: Callable[[], CheckpointReport]
-) -> CheckpointReport:
-    """Stream the unit into a Parquet object and judge its rows on the way; it is not stored if they fail.
+def check(work: Work) -> CheckpointReport:
+    """Validate the rows, during the export if possible. The object of a unit that fails is not uploaded."""
+    warm, dataset, unit, columns = work.stores.warm, work.dataset, work.unit, work.stored_columns()
+    relation = warm_relation(work, columns)
+    # A compressed copy was verified against a partition of the warm table, whose key the server enforced.
+    keyed = tables.warm_parent(dataset.name) if work.home(Tier.WARM).is_compressed else work.record.source
+    with warm.transaction("find key of", str(unit), read_only=True) as connection:
+        is_unique = tables.unique_key_covers(connection, keyed, dataset.key)
 
-    `ask` has the server judge them, which reads them once more: where a look at them finds anything odd.
-    """
-    look = Look(work.dataset, work.unit, columns)
+    def scan() -> CheckpointReport:
+        with warm.transaction("check", str(unit), read_only=True) as connection:
+            return run_checkpoint(connection, relation, dataset, unit, columns, None, is_unique, "sealed")
+
+    if work.record.forced_because or not is_unique:
+        return scan()
+    precheck = Precheck(dataset, unit, columns)
     reports: list[CheckpointReport] = []
 
-    def passing(batches: Iterable[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
-        yield from look.passing(batches)
-        reports.append(look.report() if look.is_good else ask())
+    def validated(batches: Iterable[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
+        yield from precheck.passing(batches)
+        reports.append(precheck.report() if precheck.is_clean else scan())
         if not reports[0].passed:
-            raise Refused
+            raise CheckpointFailed
 
-    with suppress(Refused):
-        write_object(work, relation, columns, passing, State.SEALED)
+    with suppress(CheckpointFailed):
+        write_object(work, relation, columns, validated, State.SEALED)
     return reports[0]
 
 
 def copy(work: Work) -> MoveRecord:
-    """Stream the unit into a Parquet object, unless the checkpoint has done so."""
+    """Stream the unit into a Parquet object, unless the check step already did."""
     if copied := copied_at_check(work):
         return copied
     columns = work.stored_columns()
@@ -55,24 +88,17 @@ def copy(work: Work) -> MoveRecord:
 
 
 def verify(work: Work) -> MoveRecord:
-    """Read the object back in full and compare it with the source."""
+    """Read the whole object back and compare it with the source."""
     columns = work.stored_columns()
     fingerprint = verify_object(work, warm_relation(work, columns), columns)
-    return work.advance_alone(
-        State.VERIFIED,
-        checkpoints_passed=work.record.checkpoints_passed + 1,
-        details={"fingerprint": fingerprint_to_json(fingerprint)},
-    )
+    return work.verified(details={"fingerprint": fingerprint_to_json(fingerprint)})
 
 
 def commit(work: Work) -> MoveRecord:
-    """Publish the object and retire the warm partition, together."""
+    """Publish the object and retire the warm partition in one transaction."""
     unit = work.home(Tier.WARM)
     with work.commit() as connection:
         record = publish(work, connection, replaces=None)
-        trash = tables.trash_table(work.unit, work.record.move_id, "warm")
-        left = work.stores.warm_tables.take(connection, work.dataset, unit, trash)
-        if left:
-            work.trash(connection, "warm", left, unit.size_bytes)
+        work.trash_partition(connection, unit, "warm")
         work.audit(connection, "warm-to-cold", rows=record.row_count, object=record.target)
     return record
