@@ -300,7 +300,7 @@ def test_a_dataset_that_fails_does_not_hide_what_the_others_did(run: Run, fresh_
     ("arguments", "code", "text"),
     [
         (("plan", "--at", "2024-06-20T12:00"), 2, "no time zone"),
-        (("plan", "--at", "yesterday"), 2, "no instant"),
+        (("plan", "--at", "yesterday"), 2, "not a timestamp"),
         (("plan", "--dataset", "bars"), 2, "no such tiered dataset"),
         (("explain", "market_bars", "market_bars/yesterday"), 2, "is no date"),
         (("release", "weather/2024-01-05"), 2, "no unit of a known dataset"),

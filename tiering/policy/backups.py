@@ -1,20 +1,14 @@
-"""Read the owner's `backup_strategy:`, and tell what is due next by it.
-
-Does not: take backups, or ask a clock.
-"""
+"""Parse the `backup_strategy:` section of the policy file, and compute from it which backups are due."""
 
 from __future__ import annotations
 
-import difflib
 import re
-from collections.abc import Collection, Iterable
+from collections.abc import Iterable
 from dataclasses import dataclass
 from datetime import UTC, datetime, time, timedelta
 
-from tiering.errors import PolicyError
 from tiering.model.backup import BackupKind, BackupSchedule, BackupStrategy, StoreName, StoreStrategy
-from tiering.policy.spans import parse_span
-from tiering.policy.yaml_text import read_section, refuse
+from tiering.policy.reader import Key, read_sections
 
 SECTION = "backup_strategy"
 LOG = "log"
@@ -29,7 +23,7 @@ KINDS = {
     StoreName.CONFIGURATION: (BackupKind.FULL,),
     StoreName.LAKE: (BackupKind.FULL,),
 }
-"""What can be taken of each store."""
+"""The kinds of backup that each store supports."""
 
 LOGGED = (StoreName.POSTGRESQL, StoreName.MONGODB)
 _DAILY = re.compile(r"daily (?:at )?([01]\d|2[0-3]):([0-5]\d)(?: ([A-Za-z]+))?")
@@ -39,11 +33,11 @@ _WHEN = "Write `daily 02:00 UTC`, `every 4h` (from midnight UTC) or a list of th
 
 @dataclass(frozen=True, slots=True)
 class Due:
-    """The next backup of a kind, and whether one that should be there is not.
+    """The schedule status of one kind of backup.
 
     Attributes:
-        last_due_at: when the last one should have begun.
-        is_overdue: nothing of that kind was begun since then, or a full one instead of it.
+        last_due_at: when the most recent backup should have started.
+        is_overdue: no backup of this kind, and no full backup, has started since then.
     """
 
     store: StoreName
@@ -53,144 +47,110 @@ class Due:
     is_overdue: bool
 
 
-# -- reading ---------------------------------------------------------------------------------------------------------
-
-
 def parse_strategy(text: str, file: str) -> BackupStrategy:
-    """Read and check `backup_strategy:` of a policy file.
-
-    Raises:
-        PolicyError: it is not there, or breaks a rule; with file, key and remedy.
-    """
-    body = read_section(text, file, SECTION)
+    """Read the section from the text of a policy file. Raises PolicyError if it is missing or invalid."""
+    at = Key(file, SECTION)
+    body = read_sections(text, at).get(SECTION)
     if body is None:
-        raise refuse(file, SECTION, "missing: backups follow it", "Copy it from deployments/policies.yaml.")
-    return read_strategy(body, file)
+        raise at.error("missing: it defines the backup schedules", "Copy it from deployments/policies.yaml.")
+    return read_strategy(body, at)
 
 
-def read_strategy(body: object, file: str) -> BackupStrategy:
-    """Check what stands under `backup_strategy:`.
-
-    Raises:
-        PolicyError: a rule is broken; with file, key and remedy.
-    """
-    stores = _mapping(body, file, SECTION, [str(store) for store in StoreName])
+def read_strategy(body: object, at: Key) -> BackupStrategy:
+    """Validate the section's value."""
+    stores = at.mapping(body, list(StoreName))
     if not stores:
-        raise refuse(file, SECTION, "empty: nothing would be backed up")
-    return BackupStrategy(tuple(_store(StoreName(name), value, file) for name, value in stores.items()))
+        raise at.error("empty: nothing would be backed up")
+    return BackupStrategy(tuple(_store(StoreName(name), value, at / name) for name, value in stores.items()))
 
 
-def _store(store: StoreName, body: object, file: str) -> StoreStrategy:
-    at = f"{SECTION}.{store}"
+def _store(store: StoreName, body: object, at: Key) -> StoreStrategy:
     kinds = KINDS[store]
-    keys = [*map(str, kinds), RETENTION] + ([LOG] if store in LOGGED else [])
-    fields = _mapping(body, file, at, keys)
+    fields = at.mapping(body, [*kinds, RETENTION, *([LOG] if store in LOGGED else [])])
     if BackupKind.FULL not in fields:
-        raise refuse(file, f"{at}.{BackupKind.FULL}", "missing: every store has full backups", _WHEN)
+        raise (at / BackupKind.FULL).error("missing: every store needs full backups", _WHEN)
     if fields.get(LOG, CONTINUOUS) != CONTINUOUS:
-        raise refuse(file, f"{at}.{LOG}", f"{fields[LOG]!r} is not known", f"Write {CONTINUOUS}, or leave it out.")
-    schedules = tuple(_schedule(kind, fields[kind], file, f"{at}.{kind}") for kind in kinds if kind in fields)
-    _check_clashes(schedules, file, at)
-    promised = [str(schedule.kind) for schedule in schedules] + ([LOG] if LOG in fields else [])
-    kept = _retention(fields.get(RETENTION), promised, file, f"{at}.{RETENTION}")
-    _check_retention(schedules, kept, file, f"{at}.{RETENTION}")
+        raise (at / LOG).error(f"unknown value {fields[LOG]!r}", f"Write {CONTINUOUS}, or omit the key.")
+    schedules = tuple(_schedule(kind, fields[kind], at / kind) for kind in kinds if kind in fields)
+    _check_clashes(schedules, at)
+    configured = [str(schedule.kind) for schedule in schedules] + ([LOG] if LOG in fields else [])
+    kept = _retention(fields.get(RETENTION), configured, at / RETENTION)
+    _check_retention(schedules, kept, at / RETENTION)
     return StoreStrategy(store, schedules, {BackupKind(k): kept[k] for k in kept if k != LOG}, kept.get(LOG))
 
 
-def _schedule(kind: BackupKind, body: object, file: str, at: str) -> BackupSchedule:
+def _schedule(kind: BackupKind, body: object, at: Key) -> BackupSchedule:
     texts = body if isinstance(body, list) else [body]
-    times: set[time] = set()
-    for text in texts:
-        if text != ON_CHANGE:
-            times |= _times(text, file, at)
+    times = {when for text in texts if text != ON_CHANGE for when in _times(text, at)}
     if not times:
-        raise refuse(file, at, "needs a time of the day, too: a change that nobody saw is found by it", _WHEN)
+        raise at.error("also needs a time of day, to catch changes that were not detected", _WHEN)
     return BackupSchedule(kind, tuple(sorted(times)), ON_CHANGE in texts)
 
 
-def _times(text: object, file: str, at: str) -> set[time]:
+def _times(text: object, at: Key) -> set[time]:
     words = " ".join(text.split()) if isinstance(text, str) else ""
     if match := _DAILY.fullmatch(words):
         if match[3] != "UTC":
             beijing = f"{(int(match[1]) - 8) % 24:02}:{match[2]}"
             hint = f"Write `daily {match[1]}:{match[2]} UTC`, or `daily {beijing} UTC` for that hour in Beijing."
-            raise refuse(file, at, f"{text!r} does not say UTC", hint)
+            raise at.error(f"{text!r} is not in UTC", hint)
         return {time(int(match[1]), int(match[2]))}
     if match := _EVERY.fullmatch(words):
         hours = int(match[1])
         if hours == 0 or 24 % hours:
-            raise refuse(file, at, f"{text!r} does not divide a day", "1, 2, 3, 4, 6, 8, 12 or 24 hours.")
+            raise at.error(f"{text!r} does not divide a day", "Use 1, 2, 3, 4, 6, 8, 12 or 24 hours.")
         return {time(hour) for hour in range(0, 24, hours)}
-    raise refuse(file, at, f"{text!r} is no schedule", _WHEN)
+    raise at.error(f"{text!r} is not a schedule", _WHEN)
 
 
-def _check_clashes(schedules: Iterable[BackupSchedule], file: str, at: str) -> None:
+def _check_clashes(schedules: Iterable[BackupSchedule], at: Key) -> None:
     taken: dict[time, BackupKind] = {}
     for schedule in schedules:
         for when in schedule.times:
             if when in taken:
-                rule = f"{schedule.kind} and {taken[when]} both begin at {when:%H:%M} UTC; one would be refused"
-                raise refuse(file, f"{at}.{schedule.kind}", rule, "Two backups of a store never run at once.")
+                cause = f"{schedule.kind} and {taken[when]} both start at {when:%H:%M} UTC; one would be refused"
+                raise (at / schedule.kind).error(cause, "Two backups of a store cannot run at the same time.")
             taken[when] = schedule.kind
 
 
-def _retention(body: object, promised: list[str], file: str, at: str) -> dict[str, timedelta]:
-    """Read a length for each kind; one length alone counts for all."""
+def _retention(body: object, kinds: list[str], at: Key) -> dict[str, timedelta]:
+    """Read the retention period of each kind. A single value applies to all kinds."""
+    hint = f"Set a retention period for each of {', '.join(kinds)}."
     if body is None:
-        raise refuse(file, at, "missing: say how long backups are kept", f"For each of {', '.join(promised)}.")
-    lengths = _mapping(body, file, at, promised) if isinstance(body, dict) else dict.fromkeys(promised, body)
-    for kind in promised:
+        raise at.error("missing", hint)
+    lengths = at.mapping(body, kinds) if isinstance(body, dict) else dict.fromkeys(kinds, body)
+    for kind in kinds:
         if kind not in lengths:
-            raise refuse(file, f"{at}.{kind}", "missing", f"Say it for each of {', '.join(promised)}.")
-    return {kind: _length(lengths[kind], file, f"{at}.{kind}") for kind in promised}
+            raise (at / kind).error("missing", hint)
+    return {kind: _length(lengths[kind], at / kind) for kind in kinds}
 
 
-def _check_retention(schedules: Iterable[BackupSchedule], kept: dict[str, timedelta], file: str, at: str) -> None:
+def _check_retention(schedules: Iterable[BackupSchedule], kept: dict[str, timedelta], at: Key) -> None:
     full = kept[BackupKind.FULL]
     for kind, length in kept.items():
         if kind in (BackupKind.INCREMENTAL, LOG) and length > full:
-            hint = "Neither is of use without the full backup that it rests on."
-            raise refuse(file, f"{at}.{kind}", f"{kind} is kept longer than full backups", hint)
+            hint = "It cannot be restored without the full backup that it is based on."
+            raise (at / kind).error(f"{kind} is kept longer than full backups", hint)
     if LOG in kept and kept.get(BackupKind.INCREMENTAL, full) < kept[LOG]:
-        hint = "Where the log has a gap, only they bring back the moments behind it."
-        raise refuse(file, f"{at}.{BackupKind.INCREMENTAL}", "incrementals are kept shorter than the log", hint)
+        hint = "If the WAL archive has a gap, only an incremental backup makes the times after it recoverable."
+        raise (at / BackupKind.INCREMENTAL).error("incremental backups expire before the archived WAL", hint)
     for schedule in schedules:
         if kept[schedule.kind] < longest_pause(schedule):
-            rule = f"{schedule.kind} backups would be gone before the next one is there"
-            raise refuse(file, f"{at}.{schedule.kind}", rule)
+            raise (at / schedule.kind).error(f"{schedule.kind} backups would expire before the next one is taken")
 
 
-def _length(value: object, file: str, at: str) -> timedelta:
-    """Turn a calendar length into days, rounded up: a promise is never kept shorter than its months can be."""
-    if not isinstance(value, str):
-        raise refuse(file, at, f"{value!r} is not a length of time", "Write a number and a unit, for example 30d.")
-    try:
-        span = parse_span(value)
-    except PolicyError as exc:
-        raise refuse(file, at, f"{exc.subject}: {exc.cause}", exc.hint) from None
+def _length(value: object, at: Key) -> timedelta:
+    """Convert a calendar span using the longest months and years, so that a backup never expires early."""
+    span = at.span(value)
     years, months = divmod(span.months, 12)
     length = timedelta(days=years * 366 + months * 31 + span.days, hours=span.hours)
     if not length:
-        raise refuse(file, at, "nothing is kept for no time")
+        raise at.error("must be longer than zero")
     return length
 
 
-def _mapping(value: object, file: str, at: str, known: Collection[str]) -> dict[str, object]:
-    if not isinstance(value, dict):
-        raise refuse(file, at, f"must be a mapping with the keys {', '.join(known)}")
-    for key in value:
-        if key not in known:
-            close = difflib.get_close_matches(str(key), known, n=1, cutoff=0.5)
-            hint = f"Did you mean {close[0]!r}?" if close else f"Known: {', '.join(known)}."
-            raise refuse(file, f"{at}.{key}", "unknown key", hint)
-    return value
-
-
-# -- what is due -----------------------------------------------------------------------------------------------------
-
-
 def longest_pause(schedule: BackupSchedule) -> timedelta:
-    """Return the longest time between two backups of a kind, when all goes well."""
+    """Return the longest interval between two scheduled backups."""
     moments = [timedelta(hours=when.hour, minutes=when.minute) for when in schedule.times]
     following = [*moments[1:], moments[0] + timedelta(days=1)]
     return max(after - before for before, after in zip(moments, following, strict=True))
@@ -199,9 +159,9 @@ def longest_pause(schedule: BackupSchedule) -> timedelta:
 def due_next(
     strategy: StoreStrategy, begun: Iterable[tuple[BackupKind, datetime]], now: datetime, grace: timedelta
 ) -> tuple[Due, ...]:
-    """Tell for each kind when it comes next, and whether the last one that was due is missing.
+    """Return, for each kind of backup, when the next one is due and whether the last one is missing.
 
-    For so long as `grace` after its time a backup may still be under way.
+    A backup is not overdue until `grace` after its scheduled time, because it may still be running.
     """
     begun_backups = list(begun)
     upcoming = []
@@ -215,7 +175,7 @@ def due_next(
 
 
 def _around(schedule: BackupSchedule, now: datetime) -> tuple[datetime, datetime]:
-    """Return the next and the last scheduled time, seen from `now`."""
+    """Return the next and the previous scheduled time."""
     today = now.astimezone(UTC).date()
     moments = [
         datetime.combine(today + timedelta(days=day), when, UTC) for day in (-1, 0, 1) for when in schedule.times

@@ -1,4 +1,4 @@
-"""Instants as people type them."""
+"""Parse timestamps that users type."""
 
 from __future__ import annotations
 
@@ -10,17 +10,17 @@ EXAMPLE = "2026-11-22T08:00:00Z"
 
 
 def parse_instant(text: str, hint: str = f"Write it like {EXAMPLE}.") -> datetime:
-    """Read an instant with its time zone, and return it in UTC.
+    """Parse an ISO 8601 timestamp with a time zone, and return it in UTC.
 
     Raises:
-        BadArgument: it is none, or has no time zone, so that nobody knows which moment it is.
+        BadArgument: the text is not a timestamp, or has no time zone.
     """
     try:
         instant = datetime.fromisoformat(text)
     except ValueError:
-        raise BadArgument("read", repr(text), "it is no instant", hint) from None
+        raise BadArgument("read", repr(text), "it is not a timestamp", hint) from None
     if instant.utcoffset() is None:
-        local = instant.astimezone().isoformat()  # with the offset of the zone that this machine is set to
+        local = instant.astimezone().isoformat()  # with the UTC offset of the system's time zone
         hint = f"Write {local} for this machine's time, or {instant.isoformat()}Z for UTC."
         raise BadArgument("read", repr(text), "it has no time zone", hint)
     return instant.astimezone(UTC)

@@ -1,45 +1,38 @@
-"""Read the policy file: text in, a valid `Policies` out, or a PolicyError naming file, key and rule.
+"""Parse the text of the policy file into `Policies`, or raise a PolicyError that names the file, key and rule.
 
-Nothing downstream checks a policy again, so everything that can be wrong is refused here.
-Does not: open the file, or look whether its tables exist.
+This is the only validation that a policy gets. It does not check whether the datasets' tables exist.
 """
 
 from __future__ import annotations
 
-import difflib
 import hashlib
 import json
 import re
-from collections.abc import Collection
-from dataclasses import asdict, dataclass, replace
+from dataclasses import asdict, replace
 
 import yaml
 
-from tiering.errors import PolicyError
 from tiering.model import Dataset, Field, Importance, Kind, Placement, Policies, Policy, Prices, Span, StorageClass
-from tiering.policy import backups, regions, scaling
-from tiering.policy import recovery as drills
-from tiering.policy import suites as checks
-from tiering.policy.spans import never_longer, parse_span, unit_problem
-from tiering.policy.yaml_text import read_yaml
+from tiering.policy import backups, recovery, regions, scaling
+from tiering.policy.reader import Key, read_yaml
+from tiering.policy.spans import never_longer, unit_problem
+from tiering.policy.suites import SUITES
 
 CLASSES = ("market_data", "news_data", "social_data", "analysis_results", "user_data", "audit_logs")
 STAGES = ("hot_to_warm", "warm_to_cold", "compression", "retention")
-"""As the owner writes them, also in the short form `7d/2y/7d/10y`."""
+"""In the order of the short form, `7d/2y/7d/10y`."""
 
 IN_TIME_ORDER = ("hot_to_warm", "compression", "warm_to_cold", "retention")
 STORES = ("postgresql", "mongodb", "s3")
 STATES = ("moves", "state", "declared")
-SECTIONS = (
-    "datasets",
-    "sweep",
-    "prices",
-    "placement",
-    backups.SECTION,
-    drills.SECTION,
-    regions.SECTION,
-    scaling.SECTION,
-)
+_READERS = {
+    backups.SECTION: backups.read_strategy,
+    recovery.SECTION: recovery.read_objectives,
+    scaling.SECTION: scaling.read_scaling,
+}
+"""Sections that are validated here but are not part of `Policies`."""
+
+SECTIONS = ("datasets", "sweep", "prices", "placement", *_READERS, regions.SECTION)
 PRICED = ("hot", "warm", *StorageClass)
 SWEEP = ("undo_window", "grace")
 REQUIRED = ("class", "time_column", "key", "unit")
@@ -47,7 +40,6 @@ OPTIONAL = (
     *("hot", "warm", "fingerprint", "suite", "sort", "overrides", "state"),
     *("fields", "subject", "lock", "importance", "storage", "prefix", "wait_for_backup"),
 )
-_IMPORTANCES = tuple(str(importance) for importance in Importance)
 FIELD_KINDS = {
     "text": Kind.TEXT,
     "double": Kind.FLOAT8,
@@ -57,57 +49,36 @@ FIELD_KINDS = {
     "uuid": Kind.UUID,
     "json": Kind.EXACT_TEXT,
 }
-"""Types of a document's declared fields, by the names that MongoDB's users know."""
+"""The types of declared document fields, under their MongoDB names."""
 
 NEVER = ("–", "—", "-", "", "none", "never")
 
 NAME_LENGTH_MAX = 40
-"""PostgreSQL cuts names at 63 bytes; a dataset's partitions and stages add up to 23 to its name."""
+"""PostgreSQL truncates identifiers at 63 bytes, and partition and stage names add up to 23 to a dataset's name."""
 
 _DATASET_NAME = re.compile(r"[a-z][a-z0-9_]*")
 _COLUMN_NAME = re.compile(r"[A-Za-z_][A-Za-z0-9_]{0,62}")
 _DEPTH_MAX = 6
 
 
-@dataclass(frozen=True)
-class _At:
-    """A place in the file: says where when it refuses."""
-
-    file: str
-    path: str = ""
-
-    def __truediv__(self, key: object) -> _At:
-        return _At(self.file, f"{self.path}.{key}" if self.path else str(key))
-
-    def refuse(self, rule: str, hint: str = "") -> PolicyError:
-        return PolicyError("check policies", f"{self.file}: {self.path or 'document'}", rule, hint)
-
-
 def parse_policies(text: str, file: str) -> Policies:
-    """Read and check a whole policy file.
-
-    Args:
-        text: its content, YAML.
-        file: its name, for messages only.
+    """Parse and validate a whole policy file. `file` is used only in error messages.
 
     Raises:
-        PolicyError: the first rule that is broken, with file, key path and remedy.
+        PolicyError: the first violation, with its file, key path and remedy.
     """
-    at = _At(file)
-    document = _mapping(_load(text, at), at, (*CLASSES, *SECTIONS))
+    at = Key(file)
+    document = at.mapping(_load(text, at), (*CLASSES, *SECTIONS))
     classes = {name: _policy(name, document[name], at / name) for name in CLASSES if name in document}
     datasets = document.get("datasets") or {}
     if not isinstance(datasets, dict):
-        raise (at / "datasets").refuse("must be a mapping of dataset names")
-    if backups.SECTION in document:
-        backups.read_strategy(document[backups.SECTION], file)
-    if drills.SECTION in document:
-        drills.read_objectives(document[drills.SECTION], file)
-    if scaling.SECTION in document:
-        scaling.read_scaling(document[scaling.SECTION], file)
-    other = regions.read_regions(document[regions.SECTION], file) if regions.SECTION in document else None
-    sweep = _mapping(document.get("sweep") or {}, at / "sweep", SWEEP)
-    windows = {name: _span(sweep.get(name, "1d"), at / "sweep" / name) for name in SWEEP}
+        raise (at / "datasets").error("must be a mapping of dataset names")
+    for section, read in _READERS.items():
+        if section in document:
+            read(document[section], at / section)
+    region_policy = regions.read_regions(document["regions"], at / "regions") if "regions" in document else None
+    sweep = (at / "sweep").mapping(document.get("sweep") or {}, SWEEP)
+    windows = {name: (at / "sweep" / name).span(sweep.get(name, "1d")) for name in SWEEP}
     policies = Policies(
         classes=tuple(classes.values()),
         datasets=tuple(_dataset(name, body, classes, at / "datasets" / name) for name, body in datasets.items()),
@@ -116,80 +87,72 @@ def parse_policies(text: str, file: str) -> Policies:
         version="",
         prices=_prices(document.get("prices") or {}, at / "prices"),
         placement=_placement(document.get("placement") or {}, at / "placement"),
-        regions=other,
+        regions=region_policy,
     )
     return replace(policies, version=_version(policies))
 
 
-def _policy(name: str, body: object, at: _At) -> Policy:
+def _policy(name: str, body: object, at: Key) -> Policy:
     if isinstance(body, str):
         parts = [part.strip() for part in body.split("/")]
         if len(parts) != len(STAGES):
-            raise at.refuse(f"the short form has {len(STAGES)} parts: {'/'.join(STAGES)}", "For example 7d/2y/–/10y.")
+            raise at.error(f"the short form has {len(STAGES)} parts: {'/'.join(STAGES)}", "For example 7d/2y/–/10y.")
         body = dict(zip(STAGES, parts, strict=True))
-    ages = _ages(_mapping(body, at, STAGES), at)
-    policy = Policy(
-        name=name,
-        hot_to_warm=ages.get("hot_to_warm"),
-        warm_to_cold=ages.get("warm_to_cold"),
-        compression=ages.get("compression"),
-        retention=ages.get("retention"),
-    )
+    policy = Policy(name=name, **(dict.fromkeys(STAGES) | _ages(body, at)))
     _check_stages(policy, at)
     return policy
 
 
-def _ages(body: dict[str, object], at: _At) -> dict[str, Span | None]:
+def _ages(body: object, at: Key) -> dict[str, Span | None]:
     ages: dict[str, Span | None] = {}
-    for stage, value in body.items():
+    for stage, value in at.mapping(body, STAGES).items():
         never = value is None or (isinstance(value, str) and value.strip().lower() in NEVER)
-        ages[stage] = None if never else _span(value, at / stage)
+        ages[stage] = None if never else (at / stage).span(value)
         if ages[stage] == Span():
-            raise (at / stage).refuse("a stage cannot come at age nothing", "Write – for a stage that never comes.")
+            raise (at / stage).error("the age of a stage cannot be zero", "Write – to disable a stage.")
     return ages
 
 
-def _check_stages(policy: Policy, at: _At) -> None:
+def _check_stages(policy: Policy, at: Key) -> None:
     if policy.retention is None:
-        raise (at / "retention").refuse("missing: every class says how long it is kept", "For example retention: 10y.")
+        raise (at / "retention").error("missing: every data class needs a retention", "For example retention: 10y.")
     present = [(stage, age) for stage in IN_TIME_ORDER if (age := getattr(policy, stage)) is not None]
     for (early, early_age), (late, late_age) in zip(present, present[1:], strict=False):
         if not never_longer(early_age, late_age):
-            raise (at / late).refuse(
+            raise (at / late).error(
                 f"stages out of order: {late} ({late_age}) comes before {early} ({early_age})",
-                f"Order: {' ≤ '.join(IN_TIME_ORDER)}, in every month of the year.",
+                f"The order must be {' ≤ '.join(IN_TIME_ORDER)} in every month of the year.",
             )
 
 
-def _dataset(name: object, body: object, classes: dict[str, Policy], at: _At) -> Dataset:
+def _dataset(name: object, body: object, classes: dict[str, Policy], at: Key) -> Dataset:
     if not isinstance(name, str) or not _DATASET_NAME.fullmatch(name) or len(name) > NAME_LENGTH_MAX:
-        raise at.refuse(f"bad dataset name: a-z, 0-9 and _, from a letter, {NAME_LENGTH_MAX} characters at most")
-    fields = _mapping(body, at, (*REQUIRED, *OPTIONAL))
+        raise at.error(f"bad dataset name: use up to {NAME_LENGTH_MAX} of a-z, 0-9 and _, starting with a letter")
+    fields = at.mapping(body, (*REQUIRED, *OPTIONAL))
     for required in REQUIRED:
         if fields.get(required) is None:
-            raise (at / required).refuse("missing", f"Every dataset says its {', '.join(REQUIRED)}.")
-    policy = classes[_one_of(fields["class"], classes, at / "class", "data class")]
-    overrides = _ages(_mapping(fields.get("overrides") or {}, at / "overrides", STAGES), at / "overrides")
-    for stage, age in overrides.items():
-        policy = replace(policy, **{stage: age})  # type: ignore[arg-type]
+            raise (at / required).error("missing", f"Every dataset needs {', '.join(REQUIRED)}.")
+    policy = classes[(at / "class").one_of(fields["class"], classes, "data class")]
+    policy = replace(policy, **_ages(fields.get("overrides") or {}, at / "overrides"))  # type: ignore[arg-type]
     _check_stages(policy, at / "overrides")
-    suite = fields.get("suite", "default")
     dataset = Dataset(
         name=name,
         policy=policy,
-        hot=_one_of(fields.get("hot", STORES[0]), STORES, at / "hot", "store"),
-        warm=_one_of(fields.get("warm", STORES[0]), STORES, at / "warm", "store"),
+        hot=(at / "hot").one_of(fields.get("hot", STORES[0]), STORES, "store"),
+        warm=(at / "warm").one_of(fields.get("warm", STORES[0]), STORES, "store"),
         time_column=_column(fields["time_column"], at / "time_column"),
         key=_columns(fields["key"], at / "key"),
         unit=_unit(fields["unit"], at / "unit"),
         fingerprint=_columns(fields.get("fingerprint") or [], at / "fingerprint"),
-        suite=_one_of(suite, checks.SUITES, at / "suite", "suite"),
+        suite=(at / "suite").one_of(fields.get("suite", "default"), SUITES, "suite"),
         sort=_columns(fields.get("sort") or [], at / "sort"),
-        state=_one_of(fields.get("state", "moves"), STATES, at / "state", "state"),
+        state=(at / "state").one_of(fields.get("state", "moves"), STATES, "state"),
         fields=_fields(fields.get("fields") or {}, at / "fields"),
         subject=_column(fields["subject"], at / "subject") if fields.get("subject") else "",
         lock=_flag(fields.get("lock", False), at / "lock"),
-        importance=Importance(_one_of(fields.get("importance", "important"), _IMPORTANCES, at / "importance", "value")),
+        importance=Importance(
+            (at / "importance").one_of(fields.get("importance", "important"), [*Importance], "value")
+        ),
         storage=_storage(fields.get("storage") or {}, policy, at / "storage"),
         prefix=_prefix(fields.get("prefix") or "", at / "prefix"),
         wait_for_backup=_flag(fields.get("wait_for_backup", False), at / "wait_for_backup"),
@@ -198,171 +161,138 @@ def _dataset(name: object, body: object, classes: dict[str, Policy], at: _At) ->
     return dataset
 
 
-def _check_form(dataset: Dataset, at: _At) -> None:
-    """Refuse what does not fit together: each form of dataset has its own obligations."""
+def _check_form(dataset: Dataset, at: Key) -> None:
+    """Check the rules that span several keys and depend on the dataset's form: table, documents or files."""
     if dataset.time_column not in dataset.key:
-        raise (at / "key").refuse(
-            f"the key lacks the time column {dataset.time_column!r}", "A partitioned table cannot keep it unique else."
-        )
+        hint = "A partitioned table can enforce a unique key only if it includes the partition column."
+        raise (at / "key").error(f"the key lacks the time column {dataset.time_column!r}", hint)
     if dataset.hot != dataset.warm:
-        raise (at / "warm").refuse("hot and warm are of one kind of store", f"Write {dataset.hot} for both.")
+        raise (at / "warm").error("hot and warm must be the same kind of store", f"Write {dataset.hot} for both.")
     if dataset.hot == "mongodb":
         if "_id" not in dataset.key:
-            raise (at / "key").refuse("documents are told apart by _id", f"Write [{dataset.time_column}, _id].")
+            raise (at / "key").error("the key of documents must include _id", f"Write [{dataset.time_column}, _id].")
         if dataset.policy.compression:
-            raise (at / "overrides").refuse("documents are not compressed in the warm tier", "Write compression: –.")
+            raise (at / "overrides").error("documents are not compressed in the warm tier", "Write compression: –.")
     elif dataset.fields:
-        raise (at / "fields").refuse("only documents declare fields", "A table's columns are read from it.")
+        raise (at / "fields").error("only documents declare fields", "A table's columns are read from PostgreSQL.")
     if (dataset.hot == "s3") != bool(dataset.prefix):
-        raise (at / "prefix").refuse("files datasets, and only they, have a prefix", "For example files/charts/.")
+        raise (at / "prefix").error("required for files datasets, not allowed for others", "For example files/charts/.")
     names = {field.name for field in dataset.fields}
     if dataset.hot == "mongodb" and dataset.subject and dataset.subject not in names:
-        raise (at / "subject").refuse(f"{dataset.subject!r} is not among the declared fields", "Declare it as text.")
+        raise (at / "subject").error(f"{dataset.subject!r} is not among the declared fields", "Declare it as text.")
     if names & {"_id", "_raw", dataset.time_column}:
-        raise (at / "fields").refuse(f"_id, _raw and {dataset.time_column} are there without being declared")
+        raise (at / "fields").error(f"_id, _raw and {dataset.time_column} are implicit and cannot be declared")
 
 
-def _fields(value: object, at: _At) -> tuple[Field, ...]:
+def _fields(value: object, at: Key) -> tuple[Field, ...]:
     """Read `name: type` or `name: {path: a.b, type: text}`."""
     if not isinstance(value, dict):
-        raise at.refuse("must be a mapping of column names to types")
+        raise at.error("must be a mapping of column names to types")
     fields = []
     for name, body in value.items():
-        spelt = _mapping(body, at / name, ("path", "type")) if isinstance(body, dict) else {"type": body}
-        path = spelt.get("path", name)
+        given = (at / name).mapping(body, ("path", "type")) if isinstance(body, dict) else {"type": body}
+        path = given.get("path", name)
         if not isinstance(path, str) or not all(path.split(".")):
-            raise (at / name / "path").refuse(f"{path!r} is no path", "Names joined by dots: author.id")
-        kind = FIELD_KINDS[_one_of(spelt.get("type"), FIELD_KINDS, at / name, "type")]
+            raise (at / name / "path").error(f"{path!r} is not a field path", "Use dot notation: author.id")
+        kind = FIELD_KINDS[(at / name).one_of(given.get("type"), FIELD_KINDS, "type")]
         fields.append(Field(_column(name, at / name), path, kind))
     return tuple(fields)
 
 
-def _storage(value: object, policy: Policy, at: _At) -> tuple[tuple[StorageClass, Span], ...]:
-    """Read the ages of the colder storage classes: in order, and within the retention."""
-    ladder = _mapping(value, at, tuple(StorageClass)[1:])
-    classes = [(StorageClass(name), _span(age, at / name)) for name, age in ladder.items()]
+def _storage(value: object, policy: Policy, at: Key) -> tuple[tuple[StorageClass, Span], ...]:
+    """Read the ages of the colder storage classes, which must be in order and within the retention."""
     order = list(StorageClass)
+    classes = [(StorageClass(name), (at / name).span(age)) for name, age in at.mapping(value, order[1:]).items()]
     stages = [*classes, (None, policy.retention)] if policy.retention else classes
     for (one, early), (other, late) in zip(stages, stages[1:], strict=False):
         is_colder = other is None or one is None or order.index(one) < order.index(other)
         if not (is_colder and never_longer(early, late)):
-            raise at.refuse(f"stages out of order: {other or 'retention'} ({late}) after {one} ({early})")
+            raise at.error(f"stages out of order: {other or 'retention'} ({late}) after {one} ({early})")
     return tuple(classes)
 
 
-def _prefix(value: object, at: _At) -> str:
+def _prefix(value: object, at: Key) -> str:
     if not isinstance(value, str) or (value and (not value.endswith("/") or value.startswith("/"))):
-        raise at.refuse(f"{value!r} is no prefix", "Write it like files/charts/.")
+        raise at.error(f"{value!r} is not a valid prefix", "For example files/charts/.")
     if value.split("/")[0] in ("lake", "iceberg"):
-        raise at.refuse("lake/ and iceberg/ belong to the lake")
+        raise at.error("lake/ and iceberg/ are reserved for the lake")
     return value
 
 
-def _flag(value: object, at: _At) -> bool:
+def _flag(value: object, at: Key) -> bool:
     if not isinstance(value, bool):
-        raise at.refuse("must be true or false")
+        raise at.error("must be true or false")
     return value
 
 
-def _number(value: object, at: _At) -> float:
-    if isinstance(value, bool) or not isinstance(value, int | float) or not 0 <= value < 1e9:
-        raise at.refuse(f"{value!r} is no amount", "Write a number that is not negative.")
-    return float(value)
+def _amount(value: object, at: Key) -> float:
+    return at.number(value, lambda n: 0 <= n < 1e9, "amount", "Write a number that is not negative.")
 
 
-def _prices(value: object, at: _At) -> Prices:
-    body = _mapping(value, at, ("currency", "gib_month", "put_thousand", "get_thousand"))
-    prices = _mapping(body.get("gib_month") or {}, at / "gib_month", PRICED)
+def _prices(value: object, at: Key) -> Prices:
+    body = at.mapping(value, ("currency", "gib_month", "put_thousand", "get_thousand"))
+    prices = (at / "gib_month").mapping(body.get("gib_month") or {}, PRICED)
     return Prices(
-        gib_month=tuple((name, _number(price, at / "gib_month" / name)) for name, price in prices.items()),
-        put_thousand=_number(body.get("put_thousand", 0), at / "put_thousand"),
-        get_thousand=_number(body.get("get_thousand", 0), at / "get_thousand"),
+        gib_month=tuple((name, _amount(price, at / "gib_month" / name)) for name, price in prices.items()),
+        put_thousand=_amount(body.get("put_thousand", 0), at / "put_thousand"),
+        get_thousand=_amount(body.get("get_thousand", 0), at / "get_thousand"),
         currency=str(body.get("currency", "USD")),
     )
 
 
-def _placement(value: object, at: _At) -> Placement:
-    body = _mapping(value, at, ("shift_max", "residency"))
-    shift = _number(body.get("shift_max", Placement().shift_max), at / "shift_max")
+def _placement(value: object, at: Key) -> Placement:
+    body = at.mapping(value, ("shift_max", "residency"))
+    shift = _amount(body.get("shift_max", Placement().shift_max), at / "shift_max")
     if shift >= 1:
-        raise (at / "shift_max").refuse("a share of the age below 1", "0.5 lets heat halve an age or add half of it.")
-    return Placement(shift, _span(body.get("residency", "1d"), at / "residency"))
+        raise (at / "shift_max").error("must be below 1", "With 0.5, placement can change an age by up to half.")
+    return Placement(shift, (at / "residency").span(body.get("residency", "1d")))
 
 
-def _unit(value: object, at: _At) -> Span:
-    unit = _span(value, at)
+def _unit(value: object, at: Key) -> Span:
+    unit = at.span(value)
     if problem := unit_problem(unit):
-        raise at.refuse(problem)
+        raise at.error(problem)
     return unit
 
 
-def _span(value: object, at: _At) -> Span:
-    if not isinstance(value, str):
-        raise at.refuse(f"{value!r} is not a length of time", "Write a number and a unit, for example 7d.")
-    try:
-        return parse_span(value)
-    except PolicyError as exc:
-        raise at.refuse(f"{exc.subject}: {exc.cause}", exc.hint) from None
-
-
-def _columns(value: object, at: _At) -> tuple[str, ...]:
+def _columns(value: object, at: Key) -> tuple[str, ...]:
     if not isinstance(value, list):
-        raise at.refuse("must be a list of column names")
+        raise at.error("must be a list of column names")
     names = tuple(_column(item, at / index) for index, item in enumerate(value))
     if len(set(names)) != len(names):
-        raise at.refuse("names a column twice")
+        raise at.error("names a column twice")
     return names
 
 
-def _column(value: object, at: _At) -> str:
+def _column(value: object, at: Key) -> str:
     if not isinstance(value, str) or not _COLUMN_NAME.fullmatch(value):
-        raise at.refuse(f"{value!r} is not a column name: letters, digits and _, 63 characters at most")
+        raise at.error(f"{value!r} is not a column name: use up to 63 letters, digits and _")
     return value
 
 
-def _one_of(value: object, known: Collection[str], at: _At, noun: str) -> str:
-    if not isinstance(value, str) or value not in known:
-        raise at.refuse(f"unknown {noun} {value!r}", _did_you_mean(value, known))
-    return value
-
-
-def _mapping(value: object, at: _At, known: Collection[str]) -> dict[str, object]:
-    if not isinstance(value, dict):
-        raise at.refuse(f"must be a mapping with the keys {', '.join(known)}")
-    for key in value:
-        if key not in known:
-            raise (at / key).refuse("unknown key", _did_you_mean(key, known))
-    return value
-
-
-def _did_you_mean(value: object, known: Collection[str]) -> str:
-    close = difflib.get_close_matches(str(value), known, n=1, cutoff=0.5)
-    return f"Did you mean {close[0]!r}?" if close else f"Known: {', '.join(known)}."
-
-
-def _load(text: str, at: _At) -> object:
-    """Parse YAML after looking at its nodes: the loader itself would let the last of two equal keys win."""
+def _load(text: str, at: Key) -> object:
+    """Load the YAML after checking its nodes, because the loader silently keeps the last of two duplicate keys."""
 
     def check(root: yaml.Node | None) -> None:
         if root is None:
-            raise at.refuse("empty", "Start from the policies.yaml that ships with this project.")
+            raise at.error("empty", "Start from the policies.yaml that ships with this project.")
         _check_node(root, at, 0)
 
     try:
         return read_yaml(text, check)
     except yaml.MarkedYAMLError as exc:
         line = f" in line {exc.problem_mark.line + 1}" if exc.problem_mark else ""
-        raise at.refuse(f"not YAML{line}: {exc.problem}") from None
+        raise at.error(f"not YAML{line}: {exc.problem}") from None
     except (yaml.YAMLError, ValueError) as exc:
-        raise at.refuse(f"not YAML: {exc}") from None
+        raise at.error(f"not YAML: {exc}") from None
 
 
-def _check_node(node: yaml.Node, at: _At, depth: int) -> None:
+def _check_node(node: yaml.Node, at: Key, depth: int) -> None:
     if depth > _DEPTH_MAX:
-        raise at.refuse("nested too deep")
+        raise at.error("nested too deep")
     if isinstance(node, yaml.ScalarNode) and node.tag.endswith(":timestamp"):
         if not re.search(r"(Z|[+-]\d\d?(:?\d\d)?)$", node.value[10:].strip()):
-            raise at.refuse(f"naive bound {node.value}: it has no time zone", f"Write {node.value[:10]}T00:00:00Z.")
+            raise at.error(f"timestamp {node.value} has no time zone", f"Write {node.value[:10]}T00:00:00Z.")
     elif isinstance(node, yaml.SequenceNode):
         for index, item in enumerate(node.value):
             _check_node(item, at / index, depth + 1)
@@ -370,15 +300,15 @@ def _check_node(node: yaml.Node, at: _At, depth: int) -> None:
         keys: set[str] = set()
         for key, value in node.value:
             if not isinstance(key, yaml.ScalarNode):
-                raise at.refuse(f"a key in line {key.start_mark.line + 1} is not a plain word")
+                raise at.error(f"a key in line {key.start_mark.line + 1} is not a scalar")
             if key.value in keys:
-                raise (at / key.value).refuse(f"duplicate key in line {key.start_mark.line + 1}", "Keep one of them.")
+                raise (at / key.value).error(f"duplicate key in line {key.start_mark.line + 1}", "Keep one of them.")
             keys.add(key.value)
             _check_node(value, at / key.value, depth + 1)
 
 
 def _version(policies: Policies) -> str:
-    """Hash what the file means: comments, order and spelling (6m, 6mo) make no difference."""
+    """Hash the meaning of the policies. Comments, order and spelling (6m or 6mo) do not affect it."""
     content = {
         "classes": sorted((asdict(item) for item in policies.classes), key=lambda item: item["name"]),
         "datasets": sorted((asdict(item) for item in policies.datasets), key=lambda item: item["name"]),

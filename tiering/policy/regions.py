@@ -1,84 +1,50 @@
-"""Read the policy file's `regions:`. It is optional: without it there is one region, and nothing here applies."""
+"""Parse the optional `regions:` section of the policy file. Without it, the deployment has a single region."""
 
 from __future__ import annotations
 
 import re
-from datetime import timedelta
 
-import yaml
-
-from tiering.errors import PolicyError
 from tiering.model.regions import Decide, RegionPolicy
-from tiering.policy.yaml_text import read_yaml
+from tiering.policy.reader import Key, read_sections
 
 SECTION = "regions"
 KEYS = ("primary", "backups", "witness", "lag", "failover", "decide")
 NAME = re.compile(r"[a-z][a-z0-9-]{0,39}")
-"""It stands in names of files and objects."""
+"""Region names become part of file names and object keys."""
 
-_LENGTH = re.compile(r"(\d{1,6}) ?(s|min|h)")
-_SECONDS = {"s": 1, "min": 60, "h": 3600}
+_UNITS = ("s", "min", "h")
 
 
 def parse_regions(text: str, file: str) -> RegionPolicy | None:
-    """Read and check `regions:` of a policy file; None: it has none.
-
-    Raises:
-        PolicyError: it breaks a rule; with file, key and remedy.
-    """
-    try:
-        document = read_yaml(text)
-    except yaml.YAMLError as exc:
-        raise _refuse(file, "", f"no YAML: {' '.join(str(exc).split())}") from None
-    is_there = isinstance(document, dict) and SECTION in document
-    return read_regions(document[SECTION], file) if is_there else None
+    """Read the section from the text of a policy file; None if it is absent. Raises PolicyError if it is invalid."""
+    at = Key(file, SECTION)
+    sections = read_sections(text, at)
+    return read_regions(sections[SECTION], at) if SECTION in sections else None
 
 
-def read_regions(body: object, file: str) -> RegionPolicy:
-    """Check what stands under `regions:`.
-
-    Raises:
-        PolicyError: a rule is broken; with file, key and remedy.
-    """
-    if not isinstance(body, dict):
-        raise _refuse(file, "", f"must be a mapping with the keys {', '.join(KEYS)}")
-    for key in body:
-        if key not in KEYS:
-            raise _refuse(file, f".{key}", "unknown key", f"Known: {', '.join(KEYS)}.")
-    backups = body.get("backups")
+def read_regions(body: object, at: Key) -> RegionPolicy:
+    """Validate the section's value."""
+    given = at.mapping(body, KEYS)
+    backups = given.get("backups")
     if not isinstance(backups, list) or not backups:
-        raise _refuse(file, ".backups", "must be a list of regions", "For example [us-west-2, eu-west-1].")
-    decide = body.get("decide", str(Decide.PERSON))
-    if decide not in list(Decide):
-        raise _refuse(file, ".decide", f"unknown value {decide!r}", f"Known: {', '.join(Decide)}.")
+        raise (at / "backups").error("must be a list of regions", "For example [us-west-2, eu-west-1].")
     policy = RegionPolicy(
-        primary=_name(file, "primary", body.get("primary")),
-        backups=tuple(_name(file, f"backups.{index}", name) for index, name in enumerate(backups)),
-        witness=_name(file, "witness", body.get("witness", backups[-1])),
-        lag=_length(file, "lag", body.get("lag", "30s")),
-        failover=_length(file, "failover", body.get("failover", "5min")),
-        decide=Decide(decide),
+        decide=Decide((at / "decide").one_of(given.get("decide", Decide.PERSON), list(Decide), "value")),
+        primary=_name(given.get("primary"), at / "primary"),
+        backups=tuple(_name(name, at / "backups" / index) for index, name in enumerate(backups)),
+        witness=_name(given.get("witness", backups[-1]), at / "witness"),
+        lag=(at / "lag").duration(given.get("lag", "30s"), _UNITS),
+        failover=(at / "failover").duration(given.get("failover", "5min"), _UNITS),
     )
     if len({policy.primary, *policy.backups}) <= len(policy.backups):
-        raise _refuse(file, ".backups", "names a region twice", "The primary is no backup of itself.")
+        raise (at / "backups").error("names a region twice", "The primary cannot be its own backup.")
     if policy.witness == policy.primary:
-        hint = "It says who may be primary when that region is lost: put it in a third one."
-        raise _refuse(file, ".witness", "must not be the primary", hint)
+        hint = "The witness decides which region takes over when the primary is lost. Put it in a third region."
+        raise (at / "witness").error("must not be the primary", hint)
     return policy
 
 
-def _name(file: str, key: str, value: object) -> str:
+def _name(value: object, at: Key) -> str:
     if not isinstance(value, str) or not NAME.fullmatch(value):
-        raise _refuse(file, f".{key}", f"{value!r} is no region", "Small letters, digits and -, for example us-east-1.")
+        raise at.error(f"{value!r} is not a region name", "Use lowercase letters, digits and -, for example us-east-1.")
     return value
-
-
-def _length(file: str, key: str, value: object) -> timedelta:
-    match = _LENGTH.fullmatch(value) if isinstance(value, str) else None
-    if match is None or int(match[1]) == 0:
-        raise _refuse(file, f".{key}", f"{value!r} is no length of time", "Write a number and s, min or h: 30s.")
-    return timedelta(seconds=int(match[1]) * _SECONDS[match[2]])
-
-
-def _refuse(file: str, at: str, rule: str, hint: str = "") -> PolicyError:
-    return PolicyError("check policies", f"{file}: {SECTION}{at}", rule, hint)

@@ -1,7 +1,7 @@
-"""Calendar lengths: read them, count back and forth with them, cut time into units.
+"""Calendar spans: parsing, date arithmetic, and the division of time into units.
 
-Everything is UTC and pure. A month is a calendar month, never 30 days: 31 March less one month is the
-last of February. Lengths below an hour are refused, so that `6m` can only mean six months.
+All times are UTC. A month is a calendar month, not 30 days: 31 March minus one month is the last day of February.
+Spans shorter than an hour are rejected, so `6m` can only mean six months.
 """
 
 from __future__ import annotations
@@ -22,48 +22,48 @@ EARLIEST = datetime.min.replace(tzinfo=UTC)
 LATEST = datetime.max.replace(tzinfo=UTC)
 
 YEARS_MAX = 1000
-"""Longer than any retention, short enough for every sum below to stay inside `datetime`'s years."""
+"""Longer than any retention, and short enough for the arithmetic below to stay within `datetime`'s range."""
 
 _PART = re.compile(r"\s*(\d+)\s*([a-z]+)\s*")
 _HOURS = dict.fromkeys(("h", "hr", "hrs", "hour", "hours"), Span(hours=1))
 _DAYS = dict.fromkeys(("d", "day", "days"), Span(days=1)) | dict.fromkeys(("w", "week", "weeks"), Span(days=7))
 _MONTHS = dict.fromkeys(("m", "mo", "mon", "month", "months"), Span(months=1))
 _YEARS = dict.fromkeys(("y", "yr", "yrs", "year", "years"), Span(months=12))
-_LETTERS = _HOURS | _DAYS | _MONTHS | _YEARS
+_UNITS = _HOURS | _DAYS | _MONTHS | _YEARS
 _TOO_SHORT = {"min", "mins", "minute", "minutes", "s", "sec", "secs", "second", "seconds", "ms", "us", "ns"}
 _HINT = "Write a whole number and h, d, w, mo or y, for example 4h, 7d, 6mo, 2y."
 
-# The first of every month in a leap cycle: enough to tell whether one length is ever longer than another.
+# The first of every month in a leap cycle: enough dates to find out whether one span is ever longer than another.
 _LEAP_CYCLE = tuple(datetime(year, month, 1, tzinfo=UTC) for year in range(2021, 2025) for month in range(1, 13))
 
 
 def parse_span(text: str) -> Span:
-    """Read a length as people write it: `7d`, `4h`, `2y`, `6m` (= `6mo`), `3 months`, `1y6mo`.
+    """Parse a span such as `7d`, `4h`, `2y`, `6m` (the same as `6mo`), `3 months` or `1y6mo`.
 
     Raises:
-        PolicyError: nothing that is a length, or one counted in minutes or seconds.
+        PolicyError: the text is not a span, or is in minutes or seconds.
     """
     total, position = Span(), 0
     lowered = text.strip().lower() if isinstance(text, str) else ""
     while position < len(lowered):
         part = _PART.match(lowered, position)
         if part is None:
-            raise _refuse(text, "not a length of time")
+            raise _error(text, "not a length of time")
         total = _plus(total, int(part[1]), part[2], text)
         position = part.end()
     if not lowered:
-        raise _refuse(text, "not a length of time")
+        raise _error(text, "not a length of time")
     if total.months > YEARS_MAX * 12 or total.days > YEARS_MAX * 366 or total.hours > YEARS_MAX * 8784:
-        raise _refuse(text, f"longer than {YEARS_MAX} years")
+        raise _error(text, f"longer than {YEARS_MAX} years")
     return total
 
 
-def _plus(total: Span, count: int, letters: str, text: str) -> Span:
-    if letters in _TOO_SHORT:
-        raise _refuse(text, "minutes and seconds are refused: `m` means months, and nothing moves sooner than an hour")
-    unit = _LETTERS.get(letters)
+def _plus(total: Span, count: int, suffix: str, text: str) -> Span:
+    if suffix in _TOO_SHORT:
+        raise _error(text, "minutes and seconds are refused: `m` means months, and the shortest span is one hour")
+    unit = _UNITS.get(suffix)
     if unit is None:
-        raise _refuse(text, f"{letters!r} is no unit of time")
+        raise _error(text, f"{suffix!r} is not a unit of time")
     return Span(
         months=total.months + unit.months * count,
         days=total.days + unit.days * count,
@@ -71,16 +71,12 @@ def _plus(total: Span, count: int, letters: str, text: str) -> Span:
     )
 
 
-def _refuse(text: object, cause: str) -> PolicyError:
+def _error(text: object, cause: str) -> PolicyError:
     return PolicyError("read length", repr(text), cause, _HINT)
 
 
 def in_utc(instant: datetime) -> datetime:
-    """Express an instant in UTC.
-
-    Raises:
-        ValueError: the instant has no time zone, so it is no instant.
-    """
+    """Convert a timestamp to UTC. Raises ValueError if it has no time zone."""
     if instant.tzinfo is UTC:
         return instant
     if instant.utcoffset() is None:
@@ -89,9 +85,9 @@ def in_utc(instant: datetime) -> datetime:
 
 
 def subtract(instant: datetime, span: Span) -> datetime:
-    """Count back: months first (clipped to the month's last day), then days and hours.
+    """Subtract a span: first the months (clamped to the month's last day), then the days and hours.
 
-    The result never leaves `datetime`'s years; it stops at the first or last instant of them.
+    The result is clamped to `datetime`'s range.
     """
     moved = _months_later(in_utc(instant), -span.months)
     delta = _delta(span)
@@ -99,18 +95,18 @@ def subtract(instant: datetime, span: Span) -> datetime:
 
 
 def add(instant: datetime, span: Span) -> datetime:
-    """Count forth: days and hours first, then months, so that it mirrors `subtract`."""
+    """Add a span: first the days and hours, then the months, which is the reverse of `subtract`."""
     delta = _delta(span)
     start = in_utc(instant)
     return _months_later(LATEST if LATEST - start < delta else start + delta, span.months)
 
 
-@functools.lru_cache(maxsize=8192)  # of every unit, whenever a plan is made
+@functools.lru_cache(maxsize=8192)  # called for every unit of every plan
 def due(end: datetime, span: Span) -> datetime:
-    """Find the first instant from which `subtract(instant, span)` is `end` or later.
+    """Return the first instant for which `subtract(instant, span)` is `end` or later.
 
-    Not simply `add`: 31 January plus a month is 28 February, but a month before 28 February is still
-    28 January; only on 1 March is 31 January a month ago.
+    This differs from `add`: 31 January plus a month is 28 February, but 28 February minus a month is 28 January.
+    31 January is a month old only on 1 March.
     """
     instant = add(end, span)
     if not span.months:
@@ -120,21 +116,20 @@ def due(end: datetime, span: Span) -> datetime:
     return _months_later(instant.replace(day=1, hour=0, minute=0, second=0, microsecond=0), 1)
 
 
-@functools.lru_cache(maxsize=1024)  # the same few pairs, whenever the policies are read
+@functools.lru_cache(maxsize=1024)  # called with the same few pairs whenever the policy file is parsed
 def never_longer(one: Span, other: Span) -> bool:
-    """Tell whether `one` is at most as long as `other` whatever the date.
+    """Return whether `one` is at most as long as `other` on every date.
 
-    Judged at every month of a leap cycle instead of one date, because 30d is longer than a month in
-    February and shorter in March; an order that holds only for part of the year is no order.
+    Every month of a leap cycle is tested, because 30d is longer than February and shorter than March.
     """
     return all(subtract(day, one) >= subtract(day, other) for day in _LEAP_CYCLE)
 
 
 def unit_of(instant: datetime, unit: Span) -> tuple[datetime, datetime]:
-    """Find the `[begin, end)` that an instant falls into; days are counted from 1970-01-01 UTC.
+    """Return the `[begin, end)` of the unit that contains an instant. Days are counted from 1970-01-01 UTC.
 
     Raises:
-        ValueError: the instant is naive, or the length is not a unit (see `unit_problem`).
+        ValueError: the instant is naive, or the span is not a valid unit length (see `unit_problem`).
     """
     when, problem = in_utc(instant), unit_problem(unit)
     if problem:
@@ -149,7 +144,7 @@ def unit_of(instant: datetime, unit: Span) -> tuple[datetime, datetime]:
 
 
 def joined(ranges: Iterable[tuple[datetime, datetime]]) -> list[tuple[datetime, datetime]]:
-    """Join ranges that touch or overlap; return what they cover, in order."""
+    """Merge ranges that touch or overlap, and return the result in order."""
     covered: list[tuple[datetime, datetime]] = []
     for begin, end in sorted(ranges):
         if covered and begin <= covered[-1][1]:
@@ -160,16 +155,16 @@ def joined(ranges: Iterable[tuple[datetime, datetime]]) -> list[tuple[datetime, 
 
 
 def overlaps(begin: datetime, end: datetime, covered: Sequence[tuple[datetime, datetime]]) -> bool:
-    """Tell whether `[begin, end)` has an instant in common with joined ranges."""
-    before = bisect_left(covered, end, key=itemgetter(0))  # so many begin before it ends; the last of them ends last
+    """Return whether `[begin, end)` overlaps any of the ranges that `joined` returned."""
+    before = bisect_left(covered, end, key=itemgetter(0))  # of the ranges that start before `end`, the last ends last
     return before > 0 and covered[before - 1][1] > begin
 
 
 def unit_problem(unit: Span) -> str:
-    """Say why a length cannot be the unit of a dataset; empty when it can."""
+    """Return why a span cannot be a dataset's unit length, or an empty string if it can."""
     set_fields = [name for name in ("months", "days", "hours") if getattr(unit, name)]
     if len(set_fields) != 1:
-        return "a unit is hours, days, months or years, not a mixture and not nothing"
+        return "a unit is a positive number of hours, days, months or years, not a mixture"
     if unit.hours and 24 % unit.hours:
         return "hours must divide the day (1, 2, 3, 4, 6, 8, 12, 24)"
     if unit.months and 12 % unit.months and unit.months % 12:
@@ -195,7 +190,7 @@ def _length(month: datetime) -> int:
 
 
 def _month(index: int) -> datetime:
-    """The first instant of the month that is `index` months after year 0, within `datetime`'s years."""
+    """Return the start of the month `index` months after year 0, clamped to `datetime`'s range."""
     year, month = divmod(index, 12)
     if year < EARLIEST.year:
         return EARLIEST

@@ -81,7 +81,7 @@ def test_a_target_is_read(text: str, expected: Target) -> None:
 
 @pytest.mark.parametrize("text", ["", "now", "xid:", "xid:-1", "xid:7x", "name:", "0/", "0/123456789", "12", "LATEST"])
 def test_what_is_no_target_is_refused_with_all_notations(text: str) -> None:
-    with pytest.raises(PermanentError, match="it is no instant.*latest.*xid:740"):
+    with pytest.raises(PermanentError, match="it is not a timestamp.*latest.*xid:740"):
         parse_target(text)
 
 

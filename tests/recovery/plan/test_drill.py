@@ -49,10 +49,10 @@ BREAKS: list[tuple[str, Callable[[dict[str, Any]], Any]]] = [
     ("unknown component", lambda d: d["disaster_recovery"]["tiers"][1]["components"].append("postgres")),
     ("in two tiers", lambda d: d["disaster_recovery"]["tiers"][1]["components"].append("mongodb")),
     ("in no tier", lambda d: d["disaster_recovery"]["tiers"][1]["components"].pop()),
-    ("no length of time", lambda d: d["disaster_recovery"]["tiers"][1].update(rto="15m")),
-    ("no length of time", lambda d: d["disaster_recovery"].update(detection="0s")),
-    ("promises more", lambda d: d["disaster_recovery"]["tiers"][2].update(rto="1min")),
-    ("must say full or partial", lambda d: d["disaster_recovery"]["incidents"].pop("data_corruption")),
+    ("not a duration", lambda d: d["disaster_recovery"]["tiers"][1].update(rto="15m")),
+    ("not a duration", lambda d: d["disaster_recovery"].update(detection="0s")),
+    ("shorter RTO or RPO", lambda d: d["disaster_recovery"]["tiers"][2].update(rto="1min")),
+    ("must specify full or partial", lambda d: d["disaster_recovery"]["incidents"].pop("data_corruption")),
     ("unknown recovery", lambda d: d["disaster_recovery"]["incidents"].update(data_corruption="later")),
 ]
 

@@ -1,0 +1,110 @@
+"""What the sections of the policy file share: YAML loading, and value checks whose errors name the file and the key."""
+
+from __future__ import annotations
+
+import difflib
+import re
+from collections.abc import Callable, Collection
+from dataclasses import dataclass
+from datetime import timedelta
+from typing import Any
+
+import yaml
+
+from tiering.errors import PolicyError
+from tiering.model import Span
+from tiering.policy.spans import parse_span
+
+_FastLoader: Any = getattr(yaml, "CSafeLoader", yaml.SafeLoader)
+"""libyaml takes a tenth of the time, and every task and command reads the policy file."""
+
+_DURATION = re.compile(r"(\d{1,6}) ?(s|min|h|d)")
+_SECONDS = {"s": 1, "min": 60, "h": 3600, "d": 86400}
+
+
+@dataclass(frozen=True)
+class Key:
+    """The position of a value in the policy file. `at / "name"` descends. Each check raises PolicyError."""
+
+    file: str
+    path: str = ""
+
+    def __truediv__(self, name: object) -> Key:
+        return Key(self.file, f"{self.path}.{name}" if self.path else str(name))
+
+    def error(self, cause: str, hint: str = "") -> PolicyError:
+        """Build the error for an invalid value at this key."""
+        return PolicyError("check policies", f"{self.file}: {self.path or 'document'}", cause, hint)
+
+    def mapping(self, value: object, known: Collection[str], hint: str = "") -> dict[str, object]:
+        """Require a mapping that has only known keys."""
+        if not isinstance(value, dict):
+            raise self.error(f"must be a mapping with the keys {', '.join(known)}", hint)
+        for name in value:
+            if name not in known:
+                raise (self / name).error("unknown key", _suggest(name, known))
+        return value
+
+    def one_of(self, value: object, known: Collection[str], noun: str) -> str:
+        """Require one of the known strings."""
+        if not isinstance(value, str) or value not in known:
+            raise self.error(f"unknown {noun} {value!r}", _suggest(value, known))
+        return value
+
+    def number(self, value: object, is_valid: Callable[[float], bool], noun: str, hint: str) -> float:
+        """Require a number, not a boolean, that `is_valid` accepts."""
+        if isinstance(value, bool) or not isinstance(value, int | float) or not is_valid(value):
+            raise self.error(f"{value!r} is not a valid {noun}", hint)
+        return float(value)
+
+    def span(self, value: object) -> Span:
+        """Require a calendar span such as `7d` or `6mo`."""
+        if not isinstance(value, str):
+            raise self.error(f"{value!r} is not a length of time", "Write a number and a unit, for example 7d.")
+        try:
+            return parse_span(value)
+        except PolicyError as exc:
+            raise self.error(f"{exc.subject}: {exc.cause}", exc.hint) from None
+
+    def duration(self, value: object, units: Collection[str] = tuple(_SECONDS)) -> timedelta:
+        """Require a positive duration such as `30s` or `15min`."""
+        match = _DURATION.fullmatch(value) if isinstance(value, str) else None
+        if match is None or int(match[1]) == 0 or match[2] not in units:
+            hint = f"Write a number and a unit ({', '.join(units)}), for example 15min."
+            raise self.error(f"{value!r} is not a duration", hint)
+        return timedelta(seconds=int(match[1]) * _SECONDS[match[2]])
+
+
+def _suggest(value: object, known: Collection[str]) -> str:
+    close = difflib.get_close_matches(str(value), [str(name) for name in known], n=1, cutoff=0.5)
+    return f"Did you mean {close[0]!r}?" if close else f"Known: {', '.join(known)}."
+
+
+def read_sections(text: str, at: Key) -> dict[str, object]:
+    """Return the top-level keys of a policy file without validating them. Invalid YAML is reported at `at`."""
+    try:
+        document = read_yaml(text)
+    except yaml.YAMLError as exc:
+        raise at.error(f"not YAML: {' '.join(str(exc).split())}") from None
+    return document if isinstance(document, dict) else {}
+
+
+def read_yaml(text: str, check: Callable[[yaml.Node | None], None] = lambda root: None) -> Any:
+    """Load a YAML document as plain Python values. `check` sees the node tree first and may raise.
+
+    Raises:
+        yaml.YAMLError, ValueError: the text is not valid YAML.
+    """
+    try:
+        return _load(_FastLoader(text), check)
+    except yaml.YAMLError:
+        return _load(yaml.SafeLoader(text), check)  # its errors are more precise
+
+
+def _load(loader: Any, check: Callable[[yaml.Node | None], None]) -> Any:
+    try:
+        root = loader.get_single_node()
+        check(root)
+        return None if root is None else loader.construct_document(root)
+    finally:
+        loader.dispose()
