@@ -1,4 +1,4 @@
-"""`python -m tests.bench [--full] [--only NAME …] [--fresh]`: measure ourselves beside our peers, on one machine.
+"""`python -m tests.bench [--full] [--only NAME …] [--fresh]`: benchmark this system beside its peers on one machine.
 
 Writes build/bench.json and prints a table. Exits with 1 when a group failed, and with 3 when a target was missed.
 Every comparison alternates ours, peer, ours, peer …; the ratio is the median of the pairs' ratios.
@@ -21,7 +21,7 @@ from tests.bench import access, backup, drill, loading, mirror, monitor, regions
 from tests.bench.flow import commands, units, weekend
 from tests.bench.flow import runs as flow
 from tests.bench.growth import documents as hourly
-from tests.bench.growth import history, lake, many, persons, platform, questions, upkeep
+from tests.bench.growth import history, lake, many, persons, platform, queries, upkeep
 from tests.bench.moves import compression, documents, erase, export, fidelity, metadata, plan, stream
 from tests.bench.rows import Group, Row
 from tests.runner.groups import (
@@ -47,7 +47,7 @@ GROUPS = tuple(
     for module in (
         *(export, stream, metadata, plan, compression, documents, erase, fidelity, backup, flow, drill, access),
         *(units, warming, commands, weekend, scaling, mirror, regions, monitor, loading),
-        *(history, platform, lake, upkeep, hourly, persons, many, questions),
+        *(history, platform, lake, upkeep, hourly, persons, many, queries),
     )
     for group in module.GROUPS
 )
@@ -122,12 +122,12 @@ def conclude(results: list[Result], rows: list[Row], size: str) -> int:
 
 
 def whole_name(name: str) -> str:
-    """Name a row as build/bench.json does; those of the lifecycle are called without it here."""
+    """Return a row's name in build/bench.json, which adds the prefix that lifecycle rows omit here."""
     return name if "." in name else PREFIX + name
 
 
 def is_wanted(name: str, wanted: tuple[str, ...]) -> bool:
-    """Tell whether a row's name, short or whole, begins as one of those asked for."""
+    """Return whether a row's short or full name starts with one of the requested prefixes."""
     return name.startswith(wanted) or whole_name(name).startswith(wanted)
 
 

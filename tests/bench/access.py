@@ -1,7 +1,7 @@
-"""The access client beside bare drivers, on one Redis and one PostgreSQL: hits, misses, writes through and behind.
+"""The access client beside bare drivers on one Redis and one PostgreSQL: hits, misses, write-through and -behind.
 
-The peers are written by hand as a careful developer would: redis.asyncio (with hiredis), asyncpg with a pool, msgpack.
-Ours and theirs alternate in slices; numbers are medians of slices, ratios medians of pairs.
+The peers are what a careful developer would write: redis.asyncio (with hiredis), asyncpg with a pool, and msgpack.
+Client and peer alternate in slices. Values are medians of slices, and ratios are medians of pairs.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ from tiering.settings import Settings
 
 DATABASE = "bench_access"
 LASTING = replace(PRICE, by_session=False, by_volatility=False, seconds=3600)
-"""A price lives for a second or two while its market trades: hits would be misses then."""
+"""During trading hours a price has a TTL of a second or two, which would turn hits into misses."""
 
 KEYS = 500
 SLICE = 400
@@ -46,7 +46,7 @@ Call = Callable[[int], Awaitable[Any]]
 
 @dataclass(frozen=True)
 class Bare:
-    """The drivers without us."""
+    """The bare drivers."""
 
     redis: redis.asyncio.Redis
     pool: asyncpg.Pool[Any]
@@ -107,7 +107,7 @@ async def _times(call: Call, numbers: range) -> list[float]:
 
 
 async def _rate(call: Call, at_once: int, each: int) -> float:
-    """Calls per second of so many callers at once."""
+    """Measure calls per second with `at_once` concurrent callers."""
 
     async def caller(first: int) -> None:
         for number in range(each):
@@ -178,7 +178,7 @@ async def _misses(access: Access, bare: Bare, slices: int) -> list[Row]:
 
 
 async def _stampede(access: Access, _: Bare, __: int) -> list[Row]:
-    """Ten thousand ask for one missing key at once."""
+    """Ten thousand concurrent reads of one missing key."""
     asked = []
 
     async def load() -> int:
@@ -252,7 +252,7 @@ async def _behind(access: Access, bare: Bare, slices: int) -> list[Row]:
         return BEHIND_ROWS / (time.perf_counter() - began)
 
     async def singly() -> float:
-        """Many callers, a row each: until the last one is in the database."""
+        """Many callers write one row each; timed until the last row is in the database."""
         many = rows(BEHIND_ROWS)
         began = time.perf_counter()
         await asyncio.gather(*(_each(access, many[first::WRITERS]) for first in range(WRITERS)))

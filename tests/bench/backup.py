@@ -1,9 +1,8 @@
-"""Backups of PostgreSQL: ours into the bucket, sealed, beside pg_basebackup onto the disk and barman-cloud-backup.
+"""PostgreSQL backups: ours, encrypted into the bucket, beside pg_basebackup to local disk and barman-cloud-backup.
 
-Ours hashes, compresses and encrypts, and is published when its log is stored too; pg_basebackup does none of that and
-writes files of its own machine; barman-cloud-backup uploads as it comes by default, without encryption of its own. All
-three read the same server, one after the other, again and again, each in a process of its own. What loading Python
-took counts beside barman, which is Python too, and not beside pg_basebackup.
+Ours hashes, compresses and encrypts, and is published once its WAL is archived. pg_basebackup does none of that.
+barman-cloud-backup uploads with its defaults, without encryption. All three read the same server in alternation, each
+in its own process. Python's start-up time counts in the comparison with Barman, but not with pg_basebackup.
 """
 
 from __future__ import annotations
@@ -45,7 +44,7 @@ BLOCK_BYTES = 8192
 
 
 def backups(ground: Ground) -> Iterator[Row]:
-    """Take full backups three ways, and an increment after a known churn."""
+    """Take full backups with the three programs, and an incremental backup after a known amount of change."""
     scale = max(3, ground.rows // ROWS_PER_SCALE)
     ground.create(NAME)
     place = Place(ground)
@@ -58,7 +57,7 @@ def backups(ground: Ground) -> Iterator[Row]:
         barman = alternate(place.ours_whole, place.barman, ground.repeats, warm_up=ground.is_full)
         note = "default: uploaded as it comes, neither compressed nor encrypted by it"
         yield lower("backup.full_vs_barman", "s", barman, "barman-cloud-backup", PAIRS_BARMAN_MAX, note)
-        yield place.increment(scale)
+        yield place.incremental(scale)
     ground.drop(NAME)
 
 
@@ -81,13 +80,13 @@ class Place:
 
     @contextmanager
     def streaming(self) -> Iterator[None]:
-        """Stream the log, as it is where backups are taken; begin when it has caught up."""
+        """Stream WAL, as in production; yield once it has caught up."""
         receiver, stop = Receiver(self._catalogue, self._url, "main"), threading.Event()
         thread = threading.Thread(target=receiver.run, args=(stop,))
         thread.start()
         try:
             flushed = WalServer(self._url).flushed()
-            wait_until(lambda: receiver.progress.stored >= flushed, "the log is stored")
+            wait_until(lambda: receiver.progress.stored >= flushed, "the WAL is archived")
             yield
         finally:
             stop.set()
@@ -124,8 +123,8 @@ class Place:
             lambda: subprocess.run([*program, *options], env=environment, check=True, capture_output=True)
         )
 
-    def increment(self, scale: int) -> Row:
-        """Change a known share of the blocks; hold the increment's size to what changed."""
+    def incremental(self, scale: int) -> Row:
+        """Change a known fraction of the blocks, and compare the incremental backup's size with it."""
         idle, _ = self._backup(BackupKind.INCREMENTAL)
         self._ground.admin(
             sql.SQL("UPDATE pgbench_accounts SET filler = 'changed' WHERE aid <= {}").format(
@@ -138,7 +137,7 @@ class Place:
         grown = float(changed.size_bytes - idle.size_bytes)
         assert self.last is not None
         note = (
-            f"{CHURN:.0%} of the rows changed: {ideal >> 20} MiB of blocks, increment {changed.size_bytes >> 20} MiB"
+            f"{CHURN:.0%} of the rows changed: {ideal >> 20} MiB of blocks, backup {changed.size_bytes >> 20} MiB"
             f" of which {idle.size_bytes >> 20} MiB without any change, full {self._full_bytes() >> 20} MiB;"
             f" {took['seconds']:.1f} s"
         )
@@ -146,13 +145,13 @@ class Place:
         return lower("backup.increment_vs_changed_blocks", "MB", pairs, "changed blocks", INCREMENT_MAX, note)
 
     def told(self) -> str:
-        """Say how large what was measured is."""
+        """Describe the size of what was measured."""
         assert self.last is not None
         size, stored = self.last.size_bytes >> 20, self.last.stored_bytes >> 20
         return f"{size} MiB, {stored} MiB in the bucket; SHA-256, zstd and AES-256-GCM included"
 
     def _backup(self, kind: BackupKind) -> tuple[Backup, dict[str, float]]:
-        """Take a backup in a process of its own, as a flow run is; return it and what the process told."""
+        """Take a backup in its own process, like a flow run; return it and the process's measurements."""
         self._ground.settle()
         url = self._url.get_secret_value()
         done = self._ground.child("backup", url=url, store=self._store, key=self._key, kind=kind)
@@ -163,7 +162,7 @@ class Place:
         return max(entry.backup.size_bytes for entry in self._catalogue.entries())
 
     def _changed_bytes(self, increment: Backup) -> int:
-        """Count the blocks that the server's own summaries say changed since the full backup."""
+        """Count the bytes that changed since the full backup, according to the server's WAL summaries."""
         parent = self._catalogue.entry(str(increment.parent_id)).backup
         statement = """
             SELECT count(*) FROM (
@@ -182,7 +181,7 @@ class Place:
         return time.monotonic() - began
 
     def _find_barman(self) -> Path:
-        """Install barman beside everything: what it asks for by name (psycopg2 from source) is here as a wheel."""
+        """Install Barman in a separate directory. It requires psycopg2 from source, but works with the wheel."""
         target = self._ground.directory / "barman"
         arguments = [sys.executable, "-m", "pip", "install", "--quiet", "--no-deps", "--target", str(target), BARMAN]
         subprocess.run(arguments, check=True)

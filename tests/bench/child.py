@@ -1,7 +1,7 @@
 """`python -m tests.bench.child JOB`: one side of a comparison in a process of its own. Arguments: JSON on stdin.
 
-Prints one JSON line: seconds of the work itself (imports and compiled code loaded before), and the peak memory of
-the whole process. Why VmHWM and not ru_maxrss: that one begins with what the parent had when it started us.
+Prints one JSON line: the seconds of the work itself, after imports and loading compiled code, and the process's peak
+memory. That is VmHWM, because ru_maxrss starts at the parent's value.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from tests.bench.moves.peers import duckdb, pandas, pipe, rivet, run_program
 Found = dict[str, Any]
 
 REST_LOOKS, IDLE_SECONDS_MAX = 6, 0.1
-"""Servers that used less than this share of a processor for so many seconds have caught up."""
+"""Servers are idle once they have used less than this fraction of a CPU for this many seconds."""
 
 
 def export(values: dict[str, str], table: str, out: str) -> Found:
@@ -70,16 +70,16 @@ def move(values: dict[str, str], servers: dict[str, int]) -> Found:
         (receipt,) = carry_out(stores, [move_id])
         seconds = time.perf_counter() - began
         processor = {name: total - before[name] for name, total in used().items()}
-    assert report is not None, "a unit that was sealed is judged"
+    assert report is not None, "a unit that was sealed is validated"
     stages = dict(receipt.stage_seconds)
-    # The checkpoint makes the copy: what it takes to judge is its own.
+    # The checkpoint also writes the copy; only the validation counts as its own time.
     stages |= {"check": report.seconds, "copy": stages["check"] + stages["copy"] - report.seconds}
     found = {"seconds": seconds, "rows": receipt.row_count, "bytes": receipt.bytes_after}
     return found | {"stages": stages, "processor": processor, "libraries_mb": libraries_mb}
 
 
 def parts(values: dict[str, str], table: str, size_bytes: int, program: str, environment: dict[str, str]) -> Found:
-    """The least that a proven move has to do: one COPY, one pass of hashing, so many bytes to disk, to S3 and back."""
+    """The lower bound of a verified move: one COPY, one hashing pass, and the bytes to disk, to S3 and back."""
     import hashlib
     import tempfile
     import uuid
@@ -202,7 +202,7 @@ def pump(source: str, source_table: str, target: str, target_table: str) -> Foun
 
 
 def backup(url: str, store: dict[str, str], key: str, kind: str) -> Found:
-    """Back PostgreSQL up into the vault; the stream of its log runs elsewhere, as `tiering stream` does."""
+    """Back up PostgreSQL into the vault, while another process streams its WAL like `tiering stream`."""
     from datetime import UTC, datetime
 
     from pydantic import SecretStr
@@ -223,7 +223,7 @@ def backup(url: str, store: dict[str, str], key: str, kind: str) -> Found:
 
 
 def small_units(environment: dict[str, str], dataset: str, instants: list[str], servers: list[int]) -> Found:
-    """The flow hot-to-warm at two instants: what the second run takes here and in the servers, until they have rest."""
+    """Run the hot-to-warm flow twice; measure the second run here and in the servers, until they are idle."""
     os.environ.update(environment)
     from datetime import datetime
 
@@ -258,7 +258,7 @@ def copy_csv(values: dict[str, str], file: str, servers: list[int]) -> Found:
 
 
 def load_csv(values: dict[str, str], file: str, servers: list[int]) -> Found:
-    """`tiering load` of the same: read whole, judged, then loaded."""
+    """`tiering load` of the same file: read, validated, then loaded."""
     from tests.bench.world import YEAR, opened
     from tiering.cli.ingest.adopt import share_heaps
     from tiering.ingest.files.api import load_file
@@ -278,7 +278,7 @@ def adopt(values: dict[str, str], servers: list[int]) -> Found:
     from tiering.ingest.platform.stores.mongo import Platform
 
     def quiet(_count: int, _name: str) -> None:
-        """Nobody looks."""
+        """Discard progress reports."""
 
     share_heaps()
     settings = settings_of(values)
@@ -336,7 +336,7 @@ def _warm_up() -> None:
 
 
 def _import_as_a_flow_run() -> None:
-    """Import Great Expectations and pyiceberg, which a fork of the resident process has from the start."""
+    """Import Great Expectations and pyiceberg, which a run from the fork server has already loaded."""
     from tiering.lifecycle import checkpoints
 
     checkpoints.prepare()
@@ -345,14 +345,14 @@ def _import_as_a_flow_run() -> None:
 
 
 def _work(servers: list[int]) -> float:
-    """Add up the processor seconds of this process and of the servers behind it."""
+    """Sum the CPU seconds of this process and the servers."""
     from tiering.embedded.progress import measure_work
 
     return time.process_time() + measure_work(servers)[0]
 
 
 def _rest(servers: list[int]) -> float:
-    """Wait until servers have nothing left to do; return what they use all the same, per second."""
+    """Wait until the servers are idle; return their idle CPU use per second."""
     from tiering.embedded.progress import measure_work
 
     used = [measure_work(servers)[0]]

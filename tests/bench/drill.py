@@ -1,4 +1,4 @@
-"""How long a drill of tier 1 takes: choose, restore, verify, ask, at three recovery points, on the demo's data."""
+"""The duration of a tier 1 drill on the demo's data: choose, restore, verify and probe at three recovery points."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What the measurements stand on: a private stack, databases with a known number of bars, and children to run in."""
+"""The benchmarks' environment: a private stack, databases with a known number of bars, and child processes."""
 
 from __future__ import annotations
 
@@ -46,11 +46,11 @@ class Ground:
     """Where to measure and how much.
 
     Attributes:
-        stack: the servers that the group asked for, of this group alone.
+        stack: the servers that the group requested, used by it alone.
         directory: for files; on the same disk as the stack.
         rows: bars in the big unit.
         is_full: measure at full size.
-        say: told what is being done.
+        say: receives progress messages.
     """
 
     stack: Stack
@@ -72,7 +72,7 @@ class Ground:
 
     @property
     def pairs(self) -> int:
-        """Pairs of a close race: at full size five, where others have three."""
+        """The number of pairs for a close comparison: five at full size, where others have three."""
         return 2 * self.repeats - 1
 
     def place(self, name: str) -> Settings:

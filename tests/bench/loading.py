@@ -1,6 +1,6 @@
-"""What people bring: a big CSV file beside PostgreSQL's own COPY of it, and the database of a platform.
+"""Ingestion: a large CSV file beside PostgreSQL's own COPY, and the migration of a platform's database.
 
-All in processor seconds of the process and of the servers behind it, so that neighbours on the machine change little.
+Measured in CPU seconds of the process and the servers, so that other load on the machine has little effect.
 """
 
 from __future__ import annotations
@@ -66,7 +66,7 @@ def measure_csv(ground: Ground) -> Iterator[Row]:
         return count / float(found["seconds"])
 
     pairs = alternate(lambda: run("load_csv"), lambda: run("copy_csv"), ground.repeats, warm_up=ground.is_full)
-    note = f"{count:,} daily bars, {file.stat().st_size / 1e6:,.0f} MB; rows for each processor second"
+    note = f"{count:,} daily bars, {file.stat().st_size / 1e6:,.0f} MB; rows for each CPU second"
     yield higher("load.csv_rows_per_cpu_s", "rows/s", pairs, "PostgreSQL's COPY", RATIO_MIN, note)
     yield at_most("load.csv_rss_mb", "MB", max(memory), CSV_MB_MAX, "the most memory of the process", None, "")
     file.unlink()

@@ -1,4 +1,4 @@
-"""The mirror of a region's buckets over a line of 80 ms: how far it is behind, and what a comparison finds."""
+"""The bucket mirror over a link with 80 ms round-trip time: its replication lag, and what a comparison detects."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ DAY = timedelta(days=1)
 
 @contextmanager
 def far(ground: Ground, url: str) -> Iterator[str]:
-    """Lead to a server over a line that takes 40 ms each way."""
+    """Proxy a server with 40 ms of latency each way."""
     with socket.create_server(("127.0.0.1", 0)) as free:
         port = free.getsockname()[1]
     file = ground.directory / "line.json"
@@ -63,7 +63,7 @@ def running(mirror: Mirror, ground: Ground) -> Iterator[None]:
 
 
 def measure(ground: Ground) -> Iterator[Row]:
-    """Write ten objects a second, and look when each is there; then lose one and flip one."""
+    """Write ten objects a second and time their arrival; then delete one copy and corrupt another."""
     settings, count = ground.stack.settings(), ground.size(30, 300)
     source = S3Objects(settings.s3_url, "bench-home", settings.s3_access_key, settings.s3_secret_key)
     target = replace(source, bucket="bench-there")

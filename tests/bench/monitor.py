@@ -1,4 +1,4 @@
-"""What watching costs: a look at every store, as the monitor has it each 15 seconds, and the page of a full day."""
+"""The cost of monitoring: one poll of every store, as done every 15 seconds, and rendering a full day's page."""
 
 from __future__ import annotations
 
@@ -18,13 +18,13 @@ from tiering.monitor.plan.page import draw_page
 from tiering.monitor.rounds import Rounds
 
 LOOKS, EVERY_SECONDS = 100, 0.1
-"""What is looked at less often keeps its share of the looks."""
+"""Collectors that run less often keep their share of the polls."""
 
 LOOK_MS_MAX, PAGE_MS_MAX = 25.0, 50.0
 
 
 def run(ground: Ground) -> Iterator[Row]:
-    """Look a hundred times, then fill a day with what was seen, and draw it."""
+    """Poll a hundred times, fill a day's history with the results, and render the page."""
     with Stack(ground.directory / "watched", services={"redis"}) as redis:
         settings = ground.create("watched").model_copy(update={"redis_url": SecretStr(redis.redis.url)})
         with opened(settings, DAY) as (stores, dataset):
@@ -47,9 +47,9 @@ def run(ground: Ground) -> Iterator[Row]:
         began = time.process_time()
         page = draw_page(state, rounds.history)
         took.append((time.process_time() - began) * 1000)
-    note = f"processor time of {LOOKS} looks at {len(watched)} places, {len(state.values)} numbers"
+    note = f"CPU time of {LOOKS} polls of {len(watched)} targets, {len(state.values)} metrics"
     yield at_most("monitor.look_cpu_ms", "ms", look_ms, LOOK_MS_MAX, note, None, "")
-    note = f"{len(page.encode()) / 1000:.0f} kB, of {LOOKS_MAX:,} looks"
+    note = f"{len(page.encode()) / 1000:.0f} kB, of {LOOKS_MAX:,} polls"
     yield at_most("monitor.page_cpu_ms", "ms", median(took), PAGE_MS_MAX, note, None, "")
 
 

@@ -1,4 +1,4 @@
-"""Two regions 80 ms apart, under writes: how far each copy is behind, a planned switch, and a region that is lost."""
+"""Two regions 80 ms apart, under writes: replication lag, a planned switchover, and the loss of a region."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The lines of the bench: a number of ours, a peer's beside it, and the bar it has to pass."""
+"""The rows of the benchmark report: our value, a peer's, and the target."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ class Group:
 
 
 def rounded(number: float | None) -> float | None:
-    """Four digits that mean something."""
+    """Round to four significant digits."""
     return None if number is None else float(f"{number:.4g}")
 
 
@@ -71,19 +71,19 @@ def alternate(
 
 
 def higher(name: str, unit: str, pairs: list[tuple[float, float]], peer_name: str, bar: float | None, note: str) -> Row:
-    """A rate beside a peer's: the median of the pairs' ratios is at least the bar."""
+    """A rate beside a peer's: the median of the pairs' ratios must be at least the target."""
     ratio = median(ours / peer for ours, peer in pairs)
     return _row(name, unit, pairs, peer_name, ratio, bar, bar is None or ratio >= bar, note)
 
 
 def lower(name: str, unit: str, pairs: list[tuple[float, float]], peer_name: str, bar: float | None, note: str) -> Row:
-    """A cost beside a peer's: the median of the pairs' ratios is at most the bar."""
+    """A cost beside a peer's: the median of the pairs' ratios must be at most the target."""
     ratio = median(ours / peer for ours, peer in pairs)
     return _row(name, unit, pairs, peer_name, ratio, bar, bar is None or ratio <= bar, note)
 
 
 def at_most(name: str, unit: str, ours: float, bar: float | None, note: str, peer: float | None, peer_name: str) -> Row:
-    """A number of ours that stays under a bar of its own; a peer's is shown beside it."""
+    """A value that must stay under an absolute target; a peer's is shown beside it."""
     ratio = ours / peer if peer else None
     return Row(name, unit, ours, peer, peer_name, ratio, bar, bar is None or ours <= bar, note)
 

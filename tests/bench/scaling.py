@@ -1,4 +1,4 @@
-"""A Redis Cluster from three masters to six and back, while applications write and read: how long, and does it show?"""
+"""Scale a Redis Cluster from three masters to six and back under load: the duration, and the effect on clients."""
 
 from __future__ import annotations
 

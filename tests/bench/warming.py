@@ -1,8 +1,8 @@
-"""What pre-loading is worth: a made-up desk's days that nobody trained on, played against a cache of fixed memory.
+"""The benefit of preloading: held-out days of a synthetic trading desk, replayed against a cache of fixed size.
 
-Every strategy has the same cache with the same times to live, and loads as many keys as the learned one chose to.
-Frequency warming ranks keys by the reads to be expected while they live. It spends its loads evenly over the day, or
-when the warming flows run; we are compared with the better of the two. One more row tells it when people usually read.
+Every strategy has the same cache and TTLs, and loads as many keys as the learned model chose to. Frequency warming
+ranks keys by their expected reads within the TTL. It spreads its loads evenly over the day, or makes them when the
+warming flows run; the model is compared with the better of the two. A further row also gives it the usual read times.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""What a command costs before it does anything: `tiering plan` where there is nothing to plan."""
+"""A command's start-up cost: `tiering plan` with nothing to plan."""
 
 from __future__ import annotations
 
@@ -22,11 +22,11 @@ SECONDS_MAX = 1.5
 
 COMMAND = "from tiering.cli.main import main; main()"
 ALL = f"import tiering.lifecycle.moves, tiering.stores.lake.tables; {COMMAND}"
-"""What every command imported before each imported what it needs: all that moves data."""
+"""The modules that move data, which a command would import if imports were not deferred."""
 
 
 def run(ground: Ground) -> Iterator[Row]:
-    """Lay out everything, empty, and plan it: as the command does, and with all imported that it does not need."""
+    """Install empty datasets and plan them, as the command does and with the unneeded modules imported."""
     url = SecretStr(ground.stack.mongo.url(DATABASE))
     settings = ground.create(DATABASE).model_copy(update={"hot_mongo_url": url, "warm_mongo_url": url})
     variables = {f"TIERING_{name.upper()}": value for name, value in as_values(settings).items()}
@@ -35,7 +35,7 @@ def run(ground: Ground) -> Iterator[Row]:
     seconds(COMMAND, "install")
     pairs = alternate(lambda: seconds(COMMAND, "plan"), lambda: seconds(ALL, "plan"), ground.repeats)
     ours, peer = (median(found) for found in zip(*pairs, strict=True))
-    note = "`tiering plan` on an empty stack: processor seconds of its process"
+    note = "`tiering plan` on an empty stack: CPU seconds of its process"
     yield at_most("flow.plan", "s", ours, SECONDS_MAX, note, peer, "with all imported")
     ground.drop(DATABASE)
 

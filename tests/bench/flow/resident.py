@@ -28,7 +28,7 @@ DRY_RUN_SECONDS_MAX, IDLE_HOUR_SECONDS_MAX, RESIDENT_MB_MAX = 1.5, 60.0, 450.0
 
 
 def measure(ground: Ground, stack: Stack, api: Api, dry_run: Callable[[], object]) -> Iterator[Row]:
-    """Look at the processes of a stack that has just been used; at last without the resident process."""
+    """Measure the processes of a stack that has just been used, and finally a run without the fork server."""
     idle_seconds = ground.size(5, 90)
     ground.say(f"{idle_seconds} seconds without a run")
     wait_until(lambda: not api.post("/flow_runs/filter", flow_runs=BUSY), "runs to end")
@@ -41,7 +41,7 @@ def measure(ground: Ground, stack: Stack, api: Api, dry_run: Callable[[], object
     ours = [resident.pid, worker.pid, *(child.pid for child in find_descendants(resident.pid))]
     memory = sum(_proportional_mb(pid) for pid in ours)
 
-    ground.say("a dry run as a fork of the resident process, and by itself")
+    ground.say("a dry run as a fork of the fork server, and without it")
     warm = median(_seconds_of(ours, dry_run) for _ in range(ground.repeats + 1))
     stop(resident, signal.SIGTERM, 30.0)
     cold = median(_seconds_of(ours, dry_run) for _ in range(ground.repeats))
@@ -52,7 +52,7 @@ def measure(ground: Ground, stack: Stack, api: Api, dry_run: Callable[[], object
         f"services and worker, {idle:.0f} s (from {idle_seconds} s idle); {due} scheduled runs of an hour, as dry runs"
     )
     yield at_most("flow.idle_hour_cpu_s", "s", idle + due * warm, IDLE_HOUR_SECONDS_MAX, note, None, "")
-    note = "resident process, services and worker: proportional set size"
+    note = "fork server, services and worker: proportional set size"
     yield at_most("flow.resident_mb", "MB", memory, RESIDENT_MB_MAX, note, None, "")
 
 
@@ -60,7 +60,7 @@ BUSY = {"state": {"type": {"any_": ["RUNNING", "PENDING"]}}}
 
 
 def _seconds_of(ours: list[int], dry_run: Callable[[], object]) -> float:
-    """Count what ended children have used: a run's processes have all been waited for by one of ours that lives on."""
+    """Count the CPU seconds of exited children; one of our long-lived processes has reaped each of a run's."""
     before = _ended_seconds(ours)
     dry_run()
     wait_until(lambda: _ended_seconds(ours) > before, "the run's processes to end")

@@ -31,12 +31,12 @@ UNITS = 12
 SECONDS_MAX = 6.0
 POLL_SECONDS = 0.25
 FIRST_LINE = "begun"
-"""The flow's first log line tells how long after its schedule it has begun."""
+"""The flow's first log line reports how long after its scheduled time it started."""
 
 
 @dataclass(frozen=True)
 class Api:
-    """The Prefect server, asked by its REST API."""
+    """A client of the Prefect server's REST API."""
 
     url: str
     login: str

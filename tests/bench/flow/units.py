@@ -1,4 +1,4 @@
-"""What a small unit costs through Prefect: processor seconds of the run's process and of the servers behind it."""
+"""The cost of a small unit through Prefect, in CPU seconds of the run's process and the servers."""
 
 from __future__ import annotations
 

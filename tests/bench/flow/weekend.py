@@ -1,8 +1,8 @@
-"""After a weekend's pause: how long until all that was due is done or marked as needless, and how many runs really ran.
+"""Catching up after a weekend's outage: how long until all due runs are done or skipped, and how many really ran.
 
-The pause is simulated: while Prefect's server is down, all that it has planned is moved back by its length. What would
-still lie ahead becomes due as well, in its order: so weekly and monthly runs count, on whatever day this is measured.
-At the small size only the runs of a few deployments are moved back.
+The outage is simulated: while Prefect's server is down, its scheduled runs are moved back by that length. Runs that
+would still be in the future become due too, in order, so weekly and monthly runs count on any day of measurement.
+At the small size, only the runs of a few deployments are moved back.
 """
 
 from __future__ import annotations

@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import Any
 
 
-def ask_and_plan(values: dict[str, Any], questions: list[str]) -> dict[str, Any]:
-    """Answer questions, and plan the moves of the bars."""
+def ask_and_plan(values: dict[str, Any], queries: list[str]) -> dict[str, Any]:
+    """Run queries, and plan the moves of the bars."""
     from tests.bench.world import DAY, NOW, opened
     from tiering.lifecycle import plans
     from tiering.query.api import query
@@ -14,4 +14,4 @@ def ask_and_plan(values: dict[str, Any], questions: list[str]) -> dict[str, Any]
 
     with opened(Settings(_env_file=None, **values), DAY) as (stores, dataset):
         plans.make(stores, [dataset], NOW)
-        return {"rows": [query(stores, question).num_rows for question in questions]}
+        return {"rows": [query(stores, statement).num_rows for statement in queries]}

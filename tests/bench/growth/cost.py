@@ -1,4 +1,4 @@
-"""What growth is measured in: processor seconds of this process and of PostgreSQL together."""
+"""Measure growth in CPU seconds of this process and PostgreSQL together."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ def unit_counts(ground: Ground) -> tuple[int, ...]:
 
 
 def cost(ground: Ground, action: Callable[[], object], servers: Sequence[str] = ("postgres",)) -> float:
-    """Count the processor seconds of an action, here, in programs that it runs, and in servers."""
+    """Count an action's CPU seconds in this process, its subprocesses and the servers."""
     pids = [pid for server in servers for pid in ground.stack.pids(server)]
     assert pids, "the stack is up"
 
@@ -35,7 +35,7 @@ def cost(ground: Ground, action: Callable[[], object], servers: Sequence[str] = 
 def told(seconds: Mapping[int, float], what: str) -> str:
     """Write the seconds at each size as a row's note."""
     sizes, figures = ", ".join(f"{size:,}" for size in seconds), ", ".join(f"{one:.3g}" for one in seconds.values())
-    return f"processor seconds at {sizes} {what}: {figures}"
+    return f"CPU seconds at {sizes} {what}: {figures}"
 
 
 def level(name: str, seconds: Mapping[int, float], what: str) -> Row:
@@ -46,7 +46,7 @@ def level(name: str, seconds: Mapping[int, float], what: str) -> Row:
 
 
 def in_step(name: str, seconds: Mapping[int, float], what: str) -> Row:
-    """A cost that is to grow no faster than the size, from the last but one to the largest."""
+    """A cost that must grow no faster than the size, between the two largest sizes."""
     *_, smaller, largest = sorted(seconds)
     ratio, bar = seconds[largest] / seconds[smaller], FLAT * largest / smaller
     peer = f"at {smaller:,} {what}"

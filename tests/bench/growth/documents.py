@@ -29,7 +29,7 @@ NAMES = PLAN, COUNT, MOVE = tuple(f"growth.documents_{name}_cpu_s" for name in (
 
 
 def run(ground: Ground) -> Iterator[Row]:
-    """Plan, ask and move at each size."""
+    """Plan, query and move at each size."""
     found = {hours: measure(ground, hours) for hours in unit_counts(ground)}
     for name, judge in ((PLAN, in_step), (COUNT, in_step), (MOVE, level)):
         yield judge(name, {hours: seconds[name] for hours, seconds in found.items()}, "hourly units")

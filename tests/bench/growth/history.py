@@ -1,6 +1,6 @@
-"""What grows with a history: its days (up to ten years, each day a unit of a few bars), its backups, a day's symbols.
+"""How costs grow with the days of history (up to ten years of small daily units), backups, and symbols per day.
 
-In processor seconds of this process and of PostgreSQL together.
+Measured in CPU seconds of this process and PostgreSQL together.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ from tiering.stores.opening import Stores
 RANGES_EACH, BACKUPS_BAR = 100, 3.0
 SYMBOLS = ("600000", "000001", "300750")
 BARS = {"load": 180.0, "query_symbol": 2.0, "query_count": 5.0, "plan": 3.0, "readers": 5.0, "move": None}
-"""Processor seconds at the largest size; of readers for each; a move is judged by its growth."""
+"""CPU seconds at the largest size; per reader for concurrent reads. A move's target is its growth."""
 
 TRANSITIONS = (Transition.HOT_TO_WARM, Transition.COMPRESS, Transition.WARM_TO_COLD)
 LATER = timedelta(days=3 * 365)
@@ -45,7 +45,7 @@ DAY_GROWTH = 12.0
 
 
 def run(ground: Ground) -> Iterator[Row]:
-    """Load, ask, plan and move at each size."""
+    """Load, query, plan and move at each size."""
     warm_up()
     sizes = unit_counts(ground)
     found = {days: measure_history(ground, days) for days in sizes}
@@ -58,7 +58,7 @@ def run(ground: Ground) -> Iterator[Row]:
             note = told(seconds, "daily units")
             yield at_most(row, "s", seconds[largest], bar, note, seconds[smaller], f"at {smaller:,} units")
     memory = [found[days]["memory"] for days in sizes]
-    note = f"a process that plans and answers both questions, at {sizes} units: {[round(one) for one in memory]}"
+    note = f"a process that plans and runs both queries, at {sizes} units: {[round(one) for one in memory]}"
     yield at_most("growth.peak_rss_mb", "MB", memory[-1], FLAT * memory[0], note, memory[0], f"at {sizes[0]} units")
 
 
@@ -118,13 +118,13 @@ def measure_history(ground: Ground, days: int) -> dict[str, float]:
         rows = f"FROM {DATASET}"
         found = {"load": cost(ground, lambda: load_file(stores, file, DATASET))}
         ground.settle()
-        questions = {
+        queries = {
             "query_symbol": f"SELECT ts, close {rows} WHERE symbol = '{SYMBOLS[0]}.SH'",
             "query_count": f"SELECT count(*) {rows}",
         }
-        for kind, question in questions.items():
-            found[kind] = cost(ground, partial(query, stores, question))
-        asked = ground.child("ask_and_plan", values=as_values(settings), questions=list(questions.values()))
+        for kind, statement in queries.items():
+            found[kind] = cost(ground, partial(query, stores, statement))
+        asked = ground.child("ask_and_plan", values=as_values(settings), queries=list(queries.values()))
         found["memory"] = asked["rss_mb"]
         found["readers"] = cost(ground, lambda: count_at_once(stores, days * len(SYMBOLS), readers)) / readers
         found["plan"] = cost(ground, lambda: plans.make(stores, [dataset], NOW))
@@ -138,13 +138,13 @@ def measure_history(ground: Ground, days: int) -> dict[str, float]:
 def count_at_once(stores: Stores, rows: int, readers: int) -> None:
     """Let many readers count the whole history at the same time; each has to find every row."""
     with ThreadPoolExecutor(readers) as pool:
-        question = f"SELECT count(*) AS n FROM {DATASET} WHERE ts < '{NOW:%Y-%m-%d}'"
-        counts = {answer["n"][0].as_py() for answer in pool.map(partial(query, stores), [question] * readers)}
+        statement = f"SELECT count(*) AS n FROM {DATASET} WHERE ts < '{NOW:%Y-%m-%d}'"
+        counts = {answer["n"][0].as_py() for answer in pool.map(partial(query, stores), [statement] * readers)}
     assert counts == {rows}, f"counted {counts} of {rows} rows"
 
 
 def run_backups(ground: Ground) -> Iterator[Row]:
-    """List the backups of a growing bucket and look for gaps in its log, as `tiering backups` does."""
+    """List the backups of a growing bucket and check its WAL archive for gaps, as `tiering backups` does."""
     settings = ground.create("growth_backups")
     vault = vault_of(settings.model_copy(update={"backup_bucket": settings.lake_bucket}))
     seconds, counts = [], ground.size((1, 5), (5, 50, 500))
@@ -159,7 +159,7 @@ def run_backups(ground: Ground) -> Iterator[Row]:
 
 
 def store_backup(catalogue: Catalogue, number: int) -> None:
-    """Store the record of a backup without data, and the log up to the next one, a byte in each range."""
+    """Store a backup record without data, and one-byte WAL ranges up to the next backup."""
     first = number * RANGES_EACH
     backup = entry(f"b{number:04}", first, first + 1, hours=number).backup
     catalogue.publish(backup)

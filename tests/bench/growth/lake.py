@@ -40,7 +40,7 @@ def run(ground: Ground) -> Iterator[Row]:
 
 
 def measure(ground: Ground, days: int) -> float:
-    """Count the processor seconds of one move into a lake of so many days."""
+    """Count the CPU seconds of one move into a lake of this many days."""
     ground.say(f"a lake of {days:,} days")
     name = f"growth_lake_{days}"
     with opened(ground.create(name), DAY) as (stores, dataset):

@@ -85,7 +85,7 @@ def run_files(ground: Ground) -> Iterator[Row]:
 
 
 def fill_files(ground: Ground, stores: Stores, dataset: Dataset, counts: Mapping[datetime, int], body: bytes) -> None:
-    """Store so many files of each day, and tell the ledger their days: nobody can give an object a date."""
+    """Store this many files per day, and record their days in the ledger, since S3 cannot backdate an object."""
     bucket, client, records = stores.files.bucket, ground.stack.s3.client(), []
     for day, count in counts.items():
         begin = unit_of(day, dataset.unit)[0]
@@ -97,7 +97,7 @@ def fill_files(ground: Ground, stores: Stores, dataset: Dataset, counts: Mapping
 
 
 def measure(ground: Ground, name: str, move: Callable[[], None], what: str, *servers: str) -> Row:
-    """Take the seconds of all moves, by the clock and of processors."""
+    """Measure the wall-clock and CPU seconds of all moves."""
     began = time.perf_counter()
     used = cost(ground, move, servers)
     note = f"{len(unit_minutes(ground))} units, {what}, {LANES} groups at once; {used:.3g} CPU seconds"

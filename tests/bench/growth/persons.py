@@ -1,4 +1,4 @@
-"""What grows with the users: erasing one of them from every lake file, and a question that joins two datasets."""
+"""How costs grow with the number of users: erasing one from every lake file, and a join of two datasets."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ NAMES = ("growth.join_cpu_s", "growth.erase_cpu_s")
 
 
 def run(ground: Ground) -> Iterator[Row]:
-    """Ask and erase at each size."""
+    """Query and erase at each size."""
     found = {users: measure(ground, users) for users in ground.size((1_000, 3_000), (1_000, 10_000, 100_000))}
     for place, name in enumerate(NAMES):
         yield in_step(name, {users: seconds[place] for users, seconds in found.items()}, "users")

@@ -1,4 +1,4 @@
-"""Ten years of every dataset of the policy file at once, each in daily units: what the dearest of them costs."""
+"""Ten years of daily units in every dataset of the policy file at once: the cost of the most expensive one."""
 
 from __future__ import annotations
 

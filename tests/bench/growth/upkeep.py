@@ -1,4 +1,4 @@
-"""What keeps a lake in order, as it grows: the sweep, and joining small files. The long lake is that of `lake.py`."""
+"""How the sweep and compaction grow with the lake. The long lake is built by `lake.py`."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from tests.bench.ground import OLD, Ground, lay_out
 from tests.bench.growth.cost import cost, in_step, level, unit_counts
 from tests.bench.growth.history import write_history
 from tests.bench.growth.lake import lengthen
-from tests.bench.growth.questions import fill_lake
+from tests.bench.growth.queries import fill_lake
 from tests.bench.rows import Group, Row
 from tests.bench.world import DATASET, DAY, OWNER, begin, carry_out, opened
 from tiering.ingest.files.api import load_file
@@ -31,7 +31,7 @@ def run_sweep(ground: Ground) -> Iterator[Row]:
 
 
 def measure_sweep(ground: Ground, count: int) -> float:
-    """Count the processor seconds of a sweep; each earlier day has an object of one byte."""
+    """Count the CPU seconds of a sweep; each earlier day has a one-byte object."""
     ground.say(f"a lake of {count:,} objects")
     name = f"growth_sweep_{count}"
     settings, client = ground.create(name), ground.stack.s3.client()
@@ -53,13 +53,13 @@ def measure_sweep(ground: Ground, count: int) -> float:
 
 
 def run_compact(ground: Ground) -> Iterator[Row]:
-    """Join the same months in a short lake and in a long one."""
+    """Compact the same months in a short lake and in a long one."""
     seconds = {days: measure_compact(ground, days) for days in unit_counts(ground)}
     yield level("growth.compact_cpu_s", seconds, "units in the lake")
 
 
 def measure_compact(ground: Ground, days: int) -> float:
-    """Count the processor seconds of joining three months' files; the earlier ones are too large to be joined."""
+    """Count the CPU seconds of compacting three months of files; the earlier files are too large to qualify."""
     ground.say(f"{JOINED_MONTHS} months to join in a lake of {days:,} days")
     name = f"growth_compact_{days}"
     with opened(ground.create(name), DAY) as (stores, dataset):

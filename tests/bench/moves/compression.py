@@ -1,4 +1,4 @@
-"""Bytes of a compressed warm unit beside its heap: packed segments, and TimescaleDB's columnstore."""
+"""The size of a compressed warm unit beside its heap: our compressed segments, and TimescaleDB's columnstore."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ def segments(ground: Ground) -> Iterator[Row]:
 def _segments(ground: Ground, length: Span, rows: int, names: tuple[str, str]) -> Iterator[Row]:
     name = f"bench_{names[0]}"
     settings = ground.create(name)
-    ground.say(f"packed segments of {rows:,} rows in one unit")
+    ground.say(f"compressed segments of {rows:,} rows in one unit")
     with opened(settings, length) as (stores, dataset):
         lay_out(stores, dataset)
         fill(stores, dataset, Unit(DATASET, *unit_of(FIRST, length)), bars.sessions(FIRST, rows, ground.seed))
@@ -122,7 +122,7 @@ def _prepared(url: str) -> Connection:
 
 
 def _pack_chunk(connection: Connection, seed: int) -> tuple[int, int]:
-    """Put one unit into a hypertable and pack it; return the bytes after and before."""
+    """Put one unit into a hypertable and compress it; return the bytes after and before."""
     warm, dataset = TimescaleWarm(), _dataset()
     unit = Unit(DATASET, *unit_of(FIRST, DAY))
     columns = plan_columns(tables.described_columns(connection, tables.hot_parent(DATASET)))

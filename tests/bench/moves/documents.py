@@ -1,8 +1,8 @@
-"""Documents: a unit moved hot to warm and warm to cold, beside the least that anybody could do.
+"""Documents: a unit moved from hot to warm and from warm to cold, beside the lower bound of any copy.
 
-The peer reads the same cursor raw and throws it away, then inserts the same batches into a collection with the same
-indexes: what the server itself takes for reading once and writing once, without a look at any document. A move is done
-when its copy is the authoritative one; removing the source comes after that, and has a peer of its own.
+The peer reads the same cursor as raw BSON and discards it, then inserts the same batches into a collection with the
+same indexes. That is the server's own cost of one read and one write. A move is complete when its copy is
+authoritative; deleting the source comes afterwards and has its own peer.
 """
 
 from __future__ import annotations
@@ -79,7 +79,7 @@ def run(ground: Ground) -> Iterator[Row]:
     pairs = alternate(ours, peer, ground.repeats, warm_up=ground.is_full)
     moves = [(found, times) for found, (_, times) in zip(moved[-len(pairs) :], pairs, strict=True)]
     note = f"{count:,} documents of 1.5 KB; "
-    until = note + "sealed, copied and judged, read back in full, compared, committed: from then on the copy counts"
+    until = note + "sealed, copied and validated, read back in full, compared and committed"
     for way, name in (("warm", "hot_to_warm"), ("cold", "warm_to_cold")):
         rates = [(count / found[way]["committed"], count / (read + insert)) for found, (read, insert, _) in moves]
         yield higher(f"documents.{name}_per_s", "documents/s", rates, PEER, 0.7, until)

@@ -1,4 +1,4 @@
-"""Erasing one of a thousand persons who is in every one of a hundred lake files, proof and certificate included."""
+"""Erase one of 1,000 people, who has rows in each of 100 lake files, including verification and the certificate."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ ROWS_FOR_EACH = 240_000
 
 
 def erase_user(ground: Ground) -> Iterator[Row]:
-    """Erase one person, once: there is nobody left to erase a second time."""
+    """Erase one person; this can be measured only once."""
     settings = ground.create(NAME)
     each, files = max(1, ground.rows // ROWS_FOR_EACH), ground.size(5, 100)
     with open_people(settings) as people:
@@ -47,7 +47,7 @@ def _fill(people: People, each: int, files: int) -> None:
     first = days_ago(900)
     for day in range(files):
         people.insert(first + timedelta(days=day), USERS, each)
-    people.run(rounds=3)  # to warm, packed, to cold
+    people.run(rounds=3)  # to warm, compressed, to cold
     cold = [r for r in people.stores.ledger.units("user_activity") if r.tier is Tier.COLD]
     assert len(cold) == files, len(cold)
 

@@ -82,7 +82,7 @@ def whole_move(ground: Ground) -> Iterator[Row]:
     moves = [ours for ours, _ in pairs]
     note = f"plan to commit with upload, read-back and comparison; seconds: {_medians(moves, 'stages')}"
     yield higher("verified_move_rows_per_s", "rows/s", _rates(pairs), "rivet run --validate", RIVET_MIN, note)
-    note = f"beside a copy into a local file that nobody checks; processor seconds: {_medians(moves, 'processor')}"
+    note = f"beside a copy into a local file that nobody checks; CPU seconds: {_medians(moves, 'processor')}"
     yield higher("verified_move_rows_per_s_duckdb", "rows/s", _rates(unproven), "DuckDB COPY", MOVE_MIN, note)
     whole = [(o["rows"] / o["process_seconds"], p["rows"] / p["process_seconds"]) for o, p in pairs]
     note = "the same with interpreter start, imports and loading of compiled code: what one lone run costs"
@@ -103,7 +103,7 @@ def _medians(moves: list[Found], key: str) -> str:
 
 
 def _against_parts(ground: Ground, table: str, moves: list[Found]) -> Row:
-    """What no move can do without, each part alone on the machine."""
+    """Measure the unavoidable parts of a move, each on its own."""
     ground.say("the parts of a move, each alone")
     values, environment = _access(ground, BIG)
     psql = {"program": str(ground.stack.postgres.bin / "psql"), "environment": environment}
@@ -176,7 +176,7 @@ def _rates(pairs: list[tuple[Found, Found]]) -> list[tuple[float, float]]:
 
 
 def _demand_rows(ground: Ground, pairs: list[tuple[Found, Found]]) -> None:
-    """A side that lost rows on the way has no speed."""
+    """Fail if either side lost rows; its speed would be meaningless."""
     counts = {found["rows"] for pair in pairs for found in pair}
     assert counts == {ground.rows}, f"rows written: {counts}, not {ground.rows}"
 

@@ -1,9 +1,8 @@
-"""Which values come back as they were: ours, DuckDB's COPY to Parquet and rivet's export, one value at a time.
+"""Type fidelity: which values survive our export, DuckDB's COPY to Parquet and rivet's export, one value at a time.
 
-A value is put into a table (or collection) of its own, exported to Parquet, read back, and given to PostgreSQL again:
-the same type must say the same text of it, and doubles the same bits; a document must encode to the same bytes.
-Whoever stops on a value is asked for each alone, so that no value stands in for another. The matrix is written to
-docs/concepts/fidelity.md as it was measured.
+Each value is put into its own table or collection, exported to Parquet, read back, and inserted into PostgreSQL again.
+It must have the same text in the same type, doubles the same bits, and a document the same bytes. Values are exported
+separately, so that one failure does not hide another. The matrix is written to docs/concepts/fidelity.md.
 """
 
 from __future__ import annotations
@@ -50,12 +49,12 @@ OUT = PROJECT / "docs/concepts/fidelity.md"
 EXACT = "exact"
 CUT = 90
 _PREFIX = re.compile(r"^(\[\S+ ERROR \S+\] export '\w+'( \w+)?: |error: |(\w+ )+Error: )")
-"""What exporters say before they say what is wrong: a level, the time, the name that was made up here."""
+"""The prefix of an exporter's error message: log level, time and generated table name."""
 
 PEERS = ("DuckDB 1.5.5", "rivet 0.32.2")
 
 NAN_PAYLOAD = "float8 NaN, payload"
-"""Its bits go in by COPY: no text says them."""
+"""Its bits are loaded by binary COPY, because no text form produces them."""
 
 TABLES: tuple[tuple[str, str, str], ...] = (
     ("numeric(20,8) NaN", "numeric(20,8)", "'NaN'"),
@@ -119,7 +118,7 @@ Answers = dict[str, str]
 
 
 class Refused(Exception):
-    """The exporter stopped; its words."""
+    """The exporter failed, with this message."""
 
 
 def run(ground: Ground) -> Iterator[Row]:
@@ -227,7 +226,7 @@ def by_us(connection: Any, table: str, file: Path) -> str:
 
 
 def verdict(connection: Any, table: str, pg_type: str, value_of: Callable[[], Any]) -> str:
-    """Give a peer's value back to PostgreSQL, and say what became of it."""
+    """Insert a peer's exported value into PostgreSQL, and report whether it changed."""
     try:
         value = value_of()
     except Refused as exc:

@@ -1,4 +1,4 @@
-"""What must not cost more for more rows: handing a unit over in one database, and ending its life."""
+"""Costs that must not grow with the rows: a hot-to-warm move within one database, and expiry."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
-"""Questions over all tiers, beside DuckDB on the same Parquet files and psql on the same tables.
+"""Queries over all tiers, beside DuckDB on the same Parquet files and psql on the same tables.
 
-A year of daily files in the lake, written directly; a month in PostgreSQL, moved and packed as the policies say.
+A year of daily files is written directly into the lake. A month in PostgreSQL is moved and compressed by the policy.
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ QUESTIONS = {
 
 
 def run(ground: Ground) -> Iterator[Row]:
-    """Ask each question by turns with its peer, which opens a connection of its own as we do."""
+    """Run each query in alternation with its peer, which also opens its own connection."""
     cold_days, near_days = ground.size(20, 250), range(2, 42, ground.size(10, 2))
     ground.say(f"{cold_days} days in the lake and {len(near_days)} in PostgreSQL, {MINUTES * bars.SYMBOLS:,} bars each")
     settings = ground.create(NAME)
@@ -61,27 +61,27 @@ def run(ground: Ground) -> Iterator[Row]:
         for step in (Transition.HOT_TO_WARM, Transition.COMPRESS):
             carry_out(stores, begin(stores, dataset, step))
         peers = {"DuckDB": partial(ask_duckdb, stores, files), "psql": partial(ask_psql, stores)}
-        for name, (peer, question) in QUESTIONS.items():
-            yield compare(ground, name, stores, question, peer, peers[peer])
+        for name, (peer, statement) in QUESTIONS.items():
+            yield compare(ground, name, stores, statement, peer, peers[peer])
     ground.drop(NAME)
 
 
-def compare(ground: Ground, name: str, stores: Stores, question: str, peer: str, ask: Callable[[str], int]) -> Row:
-    """Measure one question, after both have answered it with as many rows."""
-    rows = query(stores, question).num_rows
-    assert 0 < rows == ask(question), question
-    ours, theirs = (partial(cost, ground, partial(way, question)) for way in (partial(query, stores), ask))
-    return lower(name, "s", alternate(ours, theirs, ground.repeats, warm_up=False), peer, None, question)
+def compare(ground: Ground, name: str, stores: Stores, statement: str, peer: str, ask: Callable[[str], int]) -> Row:
+    """Measure one query, after checking that both sides return the same number of rows."""
+    rows = query(stores, statement).num_rows
+    assert 0 < rows == ask(statement), statement
+    ours, theirs = (partial(cost, ground, partial(way, statement)) for way in (partial(query, stores), ask))
+    return lower(name, "s", alternate(ours, theirs, ground.repeats, warm_up=False), peer, None, statement)
 
 
-def ask_duckdb(stores: Stores, files: list[str], question: str) -> int:
+def ask_duckdb(stores: Stores, files: list[str], statement: str) -> int:
     with closing(duck.duckdb_connection(stores.objects, extensions=duck.FILES)) as engine:
-        answer = engine.execute(question.replace(DATASET, f"read_parquet({files}, hive_partitioning = false)"))
+        answer = engine.execute(statement.replace(DATASET, f"read_parquet({files}, hive_partitioning = false)"))
         return int(answer.to_arrow_table().num_rows)
 
 
-def ask_psql(stores: Stores, question: str) -> int:
-    command = [str(find_postgres_bin() / "psql"), "-XAtc", question.replace(DATASET, f"live.{DATASET}")]
+def ask_psql(stores: Stores, statement: str) -> int:
+    command = [str(find_postgres_bin() / "psql"), "-XAtc", statement.replace(DATASET, f"live.{DATASET}")]
     environment = os.environ | libpq_environment(stores.warm.url.get_secret_value())
     return subprocess.run(command, env=environment, capture_output=True, check=True).stdout.count(b"\n")
 
