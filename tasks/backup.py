@@ -54,7 +54,7 @@ def verify(backup_id: str, now: datetime) -> None:
 
     _, catalogue = kit.opened()
     backup = catalogue.entry(backup_id).backup
-    kit.backups_of(backup.store).verify(catalogue, backup, now, lambda *_: None)
+    kit.backups_of(catalogue, backup.store, backup.source).verify(backup, now)
 
 
 @task(name="prove backup", task_run_name="prove {backup_id}", **ONCE)
@@ -64,7 +64,7 @@ def prove(backup_id: str, now: datetime) -> CatalogueEntry:
 
     settings, catalogue = kit.opened()
     backup = catalogue.entry(backup_id).backup
-    kit.backups_of(backup.store).prove(catalogue, backup, now, settings.scratch_dir, lambda *_: None)
+    kit.backups_of(catalogue, backup.store, backup.source, settings.scratch_dir).prove(backup, now)
     return catalogue.entry(backup_id)
 
 

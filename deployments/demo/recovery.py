@@ -15,10 +15,10 @@ from tiering.backup.api import backups_of
 from tiering.backup.catalogue import Catalogue
 from tiering.backup.mongo import oplog
 from tiering.backup.mongo import take as backup_mongo
-from tiering.backup.mongo.recover import database_of
 from tiering.backup.postgres import take as backup_postgres
 from tiering.backup.postgres.wal.stream import Receiver
 from tiering.backup.redis import take as backup_redis
+from tiering.backup.sources import database_of
 from tiering.backup.vault.opening import vault_of
 from tiering.cli.output import bytes_shown
 from tiering.embedded.progress import Progress
@@ -39,7 +39,7 @@ POSITIONS = "SELECT md5(string_agg(p::text, chr(10) ORDER BY user_id, symbol)), 
 @contextmanager
 def restored(catalogue: Catalogue, settings: Settings, target: datetime) -> Iterator[Postgres]:
     """Restore PostgreSQL to a point in time on a temporary server, and connect to its hot database."""
-    with backups_of(StoreName.POSTGRESQL).recoverer(catalogue, "main", None).restore(target) as server:
+    with backups_of(catalogue, StoreName.POSTGRESQL, "main").restore_to_scratch(target) as server:
         url = with_database(server.url, database_of(settings.hot_pg_url))
         with closing(Postgres(url, "restored PostgreSQL")) as database:
             yield database

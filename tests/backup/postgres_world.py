@@ -19,8 +19,8 @@ from tiering.backup.catalogue import Catalogue
 from tiering.backup.plan.wal import Target, TargetKind
 from tiering.backup.postgres import restore as restore_postgres
 from tiering.backup.postgres import take as backup_postgres
-from tiering.backup.postgres.restore import RestoredDirectory
-from tiering.backup.postgres.verify import check_reached
+from tiering.backup.postgres.backups import PostgresBackups
+from tiering.backup.postgres.restore import RestoredDirectory, check_reached
 from tiering.backup.postgres.wal.stream import Receiver
 from tiering.backup.stores.postgres.programs import PgTools
 from tiering.backup.stores.postgres.wal import WalServer
@@ -65,6 +65,10 @@ class PgWorld:
     @property
     def tools(self) -> PgTools:
         return PgTools(self.stack.postgres.bin)
+
+    @property
+    def backups(self) -> PostgresBackups:
+        return PostgresBackups(self.catalogue, SOURCE, MEMORY)
 
     @property
     def data(self) -> Path:

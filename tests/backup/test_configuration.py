@@ -13,9 +13,9 @@ from redis import Redis
 from tests.lifecycle.world import POLICIES, open_world
 from tests.stores.objects.directory import DirectoryObjects
 from tiering.backup.catalogue import Catalogue
-from tiering.backup.files import configuration
 from tiering.backup.files import restore as restore_files
 from tiering.backup.files import take as backup_files
+from tiering.backup.files.backups import ConfigurationBackups, collect_configuration
 from tiering.backup.stores.configuration import shown
 from tiering.backup.vault.encrypted import Keyring, Vault
 from tiering.embedded.scratch.redis import scratch_redis
@@ -39,11 +39,11 @@ def test_all_of_it_comes_back_and_a_change_is_seen(fresh_settings: Settings, tmp
         client.config_set("masterauth", CANARY)
 
         def look(minutes: int) -> backup_files.Backup | None:
-            sources = configuration.gather(ROOT, POLICIES, {"warm": world.stores.warm}, redis)
+            sources = collect_configuration(ROOT, POLICIES, {"warm": world.stores.warm}, redis)
             assert CANARY.encode() not in b"".join(sources.texts.values())
             assert redis.get_secret_value().split(":")[2].split("@")[0].encode() not in b"".join(sources.texts.values())
-            return backup_files.backup(
-                catalogue, StoreName.CONFIGURATION, sources, NOW + timedelta(minutes=minutes), only_if_changed=True
+            return backup_files.backup_if_changed(
+                catalogue, StoreName.CONFIGURATION, sources, NOW + timedelta(minutes=minutes)
             )
 
         first = look(0)
@@ -56,7 +56,7 @@ def test_all_of_it_comes_back_and_a_change_is_seen(fresh_settings: Settings, tmp
             execute(connection, "CREATE TABLE public.new_one (a int)")
         third = look(15)
         assert third is not None
-    assert restore_files.prove(catalogue, third, NOW)["files"] == third.facts["files"]
+    assert ConfigurationBackups(catalogue).prove(third, NOW)["files"] == third.facts["files"]
     restore_files.restore(catalogue.vault, third, tmp_path / "there")
     there = tmp_path / "there"
     assert (there / "policies.yaml").read_bytes() == POLICIES.read_bytes()

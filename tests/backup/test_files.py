@@ -20,6 +20,7 @@ from tiering.backup import retention as sweep_backups
 from tiering.backup.catalogue import Catalogue
 from tiering.backup.files import restore as restore_files
 from tiering.backup.files import take as backup_files
+from tiering.backup.files.backups import ApplicationDataBackups
 from tiering.backup.files.take import Sources
 from tiering.backup.stores.file_tree import FILE, LINK, Node, TreeWriter
 from tiering.backup.vault.encrypted import Keyring, Vault
@@ -78,8 +79,8 @@ def looks(root: Path) -> dict[str, tuple[object, ...]]:
 def test_a_tree_comes_back_as_it_was_and_is_proven(catalogue: Catalogue, tree: Path, tmp_path: Path) -> None:
     backup = take(catalogue, tree)
     assert backup.facts["skipped"] == 1
-    assert restore_files.verify(catalogue, backup, NOW)["bytes"] == backup.size_bytes
-    assert restore_files.prove(catalogue, backup, NOW)["files"] == backup.facts["files"] == 303
+    assert ApplicationDataBackups(catalogue).verify(backup, NOW)["bytes"] == backup.size_bytes
+    assert ApplicationDataBackups(catalogue).prove(backup, NOW)["files"] == backup.facts["files"] == 303
     assert catalogue.entry(backup.backup_id).state is BackupState.PROVEN
     done = restore_files.restore(catalogue.vault, backup, tmp_path / "there")
     assert done.left_out == ("outside",)
@@ -119,7 +120,7 @@ def test_configuration_is_kept_when_it_changed(catalogue: Catalogue, tmp_path: P
     def look(minute: int) -> Backup | None:
         sources = Sources({"deployments/policies.yaml": file}, {"servers/redis.conf": b"maxmemory 1\n"})
         now = NOW + timedelta(minutes=minute)
-        return backup_files.backup(catalogue, StoreName.CONFIGURATION, sources, now, only_if_changed=True)
+        return backup_files.backup_if_changed(catalogue, StoreName.CONFIGURATION, sources, now)
 
     first = look(0)
     assert first is not None
@@ -134,7 +135,7 @@ def test_configuration_is_kept_when_it_changed(catalogue: Catalogue, tmp_path: P
         restore_files.restore(catalogue.vault, backup, into)
         assert (into / "deployments" / "policies.yaml").read_text() == text
         assert (into / "servers" / "redis.conf").read_bytes() == b"maxmemory 1\n"
-        restore_files.prove(catalogue, backup, NOW)
+        ApplicationDataBackups(catalogue).prove(backup, NOW)
 
 
 @pytest.mark.slow
@@ -148,7 +149,7 @@ def test_a_file_that_changes_while_it_is_read_is_read_again_or_named(catalogue: 
 
     backup = take(catalogue, tree, progress=once)
     assert backup.facts["torn"] == []
-    assert restore_files.prove(catalogue, backup, NOW)["files"] == 303
+    assert ApplicationDataBackups(catalogue).prove(backup, NOW)["files"] == 303
     listed = {one.node.path: one.node for one in backup_files.list_of(catalogue.vault, backup)[1]}
     assert listed["history.db"].size == 6 << 20
 
@@ -168,7 +169,7 @@ def test_a_file_that_changes_while_it_is_read_is_read_again_or_named(catalogue: 
     finally:
         stop.set()
         writer.join()
-    restore_files.prove(catalogue, backup, NOW + timedelta(days=1))
+    ApplicationDataBackups(catalogue).prove(backup, NOW + timedelta(days=1))
     assert len(catalogue.entries()) == 2
 
 
@@ -211,14 +212,14 @@ def test_a_spoiled_part_is_found_and_stored_anew_by_the_next(catalogue: Catalogu
     body[len(body) // 2] ^= 1
     victim.write_bytes(body)
     with pytest.raises(errors.CorruptCopy, match="1 of"):
-        restore_files.verify(catalogue, first, NOW)
+        ApplicationDataBackups(catalogue).verify(first, NOW)
     with pytest.raises(errors.CorruptCopy):
-        restore_files.prove(catalogue, first, NOW + timedelta(minutes=1))
+        ApplicationDataBackups(catalogue).prove(first, NOW + timedelta(minutes=1))
     assert catalogue.entry(first.backup_id).state is BackupState.FAILED
     second = take(catalogue, tree, NOW + timedelta(hours=1))
     assert 0 < int(str(second.facts["new_bytes"])) < second.size_bytes / 4
-    restore_files.verify(catalogue, second, NOW)
-    assert restore_files.prove(catalogue, second, NOW)["files"] == 303
+    ApplicationDataBackups(catalogue).verify(second, NOW)
+    assert ApplicationDataBackups(catalogue).prove(second, NOW)["files"] == 303
 
 
 @pytest.mark.slow
@@ -228,11 +229,11 @@ def test_parts_go_when_the_last_backup_that_rests_on_them_does(catalogue: Catalo
     )
     real = datetime.now(UTC)
     old = take(catalogue, tree, real)
-    restore_files.prove(catalogue, old, real)
+    ApplicationDataBackups(catalogue).prove(old, real)
     (tree / "history.db").write_bytes(random.Random(1).randbytes(3 << 20))
     recent = [take(catalogue, tree, real + timedelta(days=day)) for day in (100, 101)]
     for backup in recent:
-        restore_files.prove(catalogue, backup, backup.began_at)
+        ApplicationDataBackups(catalogue).prove(backup, backup.began_at)
     before = {stat.key for stat in catalogue.vault.names("chunks/")}
     later = real + timedelta(days=102)
     dry = sweep_backups.retain(catalogue, strategy, later, "test")

@@ -24,10 +24,9 @@ from tiering import errors
 from tiering.backup.catalogue import Catalogue, mirror
 from tiering.backup.lake import restore as restore_lake
 from tiering.backup.lake import take as backup_lake
-from tiering.backup.lake.recover import LakeRecoverer
+from tiering.backup.lake.backups import LakeBackups
 from tiering.backup.stores import lake as lake_walk
 from tiering.backup.vault.encrypted import Keyring, Vault
-from tiering.embedded.scratch.servers import scratch_s3
 from tiering.lifecycle import moves as lifecycle
 from tiering.lifecycle.fsck import fsck
 from tiering.model import Transition
@@ -89,8 +88,8 @@ def test_a_lost_bucket_comes_back_to_its_catalog(catalogue: Catalogue, world: Wo
     second = take(catalogue, world)
     print(f"copied {first.facts['copied']}, then {second.facts['copied']} of {second.facts['versions']}")
     assert 0 < int(str(second.facts["copied"])) < int(str(second.facts["versions"]))
-    assert restore_lake.verify(catalogue, second, datetime.now(UTC))["bytes"] == second.size_bytes
-    assert restore_lake.prove(catalogue, second, datetime.now(UTC))["objects"] > 4
+    assert LakeBackups(catalogue).verify(second, datetime.now(UTC))["bytes"] == second.size_bytes
+    assert LakeBackups(catalogue).prove(second, datetime.now(UTC))["objects"] > 4
     assert catalogue.entry(second.backup_id).state is BackupState.PROVEN
     expected = world.rows()
     objects = world.stores.objects
@@ -142,11 +141,11 @@ def test_a_spoiled_copy_is_found_and_read_again_by_the_next(catalogue: Catalogue
         body[-1] ^= 1
         path.write_bytes(body)
     with pytest.raises(errors.CorruptCopy):
-        restore_lake.prove(catalogue, first, datetime.now(UTC))
+        LakeBackups(catalogue).prove(first, datetime.now(UTC))
     with pytest.raises(errors.CorruptCopy):
-        restore_lake.verify(catalogue, first, datetime.now(UTC))
+        LakeBackups(catalogue).verify(first, datetime.now(UTC))
     second = take(catalogue, world)
-    assert restore_lake.prove(catalogue, second, datetime.now(UTC))
+    assert LakeBackups(catalogue).prove(second, datetime.now(UTC))
     objects = world.stores.objects
     objects.delete([stat.key for stat in objects.list()])
     restore(catalogue, world)
@@ -159,22 +158,19 @@ def test_buckets_come_back_on_another_object_store(catalogue: Catalogue, world: 
     files.put_new("charts/a.png", io.BytesIO(b"chart"), 5, hashlib.sha256(b"chart").hexdigest())
     backup = take(catalogue, world)
 
-    @contextmanager
-    def empty() -> Iterator[tuple[str, SecretStr, SecretStr]]:
-        with scratch_s3() as stack:
-            access, secret = (SecretStr(word) for word in stack.s3.credentials)
-            yield stack.s3.url, access, secret
-
-    recoverer = LakeRecoverer(catalogue, "main", empty)
-    assert recoverer.window().moments == (backup.began_at,)
-    with recoverer.restore(datetime.now(UTC)) as restored:
-        assert recoverer.check(restored) == ()
+    backups = LakeBackups(catalogue)
+    assert backups.window().moments == (backup.began_at,)
+    with backups.restore_to_scratch(datetime.now(UTC)) as restored:
+        assert backups.check(restored) == ()
         for of in (world.stores.objects, files):
             keys = (restored.facts[name] for name in ("s3_url", "s3_access_key", "s3_secret_key"))
             url, access, secret = keys
             there = replace(of, endpoint_url=url, access_key=access, secret_key=secret)  # type: ignore[arg-type]
             assert {one.key: one.size for one in there.list()} == {one.key: one.size for one in of.list()}
-    with pytest.raises(errors.NotFound, match="or before"), recoverer.restore(datetime(2020, 1, 1, tzinfo=UTC)):
+    with (
+        pytest.raises(errors.NotFound, match="or before"),
+        backups.restore_to_scratch(datetime(2020, 1, 1, tzinfo=UTC)),
+    ):
         pass
 
 

@@ -26,11 +26,10 @@ from tiering.backup.catalogue import Catalogue
 from tiering.backup.mongo import oplog
 from tiering.backup.mongo import restore as restore_mongo
 from tiering.backup.mongo import take as backup_mongo
-from tiering.backup.mongo import verify as prove_mongo
+from tiering.backup.mongo.backups import MongoBackups
 from tiering.backup.stores.mongo.replay import Replay
 from tiering.backup.vault.encrypted import Keyring, Vault
 from tiering.embedded import Stack
-from tiering.embedded.scratch.servers import scratch_mongo
 from tiering.model.backup import BackupState, StoreName
 from tiering.stores.bson.batches import RawBatch
 from tiering.stores.bson.edit import apply_update, split
@@ -88,14 +87,14 @@ def test_a_backup_is_proven_where_its_key_is(source: SecretStr, catalogue: Catal
     client["trading"].create_collection("seen", viewOn="a/b %", pipeline=[{"$match": {"_id": 1}}])
     backup = backup_mongo.backup(catalogue, source, "main", now())
     assert backup.facts["collections"][0]["count"] == 500  # type: ignore[index]
-    prove_mongo.verify(catalogue, backup, now())
-    assert prove_mongo.prove(catalogue, backup, scratch_mongo, now())["documents"] == 500
+    MongoBackups(catalogue).verify(backup, now())
+    assert MongoBackups(catalogue).prove(backup, now())["documents"] == 500
     assert catalogue.entry(backup.backup_id).state is BackupState.PROVEN
     other = Keyring(SecretStr(b64encode(b"o" * 32).decode()))
     keyless = Catalogue(Vault(DirectoryObjects(tmp_path / "objects"), other))
-    for check in (prove_mongo.verify, lambda *of: prove_mongo.prove(*of[:2], scratch_mongo, of[2])):
+    for check in (MongoBackups(keyless).verify, MongoBackups(keyless).prove):
         with pytest.raises(errors.KeyMissing):
-            check(keyless, backup, now())
+            check(backup, now())
     assert catalogue.entry(backup.backup_id).state is BackupState.PROVEN, "it says nothing of the backup"
 
 

@@ -17,7 +17,6 @@ from tests.stores.objects.directory import DirectoryObjects
 from tiering import errors
 from tiering.backup.catalogue import Catalogue
 from tiering.backup.plan.wal import Target, TargetKind, parse_target
-from tiering.backup.postgres.verify import prove
 from tiering.backup.stores.postgres.programs import find_programs
 from tiering.backup.vault.encrypted import Keyring, Vault
 from tiering.embedded.scratch.postgres import LocalScratchPostgres
@@ -48,7 +47,7 @@ def test_a_backup_is_proven_and_restored_to_the_row(world: PgWorld) -> None:
         backup = world.backup()
         entries = world.insert(10, 10)
         world.await_stored(receiver)
-    details = prove(world.catalogue, backup, datetime.now(UTC), world.tools, world.scratch)
+    details = world.backups.prove(backup, datetime.now(UTC))
     assert details["links"] == [backup.backup_id]
     assert world.rows_at(Target(TargetKind.LATEST)) == set(range(20))
     assert world.rows_at(parse_target(entries[4].at.isoformat())) == set(range(15))
@@ -81,5 +80,5 @@ def test_a_library_that_this_machine_lacks_condemns_no_backup(tmp_path: Path) ->
         world.execute("ALTER SYSTEM SET shared_preload_libraries = elsewhere")
         backup = world.backup()
     with pytest.raises(errors.SettingsError, match="elsewhere"):
-        prove(world.catalogue, backup, datetime.now(UTC), world.tools, world.scratch)
+        world.backups.prove(backup, datetime.now(UTC))
     assert world.catalogue.entry(backup.backup_id).state is BackupState.UPLOADED

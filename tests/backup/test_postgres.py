@@ -23,7 +23,6 @@ from tests.wait import wait_until
 from tiering import errors
 from tiering.backup.catalogue import Catalogue
 from tiering.backup.plan.wal import Target, TargetKind, parse_target
-from tiering.backup.postgres import verify as prove_postgres
 from tiering.backup.postgres.restore import restore
 from tiering.backup.postgres.wal import archive as wal_archive
 from tiering.backup.postgres.wal.fetch import fetch
@@ -109,7 +108,7 @@ def test_a_joined_increment_assumes_nothing_to_be_visible(history: History, grou
 def test_programs_of_another_major_version_judge_nothing(history: History) -> None:
     world, newer = history.world, replace(history.full, facts={**history.full.facts, "server_version": 990004})
     with pytest.raises(errors.SettingsError, match=r"is of PostgreSQL 99, and the programs in .* are of \d\d"):
-        prove_postgres.prove(world.catalogue, newer, datetime.now(UTC), world.tools, world.scratch)
+        world.backups.prove(newer, datetime.now(UTC))
     assert world.catalogue.entry(newer.backup_id).state is not BackupState.FAILED
 
 
@@ -150,10 +149,10 @@ def test_moments_that_cannot_be_had_are_refused_with_the_reason(history: History
 
 def test_a_proof_starts_a_server_and_looks_everywhere(history: History) -> None:
     world = history.world
-    prove_postgres.verify(world.catalogue, history.full, datetime.now(UTC))
+    world.backups.verify(history.full, datetime.now(UTC))
     assert world.catalogue.entry(history.full.backup_id).state is BackupState.VERIFIED
     now = datetime.now(UTC)
-    told = prove_postgres.prove(world.catalogue, history.increment, now, world.tools, world.scratch)
+    told = world.backups.prove(history.increment, now)
     assert told["links"] == [history.full.backup_id, history.increment.backup_id]
     assert int(str(told["relations"])) > 300
     assert int(str(told["indexes"])) > 300
@@ -165,7 +164,7 @@ def test_a_proof_starts_a_server_and_looks_everywhere(history: History) -> None:
 def test_a_backup_that_was_condemned_by_mistake_is_proven_again(history: History) -> None:
     world = history.world
     world.catalogue.mark(history.full, BackupState.FAILED, datetime.now(UTC), {}, "by mistake")
-    prove_postgres.prove(world.catalogue, history.full, datetime.now(UTC), world.tools, world.scratch)
+    world.backups.prove(history.full, datetime.now(UTC))
     assert world.catalogue.entry(history.full.backup_id).state is BackupState.PROVEN
 
 

@@ -21,13 +21,13 @@ from tiering import errors
 from tiering.backup.catalogue import Catalogue
 from tiering.backup.redis import restore as restore_redis
 from tiering.backup.redis import take as backup_redis
-from tiering.backup.redis import verify as prove_redis
+from tiering.backup.redis.backups import RedisBackups
 from tiering.backup.stores.redis.keys import count_keys
 from tiering.backup.vault.encrypted import Keyring, Vault
 from tiering.embedded import Stack
 from tiering.embedded.scratch.redis import scratch_redis
 from tiering.model.backup import Backup, BackupState, StoreName
-from tiering.stores.redis import snapshot as redis_wire
+from tiering.stores.redis.slots import read_topology
 
 SEED = 20261123
 KEYS = 1000
@@ -89,8 +89,8 @@ def contents(client: Any) -> dict[bytes, tuple[object, bool]]:
 
 def test_a_cluster_comes_back_on_other_nodes_and_is_proven(cluster: Stack, catalogue: Catalogue) -> None:
     backup = backup_of(catalogue, cluster)
-    assert prove_redis.verify(catalogue, backup, datetime.now(UTC))["bytes"] == backup.size_bytes
-    assert prove_redis.prove(catalogue, backup, datetime.now(UTC), scratch_redis)["keys"] == KEYS
+    assert RedisBackups(catalogue).verify(backup, datetime.now(UTC))["bytes"] == backup.size_bytes
+    assert RedisBackups(catalogue).prove(backup, datetime.now(UTC))["keys"] == KEYS
     assert catalogue.entry(backup.backup_id).state is BackupState.PROVEN
     expected = contents(RedisCluster.from_url(cluster.redis.url))
     with restore_redis.load(catalogue, backup, scratch_redis) as copy:
@@ -98,7 +98,7 @@ def test_a_cluster_comes_back_on_other_nodes_and_is_proven(cluster: Stack, catal
         assert contents(there) == expected
         assert there.cluster_info(target_nodes=there.PRIMARIES)  # every master answers
         ids = {part.node_id for part in backup_redis.parts_of(backup)}
-        assert ids.isdisjoint(master.node_id for master in redis_wire.read_topology(copy.urls[0]).masters)
+        assert ids.isdisjoint(master.node_id for master in read_topology(copy.urls[0]).masters)
 
 
 @pytest.mark.slow
@@ -120,7 +120,7 @@ def test_one_server_without_slots(catalogue: Catalogue, tmp_path: Path) -> None:
     empty.write_bytes(b"REDIS0009\xff" + bytes(8))  # a checksum of zero is none
     with scratch_redis([empty], []) as [url], scratch_redis([empty], []) as [other]:
         backup = backup_redis.backup(catalogue, url, "single", datetime.now(UTC))
-        assert prove_redis.prove(catalogue, backup, datetime.now(UTC), scratch_redis)["keys"] == 0
+        assert RedisBackups(catalogue).prove(backup, datetime.now(UTC))["keys"] == 0
         fill(Redis.from_url(url.get_secret_value()), 100)
         backup = backup_redis.backup(catalogue, url, "single", datetime.now(UTC))
         assert restore_redis.restore(catalogue, backup, other, scratch_redis) == 100
@@ -158,11 +158,11 @@ def test_a_wrong_map_fails_the_proof(cluster: Stack, catalogue: Catalogue) -> No
     swapped = replace(backup, backup_id=f"{backup.backup_id}x", facts={**backup.facts, "masters": masters})
     catalogue.publish(swapped)
     with pytest.raises(errors.TieringError):
-        prove_redis.prove(catalogue, swapped, datetime.now(UTC), scratch_redis)
+        RedisBackups(catalogue).prove(swapped, datetime.now(UTC))
     assert catalogue.entry(swapped.backup_id).state is BackupState.FAILED
     short = replace(backup, facts={**backup.facts, "masters": masters[1:]})
     with pytest.raises(errors.VerificationError, match="of 16384 slots"):
-        prove_redis.verify(catalogue, short, datetime.now(UTC))
+        RedisBackups(catalogue).verify(short, datetime.now(UTC))
 
 
 def test_a_flipped_byte_is_found_before_a_server_starts(cluster: Stack, catalogue: Catalogue, tmp_path: Path) -> None:
@@ -173,8 +173,8 @@ def test_a_flipped_byte_is_found_before_a_server_starts(cluster: Stack, catalogu
     path.chmod(0o600)
     path.write_bytes(body)
     for check in (
-        lambda: prove_redis.verify(catalogue, backup, datetime.now(UTC)),
-        lambda: prove_redis.prove(catalogue, backup, datetime.now(UTC), never),
+        lambda: RedisBackups(catalogue).verify(backup, datetime.now(UTC)),
+        lambda: RedisBackups(catalogue, scratch_servers=never).prove(backup, datetime.now(UTC)),
     ):
         with pytest.raises((errors.CorruptCopy, errors.KeyMissing)):
             check()
@@ -203,7 +203,7 @@ def test_a_server_that_dies_while_it_sends_leaves_no_backup(catalogue: Catalogue
 def test_a_wrong_password_is_said_and_not_shown(cluster: Stack) -> None:
     url = cluster.redis.url.replace(cluster.redis.url.split(":")[2].split("@")[0], "very-secret")
     with pytest.raises(errors.AccessDenied) as caught:
-        redis_wire.read_topology(SecretStr(url))
+        read_topology(SecretStr(url))
     assert "very-secret" not in str(caught.value)
 
 

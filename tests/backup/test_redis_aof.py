@@ -21,7 +21,7 @@ from tiering import errors
 from tiering.backup.catalogue import Catalogue
 from tiering.backup.redis import restore as restore_redis
 from tiering.backup.redis import take as backup_redis
-from tiering.backup.redis import verify as prove_redis
+from tiering.backup.redis.backups import RedisBackups
 from tiering.backup.stores.redis import append_only as redis_aof
 from tiering.embedded.errors import StackError
 from tiering.embedded.scratch.redis import scratch_redis
@@ -52,11 +52,13 @@ def quiet(client: Redis) -> bool:
 
 @pytest.mark.slow
 def test_a_cluster_comes_back_from_its_append_only_files(cluster, catalogue: Catalogue) -> None:  # type: ignore[no-untyped-def]  # noqa: F811
-    backup = backup_redis.backup_aof(catalogue, SecretStr(cluster.redis.url), "main", datetime.now(UTC))
+    backup = backup_redis.backup(
+        catalogue, SecretStr(cluster.redis.url), "main", datetime.now(UTC), kind=BackupKind.AOF
+    )
     assert backup.kind is BackupKind.AOF
     expected = contents(RedisCluster.from_url(cluster.redis.url))
-    assert prove_redis.verify(catalogue, backup, datetime.now(UTC))["bytes"] == backup.size_bytes
-    assert prove_redis.prove(catalogue, backup, datetime.now(UTC), scratch_redis)["keys"] == len(expected)
+    assert RedisBackups(catalogue).verify(backup, datetime.now(UTC))["bytes"] == backup.size_bytes
+    assert RedisBackups(catalogue).prove(backup, datetime.now(UTC))["keys"] == len(expected)
     assert catalogue.entry(backup.backup_id).state is BackupState.PROVEN
     with restore_redis.load(catalogue, backup, scratch_redis) as copy:
         assert contents(RedisCluster.from_url(copy.urls[0].get_secret_value())) == expected
@@ -72,7 +74,7 @@ def test_rewrites_and_writes_meanwhile_cut_it_between_two_commands(single: Secre
             least = acknowledged()
             with suppress(ResponseError):  # one is under way
                 client.bgrewriteaof()
-            backup = backup_redis.backup_aof(catalogue, single, "single", datetime.now(UTC))
+            backup = backup_redis.backup(catalogue, single, "single", datetime.now(UTC), kind=BackupKind.AOF)
             with restore_redis.load(catalogue, backup, scratch_redis) as copy:
                 there = Redis.from_url(copy.urls[0].get_secret_value())
                 numbers = sorted(int(key.split(b":")[1]) for key in there.scan_iter(count=1000))
@@ -124,22 +126,22 @@ def test_what_is_elsewhere_or_off_is_said(single: SecretStr, catalogue: Catalogu
     folder = home / client.config_get("appenddirname")["appenddirname"]
     aside = folder.rename(tmp_path / "aside")
     with pytest.raises(errors.PermanentError, match="HINT: Run this on the server's own machine"):
-        backup_redis.backup_aof(catalogue, single, "single", datetime.now(UTC))
+        backup_redis.backup(catalogue, single, "single", datetime.now(UTC), kind=BackupKind.AOF)
     folder.mkdir()
     for file in aside.iterdir():  # of another server by the same path
         (folder / file.name).write_bytes(file.read_bytes() if "manifest" in file.name else b"")
     with pytest.raises(errors.PermanentError, match="another server's"):
-        backup_redis.backup_aof(catalogue, single, "single", datetime.now(UTC))
+        backup_redis.backup(catalogue, single, "single", datetime.now(UTC), kind=BackupKind.AOF)
     client.config_set("appendonly", "no")
     with pytest.raises(errors.PermanentError, match="keeps no append-only file"):
-        backup_redis.backup_aof(catalogue, single, "single", datetime.now(UTC))
+        backup_redis.backup(catalogue, single, "single", datetime.now(UTC), kind=BackupKind.AOF)
     assert catalogue.entries(StoreName.REDIS) == []
 
 
 def test_a_cut_file_does_not_start_and_fails_the_proof(single: SecretStr, catalogue: Catalogue, tmp_path: Path) -> None:  # noqa: F811
     client = Redis.from_url(single.get_secret_value())
     fill(client, 50)
-    backup = backup_redis.backup_aof(catalogue, single, "single", datetime.now(UTC))
+    backup = backup_redis.backup(catalogue, single, "single", datetime.now(UTC), kind=BackupKind.AOF)
     with restore_redis.load(catalogue, backup, scratch_redis) as copy:
         assert copy.keys == 50
     [part] = backup_redis.parts_of(backup)

@@ -97,7 +97,7 @@ def test_a_log_is_looked_after_once_there_is_a_backup_for_it_to_go_on_from(
     backup_mongo.backup(catalogue, fresh_settings.hot_mongo_url, "main", now)
     state = log_gaps(now + timedelta(hours=1), return_state=True)
     assert state.is_failed()
-    assert "mongodb/main: nothing was archived since" in (state.message or "")
+    assert "mongodb/main: nothing has been archived since" in (state.message or "")
 
 
 @pytest.mark.slow

@@ -26,7 +26,7 @@ from tests.wait import wait_until
 from tiering.access import QUOTE, SESSION
 from tiering.backup import api as kit
 from tiering.backup.catalogue import Catalogue
-from tiering.backup.port import LATEST, RestoreOrder
+from tiering.backup.interface import LATEST, RestoreRequest
 from tiering.backup.stores.postgres.programs import find_programs
 from tiering.backup.vault.opening import vault_of
 from tiering.embedded.scratch.postgres import LocalScratchPostgres
@@ -170,8 +170,8 @@ def snapshots(place: Place) -> None:
         expected, catalogue = contents(redis), Catalogue(vault_of(place.settings))
         _take(place, catalogue, StoreName.REDIS)
         redis.flushall()
-        order = RestoreOrder("main", LATEST, url.get_secret_value(), datetime.now(UTC))
-        kit.backups_of(StoreName.REDIS).restore(place.settings, catalogue, order)
+        request = RestoreRequest(LATEST, url.get_secret_value(), datetime.now(UTC))
+        kit.backups_of(catalogue, StoreName.REDIS, "main", place.settings.scratch_dir).restore(request)
         assert contents(redis) == expected
 
 
@@ -185,8 +185,8 @@ def dumps(place: Place) -> None:
                 change(source.database(name))
             newest = source.await_majority()
             wait_until(lambda: archiver.has(newest), "the archive has everything")
-        order = RestoreOrder("main", LATEST, into.get_secret_value(), datetime.now(UTC))
-        kit.backups_of(StoreName.MONGODB).restore(place.settings, catalogue, order)
+        request = RestoreRequest(LATEST, into.get_secret_value(), datetime.now(UTC))
+        kit.backups_of(catalogue, StoreName.MONGODB, "main", place.settings.scratch_dir).restore(request)
         for name in changes.CHANGES:
             assert changes.contents(target.database(name)) == changes.contents(source.database(name)), name
     _take(place, catalogue, StoreName.MONGODB)
@@ -195,9 +195,9 @@ def dumps(place: Place) -> None:
 def _take(place: Place, catalogue: Catalogue, store: StoreName, kind: BackupKind = BackupKind.FULL) -> Backup:
     """Take a backup, read it back and start a server on it, as `tiering backup` does."""
     backup = kit.take(place.settings, catalogue, store, kind, "main", datetime.now(UTC))
-    backups = kit.backups_of(store)
-    backups.verify(catalogue, backup, datetime.now(UTC), lambda *_: None)
-    backups.prove(catalogue, backup, datetime.now(UTC), place.settings.scratch_dir, lambda *_: None)
+    backups = kit.backups_of(catalogue, store, "main", place.settings.scratch_dir)
+    backups.verify(backup, datetime.now(UTC))
+    backups.prove(backup, datetime.now(UTC))
     assert catalogue.entry(backup.backup_id).state is BackupState.PROVEN
     return backup
 
@@ -215,8 +215,8 @@ def _postgres(place: Place) -> Iterator[PgWorld]:
 def _restored(place: Place, world: PgWorld) -> set[int]:
     """Restore by the command's own way, start a server on the directory, and read which rows it has."""
     with world.scratch.directory() as private:
-        order = RestoreOrder("main", LATEST, str(private / "data"), datetime.now(UTC))
-        kit.backups_of(StoreName.POSTGRESQL).restore(place.settings, world.catalogue, order)
+        request = RestoreRequest(LATEST, str(private / "data"), datetime.now(UTC))
+        kit.backups_of(world.catalogue, StoreName.POSTGRESQL, "main", place.settings.scratch_dir).restore(request)
         with (
             world.scratch.start(private / "data", "tiering") as server,
             closing(psycopg2.connect(server.url(DATABASE).get_secret_value())) as connection,

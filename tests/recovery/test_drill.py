@@ -16,7 +16,7 @@ from tests.faults.recovery.drill_defects import DEFECTS, Defect
 from tests.faults.recovery.drills import judge_planted, run_planted
 from tests.recovery.drill_world import KEY, DrillWorld, open_drill_world
 from tests.wait import wait_until
-from tiering.backup.recoverer import Restored
+from tiering.backup.interface import Restored
 from tiering.embedded import Stack
 from tiering.model.recovery import Incident, Pick
 from tiering.recovery.drill import run_drill
@@ -77,7 +77,7 @@ def test_a_corruption_is_found_by_restoring_and_the_last_good_moment_comes_back(
     with world.stores.hot.transaction("look at", "the clock") as connection:
         corrupted_by = fetch(connection, "SELECT clock_timestamp()")[0][0]
     world.beat_on(4)
-    postgres = next(one for one in world.kit().recoverers if one.store == "postgresql")
+    postgres = next(one for one in world.kit().sources if one.store == "postgresql")
     wait_until(lambda: postgres.window().ends > corrupted_by, what="the bucket has the corruption")
     opened: list[int] = []
 
@@ -111,7 +111,7 @@ def test_a_planted_defect_fails_the_drill_by_its_name(world: DrillWorld, defect:
 
 
 def test_a_drill_without_any_backup_says_so_and_ends(world: DrillWorld) -> None:
-    kit = replace(world.kit(), recoverers=())
+    kit = replace(world.kit(), sources=())
     report = run_drill(kit, 3, Incident.COMPLETE_OUTAGE, seed=1, incident_at=datetime.now(UTC))
     missing = {defect.subject for defect in report.defects if defect.code == "missing_backup"}
     assert not report.passed

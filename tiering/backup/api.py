@@ -6,14 +6,15 @@ from collections.abc import Callable
 from contextlib import closing, suppress
 from dataclasses import dataclass
 from datetime import datetime, timedelta
+from pathlib import Path
 
 from pydantic import SecretStr
 
 from tiering import errors
 from tiering.backup import catalogue as catalogues
 from tiering.backup import retention
-from tiering.backup.catalogue import Catalogue, Progress
-from tiering.backup.port import StoreBackups
+from tiering.backup.catalogue import Catalogue, Progress, no_progress
+from tiering.backup.interface import StoreBackups
 from tiering.backup.sources import sources_of
 from tiering.backup.vault.opening import vault_of
 from tiering.model.backup import Backup, BackupKind, BackupStrategy, CatalogueEntry, StoreName
@@ -34,29 +35,30 @@ class LogGap:
     text: str
 
 
-def backups_of(store: StoreName) -> StoreBackups:
-    """Choose how a store is backed up; only what it needs is imported."""
+def backups_of(catalogue: Catalogue, store: StoreName, source: str, scratch_dir: Path | None = None) -> StoreBackups:
+    """Return the backups of one source. Only the modules of that store are imported."""
     match store:
         case StoreName.POSTGRESQL:
             from tiering.backup.postgres.backups import PostgresBackups
 
-            return PostgresBackups()
+            return PostgresBackups(catalogue, source, scratch_dir)
         case StoreName.MONGODB:
             from tiering.backup.mongo.backups import MongoBackups
 
-            return MongoBackups()
+            return MongoBackups(catalogue, source, scratch_dir)
         case StoreName.REDIS:
             from tiering.backup.redis.backups import RedisBackups
 
-            return RedisBackups()
+            return RedisBackups(catalogue, source, scratch_dir)
         case StoreName.LAKE:
             from tiering.backup.lake.backups import LakeBackups
 
-            return LakeBackups()
+            return LakeBackups(catalogue, source, scratch_dir)
         case _:
-            from tiering.backup.files.backups import FileBackups
+            from tiering.backup.files.backups import ApplicationDataBackups, ConfigurationBackups
 
-            return FileBackups(store)
+            files = ConfigurationBackups if store is StoreName.CONFIGURATION else ApplicationDataBackups
+            return files(catalogue, source, scratch_dir)
 
 
 def opened() -> tuple[Settings, Catalogue]:
@@ -80,7 +82,7 @@ def strategy_of(settings: Settings) -> BackupStrategy:
 
 def take(
     settings: Settings, catalogue: Catalogue, store: StoreName, kind: BackupKind, source: str, now: datetime,
-    progress: Progress = lambda *_: None,
+    progress: Progress = no_progress,
 ) -> Backup:  # fmt: skip
     """Take one backup of one server.
 
@@ -95,24 +97,25 @@ def take(
     if source not in sources:
         known = ", ".join(sources) or f"none: the settings name no {store}"
         raise errors.NotFound("back up", f"{store}/{source}", "no such source", f"There is {known}.")
-    return backups_of(store).take(settings, catalogue, source, sources[source], kind, now, progress)
+    return backups_of(catalogue, store, source).take(settings, sources[source], kind, now, progress)
 
 
 def take_if_changed(
-    settings: Settings, catalogue: Catalogue, store: StoreName, source: str, now: datetime,
-    progress: Progress = lambda *_: None,
-) -> Backup | None:  # fmt: skip
-    """Take a snapshot of files or of the configuration if it would differ from the newest one; else return None.
+    settings: Settings, catalogue: Catalogue, store: StoreName, source: str, now: datetime
+) -> Backup | None:
+    """Take a snapshot of the application data or the configuration; return None if it would equal the newest one.
 
     Raises:
-        PermanentError: whether this store changed, only a backup can tell.
+        PermanentError: the source does not exist, or changes to this store cannot be detected without a backup.
     """
     from tiering.backup.files.backups import FileBackups
+    from tiering.backup.files.take import backup_if_changed
 
-    if store not in FILES or source not in sources_of(settings, store):
-        cause = "there is none, or it has no backups on change"
-        raise errors.PermanentError("back up", f"{store}/{source}", cause, f"These have: {', '.join(FILES)}.")
-    return FileBackups(store).take_if_changed(settings, catalogue, source, now, progress)
+    backups = backups_of(catalogue, store, source)
+    if not isinstance(backups, FileBackups) or source not in sources_of(settings, store):
+        cause = "the source does not exist, or does not support backups on change"
+        raise errors.PermanentError("back up", backups.subject, cause, f"Supported stores: {', '.join(FILES)}.")
+    return backup_if_changed(catalogue, store, backups.collect(settings), now, source=source)
 
 
 def retain(
@@ -136,7 +139,7 @@ def gaps_of(catalogue: Catalogue, entries: list[CatalogueEntry]) -> list[LogGap]
     return [
         LogGap(store, source, text)
         for (store, source), backup in sorted(newest.items(), key=lambda item: item[0])
-        for text in backups_of(store).find_gaps(catalogue, backup)
+        for text in backups_of(catalogue, store, source).find_gaps(backup)
     ]
 
 
@@ -161,7 +164,7 @@ def _log_problems(
     late: timedelta,
 ) -> list[str]:  # fmt: skip
     if entries := catalogue.entries(store, source):
-        return backups_of(store).find_log_problems(catalogue, entries[-1].backup, url, now, late)
+        return backups_of(catalogue, store, source).check_archive(entries[-1].backup, url, now, late)
     if began := _remembered(settings).get((str(store), source)):
         return [f"the bucket has no backup of it any more; PostgreSQL knows of one of {began:%F %TZ}"]
     return []

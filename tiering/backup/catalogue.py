@@ -72,6 +72,10 @@ _READERS = 16
 _HINT = "`tiering backups` shows what there is."
 
 
+def no_progress(*_: object) -> None:
+    """Ignore a progress report."""
+
+
 @dataclass(frozen=True, slots=True)
 class Record:
     """The outcome of one check of a backup, as its object's name tells it."""

@@ -14,10 +14,9 @@ import hashlib
 import io
 import json
 from collections import OrderedDict, deque
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass, field
-from datetime import datetime
 from types import TracebackType
 from typing import Any, cast
 
@@ -52,17 +51,6 @@ def spoiled(catalogue: Catalogue, entries: Iterable[CatalogueEntry]) -> set[str]
     failed = [entry.backup for entry in entries if entry.problem or entry.state is BackupState.FAILED]
     details = [cast("dict[str, object]", check["details"]) for backup in failed for check in catalogue.checks(backup)]
     return {str(name) for detail in details for name in cast("list[str]", detail.get("spoiled", []))}
-
-
-def verify(catalogue: Catalogue, backup: Backup, now: datetime) -> Mapping[str, object]:
-    """Read every part of a backup back; mark it VERIFIED. Return what was noted.
-
-    Raises:
-        CorruptCopy: parts are not what was stored; the backup is FAILED, and the next one stores them anew.
-    """
-    with catalogue.checking(backup, BackupState.VERIFIED, now) as noted:
-        read_back(catalogue.vault, backup, noted)
-    return noted
 
 
 def read_back(vault: Vault, backup: Backup, noted: dict[str, object]) -> None:

@@ -36,5 +36,5 @@ def _back_up(env: Path) -> str:
     catalogue = Catalogue(vault_of(settings))
     source, _ = choose_source(settings, StoreName.MONGODB, None)
     backup = take(settings, catalogue, StoreName.MONGODB, BackupKind.FULL, source, now)
-    backups_of(StoreName.MONGODB).prove(catalogue, backup, now, settings.scratch_dir, lambda *_: None)
+    backups_of(catalogue, StoreName.MONGODB, source, settings.scratch_dir).prove(backup, now)
     return backup.backup_id

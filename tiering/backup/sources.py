@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from urllib.parse import urlsplit
 
 from pydantic import SecretStr
 
@@ -62,3 +63,8 @@ def choose_source(settings: Settings, store: StoreName, source: str | None) -> t
         cause = "there are several" if source is None else "there is none of that name"
         raise BadArgument("choose", f"the {store} server", cause, f"Name one by --source: {', '.join(sources)}.")
     return source, sources[source]
+
+
+def database_of(url: SecretStr) -> str:
+    """Return the name of the database in a connection URL."""
+    return urlsplit(url.get_secret_value()).path.strip("/")

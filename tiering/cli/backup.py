@@ -114,15 +114,15 @@ def backup(
 
     settings, catalogue = kit.opened()
     taken = []
-    backups = kit.backups_of(store)
     for source_name in [source] if source else list(sources_of(settings, store)) or [MAIN]:
+        backups = kit.backups_of(catalogue, store, source_name, settings.scratch_dir)
         with out.progress(f"backing up {store}/{source_name}") as advance:
             new_backup = kit.take(settings, catalogue, store, kind, source_name, datetime.now(UTC), _counted(advance))
         with out.progress(f"verifying {new_backup.backup_id}") as advance:
-            backups.verify(catalogue, new_backup, datetime.now(UTC), _counted(advance))
+            backups.verify(new_backup, datetime.now(UTC), _counted(advance))
         if proof:
             with out.progress(f"proving {new_backup.backup_id}") as advance:
-                backups.prove(catalogue, new_backup, datetime.now(UTC), settings.scratch_dir, _counted(advance))
+                backups.prove(new_backup, datetime.now(UTC), _counted(advance))
         taken.append(catalogue.entry(new_backup.backup_id))
     _mirror(settings, catalogue)
     out.emit({"backups": [_document_of(entry) for entry in taken]}, as_json, _entries_table(taken, datetime.now(UTC)))
@@ -147,12 +147,12 @@ def verify(
         raise errors.NotFound("verify", str(store or "backups"), "there is none", "Take one: `tiering backup STORE`.")
     problems: list[errors.TieringError] = []
     for entry in chosen:
-        backups = kit.backups_of(entry.backup.store)
+        backups = kit.backups_of(catalogue, entry.backup.store, entry.backup.source, settings.scratch_dir)
         with out.progress(f"verifying {entry.backup.backup_id}") as advance:
             try:
-                backups.verify(catalogue, entry.backup, datetime.now(UTC), _counted(advance))
+                backups.verify(entry.backup, datetime.now(UTC), _counted(advance))
                 if proof:
-                    backups.prove(catalogue, entry.backup, datetime.now(UTC), settings.scratch_dir, _counted(advance))
+                    backups.prove(entry.backup, datetime.now(UTC), _counted(advance))
             except (errors.VerificationError, errors.NotFound) as exc:
                 problems.append(exc)
     _mirror(settings, catalogue)
@@ -187,15 +187,15 @@ def restore(
     `tiering restore --store mongodb --to latest --into env:RESTORE_URL`
     """
     from tiering.backup import api as kit
-    from tiering.backup.port import RestoreOrder
+    from tiering.backup.interface import RestoreRequest
     from tiering.settings import load_url
 
     _check_moment(to)
     settings, catalogue = kit.opened()
     place = load_url(into.removeprefix("env:")).get_secret_value() if into.startswith("env:") else into
     with out.progress(f"restoring {store}/{source}") as advance:
-        order = RestoreOrder(source, to, place, datetime.now(UTC), overwrite, backup_id, _counted(advance))
-        done = kit.backups_of(store).restore(settings, catalogue, order)
+        request = RestoreRequest(to, place, datetime.now(UTC), overwrite, backup_id, _counted(advance))
+        done = kit.backups_of(catalogue, store, source, settings.scratch_dir).restore(request)
     out.emit({"restored": store, "source": source, "to": to, "what": done}, as_json, _restored_table(store, done))
 
 

@@ -17,8 +17,8 @@ from pydantic import SecretStr
 from tiering import errors
 from tiering.backup.api import backups_of
 from tiering.backup.catalogue import Catalogue
-from tiering.backup.mongo.recover import database_of
-from tiering.backup.recoverer import Recoverer, Restored
+from tiering.backup.interface import Restored, StoreBackups
+from tiering.backup.sources import database_of
 from tiering.backup.vault.opening import vault_of
 from tiering.model.backup import StoreName
 from tiering.model.recovery import DrillReport, Incident
@@ -53,17 +53,17 @@ def kit_of(settings: RecoverySettings) -> Kit:
     policies = expect.newest(vault).site.get("policies", "")
     return Kit(
         vault=vault,
-        recoverers=recoverers_of(Catalogue(vault), settings.scratch_dir),
+        sources=backed_up_sources(Catalogue(vault), settings.scratch_dir),
         objectives=parse_objectives(policies, "the vault's policy file"),
         cadence=cadence_of(policies),
         opened=opened_copies,
     )
 
 
-def recoverers_of(catalogue: Catalogue, scratch_dir: Path | None) -> list[Recoverer]:
-    """Make a recoverer for every source of every store that the bucket has backups of."""
+def backed_up_sources(catalogue: Catalogue, scratch_dir: Path | None) -> list[StoreBackups]:
+    """Return the backups of every source that has any in the vault."""
     sources = {(listed.store, listed.source) for listed in catalogue.listed() if listed.exists}
-    return [backups_of(store).recoverer(catalogue, source, scratch_dir) for store, source in sorted(sources)]
+    return [backups_of(catalogue, store, source, scratch_dir) for store, source in sorted(sources)]
 
 
 def cadence_of(policies: str) -> dict[StoreName, timedelta]:
@@ -157,7 +157,7 @@ def trusted_keys() -> list[str]:
 def plan_recovery(to: str, into: Mapping[str, str]) -> recovery.RecoveryPlan:
     """Plan a recovery with the kit of this machine."""
     settings = load_recovery_settings()
-    return recovery.plan_recovery(recoverers_of(Catalogue(vault_of(settings)), settings.scratch_dir), to, into)
+    return recovery.plan_recovery(backed_up_sources(Catalogue(vault_of(settings)), settings.scratch_dir), to, into)
 
 
 def recover(
@@ -165,7 +165,9 @@ def recover(
 ) -> list[recovery.Recovered]:
     """Carry a recovery out with the kit of this machine."""
     settings = load_recovery_settings()
-    return recovery.recover(recoverers_of(Catalogue(vault_of(settings)), settings.scratch_dir), into, plan, approved_by)
+    return recovery.recover(
+        backed_up_sources(Catalogue(vault_of(settings)), settings.scratch_dir), into, plan, approved_by
+    )
 
 
 def describe_primary() -> bool:

@@ -11,8 +11,8 @@ from dataclasses import dataclass
 from datetime import datetime, timedelta
 
 from tiering import errors
+from tiering.backup.interface import Restored, StoreBackups
 from tiering.backup.plan.heartbeat import judge_chain
-from tiering.backup.recoverer import Recoverer, Restored
 from tiering.model.recovery import Beat, Window
 from tiering.recovery.plan.drill import choose, last_good, next_to_try
 
@@ -40,7 +40,7 @@ class SearchResult:
 
 
 def find_last_good(
-    recoverer: Recoverer, window: Window, latest: datetime, site: Mapping[str, str], seed: int, check: Check | None
+    backups: StoreBackups, window: Window, latest: datetime, site: Mapping[str, str], seed: int, check: Check | None
 ) -> SearchResult:
     """Find the last moment of a store that is good.
 
@@ -49,18 +49,18 @@ def find_last_good(
     Raises:
         TieringError: the newest moment cannot be restored, so that there is nothing to look at.
     """
-    with recoverer.restore(latest) as restored:
-        beats = recoverer.beats(restored, site) or []
+    with backups.restore_to_scratch(latest) as restored:
+        beats = backups.heartbeats(restored, site) or []
         reach = [beat for beat in beats if window.begins <= beat.at <= latest][-CANDIDATES_MAX:]
         if not reach:
             raise errors.NotFound(
                 "search", "last good point", "no heartbeat in reach", "Is `tiering heartbeat` running?"
             )
         since = None if check else reach[choose(seed, "corruption", len(reach) - 1) + 1 if len(reach) > 1 else 0]
-        verdicts = {len(reach) - 1: _is_good(recoverer, restored, site, check, since)}
+        verdicts = {len(reach) - 1: _is_good(backups, restored, site, check, since)}
     while (index := next_to_try(len(reach), verdicts)) is not None:
-        with recoverer.restore(_just_before_next(reach, index)) as restored:
-            verdicts[index] = _is_good(recoverer, restored, site, check, since)
+        with backups.restore_to_scratch(_just_before_next(reach, index)) as restored:
+            verdicts[index] = _is_good(backups, restored, site, check, since)
     good = last_good(verdicts)
     if good == len(reach) - 1:
         return SearchResult(
@@ -75,12 +75,12 @@ def find_last_good(
 
 
 def _is_good(
-    recoverer: Recoverer, restored: Restored, site: Mapping[str, str], check: Check | None, since: Beat | None
+    backups: StoreBackups, restored: Restored, site: Mapping[str, str], check: Check | None, since: Beat | None
 ) -> bool:
     if check is not None:
         return check(restored)
-    beats = recoverer.beats(restored, site) or []
-    return not judge_chain(recoverer.store, beats).problem and since is not None and beats[-1].at < since.at
+    beats = backups.heartbeats(restored, site) or []
+    return not judge_chain(backups.store, beats).problem and since is not None and beats[-1].at < since.at
 
 
 def _just_before_next(beats: list[Beat], index: int) -> datetime:

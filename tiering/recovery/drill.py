@@ -16,8 +16,8 @@ from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 
 from tiering import errors
+from tiering.backup.interface import Restored, StoreBackups
 from tiering.backup.plan.heartbeat import common_beat, judge_chain
-from tiering.backup.recoverer import Recoverer, Restored
 from tiering.model.backup import StoreName
 from tiering.model.recovery import Beat, Component, DrillReport, Incident, Measured, Pick, Probe, RecoveryPoint, Window
 from tiering.recovery import shapes as expect
@@ -75,13 +75,13 @@ def run_drill(
         if incident is Incident.DATA_CORRUPTION:
             latest = _search(run, pairs, latest, check)
             points = (RecoveryPoint(Pick.LATEST, latest), *(point for point in points[1:] if point.at < latest))
-        restored = _restore_all(run, servers, [recoverer for recoverer, _ in pairs], latest)
+        restored = _restore_all(run, servers, [backups for backups, _ in pairs], latest)
         chains = _verify(run, restored, latest)
         common = _find_common(run, chains)
         _ask_all(run, [copy for _, copy in restored])
     points = points[:1] if is_quick else points
     for point in points[1:]:
-        _try_older(run, point, [recoverer for recoverer, _ in pairs], chains)
+        _try_older(run, point, [backups for backups, _ in pairs], chains)
     return _report(run, points, common, clock())
 
 
@@ -96,44 +96,44 @@ def _find_absent(kit: Kit) -> frozenset[StoreName]:
     return frozenset()
 
 
-def _find_windows(run: Run) -> list[tuple[Recoverer, Window]]:
+def _find_windows(run: Run) -> list[tuple[StoreBackups, Window]]:
     """Find out what can be brought back; a store without a backup, or with a stale one, is a defect."""
     pairs = []
-    for recoverer in run.kit.recoverers:
-        if recoverer.store not in run.scope.stores:
+    for backups in run.kit.sources:
+        if backups.store not in run.scope.stores:
             continue
-        subject = f"{recoverer.store}/{recoverer.source}"
+        subject = f"{backups.store}/{backups.source}"
         try:
-            newest = recoverer.newest().backup.began_at
-            window = recoverer.window()
-            pairs.append((recoverer, window))
+            newest = backups.newest().backup.began_at
+            window = backups.window()
+            pairs.append((backups, window))
             if window.gap:
                 run.add_defect("log_gap", subject, window.gap)
         except errors.TieringError as exc:
             run.add_defect(code_of(exc), subject, str(exc))
             continue
-        every = run.kit.cadence.get(recoverer.store)
+        every = run.kit.cadence.get(backups.store)
         late = plan.stale_by(newest, every, run.began_at, GRACE) if every else None
         if late is not None:
             text = f"the newest backup is of {newest:%Y-%m-%d %H:%M}Z: the next one is overdue by {late}"
             run.add_defect("stale_backup", subject, text)
     for store in run.scope.stores:
-        if not any(recoverer.store is store for recoverer in run.kit.recoverers):
+        if not any(backups.store is store for backups in run.kit.sources):
             run.add_defect("missing_backup", store, "the bucket has no backup of it")
     return pairs
 
 
-def _search(run: Run, pairs: Sequence[tuple[Recoverer, Window]], latest: datetime, check: Check | None) -> datetime:
+def _search(run: Run, pairs: Sequence[tuple[StoreBackups, Window]], latest: datetime, check: Check | None) -> datetime:
     """Find the last moment before the corruption, by restoring; without one, the latest is brought back and judged."""
     chosen = plan.choose_searched([window for _, window in pairs])
     if chosen is None:
         run.add_defect("no_recovery_point", "data_corruption", "no store in scope keeps a log to search in")
         return latest
     with run.phase("search", "last good point"):
-        recoverer = next(recoverer for recoverer, window in pairs if window is chosen)
+        backups = next(backups for backups, window in pairs if window is chosen)
         window = replace(chosen, begins=plan.earliest([window for _, window in pairs]))
         site = expect.newest(run.kit.vault).site
-        result = find_last_good(recoverer, window, latest, site, run.seed, check)
+        result = find_last_good(backups, window, latest, site, run.seed, check)
         run.notes.append(result.text)
         if result.at is None:
             run.add_defect("no_recovery_point", "data_corruption", result.text)
@@ -148,26 +148,26 @@ def _search(run: Run, pairs: Sequence[tuple[Recoverer, Window]], latest: datetim
 
 
 def _restore_all(
-    run: Run, servers: ExitStack, recoverers: Sequence[Recoverer], at: datetime
-) -> list[tuple[Recoverer, Restored]]:
+    run: Run, servers: ExitStack, sources: Sequence[StoreBackups], at: datetime
+) -> list[tuple[StoreBackups, Restored]]:
     """Bring every store back to one moment, side by side; those that fail are defects."""
 
-    def restore(recoverer: Recoverer) -> tuple[Recoverer, Restored] | None:
-        with run.phase("restore", f"{recoverer.store}/{recoverer.source}"):
-            manager = recoverer.restore(at)
+    def restore(backups: StoreBackups) -> tuple[StoreBackups, Restored] | None:
+        with run.phase("restore", f"{backups.store}/{backups.source}"):
+            manager = backups.restore_to_scratch(at)
             restored = manager.__enter__()
             with run.lock:
                 servers.push(manager)
-            return recoverer, restored
+            return backups, restored
         return None
 
-    if not recoverers:
+    if not sources:
         return []
-    with ThreadPoolExecutor(len(recoverers), "drill") as pool:
-        return [pair for pair in pool.map(restore, recoverers) if pair is not None]
+    with ThreadPoolExecutor(len(sources), "drill") as pool:
+        return [pair for pair in pool.map(restore, sources) if pair is not None]
 
 
-def _verify(run: Run, restored: Sequence[tuple[Recoverer, Restored]], at: datetime) -> dict[str, list[Beat]]:
+def _verify(run: Run, restored: Sequence[tuple[StoreBackups, Restored]], at: datetime) -> dict[str, list[Beat]]:
     """Check each restored store by its own tools, by its shape and by its heartbeats; return the latter."""
     before, after = None, None
     with run.phase("expectations"):
@@ -180,18 +180,18 @@ def _verify(run: Run, restored: Sequence[tuple[Recoverer, Restored]], at: dateti
         run.notes.append(f"nobody had described the primary by {at:%Y-%m-%d %H:%M:%S}Z: shapes were not compared")
     site = described.site
 
-    def verify(pair: tuple[Recoverer, Restored]) -> None:
-        recoverer, copy = pair
+    def verify(pair: tuple[StoreBackups, Restored]) -> None:
+        backups, copy = pair
         subject = f"{copy.store}/{copy.source}"
         with run.phase("verify", subject):
-            for defect in recoverer.check(copy):
+            for defect in backups.check(copy):
                 run.add_defect(defect.code, defect.subject, defect.text)
-            for name, shape in recoverer.shapes(copy, site).items():
+            for name, shape in backups.shapes(copy, site).items():
                 known = before.shapes.get(name) if before else None
                 later = after.shapes.get(name) if after else None
                 for defect in compare(subject, known, later, shape) if known is not None else ():
                     run.add_defect(defect.code, defect.subject, defect.text)
-            beats = recoverer.beats(copy, site)
+            beats = backups.heartbeats(copy, site)
             if beats is not None:
                 chains[subject] = beats
                 _judge_beats(run, copy, beats)
@@ -214,7 +214,7 @@ def _judge_beats(run: Run, copy: Restored, beats: Sequence[Beat]) -> None:
         run.reached[copy.store] = min(known, verdict.last.at) if known else verdict.last.at
 
 
-def _demand_moment(run: Run, restored: Sequence[tuple[Recoverer, Restored]], chains: Chains, at: datetime) -> None:
+def _demand_moment(run: Run, restored: Sequence[tuple[StoreBackups, Restored]], chains: Chains, at: datetime) -> None:
     """Demand that each store is exactly at the moment: nothing after it, and nothing missing before it.
 
     What should be there is told by the store that reaches furthest.
@@ -244,13 +244,13 @@ def _find_common(run: Run, chains: Chains) -> Beat | None:
     return common
 
 
-def _try_older(run: Run, point: RecoveryPoint, recoverers: Sequence[Recoverer], newest: Chains) -> None:
+def _try_older(run: Run, point: RecoveryPoint, sources: Sequence[StoreBackups], newest: Chains) -> None:
     """Bring an older moment back too: that the newest one works proves nothing about the others that are promised.
 
     Its heartbeats must be those that the newest restore has of that time.
     """
     with ExitStack() as servers, run.phase(f"{point.pick} point", f"{point.at:%Y-%m-%d %H:%M:%S}Z"):
-        restored = _restore_all(run, servers, recoverers, point.at)
+        restored = _restore_all(run, servers, sources, point.at)
         before = len(run.defects)
         reached = dict(run.reached)
         chains = _verify(run, restored, point.at)

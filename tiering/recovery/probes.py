@@ -9,7 +9,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 
 from tiering import errors
-from tiering.backup.recoverer import Restored
+from tiering.backup.interface import Restored
 from tiering.lifecycle import moves as lifecycle
 from tiering.lifecycle.fsck import fsck
 from tiering.lifecycle.plan import audit as chain

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from datetime import datetime
 
 from tiering import errors
-from tiering.backup.recoverer import Recoverer
+from tiering.backup.interface import StoreBackups
 from tiering.model.backup import StoreName
 from tiering.model.text import markdown
 from tiering.policy.instants import EXAMPLE, parse_instant
@@ -87,7 +87,7 @@ class Recovered:
     text: str
 
 
-def plan_recovery(recoverers: Sequence[Recoverer], to: str, into: Mapping[str, str]) -> RecoveryPlan:
+def plan_recovery(sources: Sequence[StoreBackups], to: str, into: Mapping[str, str]) -> RecoveryPlan:
     """Choose the common moment and look into the places. Changes nothing.
 
     `to` is an instant with time zone, or `latest`; `into` has places by `store` or `store/source`.
@@ -95,8 +95,8 @@ def plan_recovery(recoverers: Sequence[Recoverer], to: str, into: Mapping[str, s
     Raises:
         BadArgument: no such store, or the moment is in reach of none; the message says what is.
     """
-    chosen = _chosen(recoverers, into)
-    windows = [recoverer.window() for recoverer, _ in chosen]
+    chosen = _chosen(sources, into)
+    windows = [backups.window() for backups, _ in chosen]
     points = choose_points(windows, 0)
     if not points:
         raise errors.BadArgument("recover to", to, "there is no moment that all these stores can be brought back to")
@@ -110,19 +110,19 @@ def plan_recovery(recoverers: Sequence[Recoverer], to: str, into: Mapping[str, s
         raise errors.BadArgument("recover to", to, cause, "Choose a moment before or after it; or fewer stores.")
     steps = tuple(
         Step(
-            recoverer.store,
-            recoverer.source,
-            recoverer.shown(place),
-            recoverer.occupant(place),
-            recoverer.newest().backup.backup_id,
+            backups.store,
+            backups.source,
+            backups.redact(place),
+            backups.occupant(place),
+            backups.newest().backup.backup_id,
         )
-        for recoverer, place in chosen
+        for backups, place in chosen
     )
     return RecoveryPlan(at, steps)
 
 
 def recover(
-    recoverers: Sequence[Recoverer], into: Mapping[str, str], plan: RecoveryPlan, approved_by: str
+    sources: Sequence[StoreBackups], into: Mapping[str, str], plan: RecoveryPlan, approved_by: str
 ) -> list[Recovered]:
     """Carry a plan out.
 
@@ -131,32 +131,32 @@ def recover(
     Raises:
         HeldError: a place lives and nobody approved, or it did not live when the plan was made. Nothing was written.
     """
-    chosen = _chosen(recoverers, into)
+    chosen = _chosen(sources, into)
     planned = {(step.store, step.source): step for step in plan.steps}
-    for recoverer, place in chosen:
-        step = planned[recoverer.store, recoverer.source]
-        occupant = recoverer.occupant(place)
+    for backups, place in chosen:
+        step = planned[backups.store, backups.source]
+        occupant = backups.occupant(place)
         if occupant and (not approved_by or not step.occupant):
             cause = f"{step.place} lives: {occupant}"
-            raise errors.HeldError("recover", recoverer.store, cause, f"A person has to approve: {plan.phrase!r}.")
+            raise errors.HeldError("recover", backups.store, cause, f"A person has to approve: {plan.phrase!r}.")
     log.warning("recovery to %s approved by %s", plan.moment, approved_by or "nobody: all places are empty")
     outcomes = []
-    for recoverer, place in chosen:
-        step = planned[recoverer.store, recoverer.source]
+    for backups, place in chosen:
+        step = planned[backups.store, backups.source]
         try:
-            text = recoverer.recover(plan.at, place, is_approved=bool(approved_by))
-            outcomes.append(Recovered(recoverer.store, step.place, True, f"{recoverer.store}: {text}"))
+            text = backups.recover(plan.at, place, is_approved=bool(approved_by))
+            outcomes.append(Recovered(backups.store, step.place, True, f"{backups.store}: {text}"))
         except errors.TieringError as exc:
-            outcomes.append(Recovered(recoverer.store, step.place, False, f"{recoverer.store}: FAILED: {exc}"))
+            outcomes.append(Recovered(backups.store, step.place, False, f"{backups.store}: FAILED: {exc}"))
     return outcomes
 
 
-def _chosen(recoverers: Sequence[Recoverer], into: Mapping[str, str]) -> list[tuple[Recoverer, str]]:
-    known: dict[str, Recoverer] = {}
-    for recoverer in recoverers:
-        known |= {str(recoverer.store): recoverer, f"{recoverer.store}/{recoverer.source}": recoverer}
+def _chosen(sources: Sequence[StoreBackups], into: Mapping[str, str]) -> list[tuple[StoreBackups, str]]:
+    known: dict[str, StoreBackups] = {}
+    for backups in sources:
+        known |= {str(backups.store): backups, f"{backups.store}/{backups.source}": backups}
     for name, place in into.items():
         if name not in known or not place:
-            hint = f"There are backups of {', '.join(sorted({f'{o.store}/{o.source}' for o in recoverers}))}."
+            hint = f"There are backups of {', '.join(sorted({f'{o.store}/{o.source}' for o in sources}))}."
             raise errors.BadArgument("recover", name, "no backup of such a store, or no place for it", hint)
     return [(known[name], place) for name, place in into.items()]

@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from datetime import datetime, timedelta
 
 from tiering import errors
-from tiering.backup.recoverer import Recoverer, Restored
+from tiering.backup.interface import Restored, StoreBackups
 from tiering.backup.vault.encrypted import Vault
 from tiering.model.backup import StoreName
 from tiering.model.recovery import Component, Defect, Incident, Objective, Objectives, Phase, Scope
@@ -30,7 +30,7 @@ class Kit:
     """
 
     vault: Vault
-    recoverers: Sequence[Recoverer]
+    sources: Sequence[StoreBackups]
     objectives: Objectives
     cadence: Mapping[StoreName, timedelta]
     opened: Callable[[Mapping[str, str], Sequence[Restored]], AbstractContextManager[Stores]]

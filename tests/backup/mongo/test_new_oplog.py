@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import threading
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, nullcontext
+from contextlib import ExitStack
 from datetime import UTC, datetime, timedelta
 
 import pytest
@@ -15,8 +15,8 @@ from tests.flows.world import environment
 from tests.wait import wait_until
 from tiering import errors
 from tiering.backup.catalogue import Catalogue
+from tiering.backup.mongo.backups import MongoBackups
 from tiering.backup.mongo.oplog import needs_backup
-from tiering.backup.mongo.recover import MongoRecoverer
 from tiering.backup.mongo.restore import restore
 from tiering.backup.mongo.service import MongoLog
 from tiering.backup.mongo.take import backup
@@ -77,15 +77,15 @@ def assert_restorable_but_for_the_gap(catalogue, into, before, lost):
         with pytest.raises(errors.NotFound, match="archived oplog"):
             restored(target)
 
-    recoverer = MongoRecoverer(catalogue, "main", lambda: nullcontext(into))
+    backups = MongoBackups(catalogue)
     with pytest.raises(errors.BadArgument, match="has a gap"):
-        plan_recovery([recoverer], lost[1].isoformat(), {"mongodb": into.get_secret_value()})
-    window = recoverer.window()
+        plan_recovery([backups], lost[1].isoformat(), {"mongodb": into.get_secret_value()})
+    window = backups.window()
     ((begins, ends),) = window.holes
     assert before[1] <= begins < lost[1] < ends
     assert not any(begins < point.at < ends for seed in range(50) for point in choose_points([window], seed))
     for edge in (begins, ends):
-        recoverer.recover(edge, into.get_secret_value(), is_approved=True)
+        backups.recover(edge, into.get_secret_value(), is_approved=True)
 
 
 def test_the_archiver_goes_on_when_its_url_leads_to_a_new_replica_set(fresh_settings, urls, tmp_path, monkeypatch):

@@ -13,9 +13,9 @@ from tests.backup.mongo.changes import CHANGES, contents
 from tests.faults.recovery.mongo_pitr import Archiver
 from tests.wait import wait_until
 from tiering import errors
+from tiering.backup.mongo.backups import MongoBackups
 from tiering.backup.mongo.restore import restore
 from tiering.backup.mongo.take import backup
-from tiering.backup.mongo.verify import prove
 from tiering.backup.mongo.window import PART_BYTES
 from tiering.backup.stores.mongo.layout import shapes_to_json
 from tiering.model.backup import BackupState
@@ -64,7 +64,8 @@ def test_the_log_of_a_long_dump_is_stored_while_the_dump_goes_on(urls, catalogue
 
 
 @pytest.mark.parametrize(
-    ("facts", "hint"), [({"version": "99.0.0"}, "mongod of its version"), ({"embedded": "0.7"}, "new full backup")]
+    ("facts", "hint"),
+    [({"version": "99.0.0"}, "mongod of the backup's version"), ({"embedded": "0.7"}, "new full backup")],
 )
 def test_what_only_another_kind_of_server_can_hold_condemns_no_backup(urls, catalogue, facts, hint):
     with MongoServer(urls[0]) as source, MongoServer(urls[1]) as target:
@@ -78,5 +79,5 @@ def test_what_only_another_kind_of_server_can_hold_condemns_no_backup(urls, cata
             catalogue.publish(changed)
             clear(target)
             with pytest.raises(errors.PermanentError, match=hint if more else "no such kind"):
-                prove(catalogue, changed, lambda: nullcontext(urls[1]), datetime.now(UTC))
+                MongoBackups(catalogue, scratch_server=lambda _: nullcontext(urls[1])).prove(changed, datetime.now(UTC))
             assert catalogue.entry(changed.backup_id).state is state

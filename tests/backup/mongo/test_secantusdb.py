@@ -14,8 +14,8 @@ import bson
 import pytest
 
 from tests.backup.mongo.changes import contents
+from tiering.backup.mongo.backups import MongoBackups
 from tiering.backup.mongo.restore import restore
-from tiering.backup.mongo.verify import prove, verify
 from tiering.model.backup import BackupState, StoreName
 from tiering.stores.mongo.server.connection import MongoServer
 from tiering.stores.mongo.server.dump import clear
@@ -78,8 +78,8 @@ def test_every_backup_is_verified_by_a_test_restore(points, catalogue, urls):
         assert "embedded" in entry.backup.facts
         with MongoServer(urls[1]) as server:
             clear(server)
-        verify(catalogue, entry.backup, NOW)
-        prove(catalogue, entry.backup, lambda: nullcontext(urls[1]), NOW)
+        MongoBackups(catalogue).verify(entry.backup, NOW)
+        MongoBackups(catalogue, scratch_server=lambda _: nullcontext(urls[1])).prove(entry.backup, NOW)
         assert_holds(urls[1], points["alter"])
     assert [entry.state for entry in catalogue.entries(StoreName.MONGODB)] == [BackupState.PROVEN] * 2
 

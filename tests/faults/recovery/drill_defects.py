@@ -209,7 +209,7 @@ def wrong_key(p: Planting) -> None:
     other = SecretStr(base64.b64encode(secrets.token_bytes(32)).decode())
     settings = p.settings.model_copy(update={"backup_key": other})
     vault = vault_of(settings)
-    p.kit = lambda kit: replace(kit, recoverers=cli_kit.recoverers_of(Catalogue(vault), None), vault=kit.vault)
+    p.kit = lambda kit: replace(kit, sources=cli_kit.backed_up_sources(Catalogue(vault), None), vault=kit.vault)
 
 
 def shipping_stopped(p: Planting) -> None:

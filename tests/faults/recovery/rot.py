@@ -194,10 +194,10 @@ class Starts:
 
     count: int = 0
 
-    def redis(self, files: Sequence[Path], slots: Sequence[Slots]) -> Any:
+    def redis(self, files: Sequence[Path], slots: Sequence[Slots], parent: Path | None) -> Any:
         """Start Redis, and count it."""
         self.count += 1
-        return scratch_redis(files, slots)
+        return scratch_redis(files, slots, parent)
 
 
 class CountedPostgres(LocalScratchPostgres):

@@ -205,7 +205,7 @@ class Started(Exception):
 
 
 @contextmanager
-def _started(files: Sequence[Path], slots: Sequence[Slots]) -> Iterator[Sequence[SecretStr]]:
+def _started(files: Sequence[Path], slots: Sequence[Slots], parent: Path | None) -> Iterator[Sequence[SecretStr]]:
     raise Started
     yield ()
 
@@ -288,7 +288,7 @@ def _fill_redis(world: RotWorld, url: SecretStr, choice: random.Random) -> None:
         client.set(f"rot:{number}", choice.randbytes(choice.randrange(500)))
     catalogue = world.catalogue()
     world.backups.append(backup_redis.backup(catalogue, url, SOURCE, datetime.now(UTC)))
-    world.backups.append(backup_redis.backup_aof(catalogue, url, SOURCE, datetime.now(UTC)))
+    world.backups.append(backup_redis.backup(catalogue, url, SOURCE, datetime.now(UTC), kind=BackupKind.AOF))
     for number in range(KEYS):
         client.delete(f"rot:{number}")
 

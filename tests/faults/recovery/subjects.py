@@ -38,7 +38,7 @@ from tiering.backup.mongo import take as backup_mongo
 from tiering.backup.plan.wal import Target, TargetKind
 from tiering.backup.postgres import restore as restore_postgres
 from tiering.backup.postgres import take as backup_postgres
-from tiering.backup.postgres.verify import check_reached
+from tiering.backup.postgres.restore import check_reached
 from tiering.backup.redis import restore as restore_redis
 from tiering.backup.redis import take as backup_redis
 from tiering.backup.stores.postgres.programs import PgTools
@@ -162,8 +162,7 @@ class RedisSubject(Subject):
     kind: BackupKind = BackupKind.FULL
 
     def backup(self, catalogue: Catalogue, now: datetime) -> Backup:
-        take = backup_redis.backup if self.kind is BackupKind.FULL else backup_redis.backup_aof
-        return take(catalogue, self.url, SOURCE, now)
+        return backup_redis.backup(catalogue, self.url, SOURCE, now, kind=self.kind)
 
     def restore(self, catalogue: Catalogue, backup: Backup, near: Path | None = None) -> Contents:
         with restore_redis.load(catalogue, backup, scratch_redis, near or MEMORY) as copy:

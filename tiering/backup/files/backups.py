@@ -1,88 +1,173 @@
-"""Backups of files: the application's own, and the platform's configuration."""
+"""File backups: snapshots of the application's data directory, and of the configuration."""
 
 from __future__ import annotations
 
-from contextlib import ExitStack, closing
-from dataclasses import dataclass
+import json
+from abc import abstractmethod
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import ExitStack, closing, contextmanager
 from datetime import datetime
 from pathlib import Path
 
 from pydantic import SecretStr
 from typing_extensions import override
 
-from tiering.backup.catalogue import Catalogue, Progress
-from tiering.backup.files import configuration
-from tiering.backup.files import restore as restoration
-from tiering.backup.files.recover import FilesRecoverer
+from tiering.backup.catalogue import Progress, no_progress
+from tiering.backup.chunks import read_back
+from tiering.backup.files.restore import check, restore
 from tiering.backup.files.take import Sources
 from tiering.backup.files.take import backup as take_backup
-from tiering.backup.port import LATEST, RestoreOrder, StoreBackups
+from tiering.backup.interface import LATEST, Details, Restored, RestoreRequest, StoreBackups, move_aside
+from tiering.backup.stores.configuration import postgres_settings, redis_settings
+from tiering.errors import HeldError, VerificationError
 from tiering.launch import PROJECT
-from tiering.model.backup import Backup, BackupKind, StoreName
+from tiering.model.backup import Backup, BackupKind, BackupState, StoreName
+from tiering.model.recovery import Defect
+from tiering.model.text import plural
 from tiering.policy.instants import parse_instant
 from tiering.settings import Settings
 from tiering.stores.postgres.connection import Postgres
+from tiering.stores.servers.shapes import postgres_shape
+from tiering.stores.temporary import temporary_directory
+
+CONFIGURATION_FILES = (
+    "prefect.yaml",
+    "pyproject.toml",
+    "constraints.txt",
+    "Makefile",
+    "deployments/*.yaml",
+    "infra/*.yaml",
+    "tiering/sql/*.sql",
+    "infra/grafana/**/*",
+    "infra/prometheus/**/*",
+)
+"""Patterns relative to the project directory. Missing files are skipped."""
 
 
-@dataclass(frozen=True, slots=True)
 class FileBackups(StoreBackups):
-    """Snapshots of one kind of files."""
+    """The snapshots of a set of files. Destinations are directories."""
 
-    store: StoreName
+    @abstractmethod
+    def collect(self, settings: Settings) -> Sources:
+        """Return the files to back up."""
 
     @override
-    def take(
-        self, settings: Settings, catalogue: Catalogue, source: str, url: SecretStr, kind: BackupKind, now: datetime,
-        progress: Progress,
-    ) -> Backup:  # fmt: skip
-        taken = self.take_if_changed(settings, catalogue, source, now, progress, even_unchanged=True)
-        assert taken is not None  # only what is taken on change may be left out
-        return taken
-
-    def take_if_changed(
-        self, settings: Settings, catalogue: Catalogue, source: str, now: datetime, progress: Progress, *,
-        even_unchanged: bool = False,
-    ) -> Backup | None:  # fmt: skip
-        """Take a backup if it would differ from the newest one; else return None."""
+    def take(self, settings: Settings, url: SecretStr, kind: BackupKind, now: datetime, progress: Progress) -> Backup:
         return take_backup(
-            catalogue, self.store, self._gather(settings), now, source=source, only_if_changed=not even_unchanged,
-            progress=progress,
-        )  # fmt: skip
+            self.catalogue, self.store, self.collect(settings), now, source=self.source, progress=progress
+        )
 
-    def _gather(self, settings: Settings) -> Sources:
-        if self.store is StoreName.APPLICATION_DATA:
-            assert settings.app_data_dir is not None  # else there is no such source
-            return Sources({"": settings.app_data_dir})
+    @override
+    def verify(self, backup: Backup, now: datetime, progress: Progress = no_progress) -> Details:
+        with self.catalogue.checking(backup, BackupState.VERIFIED, now) as details:
+            read_back(self.catalogue.vault, backup, details)
+        return details
+
+    @override
+    def prove(self, backup: Backup, now: datetime, progress: Progress = no_progress) -> Details:
+        """Restore to a temporary directory, read it, and compare it with the snapshot's digest."""
+        with self.catalogue.checking(backup, BackupState.PROVEN, now) as details, self._scratch() as into:
+            done = restore(self.catalogue.vault, backup, into, outside_links=True)
+            check(backup, into)
+            details.update(files=done.files, bytes=done.size_bytes)
+        return details
+
+    @override
+    def restore(self, request: RestoreRequest) -> str:
+        at = None if request.to == LATEST else parse_instant(request.to)
+        backup = (self.catalogue.entry(request.backup_id) if request.backup_id else self.newest(at)).backup
+        done = restore(self.catalogue.vault, backup, Path(request.into), progress=request.progress)
+        text = f"{plural(done.files, 'file')} as of {backup.began_at:%Y-%m-%d %H:%M:%S} UTC, from {backup.backup_id}"
+        skipped = ", ".join(done.left_out[:5])
+        return f"{text}; skipped symbolic links that point outside the directory: {skipped}" if skipped else text
+
+    @override
+    def recover(self, at: datetime, place: str, *, is_approved: bool) -> str:
+        """An existing directory is moved aside, not overwritten."""
+        backup_id, remark = self.newest(at).backup.backup_id, ""
+        if occupant := self.occupant(place):
+            if not is_approved:
+                hint = "Choose an empty directory, or approve replacing this one."
+                raise HeldError("recover", place, f"it is {occupant}", hint)
+            remark = move_aside(Path(place))
+        return self.restore(RestoreRequest(LATEST, place, at, backup_id=backup_id)) + remark
+
+    @override
+    def occupant(self, place: str) -> str:
+        count = len(list(Path(place).iterdir())) if Path(place).is_dir() else 0
+        return f"a directory with {plural(count, 'entry', 'entries')}" if count else ""
+
+    @override
+    @contextmanager
+    def restore_to_scratch(self, at: datetime) -> Iterator[Restored]:
+        backup = self.newest(at).backup
+        with self._scratch() as into:
+            done = restore(self.catalogue.vault, backup, into, outside_links=True)
+            facts = {"files": done.files, "bytes": done.size_bytes, "torn": len(done.torn)}
+            yield Restored(self.store, self.source, backup.began_at, SecretStr(""), into, backup.backup_id, facts)
+
+    @override
+    def check(self, restored: Restored) -> Sequence[Defect]:
+        assert restored.directory is not None
+        try:
+            check(self.catalogue.entry(restored.backup_id).backup, restored.directory)
+        except VerificationError as exc:
+            return (Defect("wrong_files", self.subject, str(exc)),)
+        return ()
+
+    @contextmanager
+    def _scratch(self) -> Iterator[Path]:
+        with temporary_directory("tiering-files-", self.scratch_dir) as parent:
+            yield Path(parent) / "restored"
+
+
+class ApplicationDataBackups(FileBackups):
+    """The snapshots of `TIERING_APP_DATA_DIR`."""
+
+    store = StoreName.APPLICATION_DATA
+
+    @override
+    def collect(self, settings: Settings) -> Sources:
+        assert settings.app_data_dir is not None  # otherwise the store has no source
+        return Sources({"": settings.app_data_dir})
+
+
+class ConfigurationBackups(FileBackups):
+    """The snapshots of the project's configuration files, the servers' settings and the database schemas.
+
+    They contain no secrets: `.env` and the vault's key are excluded, and passwords in server settings are redacted.
+    After a restore the operator supplies the secrets (docs/runbooks/lost-key.md).
+    """
+
+    store = StoreName.CONFIGURATION
+
+    @override
+    def collect(self, settings: Settings) -> Sources:
         urls = {"hot": settings.hot_pg_url, "warm": settings.warm_pg_url}
-        with ExitStack() as servers:
-            databases = {
-                "main" if settings.is_one_database else name: servers.enter_context(
-                    closing(Postgres(url, f"{name} PostgreSQL"))
-                )
-                for name, url in urls.items()
-            }
-            return configuration.gather(Path(PROJECT), settings.policies, databases, settings.redis_url)
+        with ExitStack() as stack:
+            databases = {}
+            for tier, url in urls.items():
+                name = "main" if settings.is_one_database else tier
+                databases[name] = stack.enter_context(closing(Postgres(url, f"{tier} PostgreSQL")))
+            return collect_configuration(Path(PROJECT), settings.policies, databases, settings.redis_url)
 
-    @override
-    def verify(self, catalogue: Catalogue, backup: Backup, now: datetime, progress: Progress) -> None:
-        restoration.verify(catalogue, backup, now)
 
-    @override
-    def prove(
-        self, catalogue: Catalogue, backup: Backup, now: datetime, scratch_dir: Path | None, progress: Progress
-    ) -> None:
-        restoration.prove(catalogue, backup, now, scratch_dir)
+def collect_configuration(
+    root: Path, policies: Path, databases: Mapping[str, Postgres], redis: SecretStr | None = None
+) -> Sources:
+    """Collect the configuration files under `root`, the policy file in use, and the servers' settings and schemas.
 
-    @override
-    def restore(self, settings: Settings, catalogue: Catalogue, order: RestoreOrder) -> str:
-        at = None if order.to == LATEST else parse_instant(order.to)
-        if order.backup_id:
-            chosen = catalogue.entry(order.backup_id)
-        else:
-            chosen = catalogue.usable(self.store, order.source, at)[-1]
-        files = restoration.restore(catalogue.vault, chosen.backup, Path(order.into), progress=order.progress)
-        return f"{files.files} files of {chosen.backup.backup_id}"
-
-    @override
-    def recoverer(self, catalogue: Catalogue, source: str, scratch_dir: Path | None) -> FilesRecoverer:
-        return FilesRecoverer(catalogue, self.store, source, scratch_dir)
+    Raises:
+        StoreUnavailable: a server is unreachable. A partial configuration is never backed up.
+    """
+    files = {path for pattern in CONFIGURATION_FILES for path in root.glob(pattern) if path.is_file()}
+    trees = {f"project/{path.relative_to(root).as_posix()}": path for path in sorted(files)}
+    trees["policies.yaml"] = policies
+    texts: dict[str, bytes] = {}
+    for name, database in databases.items():
+        texts[f"servers/postgresql-{name}.conf"] = postgres_settings(database)
+        shape = json.dumps(postgres_shape(database), sort_keys=True, indent=1)
+        texts[f"servers/postgresql-{name}.schema.json"] = shape.encode()
+    if redis is not None:
+        texts["servers/redis.conf"] = redis_settings(redis)
+    return Sources(trees, texts)

@@ -2,20 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from dataclasses import dataclass
-from datetime import datetime
 from pathlib import Path
 
-from tiering.backup.catalogue import Catalogue, Progress
+from tiering.backup.catalogue import Progress, no_progress
 from tiering.backup.chunks import ChunkReader
-from tiering.backup.chunks import verify as verify
-from tiering.backup.files.take import Reading, Sources, digest_of, list_of
+from tiering.backup.files.take import Sources, digest_of, list_of, read_nodes
 from tiering.backup.stores.file_tree import FILE, TreeWriter
 from tiering.backup.vault.encrypted import Vault
 from tiering.errors import VerificationError
-from tiering.model.backup import Backup, BackupState
-from tiering.stores.temporary import temporary_directory
+from tiering.model.backup import Backup
 
 
 @dataclass(frozen=True, slots=True)
@@ -39,7 +35,7 @@ def restore(
     into: Path,
     *,
     outside_links: bool = False,
-    progress: Progress = lambda *_: None,
+    progress: Progress = no_progress,
 ) -> RestoredFiles:
     """Write a snapshot into a directory that is empty or does not exist.
 
@@ -61,34 +57,14 @@ def restore(
     return RestoredFiles(len(files), sum(node.size for node in files), tuple(left_out), torn)
 
 
-def prove(catalogue: Catalogue, backup: Backup, now: datetime, scratch: Path | None = None) -> Mapping[str, object]:
-    """Restore a snapshot, read what is there then and compare; mark it PROVEN. Return what was noted.
-
-    Raises:
-        TieringError: it does not come back as it was; the backup is FAILED.
-    """
-    with (
-        catalogue.checking(backup, BackupState.PROVEN, now) as noted,
-        temporary_directory("tiering-files-", scratch) as home,
-    ):
-        into = Path(home) / "restored"
-        done = restore(catalogue.vault, backup, into, outside_links=True)
-        check(backup, into)
-        noted.update(files=done.files, bytes=done.size_bytes)
-    return noted
-
-
 def check(backup: Backup, directory: Path) -> None:
     """Read a restored directory and compare it with what the snapshot says of itself.
 
     Raises:
         VerificationError: it is another.
     """
-    reading = Reading(Sources({"": directory}))
-    for _ in reading.blocks():
-        pass
-    digest = digest_of(node for _, node in reading.nodes)
-    if digest != backup.facts["digest"]:
-        files = sum(node.kind == FILE for _, node in reading.nodes)
+    nodes = read_nodes(Sources({"": directory}))
+    if digest_of(nodes) != backup.facts["digest"]:
+        files = sum(node.kind == FILE for node in nodes)
         cause = f"{files} files are there, the snapshot has {backup.facts['files']}, and they are not the same"
         raise VerificationError("check", backup.backup_id, cause, "Choose another backup: `tiering backups`.")

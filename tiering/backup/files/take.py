@@ -20,7 +20,7 @@ from dataclasses import asdict, astuple, dataclass, field, replace
 from datetime import UTC, datetime
 from pathlib import Path
 
-from tiering.backup.catalogue import Catalogue, Progress, new_backup_id
+from tiering.backup.catalogue import Catalogue, Progress, new_backup_id, no_progress
 from tiering.backup.chunks import ChunkWriter, Piece, once, place_of, put_list, read_list, spoiled
 from tiering.backup.stores.file_tree import DIRECTORY, FILE, Node, SteadyFile, walk
 from tiering.backup.vault.encrypted import Vault
@@ -53,29 +53,16 @@ class Listed:
 
 
 def backup(
-    catalogue: Catalogue,
-    store: StoreName,
-    sources: Sources,
-    now: datetime,
-    *,
-    source: str = "main",
-    only_if_changed: bool = False,
-    progress: Progress = lambda *_: None,
-) -> Backup | None:
-    """Take a snapshot of application data or of the configuration.
-
-    With `only_if_changed` none is taken that is equal to the newest one.
-
-    Returns:
-        The backup; None where nothing changed.
+    catalogue: Catalogue, store: StoreName, sources: Sources, now: datetime, *, source: str = "main",
+    progress: Progress = no_progress,
+) -> Backup:  # fmt: skip
+    """Take a snapshot of the application data or the configuration.
 
     Raises:
         LeaseHeld: another one is being taken.
         NotFound: a directory is not there.
         AccessDenied: a file may not be read.
     """
-    if only_if_changed and _is_same(catalogue, store, source, sources):
-        return None
     backup_id = new_backup_id(BackupKind.FULL, now)
     prefix = f"backups/{store}/{source}/{backup_id}/"
     with catalogue.lease(store, source, backup_id, now):
@@ -107,14 +94,22 @@ def backup(
     return taken
 
 
-def _is_same(catalogue: Catalogue, store: StoreName, source: str, sources: Sources) -> bool:
+def backup_if_changed(
+    catalogue: Catalogue, store: StoreName, sources: Sources, now: datetime, *, source: str = "main"
+) -> Backup | None:
+    """Take a snapshot, or return None if it would equal the newest usable one."""
     entries = [entry for entry in catalogue.entries(store, source) if entry.state is not BackupState.FAILED]
-    if not entries:
-        return False
+    if entries and digest_of(read_nodes(sources)) == entries[-1].backup.facts["digest"]:
+        return None
+    return backup(catalogue, store, sources, now, source=source)
+
+
+def read_nodes(sources: Sources) -> list[Node]:
+    """Read and hash the sources without storing anything."""
     reading = Reading(sources)
     for _ in reading.blocks():
         pass
-    return digest_of(node for _, node in reading.nodes) == entries[-1].backup.facts["digest"]
+    return [node for _, node in reading.nodes]
 
 
 class Reading:
@@ -126,7 +121,7 @@ class Reading:
         skipped: how many devices, sockets and pipes there were.
     """
 
-    def __init__(self, sources: Sources, progress: Progress = lambda *_: None) -> None:
+    def __init__(self, sources: Sources, progress: Progress = no_progress) -> None:
         self._sources, self._progress = sources, progress
         self.nodes: list[tuple[int, Node]] = []
         self.torn: list[str] = []

@@ -1,81 +1,173 @@
-"""Backups of the lake: which objects its catalog points to, and their bytes."""
+"""Lake backups: inventories of the lake and files buckets, with the objects' contents and the catalog's pointers."""
 
 from __future__ import annotations
 
-from contextlib import closing
+import hashlib
+import io
+from collections.abc import Iterator, Sequence
+from contextlib import closing, contextmanager
 from datetime import datetime
 from functools import partial
-from pathlib import Path
+from typing import Any
+from urllib.parse import unquote, urlsplit
 
 from pydantic import SecretStr
 from typing_extensions import override
 
-from tiering import errors
-from tiering.backup.catalogue import Catalogue, Progress
-from tiering.backup.lake import restore as restoration
-from tiering.backup.lake.recover import LakeRecoverer
+from tiering.backup.catalogue import Progress, no_progress
+from tiering.backup.chunks import ChunkReader, read_back
+from tiering.backup.interface import LATEST, Details, Restored, RestoreRequest, StoreBackups
+from tiering.backup.lake.restore import check_tables, restore
 from tiering.backup.lake.take import backup as take_backup
-from tiering.backup.port import IN_PLACE, LATEST, RestoreOrder, StoreBackups
+from tiering.backup.lake.take import inventory
 from tiering.backup.stores.lake import pointers
 from tiering.backup.vault.opening import bucket_of
 from tiering.embedded.scratch.servers import scratch_objects
-from tiering.model.backup import Backup, BackupKind
+from tiering.errors import BadArgument, HeldError, NotFound, PermanentError
+from tiering.model.backup import Backup, BackupKind, BackupState, StoreName
+from tiering.model.recovery import Defect
+from tiering.model.text import plural
 from tiering.policy.instants import parse_instant
-from tiering.settings import Settings
+from tiering.settings import Settings, load_settings
+from tiering.stores.objects.s3 import S3Objects
 from tiering.stores.postgres.connection import Postgres
+
+IN_PLACE = "in-place"
+REGION = "us-east-1"
+Endpoint = tuple[str, SecretStr, SecretStr]
+"""The URL, access key and secret key of an object store."""
 
 
 class LakeBackups(StoreBackups):
-    """Inventories of what the catalog points to, with the objects' bytes."""
+    """The backups of the lake and files buckets.
+
+    A destination is an object store, `http://access:secret@host:port`, or `in-place`: the configured lake bucket is
+    then repaired to match its catalog. A target between two inventories is restored from the earlier one. Data archived
+    after that inventory is missing, which the queries of a drill detect.
+    """
+
+    store = StoreName.LAKE
 
     @override
-    def take(
-        self, settings: Settings, catalogue: Catalogue, source: str, url: SecretStr, kind: BackupKind, now: datetime,
-        progress: Progress,
-    ) -> Backup:  # fmt: skip
+    def take(self, settings: Settings, url: SecretStr, kind: BackupKind, now: datetime, progress: Progress) -> Backup:
         names = {"lake": settings.lake_bucket, "files": settings.files_bucket}
         buckets = {role: bucket_of(settings, name) for role, name in names.items()}
         with closing(Postgres(settings.warm_pg_url, "warm PostgreSQL")) as warm:
             return take_backup(
-                catalogue, buckets, partial(pointers, warm), now, source=source, names=names, progress=progress
-            )
+                self.catalogue, buckets, partial(pointers, warm), now, source=self.source, names=names,
+                progress=progress,
+            )  # fmt: skip
 
     @override
-    def verify(self, catalogue: Catalogue, backup: Backup, now: datetime, progress: Progress) -> None:
-        restoration.verify(catalogue, backup, now)
+    def verify(self, backup: Backup, now: datetime, progress: Progress = no_progress) -> Details:
+        with self.catalogue.checking(backup, BackupState.VERIFIED, now) as details:
+            read_back(self.catalogue.vault, backup, details)
+        return details
 
     @override
-    def prove(
-        self, catalogue: Catalogue, backup: Backup, now: datetime, scratch_dir: Path | None, progress: Progress
-    ) -> None:
-        restoration.prove(catalogue, backup, now)
+    def prove(self, backup: Backup, now: datetime, progress: Progress = no_progress) -> Details:
+        """Read every table from the vault alone, starting at the catalog pointers that the backup recorded."""
+        with self.catalogue.checking(backup, BackupState.PROVEN, now) as details:
+            details.update(objects=check_tables(self.catalogue.vault, backup))
+        return details
 
     @override
-    def restore(self, settings: Settings, catalogue: Catalogue, order: RestoreOrder) -> str:
-        """Bring the buckets of a moment to another object store, or the settings' bucket to its catalog."""
-        if order.into == IN_PLACE:
-            return _restore_in_place(settings, catalogue, order)
-        if "://" not in order.into:
-            hint = f"Write http://access:secret@host:port (as env:NAME of it), or {IN_PLACE}."
-            raise errors.BadArgument("restore", "lake", f"{order.into!r} is no object store", hint)
-        moment = order.now if order.to == LATEST else parse_instant(order.to)
-        recoverer = self.recoverer(catalogue, order.source, settings.scratch_dir)
-        return recoverer.recover(moment, order.into, is_approved=order.is_approved)
+    def restore(self, request: RestoreRequest) -> str:
+        """Objects that already exist in another object store are kept; a restore in place validates them."""
+        if request.into == IN_PLACE:
+            return self._restore_in_place(load_settings(), request)
+        if "://" not in request.into:
+            hint = f"Use {IN_PLACE}, or http://access:secret@host:port (pass it as env:NAME)."
+            raise BadArgument("restore", "lake", f"{request.into!r} is not the URL of an object store", hint)
+        backup = self.newest(request.now if request.to == LATEST else parse_instant(request.to)).backup
+        if (occupant := self.occupant(request.into)) and not request.is_approved:
+            hint = "Choose an empty object store, or approve writing to this one."
+            raise HeldError("recover", self.redact(request.into), occupant, hint)
+        count, size = self._upload(backup, _endpoint(request.into))
+        return f"{plural(count, 'object')}, {plural(size, 'byte')}, as of {backup.began_at:%Y-%m-%d %H:%M:%S} UTC"
+
+    def _restore_in_place(self, settings: Settings, request: RestoreRequest) -> str:
+        if request.to != LATEST:
+            hint = "Restore PostgreSQL to the target first: the bucket is repaired to match the catalog stored there."
+            cause = f"{request.to!r}: a restore in place supports only `{LATEST}`"
+            raise BadArgument("restore", f"lake {IN_PLACE}", cause, hint)
+        with closing(Postgres(settings.warm_pg_url, "warm PostgreSQL")) as warm:
+            done = restore(
+                self.catalogue, warm, bucket_of(settings, settings.lake_bucket), source=self.source,
+                is_approved=request.is_approved, progress=request.progress,
+            )  # fmt: skip
+        text = f"{plural(done.objects, 'object')} of {plural(done.tables, 'table')}: {done.present} intact"
+        return f"{text}, {done.from_versions} from older versions, {done.from_vault} from backups"
+
+    def _upload(self, backup: Backup, endpoint: Endpoint) -> tuple[int, int]:
+        """Upload the current objects of an inventory unless they exist; return their number and the bytes written."""
+        table, versions = inventory(self.catalogue.vault, backup)
+        buckets = _buckets(backup, endpoint)
+        for role, bucket in buckets.items():
+            bucket.ensure_bucket(versioned=role != "lake", lockable=role == "lake")
+        current = [version for version in versions if version.is_current and not version.problem]
+        size = 0
+        for version in current:
+            if not _exists(bucket := buckets[version.bucket], version.key):
+                with ChunkReader(self.catalogue.vault, table) as reader:
+                    data = b"".join(reader.read(version.pieces))
+                sha256 = version.sha256 or hashlib.sha256(data).hexdigest()
+                bucket.put_new(version.key, io.BytesIO(data), len(data), sha256)
+                size += len(data)
+        return len(current), size
 
     @override
-    def recoverer(self, catalogue: Catalogue, source: str, scratch_dir: Path | None) -> LakeRecoverer:
-        return LakeRecoverer(catalogue, source, partial(scratch_objects, scratch_dir))
+    def occupant(self, place: str) -> str:
+        buckets = _buckets(self.newest().backup, _endpoint(place))
+        used = [bucket.bucket for bucket in buckets.values() if _has_objects(bucket)]
+        return f"buckets with objects: {', '.join(used)}" if used else ""
+
+    @override
+    @contextmanager
+    def restore_to_scratch(self, at: datetime) -> Iterator[Restored]:
+        backup = self.newest(at).backup
+        with scratch_objects(self.scratch_dir) as endpoint:
+            count, size = self._upload(backup, endpoint)
+            facts = {"objects": count, "bytes": size, "uncopied": backup.facts["uncopied_count"]}
+            facts.update(zip(("s3_url", "s3_access_key", "s3_secret_key"), endpoint, strict=True))
+            yield Restored(self.store, self.source, backup.began_at, SecretStr(""), None, backup.backup_id, facts)
+
+    @override
+    def check(self, restored: Restored) -> Sequence[Defect]:
+        """Report objects that the backup could not copy. The contents of the others were checked on upload."""
+        _, versions = inventory(self.catalogue.vault, self.catalogue.entry(restored.backup_id).backup)
+        missing = [version for version in versions if version.is_current and version.problem]
+        if not missing:
+            return ()
+        text = f"the backup lacks {plural(len(missing), 'object')}, including {missing[0].key}: {missing[0].problem}"
+        return (Defect("missing_object", self.subject, text),)
 
 
-def _restore_in_place(settings: Settings, catalogue: Catalogue, order: RestoreOrder) -> str:
-    if order.to != LATEST:
-        hint = "Restore PostgreSQL to the moment first: the bucket follows its catalog."
-        cause = f"{order.to!r}: in place there is only `{LATEST}`"
-        raise errors.BadArgument("restore", f"lake {IN_PLACE}", cause, hint)
-    with closing(Postgres(settings.warm_pg_url, "warm PostgreSQL")) as warm:
-        restored = restoration.restore(
-            catalogue, warm, bucket_of(settings, settings.lake_bucket), source=order.source,
-            is_approved=order.is_approved, progress=order.progress,
-        )  # fmt: skip
-    text = f"{restored.objects} objects of {restored.tables} tables: {restored.present} were right"
-    return f"{text}, {restored.from_versions} from older versions, {restored.from_vault} from backups"
+def _buckets(backup: Backup, endpoint: Endpoint) -> dict[str, S3Objects]:
+    """Open, by role, the buckets that have the names recorded in a backup."""
+    names: Any = backup.facts["buckets"]
+    if not names:
+        raise PermanentError("restore", backup.backup_id, "it does not record the names of its buckets")
+    url, access_key, secret_key = endpoint
+    return {role: S3Objects(url, name, access_key, secret_key, REGION) for role, name in names.items()}
+
+
+def _exists(bucket: S3Objects, key: str) -> bool:
+    try:
+        bucket.stat(key)
+    except NotFound:
+        return False
+    return True
+
+
+def _has_objects(bucket: S3Objects) -> bool:
+    try:
+        return any(True for _ in bucket.list())
+    except NotFound:
+        return False
+
+
+def _endpoint(url: str) -> Endpoint:
+    parts = urlsplit(url)
+    bare = parts._replace(netloc=parts.netloc.rpartition("@")[2]).geturl()
+    return bare, SecretStr(unquote(parts.username or "")), SecretStr(unquote(parts.password or ""))

@@ -10,19 +10,17 @@ from __future__ import annotations
 
 import hashlib
 import io
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
-from datetime import datetime
 from functools import partial
 
-from tiering.backup.catalogue import Catalogue, Progress
+from tiering.backup.catalogue import Catalogue, Progress, no_progress
 from tiering.backup.chunks import ChunkReader
-from tiering.backup.chunks import verify as verify
 from tiering.backup.lake.take import Version, inventory
 from tiering.backup.stores.lake import Reference, ledger_references, pointers, table_references
 from tiering.backup.vault.encrypted import Vault
 from tiering.errors import CorruptCopy, HeldError, InDeepArchive, NotFound, VerificationError
-from tiering.model.backup import Backup, BackupState, StoredObject, StoreName
+from tiering.model.backup import Backup, StoredObject, StoreName
 from tiering.stores.objects.s3 import S3Objects
 from tiering.stores.postgres.connection import Postgres
 
@@ -57,7 +55,7 @@ def restore(
     source: str = "main",
     is_approved: bool = False,
     dry_run: bool = False,
-    progress: Progress = lambda *_: None,
+    progress: Progress = no_progress,
 ) -> RestoredLake:
     """Make every object right that the restored catalog and ledger name.
 
@@ -240,18 +238,12 @@ def bytes_of(vault: Vault, table: Sequence[StoredObject], version: Version) -> b
     return data
 
 
-def prove(catalogue: Catalogue, backup: Backup, now: datetime) -> Mapping[str, object]:
-    """Walk every table from the pointers of then, with nothing but the vault; mark it PROVEN. Return what was noted.
+def check_tables(vault: Vault, backup: Backup) -> int:
+    """Read every object of a backup's tables from the vault, and return how many there are.
 
     Raises:
-        TieringError: an object that a table needs is missing or wrong; the backup is FAILED.
+        NotFound, VerificationError: an object that a table needs is missing or wrong.
     """
-    with catalogue.checking(backup, BackupState.PROVEN, now) as noted:
-        noted.update(objects=_walk(catalogue.vault, backup))
-    return noted
-
-
-def _walk(vault: Vault, backup: Backup) -> int:
     table, versions = inventory(vault, backup)
     names = backup.facts["buckets"]
     assert isinstance(names, dict)

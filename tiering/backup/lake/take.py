@@ -20,7 +20,7 @@ from dataclasses import astuple, dataclass, replace
 from datetime import UTC, datetime
 from typing import IO, Any, cast
 
-from tiering.backup.catalogue import Catalogue, Progress, new_backup_id
+from tiering.backup.catalogue import Catalogue, Progress, new_backup_id, no_progress
 from tiering.backup.chunks import ChunkWriter, Piece, once, place_of, put_list, read_list, spoiled
 from tiering.backup.vault.encrypted import Vault
 from tiering.errors import CorruptCopy, InDeepArchive, NotFound
@@ -58,6 +58,11 @@ class Version:
     pieces: tuple[Piece, ...] = ()
 
     @property
+    def is_current(self) -> bool:
+        """Whether a read of the key returned this version when the inventory was taken."""
+        return self.is_latest and not self.is_deletion
+
+    @property
     def identity(self) -> tuple[object, ...]:
         """By what it is known again."""
         return self.bucket, self.key, self.etag or self.modified_at, self.size
@@ -71,7 +76,7 @@ def backup(
     *,
     source: str = "main",
     names: Mapping[str, str] | None = None,
-    progress: Progress = lambda *_: None,
+    progress: Progress = no_progress,
 ) -> Backup:
     """Take an inventory, and copy what the vault does not have.
 

@@ -1,74 +1,238 @@
-"""Backups of MongoDB: dumps and the oplog."""
+"""MongoDB backups: logical dumps and the archived oplog."""
 
 from __future__ import annotations
 
+from collections import defaultdict
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, closing, contextmanager
+from dataclasses import dataclass
 from datetime import datetime, timedelta
-from functools import partial
+from itertools import pairwise
 from pathlib import Path
+from urllib.parse import urlsplit
 
 from pydantic import SecretStr
 from typing_extensions import override
 
-from tiering.backup.catalogue import Catalogue, Progress
-from tiering.backup.mongo import restore as restoration
-from tiering.backup.mongo import verify as proof
-from tiering.backup.mongo.recover import MongoRecoverer
+from tiering.backup.catalogue import Progress, no_progress
+from tiering.backup.interface import Details, Restored, RestoreRequest, StoreBackups
+from tiering.backup.mongo.restore import ends_wall, reach_of, read_newest, restore
+from tiering.backup.mongo.take import Dumped, collections_of
 from tiering.backup.mongo.take import backup as take_backup
-from tiering.backup.port import RestoreOrder, StoreBackups
+from tiering.backup.mongo.window import read_window
+from tiering.backup.plan.heartbeat import judge_chain
+from tiering.backup.stores.mongo import layout
 from tiering.embedded.scratch.servers import scratch_mongo
-from tiering.model.backup import Backup, BackupKind
+from tiering.errors import FingerprintMismatch, PermanentError, Unsupported
+from tiering.model.backup import Backup, BackupKind, BackupState, LogRange, StoreName
+from tiering.model.recovery import Beat, Defect, Window
+from tiering.model.text import plural
 from tiering.settings import Settings
-from tiering.stores.mongo.server.entries import Position
+from tiering.stores.bson.batches import print_of
+from tiering.stores.mongo.documents import Documents
+from tiering.stores.mongo.server.connection import MongoServer, with_database
+from tiering.stores.mongo.server.entries import Position, wall_of_raw
+from tiering.stores.servers.heartbeat import COLLECTION, MongoBeats
+from tiering.stores.servers.shapes import mongo_shape
 
-PAUSES_UNTIL_LATE = 4
-"""The oplog of a server that stands still has an entry every ten seconds, and they are archived by the range."""
+BEATS_MAX = 200_000
+LAG_FACTOR = 4
+"""Multiplies the allowed lag: an idle server writes an oplog entry only every ten seconds, and those are batched."""
+
+_INSTALL_MONGOD = "Put a mongod of the backup's version on PATH, and set TIERING_SERVERS_DIR to an empty directory."
 
 
+@dataclass(frozen=True)
 class MongoBackups(StoreBackups):
-    """Dumps of all databases, and the oplog."""
+    """The backups of one MongoDB deployment. Destinations are server URLs.
+
+    Attributes:
+        scratch_server: starts an empty, isolated server under a directory, and yields its URL.
+    """
+
+    store = StoreName.MONGODB
+    scratch_server: Callable[[Path | None], AbstractContextManager[SecretStr]] = scratch_mongo
 
     @override
-    def take(
-        self, settings: Settings, catalogue: Catalogue, source: str, url: SecretStr, kind: BackupKind, now: datetime,
-        progress: Progress,
-    ) -> Backup:  # fmt: skip
-        return take_backup(catalogue, url, source, now, progress)
+    def take(self, settings: Settings, url: SecretStr, kind: BackupKind, now: datetime, progress: Progress) -> Backup:
+        return take_backup(self.catalogue, url, self.source, now, progress)
 
     @override
-    def verify(self, catalogue: Catalogue, backup: Backup, now: datetime, progress: Progress) -> None:
-        proof.verify(catalogue, backup, now, progress)
+    def verify(self, backup: Backup, now: datetime, progress: Progress = no_progress) -> Details:
+        with self.catalogue.checking(backup, BackupState.VERIFIED, now) as details:
+            layout.shapes_from_json(self.catalogue.vault.fetch(backup.objects[0]))
+            for dumped in collections_of(backup):
+                self._verify_collection(backup, dumped, progress)
+            count = sum(map(len, read_window(self.catalogue.vault, backup)))
+            if count != backup.facts["oplog_entries"]:
+                cause = f"found {plural(count, 'entry', 'entries')}, expected {backup.facts['oplog_entries']}"
+                raise FingerprintMismatch("verify", f"{backup.backup_id} oplog", cause, "Take a new backup.")
+            details.update(objects=len(backup.objects), bytes=backup.size_bytes)
+        return details
+
+    def _verify_collection(self, backup: Backup, dumped: Dumped, progress: Progress) -> None:
+        count, total = 0, 0
+        if dumped.objects:
+            with self.catalogue.vault.stream(dumped.objects) as stream:
+                for batch in layout.cut(stream):
+                    fingerprint = print_of([batch])
+                    count, total = count + fingerprint.row_count, (total + fingerprint.columns[0].hash_sum) % 2**64
+                    progress(batch.size_bytes, dumped.namespace)
+        if (count, total) != (dumped.count, dumped.hash_sum):
+            cause = f"the count or checksum differs: found {plural(count, 'document')}, expected {dumped.count:,}"
+            raise FingerprintMismatch("verify", f"{backup.backup_id} {dumped.namespace}", cause, "Take a new backup.")
 
     @override
-    def prove(
-        self, catalogue: Catalogue, backup: Backup, now: datetime, scratch_dir: Path | None, progress: Progress
-    ) -> None:
-        proof.prove(catalogue, backup, partial(scratch_mongo, scratch_dir), now, progress)
+    def prove(self, backup: Backup, now: datetime, progress: Progress = no_progress) -> Details:
+        """Restore to a scratch server, and replay the archived oplog up to its end or its first gap.
+
+        Every document is read back, the indexes are built, and the heartbeat chain must be unbroken.
+        """
+        with (
+            self.catalogue.checking(backup, BackupState.PROVEN, now) as details,
+            self.scratch_server(self.scratch_dir) as url,
+        ):
+            with _unsupported_on_other_version(backup, url):
+                reach = reach_of(backup, self.catalogue.logs(self.store, backup.source, backup.incarnation))
+                done = restore(
+                    self.catalogue, str(max(Position.parse(backup.ends), reach.preceding)), url, now=now,
+                    source=backup.source, backup_id=backup.backup_id, progress=progress,
+                )  # fmt: skip
+            details.update(at=done.at, documents=done.documents, entries=done.entries, beats=_check_heartbeats(url))
+        return details
 
     @override
-    def restore(self, settings: Settings, catalogue: Catalogue, order: RestoreOrder) -> str:
-        done = restoration.restore(
-            catalogue, order.to, SecretStr(order.into), now=order.now, source=order.source,
-            is_approved=order.is_approved, backup_id=order.backup_id, progress=order.progress,
+    def restore(self, request: RestoreRequest) -> str:
+        done = restore(
+            self.catalogue, request.to, SecretStr(request.into), now=request.now, source=self.source,
+            is_approved=request.is_approved, backup_id=request.backup_id, progress=request.progress,
         )  # fmt: skip
-        return f"{done.documents} documents as of {done.at}, {done.entries} of the oplog's entries on {done.backup_id}"
+        documents, entries = plural(done.documents, "document"), plural(done.entries, "oplog entry", "oplog entries")
+        return f"{documents} as of {done.at}, from {done.backup_id} and {entries}; every document was read back"
 
     @override
-    def recoverer(self, catalogue: Catalogue, source: str, scratch_dir: Path | None) -> MongoRecoverer:
-        return MongoRecoverer(catalogue, source, partial(scratch_mongo, scratch_dir))
+    def recover(self, at: datetime, place: str, *, is_approved: bool) -> str:
+        return self.restore(RestoreRequest(self._target(at), place, at, is_approved))
+
+    def _target(self, at: datetime) -> str:
+        """Convert a time to a recovery target. The exact end of a backup becomes a position: it needs no archive."""
+        exact = [entry for entry in self.catalogue.usable(self.store, self.source) if ends_wall(entry.backup) == at]
+        return exact[-1].backup.ends if exact else at.isoformat()
 
     @override
-    def find_gaps(self, catalogue: Catalogue, newest: Backup) -> list[str]:
-        logs = catalogue.logs(newest.store, newest.source, newest.incarnation)
-        reach = restoration.reach_of(newest, logs)
-        behind = [log for log in logs if Position.parse(log.begins) > reach]
-        return [f"{reach} to {behind[0].begins}"] if behind else []
+    def occupant(self, place: str) -> str:
+        with MongoServer(SecretStr(place), "destination MongoDB") as server:
+            names = [shape.namespace for shape in server.shapes()]
+        return f"{plural(len(names), 'collection')}, including {names[0]}" if names else ""
 
     @override
-    def find_log_problems(
-        self, catalogue: Catalogue, newest: Backup, url: SecretStr, now: datetime, late: timedelta
-    ) -> list[str]:
-        logs = catalogue.logs(newest.store, newest.source, newest.incarnation)
+    def redact(self, place: str) -> str:
+        return f"mongodb://{urlsplit(place).netloc.rpartition('@')[2]}"
+
+    @override
+    @contextmanager
+    def restore_to_scratch(self, at: datetime) -> Iterator[Restored]:
+        with self.scratch_server(self.scratch_dir) as url:
+            done = restore(self.catalogue, self._target(at), url, now=at, source=self.source)
+            facts = {"documents": done.documents, "entries": done.entries, "position": done.at}
+            yield Restored(self.store, self.source, at, url, None, done.backup_id, facts)
+
+    @override
+    def check(self, restored: Restored) -> Sequence[Defect]:
+        """Count the documents again: a TTL index may have deleted some since the restore."""
+        with MongoServer(restored.url, "restored MongoDB") as server:
+            collections = [shape.namespace for shape in server.shapes() if shape.kind == "collection"]
+            count = sum(server.collection(namespace).count_documents({}) for namespace in collections)
+        if count == (expected := restored.facts["documents"]):
+            return ()
+        return (Defect("ttl_deletion", self.subject, f"found {plural(count, 'document')} of {expected} restored"),)
+
+    @override
+    def heartbeats(self, restored: Restored, site: Mapping[str, str]) -> list[Beat] | None:
+        with _connect(restored.url, site.get("hot_mongo", "trading")) as documents:
+            return MongoBeats(self.subject, documents).read(BEATS_MAX)
+
+    @override
+    def shapes(self, restored: Restored, site: Mapping[str, str]) -> Mapping[str, Mapping[str, str]]:
+        shapes = {}
+        for name in {site[key] for key in ("hot_mongo", "warm_mongo") if site.get(key)}:
+            with _connect(restored.url, name) as documents:
+                shapes[f"mongodb/{name}"] = mongo_shape(documents)
+        return shapes
+
+    @override
+    def window(self) -> Window:
+        """The window spans from the end of the oldest backup to the last archived operation."""
+        backups = sorted((entry.backup for entry in self.catalogue.usable(self.store, self.source)), key=ends_wall)
+        logs = defaultdict[str, list[LogRange]](list)
+        for span in self.catalogue.logs(self.store, self.source):
+            logs[span.incarnation].append(span)
+        holes = []
+        for older, newer in pairwise(backups):
+            reach = reach_of(older, logs[older.incarnation])
+            if newer.incarnation != older.incarnation or reach <= Position.parse(newer.ends):
+                reached = [span for span in logs[older.incarnation] if Position.parse(span.ends) == reach]
+                holes.append((self._latest_time(older, reached), ends_wall(newer)))
+        ends = self._latest_time(backups[-1], logs[backups[-1].incarnation])
+        return Window(self.store, self.source, ends_wall(backups[0]), ends, holes=tuple(holes))
+
+    def _latest_time(self, backup: Backup, ranges: Sequence[LogRange]) -> datetime:
+        """Return the latest time that is recoverable from a backup and these oplog ranges."""
+        entries = read_newest(self.catalogue, ranges) if ranges else []
+        walls = [wall for _, raw in entries if (wall := wall_of_raw(raw)) is not None]
+        # An entry shows only that the millisecond before it is complete.
+        return max([ends_wall(backup), *(wall - timedelta(milliseconds=1) for wall in walls)])
+
+    @override
+    def find_gaps(self, newest: Backup) -> list[str]:
+        logs = self.catalogue.logs(self.store, self.source, newest.incarnation)
+        reach = reach_of(newest, logs)
+        later = [log for log in logs if Position.parse(log.begins) > reach]
+        return [f"{reach} to {later[0].begins}"] if later else []
+
+    @override
+    def check_archive(self, newest: Backup, url: SecretStr, now: datetime, max_lag: timedelta) -> list[str]:
+        logs = self.catalogue.logs(self.store, self.source, newest.incarnation)
         stored_at = max((log.stored_at for log in logs), default=newest.ended_at)
-        is_late = now - stored_at > late * PAUSES_UNTIL_LATE
-        problems = [f"nothing was archived since {stored_at:%Y-%m-%d %H:%M:%S}Z"] if is_late else []
-        return self.find_gaps(catalogue, newest) + problems
+        is_late = now - stored_at > max_lag * LAG_FACTOR
+        problems = [f"nothing has been archived since {stored_at:%Y-%m-%d %H:%M:%S}Z"] if is_late else []
+        return self.find_gaps(newest) + problems
+
+
+@contextmanager
+def _unsupported_on_other_version(backup: Backup, url: SecretStr) -> Iterator[None]:
+    """Raise Unsupported, so that the backup is not marked FAILED, if another server version rejects or alters data."""
+    try:
+        yield
+    except (PermanentError, FingerprintMismatch) as exc:
+        with MongoServer(url, "scratch") as server:
+            scratch, original = _product(server.facts()), _product(backup.facts)
+        if scratch == original or type(exc) not in (PermanentError, FingerprintMismatch):
+            raise
+        cause = f"it was taken from {original}, and {scratch} cannot store its data: {exc.subject}: {exc.cause}"
+        hint = "Take a new full backup." if "embedded" in backup.facts else _INSTALL_MONGOD
+        raise Unsupported("prove", backup.backup_id, cause, hint) from exc
+
+
+def _product(facts: Mapping[str, object]) -> str:
+    """Name the server product. Earlier releases set the fact `embedded` in backups of SecantusDB."""
+    return "SecantusDB" if "embedded" in facts else f"MongoDB {str(facts['version']).partition('.')[0]}"
+
+
+def _check_heartbeats(url: SecretStr) -> int:
+    """Validate the heartbeat chain of every database that has one, and return the number of heartbeats."""
+    count = 0
+    with MongoServer(url, "scratch") as server:
+        databases = [shape.database for shape in server.shapes() if shape.name == COLLECTION]
+    for database in databases:
+        with _connect(url, database) as documents:
+            beats = MongoBeats(f"mongodb/{database}", documents).read(BEATS_MAX)
+        if beats and (problem := judge_chain(f"mongodb/{database}", beats).problem):
+            hint = "The backup is inconsistent, or the oplog has a gap. Take a new full backup."
+            raise FingerprintMismatch("prove", f"heartbeat of {database}", problem, hint)
+        count += len(beats)
+    return count
+
+
+def _connect(url: SecretStr, database: str) -> closing[Documents]:
+    return closing(Documents(with_database(url, database), "restored MongoDB"))

@@ -16,7 +16,8 @@ from uuid import uuid4
 
 from pydantic import SecretStr
 
-from tiering.backup.catalogue import Catalogue, Progress
+from tiering.backup.catalogue import Catalogue, Progress, no_progress
+from tiering.backup.interface import LATEST
 from tiering.backup.mongo.take import collections_of
 from tiering.backup.mongo.window import read_window
 from tiering.backup.stores.mongo import layout as mongo_layout
@@ -29,8 +30,6 @@ from tiering.stores.limits import LOG_RATIO_MAX
 from tiering.stores.mongo.server.connection import MongoServer
 from tiering.stores.mongo.server.dump import clear
 from tiering.stores.mongo.server.entries import Position, is_command, joined, merged, touched, wall_of_raw
-
-LATEST = "latest"
 
 
 @dataclass(frozen=True, slots=True)
@@ -107,7 +106,7 @@ def restore(
     source: str = "main",
     is_approved: bool = False,
     backup_id: str | None = None,
-    progress: Progress = lambda *_: None,
+    progress: Progress = no_progress,
 ) -> Restored:
     """Bring a server to a moment of the past, exactly.
 
@@ -149,7 +148,7 @@ def prepare(
     target: Target,
     source: str,
     backup_id: str | None = None,
-    progress: Progress = lambda *_: None,
+    progress: Progress = no_progress,
 ) -> Plan:
     """Choose what leads to a target, and read and check all of it; write nothing.
 
@@ -189,7 +188,12 @@ def _choose(catalogue: Catalogue, target: Target, source: str, backup_id: str | 
 def _is_before(backup: Backup, target: Target) -> bool:
     if target.position is not None:
         return Position.parse(backup.ends) <= target.position
-    return target.time is None or datetime.fromisoformat(str(backup.facts["ends_wall"])) <= target.time
+    return target.time is None or ends_wall(backup) <= target.time
+
+
+def ends_wall(backup: Backup) -> datetime:
+    """Return the time at which a backup is consistent, by the server's clock."""
+    return datetime.fromisoformat(str(backup.facts["ends_wall"]))
 
 
 def _refuse_other_history(catalogue: Catalogue, backup: Backup, logs: Sequence[LogRange]) -> None:

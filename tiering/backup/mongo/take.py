@@ -21,7 +21,7 @@ from uuid import uuid4
 
 from pydantic import SecretStr
 
-from tiering.backup.catalogue import Catalogue, Progress, new_backup_id
+from tiering.backup.catalogue import Catalogue, Progress, new_backup_id, no_progress
 from tiering.backup.mongo.window import OplogWindow
 from tiering.backup.stores.mongo import layout as mongo_layout
 from tiering.errors import CommitConflict, StoreUnavailable
@@ -50,7 +50,7 @@ class Dumped:
 
 
 def backup(
-    catalogue: Catalogue, url: SecretStr, source: str, now: datetime, progress: Progress = lambda *_: None
+    catalogue: Catalogue, url: SecretStr, source: str, now: datetime, progress: Progress = no_progress
 ) -> Backup:
     """Take a full backup of all of a server's user databases.
 

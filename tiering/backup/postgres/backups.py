@@ -1,81 +1,187 @@
-"""Backups of PostgreSQL: base backups and the write-ahead log."""
+"""PostgreSQL backups: base backups, incremental backups and archived WAL."""
 
 from __future__ import annotations
 
+import time
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import closing, contextmanager
 from datetime import datetime, timedelta
 from pathlib import Path
+from typing import Any, cast
 
 from pydantic import SecretStr
 from typing_extensions import override
 
-from tiering import errors
-from tiering.backup.catalogue import Catalogue, Progress
-from tiering.backup.plan.wal import parse_target
-from tiering.backup.port import RestoreOrder, StoreBackups
-from tiering.backup.postgres import restore as restoration
-from tiering.backup.postgres import verify as proof
-from tiering.backup.postgres.recover import PostgresRecoverer
+from tiering.backup.catalogue import Progress, no_progress
+from tiering.backup.interface import Details, Restored, RestoreRequest, StoreBackups, move_aside
+from tiering.backup.plan.wal import Target, TargetKind, parse_target
+from tiering.backup.postgres.restore import check_reached, restore, verify_backup, window
 from tiering.backup.postgres.take import backup as take_backup
-from tiering.backup.postgres.wal.archive import judge
+from tiering.backup.postgres.wal.archive import LogArchive, judge, segment_bytes_of
 from tiering.backup.postgres.wal.watch import check_log
+from tiering.backup.stores.postgres.inspect import inspect
 from tiering.backup.stores.postgres.programs import PgTools, find_programs
 from tiering.embedded.binaries import find_postgres_bin
 from tiering.embedded.scratch.postgres import LocalScratchPostgres
-from tiering.model.backup import Backup, BackupKind, lsn_text
+from tiering.errors import HeldError, NotFound, VerificationError
+from tiering.model.backup import Backup, BackupKind, BackupState, StoreName, lsn_number, lsn_text
+from tiering.model.recovery import Beat, Defect, Window
 from tiering.settings import Settings
+from tiering.stores.mongo.server.connection import with_database
+from tiering.stores.postgres.connection import Postgres
+from tiering.stores.servers.heartbeat import PostgresBeats
+from tiering.stores.servers.shapes import postgres_shape
+
+BEATS_MAX = 200_000
 
 
 class PostgresBackups(StoreBackups):
-    """Base backups, incremental ones, and the write-ahead log."""
+    """The backups of one PostgreSQL server. Destinations are data directories."""
+
+    store = StoreName.POSTGRESQL
 
     @override
-    def take(
-        self, settings: Settings, catalogue: Catalogue, source: str, url: SecretStr, kind: BackupKind, now: datetime,
-        progress: Progress,
-    ) -> Backup:  # fmt: skip
-        return take_backup(catalogue, url, source, kind, now, progress)
+    def take(self, settings: Settings, url: SecretStr, kind: BackupKind, now: datetime, progress: Progress) -> Backup:
+        return take_backup(self.catalogue, url, self.source, kind, now, progress)
 
     @override
-    def verify(self, catalogue: Catalogue, backup: Backup, now: datetime, progress: Progress) -> None:
-        proof.verify(catalogue, backup, now)
+    def verify(self, backup: Backup, now: datetime, progress: Progress = no_progress) -> Details:
+        with self.catalogue.checking(backup, BackupState.VERIFIED, now) as details:
+            verify_backup(self.catalogue, backup)
+            segment_bytes = segment_bytes_of(backup)
+            timeline = int(str(backup.facts["timeline"]))
+            archive = LogArchive(self.catalogue, backup.source, backup.incarnation, segment_bytes, timeline)
+            begins = lsn_number(backup.begins) - lsn_number(backup.begins) % segment_bytes
+            if (reach := archive.covered_until(begins)) < lsn_number(backup.ends):
+                cause = f"it needs WAL up to {backup.ends}, but the archive ends at {lsn_text(reach)}"
+                raise VerificationError("verify", backup.backup_id, cause, "Take a new full backup.")
+            for start in range(begins, lsn_number(backup.ends), segment_bytes):
+                archive.segment(start)
+            details.update(bytes=backup.size_bytes)
+        return details
 
     @override
-    def prove(
-        self, catalogue: Catalogue, backup: Backup, now: datetime, scratch_dir: Path | None, progress: Progress
-    ) -> None:
-        proof.prove(catalogue, backup, now, _tools(), _scratch(scratch_dir), progress)
+    def prove(self, backup: Backup, now: datetime, progress: Progress = no_progress) -> Details:
+        """Restore the backup chain to a scratch server, replay WAL to the backup's end, and check every relation."""
+        tools, scratch = _tools(), self._scratch()  # missing programs must not mark the backup FAILED
+        timeline = int(str(backup.facts["timeline"]))
+        target = Target(TargetKind.LSN, None, backup.ends, inclusive=False, timeline=timeline)
+        with self.catalogue.checking(backup, BackupState.PROVEN, now) as details, scratch.directory() as private:
+            began = time.monotonic()
+            tools = tools.of_version(int(str(backup.facts["server_version"])), backup.backup_id)
+            restored = restore(
+                self.catalogue, target, private / "data", backup.source, tools, incarnation=backup.incarnation,
+                backup_id=backup.backup_id, progress=progress,
+            )  # fmt: skip
+            details.update(moment=str(restored.moment), links=[link.backup_id for link in restored.moment.links])
+            details["restore_seconds"] = round(time.monotonic() - began, 3)
+            began = time.monotonic()
+            with scratch.start(restored.directory, str(backup.facts["superuser"])) as server:
+                details["start_seconds"] = round(time.monotonic() - began, 3)
+                check_reached(restored, server)
+                findings = inspect(server.url, backup.facts)
+                if findings.problems:
+                    hint = "Keep the backup for investigation, and run a test restore of an older one."
+                    raise VerificationError("prove", backup.backup_id, "; ".join(findings.problems[:5]), hint)
+                details.update(findings.facts())
+            if backup.facts.get("data_checksums") == "on":
+                tools.check_pages(restored.directory)
+        return details
 
     @override
-    def restore(self, settings: Settings, catalogue: Catalogue, order: RestoreOrder) -> str:
-        restored = restoration.restore(
-            catalogue, parse_target(order.to), Path(order.into), order.source, _tools(), backup_id=order.backup_id,
-            progress=order.progress,
+    def restore(self, request: RestoreRequest) -> str:
+        restored = restore(
+            self.catalogue, parse_target(request.to), Path(request.into), self.source, _tools(),
+            backup_id=request.backup_id, progress=request.progress,
         )  # fmt: skip
-        return f"{restored.moment}; start PostgreSQL on {order.into}, and it recovers to there and opens"
+        return f"{restored.moment}. Start PostgreSQL on {request.into}: it opens only after it has reached this target"
 
     @override
-    def recoverer(self, catalogue: Catalogue, source: str, scratch_dir: Path | None) -> PostgresRecoverer:
-        return PostgresRecoverer(catalogue, source, _tools(), _scratch(scratch_dir))
+    def recover(self, at: datetime, place: str, *, is_approved: bool) -> str:
+        """An existing directory is moved aside, not deleted. One with a running server is refused."""
+        _tools()  # fail before anything is moved
+        remark = ""
+        if occupant := self.occupant(place):
+            if not is_approved or "running" in occupant:
+                hint = "Stop the server first." if is_approved else "Replacing it requires approval."
+                raise HeldError("recover", place, occupant, hint)
+            remark = move_aside(Path(place))
+        return super().recover(at, place, is_approved=is_approved) + remark
 
     @override
-    def find_gaps(self, catalogue: Catalogue, newest: Backup) -> list[str]:
+    def occupant(self, place: str) -> str:
+        directory = Path(place)
+        if not directory.exists() or (directory.is_dir() and not any(directory.iterdir())):
+            return ""
+        if not (directory / "PG_VERSION").exists():
+            return "files that are not a PostgreSQL data directory"
+        is_running = (directory / "postmaster.pid").exists()
+        return "a PostgreSQL data directory" + (" with a running server" if is_running else "")
+
+    @override
+    @contextmanager
+    def restore_to_scratch(self, at: datetime) -> Iterator[Restored]:
+        scratch = self._scratch()
+        with scratch.directory() as private:
+            done = restore(self.catalogue, Target(TargetKind.TIME, at), private / "data", self.source, _tools())
+            base = done.moment.links[-1]
+            with scratch.start(done.directory, str(base.facts["superuser"])) as server:
+                check_reached(done, server)
+                facts = {"stop": lsn_text(done.moment.stop), "timeline": done.moment.timeline, "backup": base.facts}
+                yield Restored(self.store, self.source, at, server.url(""), None, base.backup_id, facts)
+
+    @override
+    def check(self, restored: Restored) -> Sequence[Defect]:
+        facts = cast(Mapping[str, Any], restored.facts["backup"])
+        findings = inspect(lambda database: with_database(restored.url, database), facts)
+        return [Defect("failed_verification", self.subject, problem) for problem in findings.problems]
+
+    @override
+    def heartbeats(self, restored: Restored, site: Mapping[str, str]) -> list[Beat] | None:
+        with _connect(restored, site[self._site_key]) as database:
+            return PostgresBeats(self.subject, database).read(BEATS_MAX)
+
+    @override
+    def shapes(self, restored: Restored, site: Mapping[str, str]) -> Mapping[str, Mapping[str, str]]:
+        keys = ("hot_pg", "warm_pg") if self.source == "main" else (self._site_key,)
+        shapes = {}
+        for name in sorted({site[key] for key in keys if site.get(key)}):
+            with _connect(restored, name) as database:
+                shapes[f"postgresql/{name}"] = postgres_shape(database)
+        return shapes
+
+    @override
+    def window(self) -> Window:
+        with self._scratch().directory() as private:
+            begins, ends = window(self.catalogue, self.source, _tools(), private)
+        report = judge(self.catalogue, self.source, self.newest().backup.incarnation)
+        gaps = [f"WAL is missing from {lsn_text(gap.begins)} to {lsn_text(gap.ends)}" for gap in report.gaps]
+        return Window(self.store, self.source, begins, ends, gap=report.needs_full or "; ".join(gaps))
+
+    @override
+    def find_gaps(self, newest: Backup) -> list[str]:
         try:
-            report = judge(catalogue, newest.source, newest.incarnation)
-        except errors.NotFound as exc:
+            report = judge(self.catalogue, self.source, newest.incarnation)
+        except NotFound as exc:
             return [str(exc)]
         gaps = [f"{lsn_text(gap.begins)} to {lsn_text(gap.ends)} on timeline {gap.timeline}" for gap in report.gaps]
         return gaps + ([f"a new full backup is needed: {report.needs_full}"] if report.needs_full else [])
 
     @override
-    def find_log_problems(
-        self, catalogue: Catalogue, newest: Backup, url: SecretStr, now: datetime, late: timedelta
-    ) -> list[str]:
-        return list(check_log(catalogue, url, newest.source, late.total_seconds()).problems)
+    def check_archive(self, newest: Backup, url: SecretStr, now: datetime, max_lag: timedelta) -> list[str]:
+        return list(check_log(self.catalogue, url, self.source, max_lag.total_seconds()).problems)
+
+    @property
+    def _site_key(self) -> str:
+        return "warm_pg" if self.source == "warm" else "hot_pg"
+
+    def _scratch(self) -> LocalScratchPostgres:
+        return LocalScratchPostgres(self.scratch_dir, find_programs)
 
 
 def _tools() -> PgTools:
     return PgTools(find_postgres_bin())
 
 
-def _scratch(scratch_dir: Path | None) -> LocalScratchPostgres:
-    return LocalScratchPostgres(scratch_dir, find_programs)
+def _connect(restored: Restored, database: str) -> closing[Postgres]:
+    return closing(Postgres(with_database(restored.url, database), "restored PostgreSQL"))

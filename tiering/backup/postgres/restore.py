@@ -22,16 +22,18 @@ from datetime import datetime
 from errno import EDQUOT, ENOSPC
 from pathlib import Path
 
-from tiering.backup.catalogue import Catalogue, Progress
+from tiering.backup.catalogue import Catalogue, Progress, no_progress
 from tiering.backup.plan import wal as recovery
 from tiering.backup.plan.wal import Target
 from tiering.backup.postgres.wal.archive import LogArchive, segment_bytes_of
 from tiering.backup.postgres.wal.scan import Commit, Scan
 from tiering.backup.stores.postgres.base_tar import unpack
+from tiering.backup.stores.postgres.inspect import reached
 from tiering.backup.stores.postgres.manifest import verify_directory
 from tiering.backup.stores.postgres.programs import PgTools, configure_libraries, configure_recovery, forget_visibility
-from tiering.errors import AlreadyExists, NotFound, StoreFull
+from tiering.errors import AlreadyExists, NotFound, StoreFull, VerificationError
 from tiering.model.backup import Backup, StoreName, lsn_number, lsn_text
+from tiering.stores.servers.scratch import ScratchServer
 
 CONFIGURATION = """
 # Written by `tiering restore`: a restored server recovers to its target and touches nothing of the old one.
@@ -99,7 +101,7 @@ def restore(
     *,
     incarnation: str | None = None,
     backup_id: str | None = None,
-    progress: Progress = lambda *_: None,
+    progress: Progress = no_progress,
 ) -> RestoredDirectory:
     """Make a data directory of a moment.
 
@@ -210,6 +212,20 @@ def verify_backup(catalogue: Catalogue, backup: Backup) -> None:
     _unpack(catalogue, backup, None)
 
 
+def check_reached(restored: RestoredDirectory, server: ScratchServer) -> None:
+    """Check that a server recovered exactly to the target: pg_ctl reports success while recovery may still end early.
+
+    Raises:
+        VerificationError: recovery stopped at another LSN, or the server has another system identifier.
+    """
+    moment, (replayed, system_id) = restored.moment, reached(server.url())
+    is_short = replayed <= moment.stop
+    is_far = bool(moment.beyond) and replayed > moment.beyond
+    if is_short or is_far or system_id != moment.links[-1].incarnation:
+        cause = f"it recovered to {lsn_text(replayed)} of system {system_id}, but should have recovered {moment}"
+        raise VerificationError("restore", str(restored.directory), cause, "Do not use this directory.")
+
+
 def _put_base(catalogue: Catalogue, links: tuple[Backup, ...], into: Path, tools: PgTools, progress: Progress) -> None:
     if len(links) == 1:
         into.mkdir(mode=0o700, exist_ok=True)
@@ -227,7 +243,7 @@ def _put_base(catalogue: Catalogue, links: tuple[Backup, ...], into: Path, tools
         forget_visibility(into)
 
 
-def _unpack(catalogue: Catalogue, backup: Backup, directory: Path | None, progress: Progress = lambda *_: None) -> None:
+def _unpack(catalogue: Catalogue, backup: Backup, directory: Path | None, progress: Progress = no_progress) -> None:
     manifest, *parts = backup.objects
     data = catalogue.vault.fetch(manifest)
     with catalogue.vault.stream(parts) as stream:

@@ -15,7 +15,7 @@ from typing import Any
 
 from pydantic import SecretStr
 
-from tiering.backup.catalogue import Catalogue, Progress, new_backup_id
+from tiering.backup.catalogue import Catalogue, Progress, new_backup_id, no_progress
 from tiering.backup.plan.incremental import parent_of_increment
 from tiering.backup.plan.wal import Stretch
 from tiering.backup.postgres.wal.archive import store_history, stored_until
@@ -40,7 +40,7 @@ def backup(
     source: str,
     kind: BackupKind,
     now: datetime,
-    progress: Progress = lambda *_: None,
+    progress: Progress = no_progress,
 ) -> Backup:
     """Take a backup; it exists once this returns.
 

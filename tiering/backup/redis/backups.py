@@ -1,66 +1,109 @@
-"""Backups of Redis: snapshots and append-only files."""
+"""Redis backups: RDB snapshots or append-only files (AOF) of every master."""
 
 from __future__ import annotations
 
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import closing, contextmanager
+from dataclasses import dataclass
 from datetime import datetime
-from functools import partial
-from pathlib import Path
+from urllib.parse import urlsplit
 
 from pydantic import SecretStr
 from typing_extensions import override
 
-from tiering.backup.catalogue import Catalogue, Progress
-from tiering.backup.port import LATEST, RestoreOrder, StoreBackups
-from tiering.backup.redis import restore as restoration
-from tiering.backup.redis import take as taking
-from tiering.backup.redis import verify as proof
-from tiering.backup.redis.recover import RedisRecoverer
+from tiering.backup.catalogue import Progress, no_progress
+from tiering.backup.chunks import read_back
+from tiering.backup.interface import LATEST, Details, Restored, RestoreRequest, StoreBackups
+from tiering.backup.redis.restore import Servers, check_map, load, restore
+from tiering.backup.redis.take import backup as take_backup
+from tiering.backup.redis.take import moment_of, parts_of, snapshot_at
+from tiering.backup.stores.redis.keys import count_keys
 from tiering.embedded.scratch.redis import scratch_redis
-from tiering.model.backup import Backup, BackupKind, StoreName
+from tiering.model.backup import Backup, BackupKind, BackupState, StoreName
+from tiering.model.hash_slots import SLOTS
+from tiering.model.recovery import Beat, Defect, Window
+from tiering.model.text import plural
 from tiering.policy.instants import parse_instant
 from tiering.settings import Settings
+from tiering.stores.redis.slots import read_topology
+from tiering.stores.servers.heartbeat import RedisBeats
+
+BEATS_MAX = 10_000
 
 
+@dataclass(frozen=True)
 class RedisBackups(StoreBackups):
-    """Snapshots of every master, and copies of append-only files."""
+    """The backups of one Redis server or cluster. A destination is the URL of a server, or of any cluster node."""
+
+    store = StoreName.REDIS
+    scratch_servers: Servers = scratch_redis
 
     @override
-    def take(
-        self, settings: Settings, catalogue: Catalogue, source: str, url: SecretStr, kind: BackupKind, now: datetime,
-        progress: Progress,
-    ) -> Backup:  # fmt: skip
-        copy = taking.backup_aof if kind is BackupKind.AOF else taking.backup
-        return copy(catalogue, url, source, now, progress)
+    def take(self, settings: Settings, url: SecretStr, kind: BackupKind, now: datetime, progress: Progress) -> Backup:
+        return take_backup(self.catalogue, url, self.source, now, progress, kind=kind)
 
     @override
-    def verify(self, catalogue: Catalogue, backup: Backup, now: datetime, progress: Progress) -> None:
-        proof.verify(catalogue, backup, now)
+    def verify(self, backup: Backup, now: datetime, progress: Progress = no_progress) -> Details:
+        with self.catalogue.checking(backup, BackupState.VERIFIED, now) as details:
+            check_map(backup, parts_of(backup))
+            read_back(self.catalogue.vault, backup, details)
+        return details
 
     @override
-    def prove(
-        self, catalogue: Catalogue, backup: Backup, now: datetime, scratch_dir: Path | None, progress: Progress
-    ) -> None:
-        proof.prove(catalogue, backup, now, partial(scratch_redis, parent=scratch_dir), scratch_dir)
+    def prove(self, backup: Backup, now: datetime, progress: Progress = no_progress) -> Details:
+        """Start scratch servers on the backup, and compare their key counts and slots with those recorded."""
+        with (
+            self.catalogue.checking(backup, BackupState.PROVEN, now) as details,
+            load(self.catalogue, backup, self.scratch_servers, self.scratch_dir) as copy,
+        ):
+            details.update(keys=copy.keys, expired=copy.expired, servers=len(copy.urls))
+        return details
 
     @override
-    def restore(self, settings: Settings, catalogue: Catalogue, order: RestoreOrder) -> str:
-        backup = _snapshot_at(catalogue, order)
-        servers = partial(scratch_redis, parent=settings.scratch_dir)
-        keys = restoration.restore(
-            catalogue, backup, SecretStr(order.into), servers, is_approved=order.is_approved,
-            scratch=settings.scratch_dir, progress=order.progress,
+    def restore(self, request: RestoreRequest) -> str:
+        if request.backup_id is not None:
+            backup = self.catalogue.entry(request.backup_id).backup
+        elif request.to == LATEST:
+            backup = self.newest().backup
+        else:
+            backup = snapshot_at(self.catalogue, self.source, parse_instant(request.to))
+        keys = restore(
+            self.catalogue, backup, SecretStr(request.into), self.scratch_servers, is_approved=request.is_approved,
+            scratch=self.scratch_dir, progress=request.progress,
         )  # fmt: skip
-        return f"{keys} keys of {backup.backup_id}"
+        return f"{plural(keys, 'key')} as of {moment_of(backup):%Y-%m-%d %H:%M:%S} UTC, from {backup.backup_id}"
 
     @override
-    def recoverer(self, catalogue: Catalogue, source: str, scratch_dir: Path | None) -> RedisRecoverer:
-        return RedisRecoverer(catalogue, source, partial(scratch_redis, parent=scratch_dir), scratch_dir)
+    def occupant(self, place: str) -> str:
+        keys = count_keys(SecretStr(place))
+        return plural(keys, "key") if keys else ""
 
+    @override
+    def redact(self, place: str) -> str:
+        return f"redis://{urlsplit(place).netloc.rpartition('@')[2]}"
 
-def _snapshot_at(catalogue: Catalogue, order: RestoreOrder) -> Backup:
-    """Choose the snapshot that an order names, or the last one at or before its moment."""
-    if order.backup_id is not None:
-        return catalogue.entry(order.backup_id).backup
-    if order.to == LATEST:
-        return catalogue.usable(StoreName.REDIS, order.source)[-1].backup
-    return taking.snapshot_at(catalogue, order.source, parse_instant(order.to))
+    @override
+    @contextmanager
+    def restore_to_scratch(self, at: datetime) -> Iterator[Restored]:
+        backup = snapshot_at(self.catalogue, self.source, at)
+        with load(self.catalogue, backup, self.scratch_servers, self.scratch_dir) as copy:
+            facts = {"keys": copy.keys, "expired": copy.expired, "is_cluster": bool(backup.facts["is_cluster"])}
+            yield Restored(self.store, self.source, moment_of(backup), copy.urls[0], None, backup.backup_id, facts)
+
+    @override
+    def check(self, restored: Restored) -> Sequence[Defect]:
+        """Check that every slot is served. The keys were counted when they were loaded."""
+        topology = read_topology(restored.url)
+        if topology.is_cluster and topology.slots_served != SLOTS:
+            return (Defect("wrong_slot_map", self.subject, f"{topology.slots_served} of {SLOTS} slots are served"),)
+        return ()
+
+    @override
+    def heartbeats(self, restored: Restored, site: Mapping[str, str]) -> list[Beat] | None:
+        with closing(RedisBeats(self.subject, restored.url)) as beats:
+            return beats.read(BEATS_MAX)
+
+    @override
+    def window(self) -> Window:
+        moments = tuple(sorted(moment_of(entry.backup) for entry in self.catalogue.usable(self.store, self.source)))
+        return Window(self.store, self.source, moments[0], moments[-1], moments)

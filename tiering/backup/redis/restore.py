@@ -17,7 +17,7 @@ from pathlib import Path
 
 from pydantic import SecretStr
 
-from tiering.backup.catalogue import Catalogue, Progress
+from tiering.backup.catalogue import Catalogue, Progress, no_progress
 from tiering.backup.redis.take import Part, parts_of
 from tiering.backup.stores.redis.keys import copy_keys, count_keys, loaded
 from tiering.errors import CorruptCopy, HeldError, StoreFull, VerificationError
@@ -25,7 +25,7 @@ from tiering.model.backup import Backup, StoredObject
 from tiering.model.hash_slots import SLOTS, Slots
 from tiering.stores.temporary import temporary_directory
 
-Servers = Callable[[Sequence[Path], Sequence[Slots]], AbstractContextManager[Sequence[SecretStr]]]
+Servers = Callable[[Sequence[Path], Sequence[Slots], Path | None], AbstractContextManager[Sequence[SecretStr]]]
 """Start a master on each snapshot, or directory of append-only files, with its slots; no slots: one server that is no
 cluster. See `embedded/scratch/redis.py`."""
 
@@ -60,7 +60,7 @@ def load(catalogue: Catalogue, backup: Backup, servers: Servers, scratch: Path |
         home = Path(stack.enter_context(temporary_directory("tiering-redis-", scratch)))
         files = [_fetch(catalogue, part, home / f"master-{number}") for number, part in enumerate(parts)]
         slots = [part.slots for part in parts] if is_cluster else []
-        urls = tuple(stack.enter_context(servers(files, slots)))
+        urls = tuple(stack.enter_context(servers(files, slots, scratch)))
         expired = sum(_check_loaded(backup, part, url) for part, url in zip(parts, urls, strict=True))
         yield Loaded(backup, urls, sum(part.keys for part in parts) - expired, expired)
 
@@ -87,7 +87,7 @@ def restore(
     *,
     is_approved: bool = False,
     scratch: Path | None = None,
-    progress: Progress = lambda *_: None,
+    progress: Progress = no_progress,
 ) -> int:
     """Bring every key of a backup into a running Redis or cluster; return how many there are then.
 

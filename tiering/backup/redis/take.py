@@ -16,7 +16,7 @@ from typing import Any, cast
 
 from pydantic import SecretStr
 
-from tiering.backup.catalogue import Catalogue, Progress, new_backup_id
+from tiering.backup.catalogue import Catalogue, Progress, new_backup_id, no_progress
 from tiering.backup.stores.redis.append_only import FilePrefix, open_aof_files
 from tiering.errors import CommitConflict, NotFound, PermanentError, StoreUnavailable
 from tiering.model.backup import Backup, BackupKind, BackupState, StoredObject, StoreName
@@ -48,38 +48,20 @@ class Part:
 
 
 def backup(
-    catalogue: Catalogue, url: SecretStr, source: str, now: datetime, progress: Progress = lambda *_: None
-) -> Backup:
-    """Take a snapshot of every master over the wire, one after another (a fork at a time).
+    catalogue: Catalogue, url: SecretStr, source: str, now: datetime, progress: Progress = no_progress, *,
+    kind: BackupKind = BackupKind.FULL,
+) -> Backup:  # fmt: skip
+    """Back up every master in turn, so that only one forks at a time. `url` may be that of any cluster node.
 
-    `url` is that of a Redis, or of any node of a cluster; its user may replicate.
-
-    Raises:
-        LeaseHeld: another backup of this Redis is being taken.
-        StoreUnavailable: a master does not answer, or slots are not served.
-        CommitConflict: slots are on their way between masters, or went meanwhile; try again afterwards.
-    """
-    return _backup(catalogue, url, source, BackupKind.FULL, now, progress)
-
-
-def backup_aof(
-    catalogue: Catalogue, url: SecretStr, source: str, now: datetime, progress: Progress = lambda *_: None
-) -> Backup:
-    """Copy the append-only files of every master, whose data directories must be on this machine.
-
-    Args: see `backup`; the user may read the server's settings.
+    A full backup streams RDB snapshots, and the user must be allowed to replicate. An AOF backup copies files, so the
+    data directories must be on this machine, and the user must be allowed to read the server's configuration.
 
     Raises:
-        PermanentError: a master keeps none, or elsewhere.
-        CommitConflict: as `backup`; or a master does nothing but rewrite its files.
-        LeaseHeld, StoreUnavailable: as `backup`.
+        LeaseHeld: another backup of this source is running.
+        StoreUnavailable: a master is unreachable, or some slots are not served.
+        CommitConflict: slots migrated during the backup, or a master kept rewriting its AOF. Retry later.
+        PermanentError: AOF is disabled on a master, or its files are on another machine.
     """
-    return _backup(catalogue, url, source, BackupKind.AOF, now, progress)
-
-
-def _backup(
-    catalogue: Catalogue, url: SecretStr, source: str, kind: BackupKind, now: datetime, progress: Progress
-) -> Backup:
     take = _take if kind is BackupKind.FULL else _take_aof
     backup_id = new_backup_id(kind, now)
     prefix = f"backups/{StoreName.REDIS}/{source}/{backup_id}/"

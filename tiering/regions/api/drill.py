@@ -9,8 +9,7 @@ from functools import partial
 
 from pydantic import SecretStr
 
-from tiering.backup.mongo.recover import database_of
-from tiering.backup.sources import servers_of
+from tiering.backup.sources import database_of, servers_of
 from tiering.backup.stores.postgres.programs import PgTools, find_programs
 from tiering.backup.stores.postgres.wal import WalServer, places_of
 from tiering.embedded.binaries import find_postgres_bin

@@ -1,0 +1,178 @@
+"""The interface through which commands, tasks, drills and recoveries back up and restore any store.
+
+Each store implements it in `<store>/backups.py`, and `api.backups_of` selects the implementation.
+"""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Mapping, Sequence
+from contextlib import AbstractContextManager
+from dataclasses import dataclass, field
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+from typing import ClassVar
+from urllib.parse import urlsplit
+
+from pydantic import SecretStr
+
+from tiering.backup.catalogue import Catalogue, Progress, no_progress
+from tiering.model.backup import Backup, BackupKind, CatalogueEntry, StoreName
+from tiering.model.recovery import Beat, Defect, Window
+from tiering.settings import Settings
+
+LATEST = "latest"
+
+Details = Mapping[str, object]
+"""What a check of a backup found, as recorded in the catalogue."""
+
+
+@dataclass(frozen=True, slots=True)
+class RestoreRequest:
+    """A recovery target and a destination.
+
+    Attributes:
+        to: `latest`, a timestamp with time zone, or a target specific to the store, such as an LSN.
+        into: a directory for PostgreSQL, files and the configuration; a URL for MongoDB, Redis and the lake.
+        is_approved: existing data at the destination may be replaced.
+        backup_id: the backup to start from; by default the newest one that can reach the target.
+    """
+
+    to: str
+    into: str
+    now: datetime
+    is_approved: bool = False
+    backup_id: str | None = None
+    progress: Progress = no_progress
+
+
+@dataclass(frozen=True, slots=True)
+class Restored:
+    """A store that was restored to running scratch servers.
+
+    Attributes:
+        at: the recovery target, or the time of the snapshot.
+        url: the scratch server; for PostgreSQL and MongoDB it names no database.
+        directory: the restored files; None for servers.
+        facts: further values that checks and probes need.
+    """
+
+    store: StoreName
+    source: str
+    at: datetime
+    url: SecretStr
+    directory: Path | None
+    backup_id: str
+    facts: Mapping[str, object] = field(default_factory=dict)
+
+
+@dataclass(frozen=True)
+class StoreBackups(ABC):
+    """The backups of one source of one store. Verifying and restoring need only the vault, not the source.
+
+    Attributes:
+        scratch_dir: the parent directory of scratch servers and files; by default the system's temporary directory.
+    """
+
+    store: ClassVar[StoreName]
+    catalogue: Catalogue
+    source: str = "main"
+    scratch_dir: Path | None = None
+
+    @property
+    def subject(self) -> str:
+        """The name of the source in errors and defects."""
+        return f"{self.store}/{self.source}"
+
+    @abstractmethod
+    def take(self, settings: Settings, url: SecretStr, kind: BackupKind, now: datetime, progress: Progress) -> Backup:
+        """Take a backup of the server at `url`.
+
+        Raises:
+            LeaseHeld: another backup of this source is running.
+        """
+
+    @abstractmethod
+    def verify(self, backup: Backup, now: datetime, progress: Progress = no_progress) -> Details:
+        """Read back every byte of a backup, including the WAL or oplog that it needs, and mark it VERIFIED.
+
+        Raises:
+            VerificationError, NotFound: the backup is damaged and was marked FAILED.
+            TransientError, KeyMissing: the check could not run, and the state is unchanged.
+        """
+
+    @abstractmethod
+    def prove(self, backup: Backup, now: datetime, progress: Progress = no_progress) -> Details:
+        """Verify a backup by a test restore, and mark it PROVEN.
+
+        Raises:
+            TieringError: as `verify`; see `Catalogue.checking` for the errors that leave the state unchanged.
+        """
+
+    @abstractmethod
+    def restore(self, request: RestoreRequest) -> str:
+        """Restore exactly to the recovery target, and return a summary.
+
+        Raises:
+            BadArgument: `to` is not a recovery target.
+            NotFound: the target cannot be reached; the message says which targets can.
+            CorruptCopy, KeyMissing: a stored object is damaged, or was encrypted with a key that is not configured.
+            HeldError: the destination server holds data, and replacing it was not approved.
+            AlreadyExists: the destination directory is not empty.
+        """
+
+    def recover(self, at: datetime, place: str, *, is_approved: bool) -> str:
+        """Restore to a point in time as one step of a recovery. With approval, `place` need not be empty."""
+        return self.restore(RestoreRequest(at.isoformat(), place, at, is_approved))
+
+    @abstractmethod
+    def occupant(self, place: str) -> str:
+        """Describe the data at a destination, for example "3 collections"; return "" if it is empty."""
+
+    def redact(self, place: str) -> str:
+        """Return a destination without its credentials."""
+        parts = urlsplit(place)
+        return parts._replace(netloc=parts.netloc.rpartition("@")[2]).geturl() if "://" in place else place
+
+    @abstractmethod
+    def restore_to_scratch(self, at: datetime) -> AbstractContextManager[Restored]:
+        """Restore to a point in time on isolated scratch servers, which are stopped on exit. Raises as `restore`."""
+
+    @abstractmethod
+    def check(self, restored: Restored) -> Sequence[Defect]:
+        """Run the store's consistency checks on a scratch restore, and compare it with what the backup recorded."""
+
+    def heartbeats(self, restored: Restored, site: Mapping[str, str]) -> list[Beat] | None:
+        """Read the heartbeats of a scratch restore; return None if this store has none."""
+        return None
+
+    def shapes(self, restored: Restored, site: Mapping[str, str]) -> Mapping[str, Mapping[str, str]]:
+        """Describe the schemas of a scratch restore, under the names that a drill uses for those of the primary."""
+        return {}
+
+    def newest(self, at: datetime | None = None) -> CatalogueEntry:
+        """Return the newest usable backup that started at or before `at`; raise NotFound if there is none."""
+        return self.catalogue.usable(self.store, self.source, at)[-1]
+
+    def window(self) -> Window:
+        """Return the recovery window. A store without WAL or oplog can be restored only to its snapshots.
+
+        Raises:
+            NotFound: there is no usable backup.
+        """
+        moments = tuple(sorted(entry.backup.began_at for entry in self.catalogue.usable(self.store, self.source)))
+        return Window(self.store, self.source, moments[0], moments[-1], moments)
+
+    def find_gaps(self, newest: Backup) -> list[str]:
+        """Describe the gaps in the archived WAL or oplog, without contacting the server."""
+        return []
+
+    def check_archive(self, newest: Backup, url: SecretStr, now: datetime, max_lag: timedelta) -> list[str]:
+        """Describe the gaps in the archive, and its lag behind the server if that exceeds `max_lag`."""
+        return []
+
+
+def move_aside(directory: Path) -> str:
+    """Rename a directory to `<name>.before-<time>`, and return a remark about it for the summary."""
+    kept = directory.rename(f"{directory}.before-{datetime.now(UTC):%Y%m%dT%H%M%SZ}")
+    return f"; the previous contents are in {kept}"
