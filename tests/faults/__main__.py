@@ -1,7 +1,7 @@
-"""`python -m tests.faults [--kills N] [--seed S] [--sample] …`: the campaign; writes build/faults.json.
+"""`python -m tests.faults [--kills N] [--seed S] [--sample] …`: the mover kill campaign; writes build/faults.json.
 
-Ends with success when the kills were made, nothing was lost, doubled or changed, and, unless it is a sample, a mover
-has died before and after every kind of store call that any run showed.
+It succeeds if all kills were made, no row was lost, duplicated or changed, and (except in a sample) a mover was killed
+before and after every kind of store call that was observed.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ def main() -> int:
     began = time.monotonic()
     with tempfile.TemporaryDirectory(prefix="tiering-faults-") as temporary:
         directory = Path(temporary)
-        directory.chmod(0o711)  # PostgreSQL runs as nobody below root
+        directory.chmod(0o711)  # under root, PostgreSQL runs as nobody
         with Stack(directory / "stack", services={"postgres", "s3", "mongo"}) as stack:
             make_logins_cheap(stack)
             warm_up(stack, directory, seed)

@@ -1,7 +1,7 @@
-"""`python -m tests.faults.adopt_kills [--kills 200] [--seed N] [--out FILE]`: whoever copies, follows or switches over
-from a platform is killed, while the platform goes on writing; then every row has to be there, once, as it was meant.
+"""`python -m tests.faults.adopt_kills [--kills 200] [--seed N] [--out FILE]`: kill migrations of a live platform.
 
-Only `kill -9`, at random moments of a round. At the end the switch has to succeed, and its comparison to find nothing.
+`adopt copy`, `follow` and `switch` get SIGKILL at random times while the platform keeps writing. At the end the switch
+must succeed, and every row must be present exactly once with the right values.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ TOLD_EVERY = 25
 
 
 def work(settings: Settings, other: str, deed: str, is_open: Any) -> None:
-    """Do one deed in a process of its own."""
+    """Run one step in its own process."""
     with open_stores(settings, parse_policies(POLICIES.read_text(), str(POLICIES))) as stores:
         platform = Platform(settings.hot_mongo_url, [other])
         is_open.set()
@@ -55,7 +55,7 @@ def work(settings: Settings, other: str, deed: str, is_open: Any) -> None:
 
 
 class Campaign:
-    """A platform that writes, and processes that bring its rows until they are killed."""
+    """A platform that keeps writing, and migration processes that are killed."""
 
     def __init__(self, adoption: Adoption, seed: int) -> None:
         self.adoption, self.random = adoption, random.Random(seed)
@@ -88,7 +88,7 @@ class Campaign:
                 go_back(self.adoption.stores, self.adoption.platform)
 
     def write(self) -> None:
-        """Write as the platform does: a new bar, one changed, an article by two ways, a share for another."""
+        """Write like the platform: a new bar, a changed bar, an article by two routes, and a replaced share."""
         self.written += 1
         expected, at = self.adoption.expected, BEGIN + timedelta(minutes=self.written)
         day = f"{BEGIN + timedelta(days=self.written):%Y-%m-%d}"
@@ -111,7 +111,7 @@ class Campaign:
             self.adoption.database.trade(_share(self.written - 1), at, is_sale=True)
 
     def finish(self) -> Verdict:
-        """Switch over, and look at every row."""
+        """Switch over, and check every row."""
         verdict, stores = Verdict(), self.adoption.stores
         switch(stores, self.adoption.platform, BEGIN, quiet)
         bars = query(stores, "SELECT symbol, timeframe, ts, source, close, volume, amount FROM index_bars").to_pylist()
@@ -144,7 +144,7 @@ def _day(at: datetime) -> str:
 
 
 def _judge(verdict: Verdict, found: list[tuple[Any, Any]], expected: dict[Any, Any]) -> None:
-    """Note what is missing, what stands there twice or should not, and what has other values."""
+    """Record the rows that are missing, duplicated, unexpected or changed."""
     counts = Counter(key for key, _ in found)
     verdict.lost += [str(key) for key in expected if key not in counts]
     verdict.doubled += [str(key) for key, count in counts.items() if count > 1 or key not in expected]

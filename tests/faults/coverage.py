@@ -1,4 +1,4 @@
-"""Which kinds of store call are known, which were struck, and which to aim at next."""
+"""Track which kinds of store call are known, which have had a kill, and which to target next."""
 
 from __future__ import annotations
 
@@ -10,21 +10,19 @@ from dataclasses import dataclass, field
 from tests.fakes import AFTER, BEFORE
 
 TRIES_ANYWHERE = 4
-"""Then a kind is aimed at where nothing has been moved yet as well: some calls are made once in a ground's life."""
+"""After this, a kind is also targeted on a fresh ground, because some calls happen only once per ground."""
 TRIES_MAX = 16
 TRIES_UNTIL_RARE = 2
 
 
 def phases(call: str) -> tuple[str, ...]:
-    """Say when one can die at a call. After a transaction's begin nothing has happened yet that could be lost: the
-    places of a transaction are before its begin, before its commit, and after its commit.
-    """
+    """List a call's kill points. A transaction has three: before BEGIN, before COMMIT and after COMMIT."""
     return (BEFORE,) if ".begin " in call else (BEFORE, AFTER)
 
 
 @dataclass(frozen=True, order=True)
 class Kind:
-    """A place to die at: before or after a named call of one work in one mode."""
+    """A kill point: before or after a named call of one kind of work in one mode."""
 
     mode: str
     work: str
@@ -37,18 +35,18 @@ class Kind:
 
 @dataclass(frozen=True)
 class RareCalls:
-    """Where any mover dies, whatever it is aimed at: some calls are made once in hundreds of moves.
+    """Kill points that apply to every mover, because some calls happen only once in hundreds of moves.
 
     Attributes:
-        wanted: work, call and phase of the kinds that were not struck when they were aimed at, or were seen late.
-        known: work and call of all kinds; a mover dies before any other call, too. Empty: nothing is known yet.
+        wanted: work, call and phase of the kinds that were missed when targeted, or were discovered late.
+        known: work and call of all kinds; a mover is also killed before any unknown call. Empty at first.
     """
 
     wanted: frozenset[tuple[str, str, str]] = frozenset()
     known: frozenset[tuple[str, str]] = frozenset()
 
     def has(self, work: str, call: str, phase: str) -> bool:
-        """Tell whether to die here."""
+        """Return whether to kill here."""
         is_new = bool(self.known) and phase == BEFORE and (work, call) not in self.known
         return is_new or (work, call, phase) in self.wanted
 
@@ -59,9 +57,9 @@ class Coverage:
 
     Attributes:
         occurrences: per kind, how often one move makes the call, roughly; in the order they were first seen.
-        struck: how often a mover really died there.
-        misses: how often one was aimed there and did not, since the last time one did.
-        usual: per mode, the kinds that one mover of each work showed, before any was killed.
+        struck: how often a mover was killed there.
+        misses: how often it was targeted and missed since the last hit.
+        usual: per mode, the kinds observed in one undisturbed mover of each kind of work.
     """
 
     occurrences: dict[Kind, int] = field(default_factory=dict)
@@ -70,7 +68,7 @@ class Coverage:
     usual: dict[str, set[Kind]] = field(default_factory=dict)
 
     def learn(self, mode: str, calls: Iterable[tuple[str, str]], moves: int) -> None:
-        """Know every call that a run of so many moves shows."""
+        """Record the calls observed in a run of this many moves."""
         for (work, call), count in Counter(calls).items():
             for phase in phases(call):
                 self.occurrences.setdefault(Kind(mode, work, call, phase), max(1, count // moves))
@@ -83,7 +81,7 @@ class Coverage:
             self.misses[aimed] += 1
 
     def rare(self, mode: str) -> RareCalls:
-        """Say where every mover of a mode is to die; nowhere until its usual kinds are known."""
+        """Return the kill points for every mover of a mode; none until its usual kinds are known."""
         if mode not in self.usual:
             return RareCalls()
         kinds = [kind for kind in self.occurrences if kind.mode == mode]
@@ -106,7 +104,7 @@ class Coverage:
         ]
 
     def choose(self, mode: str, work: str, dice: random.Random) -> Kind | None:
-        """Choose the next to aim at: of those not struck, one of those missed least; else any that was hit before."""
+        """Choose the next target: an untested kind with the fewest misses, or else any that was hit before."""
         candidates = [k for k in self.open(mode, work) if self.misses[k] < TRIES_ANYWHERE or self.misses[k] % 2]
         if candidates:
             least = min(self.misses[kind] for kind in candidates)

@@ -1,5 +1,5 @@
-"""`python -m tests.faults.follower_kills [--kills 200] [--seed N] [--out FILE]`: movers are killed beneath a table that
-has foreign keys, a trigger, row security and a subscriber. None of them may lose, double or change a row for it.
+"""`python -m tests.faults.follower_kills [--kills 200] [--seed N] [--out FILE]`: kill the movers of a table that has
+foreign keys, a trigger, row-level security and a subscriber. No row of any of them may be lost, duplicated or changed.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ def main() -> int:
     say(f"follower kills: seed {seed}")
     with tempfile.TemporaryDirectory(prefix="tiering-followers-") as temporary:
         directory = Path(temporary)
-        directory.chmod(0o711)  # PostgreSQL runs as nobody below root
+        directory.chmod(0o711)  # under root, PostgreSQL runs as nobody
         with Stack(directory / "stack", services={"postgres", "s3", "mongo"}) as stack:
             with stack.postgres.connect("postgres") as connection, connection.cursor() as cursor:
                 cursor.execute("ALTER SYSTEM SET wal_level = logical")

@@ -1,4 +1,4 @@
-"""All grounds that a campaign is fought on, in the order of its rounds."""
+"""The grounds (test environments) of the kill campaign, in the order of its rounds."""
 
 from __future__ import annotations
 

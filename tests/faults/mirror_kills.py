@@ -1,7 +1,6 @@
-"""`python -m tests.faults.mirror_kills [--kills 100] [--seed N] [--out FILE]`: the mirror is killed while it works.
+"""`python -m tests.faults.mirror_kills [--kills 100] [--seed N] [--out FILE]`: kill the bucket mirror while it runs.
 
-Objects are written and deleted at home meanwhile. In the end every byte is read: it has to be equal, with nothing left
-that home deleted, and nothing deleted that home has.
+Meanwhile objects are written and deleted at the source. At the end the two buckets must be equal, byte for byte.
 """
 
 from __future__ import annotations
@@ -38,7 +37,7 @@ def mirror_until_killed(pair: Pair) -> None:
 
 
 def change(source: S3Objects, choice: random.Random, round_number: int) -> None:
-    """Write and delete as moves, logs and retention do."""
+    """Write and delete objects as moves, WAL archiving and retention do."""
     for number in range(WRITTEN_A_KILL):
         folder = choice.choice(["log/a", "lake/bars", "lake/bars-2", "catalogue"])
         key = f"{folder}/{round_number:05}-{number:03}-{choice.getrandbits(32):08x}"

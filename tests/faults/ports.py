@@ -1,4 +1,4 @@
-"""What a campaign asks of the ground it is fought on. One ground per kind of dataset and placing of stores.
+"""The interface of a ground: a kill campaign's environment, for one kind of dataset and one layout of stores.
 
 To add one: write a class with these members, a context manager that opens it, and name both in `grounds.GROUNDS`.
 """
@@ -19,15 +19,15 @@ from tiering.model import Policies
 from tiering.settings import Settings
 
 Send = Callable[[Job], Outcome]
-"""Let a mover do a job, unharmed, and say how it ended."""
+"""Runs a mover on a job without killing it, and returns how it ended."""
 
 
 class Ground(Protocol):
-    """Fresh stores full of units of one dataset, with writers at work, and the means to judge what became of them.
+    """Fresh stores filled with one dataset's units, with concurrent writers and an oracle for the result.
 
     Attributes:
-        settings: what movers are given.
-        log: where movers' own output goes.
+        settings: the movers' settings.
+        log: the file for the movers' output.
     """
 
     settings: Settings
@@ -35,32 +35,32 @@ class Ground(Protocol):
     log: Path
 
     def primes(self, dice: random.Random) -> Iterator[Job]:
-        """Yield the jobs that are to go through unharmed first, one of each work and what feeds the later ones.
+        """Yield the jobs that run undisturbed first: one of each kind of work, and those that later ones need.
 
-        What a job needs is made when it is asked for, so whoever iterates carries each out before the next.
+        A job's data is created on demand, so the caller must run each job before it takes the next.
         """
 
     def provoke(self, work: str, call: str, dice: random.Random, send: Send) -> Job:
-        """Make something due for a work, if possible such that a mover makes the given call; return its job.
+        """Make some work due, if possible so that a mover makes the given call, and return its job.
 
         Args:
-            work: one of the ground's works.
-            call: the name of the store call that is aimed at, empty for any.
-            dice: for all choices.
-            send: for what must have been moved before.
+            work: one of the ground's kinds of work.
+            call: the name of the targeted store call; empty for any.
+            dice: the source of all random choices.
+            send: runs the moves that must come first.
         """
 
     def look(self) -> Verdict:
-        """Read all that a reader sees now, and compare with what the writers were promised. Harms nothing."""
+        """Read everything that a reader sees now, and compare it with the acknowledged writes. Changes nothing."""
 
     def settle(self) -> Verdict:
-        """Stop the writers, carry every due move through, and demand that all is as it should be at rest."""
+        """Stop the writers, complete every due move, and check the final state."""
 
     def strike_outage(self, outage: str, job: Job, dice: random.Random) -> str:
-        """Let servers die or cut connections while a mover does a job; return what was worse than a clear error."""
+        """Kill servers or cut connections during a job; return what went wrong, other than a clear error."""
 
     def writers_errors(self) -> list[str]:
-        """List what the writers were told instead of an acknowledgement."""
+        """List the errors that the writers received."""
 
 
 @dataclass(frozen=True)

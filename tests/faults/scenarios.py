@@ -1,6 +1,6 @@
-"""Faults of backup and recovery that tests play; `backup_faults` plays others, and runs these with --tests.
+"""The backup and recovery faults that tests inject. `backup_faults` injects others, and runs these with --tests.
 
-One line per fault and what must come of it: never a wrong result without a word.
+One line per fault with its expected outcome, which is never a silently wrong result.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True)
 class Scenario:
-    """A fault, and the test that plays it."""
+    """A fault, and the test that injects it."""
 
     fault: str
     test: str

@@ -1,9 +1,8 @@
-"""The wire itself: what a mover sends to PostgreSQL and S3, message by message, told to a tripwire.
+"""Kill points on the wire: every message that a mover sends to PostgreSQL or S3 passes a tripwire.
 
-PostgreSQL is reached through a relay that runs inside the mover. A struck mover dies with its relay: what the relay
-had not passed on was never sent, and what it had received and not passed on was never seen. Of S3 the library's own
-events tell: `before-send` just before a request leaves, `response-received` when its answer is here, for every
-attempt. So COPY streams and pyiceberg's own requests are calls like any other.
+PostgreSQL is reached through a relay inside the mover, which dies with it: a request that the relay had not forwarded
+was never sent, and a reply that it had not forwarded was never seen. For S3, botocore's events `before-send` and
+`response-received` mark each attempt. So COPY streams and pyiceberg's own requests are calls like any other.
 
 Source: https://www.postgresql.org/docs/current/protocol-message-formats.html
 """
@@ -194,7 +193,7 @@ def _exactly(source: socket.socket, count: int) -> bytes:
 
 
 def wire_s3(settings: Settings, wire: Tripwire) -> None:
-    """Tell of every request that this process' client of the store sends, whoever asked for it."""
+    """Pass every S3 request of this process through the tripwire, whichever library makes it."""
     objects = S3Objects(
         settings.s3_url, settings.lake_bucket, settings.s3_access_key, settings.s3_secret_key, settings.s3_region
     )

@@ -1,4 +1,4 @@
-"""What a person reads in the Prefect UI can be typed as it stands there, and does nothing by itself."""
+"""Commands shown in the Prefect UI work as printed, and user text in artifacts has no effect."""
 
 from __future__ import annotations
 
@@ -59,7 +59,7 @@ def typed(command: str, settings: Settings) -> None:
     assert done.returncode == 0, f"{command}\n{done.stdout}{done.stderr}"
 
 
-def test_the_commands_in_a_quarantine_s_artifact_release_the_unit(world: World, fresh_settings: Settings) -> None:
+def test_commands_in_a_quarantine_artifact_release_the_unit(world: World, fresh_settings: Settings) -> None:
     for days in (30, 0):
         world.insert_day(days_ago(days))
     with world.stores.hot.transaction("spoil", "bars") as connection:
@@ -87,7 +87,7 @@ def recovery_plan(text: str) -> RecoveryPlan:
     "tasks/drill.py:show_report",
     "tasks/drill.py:show_recovery",
 )
-def test_artifacts_show_it() -> None:
+def test_artifacts_are_escaped() -> None:
     artifacts.publish_table([{"text": text} for text in TEXTS.values()], "texts", "a table")
     for text, row in zip(TEXTS.values(), artifact("texts"), strict=True):
         demand_harmless(row["text"], text)
@@ -113,7 +113,7 @@ def described(key: str) -> str:
 
 @pytest.mark.usefixtures("prefect")
 @covers("tasks/drill.py:request_approval")
-def test_the_form_to_approve_with_shows_it() -> None:
+def test_approval_form_is_escaped() -> None:
     forms: dict[str, str] = {}
 
     @flow(name="ask")
@@ -133,7 +133,7 @@ def test_the_form_to_approve_with_shows_it() -> None:
 
 @pytest.mark.usefixtures("prefect")
 @covers("tasks/backup.py:tell_failed", "tasks/backup.py:tell_gaps", "tasks/restores.py:report_changes")
-def test_events_carry_it_unchanged() -> None:
+def test_events_carry_text_unchanged() -> None:
     """Where an automation puts them, they are text: Prefect fills them in after its templates are read."""
     for text in SHORT:
         backup.tell_failed(StoreName.MONGODB, "main", text)
@@ -151,7 +151,7 @@ def test_events_carry_it_unchanged() -> None:
 
 
 @covers("deployments/events.py:tell_prefect")
-def test_an_alert_that_rings_and_ends_is_an_event(prefect: None) -> None:
+def test_alert_that_fires_and_resolves_emits_events(prefect: None) -> None:
     values = {Series("silence", text): 400.0 for text in TEXTS.values() if len(text) < 500}
     standings = judge({}, values, 0.0)
     tell_prefect(News(tuple(standings)), standings)

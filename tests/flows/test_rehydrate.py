@@ -1,4 +1,4 @@
-"""The flows that join lake files and bring cold rows back, on a real Prefect server."""
+"""The compaction and rehydration flows, on a real Prefect server."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ pytestmark = pytest.mark.slow
 BARS = "market_bars"
 
 
-def test_cold_days_are_joined_and_brought_back(world: World) -> None:
+def test_cold_days_are_compacted_and_rehydrated(world: World) -> None:
     for age in (802, 801, 0):
         world.insert_day(days_ago(age))
     for flow in (hot_to_warm, warm_to_cold):

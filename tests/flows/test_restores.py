@@ -1,4 +1,4 @@
-"""The flows of files: archived by age, asked for, and told of when they can be read."""
+"""The flows for files: archiving by age, requesting restores, and reporting when objects are readable."""
 
 from __future__ import annotations
 
@@ -83,7 +83,7 @@ def events(name: str, count: int) -> list[dict[str, Any]]:
         return wait_until(enough, f"{count} events {name}")
 
 
-def test_archived_asked_for_and_told_of(files: Files, capsys: pytest.CaptureFixture[str]) -> None:
+def test_archived_files_are_restored_on_request_and_reported(files: Files, capsys: pytest.CaptureFixture[str]) -> None:
     state = run(archive, dataset="charts")
     assert (state.name, state.message) == ("Completed", "1 units done")
     assert files.classes() == {"old1": "DEEP_ARCHIVE", "old2": "DEEP_ARCHIVE", "new": "STANDARD"}

@@ -1,7 +1,4 @@
-"""The flows that fill the cache and learn what it needs, on a real Prefect server.
-
-Warming loads, shows why, and ends at once on a holiday; the log of reads is kept, and too early a training says so.
-"""
+"""The cache warming and preloading flows, on a real Prefect server."""
 
 from __future__ import annotations
 
@@ -33,7 +30,7 @@ def desk(world: World, redis_url: SecretStr, monkeypatch: pytest.MonkeyPatch) ->
     return world
 
 
-def test_a_run_loads_and_says_why_and_a_holiday_has_nothing_to_do(desk: World) -> None:
+def test_warming_loads_keys_with_reasons_and_skips_holidays(desk: World) -> None:
     # NOW is Thursday, 20 June 2024; the day before was a holiday in New York.
     ended = run(warm_cache, mode="refresh-active", market="US", dry_run=True)
     assert ended.is_completed()
@@ -54,7 +51,7 @@ def test_without_a_redis_it_fails_and_says_what_to_set(world: World) -> None:
     assert "TIERING_REDIS_URL" in str(ended.message)
 
 
-def test_reads_are_kept_and_a_few_of_them_teach_nothing(
+def test_reads_are_stored_and_too_few_train_no_model(
     world: World, redis_url: SecretStr, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("TIERING_REDIS_URL", redis_url.get_secret_value())

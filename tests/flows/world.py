@@ -1,4 +1,4 @@
-"""What tests of flows share: settings as environment, ways to look at runs, and faults that a real server produces."""
+"""Shared helpers of flow tests: settings as variables, reading runs and artifacts, and faults from a real server."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def run(flow: Flow[..., Any], **parameters: Any) -> State[Any]:
 
 
 def answered(run: Callable[[], State[Any]], answer: Callable[[str], str]) -> State[Any]:
-    """Run a flow that asks a person, who reads the words to approve with off the form and answers; return its end."""
+    """Run a flow that pauses for approval, respond with the phrase from its form, and return its final state."""
     ended: list[State[Any]] = []
     # Which server Prefect talks to is known by the context, which a thread does not inherit.
     thread = threading.Thread(target=copy_context().run, args=(lambda: ended.append(run()),), daemon=True)
@@ -90,7 +90,7 @@ def states(world: World) -> list[tuple[str, str, str]]:
 
 
 def ask(world: World, statement: str) -> list[tuple[Any, ...]]:
-    """Ask the warm database."""
+    """Query the warm database."""
     with world.stores.warm.transaction("ask", "the ledger") as connection:
         return fetch(connection, statement)
 

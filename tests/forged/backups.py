@@ -1,4 +1,4 @@
-"""Forged objects of the vault: backups, logs and receipts, and their readers."""
+"""Forged vault objects (backups, WAL, oplog and receipts), and their readers."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ KEYS = vaults.Keyring(SecretStr(b64encode(bytes(range(32))).decode()))
 
 
 def sealed(name: str, frames: list[tuple[int, int, bytes]]) -> bytes:
-    """Seal frames of (way, stated size, packed bytes) as the vault does, whatever they say."""
+    """Encrypt frames of (codec, stated size, compressed bytes) as the vault does, without validating them."""
     key_id, master = KEYS.newest()
     header = vaults.HEADER.pack(vaults.MAGIC, key_id, bytes(16))
     cipher, body = AESGCM(vaults._object_key(master, bytes(16))), header
@@ -52,7 +52,7 @@ def sealed(name: str, frames: list[tuple[int, int, bytes]]) -> bytes:
 
 
 def forged_vault(name: str) -> tuple[Forge, ...]:
-    """Forge an object of the vault, with its key: sizes, ways of packing, and frames without end."""
+    """Forge a vault object with the right key: sizes, codecs, and endless frames."""
     zstd = pa.Codec("zstd")
     whole = zstd.compress(bytes(vaults.FRAME_BYTES), asbytes=True)
 
@@ -75,7 +75,7 @@ def forged_vault(name: str) -> tuple[Forge, ...]:
 
 
 def in_vault(directory: Path, name: str, data: bytes, plain: bool = True) -> Catalogue:
-    """Keep an object in a new vault; as it is, or sealed."""
+    """Store an object in a new vault, either as it is or encrypted."""
     objects = DirectoryObjects(Path(tempfile.mkdtemp(dir=directory)))
     vault = vaults.Vault(objects, KEYS)
     if plain:
@@ -170,7 +170,7 @@ def forged_tar() -> tuple[Forge, ...]:
 
 
 def log_segment(stated: int = 1 << 20, begins: int = 1 << 20) -> bytes:
-    """Write a segment file of the log."""
+    """Build a WAL segment file."""
     return struct.pack("<HHIQI4xQII", 0xD11A, 2, 1, begins, 0, 7, stated, 8192) + bytes((1 << 20) - 40)
 
 

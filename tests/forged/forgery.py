@@ -1,7 +1,7 @@
-"""How stored objects are forged, whatever they are.
+"""Generic ways to forge stored objects.
 
-A forgery is made as somebody makes it who can write where the object is kept, and who knows even the key: hashes and
-seals are made anew, so that only what the bytes say of themselves is wrong.
+The forger can write to the store and knows the key. Hashes and authentication tags are recomputed, so only the sizes,
+counts and types that the bytes declare are wrong.
 """
 
 from __future__ import annotations

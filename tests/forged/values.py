@@ -52,7 +52,7 @@ def forged_parquet(real: bytes, bomb: Callable[[int], bytes]) -> tuple[Forge, ..
     def page(chance: random.Random) -> bytes:
         column = chance.choice(columns)
         at = column.dictionary_page_offset or column.data_page_offset
-        # Type of the page, then its sizes: unpacked and stored; each after a byte that names the field.
+        # The page's type, then its uncompressed and stored sizes, each after a field header byte.
         for _ in range(chance.choice((1, 2))):
             at += 1
             while real[at] >= 0x80:
@@ -116,7 +116,7 @@ def log_of_reads(size: int = 0) -> bytes:
     return file.getvalue()
 
 
-# -- packed values ------------------------------------------------------------------------------------------------
+# -- msgpack and arrays -------------------------------------------------------------------------------------------
 
 
 def forged_msgpack(real: bytes, pack: Callable[[bytes], bytes] = bytes) -> tuple[Forge, ...]:
@@ -144,7 +144,7 @@ def arrays(changes: dict[str, Any], compressed: bool = False) -> bytes:
 
 
 def forged_arrays() -> tuple[Forge, ...]:
-    """Forge kept habits: bombs of both packings, shapes that are not there, symbols without end."""
+    """Forge stored habits: decompression bombs of both kinds, wrong shapes, and endless symbols."""
     real = arrays({})
 
     def shaped(chance: random.Random) -> bytes:
@@ -158,7 +158,7 @@ def forged_arrays() -> tuple[Forge, ...]:
     def many(chance: random.Random) -> bytes:
         return arrays({"symbol_of": np.zeros(chance.randrange(2**20, 2**22), np.int64)})
 
-    @functools.cache  # a second of work each, and small when it is packed
+    @functools.cache  # each takes a second to build, and is small when compressed
     def zeros(size: int, compressed: bool) -> bytes:
         return arrays({"rates": np.zeros(size, np.uint8)}, compressed)
 
@@ -208,7 +208,7 @@ def answer(rows: int = 1000, compression: str | None = None) -> bytes:
 
 
 def forged_answer() -> tuple[Forge, ...]:
-    """Forge an answer: packed ones, counts and lengths in its messages, offsets of its texts."""
+    """Forge a query result: compressed buffers, counts and lengths in its messages, and string offsets."""
     real = answer()
     packed = {kind: answer(2**22, kind) for kind in ("zstd", "lz4")}
 

@@ -89,7 +89,7 @@ def try_column(server: Server, programs: Path, told: Path) -> None:
     cells: Cells = {}
     with tempfile.TemporaryDirectory(prefix="tiering-matrix-") as temporary:
         directory = Path(temporary)
-        directory.chmod(0o711)  # PostgreSQL runs as nobody below root
+        directory.chmod(0o711)  # under root, PostgreSQL runs as nobody
         with places_of(server, programs, directory) as place:
             for row, check in server.checks.items():
                 cells[row] = {"verdict": RIGHT, "reason": ""}

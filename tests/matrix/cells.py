@@ -46,7 +46,7 @@ JOURNEYS = (
     (BARS, (Transition.HOT_TO_WARM, Transition.COMPRESS, Transition.WARM_TO_COLD)),
     (AUDIT, (Transition.HOT_TO_WARM, Transition.WARM_TO_COLD)),
 )
-"""Bars are packed on their way, and events of the audit log are put under lock."""
+"""Bars are compressed on their way, and audit log events are put under Object Lock."""
 
 
 @dataclass(frozen=True)
@@ -135,7 +135,7 @@ def access(place: Place) -> None:
 
 
 def backups(place: Place) -> None:
-    """PostgreSQL: a full backup and the log behind it, proven, and restored to the last row."""
+    """PostgreSQL: a full backup and the WAL after it, verified, and restored to the last row."""
     with _postgres(place) as world:
         with world.streaming() as receiver:
             world.insert(0, 10)
@@ -146,7 +146,7 @@ def backups(place: Place) -> None:
 
 
 def increments(place: Place) -> None:
-    """PostgreSQL: an increment on a full backup, proven and restored."""
+    """PostgreSQL: an incremental backup on a full one, verified and restored."""
     with _postgres(place) as world:
         if world.execute("SELECT 1 FROM pg_settings WHERE name = 'summarize_wal'"):
             world.execute("ALTER SYSTEM SET summarize_wal = on")
@@ -162,7 +162,7 @@ def increments(place: Place) -> None:
 
 
 def snapshots(place: Place) -> None:
-    """Redis: every kind of value, proven, and restored into the same server after all was lost."""
+    """Redis: every type of value, verified, and restored into the same server after a total loss."""
     url = place.settings.redis_url
     assert url is not None
     with closing(Redis.from_url(url.get_secret_value())) as redis:
@@ -176,7 +176,7 @@ def snapshots(place: Place) -> None:
 
 
 def dumps(place: Place) -> None:
-    """MongoDB: every kind of change, restored out of the log; and a dump of what they left, proven."""
+    """MongoDB: every kind of change, replayed from the oplog; and a verified dump of the result."""
     url, catalogue = place.settings.hot_mongo_url, Catalogue(vault_of(place.settings))
     with MongoServer(url) as source, scratch_mongo(MEMORY) as into, MongoServer(into) as target:
         kit.take(place.settings, catalogue, StoreName.MONGODB, BackupKind.FULL, "main", datetime.now(UTC))

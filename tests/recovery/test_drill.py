@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from tests.faults.recovery.drill_defects import DEFECTS, Defect
-from tests.faults.recovery.drills import judge_planted, run_planted
+from tests.faults.recovery.drills import check_planted, run_planted
 from tests.recovery.drill_world import KEY, DrillWorld, open_drill_world
 from tests.wait import wait_until
 from tiering.backup.interface import Restored
@@ -107,7 +107,7 @@ def test_a_corruption_is_found_by_restoring_and_the_last_good_moment_comes_back(
 @pytest.mark.parametrize("defect", [d for d in DEFECTS if d.name in SAMPLE], ids=lambda d: d.name.replace(" ", "-"))
 def test_a_planted_defect_fails_the_drill_by_its_name(world: DrillWorld, defect: Defect) -> None:
     report = run_planted(world, defect, seed=3)
-    assert judge_planted(defect, report) == "", markdown_of(report)
+    assert check_planted(defect, report) == "", markdown_of(report)
 
 
 def test_a_drill_without_any_backup_says_so_and_ends(world: DrillWorld) -> None:

@@ -18,7 +18,7 @@ from tiering.lifecycle.hot_table import misfits
 from tiering.lifecycle.plan.columns import plan_columns
 from tiering.model import Dataset, Form, Policies
 from tiering.model.backup import StoreName
-from tiering.monitor.plan.doctor import Remark, Verdict, judge_bucket, judge_mongo, judge_postgres, judge_redis
+from tiering.monitor.plan.doctor import Remark, Verdict, check_bucket, judge_mongo, judge_postgres, judge_redis
 from tiering.monitor.stores.facts import bucket_facts, mongo_facts, postgres_facts, redis_facts
 from tiering.settings import Settings
 from tiering.stores.objects.s3 import S3Objects
@@ -78,7 +78,7 @@ def _redis(name: str, url: SecretStr) -> Iterable[Remark]:
 
 
 def _bucket(use: str, bucket: S3Objects) -> Iterable[Remark]:
-    return judge_bucket(bucket.bucket, use, bucket_facts(bucket))
+    return check_bucket(bucket.bucket, use, bucket_facts(bucket))
 
 
 def _hot_tables(stores: Stores, datasets: Iterable[Dataset]) -> Iterator[Remark]:

@@ -356,7 +356,7 @@ def by_document(ground: Ground, directory: Path) -> dict[str, Answers]:
             out = directory / f"rivet_document{number}"
             try:
                 rivet({"RIVET_SOURCE_URL": url}, "mongo", f"v{number}", out)
-                theirs = judge_document(body, next(out.rglob("*.parquet")))
+                theirs = check_document(body, next(out.rglob("*.parquet")))
             except Refused as exc:
                 theirs = f"refused: {short(str(exc))}"
             ours = document_by_us(body, directory / f"document{number}.parquet")
@@ -377,7 +377,7 @@ def document_by_us(body: bytes, file: Path) -> str:
     return EXACT if back == body else f"changed to {back!r}"
 
 
-def judge_document(body: bytes, file: Path) -> str:
+def check_document(body: bytes, file: Path) -> str:
     """Read rivet's document column, extended JSON, back into BSON, and compare the bytes."""
     (row,) = pq.read_table(file).to_pylist()
     text = row.get("document")

@@ -1,9 +1,9 @@
-"""`python -m tests.faults.access.kills [--kills 200] [--seed N]`: writers, Redis and PostgreSQL are killed while rows
-are written through and behind; then every acknowledged row is looked for, in the database and through the client.
+"""`python -m tests.faults.access.kills [--kills 200] [--seed N]`: kill writers, Redis and PostgreSQL during
+write-through and write-behind, then check every acknowledged row in the database and through the client.
 
-A row counts as doubled when its table took it twice: a trigger notes each time. Only `kill -9`, one at a time, after
-the writers have acknowledged more than at the last one. Prints what was found; ends with 0, or with 1 where a row was
-lost or doubled. Redis is one server with AOF, the journal a directory on this machine.
+A trigger counts inserts, so a row that was written twice counts as duplicated. Kills are SIGKILL, one at a time, each
+after further writes were acknowledged. Exits with 1 if a row was lost or duplicated. Redis is a single server with
+AOF, and the journal is a local directory.
 """
 
 from __future__ import annotations
@@ -99,7 +99,7 @@ class Campaign:
         return self._notes.stat().st_size if self._notes.exists() else 0
 
     def is_under_way(self) -> bool:
-        """Tell whether a write of each kind was acknowledged."""
+        """Return whether a write of each kind was acknowledged."""
         return self.noted() > 0 and {line.split()[0] for line in self._notes.read_text().splitlines()} == {
             THROUGH,
             BEHIND,
@@ -135,7 +135,7 @@ class Campaign:
             self.end_writer(place)
 
     def judge(self) -> None:
-        """Let a new client take over the journals, and look for every acknowledged row."""
+        """Let a new client take over the journals, and check every acknowledged row."""
         acknowledged: dict[str, list[str]] = {THROUGH: [], BEHIND: []}
         for line in self._notes.read_text().splitlines():
             mode, _, key = line.partition(" ")
@@ -194,7 +194,7 @@ def campaign(dice: random.Random) -> Iterator[Campaign]:
 
 
 def carry_out(kills: int, seed: int, say: bool = False) -> Outcome:
-    """Kill so many times, and judge."""
+    """Make this many kills, and check the result."""
     began = time.monotonic()
     with campaign(random.Random(seed)) as found:
         for number in range(1, kills + 1):

@@ -1,4 +1,4 @@
-"""Servers that die or cut a connection while a mover works: the mover may fail, in our words, and nothing is lost."""
+"""Kill servers or cut connections while a mover runs. It may fail with a `TieringError`, but nothing is lost."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
-"""A writer to be killed: it writes through and behind as fast as it is let, and notes each row that was acknowledged.
+"""A writer to be killed. It uses write-through and write-behind at full speed, and logs each acknowledged row.
 
-A note is one line, written with one call of the system: it stays when this process is killed right after it.
+Each log line is one system call, so it survives a kill right afterwards.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Grounds of news in MongoDB: units of three ages, and writers who insert late documents and change others."""
+"""Grounds of news in MongoDB: units of three ages, and writers that insert late documents and change others."""
 
 from __future__ import annotations
 
@@ -66,7 +66,7 @@ OF_THE_LAKE = ("s3.", "warm.catalog")
 
 @dataclass
 class DocumentsGround:
-    """See `ports.Ground`. `stores` are the parent's own, for looking; movers open theirs.
+    """A `ports.Ground`. `stores` are the parent's own, for looking; movers open theirs.
 
     Attributes:
         young, old, ancient: the units' days: due for warm, for cold, and past retention.
@@ -99,10 +99,9 @@ class DocumentsGround:
 
         return Inspector(self)
 
-    # -- what the campaign asks -----------------------------------------------------------------------------
+    # -- the Ground protocol --------------------------------------------------------------------------------
 
     def primes(self, dice: random.Random) -> Iterator[Job]:
-        """See `ports.Ground.primes`."""
         earlier = NOW - YEARS_EARLIER
         yield self.job(Transition.HOT_TO_WARM)
         # What expires is to expire from the lake, but for two units: the others went cold years before now.
@@ -120,7 +119,6 @@ class DocumentsGround:
         yield self.job(FINISH)
 
     def provoke(self, work: str, call: str, dice: random.Random, send: Send) -> Job:
-        """See `ports.Ground.provoke`."""
         if dice.random() < TRANSACTIONS_END:
             self._end_transactions()
         tier = Tier.COLD if call.startswith(OF_THE_LAKE) else dice.choice((Tier.WARM, Tier.COLD))
@@ -137,11 +135,9 @@ class DocumentsGround:
         return self.job(work)
 
     def look(self) -> Verdict:
-        """See `ports.Ground.look`."""
         return self.inspector.look()
 
     def settle(self) -> Verdict:
-        """See `ports.Ground.settle`."""
         self._end_transactions()
         stop_writers(self.writers)
         mover.settle_everything(self.stores, self.dataset, Job("", NOW, DATASET, owner="settle"))
@@ -150,14 +146,12 @@ class DocumentsGround:
         return verdict
 
     def strike_outage(self, outage: str, job: Job, dice: random.Random) -> str:
-        """See `ports.Ground.strike_outage`."""
         return outages.strike(outage, self, job, dice)
 
     def writers_errors(self) -> list[str]:
-        """See `ports.Ground.writers_errors`."""
         return [line for log in self.journal.files for line in Path(f"{log}.errors").read_text().splitlines()]
 
-    # -- means ----------------------------------------------------------------------------------------------
+    # -- helpers --------------------------------------------------------------------------------------------
 
     def job(self, work: str, now: datetime | None = None, moves_max: int = 1) -> Job:
         """Sweeps run when the undo window of everything is over, so that they always have something to destroy."""

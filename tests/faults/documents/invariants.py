@@ -1,5 +1,5 @@
-"""What must hold of documents after every kill, and when all is settled. Reads only, by its own means: plain finds on
-both collections, the ledger's tables, and the bytes of the lake's objects.
+"""The invariants of documents after every kill, and at the end. It reads independently of the product: plain finds on
+both collections, the ledger's tables, and the lake objects' bytes.
 """
 
 from __future__ import annotations
@@ -33,14 +33,14 @@ Seen = dict[bytes, bytes]
 
 
 class Inspector:
-    """Looks at one ground. Keeps the documents of the lake's objects: they are write-once."""
+    """Inspects one ground. Caches the documents of lake objects, which are write-once."""
 
     def __init__(self, ground: DocumentsGround) -> None:
         self.ground = ground
         self._objects: dict[str, list[bytes]] = {}
 
     def look(self) -> Verdict:
-        """Read every document that a reader sees now and compare with what the writers were promised before."""
+        """Read every document that a reader sees now, and compare with the writes acknowledged before."""
         ground = self.ground
         for attempt in range(LOOKS_MAX):
             verdict = Verdict()
@@ -166,7 +166,7 @@ class Inspector:
             )
 
     def _ask_the_product(self, verdict: Verdict) -> None:
-        """What `tiering query` answers must be what this inspector read."""
+        """Check that `tiering query` returns what this inspector read."""
         answered = Counter(query(self.ground.stores, "SELECT _raw FROM news")["_raw"].to_pylist())
         mine = Counter(self._read(self._units(), verdict).values())
         if answered != mine:

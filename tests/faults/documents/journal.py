@@ -1,4 +1,4 @@
-"""What writers of documents were promised: every version that was tried, in order, and the last acknowledged one."""
+"""The oracle for documents: every version that a writer attempted, in order, and the last acknowledged one."""
 
 from __future__ import annotations
 

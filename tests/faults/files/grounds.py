@@ -48,7 +48,7 @@ WORKS = {Transition.ARCHIVE: 50, Transition.EXPIRE: 26, SWEEP: 22, FINISH: 2}
 
 @dataclass
 class FilesGround:
-    """See `ports.Ground`. Ages are those in the ledger: the store's own dates are all of today.
+    """A `ports.Ground`. Ages are those in the ledger: the store's own dates are all of today.
 
     Attributes:
         begins: the begin of each seeded key's unit.
@@ -75,15 +75,13 @@ class FilesGround:
         s = self.settings
         return s.s3_url, s.s3_access_key.get_secret_value(), s.s3_secret_key.get_secret_value(), s.s3_region
 
-    # -- what the campaign asks -----------------------------------------------------------------------------
+    # -- the Ground protocol --------------------------------------------------------------------------------
 
     def primes(self, dice: random.Random) -> Iterator[Job]:
-        """See `ports.Ground.primes`."""
         for work in (Transition.ARCHIVE, Transition.EXPIRE, SWEEP, FINISH):
             yield self.job(work)
 
     def provoke(self, work: str, call: str, dice: random.Random, send: Send) -> Job:
-        """See `ports.Ground.provoke`."""
         if work == SWEEP:
             send(self.job(Transition.EXPIRE))
         return self.job(work)
@@ -113,7 +111,6 @@ class FilesGround:
         return verdict
 
     def settle(self) -> Verdict:
-        """See `ports.Ground.settle`."""
         stop_writers(self.writers)
         mover.settle_everything(self.stores, self.dataset, Job("", NOW, DATASET, owner="settle"))
         stores = replace(self.stores, policies=replace(self.policies, grace=Span(), undo_window=Span()))
@@ -123,14 +120,12 @@ class FilesGround:
         return verdict
 
     def strike_outage(self, outage: str, job: Job, dice: random.Random) -> str:
-        """See `ports.Ground.strike_outage`."""
         return outages.strike(outage, self, job, dice)
 
     def writers_errors(self) -> list[str]:
-        """See `ports.Ground.writers_errors`."""
         return [line for log in self.journal.files for line in Path(f"{log}.errors").read_text().splitlines()]
 
-    # -- means ----------------------------------------------------------------------------------------------
+    # -- helpers --------------------------------------------------------------------------------------------
 
     def job(self, work: str) -> Job:
         """Sweeps run when the undo window of everything is over, so that they always have something to destroy."""

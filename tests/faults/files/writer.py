@@ -1,4 +1,4 @@
-"""A writer of files: an application that overwrites objects and adds others, and what it was promised.
+"""A writer of files, which overwrites objects and adds others, and its journal of acknowledged writes.
 
 Run as `python -m tests.faults.files.writer`, its orders as JSON on standard input. It logs each object before it tries
 and after the server acknowledged; SIGTERM ends it between two objects.

@@ -1,9 +1,9 @@
-"""`python -m tests.faults.flows.schedules [--minutes 60] [--seed N] [--out FILE]`: all scheduled deployments, again and
-again, beside applications that insert, update, delete and change tables.
+"""`python -m tests.faults.flows.schedules [--minutes 60] [--seed N] [--out FILE]`: run all scheduled deployments
+repeatedly while applications insert, update, delete and alter tables.
 
-Nothing is broken here. So whatever calls something broken is a false alarm: a run that fails, a backup whose proof
-fails, a gap in a log, an alert that rings, a finding of `fsck`. At the end every row has to be there as the
-applications left it. `--sample` runs two backups, two moves and two other deployments, once each.
+No fault is injected, so any reported problem is a false alarm: a failed run or test restore, a WAL or oplog gap, an
+alert that fires, or a finding of `fsck`. At the end every row must be as the applications left it. `--sample` runs
+two backups, two moves and two other deployments, once each.
 """
 
 from __future__ import annotations
@@ -363,7 +363,7 @@ class Campaign:
         self.outcome.alarms.append(text)
 
     def watch_alerts(self) -> None:
-        """Ask the monitor every few seconds what rings."""
+        """Poll the monitor for firing alerts every few seconds."""
         request = urllib.request.Request(bringup.monitor_url(self.stack.directory) + "/metrics")
         request.add_header("Authorization", f"Basic {b64encode(self.api.login.encode()).decode()}")
         wait_until(lambda: has_answer(request), "the monitor answers")

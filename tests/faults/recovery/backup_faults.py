@@ -1,8 +1,8 @@
 """`python -m tests.faults.recovery.backup_faults [--only TEXT] [--tests]`: faults of backups.
 
-Every fault that fits is done to every kind of backup. A backup under a fault either raises and is not in the catalogue,
-or it is there and restores to exactly what the source has; and the next backup works. A restore under a fault raises,
-or brings exactly the right contents. Anything else is a silent wrong result. Row: `recovery.faults`.
+Every applicable fault is injected into every kind of backup. A backup under a fault must either raise and stay out of
+the catalogue, or restore to exactly the source's contents; and the next backup must work. A restore under a fault must
+raise or return exactly the right contents. Anything else is a silently wrong result. Row: `recovery.faults`.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ from tiering.stores.ports import ObjectStore
 
 ROOT = Path(__file__).parents[3]
 IMPATIENT = timedelta(seconds=-60)
-"""Whoever holds a lease is taken for dead: in these scenarios it is."""
+"""Treat every lease as expired: in these scenarios its holder is dead."""
 Say = Callable[[str], None]
 
 
@@ -157,8 +157,8 @@ def _denied() -> None:
 # Faults of a backup.
 
 
-def judge_backup(play: Play, objects: Any, at: datetime | None = None) -> str:
-    """Back up through a faulty bucket; hold what is there then to the promise; return what happened."""
+def check_backup(play: Play, objects: Any, at: datetime | None = None) -> str:
+    """Back up through a faulty bucket, check its contents afterwards, and return what happened."""
     good = catalogue_of(DirectoryObjects(play.ground.bucket))
     before = {entry.backup.backup_id for entry in good.entries()}
     try:
@@ -166,10 +166,10 @@ def judge_backup(play: Play, objects: Any, at: datetime | None = None) -> str:
         said = "done"
     except errors.TieringError as exc:
         said = type(exc).__name__
-    return f"{said}; {judge_bucket(play, before, is_promised=said == 'done')}"
+    return f"{said}; {check_bucket(play, before, is_promised=said == 'done')}"
 
 
-def judge_bucket(play: Play, before: set[str], *, is_promised: bool) -> str:
+def check_bucket(play: Play, before: set[str], *, is_promised: bool) -> str:
     """Restore whatever backup is there and was not; then take another, which must work."""
     good = catalogue_of(DirectoryObjects(play.ground.bucket))
     new = [entry.backup for entry in good.entries() if entry.backup.backup_id not in before]
@@ -192,35 +192,35 @@ def check(play: Play, found: object, *, is_late: bool = False) -> None:
 
 def unreachable(play: Play) -> str:
     at = play.call_of_backup()
-    return judge_backup(play, Faulty(DirectoryObjects(play.ground.bucket), at, _away, lasting=True))
+    return check_backup(play, Faulty(DirectoryObjects(play.ground.bucket), at, _away, lasting=True))
 
 
 def once_unreachable(play: Play) -> str:
     at = play.call_of_backup()
-    return judge_backup(play, Faulty(DirectoryObjects(play.ground.bucket), at, _away))
+    return check_backup(play, Faulty(DirectoryObjects(play.ground.bucket), at, _away))
 
 
 def answer_lost(play: Play) -> str:
     at = play.call_of_backup()
-    return judge_backup(play, Faulty(DirectoryObjects(play.ground.bucket), at, _away, after=True))
+    return check_backup(play, Faulty(DirectoryObjects(play.ground.bucket), at, _away, after=True))
 
 
 def bucket_full(play: Play) -> str:
     at = play.call_of_backup()
-    return judge_backup(play, Faulty(DirectoryObjects(play.ground.bucket), at, _full, lasting=True))
+    return check_backup(play, Faulty(DirectoryObjects(play.ground.bucket), at, _full, lasting=True))
 
 
 def bucket_denied(play: Play) -> str:
     at = play.call_of_backup()
-    return judge_backup(play, Faulty(DirectoryObjects(play.ground.bucket), at, _denied, lasting=True))
+    return check_backup(play, Faulty(DirectoryObjects(play.ground.bucket), at, _denied, lasting=True))
 
 
 def clock_behind(play: Play) -> str:
-    return judge_backup(play, DirectoryObjects(play.ground.bucket), now() - timedelta(days=1))
+    return check_backup(play, DirectoryObjects(play.ground.bucket), now() - timedelta(days=1))
 
 
 def clock_ahead(play: Play) -> str:
-    return judge_backup(play, DirectoryObjects(play.ground.bucket), now() + timedelta(days=1))
+    return check_backup(play, DirectoryObjects(play.ground.bucket), now() + timedelta(days=1))
 
 
 def two_at_once(play: Play) -> str:
@@ -231,7 +231,7 @@ def two_at_once(play: Play) -> str:
         try:
             play.subject.backup(catalogue, now())
         except errors.LeaseHeld:
-            return f"LeaseHeld; {judge_bucket(play, before, is_promised=False)}"
+            return f"LeaseHeld; {check_bucket(play, before, is_promised=False)}"
     raise WrongResult("two were taken at once")
 
 
@@ -247,7 +247,7 @@ def killed(play: Play) -> str:
     child.join(300)
     ended = "killed" if child.exitcode == -signal.SIGKILL else f"ended with {child.exitcode}"
     where = f"{'after' if after else 'before'} call {at}"
-    return f"{ended} {where}; {judge_bucket(play, before, is_promised=child.exitcode == 0)}"
+    return f"{ended} {where}; {check_bucket(play, before, is_promised=child.exitcode == 0)}"
 
 
 def back_up_and_die(subject: Subject, bucket: Path, at: int, after: bool) -> None:
@@ -259,7 +259,7 @@ def back_up_and_die(subject: Subject, bucket: Path, at: int, after: bool) -> Non
 # Faults of a restore.
 
 
-def judge_restore(
+def check_restore(
     play: Play, objects: Any, key: Any = KEY, *, must_raise: bool = True, near: Path | None = None
 ) -> str:
     """Restore from a spoiled bucket; return what happened."""
@@ -278,30 +278,30 @@ def judge_restore(
 def cut(play: Play) -> str:
     file = play.victim(bucket := play.copied())
     os.truncate(file, play.choice.randrange(1, file.stat().st_size))
-    return judge_restore(play, DirectoryObjects(bucket))
+    return check_restore(play, DirectoryObjects(bucket))
 
 
 def emptied(play: Play) -> str:
     os.truncate(play.victim(bucket := play.copied()), 0)
-    return judge_restore(play, DirectoryObjects(bucket))
+    return check_restore(play, DirectoryObjects(bucket))
 
 
 def lengthened(play: Play) -> str:
     file = play.victim(bucket := play.copied())
     file.write_bytes(file.read_bytes() + b"\0" * play.choice.randrange(1, 100))
-    return judge_restore(play, DirectoryObjects(bucket))
+    return check_restore(play, DirectoryObjects(bucket))
 
 
 def missing(play: Play) -> str:
     play.victim(bucket := play.copied()).unlink()
-    return judge_restore(play, DirectoryObjects(bucket))
+    return check_restore(play, DirectoryObjects(bucket))
 
 
 def exchanged(play: Play) -> str:
     file = play.victim(bucket := play.copied())
     others = [one for one in bucket.rglob("*") if one.is_file() and one != file]
     file.write_bytes(play.choice.choice(sorted(others)).read_bytes())
-    return judge_restore(play, DirectoryObjects(bucket))
+    return check_restore(play, DirectoryObjects(bucket))
 
 
 def zeroed(play: Play) -> str:
@@ -311,18 +311,18 @@ def zeroed(play: Play) -> str:
     begin = play.choice.randrange(max(1, len(body) - 4096))
     body[begin : begin + 4096] = bytes(len(body[begin : begin + 4096]))
     file.write_bytes(body)
-    return judge_restore(play, DirectoryObjects(bucket))
+    return check_restore(play, DirectoryObjects(bucket))
 
 
 def record_missing(play: Play) -> str:
     record_of(play, bucket := play.copied()).unlink()
-    return judge_restore(play, DirectoryObjects(bucket))
+    return check_restore(play, DirectoryObjects(bucket))
 
 
 def record_cut(play: Play) -> str:
     file = record_of(play, bucket := play.copied())
     os.truncate(file, play.choice.randrange(file.stat().st_size))
-    return judge_restore(play, DirectoryObjects(bucket))
+    return check_restore(play, DirectoryObjects(bucket))
 
 
 def record_of(play: Play, bucket: Path) -> Path:
@@ -334,7 +334,7 @@ def record_of(play: Play, bucket: Path) -> Path:
 
 
 def wrong_key(play: Play) -> str:
-    return judge_restore(play, DirectoryObjects(play.ground.bucket), OTHER_KEY)
+    return check_restore(play, DirectoryObjects(play.ground.bucket), OTHER_KEY)
 
 
 def outage(play: Play) -> str:
@@ -343,7 +343,7 @@ def outage(play: Play) -> str:
         check(play, play.subject.restore(catalogue, catalogue.entry(play.backup.backup_id).backup))
 
     at = play.choice.randrange(1, play.calls(whole) + 1)
-    return judge_restore(play, Faulty(DirectoryObjects(play.ground.bucket), at, _away, lasting=True))
+    return check_restore(play, Faulty(DirectoryObjects(play.ground.bucket), at, _away, lasting=True))
 
 
 def no_room(play: Play) -> str:
@@ -354,7 +354,7 @@ def no_room(play: Play) -> str:
     if mounted.returncode:
         raise Unfit("only root can make a small file system")
     try:
-        return judge_restore(play, DirectoryObjects(play.ground.bucket), must_raise=False, near=small)
+        return check_restore(play, DirectoryObjects(play.ground.bucket), must_raise=False, near=small)
     finally:
         subprocess.run(["umount", "-l", small], check=True)
 
@@ -394,7 +394,7 @@ LOGS = (PostgresLogSubject, MongoLogSubject)
 def scenarios(ground: Ground) -> Iterator[tuple[str, Fault, Subject]]:
     """Name every fault of every subject that it fits."""
     for subject in ground.subjects:
-        if not isinstance(subject, LOGS):  # logs are archived all the time, not backed up
+        if not isinstance(subject, LOGS):  # WAL and oplog are archived continuously, not backed up
             for name, fault in OF_BACKUPS.items():
                 yield f"backup of {subject.name}: {name}", fault, subject
         for name, fault in OF_RESTORES.items():
@@ -438,7 +438,7 @@ def play_all(seed: int, only: str, count: int | None) -> tuple[int, int, list[st
     played, unfit, wrong = 0, 0, []
     with tempfile.TemporaryDirectory(prefix="tiering-bf-") as temporary:
         directory = Path(temporary)
-        directory.chmod(0o711)  # PostgreSQL runs as nobody below root
+        directory.chmod(0o711)  # under root, PostgreSQL runs as nobody
         with open_ground(directory, seed, KEY) as ground:
             fitting = [one for one in scenarios(ground) if only in one[0]]
             numbers = random.Random(seed).sample(range(len(fitting)), min(len(fitting), count or len(fitting)))

@@ -1,6 +1,6 @@
-"""Defects to plant before a drill: each is done to a copy of the backup bucket, or to the primary, and has its code.
+"""Defects to plant before a drill, in a copy of the backup bucket or in the primary.
 
-A drill that passes on one of them lies. Every defect says what the drill has to name.
+A drill that passes despite one of them is wrong. Each defect lists the codes that the drill must report.
 """
 
 from __future__ import annotations
@@ -88,7 +88,7 @@ class Planting:
         self.put(key, bytes(data))
 
     def rewrite(self, key: str, change: Callable[[dict[str, Any]], None]) -> None:
-        """Change a sealed record of the catalogue, with the key."""
+        """Change an encrypted catalogue record, using the key."""
         vault = vault_of(self.settings)
         record = json.loads(vault.read(key))
         change(record)
@@ -109,7 +109,7 @@ class Planting:
 
 @dataclass(frozen=True)
 class Defect:
-    """One planted defect: what is done, on which drill, and one of which codes must be told."""
+    """A planted defect: what is done, in which drill, and the codes of which one must be reported."""
 
     name: str
     plant: Callable[[Planting], None]
@@ -135,9 +135,9 @@ def _middle(keys: list[str]) -> str:
 
 
 def _needed_log(p: Planting, store: StoreName) -> list[str]:
-    """Name all objects that hold one stretch after the newest backup, with log behind it.
+    """List all objects that hold one WAL or oplog range after the newest backup, with further ranges after it.
 
-    Why all: during a merge a stretch is stored twice, and damage to the object that nobody needs is no defect.
+    During a merge a range is stored twice, and damage to only the redundant object is no defect.
     """
     catalogue = Catalogue(vault_of(p.settings))
     backup_ends = max(encode_position(entry.backup.ends) for entry in catalogue.entries(store, "main"))
@@ -192,7 +192,7 @@ def manifest_missing(p: Planting) -> None:
 
 
 def stale_catalogue(p: Planting) -> None:
-    """The catalogue tells of a backup whose objects are gone."""
+    """The catalogue lists a backup whose objects are gone."""
     p.drop(*_fulls(p, PG, "/"))
 
 
@@ -213,7 +213,7 @@ def wrong_key(p: Planting) -> None:
 
 
 def shipping_stopped(p: Planting) -> None:
-    """The log's shipping died twenty minutes before the incident."""
+    """Archiving stopped twenty minutes before the incident."""
     p.run |= {"incident_at": datetime.now(UTC) + timedelta(minutes=20)}
 
 

@@ -74,8 +74,8 @@ def copied_bucket(world: DrillWorld) -> Iterator[str]:
         client.delete_bucket(Bucket=name)
 
 
-def judge_planted(defect: Defect, report: DrillReport) -> str:
-    """Say why a drill did not find its defect; empty if it did."""
+def check_planted(defect: Defect, report: DrillReport) -> str:
+    """Return why a drill did not find its defect; empty if it did."""
     codes = codes_of(report)
     if report.passed:
         return f"{defect.name}: the drill passed"
@@ -107,7 +107,7 @@ def main() -> int:
     rows: list[dict[str, object]] = []
     with tempfile.TemporaryDirectory(prefix="tiering-drills-") as temporary:
         directory = Path(temporary)
-        directory.chmod(0o711)  # PostgreSQL runs as nobody below root
+        directory.chmod(0o711)  # under root, PostgreSQL runs as nobody
         with Stack(directory / "stack") as stack, open_drill_world(stack) as world:
             world.beat_on(10)
             if cases:
@@ -144,7 +144,7 @@ def _planted(world: DrillWorld, defects: Sequence[Defect], seed: int, say: Say) 
     missed = []
     for defect in defects:
         report = run_planted(world, defect, seed)
-        problem = judge_planted(defect, report)
+        problem = check_planted(defect, report)
         say(f"{defect.name}: {'MISSED: ' + problem if problem else ', '.join(codes_of(report))}")
         missed += [problem] if problem else []
     return {

@@ -1,6 +1,6 @@
-"""Random changes to a MongoDB server, one after another, and its whole state as bytes: the model for what is restored.
+"""Random sequential changes to a MongoDB server, and its whole state as bytes: the oracle for restores.
 
-Every kind of thing that an oplog tells is among them: inserts, updates of fields, arrays and nested documents,
+They cover every kind of oplog entry: inserts, updates of fields, arrays and nested documents,
 replacements, pipelines, removals, transactions over collections, collections dropped, made anew and renamed, indexes,
 views, and a capped collection.
 """

@@ -1,8 +1,8 @@
-"""Restore MongoDB to hundreds of exact positions, and compare both sides of each with what the server itself had.
+"""PITR of MongoDB to hundreds of exact oplog positions, each compared with the server's state before and after it.
 
-A writer makes one change at a time and looks at everything after each; a full backup is taken in the middle of it, and
-the oplog is archived all the while. Then, from that one backup, a second server is brought forward to every chosen
-entry: to just before it, and to it. Some of the targets are restored from scratch too.
+A writer makes one change at a time and reads everything after each. A full backup is taken midway, and the oplog is
+archived throughout. From that one backup a second server is rolled forward to just before each chosen entry, and then
+to it. Some targets are also restored from scratch.
 """
 
 from __future__ import annotations

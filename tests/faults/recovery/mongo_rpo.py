@@ -1,7 +1,6 @@
-"""Lose MongoDB altogether, again and again: SIGKILL under load, the data directory deleted, only the bucket left.
+"""Measure MongoDB's RPO: repeatedly SIGKILL it under load and delete its data directory, leaving only the bucket.
 
-What a client was told is written, and the archive does not have, is lost; how long before the kill the oldest of it was
-acknowledged is the recovery point that was missed by.
+An acknowledged write that the archive lacks is lost. The RPO is the age of the oldest lost write at the kill.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
-"""The wire to MongoDB: a relay inside the mover that tells a tripwire of every command and its answer.
+"""Kill points on the wire to MongoDB: a relay inside the mover passes every command and reply through a tripwire.
 
-A struck mover dies with its relay, as with that of PostgreSQL (wire.py): what was not passed on was never sent, and
-an answer that was not passed on was never seen.
+The relay dies with the mover, as for PostgreSQL (wire.py): a command that it had not forwarded was never sent, and a
+reply that it had not forwarded was never seen.
 
 Source: https://www.mongodb.com/docs/manual/reference/mongodb-wire-protocol/
 """

@@ -75,7 +75,7 @@ def main() -> int:
 def ground() -> Iterator[Path]:
     """A directory for servers, in memory where there is room: thousands of small files are made again and again."""
     directory = Path(tempfile.mkdtemp(prefix="tiering-pgr-", dir=MEMORY))
-    directory.chmod(0o711)  # PostgreSQL runs as nobody below root
+    directory.chmod(0o711)  # under root, PostgreSQL runs as nobody
     try:
         yield directory
     finally:
@@ -318,10 +318,10 @@ def live(
     losses.lost += len(missing)
     losses.seconds.append(max((killed_at - before[row] for row in missing), default=0.0))
     for number in range(WRITERS):
-        judge_writer(sorted(row for row in present if row // 10**7 == life * WRITERS + number), losses)
+        check_writer(sorted(row for row in present if row // 10**7 == life * WRITERS + number), losses)
 
 
-def judge_writer(rows: list[int], losses: Losses) -> None:
+def check_writer(rows: list[int], losses: Losses) -> None:
     """A writer's rows are there from its first on without a hole: one transaction after the other."""
     if rows and rows != list(range(rows[0] - rows[0] % 10**7, rows[-1] + 1)):
         losses.wrong.append(f"rows of one writer with a hole before {rows[-1]}")

@@ -1,6 +1,6 @@
-"""Defects to plant before a drill of the failover to another region: each is undone, so that two regions do for all.
+"""Defects to plant before a failover drill. Each is undone afterwards, so that one pair of regions serves for all.
 
-A drill that passes on one of them lies. Every defect says what the drill has to name.
+A drill that passes despite one of them is wrong. Each defect states what the drill must report.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from tiering.regions.api.status import read_region_policy
 from tiering.regions.lease import RegionLease
 
 DRILL_LIFE = timedelta(seconds=12)
-"""Of a lease. A bucket tells times by the second, and a guard's renewal may come late on a busy machine."""
+"""The lease duration. Bucket timestamps have one-second resolution, and renewals may be late on a busy machine."""
 
 KEY, DATA = "planted/object", b"as it is at home"
 
@@ -102,7 +102,7 @@ def secondary_locked(world: World) -> Iterator[None]:
 
 @contextmanager
 def redis_copy_refused(world: World) -> Iterator[None]:
-    """A copy that its master does not let in."""
+    """A replica whose master rejects its password."""
     with guarded(world), world.west.redis.connect("redis-1") as node:
         password = node.config_get("masterauth")["masterauth"]
         node.config_set("masterauth", "changed elsewhere")

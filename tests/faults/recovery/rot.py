@@ -1,8 +1,7 @@
-"""`python -m tests.faults.recovery.rot [--flips N]`: single bytes flipped in every kind of stored object.
+"""`python -m tests.faults.recovery.rot [--flips N]`: flip single bytes in every kind of stored object (bit rot).
 
-Each flip replaces the object in the bucket; then the step of a restore that reads it has to end with an error, and with
-none once the object is as it was. Some flips are followed by a whole restore, which must start no server. Row:
-`recovery.rot`.
+The restore step that reads a corrupted object must fail, and must succeed once the object is repaired. Some flips are
+followed by a full restore, which must not start a server. Row: `recovery.rot`.
 """
 
 from __future__ import annotations
@@ -50,7 +49,7 @@ WHOLE_RESTORES = 30
 EDGE = 64
 CONTROL_SECONDS = 0.3
 UNREAD = re.compile("^lease/|/REMOVED$")
-"""What no restore reads the contents of: that such an object is there says all."""
+"""Marker objects, whose contents no restore reads."""
 UNCLEAR = (
     errors.TieringError,
     AssertionError,
@@ -329,7 +328,7 @@ def main() -> int:
     say(f"rot: {arguments.flips} flips, seed {seed}")
     with tempfile.TemporaryDirectory(prefix="tiering-rot-") as temporary:
         directory = Path(temporary)
-        directory.chmod(0o711)  # PostgreSQL runs as nobody below root
+        directory.chmod(0o711)  # under root, PostgreSQL runs as nobody
         with Stack(directory / "stack") as stack, open_rot_world(stack, directory, seed) as world:
             say(f"every store backed up after {time.monotonic() - began:.0f} s")
             found = flip_steps(world, world.steps(), choice, arguments.flips, say)

@@ -1,7 +1,7 @@
 """A backup bucket with every kind of object in it, from real servers, and the steps by which a restore reads each.
 
-A step is the code that a restore of that object runs: nothing here looks for damage by itself. What a step reads is
-found by watching it, so that no flip is aimed where nobody reads.
+A step is the product's own restore code for that object; nothing here checks for damage itself. The objects that a step
+reads are found by observing it, so that no flip lands where nothing reads.
 """
 
 from __future__ import annotations
@@ -93,9 +93,9 @@ class Step:
     seconds: float = 0.0
 
     def judges(self, name: str) -> bool:
-        """Say whether a spoiled object has to end it.
+        """Return whether corrupting this object must make the step fail.
 
-        Not the record of another backup: steps read records of every backup, and do without a spoiled one, rightly.
+        Not for another backup's record: steps read every backup's record, and rightly skip a corrupt one.
         """
         if name not in self.reads:
             return False
@@ -221,7 +221,7 @@ def open_rot_world(
         directory: for files.
         seed: of what is in them.
         redis: a cluster's URL; that of the stack if not given.
-        is_small: leave out what takes long: the lake, an increment, a lost server with another timeline after it.
+        is_small: leave out the slow parts: the lake, an incremental backup, and a lost server with a new timeline.
     """
     name = f"rot-{random.Random(seed).randbytes(4).hex()}"
     stack.s3.client().create_bucket(Bucket=name)  # without versions: altered bytes replace the others

@@ -1,7 +1,7 @@
 """What is backed up and restored under faults: one subject per kind of backup, on small servers with steady data.
 
-A subject takes a backup into any bucket, restores it onto something of its own, and returns the contents: what came
-back is right if it equals what the source has, and nothing else is.
+A subject backs up into any bucket, restores to its own destination, and returns the contents, which must equal the
+source's.
 """
 
 from __future__ import annotations
@@ -83,7 +83,7 @@ class Subject(ABC):
 
 @dataclass(frozen=True)
 class PostgresSubject(Subject):
-    """A full backup or an increment, restored to its own end."""
+    """A full or incremental backup, restored to its own end."""
 
     programs: Path
     kind: BackupKind = BackupKind.FULL
@@ -97,7 +97,7 @@ class PostgresSubject(Subject):
         return self.bring(catalogue, target, backup.backup_id, near)
 
     def bring(self, catalogue: Catalogue, target: Target, backup_id: str | None, near: Path | None) -> Contents:
-        """Restore a moment and read the journal."""
+        """Restore to a target and read the journal."""
         scratch = LocalScratchPostgres(near or MEMORY)
         with scratch.directory() as private:
             restored = restore_postgres.restore(
@@ -110,13 +110,13 @@ class PostgresSubject(Subject):
 
 @dataclass(frozen=True)
 class PostgresLogSubject(PostgresSubject):
-    """A full backup and the log behind it, restored to the end of that."""
+    """A full backup and the WAL after it, restored to the end of the WAL."""
 
     def restore(self, catalogue: Catalogue, backup: Backup, near: Path | None = None) -> Contents:
         return self.bring(catalogue, Target(TargetKind.LATEST), backup.backup_id, near)
 
     def needed(self, catalogue: Catalogue, backup: Backup) -> list[str]:
-        # The last one is left out: a log that lost it ends earlier, as if it had never been written.
+        # Leave out the last one: an archive without it just ends earlier, as if it had never been written.
         logs = catalogue.logs(StoreName.POSTGRESQL, SOURCE)
         return [one.stored.name for one in logs if one.ends > backup.begins][:-1]
 
@@ -134,7 +134,7 @@ class MongoSubject(Subject):
         return self.bring(catalogue, backup.ends, backup)
 
     def bring(self, catalogue: Catalogue, target: str, backup: Backup) -> Contents:
-        """Restore a moment into the scratch server and read it."""
+        """Restore to a target on the scratch server and read it."""
         now = datetime.now(UTC)
         restore_mongo.restore(
             catalogue, target, self.into, now=now, source=SOURCE, is_approved=True, backup_id=backup.backup_id
@@ -222,7 +222,7 @@ def files_of(root: Path) -> Contents:
 
 @dataclass(frozen=True)
 class Ground:
-    """Subjects, a bucket that the logs flow into, and a backup of each in it.
+    """Subjects, a bucket that receives their WAL and oplog, and a backup of each.
 
     Attributes:
         directory: of everything.

@@ -1,12 +1,12 @@
-"""`python -m tests.faults.regions.cuts [--events 200] [--seed N]`: the primary region is cut off, paused or killed, and
-returns; before that, half of the time, the other one takes over without seeing anything of it.
+"""`python -m tests.faults.regions.cuts [--events 200] [--seed N]`: the primary region is partitioned, paused or killed,
+and then returns. In half of the cases the other region is promoted meanwhile, without contact to it.
 
-Each region has PostgreSQL, a bucket, and an application that never stops trying. Its journal is the judge:
-- the old region acknowledges nothing that was sent after the new one's first row;
-- where commits wait for the other region, nothing is lost;
-- where they do not, `tiering regions --lost` counts what the journal misses, and besides at most what got no answer.
+Each region has PostgreSQL, a bucket, and an application that retries forever. Its journal is the oracle:
+- no split-brain: the old region acknowledges nothing that was sent after the new primary's first row;
+- with synchronous replication, nothing is lost;
+- otherwise `tiering regions --lost` counts the lost rows, plus at most the writes that got no reply.
 
-A machine is paused as a whole only where commits wait: else it wakes with its old rights (docs/guides/regions.md).
+A whole machine is paused only with synchronous replication; otherwise it wakes up unfenced (docs/guides/regions.md).
 """
 
 from __future__ import annotations
@@ -57,7 +57,7 @@ RENEW_EVERY, FENCE_AFTER, LIFE = (timedelta(seconds=seconds) for seconds in (0.5
 
 
 def be_guard(env: Path, region: str, ports: dict[str, int], has_looked) -> None:
-    """Guard a region whose way to the buckets of the others is a line."""
+    """Guard a region that reaches the other regions' buckets over a simulated network link."""
     regions = read_regions(load_settings(env))
     for name in ports.keys() - {region}:
         regions.places[name] = regions.places[name].model_copy(update={"s3_url": f"http://127.0.0.1:{ports[name]}"})
@@ -175,7 +175,7 @@ class Campaign:
                 line.change(is_cut=False)
 
     def fail_over(self) -> int:
-        """As somebody does who reaches only the follower and the witness."""
+        """Fail over as an operator who can reach only the replica region and the witness."""
         settings, to = self.pair.settings, self.pair.follower
         with open_places(settings, POLICY) as places:
             failover = open_failover(settings, POLICY, to, lambda _: None, self.life)

@@ -1,6 +1,6 @@
-"""`python -m tests.faults.regions.switches [--switches 20]`: back and forth between two living regions, under writes.
+"""`python -m tests.faults.regions.switches [--switches 20]`: repeated switchovers between two regions, under writes.
 
-Nothing that PostgreSQL, MongoDB or Redis acknowledged may be lost. How long nobody could write is told, not judged.
+No write that PostgreSQL, MongoDB or Redis acknowledged may be lost. The write downtime is reported but has no target.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ WITHOUT_WRITES = (Step.FENCED, Step.DRAINED, Step.PROMOTED, Step.VERIFIED)
 
 
 def switch_once(pair: Pair) -> tuple[float, int, int]:
-    """Let the follower take over; return the seconds without writes, how many were acknowledged, and how many lost."""
+    """Promote the replica region; return the write downtime in seconds, and the acknowledged and lost writes."""
     writers = [Writer(store(pair.stacks[pair.leader]), 0.05) for store in (Rows, Documents, Keys)]
     for writer in writers:
         writer.await_writes(5)

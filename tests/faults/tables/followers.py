@@ -1,6 +1,6 @@
-"""A ground whose hot table is not alone: it refers to a table, has a trigger and row security, and is subscribed to.
+"""A ground whose hot table has a foreign key, a trigger, row-level security and a logical replication subscriber.
 
-None of these may notice a move: no row of theirs is lost, doubled or changed, and none hears of what did not happen.
+None of these may notice a move: no row is lost, duplicated or changed, and no trigger fires for a move.
 """
 
 from __future__ import annotations
@@ -141,23 +141,19 @@ class FollowedGround:
         return self.bars.log
 
     def primes(self, dice: random.Random) -> Iterator[Job]:
-        """See `ports.Ground.primes`."""
         return self.bars.primes(dice)
 
     def provoke(self, work: str, call: str, dice: random.Random, send: Send) -> Job:
-        """See `ports.Ground.provoke`."""
         return self.bars.provoke(work, call, dice, send)
 
     def strike_outage(self, outage: str, job: Job, dice: random.Random) -> str:
-        """See `ports.Ground.strike_outage`."""
         return self.bars.strike_outage(outage, job, dice)
 
     def writers_errors(self) -> list[str]:
-        """See `ports.Ground.writers_errors`."""
         return self.bars.writers_errors()
 
     def look(self) -> Verdict:
-        """Compare the bars, and what the trigger heard."""
+        """Compare the bars, and what the trigger recorded."""
         verdict = self.bars.look()
         self._compare_heard(verdict)
         return verdict
@@ -175,7 +171,7 @@ class FollowedGround:
         return verdict
 
     def _compare_heard(self, verdict: Verdict) -> None:
-        """Every write that was acknowledged was heard once, and nothing that nobody did."""
+        """Check that the trigger fired once for every acknowledged write, and for nothing else."""
         journal = self.bars.journal
         journal.refresh()
         promised = dict(journal.acknowledged)
@@ -234,7 +230,7 @@ class FollowedGround:
 
 
 def ask(url: str, statement: Any, *values: object) -> list[tuple[Any, ...]]:
-    """Say one thing on a connection of its own."""
+    """Run one statement on a new connection."""
     with closing(psycopg2.connect(url)) as connection:
         connection.autocommit = True
         cursor = connection.cursor()

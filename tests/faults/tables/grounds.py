@@ -73,7 +73,7 @@ UNPREPARED_FROM = 400
 
 @dataclass
 class TableGround:
-    """See `ports.Ground`. `stores` are the parent's own, for looking; movers open theirs.
+    """A `ports.Ground`. `stores` are the parent's own, for looking; movers open theirs.
 
     Attributes:
         young, old, ancient: the units' days: due for warm, for cold, and past retention.
@@ -108,10 +108,9 @@ class TableGround:
 
         return Inspector(self)
 
-    # -- what the campaign asks -----------------------------------------------------------------------------
+    # -- the Ground protocol --------------------------------------------------------------------------------
 
     def primes(self, dice: random.Random) -> Iterator[Job]:
-        """See `ports.Ground.primes`."""
         earlier = NOW - self.shape.earlier
         yield self.job(Transition.HOT_TO_WARM)
         # What expires is to expire from the lake, but for two units: the others went cold years before now.
@@ -131,7 +130,6 @@ class TableGround:
         yield self.job(FINISH)
 
     def provoke(self, work: str, call: str, dice: random.Random, send: Send) -> Job:
-        """See `ports.Ground.provoke`."""
         tier = Tier.COLD if call.startswith(OF_THE_LAKE) else Tier.WARM
         if work == SWEEP and call:
             send(self._merge_of(tier, dice))
@@ -147,24 +145,20 @@ class TableGround:
         return job
 
     def look(self) -> Verdict:
-        """See `ports.Ground.look`."""
         return self.inspector.look()
 
     def settle(self) -> Verdict:
-        """See `ports.Ground.settle`."""
         stop_writers(self.writers)
         mover.settle_everything(self.stores, self.dataset, Job("", NOW, self.dataset.name, owner="settle"))
         return self.inspector.look_at_rest()
 
     def strike_outage(self, outage: str, job: Job, dice: random.Random) -> str:
-        """See `ports.Ground.strike_outage`."""
         return outages.strike(outage, self, job, dice)
 
     def writers_errors(self) -> list[str]:
-        """See `ports.Ground.writers_errors`."""
         return [line for log in self.journal.files for line in Path(f"{log}.errors").read_text().splitlines()]
 
-    # -- means ----------------------------------------------------------------------------------------------
+    # -- helpers --------------------------------------------------------------------------------------------
 
     def job(self, work: str, now: datetime | None = None, moves_max: int = 1) -> Job:
         """Sweeps run when the undo window of everything is over, so that they always have something to destroy."""

@@ -1,5 +1,5 @@
-"""What must hold after every kill, and what must hold when all is settled. Reads only, by its own means:
-plain SQL, the ledger's tables and the bytes of the lake's objects.
+"""The invariants of tables after every kill, and at the end. It reads independently of the product: plain SQL, the
+ledger's tables, and the lake objects' bytes.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ Rows = list[tuple[Any, ...]]
 
 
 class Inspector:
-    """Looks at one ground. Keeps the rows of the lake's objects: they are write-once."""
+    """Inspects one ground. Caches the rows of lake objects, which are write-once."""
 
     def __init__(self, ground: TableGround) -> None:
         self.ground = ground
@@ -41,7 +41,7 @@ class Inspector:
             self._columns = plan_columns(tables.described_columns(connection, tables.hot_parent(self.shape.dataset)))
 
     def look(self) -> Verdict:
-        """Read every row that a reader sees now and compare with what the writers were promised before."""
+        """Read every row that a reader sees now, and compare with the writes acknowledged before."""
         ground, verdict = self.ground, Verdict()
         ground.journal.refresh()
         promised = dict(ground.journal.acknowledged)

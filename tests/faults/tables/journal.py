@@ -1,4 +1,4 @@
-"""What writers were promised: every version of every bar that was tried, and the newest that was acknowledged."""
+"""The oracle for tables: every version of every bar that a writer attempted, and the newest acknowledged one."""
 
 from __future__ import annotations
 

@@ -5,15 +5,15 @@ from __future__ import annotations
 import pytest
 
 from tiering.model.servers import BucketFacts, MongoFacts, PostgresFacts, RedisFacts
-from tiering.monitor.plan.doctor import Verdict, judge_bucket, judge_mongo, judge_postgres, judge_redis
+from tiering.monitor.plan.doctor import Verdict, check_bucket, judge_mongo, judge_postgres, judge_redis
 
 HEALTHY = (
     judge_postgres("pg", PostgresFacts(180001, programs=18)),
     judge_mongo("mongo", MongoFacts("8.0.4")),
     judge_redis("redis", RedisFacts("Redis 7.2.5")),
     judge_redis("redis", RedisFacts("Valkey 9.1.2", eviction="volatile-lru", bytes_max=1 << 30)),
-    judge_bucket("b", "lake", BucketFacts(True)),
-    judge_bucket("b", "files", BucketFacts(True, is_versioned=True)),
+    check_bucket("b", "lake", BucketFacts(True)),
+    check_bucket("b", "files", BucketFacts(True, is_versioned=True)),
 )
 SICK = {
     "PostgreSQL 13": (judge_postgres("pg", PostgresFacts(130014)), Verdict.PROBLEM, "14 is the oldest"),
@@ -46,9 +46,9 @@ SICK = {
         judge_redis("redis", RedisFacts("Redis 7.1.0", eviction="allkeys-lru", bytes_max=1)), Verdict.LIMIT, "volatile",
     ),
     "a locked backup bucket": (
-        judge_bucket("b", "backup", BucketFacts(True, True, "30 days")), Verdict.LIMIT, "it goes later",
+        check_bucket("b", "backup", BucketFacts(True, True, "30 days")), Verdict.LIMIT, "it goes later",
     ),
-    "no bucket": (judge_bucket("b", "lake", BucketFacts(False)), Verdict.PROBLEM, "tiering install"),
+    "no bucket": (check_bucket("b", "lake", BucketFacts(False)), Verdict.PROBLEM, "tiering install"),
 }  # fmt: skip
 
 

@@ -162,7 +162,7 @@ def judge_redis(server: str, facts: RedisFacts) -> Iterator[Remark]:
         yield Remark(server, "backups", Verdict.OK, "snapshots")
 
 
-def judge_bucket(bucket: str, use: str, facts: BucketFacts) -> Iterator[Remark]:
+def check_bucket(bucket: str, use: str, facts: BucketFacts) -> Iterator[Remark]:
     """Judge a bucket by what it is for: `lake`, `backup` or `files`."""
     server = f"s3/{bucket}"
     if not facts.exists:
