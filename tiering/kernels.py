@@ -16,17 +16,14 @@ from typing import Any
 
 from numba import types
 
-from tiering.backup.stores.postgres import base_backup as pg_base
-from tiering.backup.vault import chunking as cutting
+from tiering.backup.stores.postgres import base_backup
+from tiering.backup.vault import chunking
 from tiering.model import Dataset, Field, Kind, Policy, Span
 from tiering.stores.bson.batches import RawBatch, print_of
 from tiering.stores.bson.typed import typed
 from tiering.stores.native import compiled
-from tiering.stores.parquet import radix as parquet_radix
-from tiering.stores.postgres.copy import decode as pgcopy_decode
-from tiering.stores.postgres.copy import encode as pgcopy_encode
-from tiering.stores.postgres.copy import hash_kernels as pghash_kernels
-from tiering.stores.postgres.copy import receive as pgcopy_receive
+from tiering.stores.parquet import radix
+from tiering.stores.postgres.copy import decode, encode, hash_kernels, receive
 
 
 def warm_up() -> float:
@@ -46,10 +43,10 @@ def warm_reading() -> None:
     i8, u1, line = _NUMBER, _BYTES, _LINE
     rows = (line, line, line, line, line, _GRID, _GRID, _STATES, u1, _GRID, types.uint64[::1])
     _compile(
-        (pgcopy_decode.decode_rows, rows),
-        (pgcopy_decode.encode_words, (u1, line, line, u1, i8, types.int32[::1], types.int32[::1], u1, line, line)),
-        (pgcopy_decode.gather_bytes, (u1, line, line, u1, i8, types.int32[::1], u1)),
-        (pgcopy_receive.release, (line, i8)),
+        (decode.decode_rows, rows),
+        (decode.encode_words, (u1, line, line, u1, i8, types.int32[::1], types.int32[::1], u1, line, line)),
+        (decode.gather_bytes, (u1, line, line, u1, i8, types.int32[::1], u1)),
+        (receive.release, (line, i8)),
     )
 
 
@@ -59,14 +56,14 @@ def warm_writing() -> None:
     flags, hashes = types.boolean[::1], types.uint64[::1]
     gathered = (types.uint8, types.int16, types.int32, types.int64)
     _compile(
-        (pgcopy_encode.encode_rows, (line, line, _GRID, _GRID, _STATES, u1)),
-        (pgcopy_encode.fill_chunk, (line, line, u1)),
-        (pghash_kernels.hash_rows, (line, line, line, flags, _GRID, _GRID, _STATES, line, hashes)),
-        (parquet_radix.order_of, (line, i8)),
-        (parquet_radix.recode, (short, u1, short, short, line)),
-        (parquet_radix.order_by_word, (short, types.int32[::1], types.uint32[::1], types.int32[::1])),
-        (parquet_radix.places_of, (short, types.int32[::1], i8)),
-        *((parquet_radix.gather, (kind[::1], types.uint32[::1], kind[::1])) for kind in gathered),
+        (encode.encode_rows, (line, line, _GRID, _GRID, _STATES, u1)),
+        (encode.fill_chunk, (line, line, u1)),
+        (hash_kernels.hash_rows, (line, line, line, flags, _GRID, _GRID, _STATES, line, hashes)),
+        (radix.order_of, (line, i8)),
+        (radix.recode, (short, u1, short, short, line)),
+        (radix.order_by_word, (short, types.int32[::1], types.uint32[::1], types.int32[::1])),
+        (radix.places_of, (short, types.int32[::1], i8)),
+        *((radix.gather, (kind[::1], types.uint32[::1], kind[::1])) for kind in gathered),
     )
 
 
@@ -89,17 +86,17 @@ def warm_documents() -> None:
     print_of([batch])
 
 
-def warm_cutting() -> None:
+def warm_chunking() -> None:
     """Compile what cuts files into chunks, or load it."""
-    assert list(cutting.cut([b"x"], cutting.gear_of(b""))) == [b"x"]
+    assert list(chunking.cut([b"x"], chunking.gear_of(b""))) == [b"x"]
 
 
 def warm_backup() -> None:
     """Compile what receives a base backup, or load it."""
-    _compile((pg_base.receive, (_LINE, _LINE, _BYTES)))
+    _compile((base_backup.receive, (_LINE, _LINE, _BYTES)))
 
 
-PARTS = (warm_reading, warm_writing, warm_documents, warm_cutting, warm_backup)
+PARTS = (warm_reading, warm_writing, warm_documents, warm_chunking, warm_backup)
 """The longest first."""
 
 

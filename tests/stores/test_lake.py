@@ -86,7 +86,9 @@ def bar_rows(begin: datetime, count: int) -> list[dict[str, Any]]:
 
 def open_lake(settings: Settings) -> IcebergLake:
     keys = settings.s3_access_key, settings.s3_secret_key
-    return IcebergLake(settings.warm_pg_url, settings.s3_url, settings.lake_bucket, *keys, settings.s3_region)
+    return IcebergLake(
+        settings.warm_pg_url, S3Objects(settings.s3_url, settings.lake_bucket, *keys, settings.s3_region)
+    )
 
 
 @pytest.fixture
@@ -153,8 +155,8 @@ def test_a_commit_is_seen_when_the_callers_transaction_commits(bench: Bench) -> 
     before = bench.lake.metadata_location("bars")
     staged = bench.lake.stage("bars", add=[file])
     assert staged == StagedCommit("bars", before, staged.new_location)
-    with bench.connect() as connection, connection.cursor() as cursor:
-        bench.lake.apply(cursor, staged)
+    with bench.connect() as connection:
+        bench.lake.apply(connection, staged)
         assert bench.lake.metadata_location("bars") == before
         assert bench.lake.files("bars") == ()
     assert bench.lake.metadata_location("bars") == staged.new_location

@@ -23,7 +23,6 @@ from tiering.stores.ledger.columns import (
     Wanted,
     identity_of,
     known_columns,
-    numbered_columns,
     put_columns,
     tagged_columns,
 )
@@ -109,7 +108,7 @@ def record_layout(stores: Stores, dataset: str, actor: str = "tiering") -> Layou
 def _describe(stores: Stores, dataset: str) -> tuple[list[tuple[int, str, str, bool]], str]:
     parent = tables.hot_parent(dataset)
     with stores.hot.transaction("describe", dataset, read_only=True) as connection:
-        described = numbered_columns(connection, parent)
+        described = tables.numbered_columns(connection, parent)
         if not described:
             raise errors.NotFound("describe", parent, "no such table", "Create it, then run `tiering install`.")
         return described, identity_of(connection, parent)
@@ -159,7 +158,7 @@ def aligner(
     Between a change of the hot table and the next run, a companion has the old names and types: read by field id.
     """
     tagged = tagged_columns(connection, parent)
-    types = {name: pg_type for _, name, pg_type, _ in numbered_columns(connection, parent)}
+    types = {name: pg_type for _, name, pg_type, _ in tables.numbered_columns(connection, parent)}
     if not tagged or all(types.get(c.name) == c.pg_type and tagged.get(c.field_id) == c.name for c in columns):
         return lambda relation: relation
     listed = sql.SQL(", ").join(

@@ -19,7 +19,7 @@ from tiering.stores.objects.s3 import S3Objects
 from tiering.stores.postgres.connection import Postgres
 from tiering.stores.redis.heat import HeatCounters
 from tiering.stores.warm.native import WarmTables
-from tiering.stores.warm.timescale import choose_warm
+from tiering.stores.warm.timescale import ChosenWarm
 
 if TYPE_CHECKING:
     from tiering.stores.lake.tables import IcebergLake
@@ -85,14 +85,7 @@ def open_stores(settings: Settings, policies: Policies) -> Iterator[Stores]:
         def open_lake() -> IcebergLake:
             from tiering.stores.lake.tables import IcebergLake
 
-            lake = IcebergLake(
-                settings.warm_pg_url,
-                settings.s3_url,
-                settings.lake_bucket,
-                settings.s3_access_key,
-                settings.s3_secret_key,
-                settings.s3_region,
-            )
+            lake = IcebergLake(settings.warm_pg_url, objects)
             closing.callback(lake.close)
             return lake
 
@@ -100,7 +93,7 @@ def open_stores(settings: Settings, policies: Policies) -> Iterator[Stores]:
             policies=policies,
             hot=hot,
             warm=warm,
-            warm_tables=choose_warm(warm),
+            warm_tables=ChosenWarm(warm),
             ledger=Ledger(warm),
             open_lake=open_lake,
             objects=objects,

@@ -18,7 +18,7 @@ from tiering import errors
 from tiering.access.stores.postgres import AsyncPostgres, connection_arguments
 from tiering.settings import Settings
 from tiering.stores.postgres.connection import Postgres, execute, fetch
-from tiering.stores.postgres.pool import KEPT_MAX, OPEN_MAX, Pool, PoolExhausted
+from tiering.stores.postgres.pool import IDLE_MAX, OPEN_MAX, Pool
 
 
 @pytest.mark.parametrize(
@@ -85,27 +85,25 @@ def test_a_connection_is_used_again_until_it_may_be_broken(settings: Settings) -
 
 def test_a_connection_that_broke_while_it_rested_is_replaced(settings: Settings) -> None:
     database = Postgres(settings.hot_pg_url, "hot PostgreSQL")
-    pool = Pool(database.connect, rest_seconds=0.0)
-    connection = pool.take()
-    first = pid(connection)
-    connection.rollback()
-    pool.give(connection)
+    pool = Pool(database.connect, ping_seconds=0.0)
+    with pool.borrow("read", "pid") as connection:
+        first = pid(connection)
+        connection.rollback()
+    assert not connection.closed
     with database.transaction("end", "a session") as other:
         execute(other, "SELECT pg_terminate_backend(%s, 5000)", (first,))
-    connection = pool.take()
-    assert pid(connection) != first
-    pool.drop(connection)
+    with pool.borrow("read", "pid") as connection:
+        assert pid(connection) != first
     database.close()
 
 
 def test_only_so_many_connections_are_open_at_once_and_fewer_stay(settings: Settings) -> None:
     pool = Pool(Postgres(settings.hot_pg_url, "hot PostgreSQL").connect, wait_seconds=0.0)
-    lent = [pool.take() for _ in range(OPEN_MAX)]
-    with pytest.raises(PoolExhausted):
-        pool.take()
-    for connection in lent:
-        pool.give(connection)
-    assert [connection.closed for connection in lent].count(0) == KEPT_MAX
+    with ExitStack() as borrowed:
+        lent = [borrowed.enter_context(pool.borrow("hold", "a connection")) for _ in range(OPEN_MAX)]
+        with pytest.raises(errors.StoreUnavailable, match="no free connection"):
+            borrowed.enter_context(pool.borrow("hold", "one more"))
+    assert [connection.closed for connection in lent].count(0) == IDLE_MAX
     pool.close()
     assert all(connection.closed for connection in lent)
 

@@ -19,8 +19,8 @@ from pymongo.errors import BulkWriteError, PyMongoError
 
 from tiering import errors
 from tiering.access.stores.breaker import Breaker
+from tiering.stores.login import log_in_async
 from tiering.stores.mongo.errors import DUPLICATE_KEY, bad_url, is_refused, no_url, translate
-from tiering.stores.refusal import log_in_async
 
 _CODEC: CodecOptions[dict[str, Any]] = CodecOptions(tz_aware=True)
 _UP = "Is the server up? `tiering stack status`."

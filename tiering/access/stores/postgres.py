@@ -22,8 +22,8 @@ from pydantic import SecretStr
 from tiering import errors
 from tiering.access.stores.breaker import Breaker
 from tiering.access.stores.fair_timeout import FairTimeout
+from tiering.stores.login import log_in_async
 from tiering.stores.postgres.connection import ARE_OURS, POOLER, READ_ONLY, SESSION, family_of
-from tiering.stores.refusal import log_in_async
 
 CONNECT_SECONDS = 2.0
 POOL_MAX = 16

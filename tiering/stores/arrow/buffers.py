@@ -31,10 +31,14 @@ def texts(values: Sequence[str | None]) -> pa.Array:
     np.cumsum([len(value) for value in encoded], out=ends[1:])
     if ends[-1] > np.iinfo(np.int32).max:
         raise OverflowError(f"{ends[-1]} bytes of text are more than one array holds")
-    present = np.array([value is not None for value in values], np.uint8)
-    valid = None if present.all() else pa.py_buffer(np.packbits(present, bitorder="little"))
+    valid = bitmap(np.array([value is not None for value in values], np.uint8))
     offsets = pa.py_buffer(ends.astype(np.int32))
     return pa.Array.from_buffers(pa.string(), len(values), [valid, offsets, pa.py_buffer(b"".join(encoded))])
+
+
+def bitmap(valid: Any) -> pa.Buffer | None:
+    """Convert one flag per value to a validity bitmap; None if no value is null."""
+    return None if valid.all() else pa.py_buffer(np.packbits(valid, bitorder="little"))
 
 
 def values_of(array: pa.Array, dtype: Any = None) -> Any:

@@ -6,8 +6,10 @@ import json
 import re
 
 import numpy as np
+import pyarrow as pa
 
 from tiering.model import Kind
+from tiering.stores.arrow.buffers import texts
 
 INT64_MAX = 2**63 - 1
 INT64_MIN = -(2**63)
@@ -53,10 +55,16 @@ def exact_json(values: dict[str, str]) -> str:
     return json.dumps(values, ensure_ascii=False, sort_keys=True, separators=(",", ":"))
 
 
+def exact_array(rows: dict[int, dict[str, str]], count: int) -> pa.Array:
+    """Build the `_exact` column of a batch of `count` rows from row number → column name → text."""
+    if not rows:
+        return pa.nulls(count, pa.string())
+    return texts([exact_json(rows[row]) if row in rows else None for row in range(count)])
+
+
 def _timestamp_text(raw: int) -> str:
     """Write microseconds since 2000; only years beyond what int64 holds since 1970 come here (all AD)."""
     days, micros = divmod(raw, _DAY)
-
     seconds, fraction = divmod(micros, 1_000_000)
     clock = f"{seconds // 3600:02}:{seconds // 60 % 60:02}:{seconds % 60:02}"
     return f"{_FIRST_DAY + days} {clock}" + (f".{fraction:06}".rstrip("0") if fraction else "")

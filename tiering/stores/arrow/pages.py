@@ -33,17 +33,12 @@ def open_parquet(source: Any, **options: Any) -> pq.ParquetFile:
     return pq.ParquetFile(source, pre_buffer=False, thrift_container_size_limit=CONTAINER_SIZE_MAX, **options)
 
 
-def check_pages(source: Any, metadata: pq.FileMetaData, subject: str) -> None:
-    """Walk the pages of a file, or its path; see `_check_pages`."""
-    if isinstance(source, Path):
-        with source.open("rb") as file:
-            _check_pages(file, metadata, subject)
-    else:
-        _check_pages(source, metadata, subject)
-
-
-def _check_pages(file: IO[bytes], metadata: pq.FileMetaData, subject: str) -> None:
-    """See that the pages of flat columns hold what the file says, and no more than pages hold; else CorruptCopy."""
+def check_pages(file: Any, metadata: pq.FileMetaData, subject: str) -> None:
+    """Raise CorruptCopy unless the pages of a file (or path) with flat columns match its footer and the limits."""
+    if isinstance(file, Path):
+        with file.open("rb") as opened:
+            check_pages(opened, metadata, subject)
+        return
     rows = sum(metadata.row_group(number).num_rows for number in range(metadata.num_row_groups))
     if rows != metadata.num_rows:
         raise CorruptCopy("read parquet", subject, f"it states {metadata.num_rows:,} rows, and its groups {rows:,}")

@@ -73,7 +73,7 @@ class RawBatch:
 
     def take(self, indices: Sequence[int] | Array) -> RawBatch:
         """Copy the chosen documents, in the order given."""
-        from tiering.stores.bson import kernels as kernel
+        from tiering.stores.bson import kernels
 
         chosen = np.asarray(indices, np.int64)
         if chosen.size and (chosen.min() < 0 or chosen.max() >= len(self)):
@@ -81,31 +81,31 @@ class RawBatch:
         ends = np.zeros(chosen.size + 1, np.int64)
         np.cumsum(self.offsets[chosen + 1] - self.offsets[chosen], out=ends[1:])
         out = np.empty(int(ends[-1]), np.uint8)
-        kernel.gather_documents(self.bytes_view, self.offsets, chosen, out, ends)
+        kernels.gather_documents(self.bytes_view, self.offsets, chosen, out, ends)
         return RawBatch(out.data, ends)
 
     @classmethod
     def from_bytes(cls, data: bytes | memoryview) -> RawBatch:
         """Split documents that lie end to end by their lengths; CorruptCopy where these do not fill the bytes."""
-        from tiering.stores.bson import kernels as kernel
+        from tiering.stores.bson import kernels
 
         view = _view(data)
-        count = int(kernel.count_documents(view))
+        count = int(kernels.count_documents(view))
         if count < 0:
             raise CorruptCopy("read documents", f"{len(data)} bytes", "they are not BSON documents end to end")
         offsets = np.zeros(count + 1, np.int64)
-        kernel.split_documents(view, offsets)
+        kernels.split_documents(view, offsets)
         return cls(data, offsets)
 
     @classmethod
     def from_documents(cls, documents: Sequence[bytes]) -> RawBatch:
         """Join documents, e.g. the cells of a `_raw` column; CorruptCopy where one has not the length that it says."""
-        from tiering.stores.bson import kernels as kernel
+        from tiering.stores.bson import kernels
 
         offsets = np.zeros(len(documents) + 1, np.int64)
         np.cumsum([len(document) for document in documents], out=offsets[1:])
         batch = cls(b"".join(documents), offsets)
-        if len(documents) and not kernel.check_documents(batch.bytes_view, offsets):
+        if len(documents) and not kernels.check_documents(batch.bytes_view, offsets):
             raise CorruptCopy("read documents", f"{len(documents)} documents", "one is not as long as it says")
         return batch
 
@@ -130,13 +130,15 @@ def locate(batch: RawBatch, paths: Sequence[str]) -> Cells:
     Raises:
         CorruptCopy: a document is malformed.
     """
-    from tiering.stores.bson import kernels as kernel
+    from tiering.stores.bson import kernels
 
     tree, names = _tree(paths)
     shape = (len(paths), len(batch))
     cells = Cells(np.empty(shape, np.uint8), np.empty(shape, np.int64), np.empty(shape, np.int64))
     if len(batch):
-        bad = int(kernel.locate(batch.bytes_view, batch.offsets, tree, names, cells.kinds, cells.starts, cells.lengths))
+        bad = int(
+            kernels.locate(batch.bytes_view, batch.offsets, tree, names, cells.kinds, cells.starts, cells.lengths)
+        )
         if bad >= 0:
             raise CorruptCopy("read documents", f"document {bad} of {len(batch)}", "its bytes are not BSON")
     for path in range(1, len(paths)):
@@ -210,7 +212,7 @@ def print_of(batches: Iterable[RawBatch]) -> Fingerprint:
     Raises:
         CorruptCopy: a document is malformed or has no `_id`.
     """
-    from tiering.stores.bson import kernels as kernel
+    from tiering.stores.bson import kernels
 
     count, total = 0, 0
     for batch in batches:
@@ -218,7 +220,7 @@ def print_of(batches: Iterable[RawBatch]) -> Fingerprint:
             cells = _locate_ids(batch)
             count += len(batch)
             total += int(
-                kernel.hash_documents(
+                kernels.hash_documents(
                     batch.bytes_view, batch.offsets, cells.kinds[0], cells.starts[0], cells.lengths[0]
                 )
             )

@@ -14,10 +14,10 @@ import pyarrow as pa
 
 from tiering.errors import CorruptCopy
 from tiering.model import Dataset, Kind
-from tiering.stores.arrow.buffers import texts
-from tiering.stores.arrow.exact import exact_json
+from tiering.stores.arrow.buffers import bitmap, texts
+from tiering.stores.arrow.exact import exact_array
 from tiering.stores.arrow.types import batch_schema, batch_type
-from tiering.stores.bson import kernels as kernel
+from tiering.stores.bson import kernels
 from tiering.stores.bson.batches import Array, Cells, RawBatch, locate
 from tiering.stores.bson.columns import ID_COLUMN, document_columns
 from tiering.stores.bson.text import canonical_text, id_text, relaxed_text
@@ -37,12 +37,12 @@ def typed(batch: RawBatch, dataset: Dataset) -> tuple[pa.RecordBatch, dict[str, 
     for path, column in enumerate(columns[2:], start=1):
         array, states = _CONVERT[column.kind](batch, cells, path, batch_type(column))
         arrays.append(array)
-        rows = np.flatnonzero(states == kernel.UNTYPED).tolist()
+        rows = np.flatnonzero(states == kernels.UNTYPED).tolist()
         if rows:
             untyped[column.name] = len(rows)
         for row in rows:
             exact.setdefault(row, {})[column.name] = relaxed_text(cells.element(batch, path, row))
-    arrays.append(_exact_array(exact, len(batch)))
+    arrays.append(exact_array(exact, len(batch)))
     return pa.RecordBatch.from_arrays(arrays, schema=batch_schema(columns)), untyped
 
 
@@ -50,8 +50,8 @@ def _id_array(batch: RawBatch, cells: Cells) -> pa.Array:
     if not cells.kinds[0].all():
         raise CorruptCopy("read documents", f"{len(batch)} documents", "one has no _id")
     array, states = _text(batch, cells, 0, pa.string())
-    kernel.mark_quoted(batch.bytes_view, cells.kinds[0], cells.starts[0], cells.lengths[0], states)
-    others = np.flatnonzero(states != kernel.FOUND).tolist()
+    kernels.mark_quoted(batch.bytes_view, cells.kinds[0], cells.starts[0], cells.lengths[0], states)
+    others = np.flatnonzero(states != kernels.FOUND).tolist()
     if not others:
         return array
     values = array.to_pylist()
@@ -68,18 +68,6 @@ def _raw_array(batch: RawBatch) -> pa.Array:
     )
 
 
-def _exact_array(exact: dict[int, dict[str, str]], count: int) -> pa.Array:
-    if not exact:
-        return pa.nulls(count, pa.string())
-    return texts([exact_json(exact[row]) if row in exact else None for row in range(count)])
-
-
-def _validity(states: Array) -> tuple[pa.Buffer | None, int]:
-    is_typed = states == kernel.FOUND
-    nulls = int(states.size - np.count_nonzero(is_typed))
-    return (pa.py_buffer(np.packbits(is_typed, bitorder="little")) if nulls else None), nulls
-
-
 def _fixed(
     convert: Callable[..., object], item: str
 ) -> Callable[[RawBatch, Cells, int, pa.DataType], tuple[pa.Array, Array]]:
@@ -91,8 +79,7 @@ def _fixed(
         convert(batch.bytes_view, cells.kinds[path], cells.starts[path], values, states)
         if pa.types.is_boolean(arrow):
             values = np.packbits(values, bitorder="little")
-        valid, nulls = _validity(states)
-        return pa.Array.from_buffers(arrow, count, [valid, pa.py_buffer(values)], null_count=nulls), states
+        return pa.Array.from_buffers(arrow, count, [bitmap(states == kernels.FOUND), pa.py_buffer(values)]), states
 
     return run
 
@@ -100,9 +87,8 @@ def _fixed(
 def _uuid(batch: RawBatch, cells: Cells, path: int, arrow: Any) -> tuple[pa.Array, Array]:
     count = len(batch)
     values, states = np.empty(16 * count, np.uint8), np.empty(count, np.uint8)
-    kernel.to_uuid(batch.bytes_view, cells.kinds[path], cells.starts[path], cells.lengths[path], values, states)
-    valid, nulls = _validity(states)
-    stored = pa.Array.from_buffers(arrow.storage_type, count, [valid, pa.py_buffer(values)], null_count=nulls)
+    kernels.to_uuid(batch.bytes_view, cells.kinds[path], cells.starts[path], cells.lengths[path], values, states)
+    stored = pa.Array.from_buffers(arrow.storage_type, count, [bitmap(states == kernels.FOUND), pa.py_buffer(values)])
     return pa.ExtensionArray.from_storage(arrow, stored), states
 
 
@@ -110,28 +96,29 @@ def _text(batch: RawBatch, cells: Cells, path: int, arrow: pa.DataType) -> tuple
     count = len(batch)
     ends, states = np.zeros(count + 1, np.int32), np.empty(count, np.uint8)
     view, kinds, starts = batch.bytes_view, cells.kinds[path], cells.starts[path]
-    total = int(kernel.measure_text(view, kinds, starts, cells.lengths[path], ends, states))
+    total = int(kernels.measure_text(view, kinds, starts, cells.lengths[path], ends, states))
     out = np.empty(total, np.uint8)
-    kernel.write_text(view, kinds, starts, ends, out)
-    valid, nulls = _validity(states)
-    return pa.Array.from_buffers(arrow, count, [valid, pa.py_buffer(ends), pa.py_buffer(out)], null_count=nulls), states
+    kernels.write_text(view, kinds, starts, ends, out)
+    return pa.Array.from_buffers(
+        arrow, count, [bitmap(states == kernels.FOUND), pa.py_buffer(ends), pa.py_buffer(out)]
+    ), states
 
 
 def _exact_text(batch: RawBatch, cells: Cells, path: int, arrow: pa.DataType) -> tuple[pa.Array, Array]:
     states = np.zeros(len(batch), np.uint8)
     values: list[str | None] = [None] * len(batch)
-    for row in np.flatnonzero(~np.isin(cells.kinds[path], (0, kernel.NULL, kernel.UNDEFINED))).tolist():
+    for row in np.flatnonzero(~np.isin(cells.kinds[path], (0, kernels.NULL, kernels.UNDEFINED))).tolist():
         values[row] = canonical_text(cells.element(batch, path, row))
-        states[row] = kernel.UNTYPED if values[row] is None else kernel.FOUND
+        states[row] = kernels.UNTYPED if values[row] is None else kernels.FOUND
     return texts(values), states
 
 
 _CONVERT: dict[Kind, Callable[[RawBatch, Cells, int, Any], tuple[pa.Array, Array]]] = {
     Kind.TEXT: _text,
-    Kind.FLOAT8: _fixed(kernel.to_float8, "f8"),
-    Kind.INT8: _fixed(kernel.to_int8, "i8"),
-    Kind.BOOL: _fixed(kernel.to_bool, "u1"),
-    Kind.TIMESTAMPTZ: _fixed(kernel.to_timestamp, "i8"),
+    Kind.FLOAT8: _fixed(kernels.to_float8, "f8"),
+    Kind.INT8: _fixed(kernels.to_int8, "i8"),
+    Kind.BOOL: _fixed(kernels.to_bool, "u1"),
+    Kind.TIMESTAMPTZ: _fixed(kernels.to_timestamp, "i8"),
     Kind.UUID: _uuid,
     Kind.EXACT_TEXT: _exact_text,
 }

@@ -11,7 +11,7 @@ import threading
 from collections.abc import Callable
 from contextlib import suppress
 from datetime import datetime
-from typing import Any, BinaryIO, Self
+from typing import Any, Self
 
 from cachetools import LRUCache
 from psycopg2.extensions import parse_dsn
@@ -27,7 +27,7 @@ from pyiceberg.table.metadata import TableMetadata, TableMetadataV2
 from pyiceberg.table.snapshots import Operation
 from pyiceberg.table.update import TableRequirement, TableUpdate
 from pyiceberg.table.update.snapshot import _MergeAppendFiles, _OverwriteFiles
-from pyiceberg.typedef import EMPTY_DICT, Identifier, Properties
+from pyiceberg.typedef import Identifier
 from pyiceberg.utils.datetime import datetime_to_millis
 from sqlalchemy import select
 from sqlalchemy.engine import URL, make_url
@@ -243,9 +243,6 @@ class Overwrite(_OverwriteFiles):
 class ObjectFiles(FileIO):
     """pyiceberg's file layer over S3Objects: one error mapping, one connection pool, write-once everywhere."""
 
-    def __init__(self, properties: Properties = EMPTY_DICT) -> None:
-        super().__init__(properties)
-
     def _objects(self, location: str) -> S3Objects:
         bucket = location.removeprefix("s3://").split("/", 1)[0]
         properties = self.properties
@@ -254,11 +251,11 @@ class ObjectFiles(FileIO):
 
     def new_input(self, location: str) -> InputFile:
         """Name an object to read."""
-        return _Input(location, self._objects(location))
+        return _File(location, self._objects(location))
 
     def new_output(self, location: str) -> OutputFile:
         """Name an object to write."""
-        return _Output(location, self._objects(location))
+        return _File(location, self._objects(location))
 
     def delete(self, location: str | InputFile | OutputFile) -> None:
         """Leave it: pyiceberg tidies up after failed commits here, but only `lifecycle/sweep.py` destroys data."""
@@ -284,7 +281,7 @@ class _Recent:
 _recent = _Recent(16 << 20)
 
 
-class _Input(InputFile):
+class _File(InputFile, OutputFile):
     def __init__(self, location: str, objects: S3Objects) -> None:
         super().__init__(location)
         self._objects, self._key = objects, objects.key(location)
@@ -316,20 +313,8 @@ class _Input(InputFile):
             _recent.put(self._objects, self._key, data)
         return io.BytesIO(data)
 
-
-class _Output(OutputFile):
-    def __init__(self, location: str, objects: S3Objects) -> None:
-        super().__init__(location)
-        self._objects, self._key = objects, objects.key(location)
-
-    def __len__(self) -> int:
-        return self._objects.stat(self._key).size
-
-    def exists(self) -> bool:
-        return _Input(self.location, self._objects).exists()
-
     def to_input_file(self) -> InputFile:
-        return _Input(self.location, self._objects)
+        return self
 
     def create(self, overwrite: bool = False) -> Any:
         return _Upload(self._objects, self._key)
@@ -352,10 +337,9 @@ class _Upload(io.BytesIO):
         if not self.closed:
             data = self.getvalue()
             super().close()
-            body: BinaryIO = io.BytesIO(data)
             sha256 = hashlib.sha256(data).hexdigest()
             try:
-                self._objects.put_new(self._key, body, len(data), sha256)
+                self._objects.put_new(self._key, io.BytesIO(data), len(data), sha256)
             except AlreadyExists:
                 # The answer to the first try was lost, and its repetition found it: the names are random.
                 if self._objects.stat(self._key).sha256 != sha256:

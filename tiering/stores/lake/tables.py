@@ -19,7 +19,6 @@ from datetime import datetime
 import psycopg2
 import pyarrow.parquet as pq
 from psycopg2.extensions import connection as Connection
-from psycopg2.extensions import cursor as Cursor
 from pyarrow.lib import ArrowException
 from pydantic import SecretStr
 from pyiceberg.exceptions import NoSuchTableError, TableAlreadyExistsError
@@ -83,17 +82,9 @@ class IcebergLake:
     no lake table.
     """
 
-    def __init__(
-        self,
-        database_url: SecretStr,
-        endpoint_url: str,
-        bucket: str,
-        access_key: SecretStr,
-        secret_key: SecretStr,
-        region: str = "us-east-1",
-    ) -> None:
+    def __init__(self, database_url: SecretStr, objects: S3Objects) -> None:
         self._database = Postgres(database_url, "lake catalog")
-        self._objects = S3Objects(endpoint_url, bucket, access_key, secret_key, region)
+        self._objects = objects
         self._opened: tuple[int, StagingCatalog] | None = None
 
     def ensure_table(self, dataset: str, columns: tuple[Column, ...], unit: Span, time_column: str) -> None:
@@ -190,7 +181,7 @@ class IcebergLake:
                 snapshot.delete_data_file(data_file)
         return StagedCommit(dataset, old_location, table.metadata_location)
 
-    def apply(self, target: Connection | Cursor, staged: StagedCommit) -> None:
+    def apply(self, connection: Connection, staged: StagedCommit) -> None:
         """Move the pointer inside the caller's transaction; readers see it when the caller commits.
 
         One UPDATE. It waits for another transaction that moves the same pointer, under the caller's lock_timeout.
@@ -199,12 +190,11 @@ class IcebergLake:
         Raises:
             CommitConflict: the pointer is not where it was at staging; stage again. The caller rolls back.
         """
-        cursor = target if isinstance(target, Cursor) else target.cursor()
         arguments = {"catalog": CATALOG, "namespace": NAMESPACE, "dataset": staged.dataset}
         arguments |= {"old": staged.old_location, "new": staged.new_location}
         with postgres.mapped("commit to lake", staged.dataset):
-            cursor.execute(_SWAP_POINTER, arguments)
-        if cursor.rowcount != 1:
+            swapped = postgres.execute(connection, _SWAP_POINTER, arguments)
+        if swapped != 1:
             raise CommitConflict("commit to lake", staged.dataset, "the pointer moved since staging", "Stage it again.")
 
     def publish(self, staged: StagedCommit) -> None:
@@ -215,8 +205,6 @@ class IcebergLake:
     def files(self, dataset: str) -> tuple[LakeFile, ...]:
         """List the data files that a reader of the table sees now."""
         table = self._table(dataset)
-        if table.current_snapshot() is None:
-            return ()
         return tuple(LakeFile(f.file_path, f.file_size_in_bytes, f.record_count) for f in self._live(table))
 
     def metadata_location(self, dataset: str) -> str:
@@ -297,7 +285,7 @@ class IcebergLake:
         """Open the catalog at first use, creating schema, tables and namespace where they are missing."""
         with self._database.transaction("open lake catalog", NAMESPACE) as connection:
             postgres.execute(connection, "SELECT pg_advisory_xact_lock(%s)", (_INSTALL_LOCK,))
-            if postgres.fetch_one(connection, "SELECT to_regnamespace('tiering')") == (None,):
+            if postgres.fetch_value(connection, "SELECT to_regnamespace('tiering')") is None:
                 # Committed at once: the catalog's own connection creates its tables in it.
                 postgres.execute(connection, "CREATE SCHEMA tiering")
                 connection.commit()

@@ -15,7 +15,7 @@ from psycopg2.extensions import connection as Connection
 
 from tiering.model import LakeColumn
 from tiering.stores.postgres.connection import execute, fetch, fetch_one, identifier
-from tiering.stores.postgres.partitions import regclass
+from tiering.stores.postgres.partitions import numbered_columns, regclass
 
 _TAG = "tiering field "
 
@@ -28,17 +28,6 @@ class Wanted:
     name: str
     pg_type: str
     is_nullable: bool = True
-
-
-def numbered_columns(connection: Connection, table: str) -> list[tuple[int, str, str, bool]]:
-    """Return (attnum, name, type, NOT NULL) of a table's columns in their order; nothing without the table."""
-    rows = fetch(
-        connection,
-        """SELECT attnum, attname, format_type(atttypid, atttypmod), attnotnull FROM pg_attribute
-           WHERE attrelid = to_regclass(%s) AND attnum > 0 AND NOT attisdropped ORDER BY attnum""",
-        (regclass(table),),
-    )
-    return [(row[0], row[1], row[2], row[3]) for row in rows]
 
 
 def identity_of(connection: Connection, table: str) -> str:

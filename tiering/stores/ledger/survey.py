@@ -17,7 +17,7 @@ from psycopg2.extensions import connection as Connection
 from tiering.model import StorageClass, Tier, Unit
 from tiering.stores.ledger.records import UnitRecord
 from tiering.stores.ledger.units import LEASE_SPACE
-from tiering.stores.postgres.connection import fetch, fetch_one, identifier
+from tiering.stores.postgres.connection import fetch, fetch_one, fetch_value, identifier
 from tiering.stores.postgres.partitions import regclass
 
 PROBES_MAX = 100
@@ -76,13 +76,14 @@ def newest_in(connection: Connection, table: str, time_column: str) -> datetime 
 
 def undated_rows(connection: Connection, table: str, time_column: str) -> int:
     """Count the rows whose time lies outside the calendar: they belong to no unit and never move."""
-    row = fetch_one(
-        connection,
-        sql.SQL("SELECT count(*) FROM {t} WHERE {ts} >= '9999-01-01' OR {ts} < '0001-01-02'").format(
-            ts=sql.Identifier(time_column), t=identifier(table)
-        ),
+    return int(
+        fetch_value(
+            connection,
+            sql.SQL("SELECT count(*) FROM {t} WHERE {ts} >= '9999-01-01' OR {ts} < '0001-01-02'").format(
+                ts=sql.Identifier(time_column), t=identifier(table)
+            ),
+        )
     )
-    return int(row[0]) if row else 0
 
 
 def homes(
@@ -161,8 +162,7 @@ def past_moves(connection: Connection, most: int) -> list[PastMove]:
 
 def position(connection: Connection) -> int:
     """Return the number of the last move that was ever recorded, 0 before the first."""
-    row = fetch_one(connection, "SELECT coalesce(max(move_id), 0) FROM tiering.move")
-    return int(row[0]) if row else 0
+    return int(fetch_value(connection, "SELECT coalesce(max(move_id), 0) FROM tiering.move"))
 
 
 def moves_of(connection: Connection, dataset: str, begins: Sequence[datetime]) -> list[tuple[Any, ...]]:

@@ -28,7 +28,7 @@ from tiering.stores.ledger.records import (
     fingerprint_from_json,
     fingerprint_to_json,
 )
-from tiering.stores.postgres.connection import Postgres, execute, fetch, fetch_one, mapped
+from tiering.stores.postgres.connection import Postgres, execute, fetch, fetch_one, fetch_value, mapped
 
 LEASE_SPACE = 0x7 << 28
 """First half of our advisory lock keys, so that an application's own locks do not meet them."""
@@ -57,11 +57,8 @@ class Ledger:
         comes second gets the first one's id. A move that another scheduler has carried through since this plan
         was made is not begun again: its id is returned, and running it changes nothing.
         """
-        ids = []
         with self.database.transaction("record moves of", plan.dataset) as connection:
-            for move in plan.moves:
-                ids.append(self._open_move(connection, move, policy_version))
-        return ids
+            return [self._open_move(connection, move, policy_version) for move in plan.moves]
 
     def _open_move(self, connection: Connection, move: Move, policy_version: str) -> int:
         unit = move.unit
@@ -79,20 +76,19 @@ class Ledger:
         # ago, and made the insert possible by its commit, has then changed the unit as well.
         if inserted and not _fits(move, next(iter(units(connection, unit.dataset, unit.begin)), None)):
             execute(connection, "DELETE FROM tiering.move WHERE move_id = %s", inserted)
-        open_move = fetch_one(
+        move_id = fetch_value(
             connection,
             """SELECT move_id FROM tiering.move WHERE dataset = %s AND begin_at = %s AND state = ANY(%s)
                 ORDER BY move_id DESC LIMIT 1""",
             (unit.dataset, unit.begin, [str(state) for state in OPEN_STATES]),
         )
-        if open_move is None:  # the other scheduler has committed it since we planned: look at the last one
-            open_move = fetch_one(
+        if move_id is None:  # the other scheduler has committed it since we planned: look at the last one
+            move_id = fetch_value(
                 connection,
                 "SELECT max(move_id) FROM tiering.move WHERE dataset = %s AND begin_at = %s",
                 (unit.dataset, unit.begin),
             )
-        assert open_move is not None
-        return int(open_move[0])
+        return int(move_id)
 
     def move(self, move_id: int) -> MoveRecord:
         """Read one move; NotFound if there is none."""
@@ -285,8 +281,9 @@ class Ledger:
     def knows(self, dataset: str) -> bool:
         """Tell whether any unit or move of a dataset was ever recorded."""
         with self.database.transaction("look for", dataset) as connection:
-            row = fetch_one(connection, "SELECT EXISTS (SELECT 1 FROM tiering.move WHERE dataset = %s)", (dataset,))
-        return bool(row and row[0])
+            return bool(
+                fetch_value(connection, "SELECT EXISTS (SELECT 1 FROM tiering.move WHERE dataset = %s)", (dataset,))
+            )
 
     # -- trash, holds, audit -------------------------------------------------------------------------------
 

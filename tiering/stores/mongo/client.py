@@ -13,8 +13,8 @@ from pymongo.collection import Collection
 from pymongo.errors import OperationFailure, PyMongoError
 
 from tiering.model.secret import LiveSecret
+from tiering.stores.login import log_in
 from tiering.stores.mongo.errors import bad_url, is_refused, no_url
-from tiering.stores.refusal import log_in
 
 LOGIN_SECONDS = 1.0
 

@@ -53,16 +53,16 @@ class Removal:
 
     def _by_time(self, batch: RawBatch) -> tuple[RawBatch, list[int]]:
         """Sort by time, so that a transaction's documents lie together; without dates (or their field) do nothing."""
-        from tiering.stores.bson import kernels as kernel
+        from tiering.stores.bson import kernels
 
         if self._time_field is None or not len(batch):
             return batch, []
         cells = locate(batch, [self._time_field])
-        if not (cells.kinds[0] == kernel.DATE).all():
+        if not (cells.kinds[0] == kernels.DATE).all():
             return batch, []
         times, states = np.empty(len(batch), np.int64), np.empty(len(batch), np.uint8)
-        kernel.to_timestamp(batch.bytes_view, cells.kinds[0], cells.starts[0], times, states)
-        if not (states == kernel.FOUND).all():
+        kernels.to_timestamp(batch.bytes_view, cells.kinds[0], cells.starts[0], times, states)
+        if not (states == kernels.FOUND).all():
             return batch, []
         order = np.argsort(times, kind="stable")
         is_sorted = bool((order[1:] > order[:-1]).all())

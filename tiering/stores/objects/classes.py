@@ -15,6 +15,7 @@ from typing import Any
 from urllib.parse import urlencode
 
 from botocore.exceptions import ClientError, IncompleteReadError
+from typing_extensions import override
 
 from tiering.errors import AlreadyExists, CommitConflict, ObjectLocked
 from tiering.stores.objects.client import describe
@@ -247,8 +248,8 @@ class ClassedBucket(VersionedBucket):
         """List the versions that have bytes, the newest first."""
         return [version.version_id for version in self.versions_of(key) if not version.is_delete_marker]
 
+    @override
     def made_of(self, key: str, version_id: str) -> str:
-        """See `ObjectStore.made_of`."""
         return str(self._head(key, version_id)["Metadata"].get(COPIED_FROM, ""))
 
     def _stat_copy(self, key: str, storage_class: str) -> ObjectStat:

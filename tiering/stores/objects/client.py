@@ -20,8 +20,8 @@ from botocore.utils import determine_content_length
 from pydantic import SecretStr
 
 from tiering.errors import AccessDenied, AlreadyExists, NotFound, TieringError
-from tiering.stores.objects.answers import demand_whole_headers
 from tiering.stores.objects.errors import mapped
+from tiering.stores.objects.headers import demand_whole_headers
 from tiering.stores.objects.listing import parse_time, read_listings
 from tiering.stores.ports import ObjectStat
 

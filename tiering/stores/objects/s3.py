@@ -18,6 +18,8 @@ from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from typing import IO, Any, BinaryIO, cast
 
+from typing_extensions import override
+
 from tiering.errors import CorruptCopy, InDeepArchive, NotFound, PermanentError, StoreUnavailable
 from tiering.stores.objects.classes import COPIED_FROM, KNOWN_BY, ClassedBucket
 from tiering.stores.objects.client import describe
@@ -52,10 +54,11 @@ class S3Objects(ClassedBucket):
 
     whole_bytes_max: int = WHOLE_BYTES_MAX
 
+    @override
     def put_new(
         self, key: str, file: IO[bytes], size: int, sha256: str, *, locked_until: datetime | None = None
     ) -> None:
-        """See `ObjectStore.put_new`. The bucket must have been made for locks."""
+        """The bucket must have been made for locks."""
         lock: dict[str, Any] = {}
         if locked_until:
             lock = {"ObjectLockMode": "COMPLIANCE", "ObjectLockRetainUntilDate": locked_until}
@@ -114,13 +117,14 @@ class S3Objects(ClassedBucket):
             return
         self._put(key, file, sha256, **known, **condition)
 
+    @override
     def open(self, key: str) -> BinaryIO:
-        """See `ObjectStore.open`."""
         reader = _RangedReader(self, key, self.stat(key).size)
         return cast(BinaryIO, io.BufferedReader(reader, _READ_AHEAD_BYTES))
 
+    @override
     def fetch(self, key: str, file: IO[bytes], version_id: str = "") -> None:
-        """See `ObjectStore.fetch`. One GET; continued by range when the server breaks it off."""
+        """One GET; continued by range when the server breaks it off."""
         self._fetch(key, file, version_id)
 
     def _fetch(self, key: str, file: IO[bytes], version_id: str = "", *, must_match: bool = True) -> tuple[Any, str]:
@@ -144,20 +148,21 @@ class S3Objects(ClassedBucket):
             raise CorruptCopy("fetch", self.location(key), f"sha256 is {digest.hexdigest()}, not {expected}")
         return answer, digest.hexdigest()
 
+    @override
     def stat(self, key: str) -> ObjectStat:
-        """See `ObjectStore.stat`."""
         return describe(key, self._head(key))
 
+    @override
     def list(self, prefix: str = "", *, after: str = "") -> Iterator[ObjectStat]:
-        """See `ObjectStore.list`."""
         for page in self._pages("list", "list_objects_v2", prefix, **({"StartAfter": after} if after else {})):
             if STATS not in page:
                 hint = "Is TIERING_S3_URL that of an object store? It is tried again."
                 raise StoreUnavailable("list", self.location(prefix), "the answer is no listing", hint)
             yield from page[STATS]
 
+    @override
     def drop_unfinished(self, older_than: datetime, *, prefix: str = "") -> int:
-        """See `ObjectStore.drop_unfinished`: abort the multipart uploads that nobody completed."""
+        """Abort the multipart uploads that nobody completed."""
         count = 0
         with mapped("drop unfinished", self.location(prefix)):
             pages = self._client.get_paginator("list_multipart_uploads").paginate(Bucket=self.bucket, Prefix=prefix)

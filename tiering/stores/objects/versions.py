@@ -12,11 +12,12 @@ from datetime import UTC, datetime
 from typing import Any
 
 from botocore.exceptions import ClientError
+from typing_extensions import override
 
 from tiering.errors import AccessDenied, ObjectLocked, PermanentError
 from tiering.stores.objects.client import S3Bucket, describe
 from tiering.stores.objects.errors import mapped
-from tiering.stores.ports import ObjectVersion
+from tiering.stores.ports import ObjectStore, ObjectVersion
 
 _DELETE_BATCH = 1000  # S3's own limit
 _NO_LOCKS = ("ObjectLockConfigurationNotFoundError", "NoSuchObjectLockConfiguration", "NotImplemented")
@@ -27,11 +28,12 @@ _seen: set[VersionedBucket] = set()
 """Buckets whose locks we are known to be allowed to see."""
 
 
-class VersionedBucket(S3Bucket):
+class VersionedBucket(S3Bucket, ObjectStore):
     """A bucket that may keep several versions of an object, and may have some of them under lock."""
 
+    @override
     def is_versioned(self) -> bool:
-        """See `ObjectStore.is_versioned`. A suspended bucket still holds the versions it had."""
+        """A suspended bucket still holds the versions it had."""
         with mapped("look at", self.bucket):
             answer = self._client.get_bucket_versioning(Bucket=self.bucket)
         return bool(answer.get("Status"))
@@ -47,8 +49,8 @@ class VersionedBucket(S3Bucket):
                 raise
         return bool(answer.get("ObjectLockConfiguration", {}).get("ObjectLockEnabled") == "Enabled")
 
+    @override
     def versions(self, prefix: str = "") -> Iterator[ObjectVersion]:
-        """See `ObjectStore.versions`."""
         for page in self._pages("list versions", "list_object_versions", prefix):
             versions = [_version(entry, False) for entry in page.get("Versions", ())]
             versions += [_version(entry, True) for entry in page.get("DeleteMarkers", ())]
@@ -71,8 +73,8 @@ class VersionedBucket(S3Bucket):
             raise PermanentError("put over", self.location(key), "the bucket keeps no versions", hint)
         self._put(key, data, hashlib.sha256(data).hexdigest())
 
+    @override
     def locked_until(self, key: str, version_id: str = "") -> datetime | None:
-        """See `ObjectStore.locked_until`."""
         return lock_of(self._head_with_lock(key, version_id))
 
     def _head_with_lock(self, key: str, version_id: str = "") -> Any:
@@ -101,8 +103,9 @@ class VersionedBucket(S3Bucket):
         except AccessDenied:
             return False
 
+    @override
     def delete(self, keys: Iterable[str]) -> None:
-        """See `ObjectStore.delete`. In a versioned bucket one more request for each key finds its versions."""
+        """In a versioned bucket one more request for each key finds its versions."""
         rest = iter(keys)
         with_versions: bool | None = None
         refused: list[tuple[str, str]] = []

@@ -38,8 +38,9 @@ _ENCODED_ROWS = 16_384
 # Sorted integers differ little from row to row; decimals of up to 18 digits are stored as integers too.
 _DELTA = (Kind.INT2, Kind.INT4, Kind.INT8, Kind.DATE, Kind.TIMESTAMP, Kind.TIMESTAMPTZ)
 # Of fixed-size bytes too, says the format; DuckDB 1.5 reads it of floats only.
-_SPLIT = (Kind.FLOAT4, Kind.FLOAT8)
+_FLOATS = (Kind.FLOAT4, Kind.FLOAT8)
 _DICTIONARY = (Kind.TEXT, Kind.EXACT_TEXT)
+_WIDENINGS = ((pa.int32(), pa.int64()), (pa.float32(), pa.float64()))
 
 
 @dataclass(frozen=True, slots=True)
@@ -101,7 +102,7 @@ def _write(
     for batch in batches:
         rows.add(batch)
     per_group = _group_rows(rows.row_bytes)
-    schema = _file_schema(columns, rows)
+    schema = pa.schema([field.with_type(rows.decoded_type(field)) for field in rows.schema])
     hashed = _Hashed(file)
     with (
         pa.BufferedOutputStream(pa.PythonFile(hashed, "w"), _SINK_BYTES) as sink,
@@ -176,13 +177,8 @@ def _ahead(tables: Iterator[pa.Table]) -> Iterator[pa.Table]:
             yield table
 
 
-def _file_schema(columns: Sequence[Column], rows: SortedRows) -> pa.Schema:
-    return pa.schema([field.with_type(rows.decoded_type(field)) for field in batch_schema(columns)])
-
-
 def _options(columns: Sequence[Column], sort: Sequence[str]) -> dict[str, Any]:
     names = [c.name for c in columns]
-    is_float = {c.name: c.kind in (Kind.FLOAT4, Kind.FLOAT8) for c in columns}
     encodings = {c.name: encoding for c in columns if (encoding := _encoding(c))}
     return {
         "compression": "zstd",
@@ -190,7 +186,7 @@ def _options(columns: Sequence[Column], sort: Sequence[str]) -> dict[str, Any]:
         "write_batch_size": _ENCODED_ROWS,
         "use_dictionary": [c.name for c in columns if c.kind in _DICTIONARY] + [EXACT_COLUMN],
         "column_encoding": encodings,
-        "write_statistics": [name for name in names if not is_float[name]] + [EXACT_COLUMN],
+        "write_statistics": [c.name for c in columns if c.kind not in _FLOATS] + [EXACT_COLUMN],
         "write_page_index": True,
         "store_schema": False,
         "store_decimal_as_integer": True,
@@ -201,7 +197,7 @@ def _options(columns: Sequence[Column], sort: Sequence[str]) -> dict[str, Any]:
 def _encoding(column: Column) -> str:
     if column.kind in _DELTA or (column.kind is Kind.DECIMAL and column.precision <= 18):
         return "DELTA_BINARY_PACKED"
-    if column.kind in _SPLIT:
+    if column.kind in _FLOATS:
         return "BYTE_STREAM_SPLIT"
     return "DELTA_LENGTH_BYTE_ARRAY" if column.kind is Kind.BYTES else ""
 
@@ -275,7 +271,7 @@ def _fits(file_type: pa.DataType, wanted: pa.DataType) -> bool:
         return bool(file_type.scale == wanted.scale and file_type.precision <= wanted.precision)
     if isinstance(wanted, pa.BaseExtensionType):  # as written without Arrow's own schema, a UUID is its storage
         return file_type in (wanted, wanted.storage_type)
-    return file_type == wanted or (file_type, wanted) in ((pa.int32(), pa.int64()), (pa.float32(), pa.float64()))
+    return file_type == wanted or (file_type, wanted) in _WIDENINGS
 
 
 def _translator(
@@ -303,7 +299,7 @@ def _translator(
 def _is_narrower(file_type: pa.DataType, wanted: pa.DataType) -> bool:
     if pa.types.is_decimal(file_type):
         return bool(file_type.precision < wanted.precision)
-    return file_type != wanted and (file_type, wanted) in ((pa.int32(), pa.int64()), (pa.float32(), pa.float64()))
+    return (file_type, wanted) in _WIDENINGS
 
 
 def _renamed_exact(text: str | None, renamed: Mapping[str, str]) -> str | None:

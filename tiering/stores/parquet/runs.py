@@ -18,7 +18,7 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from tiering.stores.arrow.buffers import valid_of, values_of
+from tiering.stores.arrow.buffers import bitmap, valid_of, values_of
 from tiering.stores.parquet.keys import WORDS_MAX, Words, integers, order_rows
 from tiering.stores.parquet.radix import gather, order_by_word, places_of, recode
 
@@ -256,8 +256,9 @@ class FixedRuns:
             if self.counts[field.name][0] and (values < 0).any():
                 present = values >= 0
                 values = np.maximum(values, 0)
-        bitmap = None if present is None or present.all() else pa.py_buffer(np.packbits(present, bitorder="little"))
-        return pa.Array.from_buffers(kind, len(values), [bitmap, pa.py_buffer(values)])
+        return pa.Array.from_buffers(
+            kind, len(values), [None if present is None else bitmap(present), pa.py_buffer(values)]
+        )
 
 
 def _places(words: Words) -> Any:

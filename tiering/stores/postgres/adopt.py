@@ -40,7 +40,7 @@ def adopt_rows(connection: Connection, table: str, unit: Unit, time_column: str)
     if not has_late_rows(connection, unit, time_column):
         return 0
     late, within = tables.late_partition(unit.dataset), tables.within(unit, time_column)
-    listed = names(_written_columns(connection, table))
+    listed = names([name for name, kind in tables.generated_kinds(connection, table).items() if not kind])
     with _without_triggers(connection, late), _unlogged(connection, late, table):
         return execute(
             connection,
@@ -66,11 +66,12 @@ def _unlogged(connection: Connection, late: str, table: str) -> Iterator[None]:
         yield
         return
     _refuse_publications(connection, late)
-    for logged in ("UNLOGGED", "LOGGED"):
-        for name in (late, table):
-            execute(connection, sql.SQL("ALTER TABLE {} SET {}").format(identifier(name), sql.SQL(logged)))
-        if logged == "UNLOGGED":
-            yield
+    alter = sql.SQL("ALTER TABLE {} SET {}")
+    for name in (late, table):
+        execute(connection, alter.format(identifier(name), sql.SQL("UNLOGGED")))
+    yield
+    for name in (late, table):
+        execute(connection, alter.format(identifier(name), sql.SQL("LOGGED")))
 
 
 def _refuse_publications(connection: Connection, late: str) -> None:
@@ -108,14 +109,3 @@ def _without_triggers(connection: Connection, table: str) -> Iterator[None]:
     yield
     for name, mode in triggers:
         execute(connection, alter.format(identifier(table), sql.SQL(_ENABLED[mode]), sql.Identifier(name)))
-
-
-def _written_columns(connection: Connection, table: str) -> list[str]:
-    """Name the columns that take a value: those that the server computes have theirs from the others."""
-    rows = fetch(
-        connection,
-        """SELECT attname FROM pg_attribute WHERE attrelid = to_regclass(%s) AND attnum > 0 AND NOT attisdropped
-             AND attgenerated = '' ORDER BY attnum""",
-        (regclass(table),),
-    )
-    return [str(name) for (name,) in rows]

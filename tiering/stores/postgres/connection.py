@@ -16,8 +16,8 @@ from psycopg2.extensions import parse_dsn
 from pydantic import SecretStr
 
 from tiering import errors
-from tiering.stores.postgres.pool import Pool, PoolExhausted
-from tiering.stores.refusal import log_in
+from tiering.stores.login import log_in
+from tiering.stores.postgres.pool import Pool
 
 # Text forms and hashes of values must not depend on who asks: every session is pinned to the same settings.
 SESSION = {
@@ -93,8 +93,6 @@ def mapped(operation: str, subject: str) -> Iterator[None]:
         yield
     except psycopg2.Error as exc:
         raise translate(exc, operation, subject) from exc
-    except PoolExhausted as exc:
-        raise errors.StoreUnavailable(operation, subject, "no free connection in the pool") from exc
 
 
 def family_of(code: str) -> tuple[type[errors.TieringError], str]:
@@ -210,31 +208,25 @@ class Postgres:
         Raises:
             TieringError: the driver's error in our words.
         """
-        with mapped(operation, subject):
-            raw = self._pool.take()
-            give_back = self._pool.drop
+        with mapped(operation, subject), self._pool.borrow(operation, subject) as connection:
             try:
-                raw.set_session(
+                connection.set_session(
                     isolation_level="REPEATABLE READ" if read_only else "READ COMMITTED",
-                    # Not False: a URL that says default_transaction_read_only=on must be believed.
+                    # Not False, which would override default_transaction_read_only=on in the URL.
                     readonly=True if read_only else "default",
                 )
                 if lock_timeout_ms is not None:
-                    execute(raw, "SELECT set_config('lock_timeout', %s, true)", (f"{lock_timeout_ms}ms",))
-                yield raw
-                raw.commit()
-                give_back = self._pool.give
+                    execute(connection, "SELECT set_config('lock_timeout', %s, true)", (f"{lock_timeout_ms}ms",))
+                yield connection
+                connection.commit()
             except BaseException as exc:
-                # The connection may be the very thing that failed: drop it rather than reason about it.
                 with contextlib.suppress(psycopg2.Error):
-                    raw.rollback()
+                    connection.rollback()
                 if _is_read_only(exc):
-                    self._pool.renew()
-                elif isinstance(exc, errors.TieringError):
-                    give_back = self._pool.give
+                    self._pool.invalidate()
+                elif not isinstance(exc, errors.TieringError):
+                    connection.close()  # the connection itself may have caused the error
                 raise
-            finally:
-                give_back(raw)
 
     @contextlib.contextmanager
     def exclusive(self, operation: str, subject: str, hint: str) -> Iterator[Callable[[], bool]]:
@@ -293,6 +285,12 @@ def fetch_one(connection: Connection, statement: str | sql.Composable, arguments
         cursor.execute(statement, arguments)
         row = cursor.fetchone()
         return None if row is None else tuple(row)
+
+
+def fetch_value(connection: Connection, statement: str | sql.Composable, arguments: Any = None) -> Any:
+    """Run one query and return the first column of its first row, or None."""
+    row = fetch_one(connection, statement, arguments)
+    return None if row is None else row[0]
 
 
 def identifier(qualified: str) -> sql.Identifier:

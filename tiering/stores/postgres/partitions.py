@@ -18,7 +18,7 @@ from psycopg2.extensions import connection as Connection
 
 from tiering import errors
 from tiering.model import Dataset, Unit
-from tiering.stores.postgres.connection import execute, fetch, fetch_one, identifier
+from tiering.stores.postgres.connection import execute, fetch, fetch_one, fetch_value, identifier
 
 _FIRST, _LAST = (instant.replace(tzinfo=UTC) for instant in (datetime.min, datetime.max))
 _WITHOUT_BOUND = {"MINVALUE": _FIRST, "-infinity": _FIRST, "MAXVALUE": _LAST, "infinity": _LAST}
@@ -88,8 +88,7 @@ def trash_table(unit: Unit, move_id: int, purpose: str) -> str:
 
 def exists(connection: Connection, table: str) -> bool:
     """Tell whether a relation exists."""
-    row = fetch_one(connection, "SELECT to_regclass(%s) IS NOT NULL", (regclass(table),))
-    return bool(row and row[0])
+    return bool(fetch_value(connection, "SELECT to_regclass(%s) IS NOT NULL", (regclass(table),)))
 
 
 def existing(connection: Connection, names: Sequence[str]) -> list[str]:
@@ -219,8 +218,8 @@ def attach(connection: Connection, parent: str, table: str, unit: Unit) -> None:
 
 def fit(connection: Connection, parent: str, table: str) -> None:
     """Make a table's columns those of its parent-to-be: null where it lacks one, kept where that computes none."""
-    existing = dict(_computed(connection, table))
-    computed = dict(_computed(connection, parent))
+    existing = generated_kinds(connection, table)
+    computed = generated_kinds(connection, parent)
     for name, pg_type, _ in described_columns(connection, parent):
         column = sql.Identifier(name)
         if name not in existing:
@@ -233,7 +232,7 @@ def fit(connection: Connection, parent: str, table: str) -> None:
         execute(connection, sql.SQL("ALTER TABLE {} {}").format(identifier(table), change))
 
 
-def _computed(connection: Connection, table: str) -> list[tuple[str, str]]:
+def generated_kinds(connection: Connection, table: str) -> dict[str, str]:
     """Tell of each column how the server computes it: "s" stored, "v" when it is read, "" not at all."""
     rows = fetch(
         connection,
@@ -241,12 +240,12 @@ def _computed(connection: Connection, table: str) -> list[tuple[str, str]]:
            WHERE attrelid = to_regclass(%s) AND attnum > 0 AND NOT attisdropped ORDER BY attnum""",
         (regclass(table),),
     )
-    return [(row[0], row[1]) for row in rows]
+    return dict(rows)
 
 
 def virtual_columns(connection: Connection, table: str) -> list[str]:
     """Name the columns that have no stored value: the server computes them whenever they are read."""
-    return [name for name, how in _computed(connection, table) if how == "v"]
+    return [name for name, how in generated_kinds(connection, table).items() if how == "v"]
 
 
 def order_text_alike(connection: Connection, table: str, like: str) -> None:
@@ -279,13 +278,13 @@ def state_bounds(connection: Connection, table: str, unit: Unit, time_column: st
     Without it every attach reads the whole table while all who use the parent wait. `validate_bounds`, in a transaction
     of its own, reads it while they go on.
     """
-    row = fetch_one(
+    is_stated = fetch_value(
         connection,
         """SELECT bool_or(convalidated AND pg_get_constraintdef(oid) LIKE ALL (%s)) FROM pg_constraint
            WHERE conrelid = to_regclass(%s) AND contype = 'c'""",
         ([f"%{bound:%Y-%m-%d %H:%M:%S}%" for bound in (unit.begin, unit.end)], regclass(table)),
     )
-    if row and row[0]:
+    if is_stated:
         return False
     execute(connection, sql.SQL("ALTER TABLE {} DROP CONSTRAINT IF EXISTS tiering_bounds").format(identifier(table)))
     statement = "ALTER TABLE {} ADD CONSTRAINT tiering_bounds CHECK ({}) NOT VALID"
@@ -358,21 +357,26 @@ def drop(connection: Connection, table: str) -> None:
 
 def size_bytes(connection: Connection, table: str) -> int:
     """Return a table's bytes with its indexes and TOAST, 0 if it does not exist."""
-    row = fetch_one(connection, "SELECT coalesce(pg_total_relation_size(to_regclass(%s)), 0)", (regclass(table),))
-    return int(row[0]) if row else 0
+    return int(
+        fetch_value(connection, "SELECT coalesce(pg_total_relation_size(to_regclass(%s)), 0)", (regclass(table),))
+    )
 
 
-def described_columns(connection: Connection, table: str) -> list[tuple[str, str, bool]]:
-    """Return (name, type, NOT NULL) of a table's columns in their order; NotFound without the table."""
-    rows = fetch(
+def numbered_columns(connection: Connection, table: str) -> list[tuple[int, str, str, bool]]:
+    """Return (attnum, name, type, NOT NULL) of a table's columns in order; empty if the table does not exist."""
+    return fetch(
         connection,
-        """SELECT attname, format_type(atttypid, atttypmod), attnotnull FROM pg_attribute
+        """SELECT attnum, attname, format_type(atttypid, atttypmod), attnotnull FROM pg_attribute
            WHERE attrelid = to_regclass(%s) AND attnum > 0 AND NOT attisdropped ORDER BY attnum""",
         (regclass(table),),
     )
-    if not rows:
+
+
+def described_columns(connection: Connection, table: str) -> list[tuple[str, str, bool]]:
+    """Return (name, type, NOT NULL) of a table's columns in order; NotFound if the table does not exist."""
+    if not (columns := numbered_columns(connection, table)):
         raise errors.NotFound("describe", table, "no such table", "Create it, then run `tiering install`.")
-    return [(row[0], row[1], row[2]) for row in rows]
+    return [column[1:] for column in columns]
 
 
 def unique_key_covers(connection: Connection, table: str, key: Sequence[str]) -> bool:
@@ -423,7 +427,7 @@ def late_counts(connection: Connection, dataset: Dataset) -> list[tuple[datetime
     they never age, and every query sees them.
     """
     step = "hour" if dataset.unit.hours else "day"
-    rows = fetch(
+    return fetch(
         connection,
         sql.SQL(
             """SELECT date_trunc({step}, {ts}, 'UTC'), count(*) FROM {late}
@@ -434,10 +438,8 @@ def late_counts(connection: Connection, dataset: Dataset) -> list[tuple[datetime
             late=identifier(late_partition(dataset.name)),
         ),
     )
-    return [(instant, count) for instant, count in rows]
 
 
 def has_rows(connection: Connection, table: str) -> bool:
     """Tell whether a table has at least one row, without counting."""
-    row = fetch_one(connection, sql.SQL("SELECT EXISTS (SELECT 1 FROM {})").format(identifier(table)))
-    return bool(row and row[0])
+    return bool(fetch_value(connection, sql.SQL("SELECT EXISTS (SELECT 1 FROM {})").format(identifier(table))))

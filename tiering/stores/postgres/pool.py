@@ -1,105 +1,82 @@
-"""Connections kept between transactions. SQLAlchemy's pool did the same, and took half a second to import.
-
-Does not: know what a connection is for. `connection.py` gives back only those that may be used again.
-"""
+"""A small connection pool. Decision 29 explains why neither psycopg2's pool nor SQLAlchemy's is used."""
 
 from __future__ import annotations
 
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 
 import psycopg2
 from psycopg2.extensions import TRANSACTION_STATUS_IDLE
 from psycopg2.extensions import connection as Connection
 
-KEPT_MAX, OPEN_MAX = 4, 20
-WAIT_SECONDS = 30.0
+from tiering.errors import StoreUnavailable
 
-REST_SECONDS = 0.05
-"""How long a pooled connection may rest before it has to answer once to be used again: no server restarts faster."""
-
-
-class PoolExhausted(Exception):
-    """Too many connections are in use, and none came back in time."""
+IDLE_MAX, OPEN_MAX = 4, 20
 
 
 class Pool:
-    """At most OPEN_MAX connections at once, of which KEPT_MAX stay open when nobody uses them."""
+    """At most OPEN_MAX connections in use, and IDLE_MAX kept open between uses.
+
+    Args:
+        connect: opens a new connection.
+        wait_seconds: how long to wait for a free connection.
+        ping_seconds: a connection that was idle for this long is tested before use. No server restarts faster, and a
+            test before every transaction would cost as much as a short transaction.
+    """
 
     def __init__(
-        self, connect: Callable[[], Connection], wait_seconds: float = WAIT_SECONDS, rest_seconds: float = REST_SECONDS
+        self, connect: Callable[[], Connection], wait_seconds: float = 30.0, ping_seconds: float = 0.05
     ) -> None:
-        self._connect = connect
-        self._wait_seconds, self._rest_seconds = wait_seconds, rest_seconds
-        self._free = threading.BoundedSemaphore(OPEN_MAX)
-        self._resting: list[tuple[Connection, float]] = []
-        self._outdated: set[Connection] = set()
-        self._lent: set[Connection] = set()
+        self._connect, self._wait_seconds, self._ping_seconds = connect, wait_seconds, ping_seconds
+        self._slots = threading.BoundedSemaphore(OPEN_MAX)
+        self._idle: list[tuple[Connection, float]] = []
 
-    def take(self) -> Connection:
-        """Lend a connection that works; `give` or `drop` ends the loan.
+    @contextmanager
+    def borrow(self, operation: str, subject: str) -> Iterator[Connection]:
+        """Lend a working connection. It returns to the pool unless it is closed or still in a transaction.
 
         Raises:
-            PoolExhausted: all are lent.
-            psycopg2.Error: there is no new one to be had.
+            StoreUnavailable: no connection became free in time.
         """
-        if not self._free.acquire(timeout=self._wait_seconds):
-            raise PoolExhausted
+        if not self._slots.acquire(timeout=self._wait_seconds):
+            raise StoreUnavailable(operation, subject, "no free connection in the pool")
         try:
-            while self._resting:
-                try:
-                    connection, since = self._resting.pop()
-                except IndexError:  # another thread was faster
-                    break
-                if time.monotonic() - since < self._rest_seconds or _answers(connection):
-                    self._lent.add(connection)
+            idle = self._idle  # `invalidate` replaces the list
+            connection = self._reuse() or self._connect()
+            try:
+                yield connection
+            finally:
+                is_clean = not connection.closed and connection.get_transaction_status() == TRANSACTION_STATUS_IDLE
+                if is_clean and idle is self._idle and len(idle) < IDLE_MAX:
+                    idle.append((connection, time.monotonic()))
+                else:
+                    connection.close()
+        finally:
+            self._slots.release()
+
+    def _reuse(self) -> Connection | None:
+        with suppress(IndexError):  # no idle connection is left
+            while True:
+                connection, since = self._idle.pop()
+                if time.monotonic() - since < self._ping_seconds or _ping(connection):
                     return connection
                 connection.close()
-            connection = self._connect()
-            self._lent.add(connection)
-            return connection
-        except BaseException:
-            self._free.release()
-            raise
+        return None
 
-    def give(self, connection: Connection) -> None:
-        """Take a connection back: to be lent again, if it is in no transaction and few others rest."""
-        is_usable = not connection.closed and connection.get_transaction_status() == TRANSACTION_STATUS_IDLE
-        is_usable = is_usable and connection not in self._outdated
-        self._forget(connection)
-        if is_usable and len(self._resting) < KEPT_MAX:
-            self._resting.append((connection, time.monotonic()))
-        else:
-            connection.close()
-        self._free.release()
-
-    def drop(self, connection: Connection) -> None:
-        """Take a connection back that may be broken."""
-        self._forget(connection)
-        connection.close()
-        self._free.release()
-
-    def renew(self) -> None:
-        """Lend none of today's connections again, those that are lent now included: the primary is another server."""
-        self._outdated |= self._lent
+    def invalidate(self) -> None:
+        """Reuse none of the current connections, including those in use: the primary has changed."""
         self.close()
-
-    def _forget(self, connection: Connection) -> None:
-        self._lent.discard(connection)
-        self._outdated.discard(connection)
+        self._idle = []
 
     def close(self) -> None:
-        """Close those that rest; the pool may be used again."""
-        while self._resting:
-            self._resting.pop()[0].close()
+        """Close the idle connections; the pool stays usable."""
+        while self._idle:
+            self._idle.pop()[0].close()
 
 
-def _answers(connection: Connection) -> bool:
-    """Find out whether it broke while nobody used it.
-
-    Why only after a rest: to ask before each transaction takes as long as many of them, and most follow at once.
-    """
+def _ping(connection: Connection) -> bool:
     try:
         with connection.cursor() as cursor:
             cursor.execute("SELECT 1")

@@ -17,10 +17,10 @@ from psycopg2 import sql
 from psycopg2.extensions import connection as Connection
 
 from tiering import errors
-from tiering.model import Column, Dataset, Span, Unit
+from tiering.model import Column, Dataset, Unit
 from tiering.stores.ledger.records import UnitRecord
 from tiering.stores.postgres import partitions as tables
-from tiering.stores.postgres.connection import Postgres, execute, fetch_one, identifier, names
+from tiering.stores.postgres.connection import Postgres, execute, fetch_one, fetch_value, identifier, names
 from tiering.stores.postgres.partitions import regclass
 from tiering.stores.warm.native import NativeWarm, WarmTables, definition
 
@@ -167,11 +167,6 @@ class ChosenWarm:
         return self._chosen[dataset.name]
 
 
-def choose_warm(database: Postgres) -> WarmTables:
-    """Return the warm backend of a database, chosen per dataset at first use. Makes no network call."""
-    return ChosenWarm(database)
-
-
 def choose_for(connection: Connection, dataset: Dataset) -> WarmTables:
     """Choose the backend of one dataset: what its warm table already is, else TimescaleDB where it can be used.
 
@@ -182,24 +177,25 @@ def choose_for(connection: Connection, dataset: Dataset) -> WarmTables:
     parent = tables.warm_parent(dataset.name)
     if tables.partition_column(connection, parent) is not None:
         return NativeWarm()
-    row = fetch_one(
+    is_usable = fetch_value(
         connection,
         """SELECT to_regprocedure('attach_chunk(regclass,regclass,jsonb)') IS NOT NULL
                   AND current_setting('timescaledb.license', true) = 'timescale'
            FROM pg_extension WHERE extname = 'timescaledb'""",
     )
-    return TimescaleWarm() if row and row[0] else NativeWarm()
+    return TimescaleWarm() if is_usable else NativeWarm()
 
 
 def _is_hypertable(connection: Connection, table: str) -> bool:
     schema, name = table.split(".", 1)
-    row = fetch_one(
-        connection,
-        """SELECT compression_enabled FROM timescaledb_information.hypertables
+    return bool(
+        fetch_value(
+            connection,
+            """SELECT compression_enabled FROM timescaledb_information.hypertables
            WHERE hypertable_schema = %s AND hypertable_name = %s""",
-        (schema, name),
+            (schema, name),
+        )
     )
-    return row is not None and bool(row[0])
 
 
 def _create_hypertable(connection: Connection, table: str, dataset: Dataset) -> None:
@@ -208,11 +204,11 @@ def _create_hypertable(connection: Connection, table: str, dataset: Dataset) -> 
         """SELECT create_hypertable(%s::regclass,
                by_range(%s, make_interval(months => %s, days => %s, hours => %s)),
                create_default_indexes => false, if_not_exists => true)""",
-        (regclass(table), dataset.time_column, *_interval(dataset.unit)),
+        (regclass(table), dataset.time_column, dataset.unit.months, dataset.unit.days, dataset.unit.hours),
     )
     before = dataset.key.index(dataset.time_column)
     # A segment is one series, the key's columns before the time; what follows the time only breaks ties.
-    segment, order = dataset.key[:before] or (), dataset.key[before:]
+    segment, order = dataset.key[:before], dataset.key[before:]
     options = sql.SQL("timescaledb.enable_columnstore, timescaledb.orderby = {}").format(sql.Literal(_listed(order)))
     if segment:
         options += sql.SQL(", timescaledb.segmentby = {}").format(sql.Literal(_listed(segment)))
@@ -248,16 +244,13 @@ def _unfreeze(connection: Connection, location: str) -> None:
 
 def _is_columnstore(connection: Connection, location: str) -> bool:
     """Ask the server, not the ledger: a move may have packed the chunk and stopped before its commit."""
-    row = fetch_one(
-        connection,
-        "SELECT is_compressed FROM timescaledb_information.chunks WHERE chunk_schema = %s AND chunk_name = %s",
-        tuple(location.split(".", 1)),
+    return bool(
+        fetch_value(
+            connection,
+            "SELECT is_compressed FROM timescaledb_information.chunks WHERE chunk_schema = %s AND chunk_name = %s",
+            tuple(location.split(".", 1)),
+        )
     )
-    return bool(row and row[0])
-
-
-def _interval(span: Span) -> tuple[int, int, int]:
-    return span.months, span.days, span.hours
 
 
 def _listed(columns: Sequence[str]) -> str:

@@ -24,7 +24,7 @@ from tiering import errors
 from tiering.access.stores.breaker import Breaker
 from tiering.access.stores.cache.entries import FENCE_SECONDS
 from tiering.access.stores.fair_timeout import FairTimeout
-from tiering.stores.refusal import log_in_async
+from tiering.stores.login import log_in_async
 
 CALL_SECONDS = 0.05
 """Longest wait for an answer, unless the caller says otherwise: half of the budget of a hot read."""

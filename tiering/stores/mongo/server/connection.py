@@ -10,7 +10,6 @@ import time
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from datetime import datetime
-from types import TracebackType
 from typing import Any
 from urllib.parse import urlsplit, urlunsplit
 from uuid import UUID
@@ -95,9 +94,7 @@ class MongoServer:
     def __enter__(self) -> MongoServer:
         return self
 
-    def __exit__(
-        self, kind: type[BaseException] | None, exc: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    def __exit__(self, *_: object) -> None:
         self.close()
 
     @property
@@ -212,7 +209,7 @@ class MongoServer:
     def incarnation(self) -> Incarnation | None:
         """Return whose history the server has; None if nobody has asked yet."""
         with mapped("ask", self.name):
-            document = self.database(RECOVERY)["incarnation"].find_one({"_id": "current"})
+            document = self._recovery().find_one({"_id": "current"})
         return Incarnation(str(document["name"]), bool(document.get("is_restoring"))) if document else None
 
     def name_incarnation(self, name: str, *, is_restoring: bool, note: str, now: datetime) -> None:

@@ -18,8 +18,8 @@ from psycopg2.extensions import connection as Connection
 
 from tiering.errors import CorruptCopy, SchemaMismatch, TieringError
 from tiering.model import Column, Kind
-from tiering.stores.arrow.buffers import texts
-from tiering.stores.arrow.exact import exact_json, exact_text
+from tiering.stores.arrow.buffers import bitmap
+from tiering.stores.arrow.exact import exact_array, exact_text
 from tiering.stores.arrow.types import DECIMAL64_DIGITS_MAX, batch_schema, batch_type
 from tiering.stores.postgres.connection import mapped
 from tiering.stores.postgres.copy import decode as kernel
@@ -227,7 +227,7 @@ class _Dictionary:
         if self._array is None or len(self._array) != self.used[0]:
             self._array = self._build()
         small = codes.astype(np.int16)
-        indices = pa.Array.from_buffers(pa.int16(), count, [_bitmap(valid), pa.py_buffer(small)])
+        indices = pa.Array.from_buffers(pa.int16(), count, [bitmap(valid), pa.py_buffer(small)])
         return pa.DictionaryArray.from_arrays(indices, self._array, safe=False)
 
     def _build(self) -> pa.Array:
@@ -318,7 +318,7 @@ class _Decoder:
             data = np.stack((values, self.extra[self.slot[i], :count]), axis=1)
         else:
             data = values.astype(_NARROW.get(column.kind, np.int64))
-        return pa.Array.from_buffers(batch_type(column), count, [_bitmap(valid), pa.py_buffer(data)])
+        return pa.Array.from_buffers(batch_type(column), count, [bitmap(valid), pa.py_buffer(data)])
 
     def _variable_array(self, i: int, column: Column, starts: Any, lengths: Any, valid: Any, count: int) -> pa.Array:
         words = self.dictionaries.get(i)
@@ -334,25 +334,17 @@ class _Decoder:
         present = np.ones(count, np.uint8) if column.kind is Kind.UUID else valid
         kernel.gather_bytes(self.heap, starts, lengths, present, count, offsets, data)
         if column.kind is Kind.UUID:
-            stored = pa.Array.from_buffers(pa.binary(16), count, [_bitmap(valid), pa.py_buffer(data)])
+            stored = pa.Array.from_buffers(pa.binary(16), count, [bitmap(valid), pa.py_buffer(data)])
             return pa.ExtensionArray.from_storage(pa.uuid(), stored)
         return pa.Array.from_buffers(
-            batch_type(column), count, [_bitmap(valid), pa.py_buffer(offsets), pa.py_buffer(data)]
+            batch_type(column), count, [bitmap(valid), pa.py_buffer(offsets), pa.py_buffer(data)]
         )
 
     def _exact_array(self, count: int) -> pa.Array:
-        specials = self.special[: int(self.state[kernel.SPECIALS])].tolist()
-        if not specials:
-            return pa.nulls(count, pa.string())
         rows: dict[int, dict[str, str]] = {}
-        for row, at, raw in specials:
+        for row, at, raw in self.special[: int(self.state[kernel.SPECIALS])].tolist():
             rows.setdefault(row, {})[self.columns[at].name] = exact_text(self.columns[at].kind, raw)
-        return texts([exact_json(rows[i]) if i in rows else None for i in range(count)])
-
-
-def _bitmap(valid: Any) -> pa.Buffer | None:
-    """Pack a validity vector for Arrow; None when nothing is null."""
-    return None if valid.all() else pa.py_buffer(np.packbits(valid, bitorder="little"))
+        return exact_array(rows, count)
 
 
 def _wire(column: Column) -> int:
