@@ -2,7 +2,7 @@
 SHELL := /bin/bash
 .SHELLFLAGS := -euo pipefail -c
 .DEFAULT_GOAL := help
-.PHONY: help demo up down status test test-all test-slow check format bench faults matrix lowest engines installed image clean moved
+.PHONY: help demo up down status test test-all test-slow check format docs bench faults matrix lowest engines installed image clean moved
 
 VENV := .venv
 STAMP := $(VENV)/.installed
@@ -98,6 +98,9 @@ check: $(STAMP) ## check format, lint, types and structure, and run the tests wi
 	echo "== mypy"; $(PY) -m mypy
 	echo "== structure, pure tests and compatibility with earlier releases"
 	$(PY) -m pytest -q $(PURE)
+
+docs: $(STAMP) ## regenerate docs/reference/commands.md from the help texts
+	@$(PY) -m tests.cli.reference
 
 format: $(STAMP) ## format the code and apply automatic lint fixes
 	@$(PY) -m ruff check --quiet --fix . || true

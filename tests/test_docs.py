@@ -3,7 +3,7 @@
 import re
 from pathlib import Path
 
-from tiering.cli.commands import COMMANDS
+from tests.cli import reference
 from tiering.settings import RecoverySettings, ServerSettings, Settings
 
 ROOT = Path(__file__).parents[1]
@@ -25,9 +25,8 @@ def test_the_page_of_settings_has_each_with_its_default():
     assert {name: rows[name].strip("`") for name in defaults} == defaults
 
 
-def test_the_page_of_commands_has_each():
-    told = set(re.findall(r"^\| `tiering ([\w-]+)", (ROOT / "docs/reference/commands.md").read_text(), re.MULTILINE))
-    assert told == COMMANDS.keys() - {"down", "status", "demo"}
+def test_command_reference_is_up_to_date():
+    assert reference.PAGE.read_text(encoding="utf-8") == reference.render(), "run `make docs`"
 
 
 def test_where_contributing_sends_people_there_is_something():

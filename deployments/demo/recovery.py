@@ -20,9 +20,9 @@ from tiering.backup.postgres.wal.stream import Receiver
 from tiering.backup.redis import take as backup_redis
 from tiering.backup.sources import database_of
 from tiering.backup.vault.opening import vault_of
-from tiering.cli.output import bytes_shown
 from tiering.embedded.progress import Progress
 from tiering.model.backup import Backup, BackupKind, StoreName, lsn_number
+from tiering.model.text import format_bytes
 from tiering.recovery import evidence
 from tiering.recovery import shapes as expect
 from tiering.recovery.api import site_of
@@ -136,7 +136,7 @@ def _now() -> datetime:
 
 def _describe(backup: Backup) -> str:
     seconds = (backup.ended_at - backup.began_at).total_seconds()
-    sizes = f"{bytes_shown(backup.size_bytes)}, stored as {bytes_shown(backup.stored_bytes)}"
+    sizes = f"{format_bytes(backup.size_bytes)}, stored as {format_bytes(backup.stored_bytes)}"
     return f"{backup.store}: {backup.backup_id}: {sizes}, {seconds:.1f} s"
 
 

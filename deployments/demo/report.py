@@ -6,8 +6,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 
 from deployments.demo import terminal
-from tiering.cli.output import bytes_shown
 from tiering.model import Receipt
+from tiering.model.text import format_bytes
 
 
 class Broken(Exception):
@@ -83,6 +83,6 @@ def _cells(name: str, line: Line) -> tuple[object, ...]:
     # A merge's "before" counts only the late rows, so its ratio would mean nothing.
     has_ratio = line.bytes_before and line.bytes_after and name != "merge"
     ratio = f"{line.bytes_after / line.bytes_before:.2f}" if has_ratio else "-"
-    sizes = (bytes_shown(line.bytes_before), bytes_shown(line.bytes_after), ratio)
+    sizes = (format_bytes(line.bytes_before), format_bytes(line.bytes_after), ratio)
     runs = (line.runs, f"{line.start_s / line.runs:.1f}", f"{line.wall_s:.1f}") if line.runs else ("-", "-", "-")
     return (f"{line.units:,}", f"{line.rows:,}", *sizes, f"{line.data_s:.1f}", line.checkpoints, *runs)

@@ -15,10 +15,10 @@ from deployments.demo.bars import INDEX, Bar
 from deployments.demo.report import Broken
 from deployments.demo.runs import Demo
 from deployments.demo.terminal import say, step
-from tiering.cli.output import bytes_shown
 from tiering.lifecycle import moves as lifecycle
 from tiering.model import Tier
 from tiering.model.backup import BackupState, StoreName
+from tiering.model.text import format_bytes
 from tiering.stores.postgres.connection import Postgres, execute, fetch
 
 HOT_FROM, WARM_FROM = 2018, 2016
@@ -110,7 +110,9 @@ def _back_up(demo: Demo, guard: recovery.Guarded) -> None:
         proven = [entry.backup for entry in guard.catalogue.entries(store) if entry.state is BackupState.PROVEN]
         if not proven:
             raise Broken(f"the backup catalogue has no verified backup of {store}")
-        say(f"{store}: {bytes_shown(proven[-1].size_bytes)}, stored as {bytes_shown(proven[-1].stored_bytes)}, PROVEN")
+        say(
+            f"{store}: {format_bytes(proven[-1].size_bytes)}, stored as {format_bytes(proven[-1].stored_bytes)}, PROVEN"
+        )
 
 
 def _restore(demo: Demo, guard: recovery.Guarded, written: Sequence[Bar]) -> None:

@@ -260,10 +260,10 @@ def copy_csv(values: dict[str, str], file: str, servers: list[int]) -> Found:
 def load_csv(values: dict[str, str], file: str, servers: list[int]) -> Found:
     """`tiering load` of the same file: read, validated, then loaded."""
     from tests.bench.world import YEAR, opened
-    from tiering.cli.ingest.adopt import share_heaps
+    from tiering.cli.ingest.adopt import limit_heaps
     from tiering.ingest.files.api import load_file
 
-    share_heaps()
+    limit_heaps()
     with opened(settings_of(values), YEAR) as (stores, _):
         before = _work(servers)
         done = load_file(stores, Path(file), "index_bars")
@@ -273,14 +273,14 @@ def load_csv(values: dict[str, str], file: str, servers: list[int]) -> Found:
 def adopt(values: dict[str, str], servers: list[int]) -> Found:
     """`tiering adopt copy`, then `verify`."""
     from tests.bench.world import YEAR, opened
-    from tiering.cli.ingest.adopt import share_heaps
+    from tiering.cli.ingest.adopt import limit_heaps
     from tiering.ingest.platform import copy as ops
     from tiering.ingest.platform.stores.mongo import Platform
 
     def quiet(_count: int, _name: str) -> None:
         """Discard progress reports."""
 
-    share_heaps()
+    limit_heaps()
     settings = settings_of(values)
     with opened(settings, YEAR) as (stores, _):
         platform = Platform(settings.hot_mongo_url, [])

@@ -1,4 +1,4 @@
-"""`tiering backups`, `backup`, `verify` and `restore` as people run them, on real servers."""
+"""`tiering backups`, `backup`, `verify` and `restore` as users run them, on real servers."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ Run = Callable[..., "subprocess.CompletedProcess[str]"]
 
 @pytest.fixture(scope="module")
 def mongo_url() -> Iterator[SecretStr]:
-    """A MongoDB of its own: a backup is of a whole server."""
+    """A dedicated MongoDB, because a backup covers a whole server."""
     with scratch_mongo() as url:
         with MongoServer(url, "test") as server:
             server.client["shop"]["orders"].insert_many([{"_id": number, "by": "x" * 50} for number in range(500)])
@@ -61,7 +61,7 @@ def document(done: subprocess.CompletedProcess[str]) -> dict[str, Any]:
     return found
 
 
-def test_from_nothing_to_a_restored_server(run: Run, fresh_settings: Settings) -> None:
+def test_backup_verify_retain_and_restore(run: Run, fresh_settings: Settings) -> None:
     empty = document(run("backups", "--json"))
     assert empty["backups"] == []
     assert {one["store"] for one in empty["due"] if one["is_overdue"]} >= {"postgresql", "mongodb", "redis"}
@@ -77,9 +77,9 @@ def test_from_nothing_to_a_restored_server(run: Run, fresh_settings: Settings) -
     assert proven["state"] == "PROVEN"
     assert mirrored(fresh_settings) == [(taken["backup_id"], "PROVEN")]
 
-    [judged] = document(run("backups", "retention", "--apply", "--json"))["retention"]
-    assert judged["is_applied"]
-    [verdict] = judged["backups"]
+    [retention] = document(run("backups", "retention", "--apply", "--json"))["retention"]
+    assert retention["is_applied"]
+    [verdict] = retention["backups"]
     assert verdict["is_kept"]
     assert "kept for 30 d" in verdict["reasons"][0]
 
@@ -103,7 +103,7 @@ def mirrored(settings: Settings) -> list[tuple[object, ...]]:
 
 
 @pytest.mark.parametrize(
-    ("words", "code", "said"),
+    ("words", "code", "message"),
     [
         (("restore", "--store", "mongodb", "--into", "x", "--to", "2026-11-22T08:00:00"), 2, "no time zone"),
         (("restore", "--store", "mongodb", "--into", "env:NOT_SET"), 2, "NOT_SET"),
@@ -113,19 +113,19 @@ def mirrored(settings: Settings) -> list[tuple[object, ...]]:
         (("verify", "20260101T000000Z-full-000000"), 1, "tiering backups"),
     ],
 )
-def test_what_is_wrong_is_said(run: Run, words: tuple[str, ...], code: int, said: str) -> None:
+def test_errors_give_a_message_and_an_exit_code(run: Run, words: tuple[str, ...], code: int, message: str) -> None:
     done = run(*words)
     assert done.returncode == code, done.stderr
-    assert said in done.stderr
+    assert message in done.stderr
 
 
-def test_without_a_key_it_says_how_to_get_one(run: Run) -> None:
+def test_missing_backup_key_names_the_variable(run: Run) -> None:
     done = run("backups", TIERING_BACKUP_KEY="")
     assert done.returncode == 2
     assert "TIERING_BACKUP_KEY" in done.stderr
 
 
-def test_no_secret_is_ever_said(run: Run) -> None:
+def test_errors_contain_no_secret(run: Run) -> None:
     url = f"mongodb://user:{CANARY}@127.0.0.1:1/?serverSelectionTimeoutMS=500"
     for words in (("backup", "mongodb"), ("restore", "--store", "mongodb", "--into", "env:PLACE")):
         done = run(*words, TIERING_HOT_MONGO_URL=url, TIERING_WARM_MONGO_URL=url, PLACE=url)

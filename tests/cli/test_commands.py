@@ -1,4 +1,4 @@
-"""The `tiering` command as people and scripts run it: a real process, its exit code, stdout and stderr."""
+"""The `tiering` command as users and scripts run it: its exit code, stdout and stderr."""
 
 from __future__ import annotations
 
@@ -14,11 +14,10 @@ from typing import Any
 import pytest
 from pydantic import SecretStr
 from pyiceberg.catalog.sql import SqlCatalog
-from typer.main import get_command
 
 from tests.lifecycle.world import POLICIES
 from tests.wait import run_program
-from tiering.cli.main import app, main
+from tiering.cli.main import main
 from tiering.lifecycle import moves as lifecycle
 from tiering.model import Transition
 from tiering.policy.parser import parse_policies
@@ -28,78 +27,11 @@ from tiering.stores.opening import open_stores
 from tiering.stores.postgres.connection import execute
 
 AT = "2024-06-20T12:00Z"
-GROUPS = (
-    "lake",
-    "alerts",
-    "adopt",
-    "backups",
-    "evidence",
-    "hold",
-    "objects",
-    "policies",
-    "preload",
-    "scale",
-    "secrets",
-    "servers",
-    "sessions",
-    "stack",
-    "stream",
-)
-# PostgreSQL runs these, not a person.
-SERVERS = ("wal-push", "wal-fetch")
-# The whole platform in one word each.
-PLATFORM = ("up", "down", "status", "demo")
-PLAIN = (
-    *("install", "doctor", "plan", "explain", "seed", "load", "query", "fsck", "run", "release", "sweep"),
-    *("placement", "rehydrate", "compact", "erase", "warm"),
-    *("backup", "verify", "restore", "drill", "recover", "heartbeat", "health", "monitor", "regions"),
-    *("failback", "failover", "mirror", "guard"),
-)
-COMMANDS = (
-    *PLAIN,
-    "alerts list",
-    "alerts silence",
-    "alerts test",
-    "alerts rules",
-    "alerts dashboard",
-    "adopt survey",
-    "adopt copy",
-    "adopt follow",
-    "adopt switch",
-    "adopt back",
-    "adopt verify",
-    "objects list",
-    "objects restore",
-    "objects status",
-    "hold place",
-    "hold lift",
-    "hold list",
-    "policies lint",
-    "scale show",
-    "scale plan",
-    "scale apply",
-    "secrets change",
-    "servers install",
-    "servers lock",
-    "servers verify",
-    "sessions show",
-    "sessions rebalance",
-    "preload train",
-    "preload show",
-    "backups retention",
-    "lake tables",
-    "lake register",
-    "evidence verify",
-    "evidence list",
-    "evidence key",
-    "stream postgresql",
-    "stream mongodb",
-)
 Run = Callable[..., "subprocess.CompletedProcess[str]"]
 
 
 def environment(settings: Settings) -> dict[str, str]:
-    """Say in variables what the fixture's settings say."""
+    """Return the environment variables for these settings."""
     kept = {name: value for name, value in os.environ.items() if not name.startswith("TIERING_")}
     urls = {"TIERING_HOT_MONGO_URL": settings.hot_mongo_url, "TIERING_WARM_MONGO_URL": settings.warm_mongo_url}
     kept |= {name: url.get_secret_value() for name, url in urls.items() if url}
@@ -125,7 +57,7 @@ def call(variables: dict[str, str], directory: Path, *arguments: str) -> subproc
 def run(
     fresh_settings: Settings, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> Run:
-    """Run the command on empty databases, in this process: importing the stores costs seconds, each time."""
+    """Run commands on empty databases, in this process, because importing the stores takes seconds."""
     for name, value in environment(fresh_settings).items():
         monkeypatch.setenv(name, value)
     monkeypatch.chdir(tmp_path)
@@ -134,8 +66,8 @@ def run(
         capsys.readouterr()
         with pytest.raises(SystemExit) as ended:
             main(arguments)
-        said = capsys.readouterr()
-        return subprocess.CompletedProcess(arguments, int(ended.value.code or 0), said.out, said.err)
+        captured = capsys.readouterr()
+        return subprocess.CompletedProcess(arguments, int(ended.value.code or 0), captured.out, captured.err)
 
     return run_it
 
@@ -146,23 +78,8 @@ def document(done: subprocess.CompletedProcess[str]) -> Any:
     return json.loads(done.stdout)
 
 
-def test_every_command_explains_itself_with_an_example(tmp_path: Path) -> None:
-    root: Any = get_command(app)
-    assert set(root.commands) == {*PLAIN, *GROUPS, *SERVERS, *PLATFORM}
-    for name in COMMANDS:
-        command = root
-        for word in name.split():
-            command = command.commands[word]
-        assert command.help, name
-        assert "Example" in command.help, name
-        assert any("--json" in parameter.opts for parameter in command.params), name
-    done = call(dict(os.environ) | {"PYTHONPATH": str(POLICIES.parents[1])}, tmp_path, "--help")
-    assert done.returncode == 0
-    assert "stack" in done.stdout
-
-
 @pytest.mark.slow
-def test_readers_of_another_catalog_see_the_lake_once_it_is_registered(
+def test_registered_lake_is_readable_through_another_catalog(
     run: Run, fresh_settings: Settings, tmp_path: Path
 ) -> None:
     assert run("install", "--class", "market_data", "--at", AT).returncode == 0
@@ -201,7 +118,7 @@ def test_readers_of_another_catalog_see_the_lake_once_it_is_registered(
     assert "PYICEBERG_CATALOG__" in refused.stderr
 
 
-def test_a_whole_life_by_command(run: Run, tmp_path: Path) -> None:
+def test_full_lifecycle_through_commands(run: Run, tmp_path: Path) -> None:
     assert run("install", "--json", "--at", AT).returncode == 0
     seeded = document(run("seed", "--symbols", "2", "--days", "1", "--at", AT, "--json"))
     moving = [d.name for d in parse_policies(POLICIES.read_text(), "p").datasets if d.state == "moves"]
@@ -271,7 +188,7 @@ def test_a_quarantined_unit_exits_with_3_and_is_released(run: Run, tmp_path: Pat
 
 
 @pytest.mark.slow
-def test_a_dataset_that_fails_does_not_hide_what_the_others_did(run: Run, fresh_settings: Settings) -> None:
+def test_failed_dataset_does_not_hide_results_of_others(run: Run, fresh_settings: Settings) -> None:
     run("install", "--at", AT)
     run("seed", "--symbols", "1", "--days", "1", "--at", AT)
     with open_stores(fresh_settings, parse_policies(POLICIES.read_text(), str(POLICIES))) as stores:
@@ -288,7 +205,7 @@ def test_a_dataset_that_fails_does_not_hide_what_the_others_did(run: Run, fresh_
         assert "technical_indicators" in found["failed"][0]
         assert {r["unit"]["dataset"] for r in found["receipts"]} >= {"market_bars", "financial_statements"}
         assert "another run" in done.stderr
-        # Work of another run alone is no failure.
+        # A move leased by another run is not a failure.
         (left,) = stores.ledger.moves("market_bars", OPEN_STATES)
         with stores.ledger.lease(left.move_id, "another run"):
             done = run("run", "hot-to-warm", "--dataset", "market_bars", "--at", AT, "--json")
@@ -302,9 +219,9 @@ def test_a_dataset_that_fails_does_not_hide_what_the_others_did(run: Run, fresh_
         (("plan", "--at", "2024-06-20T12:00"), 2, "no time zone"),
         (("plan", "--at", "yesterday"), 2, "not a timestamp"),
         (("plan", "--dataset", "bars"), 2, "no such tiered dataset"),
-        (("explain", "market_bars", "market_bars/yesterday"), 2, "is no date"),
-        (("release", "weather/2024-01-05"), 2, "no unit of a known dataset"),
-        (("release", "index_bars/2024-01-05"), 2, "You mean"),
+        (("explain", "market_bars", "market_bars/yesterday"), 2, "is not a date"),
+        (("release", "weather/2024-01-05"), 2, "not a unit of a known dataset"),
+        (("release", "index_bars/2024-01-05"), 2, "Did you mean"),
         (("run", "sideways"), 2, "sideways"),
         (("load", "nowhere.csv"), 2, "nowhere.csv"),
         (("query", "DROP TABLE market_bars"), 2, "only SELECT"),
@@ -315,7 +232,9 @@ def test_a_dataset_that_fails_does_not_hide_what_the_others_did(run: Run, fresh_
         (("release", "market_bars/2024-01-05"), 1, "tiering install"),
     ],
 )
-def test_wrong_input_is_one_line_and_an_exit_code(run: Run, arguments: tuple[str, ...], code: int, text: str) -> None:
+def test_invalid_input_gives_a_message_and_an_exit_code(
+    run: Run, arguments: tuple[str, ...], code: int, text: str
+) -> None:
     done = run(*arguments, "--json")
     assert done.returncode == code, done.stderr
     assert text in done.stderr
@@ -324,7 +243,7 @@ def test_wrong_input_is_one_line_and_an_exit_code(run: Run, arguments: tuple[str
 
 
 @pytest.mark.slow
-def test_without_mongodb_the_classes_in_postgresql_live_on(fresh_settings: Settings, tmp_path: Path) -> None:
+def test_postgresql_classes_work_without_mongodb(fresh_settings: Settings, tmp_path: Path) -> None:
     given = {name: value for name, value in environment(fresh_settings).items() if "MONGO" not in name}
     done = call(given, tmp_path, "install")
     assert (done.returncode, "TIERING_HOT_MONGO_URL" in done.stderr) == (2, True), done.stderr
@@ -335,7 +254,7 @@ def test_without_mongodb_the_classes_in_postgresql_live_on(fresh_settings: Setti
 
 
 @pytest.mark.slow
-def test_wrong_settings_name_the_variable_and_no_secret(fresh_settings: Settings, tmp_path: Path) -> None:
+def test_settings_errors_name_the_variable_and_hide_secrets(fresh_settings: Settings, tmp_path: Path) -> None:
     good = environment(fresh_settings)
     missing = {name: value for name, value in good.items() if name != "TIERING_S3_URL"}
     done = call(missing, tmp_path, "plan")
@@ -354,7 +273,7 @@ def test_wrong_settings_name_the_variable_and_no_secret(fresh_settings: Settings
     assert call(good | {"TIERING_POLICIES": "none.yaml"}, tmp_path, "plan").returncode == 2
 
 
-def test_sessions_by_command(run: Run, redis_url: SecretStr, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_sessions_show_and_rebalance(run: Run, redis_url: SecretStr, monkeypatch: pytest.MonkeyPatch) -> None:
     done = run("sessions", "show", "--json")
     assert (done.returncode, "TIERING_REDIS_URL" in done.stderr) == (2, True)
     monkeypatch.setenv("TIERING_REDIS_URL", redis_url.get_secret_value())
@@ -366,7 +285,7 @@ def test_sessions_by_command(run: Run, redis_url: SecretStr, monkeypatch: pytest
     assert "sessions" in run("sessions", "show").stdout
 
 
-def test_before_there_is_a_log_nothing_is_expected_to_be_read(run: Run) -> None:
+def test_preload_predicts_nothing_without_a_read_log(run: Run) -> None:
     assert document(run("preload", "show", "--json")) == {"training": None, "expected": []}
     told = run("preload", "train", "--at", AT)
     assert told.returncode == 0

@@ -1,4 +1,4 @@
-"""Commands that answer at once: each imports what it needs, and Ctrl-C finds it ready from its first instant on."""
+"""Startup: a command imports only what it needs, and handles Ctrl-C from its first import on."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ main()
 
 
 def imported_by(directory: Path, settings: Settings | None, *arguments: str) -> set[str]:
-    """Run a command in a process of its own; return the modules that it has at its end."""
+    """Run a command in a new process and return the modules that it imported."""
     variables = environment(settings) if settings else os.environ | {"PYTHONPATH": str(POLICIES.parents[1])}
     done = run_program([sys.executable, "-c", LISTS_IMPORTS, *arguments], directory, variables)
     assert done.returncode == 0, done.stderr
@@ -40,7 +40,7 @@ def packages(modules: set[str]) -> set[str]:
 
 
 @pytest.mark.parametrize("arguments", ["--help", "plan --help", "query --help", "hold place --help", "policies lint"])
-def test_what_asks_no_server_imports_no_driver(tmp_path: Path, arguments: str) -> None:
+def test_commands_without_a_server_import_no_driver(tmp_path: Path, arguments: str) -> None:
     words = [*arguments.split(), *([str(POLICIES)] if "lint" in arguments else [])]
     found = imported_by(tmp_path, None, *words)
     assert not packages(found) & (NEVER | DRIVERS)
@@ -60,7 +60,7 @@ def test_help_of_one_command_imports_no_other(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_what_only_looks_imports_nothing_that_copies(
+def test_read_only_commands_import_no_data_libraries(
     run: Run,  # noqa: F811
     fresh_settings: Settings,
     tmp_path: Path,
@@ -74,11 +74,11 @@ def test_what_only_looks_imports_nothing_that_copies(
 
 PRESSES_CTRL_C = """
 import signal, sys, weakref
-signal.signal(signal.SIGINT, signal.default_int_handler)  # who was started in the background ignores it
+signal.signal(signal.SIGINT, signal.default_int_handler)  # a background process ignores SIGINT
 module, where = sys.argv[1:3]
 sys.argv[:3] = ["tiering"]
 
-class Lock:  # Python's own import locks end like this, by the hundred
+class Lock:  # Python's import locks are finalised by such callbacks
     pass
 
 def press(event, arguments):
@@ -111,11 +111,11 @@ main()
         ("tiering.stores.opening", "code"),
     ],
 )
-def test_ctrl_c_while_it_imports_ends_it_with_130_and_one_line(tmp_path: Path, module: str, where: str) -> None:
+def test_ctrl_c_during_import_exits_with_130_and_one_line(tmp_path: Path, module: str, where: str) -> None:
     named = dict.fromkeys(("HOT_PG_URL", "WARM_PG_URL"), "postgresql://nobody@127.0.0.1:1/none")
     named |= dict.fromkeys(("S3_URL", "S3_ACCESS_KEY", "S3_SECRET_KEY"), "http://127.0.0.1:1")
     variables = {name: value for name, value in os.environ.items() if not name.startswith("TIERING_")}
     variables |= {f"TIERING_{name}": value for name, value in named.items()}
     variables |= {"TIERING_POLICIES": str(POLICIES), "PYTHONPATH": str(POLICIES.parents[1])}
     done = run_program([sys.executable, "-c", PRESSES_CTRL_C, module, where, "plan"], tmp_path, variables)
-    assert (done.returncode, done.stderr) == (130, "interrupted; what was begun goes on with the next run\n")
+    assert (done.returncode, done.stderr) == (130, "interrupted; the next run resumes any unfinished work\n")

@@ -1,4 +1,4 @@
-"""`tiering load` with files as people have them: the real command, into real PostgreSQL."""
+"""`tiering load` with realistic files and a real PostgreSQL."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from tests.cli.test_commands import Run, document, run  # noqa: F401 - a fixture
 from tests.text.difficult import TEXTS, acting, covers, squeezed
 from tiering.model.text import lines
 
-SAMPLES = Path(__file__).parents[1] / "ops" / "load" / "samples"
+SAMPLES = Path(__file__).parents[1] / "ingest" / "files" / "samples"
 CN = ("--set", "market=CN", "--set", "timeframe=1d")
 
 
@@ -64,13 +64,13 @@ def test_a_folder_with_one_bad_file_loads_nothing(run: Run, folder: Path) -> Non
     (folder / "notes.docx").write_text("no table")
     done = run("load", str(folder), *CN)
     assert done.returncode == 1
-    assert "left out, as no table by their names: notes.docx" in done.stderr
+    assert "skipped because of their file extension: notes.docx" in done.stderr
     assert "bad.csv" in done.stderr
     assert rows_of(run) == []
 
 
 @pytest.mark.slow
-def test_what_can_be_read_in_two_ways_is_refused_with_what_decides(run: Run, tmp_path: Path) -> None:  # noqa: F811
+def test_ambiguous_input_is_rejected_naming_the_option(run: Run, tmp_path: Path) -> None:  # noqa: F811
     run("install")
     file = tmp_path / "bars.csv"
     file.write_text("symbol,market,timeframe,ts,close,source\nA,US,1d,01/02/2024,1,x\n")
@@ -84,7 +84,7 @@ def test_what_can_be_read_in_two_ways_is_refused_with_what_decides(run: Run, tmp
         assert run("load", str(file), *wrong).returncode == 2, wrong
 
 
-def test_a_dry_run_shows_what_is_understood_and_writes_nothing(run: Run, folder: Path) -> None:  # noqa: F811
+def test_dry_run_shows_the_column_mapping_and_writes_nothing(run: Run, folder: Path) -> None:  # noqa: F811
     run("install")
     shown = document(run("load", str(folder / "600999_akshare.csv"), *CN, "--dry-run", "--json"))
     (file,) = shown["files"]
@@ -98,7 +98,7 @@ def test_a_dry_run_shows_what_is_understood_and_writes_nothing(run: Run, folder:
 
 
 @pytest.mark.slow
-def test_rows_that_a_checkpoint_will_hold_are_told(run: Run) -> None:  # noqa: F811
+def test_rows_that_will_fail_a_checkpoint_are_reported(run: Run) -> None:  # noqa: F811
     run("install")
     done = run("load", str(SAMPLES / "qfq.csv"))
     assert done.returncode == 0
@@ -106,8 +106,8 @@ def test_rows_that_a_checkpoint_will_hold_are_told(run: Run) -> None:  # noqa: F
 
 
 @pytest.mark.slow
-@covers("tiering/cli/output.py:note", "tiering/cli/output.py:say_error")
-def test_difficult_text_does_nothing_on_the_terminal(run: Run, tmp_path: Path) -> None:  # noqa: F811
+@covers("tiering/cli/output.py:note", "tiering/cli/output.py:print_error")
+def test_control_characters_in_headers_are_escaped(run: Run, tmp_path: Path) -> None:  # noqa: F811
     run("install")
     for number, text in enumerate(TEXTS.values()):
         name = text.replace('"', "'")[:80].strip() or "x"
@@ -116,6 +116,6 @@ def test_difficult_text_does_nothing_on_the_terminal(run: Run, tmp_path: Path) -
         file.write_text(f"{head}1,A,US,1d,2024-01-05,x\n", encoding="utf-8", newline="")
         refused = run("load", str(file))
         shown = run("load", str(file), "--ignore", name, "--dry-run")
-        for said in (refused.stderr, shown.stderr + shown.stdout):
-            assert not acting(said), text
-            assert squeezed(lines(name)) in squeezed(said), text
+        for printed in (refused.stderr, shown.stderr + shown.stdout):
+            assert not acting(printed), text
+            assert squeezed(lines(name)) in squeezed(printed), text

@@ -1,4 +1,4 @@
-"""`tiering plan` and `tiering explain` as people and scripts run them."""
+"""`tiering plan` and `tiering explain` as users and scripts run them."""
 
 from __future__ import annotations
 
@@ -20,13 +20,13 @@ NOW = datetime.fromisoformat(AT)
 
 @pytest.fixture
 def seeded(run: Run) -> Run:  # noqa: F811
-    """The command on a small history in the age ranges of all tiers."""
+    """Run commands on a small dataset with rows due for every tier."""
     assert run("install", "--at", AT).returncode == 0
     assert run("seed", "--symbols", "1", "--days", "1", "--at", AT).returncode == 0
     return run
 
 
-def test_a_plan_is_sealed_applied_and_applied_already(seeded: Run, tmp_path: Path) -> None:
+def test_saved_plan_is_applied_once_and_rejected_if_altered(seeded: Run, tmp_path: Path) -> None:
     words = ("plan", "--dataset", "market_bars", "--at", AT)
     shown = seeded(*words)
     assert shown.returncode == 0
@@ -51,20 +51,20 @@ def test_a_plan_is_sealed_applied_and_applied_already(seeded: Run, tmp_path: Pat
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("arguments", "code", "told"),
+    ("arguments", "code", "message"),
     [
         (("--apply", "none.json"), 1, "No such file"),
-        (("--apply", "none.json", "--dataset", "market_bars"), 2, "says itself"),
+        (("--apply", "none.json", "--dataset", "market_bars"), 2, "cannot be combined"),
         (("--out", "nowhere/plan.json", "--at", AT), 1, "write plan"),
     ],
 )
-def test_what_cannot_be_planned_says_so(seeded: Run, arguments: tuple[str, ...], code: int, told: str) -> None:
+def test_invalid_plan_arguments_are_reported(seeded: Run, arguments: tuple[str, ...], code: int, message: str) -> None:
     done = seeded("plan", *arguments)
-    assert (done.returncode, told in done.stderr) == (code, True), done.stderr
+    assert (done.returncode, message in done.stderr) == (code, True), done.stderr
 
 
 @pytest.mark.slow
-def test_explain_writes_out_every_rule_and_what_placement_decided(seeded: Run, fresh_settings: Settings) -> None:
+def test_explain_shows_every_rule_and_the_placement_decision(seeded: Run, fresh_settings: Settings) -> None:
     units = document(seeded("explain", "market_bars", "--at", AT, "--json"))["units"]
     young = next(unit for unit in units if unit["reasons"] and unit["reasons"][0]["code"] == "young")
     name = "/".join(young["unit"].split("/")[:2])
@@ -87,7 +87,7 @@ def test_explain_writes_out_every_rule_and_what_placement_decided(seeded: Run, f
     assert everything.count("verdict") == len(units)
 
 
-def test_explain_says_why_a_state_table_never_moves(seeded: Run) -> None:
+def test_explain_shows_why_a_state_table_never_moves(seeded: Run) -> None:
     done = seeded("explain", "positions", "--json")
     assert done.returncode == 0, done.stderr
     (note,) = document(done)["notes"]

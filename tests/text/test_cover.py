@@ -27,7 +27,7 @@ EXCUSED = {
     f"{path}:{function}": why
     for why, places in {
         "its own words alone": {
-            "tiering/cli/main.py": ("_leave",),
+            "tiering/cli/main.py": ("_exit_interrupted",),
             "tiering/kernels.py": ("",),
             "deployments/apply.py": ("main", "apply_all"),
             "deployments/definitions.py": ("describe_flows",),

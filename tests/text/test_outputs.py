@@ -71,7 +71,7 @@ def error(text: str) -> errors.TieringError:
 @each
 @covers("tiering/cli/output.py:emit")
 def test_tables_and_json_preserve_text(text: str, capsys: pytest.CaptureFixture[str]) -> None:
-    table = out.table_of(text, [text], [[text]])
+    table = out.Table(text, [text], [[text]])
     out.emit(None, False, table)
     shown = capsys.readouterr().out
     assert not acting(shown)
@@ -83,16 +83,16 @@ def test_tables_and_json_preserve_text(text: str, capsys: pytest.CaptureFixture[
 
 
 @each
-@covers("tiering/cli/output.py:say_error", "tiering/cli/output.py:note", "tiering/cli/output.py:say")
+@covers("tiering/cli/output.py:print_error", "tiering/cli/output.py:note", "tiering/cli/output.py:print_text")
 def test_errors_and_notes_stay_text(text: str, capsys: pytest.CaptureFixture[str]) -> None:
-    out.say_error(error(text), True)
+    out.print_error(error(text), True)
     told = capsys.readouterr()
     assert told.err.count("\n") == 1
     assert not acting(told.err)
     fields = json.loads(told.out)["error"]
     assert (fields["operation"], fields["subject"], fields["cause"], fields["hint"]) == (text,) * 4
     out.note(text)
-    out.say(text)
+    out.print_text(text)
     told = capsys.readouterr()
     assert told.out == told.err == lines(text) + "\n"
     assert not acting(told.out)
@@ -143,7 +143,7 @@ class Talker(Service):
     "tiering/cli/output.py:progress",
     "tiering/cli/embedded.py:show_progress",
     "tiering/cli/embedded.py:report",
-    "tiering/cli/common.py:_tell_progress",
+    "tiering/cli/common.py:_show_status",
 )
 def test_progress_output_is_escaped() -> None:
     text = " ".join(text for text in TEXTS.values() if len(text) < 200)

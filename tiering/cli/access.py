@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 from dataclasses import asdict
 from datetime import datetime
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 from pydantic import SecretStr
@@ -15,32 +15,39 @@ from tiering.access.plan.warming import Mode
 from tiering.cli import output as out
 from tiering.cli.common import At, Json, instant
 from tiering.context import opened
+from tiering.model.text import plural
 
 if TYPE_CHECKING:
     from tiering.access.preload.plan.model import Prediction
     from tiering.access.warm.warming import Warmed
+    from tiering.stores.opening import Stores
 
 MARKETS = ("CN", "HK", "US")
 ROWS_MAX = 40
-preload_app = typer.Typer(no_args_is_help=True, help="Learned pre-loading: train the model, show it, ask it.")
-sessions_app = typer.Typer(help="Which Redis master has which users' sessions.", no_args_is_help=True)
+
+preload_app = typer.Typer(help="Train and inspect the model that predicts cache reads.", no_args_is_help=True)
+sessions_app = typer.Typer(help="Show and rebalance user sessions across Redis masters.", no_args_is_help=True)
 
 
 def warm(
-    market: Annotated[str | None, typer.Option("--market", help="CN, HK or US.  [all three]")] = None,
+    market: Annotated[str | None, typer.Option("--market", help="CN, HK or US. Default: all three.")] = None,
     mode: Annotated[
-        Mode | None, typer.Option("--mode", help="What is loaded.  [what was due last at the exchange]")
+        Mode | None, typer.Option("--mode", help="What to load. Default: the exchange's last scheduled mode.")
     ] = None,
-    dry_run: Annotated[bool, typer.Option("--dry-run", help="Show what would be loaded, and load nothing.")] = False,
+    dry_run: Annotated[bool, typer.Option("--dry-run", help="Only show what would be loaded.")] = False,
     any_day: Annotated[
-        bool, typer.Option("--any-day", help="Also on a day without trading: after Redis lost its memory, say.")
+        bool, typer.Option("--any-day", help="Also run on a non-trading day, e.g. after a Redis restart.")
     ] = False,
     at: At = None,
     as_json: Json = False,
 ) -> None:
-    """Load into the cache what is asked for most, best hits per byte first, as far as Redis has room for it.
+    """Warm the Redis cache with the most requested data.
 
-    Examples: `tiering warm --dry-run` · `tiering warm --market HK --mode pre-market` · `tiering warm --any-day --json`
+    Loads keys in order of expected hits per byte, as far as Redis has free memory. See docs/guides/warming.md.
+
+    Examples:
+        tiering warm --dry-run
+        tiering warm --market HK --mode pre-market
     """
     from tiering.access.plan.warming import mode_at
     from tiering.access.warm.warming import warm_market
@@ -81,7 +88,7 @@ def warm(
         raise typer.Exit(out.FAILED)
 
 
-def _predicted(stores: Any, now: datetime) -> tuple[Prediction, ...]:
+def _predicted(stores: Stores, now: datetime) -> tuple[Prediction, ...]:
     from tiering.access.preload import model as preload
 
     try:
@@ -92,8 +99,8 @@ def _predicted(stores: Any, now: datetime) -> tuple[Prediction, ...]:
 
 
 def _show_warmed(runs: list[Warmed], as_json: bool, dry_run: bool) -> None:
-    """Print the runs; a table shows the best of each, JSON all."""
-    heads = ["key", "bytes", "probability", "why", "left out"]
+    """Print the runs. The tables show only the top keys of each; JSON has all."""
+    heads = ["key", "bytes", "probability", "reason", "skipped"]
     tables = []
     for run in runs:
         rows = [
@@ -108,7 +115,7 @@ def _show_warmed(runs: list[Warmed], as_json: bool, dry_run: bool) -> None:
         ]
         title = f"{run.market} {run.mode}{' (dry run)' if dry_run else ''}: {run}"
         if rows:
-            tables.append(out.table_of(title, heads, rows))
+            tables.append(out.Table(title, heads, rows, ["probability", "bytes"]))
         elif not as_json:
             out.note(title)
         for note in run.notes:
@@ -118,9 +125,13 @@ def _show_warmed(runs: list[Warmed], as_json: bool, dry_run: bool) -> None:
 
 @preload_app.command()
 def train(at: At = None, as_json: Json = False) -> None:
-    """Learn from the log of reads now; deploy the model if it beats simple rules. Each night a flow does it.
+    """Train the model on the read log.
 
-    Example: `tiering preload train --json`
+    The model is deployed if it beats the simple baseline rules. A flow does this every night. See
+    docs/guides/preloading.md.
+
+    Examples:
+        tiering preload train
     """
     from tiering.access.preload import model as preload
 
@@ -132,9 +143,10 @@ def train(at: At = None, as_json: Json = False) -> None:
 
 @preload_app.command("show")
 def show_preload(at: At = None, as_json: Json = False) -> None:
-    """Show the last training, and what the deployed model expects to be read next.
+    """Show the last training and the predicted reads.
 
-    Example: `tiering preload show --at 2026-11-23T09:30+08:00`
+    Examples:
+        tiering preload show --at 2026-11-23T09:30+08:00
     """
     from tiering.access.preload import model as preload
 
@@ -142,49 +154,52 @@ def show_preload(at: At = None, as_json: Json = False) -> None:
     with opened() as stores:
         trained, expected = preload.show(stores), preload.predict(stores, now)
     rows = [[prediction.key, f"{prediction.probability:.2f}"] for prediction in expected]
-    title = f"{len(rows)} keys expected at {now:%Y-%m-%d %H:%M}Z"
+    title = f"keys expected at {now:%Y-%m-%d %H:%M}Z"
     document = {
         "training": asdict(trained) if trained else None,
         "expected": [asdict(prediction) for prediction in expected],
     }
-    out.emit(document, as_json, out.table_of(title, ["key", "probability"], rows))
+    out.emit(document, as_json, out.Table(title, ["key", "probability"], rows))
     out.note(f"last training: {trained or 'none yet'}")
 
 
 @sessions_app.command("show")
 def show_sessions(as_json: Json = False) -> None:
-    """Show the mapping: ranges of users, their hash tags and slots, and the master that has them.
+    """Show the user ranges, hash tags and slots of each master.
 
-    Example: `tiering sessions show`
+    Examples:
+        tiering sessions show
     """
     from tiering.access import rebalance as ops
 
-    stretches = ops.show(_url())
+    ranges = ops.show(_url())
     heads = ["ranges", "tags", "slots", "master", "keys"]
-    rows = [
-        (f"{s.first}–{s.last}", " – ".join(s.tags), "–".join(map(str, s.slots)), s.master, s.keys) for s in stretches
-    ]
-    out.emit({"stretches": stretches}, as_json, out.table_of("sessions", heads, rows))
+    rows = [(f"{s.first}–{s.last}", " – ".join(s.tags), "–".join(map(str, s.slots)), s.master, s.keys) for s in ranges]
+    out.emit({"stretches": ranges}, as_json, out.Table("sessions", heads, rows))
 
 
 @sessions_app.command()
 def rebalance(
-    seconds: Annotated[float, typer.Option(min=0.1, help="How long load is measured.")] = 10.0,
-    tolerance: Annotated[float, typer.Option(min=0, help="So much over the mean is even enough.")] = 0.1,
-    dry_run: Annotated[bool, typer.Option("--dry-run", help="Measure and say what would move.")] = False,
+    seconds: Annotated[float, typer.Option(min=0.1, help="How long to measure the load.")] = 10.0,
+    tolerance: Annotated[float, typer.Option(min=0, help="Acceptable load above the mean, as a fraction.")] = 0.1,
+    dry_run: Annotated[bool, typer.Option("--dry-run", help="Only measure and show what would move.")] = False,
     as_json: Json = False,
 ) -> None:
-    """Move ranges of users from busy masters to idle ones, while everybody goes on. What broke off is ended first.
+    """Move user ranges from busy masters to idle ones.
 
-    Examples: `tiering sessions rebalance --dry-run` · `tiering sessions rebalance --seconds 60`
+    Clients keep running. An interrupted move is completed first.
+
+    Examples:
+        tiering sessions rebalance --dry-run
+        tiering sessions rebalance --seconds 60
     """
     from tiering.access import rebalance as ops
 
     done = ops.rebalance(_url(), lambda: time.sleep(seconds), tolerance=tolerance, dry_run=dry_run)
     rows = [(s.number, s.slot, s.source, s.target, round(s.load)) for s in done.shifts]
-    title = "would go" if dry_run else f"went, with {done.keys} keys"
-    table = out.table_of(f"{len(rows)} ranges {title}", ["range", "slot", "from", "to", done.measure], rows)
-    loads = out.table_of("load before", ["master", done.measure], [(name, round(n)) for name, n in done.loads.items()])
+    title = "ranges to move" if dry_run else f"ranges moved ({plural(done.keys, 'key')})"
+    table = out.Table(title, ["range", "slot", "from", "to", done.measure], rows)
+    loads = out.Table("load before", ["master", done.measure], [(name, round(n)) for name, n in done.loads.items()])
     out.emit({"dry_run": dry_run, **out.plain(done)}, as_json, loads, table)
 
 
@@ -193,5 +208,5 @@ def _url() -> SecretStr:
 
     url = load_settings().redis_url
     if url is None:
-        raise errors.SettingsError("read settings", "TIERING_REDIS_URL", "not set", "Sessions are in Redis.")
+        raise errors.SettingsError("read settings", "TIERING_REDIS_URL", "not set", "Sessions are stored in Redis.")
     return url

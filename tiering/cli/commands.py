@@ -1,15 +1,20 @@
-"""Which commands there are, and how one ends: as one line on stderr and an exit code, never as a traceback.
+"""The list of commands, their help, and the conversion of errors to exit codes.
 
-A command's module is imported when the command is run, or listed by `--help`. So that the latter answers at once,
-these modules import nothing of `ops/`, `stores/` or `wiring/` before their functions are called.
+A command's module is imported only when the command runs or `--help` lists it. To keep `--help` fast, these modules
+import features and drivers inside their functions.
+
+A command's docstring is its help: a summary that fits one line, details, and `Examples:` with one command per line.
+`make docs` generates docs/reference/commands.md from it.
 """
 
 from __future__ import annotations
 
 import importlib
+import re
 import sys
+import textwrap
 from collections.abc import Iterator, Mapping, Sequence
-from typing import Any
+from typing import Annotated, Any
 
 import typer
 from typer.core import TyperGroup
@@ -18,77 +23,97 @@ from typer.main import get_command
 from tiering import errors
 from tiering.cli import output as out
 
-COMMANDS = {
-    "install": "lifecycle.maintenance:install",
-    "seed": "ingest.load:seed",
-    "load": "ingest.load:load",
-    "adopt": "ingest.adopt:app",
-    "query": "query:query",
-    "fsck": "lifecycle.maintenance:fsck",
-    "up": "platform:up",
-    "down": "platform:down",
-    "status": "platform:status",
-    "doctor": "monitor:doctor",
-    "health": "monitor:health",
-    "monitor": "monitor:monitor",
-    "alerts": "monitor:alerts_app",
-    "demo": "platform:demo",
-    "secrets": "platform:secrets_app",
-    "plan": "lifecycle.plan:plan",
-    "explain": "lifecycle.plan:explain",
-    "run": "lifecycle.moves:run",
-    "release": "lifecycle.moves:release",
-    "sweep": "lifecycle.maintenance:sweep",
-    "placement": "lifecycle.plan:placement",
-    "rehydrate": "lifecycle.moves:rehydrate",
-    "compact": "lifecycle.lake:compact",
-    "lake": "lifecycle.lake:lake_app",
-    "warm": "access:warm",
-    "erase": "erasure:erase",
-    "backup": "backup:backup",
-    "verify": "backup:verify",
-    "restore": "backup:restore",
-    "drill": "recovery:drill",
-    "recover": "recovery:recover",
-    "regions": "regions:regions",
-    "failover": "regions:failover",
-    "failback": "regions:failback",
-    "mirror": "regions:mirror",
-    "guard": "regions:guard",
-    "heartbeat": "recovery:heartbeat",
-    "wal-push": "backup:wal_push",
-    "wal-fetch": "backup:wal_fetch",
-    "backups": "backup:backups_app",
-    "evidence": "recovery:evidence_app",
-    "hold": "lifecycle.moves:hold_app",
-    "objects": "lifecycle.lake:objects_app",
-    "policies": "lifecycle.maintenance:policies_app",
-    "sessions": "access:sessions_app",
-    "scale": "scaling:app",
-    "preload": "access:preload_app",
-    "stream": "backup:stream_app",
-    "stack": "embedded:stack_app",
-    "servers": "embedded:servers_app",
+SECTIONS = {
+    "Set up and run": {
+        "up": "platform:up",
+        "down": "platform:down",
+        "status": "platform:status",
+        "demo": "platform:demo",
+        "install": "lifecycle.maintenance:install",
+        "policies": "lifecycle.maintenance:policies_app",
+        "stack": "embedded:stack_app",
+        "servers": "embedded:servers_app",
+        "secrets": "platform:secrets_app",
+    },
+    "Load and query data": {
+        "load": "ingest.load:load",
+        "seed": "ingest.load:seed",
+        "adopt": "ingest.adopt:app",
+        "query": "query:query",
+        "lake": "lifecycle.lake:lake_app",
+    },
+    "Move data between tiers": {
+        "plan": "lifecycle.plan:plan",
+        "explain": "lifecycle.plan:explain",
+        "run": "lifecycle.moves:run",
+        "release": "lifecycle.moves:release",
+        "placement": "lifecycle.plan:placement",
+        "rehydrate": "lifecycle.moves:rehydrate",
+        "objects": "lifecycle.lake:objects_app",
+        "compact": "lifecycle.lake:compact",
+    },
+    "Retain and delete data": {
+        "hold": "lifecycle.moves:hold_app",
+        "erase": "erasure:erase",
+        "sweep": "lifecycle.maintenance:sweep",
+    },
+    "Back up and restore": {
+        "backup": "backup:backup",
+        "backups": "backup:backups_app",
+        "verify": "backup:verify",
+        "restore": "backup:restore",
+        "stream": "backup:stream_app",
+        "wal-push": "backup:wal_push",
+        "wal-fetch": "backup:wal_fetch",
+    },
+    "Recover from disasters": {
+        "drill": "recovery:drill",
+        "recover": "recovery:recover",
+        "evidence": "recovery:evidence_app",
+        "heartbeat": "recovery:heartbeat",
+    },
+    "Run in several regions": {
+        "regions": "regions:regions",
+        "failover": "regions:failover",
+        "failback": "regions:failback",
+        "mirror": "regions:mirror",
+        "guard": "regions:guard",
+    },
+    "Cache and scale": {
+        "warm": "access:warm",
+        "preload": "access:preload_app",
+        "sessions": "access:sessions_app",
+        "scale": "scaling:app",
+    },
+    "Monitor and check": {
+        "health": "monitor:health",
+        "doctor": "monitor:doctor",
+        "fsck": "lifecycle.maintenance:fsck",
+        "monitor": "monitor:monitor",
+        "alerts": "monitor:alerts_app",
+    },
 }
-"""Name → module below this folder, and the function or group of commands in it."""
-
-SENTENCE_MAX = 200
+"""Heading in `--help` → command → its module in this package, and its function or group of subcommands."""
+COMMANDS = {name: target for section in SECTIONS.values() for name, target in section.items()}
+EXAMPLES = "\n\n\b\nExamples:\n"
+"""Separates description and examples in a command's help. The help formatter does not rewrap a paragraph after \\b."""
 
 
 class Commands(Mapping[str, Any]):
-    """The commands as typer wants them; each is made when it is asked for."""
+    """The commands by name, each imported and built on access."""
 
     def __getitem__(self, name: str) -> Any:
         module, _, attribute = COMMANDS[name].partition(":")
         command = getattr(importlib.import_module(f"tiering.cli.{module}"), attribute)
         group = typer.Typer(rich_markup_mode=None, add_completion=False)
-        group.callback()(lambda: None)  # with it typer makes a group, also of a single command
+        group.callback()(lambda: None)  # makes typer build a group even for a single command
         if isinstance(command, typer.Typer):
             group.add_typer(command, name=name)
         else:
             group.command(name)(command)
-        made: Any = get_command(group)
-        return made.commands[name]
+        built: Any = get_command(group)
+        _format_examples(built.commands[name])
+        return built.commands[name]
 
     def __iter__(self) -> Iterator[str]:
         return iter(COMMANDS)
@@ -97,52 +122,73 @@ class Commands(Mapping[str, Any]):
         return len(COMMANDS)
 
 
-class _Group(TyperGroup):
+def _format_examples(command: Any) -> list[str]:
+    """Keep a command's examples from being rewrapped, and return them. A group adds the first of each subcommand."""
+    description, _, block = command.help.partition("\n\nExamples:\n")
+    examples = re.split(r"(?<!\\)\n", textwrap.dedent(block)) if block else []
+    examples += [_format_examples(child)[0] for child in getattr(command, "commands", {}).values()]
+    command.help = description + EXAMPLES + textwrap.indent("\n".join(examples), "  ")
+    return examples
+
+
+class _Root(TyperGroup):
     def __init__(self, **attributes: Any) -> None:
         super().__init__(**attributes)
         self.commands = Commands()  # type: ignore[assignment]
 
     def format_commands(self, ctx: Any, formatter: Any) -> None:
-        """List the commands with their whole first sentence, which typer would cut off at the line's end."""
-        with formatter.section("Commands"):
-            formatter.write_dl(
-                [(name, command.get_short_help_str(SENTENCE_MAX)) for name, command in self.commands.items()]
-            )
+        """List the commands by task, with all summaries aligned."""
+        width = max(map(len, COMMANDS))
+        for heading, names in SECTIONS.items():
+            with formatter.section(heading):
+                formatter.write_dl([(name.ljust(width), self.commands[name].get_short_help_str(80)) for name in names])
 
 
-# Without markup: to import what draws it takes as long as all the rest of `--help`.
+# No rich markup: importing it takes as long as all the rest of `--help`.
 app = typer.Typer(
     name="tiering",
-    cls=_Group,
+    cls=_Root,
     no_args_is_help=True,
     rich_markup_mode=None,
     pretty_exceptions_enable=False,
-    add_completion=False,
     context_settings={"max_content_width": 120},
+    epilog="Run `tiering COMMAND --help` for a command's options and examples.",
 )
 
 
-@app.callback()
-def _about() -> None:
-    """Storage tiering: where every unit of data is, why, and where it goes next.
+def _print_version(is_requested: bool) -> None:
+    if is_requested:
+        from importlib.metadata import version
 
-    Exit codes: 0 done, 1 failed, 2 bad arguments, 3 checks found differences. Settings are TIERING_* variables, also
-    from `.env`; `tiering stack up` writes one.
+        out.print_text(f"tiering {version('tiering')}")
+        raise typer.Exit
+
+
+@app.callback()
+def _root(
+    _version: Annotated[
+        bool, typer.Option("--version", callback=_print_version, is_eager=True, help="Show the version and exit.")
+    ] = False,
+) -> None:
+    """Storage tiering, backup and recovery for PostgreSQL, MongoDB, Redis and S3.
+
+    Settings come from TIERING_* environment variables and from `.env`, which `tiering up` writes. Exit codes: 0
+    success, 1 failure, 2 invalid arguments or settings, 3 a check found differences, 130 interrupted.
     """
 
 
 def run(words: Sequence[str]) -> int:
-    """Run a command line; return its exit code.
+    """Run a command line and return its exit code. A known error is printed without a traceback.
 
     Raises:
-        KeyboardInterrupt: somebody wants it to end.
+        KeyboardInterrupt: the user interrupted the command.
     """
     out.prepare_logging()
     as_json = "--json" in words
     try:
         return int(app(list(words), prog_name="tiering", standalone_mode=False) or 0)
     except errors.TieringError as exc:
-        out.say_error(exc, as_json)
+        out.print_error(exc, as_json)
         return out.exit_code(exc)
     except BrokenPipeError:
         sys.stderr.close()  # the reader has closed the pipe
@@ -154,13 +200,13 @@ def run(words: Sequence[str]) -> int:
 
 
 def _usage_code(exc: Exception, as_json: bool) -> int:
-    """Show a usage error as typer does; hand anything unknown on."""
+    """Print a usage error as typer does and return its exit code. Re-raise any other exception."""
     show, code = getattr(exc, "show", None), getattr(exc, "exit_code", None)
     if callable(show) and isinstance(code, int):
         show()
         if as_json:
             out.emit({"error": {"type": type(exc).__name__, "message": str(exc)}}, True)
         return code
-    if "interrupt" in str(exc).lower():  # DuckDB's way of saying Ctrl-C
+    if "interrupt" in str(exc).lower():  # how DuckDB reports Ctrl-C
         raise KeyboardInterrupt from None
     raise exc

@@ -21,79 +21,76 @@ if TYPE_CHECKING:
     from tiering.service import Service
     from tiering.stores.opening import Stores
 
-Json = Annotated[bool, typer.Option("--json", help="One JSON document on stdout; everything else goes to stderr.")]
-Class = Annotated[str | None, typer.Option("--class", help="Only datasets of this data class.")]
-OneDataset = Annotated[str | None, typer.Option("--dataset", help="Only this dataset.")]
+Json = Annotated[bool, typer.Option("--json", help="Print the result as one JSON document.")]
+Class = Annotated[str | None, typer.Option("--class", metavar="<class>", help="Only datasets of this data class.")]
+OneDataset = Annotated[str | None, typer.Option("--dataset", metavar="<dataset>", help="Only this dataset.")]
 At = Annotated[
-    str | None, typer.Option("--at", help="The instant to judge ages at, with time zone: 2026-11-22T08:00Z.  [now]")
+    str | None,
+    typer.Option("--at", metavar="<time>", help="Act as of this time, such as 2026-11-22T08:00Z. Default: now."),
 ]
 
 
 def actor() -> str:
-    """Name the person for the audit trail."""
+    """Return the name that the audit trail records for the current user."""
     try:
         return f"tiering ({getpass.getuser()})"
     except (KeyError, OSError):  # a user id without a name, as in many containers
         return "tiering"
 
 
-def unit_named(stores: Stores, text: str) -> Unit:
-    """Read a unit's name as `explain` writes it: `market_bars/2024-01-05`, with or without `T08` and `/g2`.
+def parse_unit(stores: Stores, text: str) -> Unit:
+    """Parse a unit name as `explain` prints it: `market_bars/2024-01-05`, optionally with `T08` and `/g2`.
 
     Raises:
-        BadArgument: no dataset, no date, or not where a unit begins.
+        BadArgument: the dataset is unknown, the date is invalid, or no unit starts at that date.
     """
     parts = text.split("/")
-    hint = "Write it as `tiering explain` does: market_bars/2024-01-05."
+    hint = "Use a name from `tiering explain`, such as market_bars/2024-01-05."
     dataset = stores.policies.dataset(parts[0])
     if dataset is None or len(parts) not in (2, 3):
-        raise errors.BadArgument("read unit name", text, "no unit of a known dataset", hint)
+        raise errors.BadArgument("read unit name", text, "not a unit of a known dataset", hint)
     try:
         begin = datetime.strptime(parts[1], "%Y-%m-%dT%H" if "T" in parts[1] else "%Y-%m-%d").replace(tzinfo=UTC)
     except ValueError:
-        raise errors.BadArgument("read unit name", text, f"{parts[1]!r} is no date", hint) from None
+        raise errors.BadArgument("read unit name", text, f"{parts[1]!r} is not a date", hint) from None
     bounds = unit_of(begin, dataset.unit)
     if bounds[0] != begin:
-        raise errors.BadArgument(
-            "read unit name",
-            text,
-            f"units of {dataset.name} are {dataset.unit} long",
-            f"You mean {bounds[0]:%Y-%m-%d}.",
-        )
+        cause = f"units of {dataset.name} are {dataset.unit} long"
+        raise errors.BadArgument("read unit name", text, cause, f"Did you mean {bounds[0]:%Y-%m-%d}?")
     return Unit(dataset.name, *bounds)
 
 
-def instant(text: str | None) -> datetime:
-    """Read --at.
+def instant(text: str | None, option: str = "--at") -> datetime:
+    """Parse the value of a time option; None means now.
 
     Raises:
-        BadParameter: no instant, or one without time zone.
+        BadParameter: it is not a timestamp, or has no time zone.
     """
     if text is None:
         return datetime.now(UTC)
     try:
         return parse_instant(text)
     except errors.BadArgument as exc:
-        raise typer.BadParameter(f"{text!r}: {exc.cause}. {exc.hint}", param_hint="--at") from None
+        raise typer.BadParameter(f"{text!r}: {exc.cause}. {exc.hint}", param_hint=option) from None
 
 
 def run_in_foreground(service: Service) -> dict[str, object]:
-    """Run a service until SIGTERM or Ctrl-C, with a status line on a terminal; return what it did."""
+    """Run a service until SIGTERM or Ctrl-C, with a status line on a terminal; return its result."""
     stop = threading.Event()
     for number in (signal.SIGTERM, signal.SIGINT):
         signal.signal(number, lambda *_: stop.set())
     ended = threading.Event()
-    teller = threading.Thread(target=_tell_progress, args=(service, ended), name="progress")
-    teller.start()
+    status = threading.Thread(target=_show_status, args=(service, ended), name="progress")
+    status.start()
     try:
         service.run(stop)
     finally:
         ended.set()
-        teller.join()
+        status.join()
     return service.result()
 
 
-def _tell_progress(service: Service, ended: threading.Event) -> None:
+def _show_status(service: Service, ended: threading.Event) -> None:
     if not sys.stderr.isatty():
         return
     while not ended.wait(1.0):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 import sys
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Collection, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
@@ -14,36 +14,43 @@ import typer
 from tiering import errors
 from tiering.cli import output as out
 from tiering.cli.common import Json
-from tiering.model.text import one_line
+from tiering.model.text import one_line, plural
 
 if TYPE_CHECKING:
     from tiering.embedded import Stack
     from tiering.embedded.install.lock import Lock
+    from tiering.embedded.stack import Report
 
-stack_app = typer.Typer(help="The embedded stack: PostgreSQL, Redis Cluster, MongoDB and S3, installed on first use.")
+stack_app = typer.Typer(help="Start and stop the embedded servers, without Prefect.", no_args_is_help=True)
+servers_app = typer.Typer(help="Install and verify the programs of the embedded servers.", no_args_is_help=True)
+
 Directory = Annotated[
-    Path, typer.Option("--dir", envvar="TIERING_STACK_DIR", help="Where ports, passwords, data and logs live.")
+    Path, typer.Option("--dir", envvar="TIERING_STACK_DIR", help="Directory for the servers' data, logs and passwords.")
 ]
 DEFAULT_DIRECTORY = Path(".stack")
+PLATFORMS = ("linux-64", "linux-aarch64", "osx-64", "osx-arm64")
 UNDER_WAY = re.compile("starting|stopping|applying")
 IN_TABLE = re.compile(f"{UNDER_WAY.pattern}|up in .*|already up|stopped")
 """Reports that the table of servers makes redundant."""
-servers_app = typer.Typer(help="Install and verify the programs of PostgreSQL, Redis and MongoDB from conda-forge.")
-PLATFORMS = ("linux-64", "linux-aarch64", "osx-64", "osx-arm64")
 
 
 @stack_app.command()
 def up(
     directory: Directory = DEFAULT_DIRECTORY,
     as_json: Json = False,
-    env: Path = Path(".env"),
+    env: Annotated[Path, typer.Option(help="File to write the servers' URLs and keys to.")] = Path(".env"),
     regions: Annotated[
-        int, typer.Option(min=1, max=2, help="2: copies of all stores in a second region, and a witness in a third.")
+        int, typer.Option(min=1, max=2, help="2 adds replicas in a second region and a witness in a third.")
     ] = 1,
 ) -> None:
-    """Start what is not running, and write the servers' URLs to `.env`.
+    """Start PostgreSQL, Redis Cluster, MongoDB and S3.
 
-    A service whose TIERING_*_URL is set in the environment is yours: it is neither started nor written.
+    Installs the servers on first use, starts those that are not running, and writes their URLs to `.env`. A service
+    whose TIERING_*_URL is set in the environment is external: it is not started or written to `.env`.
+
+    Examples:
+        tiering stack up
+        tiering stack up --regions 2
     """
     from tiering.backup.migration import back_up_migrated
     from tiering.embedded import SERVICES, Stack, find_given_services
@@ -66,7 +73,11 @@ def up(
 
 @stack_app.command()
 def down(directory: Directory = DEFAULT_DIRECTORY, as_json: Json = False) -> None:
-    """Stop the servers; their data stays."""
+    """Stop the embedded servers and keep their data.
+
+    Examples:
+        tiering stack down
+    """
     from tiering.embedded import Stack
 
     with show_progress(IN_TABLE) as report:
@@ -77,28 +88,33 @@ def down(directory: Directory = DEFAULT_DIRECTORY, as_json: Json = False) -> Non
 
 @stack_app.command()
 def status(directory: Directory = DEFAULT_DIRECTORY, as_json: Json = False) -> None:
-    """Show every server, its process and port; exit code 1 when one is down."""
+    """Show each server's state, process ID and port.
+
+    Exits with 1 if a server is down.
+
+    Examples:
+        tiering stack status --json
+    """
     from tiering.embedded import Stack
 
     if not _show(Stack(directory), as_json):
-        raise typer.Exit(1)
+        raise typer.Exit(out.FAILED)
 
 
-def _start_regions(stack: Stack, env: Path, external: Collection[str], report: Callable[[str, str], None]) -> None:
-    from tiering import errors
+def _start_regions(stack: Stack, env: Path, external: Collection[str], report: Report) -> None:
     from tiering.regions.api.embedded import start_embedded_regions
     from tiering.regions.api.status import read_region_policy
     from tiering.settings import load_settings
 
     if external:
-        cause = f"{', '.join(sorted(external))}: it is yours, and so are its copies"
-        raise errors.SettingsError("start", "a second region", cause, "Write where they are (docs/guides/regions.md).")
-    stack.write_env(env)  # says where the policy file is
+        cause = f"{', '.join(sorted(external))}: you run this server, so you must also run its replicas"
+        raise errors.SettingsError("start", "a second region", cause, "See docs/guides/regions.md.")
+    stack.write_env(env)  # the settings are needed to find the policy file
     start_embedded_regions(stack, read_region_policy(load_settings(env).policies), env, report)
 
 
 @contextmanager
-def show_progress(hidden: re.Pattern[str] = UNDER_WAY) -> Iterator[Callable[[str, str], None]]:
+def show_progress(hidden: re.Pattern[str] = UNDER_WAY) -> Iterator[Report]:
     """Yield a callback that prints one line on stderr for each report of a service.
 
     Reports that match `hidden` get no line. On a terminal they appear beside a spinner until the next one arrives.
@@ -136,7 +152,7 @@ def _show(stack: Stack, as_json: bool) -> bool:
     shown = [
         (row["server"], "up" if row["up"] else "down", str(row["pid"] or ""), str(row["port"] or "")) for row in rows
     ]
-    table = out.table_of("", ["server", "state", "pid", "port"], shown)
+    table = out.Table("", ["server", "state", "pid", "port"], shown)
     out.emit({"directory": stack.directory, "servers": rows}, as_json, table)
     return all(row["up"] for row in rows)
 
@@ -145,15 +161,18 @@ def _show(stack: Stack, as_json: bool) -> bool:
 def install(
     download_to: Annotated[
         Path | None,
-        typer.Option(metavar="DIR", help="Only download the archives, as a folder for TIERING_SERVERS_ARCHIVES."),
+        typer.Option(help="Only download, for TIERING_SERVERS_ARCHIVES on an offline machine."),
     ] = None,
     as_json: Json = False,
 ) -> None:
-    """Download and install the locked servers, unless they are installed.
+    """Download and install the servers from conda-forge.
 
-    `tiering up` does this on first use. Backups, drills and restores never download anything.
+    Installs the locked versions of PostgreSQL, Redis and MongoDB, unless they are installed already. `tiering up` does
+    this on first use. Backups, drills and restores never download anything. See docs/reference/servers.md.
 
-    Example: `tiering servers install --download-to /media/usb/servers`
+    Examples:
+        tiering servers install
+        tiering servers install --download-to /media/usb/servers
     """
     from tiering.embedded import install as installer
     from tiering.embedded.install.cache import INSTALLED_LOCK
@@ -173,9 +192,12 @@ def verify(
     repair: Annotated[bool, typer.Option("--repair", help="Replace the files that are missing or changed.")] = False,
     as_json: Json = False,
 ) -> None:
-    """Compare every installed file with its SHA-256; exit code 3 if one is missing or changed.
+    """Check every installed file against its SHA-256.
 
-    Example: `tiering servers verify --repair`
+    Exits with 3 if a file is missing or changed.
+
+    Examples:
+        tiering servers verify --repair
     """
     from tiering.embedded import install as installer
 
@@ -185,7 +207,7 @@ def verify(
         out.emit(found, as_json)
     else:
         verdict = f"{len(found.damaged):,} {'repaired' if found.repaired else 'damaged'}"
-        out.say("\n".join([*found.damaged, f"{found.directory}: {found.files:,} files, {verdict}"]))
+        out.print_text("\n".join([*found.damaged, f"{found.directory}: {plural(found.files, 'file')}, {verdict}"]))
     if found.damaged and not found.repaired:
         out.note("HINT: Run `tiering servers verify --repair`.")
         raise typer.Exit(out.DIFFERENCES)
@@ -197,9 +219,12 @@ def lock(
     platform: Annotated[str | None, typer.Option(help=f"One of {', '.join(PLATFORMS)}. Default: this one.")] = None,
     as_json: Json = False,
 ) -> None:
-    """Write a lock with the newest packages of the supported major versions, for TIERING_SERVERS_LOCK.
+    """Write a lock file with the newest server packages.
 
-    Example: `tiering servers lock osx-arm64.json --platform osx-arm64`
+    Stays within the supported major versions. To use the file, set TIERING_SERVERS_LOCK.
+
+    Examples:
+        tiering servers lock osx-arm64.json --platform osx-arm64
     """
     from tiering.embedded.install.conda import solve
     from tiering.embedded.install.lock import current_platform
@@ -220,6 +245,6 @@ def lock(
 def _show_lock(lock: Lock, key: str, path: Path, as_json: bool) -> None:
     rows = [{"name": one.name, "version": one.version, "license": one.license} for one in lock.servers]
     document = {key: path, "platform": lock.platform, "download_bytes": lock.size, "servers": rows}
-    out.emit(document, as_json, out.table_of("", ["package", "version", "licence"], [[*row.values()] for row in rows]))
+    out.emit(document, as_json, out.Table("", ["package", "version", "licence"], [[*row.values()] for row in rows]))
     if not as_json:
-        out.say(str(path))
+        out.print_text(str(path))

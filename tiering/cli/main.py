@@ -1,8 +1,4 @@
-"""Start the `tiering` command. The commands are listed in commands.py.
-
-Exit codes: 0 done · 1 failed · 2 bad arguments or configuration · 3 checks found differences · 130 interrupted.
-Does not: import what a command needs; that is imported when the command runs.
-"""
+"""Entry point of the `tiering` command. It handles Ctrl-C from the first import on; commands.py does the rest."""
 
 from __future__ import annotations
 
@@ -16,11 +12,11 @@ from types import FrameType
 from typing import Any, NoReturn
 
 INTERRUPTED = 130
-AGAIN_SECONDS = 0.01
+RETRY_SECONDS = 0.01
 
 
-def _leave() -> NoReturn:
-    sys.stderr.write("interrupted; what was begun goes on with the next run\n")
+def _exit_interrupted() -> NoReturn:
+    sys.stderr.write("interrupted; the next run resumes any unfinished work\n")
     sys.exit(INTERRUPTED)
 
 
@@ -28,14 +24,14 @@ try:
     from tiering.cli.commands import app as app
     from tiering.cli.commands import run
 except KeyboardInterrupt:
-    _leave()
+    _exit_interrupted()
 
 
 def _interrupt(_number: int, frame: FrameType | None) -> None:
-    """Answer Ctrl-C; while something is imported, at the end of that.
+    """Raise KeyboardInterrupt, but defer it until the end of an import in progress.
 
-    An import runs hundreds of callbacks and much native code, which swallow exceptions, and half a module is of no use
-    to those who tidy up afterwards.
+    An import runs hundreds of callbacks and much native code, which swallow exceptions, and cleanup code cannot use a
+    half-imported module.
     """
     outermost_import = None
     while frame:
@@ -55,38 +51,38 @@ def _interrupt(_number: int, frame: FrameType | None) -> None:
 
 @contextmanager
 def _interruptible() -> Iterator[None]:
-    """Answer Ctrl-C in our way, unless it is ignored or somebody else's already."""
-    ours = threading.current_thread() is threading.main_thread() and (
+    """Install the SIGINT handler, unless the signal is ignored or already has a custom handler."""
+    is_default = threading.current_thread() is threading.main_thread() and (
         signal.getsignal(signal.SIGINT) is signal.default_int_handler
     )
-    if ours:
+    if is_default:
         signal.signal(signal.SIGINT, _interrupt)
     before, sys.unraisablehook = sys.unraisablehook, _interrupt_again
     try:
         yield
     finally:
         sys.unraisablehook = before
-        if ours:
+        if is_default:
             signal.signal(signal.SIGINT, signal.default_int_handler)
 
 
 def _interrupt_again(lost: Any) -> None:
-    """Repeat a Ctrl-C that fell into a callback: Python prints it, and goes on."""
+    """Resend a Ctrl-C that was raised in a callback, where Python would print it and continue."""
     if issubclass(lost.exc_type, KeyboardInterrupt):
-        threading.Timer(AGAIN_SECONDS, _thread.interrupt_main).start()
+        threading.Timer(RETRY_SECONDS, _thread.interrupt_main).start()
     else:
         sys.__unraisablehook__(lost)
 
 
 def main(arguments: Sequence[str] | None = None) -> None:
-    """Run the command; errors end as one line on stderr and an exit code, never as a traceback."""
+    """Run a command line and exit with its code."""
     try:
         with _interruptible():
             code = run(sys.argv[1:] if arguments is None else arguments)
     except KeyboardInterrupt:
         code = INTERRUPTED
-    if code == INTERRUPTED:  # typer answers Ctrl-C with the code alone
-        _leave()
+    if code == INTERRUPTED:  # on Ctrl-C typer returns this code and prints nothing
+        _exit_interrupted()
     sys.exit(code)
 
 

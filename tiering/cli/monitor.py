@@ -12,17 +12,20 @@ import typer
 from tiering import errors
 from tiering.cli import output as out
 from tiering.cli.common import Json, actor, run_in_foreground
+from tiering.model.text import plural
 
 BETWEEN_SECONDS, ANSWER_SECONDS = 1.0, 15.0
-alerts_app = typer.Typer(help="Alerts: what rings when, who is told; silence one for a while.", no_args_is_help=True)
+alerts_app = typer.Typer(help="List, silence, test and export alerts.", no_args_is_help=True)
 
 
 def doctor(as_json: Json = False) -> None:
-    """Look at every server that the settings name: what works there, what does not, and what to do. Changes nothing.
+    """Check the configured servers and suggest fixes.
 
-    Exit code 3 where something keeps data from moving.
+    Reports which features work on each server and changes nothing. Exits with 3 if a problem prevents data from moving.
+    See docs/reference/servers.md.
 
-    Example: `tiering doctor`
+    Examples:
+        tiering doctor
     """
     from tiering.context import load_policies
     from tiering.monitor.doctor import examine
@@ -31,43 +34,50 @@ def doctor(as_json: Json = False) -> None:
 
     settings = load_settings()
     policies = load_policies(settings.policies)
-    with out.progress("looking at") as advance:
+    with out.progress("checking") as advance:
         remarks = []
         for remark in examine(settings, policies):
             remarks.append(remark)
             advance(1, remark.server)
     problems = [remark for remark in remarks if remark.verdict is Verdict.PROBLEM]
     rows = [(one.server, one.topic, one.verdict, one.text, one.remedy) for one in remarks]
-    heads = ["server", "what", "verdict", "found", "what to do"]
-    out.emit({"remarks": remarks, "problems": len(problems)}, as_json, out.table_of("", heads, rows))
+    heads = ["server", "check", "verdict", "finding", "remedy"]
+    out.emit({"remarks": remarks, "problems": len(problems)}, as_json, out.Table("", heads, rows, ["check"]))
     if problems:
-        out.note(f"{len(problems)} of {len(remarks)} findings keep data from moving.")
+        out.note(f"{plural(len(problems), 'problem prevents', 'problems prevent')} data from moving.")
         raise typer.Exit(out.DIFFERENCES)
 
 
 def monitor(
-    listen: Annotated[str, typer.Option(help="host:port of the page.  [TIERING_MONITOR_LISTEN, 127.0.0.1:9464]")] = "",
-    alerts: Annotated[bool, typer.Option(help="Tell people of alerts. Not where Prometheus does.")] = True,
-    seconds: Annotated[float | None, typer.Option(help="End after so long.  [never]", min=1)] = None,
+    listen: Annotated[str, typer.Option(help="HOST:PORT. Default: TIERING_MONITOR_LISTEN or 127.0.0.1:9464.")] = "",
+    alerts: Annotated[bool, typer.Option(help="Send notifications; disable if Prometheus does.")] = True,
+    seconds: Annotated[float | None, typer.Option(help="Exit after this many seconds.", min=1)] = None,
     as_json: Json = False,
 ) -> None:
-    """Watch over every store: a page for people, `/metrics` for Prometheus, and who has to know is told of alerts.
+    """Serve the status page and /metrics, and send alerts.
 
-    `tiering up` runs one. Only reads.
+    Polls every store read-only and exposes its metrics to Prometheus. `tiering up` starts a monitor automatically. See
+    docs/guides/monitoring.md.
 
-    Example: `tiering monitor` · `tiering monitor --listen 0.0.0.0:9464 --no-alerts`
+    Examples:
+        tiering monitor
+        tiering monitor --listen 0.0.0.0:9464 --no-alerts
     """
     from tiering.monitor.api import Monitor
 
     service = Monitor(out.note, listen, alerts, seconds=math.inf if seconds is None else seconds)
     document = run_in_foreground(service)
-    out.emit(document, as_json, out.table_of("ringing", ["alert", "of"], document["ringing"]))  # type: ignore[arg-type]
+    out.emit(document, as_json, out.Table("firing alerts", ["alert", "subject"], document["ringing"]))  # type: ignore[arg-type]
 
 
 def health(as_json: Json = False) -> None:
-    """Look at every store once, and show the numbers. Exit code 3 where one is beyond the limit of an alert.
+    """Show the current metrics of every store.
 
-    Example: `tiering health` · `tiering health --json`
+    Exits with 3 if a metric is past the threshold of an alert, or a store does not respond.
+
+    Examples:
+        tiering health
+        tiering health --json
     """
     from tiering.monitor.api import watch
     from tiering.monitor.plan.alerts import BY_NAME
@@ -78,7 +88,7 @@ def health(as_json: Json = False) -> None:
     with watch(load_settings(), BETWEEN_SECONDS) as watched:
         rounds = Rounds(watched, lambda news, standings: None, dict, tells=True, answer_seconds=ANSWER_SECONDS)
         rounds.look()
-        time.sleep(BETWEEN_SECONDS)  # rates need two looks
+        time.sleep(BETWEEN_SECONDS)  # rates need two samples
         rounds.look()
         problems = {one.name: one.problem or "it did not answer in time" for one in watched if not one.newest()}
     state = rounds.state
@@ -95,9 +105,9 @@ def health(as_json: Json = False) -> None:
         (number.name, series.of, shown(number, state.values[series]), beyond.get((number.name, series.of), ""))
         for number, series in found
     ]
-    tables = [out.table_of("", ["number", "of", "value", "alert"], shown_rows)]
+    tables = [out.Table("", ["metric", "subject", "value", "alert"], shown_rows)]
     if problems:
-        tables.append(out.table_of("no data", ["store", "why"], list(problems.items())))
+        tables.append(out.Table("no data", ["store", "reason"], problems.items()))
     out.emit({"numbers": rows, "silent": problems}, as_json, *tables)
     for name in sorted(set(beyond.values())):
         out.note(f"{name}: {BY_NAME[name].text} {BY_NAME[name].first}")
@@ -107,9 +117,10 @@ def health(as_json: Json = False) -> None:
 
 @alerts_app.command("list")
 def list_alerts(as_json: Json = False) -> None:
-    """List the alerts with their limits, and which are silenced.
+    """List the alerts, their thresholds and active silences.
 
-    Example: `tiering alerts list`
+    Examples:
+        tiering alerts list
     """
     from tiering.monitor.plan.alerts import ALERTS
     from tiering.monitor.plan.metrics import BY_NAME, shown, shown_seconds
@@ -126,20 +137,24 @@ def list_alerts(as_json: Json = False) -> None:
         rows.append((alert.name, str(alert.severity), when + lasts, until, reason))
     names = ["alert", "severity", "rings_when", "silent_until", "reason"]
     document = {"alerts": [dict(zip(names, row, strict=True)) for row in rows]}
-    heads = [name.replace("_", " ") for name in names]
-    out.emit(document, as_json, out.table_of("", heads, [(*row[:3], row[3] or "", row[4]) for row in rows]))
+    out.emit(document, as_json, out.Table("", ["alert", "severity", "fires when", "silenced until", "reason"], rows))
 
 
 @alerts_app.command("silence")
 def silence_alert(
-    name: Annotated[str, typer.Argument(help="As `tiering alerts list` has it.")],
-    reason: Annotated[str, typer.Option(help="Why; others read it.")],
-    lasts: Annotated[str, typer.Option("--for", help="How long: 4h, 2d. 0h ends a silence.")] = "4h",
+    name: Annotated[str, typer.Argument(help="A name from `tiering alerts list`.")],
+    reason: Annotated[str, typer.Option(help="The reason, shown to other operators.")],
+    lasts: Annotated[
+        str, typer.Option("--for", metavar="<duration>", help="Such as 4h or 2d; 0h ends a silence.")
+    ] = "4h",
     as_json: Json = False,
 ) -> None:
-    """Tell nobody of an alert for a while. It is judged and shown all the same.
+    """Suppress an alert's notifications temporarily.
 
-    Example: `tiering alerts silence StorageFills --for 2d --reason "a new disk comes on Monday"`
+    The alert is still evaluated and shown.
+
+    Examples:
+        tiering alerts silence StorageFills --for 2d --reason "new disk on Monday"
     """
     from tiering.monitor.plan.alerts import BY_NAME
     from tiering.monitor.stores.silences import silence
@@ -148,40 +163,44 @@ def silence_alert(
     from tiering.stores.postgres.connection import Postgres
 
     if name not in BY_NAME:
-        raise errors.BadArgument("silence", name, "no such alert", f"There are: {', '.join(BY_NAME)}.")
+        raise errors.BadArgument("silence", name, "no such alert", f"Known alerts: {', '.join(BY_NAME)}.")
     until = add(datetime.now(UTC), parse_span(lasts))
     silence(Postgres(load_settings().warm_pg_url, "silences"), name, until, reason, actor())
-    out.emit(
-        {"alert": name, "silent_until": until}, as_json, out.table_of("", ["alert", "silent until"], [(name, until)])
-    )
+    out.emit({"alert": name, "silent_until": until}, as_json, out.record("", {"alert": name, "silenced_until": until}))
 
 
 @alerts_app.command("test")
 def send_test(as_json: Json = False) -> None:
-    """Send a notice to everybody who would be told of an alert; exit code 1 where one does not arrive.
+    """Send a test notification to every configured channel.
 
-    Example: `tiering alerts test`
+    Exits with 1 if a delivery fails.
+
+    Examples:
+        tiering alerts test
     """
     from tiering.recovery.notify import Notice, tell
     from tiering.settings import load_settings
 
     urls = load_settings().notify_urls
     if urls is None:
-        hint = "Set it to addresses as https://appriseit.com/services/ has them, e.g. mailto://user:password@host."
-        raise errors.SettingsError("tell", "anybody", "TIERING_NOTIFY_URLS is not set", hint)
-    text = "This is a test. Alerts of the storage tiers will come this way."
+        hint = "Set it to Apprise URLs (https://appriseit.com/services/), such as mailto://user:password@host."
+        raise errors.SettingsError("send", "a test notification", "TIERING_NOTIFY_URLS is not set", hint)
+    text = "This is a test. Storage tiering alerts will be sent to this channel."
     deliveries = tell(urls, Notice("tiering: a test", text, is_good=True))
-    rows = [(one.channel, one.problem or "told") for one in deliveries]
-    out.emit({"deliveries": deliveries}, as_json, out.table_of("", ["channel", "result"], rows))
+    rows = [(one.channel, one.problem or "sent") for one in deliveries]
+    out.emit({"deliveries": deliveries}, as_json, out.Table("", ["channel", "result"], rows))
     if any(one.problem for one in deliveries):
         raise typer.Exit(out.FAILED)
 
 
 @alerts_app.command("rules")
 def write_rules(as_json: Json = False) -> None:
-    """Write the same alerts as rules for Prometheus; run the monitor with `--no-alerts` then.
+    """Print the alerts as Prometheus rules.
 
-    Example: `tiering alerts rules > alerts.yaml`
+    If Prometheus sends the alerts, run the monitor with --no-alerts.
+
+    Examples:
+        tiering alerts rules > alerts.yaml
     """
     from tiering.monitor.plan.rules import write_rules
 
@@ -189,14 +208,15 @@ def write_rules(as_json: Json = False) -> None:
     if as_json:
         out.emit({"rules": text}, as_json)
     else:
-        out.say(text.rstrip())
+        out.print_text(text.rstrip())
 
 
 @alerts_app.command("dashboard")
 def write_dashboard(as_json: Json = False) -> None:
-    """Write a dashboard for Grafana, of what Prometheus reads from `/metrics`.
+    """Print a Grafana dashboard for the Prometheus metrics.
 
-    Example: `tiering alerts dashboard > tiering.json`
+    Examples:
+        tiering alerts dashboard > tiering.json
     """
     from tiering.monitor.plan.dashboard import write_dashboard
 
@@ -204,4 +224,4 @@ def write_dashboard(as_json: Json = False) -> None:
     if as_json:
         out.emit({"dashboard": text}, as_json)
     else:
-        out.say(text.rstrip())
+        out.print_text(text.rstrip())

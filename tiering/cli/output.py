@@ -1,61 +1,64 @@
-"""What the `tiering` command says: one JSON document or a table on stdout, everything else on stderr."""
+"""Print results on stdout, as one JSON document or as tables, and everything else on stderr."""
 
 from __future__ import annotations
 
 import json
 import logging
+import re
+import shutil
 import sys
-from collections.abc import Iterable, Iterator, Sequence
+import textwrap
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from contextlib import contextmanager
-from dataclasses import asdict, dataclass, is_dataclass
-from datetime import UTC, date, datetime
+from dataclasses import asdict, is_dataclass
+from datetime import UTC, datetime
 from math import isfinite
 from typing import Any
 
+import typer
+
 from tiering import errors
+from tiering.cli.table import Table as Table
+from tiering.cli.table import print_tables
 from tiering.model.text import lines, log_record, one_line
 
 FAILED, BAD_ARGUMENTS, DIFFERENCES = 1, 2, 3
-
-
-@dataclass(frozen=True, slots=True)
-class Table:
-    """Columns of values for a person: rich draws them, which scripts that ask for --json do not wait for."""
-
-    title: str
-    columns: Sequence[str]
-    rows: Sequence[Sequence[Any]]
+PIPE_COLUMNS = 200
+"""The width of output that does not go to a terminal, unless COLUMNS is set."""
 
 
 def exit_code(error: errors.TieringError) -> int:
-    """Choose the exit code: 2 where the command line or the configuration is wrong, else 1."""
+    """Return 2 for an error in the arguments or the configuration, and 1 for any other."""
     from tiering.query.plan.syntax import BadQuery
 
-    is_users = isinstance(error, errors.SettingsError | errors.PolicyError | errors.BadArgument | BadQuery)
-    return BAD_ARGUMENTS if is_users else FAILED
+    is_usage = isinstance(error, errors.SettingsError | errors.PolicyError | errors.BadArgument | BadQuery)
+    return BAD_ARGUMENTS if is_usage else FAILED
 
 
 def prepare_logging() -> None:
-    """Send log lines to stderr, where they are in nobody's way."""
+    """Send warnings and errors of all loggers to stderr."""
     logging.setLogRecordFactory(log_record)
-    logging.basicConfig(stream=sys.stderr, level=logging.WARNING, format="%(levelname)s %(name)s: %(message)s")
+    handler = logging.StreamHandler()
+    handler.setLevel(logging.WARNING)  # on the handler, because Great Expectations lowers its own loggers' level
+    logging.basicConfig(handlers=[handler], format="%(levelname)s %(name)s: %(message)s")
 
 
 def emit(document: Any, as_json: bool, *tables: Table) -> None:
-    """Print the one JSON document, or the tables."""
+    """Print a command's result: the document with --json, and the tables otherwise."""
     if as_json:
         sys.stdout.write(_as_json(plain(document)))
-        sys.stdout.flush()
-        return
-    from rich.console import Console
+    elif tables:
+        print_tables(tables, _width())
+    sys.stdout.flush()
 
-    console = Console(width=None if sys.stdout.isatty() else 200)
-    for table in tables:
-        console.print(_drawn(table))
+
+def record(title: str, fields: Mapping[str, Any]) -> Table:
+    """Make a table of one row."""
+    return Table(title, [name.replace("_", " ") for name in fields], [fields.values()])
 
 
 def plain(value: Any) -> Any:
-    """Turn values into what JSON has: instants as ISO text, decimals as text with every digit, tuples as lists."""
+    """Convert a value to JSON types: timestamps to ISO 8601, decimals to exact strings, tuples to lists."""
     if is_dataclass(value) and not isinstance(value, type):
         return plain(asdict(value))
     if isinstance(value, dict):
@@ -71,11 +74,22 @@ def plain(value: Any) -> Any:
     return value.hex() if isinstance(value, bytes) else str(value)
 
 
-def say_error(error: BaseException, as_json: bool) -> None:
-    """Print an error as one line on stderr; with --json also as the one document on stdout."""
-    sys.stderr.write(one_line(" ".join(str(error).split())) + "\n")
+def _as_json(document: Any) -> str:
+    """Serialise a document without escaping non-ASCII text, except lone surrogates (as in undecodable file names)."""
+    text = json.dumps(document, ensure_ascii=False) + "\n"
+    return text if text.isascii() else text.encode("utf-8", "backslashreplace").decode()
+
+
+def print_text(text: str) -> None:
+    """Print a result that is text rather than a table on stdout, without wrapping it."""
+    sys.stdout.write(lines(text) + "\n")
+
+
+def print_error(error: BaseException, as_json: bool) -> None:
+    """Print an error as one line on stderr, and with --json also as the document on stdout."""
+    note(" ".join(str(error).split()))
     if as_json:
-        # A wrong argument has been a NotFound for those who read this since the first release.
+        # Since the first release, scripts have seen a bad argument as NotFound.
         kind = errors.NotFound if isinstance(error, errors.BadArgument) else type(error)
         fields = {"type": kind.__name__, "message": str(error)}
         if isinstance(error, errors.TieringError):
@@ -83,65 +97,29 @@ def say_error(error: BaseException, as_json: bool) -> None:
         sys.stdout.write(_as_json({"error": fields}))
 
 
-def _as_json(document: Any) -> str:
-    """Write a document as it is; half a character, as in a file's name of another encoding, as JSON spells it."""
-    text = json.dumps(document, ensure_ascii=False) + "\n"
-    return text if text.isascii() else text.encode("utf-8", "backslashreplace").decode()
+def exit_on_problems(problems: Collection[object], code: int = FAILED) -> None:
+    """If there are problems, print each on stderr and exit with `code`."""
+    for problem in problems:
+        note(str(problem))
+    if problems:
+        raise typer.Exit(code)
 
 
 def note(text: str) -> None:
-    """Say something to the person, on stderr."""
-    sys.stderr.write(lines(text) + "\n")
+    """Print a message on stderr. Long lines are wrapped only on a terminal, so that logs can be searched."""
+    parts: Iterable[str] = lines(text).split("\n")
+    sys.stderr.write("\n".join(map(_wrap, parts) if sys.stderr.isatty() else parts) + "\n")
 
 
-def say(text: str) -> None:
-    """Say a text of several lines on stdout, where others would get a table."""
-    sys.stdout.write(lines(text) + "\n")
+def _wrap(line: str) -> str:
+    """Wrap a line at spaces, but not inside backticks: a command must stay whole to be copied."""
+    joined = re.sub("`[^`]*`", lambda code: code[0].replace(" ", "\0"), line)
+    wrapped = textwrap.fill(joined, _width(), subsequent_indent="  ", break_long_words=False, break_on_hyphens=False)
+    return wrapped.replace("\0", " ")
 
 
-def table_of(title: str, columns: Sequence[str], rows: Iterable[Sequence[Any]]) -> Table:
-    """Make a table of any values."""
-    return Table(title, columns, [list(row) for row in rows])
-
-
-def _drawn(table: Table) -> Any:
-    """Give it to rich; numbers stand on the right, instants as `2024-01-05 08:00`."""
-    from rich.table import Table as Drawn
-    from rich.text import Text
-
-    drawn = Drawn(title=Text(lines(table.title)) if table.title else None, title_justify="left", header_style="bold")
-    for index, column in enumerate(table.columns):
-        cells = [row[index] for row in table.rows]
-        is_numeric = bool(cells) and all(isinstance(cell, int | float) or cell is None for cell in cells)
-        drawn.add_column(Text(lines(column)), justify="right" if is_numeric else "left", overflow="fold")
-    for row in table.rows:
-        drawn.add_row(*(Text(shown(value)) for value in row))
-    return drawn
-
-
-def shown(value: Any) -> str:
-    """Write a value for people."""
-    if value is None:
-        return ""
-    if isinstance(value, bool):
-        return "yes" if value else "no"
-    if isinstance(value, int):
-        return f"{value:,}"
-    if isinstance(value, float):
-        return f"{value:,.3f}"
-    if isinstance(value, datetime):
-        return f"{value.astimezone(UTC):%Y-%m-%d %H:%M}Z"
-    return value.isoformat() if isinstance(value, date) else lines(str(value))
-
-
-def bytes_shown(count: int) -> str:
-    """Write a size: `12.3 MB`."""
-    size = float(count)
-    for letter in ("B", "kB", "MB", "GB"):
-        if size < 1000 or letter == "GB":
-            return f"{size:,.0f} {letter}" if letter == "B" else f"{size:,.1f} {letter}"
-        size /= 1000
-    raise AssertionError("unreachable")
+def _width() -> int:
+    return shutil.get_terminal_size((PIPE_COLUMNS, 0)).columns
 
 
 @contextmanager
@@ -153,13 +131,8 @@ def progress(title: str, total: int | None = None) -> Iterator[Any]:
     from rich.console import Console
     from rich.progress import BarColumn, MofNCompleteColumn, Progress, SpinnerColumn, TextColumn, TimeElapsedColumn
 
-    columns = (
-        SpinnerColumn(),
-        TextColumn("{task.description}", markup=False),
-        BarColumn(),
-        MofNCompleteColumn(),
-        TimeElapsedColumn(),
-    )
+    description = TextColumn("{task.description}", markup=False)
+    columns = (SpinnerColumn(), description, BarColumn(), MofNCompleteColumn(), TimeElapsedColumn())
     with Progress(*columns, console=Console(stderr=True), transient=True) as bar:
         task = bar.add_task(one_line(title), total=total)
 

@@ -1,4 +1,4 @@
-"""`tiering up`, `down`, `status` and `demo`: the whole platform in this directory; `make up` and its kin run them."""
+"""Commands for the whole platform, Prefect included: `up`, `down`, `status`, `secrets` and `demo`."""
 
 from __future__ import annotations
 
@@ -22,11 +22,13 @@ from tiering.launch import PROJECT
 if TYPE_CHECKING:
     from tiering.embedded.stack import Report
 
+secrets_app = typer.Typer()
+
 SPACE_BYTES, FULL_BYTES = 3_000_000_000, 50_000_000
 
 
-def _ours(name: str) -> Any:
-    """Import a module of `deployments`: ours, also where the directory has packages of the same names."""
+def _deployments(name: str) -> Any:
+    """Import a module of `deployments`, even if the working directory has packages with the same names."""
     from tiering.launch import prefer_our_packages
 
     prefer_our_packages()
@@ -34,7 +36,7 @@ def _ours(name: str) -> Any:
 
 
 def _start_compiling(stack: Any, report: Report) -> Any:
-    """Compile what would else be compiled by the first flow runs, each for itself; `make` does it at installation."""
+    """Compile the numba kernels in the background, so that the first flow runs do not each compile them."""
     from tiering.embedded.processes import Command, inherited_environment, spawn
     from tiering.launch import command_of
 
@@ -47,29 +49,33 @@ def _start_compiling(stack: Any, report: Report) -> Any:
 
 @contextmanager
 def _all_or_nothing(directory: Path, report: Report) -> Iterator[Any]:
-    """Yield the module that brings everything up; where the body fails or is interrupted, stop what it started."""
-    interrupts = _ours("interrupts")
+    """Yield the bringup module. If the body fails or is interrupted, stop the processes that it started."""
+    interrupts = _deployments("interrupts")
     interrupts.take_charge()
-    bringup = _ours("bringup")
+    bringup = _deployments("bringup")
     try:
         yield bringup
     except BaseException as exc:
         interrupts.ignore_interrupts()
         is_full = directory.exists() and shutil.disk_usage(directory).free < FULL_BYTES
         if directory.exists():
-            with suppress(errors.TieringError, OSError, ValueError):  # e.g. no room to note that a server is stopped
+            with suppress(errors.TieringError, OSError, ValueError):  # e.g. no disk space to record the stop
                 bringup.undo(directory, report)
         interrupts.end_children()
-        if is_full and isinstance(exc, Exception):  # whatever fell first, and could not even log why
-            hint = f"Free {SPACE_BYTES / 1e9:.0f} GB, or work on another disk."
+        if is_full and isinstance(exc, Exception):  # whichever server failed first could not log the cause
+            hint = f"Free {SPACE_BYTES / 1e9:.0f} GB, or use another disk."
             raise errors.StoreFull("start servers in", str(directory.resolve()), "the disk is full", hint) from exc
         raise
 
 
 def up(directory: Directory = DEFAULT_DIRECTORY, as_json: Json = False) -> None:
-    """Start everything: databases, Prefect with its UI, worker, deployments. Writes `.env`; again at any time.
+    """Start the embedded servers, Prefect and a worker.
 
-    A service whose TIERING_*_URL is set in the environment is yours: it is neither started nor written.
+    Also creates the deployments and writes `.env` in the current directory. Safe to run again at any time. A service
+    whose TIERING_*_URL is set in the environment is external: it is not started or written to `.env`.
+
+    Examples:
+        tiering up
     """
     with show_progress() as report, _all_or_nothing(directory, report) as bringup:
         stack = bringup.Stack(directory)
@@ -85,105 +91,122 @@ def up(directory: Directory = DEFAULT_DIRECTORY, as_json: Json = False) -> None:
 
 
 def down(directory: Directory = DEFAULT_DIRECTORY, as_json: Json = False) -> None:
-    """Stop what `tiering up` started; data stays."""
+    """Stop everything that `up` started and keep the data.
+
+    Examples:
+        tiering down
+    """
     with show_progress() as report:
-        _ours("bringup").down(directory, report)
+        _deployments("bringup").down(directory, report)
     if as_json:
         out.emit({"stopped": directory.resolve()}, as_json)
 
 
 def status(directory: Directory = DEFAULT_DIRECTORY, as_json: Json = False) -> None:
-    """Show every process of `tiering up`. For a check, with exit code 1 when one is down: `tiering stack status`."""
+    """Show the processes that `up` started.
+
+    Exits with 0 even if one is down. For a check that fails, use `tiering stack status`.
+
+    Examples:
+        tiering status
+    """
     with suppress(typer.Exit):
         stack_status(directory, as_json)
 
 
-secrets_app = typer.Typer(help="List the passwords and keys of what `tiering up` runs, without values; change them.")
-
-
 @secrets_app.callback(invoke_without_command=True)
 def list_secrets(context: typer.Context, directory: Directory = DEFAULT_DIRECTORY, as_json: Json = False) -> None:
-    """List the passwords and keys of what `tiering up` runs, without their values; `change` changes them.
+    """List or rotate the embedded stack's passwords and keys.
 
-    Example: `tiering secrets --json`
+    The list never shows their values.
+
+    Examples:
+        tiering secrets
     """
     if context.invoked_subcommand is None:
-        bringup, state = _ours("bringup"), _state(directory)
+        bringup, state = _deployments("bringup"), _running_state(directory)
         rows = [
-            {"name": name, "variables": variables, "owner": "you" if _is_given(name) else "the stack"}
+            {"name": name, "variables": variables, "owner": "you" if _is_external(name) else "the stack"}
             | {"changed_at": state.changed_at(name), "is_unfinished": state.former_secret(name) is not None}
             for name, variables in bringup.SECRETS.items()
         ]
         shown = [(row["name"], ", ".join(row["variables"]), row["owner"], row["changed_at"] or "never") for row in rows]
-        out.emit(
-            {"secrets": rows}, as_json, out.table_of("", ["secret", "stands in .env as", "set by", "changed"], shown)
-        )
+        out.emit({"secrets": rows}, as_json, out.Table("", ["secret", "variables in .env", "set by", "changed"], shown))
 
 
 @secrets_app.command("change")
 def change_secrets(
-    names: Annotated[list[str] | None, typer.Argument(help="As `tiering secrets` lists them.")] = None,
-    every: Annotated[bool, typer.Option("--all", help="All that the stack has drawn itself.")] = False,
+    names: Annotated[list[str] | None, typer.Argument(help="Names from `tiering secrets`.")] = None,
+    every: Annotated[bool, typer.Option("--all", help="Rotate every secret that the stack generated.")] = False,
     directory: Directory = DEFAULT_DIRECTORY,
     as_json: Json = False,
 ) -> None:
-    """Draw new ones while everything runs, and write them to `.env`. Cut off, it is finished by calling it again.
+    """Rotate passwords and keys while the stack is running.
 
-    Example: `tiering secrets change --all`
+    Writes the new values to `.env`. If the command is interrupted, run it again to complete the rotation.
+
+    Examples:
+        tiering secrets change --all
+        tiering secrets change postgres redis
     """
-    bringup = _ours("bringup")
+    bringup = _deployments("bringup")
     if bool(names) == every:
-        raise errors.BadArgument("change", "secrets", "name some, or say --all", "`tiering secrets` lists them.")
-    chosen = names or [name for name in bringup.SECRETS if not _is_given(name)]
+        raise errors.BadArgument("change", "secrets", "give either names or --all", "`tiering secrets` lists them.")
+    chosen = names or [name for name in bringup.SECRETS if not _is_external(name)]
     for name in chosen:
         if name not in bringup.SECRETS:
             raise errors.BadArgument("change", name, "no such secret", f"Known: {', '.join(bringup.SECRETS)}.")
-        if _is_given(name):
-            hint = "Change it at your server (docs/concepts/security.md), or work in a shell without that variable."
-            raise errors.BadArgument("change", name, "the environment sets it, so it is yours", hint)
-    _state(directory)
+        if _is_external(name):
+            hint = "Change it on your own server (docs/concepts/security.md), or unset the variable."
+            raise errors.BadArgument("change", name, "it is set in the environment, not by the stack", hint)
+    _running_state(directory)
     with show_progress() as report:
-        _ours("rotation").change_secrets(list(dict.fromkeys(chosen)), directory, Path.cwd(), report)
+        _deployments("rotation").change_secrets(list(dict.fromkeys(chosen)), directory, Path.cwd(), report)
     if "backup" in chosen:
-        out.note("TIERING_BACKUP_KEY in .env begins with a new key: copy the line to where you keep the old one.")
+        out.note("TIERING_BACKUP_KEY in .env now starts with a new key. Update your off-site copy of that line.")
     if as_json:
         out.emit({"changed": chosen}, as_json)
 
 
-def _is_given(name: str) -> bool:
-    """Say whether the environment sets a secret: then it is the user's."""
+def _is_external(name: str) -> bool:
+    """Return whether a secret is set in the environment rather than generated by the stack."""
     from tiering.embedded import find_given_services
     from tiering.embedded.processes import inherited_environment
 
     return name in find_given_services() or (name == "backup" and "TIERING_BACKUP_KEY" in inherited_environment())
 
 
-def _state(directory: Path) -> Any:
-    """Open the record of a stack that is up.
+def _running_state(directory: Path) -> Any:
+    """Open the state of a running stack.
 
     Raises:
-        NotFound: there is none, or it does not run.
+        NotFound: no stack is running in the directory.
     """
     from tiering.embedded.processes import is_running
     from tiering.embedded.state import State
 
     state = State(directory.resolve())
     if not any(is_running(process) for process in state.processes().values()):
-        raise errors.NotFound("find secrets in", str(directory.resolve()), "no stack runs there", "Run `tiering up`.")
+        raise errors.NotFound("find secrets in", str(directory.resolve()), "no stack is running", "Run `tiering up`.")
     return state
 
 
 def demo(
     full: Annotated[
-        bool, typer.Option("--full", help="The long demo: all six data classes, faults, erasure, scaling and failover.")
+        bool, typer.Option("--full", help="Add all six data classes, faults, erasure, scaling and failover.")
     ] = False,
     keep: Annotated[bool, typer.Option("--keep", help="Leave everything running; print addresses and login.")] = False,
     stop: Annotated[bool, typer.Option("--stop", help="Only stop what an earlier `--keep` left running.")] = False,
-    at: Annotated[str, typer.Option(help="Run as of this future time, e.g. 2028-02-29T12:00Z.")] = "",
+    at: Annotated[str, typer.Option(metavar="<time>", help="Run as of this future time: 2028-02-29T12:00Z.")] = "",
 ) -> None:
-    """Move S&P 500 bars through all tiers, query, back up, run a PITR and a drill; needs the extra `demo`.
+    """Run a demo of tiering, backup and recovery on real data.
 
-    It starts servers of its own in build/demo, and stops them at the end.
+    Moves S&P 500 bars through all tiers, queries them, takes a backup, and runs a point-in-time recovery and a drill.
+    It starts its own servers in build/demo and stops them at the end. Requires the `demo` extra.
+
+    Examples:
+        tiering demo
+        tiering demo --full --keep
     """
     from tiering.launch import command_of
 

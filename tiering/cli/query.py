@@ -11,33 +11,41 @@ import typer
 from tiering.cli import output as out
 from tiering.cli.common import Json, instant
 from tiering.context import opened
+from tiering.model.text import plural
 
 
 def query(
-    statement: Annotated[str, typer.Argument(metavar="SQL", help="One SELECT in DuckDB's SQL; `-` reads stdin.")],
-    limit: Annotated[int, typer.Option(min=0, help="Rows shown as a table; --json gives all.")] = 50,
-    memory: Annotated[str, typer.Option(help="What the engine may use before it spills to disk.")] = "512MB",
+    statement: Annotated[str, typer.Argument(metavar="SQL", help="One SELECT in DuckDB's SQL, or `-` to read stdin.")],
+    limit: Annotated[int, typer.Option(min=0, help="Rows to print; --json and --out return all.")] = 50,
+    memory: Annotated[str, typer.Option(metavar="<size>", help="Memory limit before spilling to disk.")] = "512MB",
     out_file: Annotated[
         Path | None,
-        typer.Option("--out", dir_okay=False, help="Write all rows to this file: Parquet if it is named so, else CSV."),
+        typer.Option(
+            "--out", dir_okay=False, help="Write all rows to this file: Parquet if named *.parquet, else CSV."
+        ),
     ] = None,
     as_json: Json = False,
 ) -> None:
-    """Ask hot, warm and cold together: every dataset is a table of its name, each row in it once.
+    """Query all tiers with one SQL statement.
 
-    Asked are the datasets and nothing else: no file, no other host, no setting, and nothing can be changed.
-    Times are UTC. Values that no typed column holds (NaN in a numeric, infinity, year 294276) are NULL; the column
-    `_exact`, there when named, has their text.
+    Each dataset is a table of the same name that contains every hot, warm and cold row exactly once. A query can only
+    read datasets: it has no access to files, other hosts or settings, and cannot change anything.
 
-    A CSV has every text as it is, also one that a spreadsheet takes for a formula: import such columns as text.
+    Times are in UTC. Values that do not fit a typed column (NaN in a numeric, infinity, year 294276) are NULL; select
+    the `_exact` column to get them as text.
 
-    Example: `tiering query "SELECT symbol, count(*), max(ts) FROM market_bars WHERE ts >= '2020-01-01' GROUP BY 1"`
+    CSV output does not escape text that a spreadsheet would run as a formula, so import such columns as text. See
+    docs/guides/queries.md.
+
+    Examples:
+        tiering query "SELECT symbol, max(ts) FROM market_bars GROUP BY 1"
+        tiering query "SELECT * FROM market_bars" --out bars.parquet
     """
-    from tiering.query import api as ops
+    from tiering.query import api
 
     text = sys.stdin.read() if statement == "-" else statement
     with opened() as stores, out.progress("reading") as advance:
-        answer = ops.query(
+        result = api.query(
             stores,
             text,
             now=instant(None),
@@ -45,19 +53,23 @@ def query(
             progress=lambda place, count: advance(count, place),
             may_use_replica=True,
         )
-    names = answer.column_names
+    names = result.column_names
     if out_file:
         from tiering.query.export import write
 
-        write(answer, out_file)
-        written = {"file": str(out_file), "row_count": answer.num_rows}
-        out.emit(written, as_json, out.table_of("written", list(written), [list(written.values())]))
+        write(result, out_file)
+        written = {"file": str(out_file), "row_count": result.num_rows}
+        out.emit(written, as_json, out.record("written", written))
         return
     if as_json:
-        rows = [[column[i].as_py() for column in answer.columns] for i in range(answer.num_rows)]
-        out.emit({"columns": names, "rows": rows, "row_count": answer.num_rows}, as_json)
+        rows = [[column[i].as_py() for column in result.columns] for i in range(result.num_rows)]
+        out.emit({"columns": names, "rows": rows, "row_count": result.num_rows}, as_json)
         return
-    few = answer.slice(0, limit)
-    out.emit(None, False, out.table_of("", names, zip(*(c.to_pylist() for c in few.columns), strict=True)))
-    if few.num_rows < answer.num_rows:
-        out.note(f"{few.num_rows} of {answer.num_rows} rows shown; --limit shows more, --json all.")
+    first = result.slice(0, limit)
+    out.emit(
+        None, False, out.Table("", names, zip(*(c.to_pylist() for c in first.columns), strict=True), keep_empty=True)
+    )
+    if first.num_rows < result.num_rows:
+        out.note(
+            f"Showing {first.num_rows:,} of {plural(result.num_rows, 'row')}. Use --limit, --json or --out for more."
+        )

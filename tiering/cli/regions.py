@@ -11,6 +11,7 @@ import typer
 
 from tiering.cli import output as out
 from tiering.cli.common import Json, run_in_foreground
+from tiering.model.text import plural
 
 if TYPE_CHECKING:
     from pydantic import SecretStr
@@ -20,19 +21,25 @@ if TYPE_CHECKING:
 
 SHOWN_MAX = 1_000
 
+DryRun = Annotated[bool, typer.Option("--dry-run", help="Only show the plan and its confirmation phrase.")]
+Approve = Annotated[str, typer.Option(help="Your name, as the approver; requires --confirm.")]
+Confirm = Annotated[str, typer.Option(help="The confirmation phrase from --dry-run.")]
+
 
 def regions(
     lost: Annotated[
-        Path | None, typer.Option(help="PostgreSQL's data directory of a replaced primary: count what nobody else got.")
+        Path | None, typer.Option(help="Count unreplicated rows in a former primary's PostgreSQL data directory.")
     ] = None,
     as_json: Json = False,
 ) -> None:
-    """Show every region's stores: what each is, how far it is behind, and whether it can take over.
+    """Show each region's replication lag and readiness to fail over.
 
-    Exit code 3: something is further behind than the policy allows, could not take over, or does not answer; with
-    --lost: rows are lost.
+    Exits with 3 if a store lags more than the policy allows, cannot take over or does not respond, or if --lost finds
+    lost rows. See docs/guides/regions.md.
 
-    Example: `tiering regions`
+    Examples:
+        tiering regions
+        tiering regions --lost /srv/old-primary
     """
     from tiering.regions.api.status import look, read_region_policy
     from tiering.settings import load_settings
@@ -41,7 +48,7 @@ def regions(
     if lost:
         _show_lost(lost, {settings.hot_pg_url, settings.warm_pg_url}, as_json)
         return
-    show(look(settings, read_region_policy(settings.policies)), as_json)
+    _show_regions(look(settings, read_region_policy(settings.policies)), as_json)
 
 
 def _show_lost(directory: Path, servers: Iterable[SecretStr], as_json: bool) -> None:
@@ -51,40 +58,44 @@ def _show_lost(directory: Path, servers: Iterable[SecretStr], as_json: bool) -> 
 
     found = count_lost(PgTools(find_postgres_bin()), directory, servers)
     heads = ["database", "table", "inserted", "updated", "deleted"]
-    rows = [(one.database, one.table or "(not there)", one.inserted, one.updated, one.deleted) for one in found]
-    out.emit({"lost": found}, as_json, out.table_of("rows that no other region got", heads, rows))
+    rows = [(one.database, one.table or "(not found)", one.inserted, one.updated, one.deleted) for one in found]
+    out.emit({"lost": found}, as_json, out.Table("rows that were not replicated", heads, rows))
     if found:
         raise typer.Exit(out.DIFFERENCES)
 
 
 def failover(
-    to: Annotated[str, typer.Option(help="The region that takes over.")],
-    dry_run: Annotated[bool, typer.Option("--dry-run", help="Say what would be done; change nothing.")] = False,
-    approve: Annotated[str, typer.Option(help="Your name; needs --confirm.")] = "",
-    confirm: Annotated[str, typer.Option(help="The words that the plan shows.")] = "",
+    to: Annotated[str, typer.Option(help="The region to promote.")],
+    dry_run: DryRun = False,
+    approve: Approve = "",
+    confirm: Confirm = "",
     as_json: Json = False,
 ) -> None:
-    """Let another region take writes, after the primary was lost or stopped.
+    """Promote another region after the primary is lost or stopped.
 
-    Run it where the other region's stores are reached; it needs nothing of the lost one, and no Prefect. Ended
-    anywhere, it is carried on by the same words, whoever writes them. Exit code 3 with --dry-run: not possible now.
+    Run it on a host that can reach the new region's stores. It needs neither the old region nor Prefect. If it is
+    interrupted, anyone can resume it with the same phrase. With --dry-run it exits with 3 if a failover is not possible
+    now. See docs/runbooks/lost-region.md.
 
-    Example: `tiering failover --to us-west-2 --dry-run`
+    Examples:
+        tiering failover --to us-west-2 --dry-run
     """
     _switch(to, dry_run, approve, confirm, as_json)
 
 
 def failback(
-    dry_run: Annotated[bool, typer.Option("--dry-run", help="Say what would be done; change nothing.")] = False,
-    approve: Annotated[str, typer.Option(help="Your name; needs --confirm.")] = "",
-    confirm: Annotated[str, typer.Option(help="The words that the plan shows.")] = "",
+    dry_run: DryRun = False,
+    approve: Approve = "",
+    confirm: Confirm = "",
     as_json: Json = False,
 ) -> None:
-    """Let the policy's primary take writes again, once its stores are copies of those that do now. Nothing is lost.
+    """Return writes to the policy's primary region.
 
-    Refused unless all stores of the other region answer. Applications wait for some seconds.
+    Its stores must be replicas of the current primary, and all stores of the current primary must respond. No data is
+    lost; applications wait for a few seconds.
 
-    Example: `tiering failback --dry-run`
+    Examples:
+        tiering failback --dry-run
     """
     _switch("", dry_run, approve, confirm, as_json)
 
@@ -99,7 +110,7 @@ def _switch(to: str, dry_run: bool, approve: str, confirm: str, as_json: bool) -
     policy = read_region_policy(settings.policies)
     one = open_failover(settings, policy, to or policy.primary, out.note)
     plan = one.plan() if to else without_loss(one.plan())
-    table = out.table_of(f"{plan.to} would have", ["store", "everything until"], _until(plan.reached))
+    table = out.Table(f"data in {plan.to}", ["store", "complete up to"], _until(plan.reached))
     if dry_run:
         out.emit(plan, as_json, table)
         for refusal in plan.refusals:
@@ -108,12 +119,12 @@ def _switch(to: str, dry_run: bool, approve: str, confirm: str, as_json: bool) -
         out.note(f"To approve: --approve NAME --confirm {plan.phrase!r}")
         raise typer.Exit(out.DIFFERENCES if plan.refusals else 0)
     done = switch(settings, one, plan, approve, confirm)
-    steps = out.table_of(f"{done.to} has replaced {done.old}", ["step", "seconds"], done.seconds)
-    out.emit(done, as_json, steps, out.table_of("", ["store", "everything until"], _until(done.reached)))
+    steps = out.Table(f"{done.to} has replaced {done.old}", ["step", "seconds"], done.seconds)
+    out.emit(done, as_json, steps, out.Table("", ["store", "complete up to"], _until(done.reached)))
 
 
-def show(picture: Picture, as_json: bool) -> None:
-    """Print a picture; exit code 3 where there is something to say about it."""
+def _show_regions(picture: Picture, as_json: bool) -> None:
+    """Print the status of the regions, and exit with 3 if there are problems."""
     rows = [
         (region.name, copy.store, str(copy.role), _lag(copy), copy.why_not or "yes")
         for region in picture.regions
@@ -144,16 +155,13 @@ def show(picture: Picture, as_json: bool) -> None:
         ],
         "problems": picture.problems,
     }
-    out.emit(document, as_json, out.table_of("", ["region", "store", "role", "behind", "can take over"], rows))
-    for problem in picture.problems:
-        out.note(problem)
-    if picture.problems:
-        raise typer.Exit(out.DIFFERENCES)
+    out.emit(document, as_json, out.Table("", ["region", "store", "role", "lag", "can take over"], rows))
+    out.exit_on_problems(picture.problems, out.DIFFERENCES)
 
 
 def _until(reached: Sequence[tuple[str, datetime | None]]) -> list[tuple[str, str]]:
-    """Write instants to the second: what came after them is lost."""
-    return [(store, f"{at:%Y-%m-%d %H:%M:%S}Z" if at else "nothing has arrived") for store, at in reached]
+    """Format times to the second, because everything written after them is lost."""
+    return [(store, f"{at:%Y-%m-%d %H:%M:%S}Z" if at else "no data yet") for store, at in reached]
 
 
 def _lag(copy: Copy) -> str:
@@ -161,21 +169,25 @@ def _lag(copy: Copy) -> str:
 
 
 def mirror(
-    once: Annotated[bool, typer.Option("--once", help="Copy what is missing now, and end.")] = False,
-    compare: Annotated[bool, typer.Option("--compare", help="Copy nothing; name every object that differs.")] = False,
+    once: Annotated[bool, typer.Option("--once", help="Copy what is missing and exit.")] = False,
+    compare: Annotated[bool, typer.Option("--compare", help="Only list the objects that differ.")] = False,
     read: Annotated[bool, typer.Option("--read", help="With --compare: read every byte of the mirrors.")] = False,
     as_json: Json = False,
 ) -> None:
-    """Copy this region's buckets into the other regions', as they are, until SIGTERM or Ctrl-C.
+    """Replicate this region's buckets to the other regions.
 
-    It needs no key. What is deleted at home stays there for another undo window. `tiering up` runs it by itself.
+    Runs until SIGTERM or Ctrl-C; `tiering up` starts it automatically. Objects are copied unchanged, so it does not
+    need the backup key. An object that is deleted here stays in the mirrors for another undo window.
 
-    Examples: `tiering mirror` · `tiering mirror --once` · `tiering mirror --compare --read`
+    Examples:
+        tiering mirror
+        tiering mirror --once
+        tiering mirror --compare --read
     """
     from tiering.regions.api.mirror import Mirrors
 
     if (once and compare) or (read and not compare):
-        raise typer.BadParameter("--once and --compare exclude each other; --read belongs to --compare")
+        raise typer.BadParameter("--once cannot be combined with --compare, and --read requires --compare")
     service = Mirrors(out.note)
     if compare:
         _compare(service, read, as_json)
@@ -186,7 +198,7 @@ def mirror(
     else:
         document = run_in_foreground(service)
     rows = service.rows()
-    out.emit(document, as_json, out.table_of("mirrored", list(rows[0]), [list(row.values()) for row in rows]))
+    out.emit(document, as_json, out.Table("mirrored", list(rows[0]), map(dict.values, rows)))
     if once and any(row["failed"] for row in rows):
         raise typer.Exit(out.FAILED)
 
@@ -207,21 +219,25 @@ def _compare(service: Mirrors, read: bool, as_json: bool) -> None:
         "differences": different,
         "first": [dict(zip(columns, row, strict=True)) for row in shown],
     }
-    out.emit(document, as_json, out.table_of(f"{different:,} of {objects:,} objects differ", columns, shown))
+    out.emit(
+        document, as_json, out.Table(f"differences ({different:,} in {plural(objects, 'object')})", columns, shown)
+    )
     if different:
         raise typer.Exit(out.DIFFERENCES)
 
 
 def guard(as_json: Json = False) -> None:
-    """Keep this region the primary as long as that is sure, and fence it as soon as it is not.
+    """Prevent split-brain by fencing a region without a lease.
 
-    Run it as a service in every region that could be the primary. It renews a lease in the witness's bucket every 5 s;
-    after 30 s without, PostgreSQL becomes read-only, MongoDB's primary steps down, and writes to Redis wait. Ended or
-    killed, it fences as well, unless it is started again within that time.
+    Run it as a service in every region that can become the primary. It renews a lease in the witness bucket every 5
+    seconds. After 30 seconds without a renewal, PostgreSQL becomes read-only, the MongoDB primary steps down and writes
+    to Redis are paused. The region is also fenced if the guard stops or is killed and is not restarted within that
+    time.
 
-    Example: `tiering guard`
+    Examples:
+        tiering guard
     """
     from tiering.regions.api.guard import RegionGuard
 
     document = run_in_foreground(RegionGuard(out.note))
-    out.emit(document, as_json, out.table_of("", list(document), [list(document.values())]))
+    out.emit(document, as_json, out.record("", document))

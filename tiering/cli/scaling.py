@@ -9,40 +9,50 @@ import typer
 
 from tiering.cli import output as out
 from tiering.cli.common import Json
+from tiering.model.text import format_bytes
 
 app = typer.Typer(
-    help="How many masters the Redis Cluster has, and replicas PostgreSQL; when one is added or taken away.",
+    help="Add or remove Redis masters and PostgreSQL replicas.\n\nSee docs/guides/scaling.md.",
     no_args_is_help=True,
 )
 
 
 @app.command()
 def show(as_json: Json = False) -> None:
-    """Show every master, what it has in memory, and how much of that was used lately; and every reader of PostgreSQL.
+    """Show the load of each Redis master and PostgreSQL server.
 
-    Example: `tiering scale show`
+    For Redis, "in memory" is all data on a master and "in use" is the part that was accessed recently.
+
+    Examples:
+        tiering scale show
     """
-    _look(as_json, with_nodes=True)
+    _inspect(as_json, with_nodes=True)
 
 
 @app.command()
 def plan(as_json: Json = False) -> None:
-    """Say whether a node would be added or taken away now, and why. Changes nothing.
+    """Show whether a node would be added or removed, and why.
 
-    Example: `tiering scale plan --json`
+    Examples:
+        tiering scale plan --json
     """
-    _look(as_json)
+    _inspect(as_json)
 
 
 @app.command()
 def apply(
-    to: Annotated[int | None, typer.Option(min=1, help="So many masters of Redis, whatever is in use.")] = None,
-    replicas: Annotated[int | None, typer.Option(min=0, help="So many replicas of PostgreSQL.")] = None,
+    to: Annotated[int | None, typer.Option(min=1, help="Number of Redis masters, regardless of load.")] = None,
+    replicas: Annotated[int | None, typer.Option(min=0, help="Number of PostgreSQL replicas.")] = None,
     as_json: Json = False,
 ) -> None:
-    """Carry out what `plan` says, or have a number of nodes of your own; everybody goes on meanwhile.
+    """Apply the scaling plan, or set the number of nodes.
 
-    Examples: `tiering scale apply` · `tiering scale apply --to 6` · `tiering scale apply --replicas 2`
+    Clients keep running during the change.
+
+    Examples:
+        tiering scale apply
+        tiering scale apply --to 6
+        tiering scale apply --replicas 2
     """
     from tiering.scaling import api as scaling
     from tiering.scaling.postgres import PostgresStore
@@ -63,10 +73,10 @@ def apply(
         before = scaling.scale_to(PostgresStore(settings), replicas, now, out.note)
         document["postgresql"] = {"before": before, "nodes": replicas}
         rows.append(("PostgreSQL replicas", before, replicas))
-    out.emit(document, as_json, out.table_of("", ["", "nodes before", "now"], rows))
+    out.emit(document, as_json, out.Table("", ["store", "nodes before", "nodes now"], rows))
 
 
-def _look(as_json: bool, with_nodes: bool = False) -> None:
+def _inspect(as_json: bool, with_nodes: bool = False) -> None:
     from tiering.scaling import api as scaling
     from tiering.settings import load_settings
 
@@ -76,7 +86,7 @@ def _look(as_json: bool, with_nodes: bool = False) -> None:
 
 
 def _emit(of_redis: Any, of_postgres: Any, as_json: bool, with_nodes: bool = False) -> None:
-    """Print both: Redis at the top of the JSON document, where it was before there was another."""
+    """Print both results. Redis's fields are at the top level of the JSON document, for compatibility."""
     tables = [*_redis_tables(of_redis, with_nodes), *_postgres_tables(of_postgres, with_nodes)]
     out.emit((out.plain(of_redis) or {}) | {"postgresql": out.plain(of_postgres)}, as_json, *tables)
 
@@ -84,27 +94,27 @@ def _emit(of_redis: Any, of_postgres: Any, as_json: bool, with_nodes: bool = Fal
 def _redis_tables(found: Any, with_nodes: bool) -> list[out.Table]:
     if found is None:
         return []
-    heads = ["nodes", "in use", "in memory", "decision", "why", "not before"]
+    heads = ["nodes", "in use", "in memory", "decision", "reason", "not before"]
     row = (found.nodes, f"{found.used:.0%}", f"{found.taken:.0%}", *_decision(found))
-    tables = [out.table_of("Redis Cluster", heads, [row])]
+    tables = [out.Table("Redis Cluster", heads, [row])]
     if with_nodes:
         rows = [
-            (one.master, one.slots, *map(out.bytes_shown, (one.used_bytes, one.taken_bytes, one.bytes_max)))
+            (one.master, one.slots, *map(format_bytes, (one.used_bytes, one.taken_bytes, one.bytes_max)))
             for one in found.use
         ]
-        tables.append(out.table_of("masters", ["master", "slots", "in use", "in memory", "at most"], rows))
+        tables.append(out.Table("masters", ["master", "slots", "in use", "in memory", "limit"], rows))
     return tables
 
 
 def _postgres_tables(found: Any, with_nodes: bool) -> list[out.Table]:
     if found is None:
         return []
-    heads = ["replicas", "processors in use", "decision", "why", "not before"]
+    heads = ["replicas", "CPU usage", "decision", "reason", "not before"]
     used = "no data" if found.used is None else f"{found.used:.0%}"
-    tables = [out.table_of("PostgreSQL", heads, [(found.nodes, used, *_decision(found))])]
+    tables = [out.Table("PostgreSQL", heads, [(found.nodes, used, *_decision(found))])]
     if with_nodes:
         rows = [(one.reader, f"{one.used:.0%}") for one in found.use]
-        tables.append(out.table_of("readers", ["reader", "processors in use"], rows))
+        tables.append(out.Table("readers", ["reader", "CPU usage"], rows))
     return tables
 
 

@@ -1,4 +1,4 @@
-"""Format text for output: escape untrusted text (a symbol, a reason, a headline), and write counts.
+"""Format text for output: escape untrusted text (a symbol, a reason, a headline), and write numbers.
 
 Escaping leaves the text as it is, except for characters that would have an effect where it is shown.
 """
@@ -25,6 +25,20 @@ _MARKUP = re.compile(
 def plural(count: int, noun: str, nouns: str = "") -> str:
     """Write a count with its noun: `1 unit`, `1,200 units`. Give `nouns` if the plural is irregular."""
     return f"{count:,} {noun if count == 1 else nouns or f'{noun}s'}"
+
+
+def significant(value: float) -> str:
+    """Write a number with three significant digits and no exponent: `0.0123`, `12.3`, `2,920`."""
+    rounded = float(f"{value:.3g}")
+    return f"{value:,.0f}" if abs(rounded) >= 1000 else f"{rounded:z.9f}".rstrip("0").rstrip(".")
+
+
+def format_bytes(count: int) -> str:
+    """Write a size in decimal units: `512 B`, `12.3 MB`."""
+    for prefix, size in (("G", 1e9), ("M", 1e6), ("k", 1e3)):
+        if count >= size:
+            return f"{count / size:,.1f} {prefix}B"
+    return f"{count:,.0f} B"
 
 
 def one_line(text: str) -> str:

@@ -10,18 +10,24 @@ import typer
 from tiering.cli import output as out
 from tiering.cli.common import At, Class, Json, actor, instant
 from tiering.context import opened, select_datasets
+from tiering.model.text import format_bytes, plural
 
 if TYPE_CHECKING:
     pass
 
-policies_app = typer.Typer(help="The policy file.", no_args_is_help=True)
+policies_app = typer.Typer(help="Validate the policy file.", no_args_is_help=True)
 DEFAULT_POLICIES = Path("deployments/policies.yaml")
 
 
 def install(data_class: Class = None, as_json: Json = False, at: At = None) -> None:
-    """Create schemas, ledger, application tables, and what every moving dataset needs around its own. Idempotent.
+    """Create the schemas, the ledger and the application tables.
 
-    Examples: `tiering install` · `tiering install --class market_data` where there is no MongoDB
+    Also creates the supporting objects of every tiered dataset. Safe to run again at any time. Without MongoDB, use
+    --class to install only data classes that are stored in PostgreSQL.
+
+    Examples:
+        tiering install
+        tiering install --class market_data
     """
     import tiering.sql
     from tiering.lifecycle import install as ops
@@ -37,19 +43,26 @@ def install(data_class: Class = None, as_json: Json = False, at: At = None) -> N
             columns = ops.install_dataset(stores, dataset)
             adopted = ops.prepare_units(stores, dataset, now)
             rows.append({"dataset": dataset.name, "columns": len(columns), "units_adopted": len(adopted)})
-    out.emit({"installed": rows}, as_json, out.table_of("installed", list(rows[0]), [r.values() for r in rows]))  # type: ignore[misc]
+    out.emit(
+        {"installed": rows},
+        as_json,
+        out.Table("installed", ["dataset", "columns", "units adopted"], map(dict.values, rows)),
+    )
 
 
 def fsck(
-    deep: Annotated[
-        bool, typer.Option("--deep", help="Also count all warm rows, and read every byte and row of the lake.")
-    ] = False,
+    deep: Annotated[bool, typer.Option("--deep", help="Also count warm rows and read the whole lake.")] = False,
     at: At = None,
     as_json: Json = False,
 ) -> None:
-    """Check ledger, PostgreSQL, Iceberg and bucket against each other; exit code 3 when they differ.
+    """Check that the ledger and the stores are consistent.
 
-    Examples: `tiering fsck` · `tiering fsck --deep --json`
+    Compares the ledger with PostgreSQL, MongoDB, Iceberg and the bucket, and verifies the hash chain of the audit
+    trail. Exits with 3 if it finds differences.
+
+    Examples:
+        tiering fsck
+        tiering fsck --deep --json
     """
     from tiering.lifecycle import fsck as ops
 
@@ -60,11 +73,9 @@ def fsck(
         {"code": f.code, "subject": f.subject, "finding": f.text, "remedy": f.remedy, "note": f.is_note}
         for f in checked.findings
     ]
-    table = out.table_of(
-        f"{checked.units} units, {checked.objects} objects, {checked.rows} rows counted or read again",
-        ["code", "subject", "finding", "remedy"],
-        [list(row.values())[:4] for row in rows] or [("none", "", "the stores agree", "")],
-    )
+    counts = f"{plural(checked.units, 'unit')}, {plural(checked.objects, 'object')} and {plural(checked.rows, 'row')}"
+    cells = [list(row.values())[:4] for row in rows]
+    table = out.Table(f"checked {counts}; findings", ["code", "subject", "finding", "remedy"], cells)
     document = {"clean": checked.is_clean, "units": checked.units, "objects": checked.objects, "rows": checked.rows}
     out.emit(document | {"findings": rows}, as_json, table)
     if not checked.is_clean:
@@ -72,33 +83,40 @@ def fsck(
 
 
 def sweep(
-    dry_run: Annotated[bool, typer.Option("--dry-run", help="List what would be destroyed.")] = False,
+    dry_run: Annotated[bool, typer.Option("--dry-run", help="Only list what would be deleted.")] = False,
     at: At = None,
     as_json: Json = False,
 ) -> None:
-    """Destroy superseded copies whose undo window is over, and what crashed runs left behind.
+    """Delete superseded copies whose undo window has passed.
 
-    Examples: `tiering sweep --dry-run` · `tiering sweep`
+    Also deletes what crashed runs left behind.
+
+    Examples:
+        tiering sweep --dry-run
+        tiering sweep
     """
     from tiering.lifecycle import sweep as ops
 
     now = instant(at)
     with opened() as stores:
         swept = ops.sweep(stores, now, actor(), dry_run=dry_run)
-    rows = [(s.store, s.location, out.bytes_shown(s.size_bytes), s.reason) for s in swept]
-    title = f"{'would be destroyed' if dry_run else 'destroyed'}: {len(rows)}"
+    rows = [(s.store, s.location, format_bytes(s.size_bytes), s.reason) for s in swept]
+    title = f"{'would delete' if dry_run else 'deleted'}{f' ({len(rows):,})' if rows else ''}"
     document = {"now": now, "dry_run": dry_run, "swept": swept}
-    out.emit(document, as_json, out.table_of(title, ["store", "location", "size", "why"], rows))
+    out.emit(document, as_json, out.Table(title, ["store", "location", "size", "reason"], rows))
 
 
 @policies_app.command("lint")
 def policies_lint(
-    file: Annotated[Path, typer.Argument(dir_okay=False)] = DEFAULT_POLICIES,
+    file: Annotated[Path, typer.Argument(dir_okay=False, help="The policy file.")] = DEFAULT_POLICIES,
     as_json: Json = False,
 ) -> None:
-    """Check a policy file and show the ages in force; exit code 2 names file, key and rule that is broken.
+    """Validate a policy file and show each dataset's ages.
 
-    Example: `tiering policies lint deployments/policies.yaml`
+    Exits with 2 if the file is invalid, and names the key and the rule that it breaks. See docs/reference/policies.md.
+
+    Examples:
+        tiering policies lint deployments/policies.yaml
     """
     from tiering.context import load_policies
     from tiering.settings import find_policies
@@ -118,5 +136,6 @@ def policies_lint(
         }
         for d in policies.datasets
     ]
-    table = out.table_of(f"{file}: in order", list(rows[0]) if rows else ["dataset"], [list(r.values()) for r in rows])
+    heads = list(rows[0]) if rows else ["dataset"]
+    table = out.Table(f"{file} is valid", heads, map(dict.values, rows), ["class", "unit"], keep_empty=True)
     out.emit({"file": file, "version": policies.version, "datasets": rows}, as_json, table)

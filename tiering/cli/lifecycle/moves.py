@@ -9,29 +9,36 @@ import typer
 
 from tiering import errors
 from tiering.cli import output as out
-from tiering.cli.common import At, Json, OneDataset, actor, instant, unit_named
+from tiering.cli.common import At, Json, OneDataset, actor, instant, parse_unit
 from tiering.context import opened, select_datasets
 from tiering.model import State, Transition
+from tiering.model.text import format_bytes
 
 if TYPE_CHECKING:
     from tiering.lifecycle.rehydrate import Rehydrated
     from tiering.model import Dataset, Receipt
     from tiering.stores.opening import Stores
 
-hold_app = typer.Typer(help="Legal holds: what is held does not expire.", no_args_is_help=True)
+hold_app = typer.Typer(
+    help="Place, lift and list legal holds.\n\nData under a hold does not expire.", no_args_is_help=True
+)
 Subject = Annotated[str, typer.Argument(help="A dataset (market_bars) or one unit (market_bars/2024-01-05).")]
-Reason = Annotated[str, typer.Option("--reason", help="Why: it goes into the audit trail.")]
+Reason = Annotated[str, typer.Option("--reason", help="The reason, recorded in the audit trail.")]
 
 
 def run(
-    transition: Annotated[Transition, typer.Argument(help="What to do with the units that are due for it.")],
+    transition: Annotated[Transition, typer.Argument(help="The kind of move to run.")],
     dataset: OneDataset = None,
     at: At = None,
     as_json: Json = False,
 ) -> None:
-    """Carry out the moves that are due, here and now, without Prefect. Safe beside its flows, and after a crash.
+    """Run the moves that are due now, without Prefect.
 
-    Examples: `tiering run hot-to-warm` · `tiering run warm-to-cold --dataset market_bars`
+    Safe to run alongside the scheduled flows and after a crash. Exits with 3 if a unit is quarantined.
+
+    Examples:
+        tiering run hot-to-warm
+        tiering run warm-to-cold --dataset market_bars
     """
     now = instant(at)
     receipts: list[Receipt] = []
@@ -41,31 +48,22 @@ def run(
             try:
                 _run_dataset(stores, target, transition, now, receipts, problems)
             except errors.TieringError as exc:
-                # What the others did is told all the same.
+                # Still run and report the other datasets.
                 problems.append(exc)
+    heads = ["unit", "state", "rows", "size", "new size", "seconds"]
     rows = [
-        (
-            str(r.unit),
-            r.transition,
-            r.state,
-            r.row_count,
-            *map(out.bytes_shown, (r.bytes_before, r.bytes_after)),
-            r.seconds,
-        )
-        for r in receipts
+        (r.unit, r.state, r.row_count, *map(format_bytes, (r.bytes_before, r.bytes_after)), r.seconds) for r in receipts
     ]
-    heads = ["unit", "transition", "state", "rows", "before", "after", "seconds"]
     document = {"now": now, "receipts": receipts, "failed": [str(problem) for problem in problems]}
-    out.emit(document, as_json, out.table_of(f"{transition} at {now:%Y-%m-%d %H:%M}Z", heads, rows))
+    out.emit(
+        document, as_json, out.Table(f"{transition} moves at {now:%Y-%m-%d %H:%M}Z", heads, rows, ["seconds", "size"])
+    )
     for receipt in receipts:
         if receipt.problem:
             out.note(
                 f"{receipt.unit} is {receipt.state}: {receipt.problem}. HINT: `tiering release {receipt.unit.name}`."
             )
-    for problem in problems:
-        out.note(str(problem))
-    if problems:
-        raise typer.Exit(out.FAILED)
+    out.exit_on_problems(problems)
     if any(receipt.state is State.QUARANTINED for receipt in receipts):
         raise typer.Exit(out.DIFFERENCES)
 
@@ -78,9 +76,9 @@ def _run_dataset(
     receipts: list[Receipt],
     problems: list[errors.TieringError],
 ) -> None:
-    """Run a dataset's due moves, adding to receipts and problems; one that fails does not keep the others back.
+    """Run a dataset's due moves, appending to `receipts` and `problems`. A failed move does not stop the others.
 
-    A move that another run works on is noted, and no problem: it is being done.
+    A move that another run has leased is reported, but is not a problem.
     """
     from tiering.lifecycle import install
     from tiering.lifecycle import moves as lifecycle
@@ -106,73 +104,78 @@ def _run_dataset(
 
 
 def release(
-    unit: Annotated[
-        str, typer.Argument(help="A quarantined unit, e.g. market_bars/2024-01-05; a dataset: all of its.")
-    ],
-    force: Annotated[bool, typer.Option("--force", help="Ignore the checkpoint that failed; needs --reason.")] = False,
-    reason: Annotated[str, typer.Option("--reason", help="Why the checkpoint may be ignored.")] = "",
+    unit: Annotated[str, typer.Argument(help="A unit (market_bars/2024-01-05), or a dataset for all its units.")],
+    force: Annotated[bool, typer.Option("--force", help="Override the failed checkpoint; requires --reason.")] = False,
+    reason: Annotated[str, typer.Option("--reason", help="Why the checkpoint is overridden.")] = "",
     as_json: Json = False,
 ) -> None:
-    """Let quarantined units go on: their checkpoint is tried again, or overruled for a reason.
+    """Release quarantined units so that their moves can continue.
 
-    Examples: `tiering release market_bars/2024-01-05` · `tiering release market_bars --force --reason "adjusted"`
+    The next run repeats the failed checkpoint, or skips it after --force. See docs/runbooks/quarantine.md.
+
+    Examples:
+        tiering release market_bars/2024-01-05
+        tiering release market_bars --force --reason "confirmed by the exchange"
     """
     from tiering.lifecycle import moves as lifecycle
 
     if force != bool(reason.strip()):
-        raise typer.BadParameter("--force and --reason go together", param_hint="--force")
+        raise typer.BadParameter("--force and --reason must be used together", param_hint="--force")
     with opened() as stores:
         if stores.policies.dataset(unit):
             records = lifecycle.release_all(stores, unit, actor(), reason.strip())
             rows = [{"unit": str(one.unit), "transition": one.transition, "state": one.state} for one in records]
-            table = out.table_of(f"released: {len(rows)}", ["unit", "transition", "state"], [r.values() for r in rows])  # type: ignore[misc]
+            table = out.Table("released", ["unit", "transition", "state"], [r.values() for r in rows])
             out.emit({"dataset": unit, "released": rows, "forced": force}, as_json, table)
             return
-        record = lifecycle.release(stores, unit_named(stores, unit), actor(), reason.strip())
+        record = lifecycle.release(stores, parse_unit(stores, unit), actor(), reason.strip())
     document = {"unit": str(record.unit), "transition": record.transition, "state": record.state, "forced": force}
-    out.emit(document, as_json, out.table_of("released", list(document), [list(document.values())]))
+    out.emit(document, as_json, out.record("released", document))
 
 
 @hold_app.command("place")
 def hold_place(subject: Subject, reason: Reason, as_json: Json = False) -> None:
-    """Put a legal hold on a dataset or a unit.
+    """Place a legal hold on a dataset or a unit.
 
-    Example: `tiering hold place market_bars/2014-01-06 --reason "case 12/2024"`
+    Examples:
+        tiering hold place market_bars/2014-01-06 --reason "case 12/2024"
     """
     if not reason.strip():
-        raise typer.BadParameter("a hold needs a reason", param_hint="--reason")
+        raise typer.BadParameter("a hold requires a reason", param_hint="--reason")
     with opened() as stores:
-        dataset, begin = _held(stores, subject)
+        dataset, begin = _parse_subject(stores, subject)
         stores.ledger.place_hold(dataset, begin, reason, actor())
-    _say_hold("held", subject, reason, as_json)
+    _show_hold("held", subject, reason, as_json)
 
 
 @hold_app.command("lift")
 def hold_lift(subject: Subject, reason: Reason, as_json: Json = False) -> None:
     """Lift a legal hold.
 
-    Example: `tiering hold lift market_bars/2014-01-06 --reason "case closed"`
+    Examples:
+        tiering hold lift market_bars/2014-01-06 --reason "case closed"
     """
     with opened() as stores:
-        stores.ledger.lift_hold(*_held(stores, subject), reason, actor())
-    _say_hold("lifted", subject, reason, as_json)
+        stores.ledger.lift_hold(*_parse_subject(stores, subject), reason, actor())
+    _show_hold("lifted", subject, reason, as_json)
 
 
 @hold_app.command("list")
 def hold_list(as_json: Json = False) -> None:
-    """List the holds in force.
+    """List the active holds.
 
-    Example: `tiering hold list --json`
+    Examples:
+        tiering hold list
     """
     with opened() as stores:
         holds = stores.ledger.holds()
     rows = [(h.dataset, h.begin or "the whole dataset", h.reason, h.placed_by) for h in holds]
-    out.emit({"holds": holds}, as_json, out.table_of("holds", ["dataset", "unit", "reason", "placed by"], rows))
+    out.emit({"holds": holds}, as_json, out.Table("holds", ["dataset", "unit", "reason", "placed by"], rows))
 
 
-def _held(stores: Stores, subject: str) -> tuple[str, datetime | None]:
+def _parse_subject(stores: Stores, subject: str) -> tuple[str, datetime | None]:
     if "/" in subject:
-        unit = unit_named(stores, subject)
+        unit = parse_unit(stores, subject)
         return unit.dataset, unit.begin
     if stores.policies.dataset(subject) is None:
         known = ", ".join(d.name for d in stores.policies.datasets)
@@ -180,32 +183,35 @@ def _held(stores: Stores, subject: str) -> tuple[str, datetime | None]:
     return subject, None
 
 
-def _say_hold(state: str, subject: str, reason: str, as_json: bool) -> None:
+def _show_hold(state: str, subject: str, reason: str, as_json: bool) -> None:
     document: dict[str, Any] = {state: subject, "reason": reason}
-    out.emit(document, as_json, out.table_of("", list(document), [list(document.values())]))
+    out.emit(document, as_json, out.record("", document))
 
 
 def rehydrate(
-    dataset: Annotated[str, typer.Argument(help="Whose rows.")],
-    begin: Annotated[str, typer.Option("--from", help="Begin of the range, with time zone; whole units are copied.")],
-    end: Annotated[str, typer.Option("--to", help="End of the range, not in it.")],
-    keep_for: Annotated[str, typer.Option("--for", help="How long the copies stay.")] = "7d",
+    dataset: Annotated[str, typer.Argument(help="The dataset, such as market_bars.")],
+    begin: Annotated[str, typer.Option("--from", metavar="<time>", help="Start of the range, with a time zone.")],
+    end: Annotated[str, typer.Option("--to", metavar="<time>", help="End of the range (exclusive).")],
+    keep_for: Annotated[str, typer.Option("--for", metavar="<duration>", help="How long to keep the copies.")] = "7d",
     at: At = None,
     as_json: Json = False,
 ) -> None:
-    """Bring a range of cold rows back into the warm tier as read copies that go again by themselves.
+    r"""Copy a range of cold data to the warm tier temporarily.
 
-    The cold objects stay the ones that count. Run again, it extends the copies and makes those that are missing.
+    Whole units are copied, for reading only, and the copies expire automatically. The cold objects remain
+    authoritative. Running the command again extends existing copies and creates missing ones.
 
-    Example: `tiering rehydrate market_bars --from 2024-01-05T00:00Z --to 2024-02-01T00:00Z --for 14d`
+    Examples:
+        tiering rehydrate market_bars --for 14d \
+            --from 2024-01-05T00:00Z --to 2024-02-01T00:00Z
     """
     from tiering.lifecycle import install
     from tiering.lifecycle import moves as lifecycle
     from tiering.lifecycle import rehydrate as ops
     from tiering.policy.spans import add, parse_span
 
-    now, first, last, span = instant(at), instant(begin), instant(end), parse_span(keep_for)
-    brought: list[Rehydrated] = []
+    now, first, last, span = instant(at), instant(begin, "--from"), instant(end, "--to"), parse_span(keep_for)
+    copies: list[Rehydrated] = []
     problems: list[errors.TieringError] = []
     with opened() as stores, out.progress("rehydrating") as advance:
         target = lifecycle.dataset_named(stores, dataset)
@@ -213,15 +219,12 @@ def rehydrate(
         install.install_dataset(stores, target)
         for unit in requested:
             try:
-                brought.append(ops.rehydrate_unit(stores, target, unit, now, add(now, span), actor()))
+                copies.append(ops.rehydrate_unit(stores, target, unit, now, add(now, span), actor()))
             except errors.TieringError as exc:
                 problems.append(exc)
             advance(1, str(unit.unit), len(requested))
-    heads = ["unit", "state", "rows", "until", "what"]
-    rows = [(str(b.unit), b.state, b.row_count, b.until or "", b.text) for b in brought]
-    document = {"now": now, "units": brought, "failed": [str(problem) for problem in problems]}
-    out.emit(document, as_json, out.table_of(f"{dataset}: read copies in the warm tier", heads, rows))
-    for problem in problems:
-        out.note(str(problem))
-    if problems:
-        raise typer.Exit(out.FAILED)
+    heads = ["unit", "state", "rows", "until", "detail"]
+    rows = [(str(b.unit), b.state, b.row_count, b.until, b.text) for b in copies]
+    document = {"now": now, "units": copies, "failed": [str(problem) for problem in problems]}
+    out.emit(document, as_json, out.Table(f"{dataset}: temporary copies in the warm tier", heads, rows))
+    out.exit_on_problems(problems)

@@ -11,9 +11,11 @@ import typer
 
 from tiering import errors
 from tiering.cli import output as out
-from tiering.cli.common import At, Class, Json, OneDataset, actor, instant, unit_named
+from tiering.cli.common import At, Class, Json, OneDataset, actor, instant, parse_unit
+from tiering.cli.table import format_value
 from tiering.context import opened, select_datasets
 from tiering.model import State
+from tiering.model.text import format_bytes, plural
 
 if TYPE_CHECKING:
     from tiering.lifecycle.plan.estimates import Totals
@@ -22,33 +24,38 @@ if TYPE_CHECKING:
     from tiering.model import Dataset, Move, Pin, Reason, Residence, Stay
 
 UNITS_MAX = 60
-"""Units of a dataset shown without --all; --json has them all."""
+"""How many units `explain` prints without --all or --json."""
 
 
 def plan(
     dataset: OneDataset = None,
     data_class: Class = None,
-    out_file: Annotated[
-        Path | None, typer.Option("--out", dir_okay=False, help="Write the plan, sealed, to this file.")
-    ] = None,
+    out_file: Annotated[Path | None, typer.Option("--out", dir_okay=False, help="Save the plan to this file.")] = None,
     apply_file: Annotated[
-        Path | None, typer.Option("--apply", dir_okay=False, help="Carry out exactly the moves of this sealed plan.")
+        Path | None, typer.Option("--apply", dir_okay=False, help="Run the moves of this saved plan.")
     ] = None,
     at: At = None,
     as_json: Json = False,
 ) -> None:
-    """Show the moves that are due, what they take and cost, and count the units that stay by reason. Writes nothing.
+    """Show the moves that are due, with estimated time and cost.
 
-    With `--apply` it carries out a plan that `--out` wrote, if nothing has changed since; twice is as good as once.
+    Also counts the units that stay, by reason. Changes nothing unless --apply is given.
 
-    Examples: `tiering plan` · `tiering plan --dataset market_bars --out plan.json` · `tiering plan --apply plan.json`
+    --apply runs exactly the moves that --out saved, provided that nothing has changed since. Applying a plan a second
+    time has no effect.
+
+    Examples:
+        tiering plan
+        tiering plan --class market_data --at 2027-01-01T00:00Z
+        tiering plan --dataset market_bars --out plan.json
+        tiering plan --apply plan.json
     """
     from tiering.lifecycle import plans
 
     now = instant(at)
     if apply_file:
         if dataset or data_class or out_file:
-            raise typer.BadParameter("a sealed plan says itself what it is for", param_hint="--apply")
+            raise typer.BadParameter("cannot be combined with --dataset, --class or --out", param_hint="--apply")
         _apply(apply_file, now, as_json)
         return
     with opened() as stores:
@@ -61,25 +68,26 @@ def plan(
     tables = () if as_json else _plan_tables(made)
     out.emit(document | ({"file": out_file} if out_file else {}), as_json, *tables)
     if out_file:
-        out.note(f"{len(made.estimates)} moves sealed in {out_file}. HINT: `tiering plan --apply {out_file}`.")
+        out.note(f"Saved {plural(len(made.estimates), 'move')}. To apply: `tiering plan --apply {out_file}`.")
 
 
-def _plan_tables(made: EstimatedPlans) -> list[Any]:
+def _plan_tables(made: EstimatedPlans) -> list[out.Table]:
     moves = [
         (
             str(e.move.unit),
             e.move.transition,
             e.move.row_count,
-            out.bytes_shown(e.size_before),
-            out.bytes_shown(e.size_after),
+            format_bytes(e.size_before),
+            format_bytes(e.size_after),
             e.seconds,
             e.lock_seconds,
-            f"{e.month_after - e.month_before:+.4f}",
+            _cost_change(e.month_after - e.month_before),
             e.move.due_at,
         )
         for e in made.estimates
     ]
-    heads = ["unit", "transition", "rows", "size", "after", "seconds", "lock s", "per month", "due since"]
+    heads = ["unit", "transition", "rows", "size", "new size", "seconds", "lock seconds", "cost per month", "due since"]
+    optional = ["lock seconds", "due since", "cost per month", "new size", "seconds"]
     counted: dict[tuple[str, str, str], list[Any]] = {}
     for plan in made.plans:
         for stay in plan.stays:
@@ -89,39 +97,43 @@ def _plan_tables(made: EstimatedPlans) -> list[Any]:
             row[1] = min(dates, default=None)
     staying = [(*key, *row) for key, row in sorted(counted.items())]
     return [
-        out.table_of(f"due at {made.now:%Y-%m-%d %H:%M}Z", heads, moves),
-        out.table_of("staying", ["dataset", "tier", "reason", "units", "first change"], staying),
+        out.Table(f"moves due at {made.now:%Y-%m-%d %H:%M}Z", heads, moves, optional),
+        out.Table("units that stay", ["dataset", "tier", "reason", "units", "next change"], staying),
         *_total_tables(made.totals, sorted({e.basis for e in made.estimates})),
     ]
+
+
+def _cost_change(amount: float) -> str:
+    return f"{amount:+.4f}" if round(amount, 4) else "0.0000"
 
 
 def _next_date(reasons: Sequence[Reason]) -> datetime | None:
     return min((reason.until for reason in reasons if reason.until), default=None)
 
 
-def _total_tables(totals: Totals, bases: Sequence[str]) -> list[Any]:
+def _total_tables(totals: Totals, bases: Sequence[str]) -> list[out.Table]:
     places = [
         (
             place.place,
             place.units_before,
             place.units_after,
-            out.bytes_shown(place.bytes_before),
-            out.bytes_shown(place.bytes_after),
-            f"{place.month_before:.4f}",
-            f"{place.month_after:.4f}",
+            format_bytes(place.bytes_before),
+            format_bytes(place.bytes_after),
+            f"{place.month_before:z.4f}",
+            f"{place.month_after:z.4f}",
         )
         for place in totals.places
     ]
     sums = [
-        ("work of one lane", f"{totals.seconds:,.1f} s"),
-        ("locks, in all and at most", f"{totals.lock_seconds:,.2f} s, {totals.lock_seconds_max:.3f} s"),
-        ("storage", f"{totals.month_after - totals.month_before:+.4f} {totals.currency} a month"),
-        ("requests", f"{totals.once:.4f} {totals.currency} once"),
-        ("estimated from", "; ".join(bases) or "nothing: no move is due"),
+        ("time with one worker", f"{totals.seconds:,.1f} s"),
+        ("lock time (total, longest)", f"{totals.lock_seconds:,.2f} s, {totals.lock_seconds_max:.3f} s"),
+        ("storage cost", f"{_cost_change(totals.month_after - totals.month_before)} {totals.currency} a month"),
+        ("request cost", f"{totals.once:.4f} {totals.currency} once"),
+        ("based on", "; ".join(bases) or "no moves"),
     ]
-    title = f"{totals.moves} moves, {totals.row_count:,} rows, {out.bytes_shown(totals.size_bytes)}"
-    heads = ["tier", "units", "after", "size", "after ", f"{totals.currency} a month", "after  "]
-    return [out.table_of(title, ["estimate", ""], sums), out.table_of("what the tiers cost", heads, places)]
+    title = f"{plural(totals.moves, 'move')}, {plural(totals.row_count, 'row')}, {format_bytes(totals.size_bytes)}"
+    heads = ["tier", "units", "after", "size", "after", f"{totals.currency} a month", "after"]
+    return [out.Table(title, ["estimate", "value"], sums), out.Table("tiers now and after the moves", heads, places)]
 
 
 def _apply(path: Path, now: datetime, as_json: bool) -> None:
@@ -132,39 +144,38 @@ def _apply(path: Path, now: datetime, as_json: bool) -> None:
         applied = plans.apply(
             stores, document, now, actor(), lambda unit, _done, total: advance(1, unit, total)
         )  # fmt: skip
-    _say_applied(applied, path, now, as_json)
+    _show_applied(applied, path, now, as_json)
 
 
-def _say_applied(applied: Applied, path: Path, now: datetime, as_json: bool) -> None:
+def _show_applied(applied: Applied, path: Path, now: datetime, as_json: bool) -> None:
     is_old = not applied.receipts and not applied.problems
     title = "already applied: nothing was changed" if is_old else f"applied {path}"
     if applied.done_before and not is_old:
-        title += f"; {applied.done_before} of its moves were done before"
+        title += f"; skipped {plural(applied.done_before, 'completed move')}"
     rows = [(str(r.unit), r.transition, r.state, r.row_count, r.seconds) for r in applied.receipts]
-    table = out.table_of(title, ["unit", "transition", "state", "rows", "seconds"], rows)
+    table = out.Table(title, ["unit", "transition", "state", "rows", "seconds"], rows, keep_empty=True)
     document = {"now": now, "file": path, "already_applied": is_old, "done_before": applied.done_before}
     out.emit(document | {"receipts": applied.receipts, "problems": applied.problems}, as_json, table)
-    for unit, problem in applied.problems.items():
-        out.note(f"{unit}: {problem}")
-    if applied.problems:
-        raise typer.Exit(out.FAILED)
+    out.exit_on_problems([f"{unit}: {problem}" for unit, problem in applied.problems.items()])
     if any(receipt.state is State.QUARANTINED for receipt in applied.receipts):
         raise typer.Exit(out.DIFFERENCES)
 
 
 def explain(
-    dataset: Annotated[str, typer.Argument(help="A dataset, e.g. market_bars.")],
-    unit: Annotated[str | None, typer.Argument(help="One unit, e.g. market_bars/2024-01-05.")] = None,
-    unit_option: Annotated[str | None, typer.Option("--unit", help="The same as an option.")] = None,
-    everything: Annotated[bool, typer.Option("--all", help="Every unit, and of each every rule.")] = False,
+    dataset: Annotated[str, typer.Argument(help="A dataset, such as market_bars.")],
+    unit: Annotated[str | None, typer.Argument(help="One unit, such as market_bars/2024-01-05.")] = None,
+    unit_option: Annotated[str | None, typer.Option("--unit", help="The unit, given as an option.")] = None,
+    everything: Annotated[bool, typer.Option("--all", help="Show every unit with every rule.")] = False,
     at: At = None,
     as_json: Json = False,
 ) -> None:
-    """Say of every unit where it is, what happens to it next and when, and why not now.
+    """Show where each unit is, when it moves next, and why.
 
-    For one unit, or with --all: every rule with its value, its threshold and its date, and what placement decided.
+    For a single unit, or with --all, also shows the value, threshold and date of each rule, and the placement decision.
 
-    Examples: `tiering explain market_bars` · `tiering explain market_bars market_bars/2024-01-05 --json`
+    Examples:
+        tiering explain market_bars
+        tiering explain market_bars market_bars/2024-01-05 --json
     """
     from tiering.lifecycle import placement, plans
 
@@ -173,10 +184,10 @@ def explain(
     with opened() as stores:
         resting = stores.policies.dataset(dataset)
         if resting and resting.state != "moves":
-            _say_resting(resting, now, as_json)
+            _show_resting(resting, now, as_json)
             return
         (target,) = select_datasets(stores.policies, dataset)
-        wanted = unit_named(stores, name) if name else None
+        wanted = parse_unit(stores, name) if name else None
         (survey,) = plans.make(stores, [target], now).surveyed
         notes = plans.notes_of(stores, target)
         surveyed = (survey.residences, survey.newest)
@@ -189,7 +200,9 @@ def explain(
         if wanted is None or home.unit.begin == wanted.begin
     ]
     if wanted and not rows:
-        raise errors.BadArgument("read unit name", str(name), "no such unit has rows", f"`tiering explain {dataset}`.")
+        raise errors.BadArgument(
+            "read unit name", str(name), "this unit has no rows", f"See `tiering explain {dataset}`."
+        )
     document = {"now": now, "dataset": target.name, "reference": survey.plan.reference, "notes": notes, "units": rows}
     document |= {"placement": terms.get(None, ())}
     out.emit(document, as_json, *(() if as_json else _explain_tables(survey, rows, in_full)))
@@ -197,7 +210,7 @@ def explain(
         out.note(f"{target.name}: {note.code}: {note.text}")
 
 
-def _say_resting(dataset: Dataset, now: datetime, as_json: bool) -> None:
+def _show_resting(dataset: Dataset, now: datetime, as_json: bool) -> None:
     from tiering.lifecycle.plan.moves import resting_reason
 
     reason = resting_reason(dataset)
@@ -235,28 +248,27 @@ def _explained(survey: Surveyed, home: Residence, move: Move | None, stay: Stay 
     }
 
 
-def _explain_tables(survey: Surveyed, rows: Sequence[dict[str, Any]], in_full: bool) -> list[Any]:
+def _explain_tables(survey: Surveyed, rows: Sequence[dict[str, Any]], in_full: bool) -> list[out.Table]:
     shown = rows if in_full else rows[-UNITS_MAX:]
-    reference = out.shown(survey.plan.reference) or "nothing: it has no rows"
-    few = f"; the newest {len(shown)} of {len(rows)} units, --all shows all" if len(shown) < len(rows) else ""
-    heads = ["unit", "tier", "state", "rows", "late", "size", "next, or why it stays"]
-    table = out.table_of(f"{survey.dataset.name}, ages counted from {reference}{few}", heads, map(_unit_row, shown))
+    ages = f" (ages as of {format_value(survey.plan.reference)})" if survey.plan.reference else ""
+    few = f"; newest {len(shown)} of {len(rows):,}, see --all" if len(shown) < len(rows) else ""
+    heads = ["unit", "tier", "state", "rows", "late rows", "size", "next move, or why not"]
+    optional = ["size", "late rows", "state", "rows"]
+    table = out.Table(f"units of {survey.dataset.name}{ages}{few}", heads, map(_unit_row, shown), optional)
     if not in_full:
         return [table]
-    rule_heads = ["rule", "age", "threshold", "policy", "date", "verdict"]
-    rules = [table_of_rules for row in shown for table_of_rules in _unit_tables(row, rule_heads)]
-    return [table, *rules]
+    return [table, *(rules for row in shown for rules in _rule_tables(row))]
 
 
 def _unit_row(row: dict[str, Any]) -> tuple[Any, ...]:
     place = row["storage_class"] if row["tier"] == "cold" else ""
     tier = " ".join(word for word in (row["tier"], "compressed" if row["compressed"] else "", place) if word)
     reasons = "; ".join(f"{reason.code}: {reason.text}" for reason in row["reasons"])
-    size = out.bytes_shown(row["size_bytes"])
+    size = format_bytes(row["size_bytes"])
     return row["unit"], tier, row["state"], row["rows"], row["late_rows"], size, reasons or f"{row['next']} now"
 
 
-def _unit_tables(row: dict[str, Any], heads: Sequence[str]) -> list[Any]:
+def _rule_tables(row: dict[str, Any]) -> list[out.Table]:
     rules = [
         (
             f"{rule.transition} {rule.target}".strip(),
@@ -268,30 +280,35 @@ def _unit_tables(row: dict[str, Any], heads: Sequence[str]) -> list[Any]:
         )
         for rule in row["rules"]
     ]
-    lines = [("at", row["location"] or "nowhere: expired")]
+    heads = ["rule", "age", "threshold", "policy", "date", "verdict"]
+    lines = [("location", row["location"] or "none (expired)")]
     lines += [(key, row[key]) for key in ("hold", "lease") if row[key]]
     lines += [("placement", "; ".join(row["placement"]))] if row["placement"] else []
-    tables = [out.table_of(f"{row['unit']}: {'; '.join(': '.join(line) for line in lines)}", heads, rules)]
+    tables = [out.Table("\n".join([row["unit"], *map(": ".join, lines)]), heads, rules)]
     return tables + [_pin_table(pin) for pin in row["pins"]]
 
 
-def _pin_table(pin: Pin) -> Any:
+def _pin_table(pin: Pin) -> out.Table:
     from tiering.lifecycle.plan.placement import describe
 
-    title = f"pinned: {pin.transition} {describe(pin.shift_seconds)}, until {out.shown(pin.until)} unless renewed"
+    title = f"pinned: {pin.transition} {describe(pin.shift_seconds)}, until {format_value(pin.until)} unless renewed"
     terms = [(t.name, t.value, t.threshold, t.tier, f"{t.contribution:+d}") for t in pin.terms]
-    return out.table_of(title, ["term", "value", "threshold", "tier", "points"], terms)
+    return out.Table(title, ["term", "value", "threshold", "tier", "points"], terms)
 
 
 def placement(
     dataset: OneDataset = None,
-    apply: Annotated[bool, typer.Option("--apply", help="Record the pins; else nothing is written.")] = False,
+    apply: Annotated[bool, typer.Option("--apply", help="Record the decisions as pins.")] = False,
     at: At = None,
     as_json: Json = False,
 ) -> None:
-    """Show which transitions come earlier or later than the policy's date, with every term: heat, age, importance.
+    """Show which moves are advanced or delayed, and why.
 
-    Examples: `tiering placement --dataset market_bars` · `tiering placement --apply --json`
+    Placement shifts the policy date of a move according to heat, age and importance. See docs/guides/placement.md.
+
+    Examples:
+        tiering placement --dataset market_bars
+        tiering placement --apply --json
     """
     from tiering.lifecycle import placement as ops
 
@@ -313,22 +330,22 @@ def placement(
             {
                 "dataset": outcome.dataset,
                 "heat": outcome.heat,
-                "decisions": [_plain(decision) for decision in outcome.decisions],
+                "decisions": [_decision_fields(decision) for decision in outcome.decisions],
                 "hot_symbols": [score.symbol for score in outcome.hot_symbols],
             }
             for outcome in outcomes
         ],
     }
-    heads = ["subject", "heat", "age", "importance", "total", "belongs", "transition", "does", "what"]
-    rows = [_shown(decision) for outcome in outcomes for decision in outcome.decisions]
-    title = f"placement at {now:%Y-%m-%d %H:%M}Z, {f'{written} pins written' if apply else 'nothing written'}"
-    out.emit(document, as_json, out.table_of(title, heads, rows))
+    heads = ["subject", "heat", "age", "importance", "total", "tier", "transition", "action", "reason"]
+    rows = [_decision_row(decision) for outcome in outcomes for decision in outcome.decisions]
+    title = f"decisions at {now:%Y-%m-%d %H:%M}Z ({plural(written, 'pin')} written)"
+    out.emit(document, as_json, out.Table(title, heads, rows, ["importance", "age", "heat", "total", "tier"]))
     for outcome in outcomes:
         hot = ", ".join(score.symbol for score in outcome.hot_symbols)
         out.note(f"{outcome.dataset}: {outcome.heat}{f'; hot symbols: {hot}' if hot else ''}")
 
 
-def _plain(decision: Decision) -> dict[str, Any]:
+def _decision_fields(decision: Decision) -> dict[str, Any]:
     score, pin = decision.score, decision.pin
     return {
         "begin": score.begin,
@@ -343,7 +360,7 @@ def _plain(decision: Decision) -> dict[str, Any]:
     }
 
 
-def _shown(decision: Decision) -> tuple[Any, ...]:
+def _decision_row(decision: Decision) -> tuple[Any, ...]:
     score = decision.score
     subject = f"{score.dataset} {score.begin:%Y-%m-%dT%H}" if score.begin else score.dataset
     terms = (f"{term.value} ({term.threshold}) {term.contribution:+d}" for term in score.terms)

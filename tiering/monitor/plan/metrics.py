@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 
+from tiering.model.text import significant
 from tiering.model.watched import Look, Series
 
 
@@ -106,16 +107,16 @@ def shown(number: Number, value: float) -> str:
 def shown_seconds(seconds: float) -> str:
     """Write a length of time in the unit that suits it."""
     if seconds < 1:
-        return f"{1000 * seconds:.3g} ms"
+        return f"{significant(1000 * seconds)} ms"
     for name, length in (("days", 86_400), ("h", 3600), ("min", 60)):
         if seconds >= 2 * length:
-            return f"{seconds / length:.3g} {name}"
-    return f"{seconds:.3g} s"
+            return f"{significant(seconds / length)} {name}"
+    return f"{significant(seconds)} s"
 
 
 def _scaled(value: float, unit: str) -> str:
     for prefix in ("", "k", "M", "G", "T"):
         if abs(value) < 1000:
-            return f"{value:.3g} {prefix}{unit}"
+            return f"{significant(value)} {prefix}{unit}"
         value /= 1000
     return f"{value:,.0f} P{unit}"
