@@ -20,10 +20,10 @@ from tiering.model.text import plural
 from tiering.settings import load_settings
 
 if TYPE_CHECKING:
-    from tiering.ingest.platform.copy import Compared, Result
-    from tiering.ingest.platform.follow import Round
+    from tiering.ingest.platform.api import Round
     from tiering.ingest.platform.reading import Count
     from tiering.ingest.platform.stores.mongo import Platform
+    from tiering.ingest.platform.sync import Compared, Result
 
 
 @task(name="survey platform", **PLAN)
@@ -38,8 +38,8 @@ def survey() -> list[Count]:
 @task(name="copy from platform", **EFFECT)
 def copy() -> Result:
     """Copy missing and changed documents. A retry resumes."""
-    from tiering.ingest.platform import copy as ops
-    from tiering.ingest.platform.ready import make_ready
+    from tiering.ingest.platform import api as ops
+    from tiering.ingest.platform.api import make_ready
 
     with opened() as stores, _platform() as platform:
         make_ready(stores, tiering.sql.read_all())
@@ -49,8 +49,7 @@ def copy() -> Result:
 @task(name="follow platform", **EFFECT)
 def follow() -> Round:
     """Copy what the platform has written since the last round."""
-    from tiering.ingest.platform.follow import follow_once
-    from tiering.ingest.platform.ready import make_ready
+    from tiering.ingest.platform.api import follow_once, make_ready
 
     with opened() as stores, _platform() as platform:
         make_ready(stores, tiering.sql.read_all())
@@ -60,7 +59,7 @@ def follow() -> Round:
 @task(name="compare with platform", **PLAN)
 def verify() -> Result:
     """Compare the platform's database with the datasets, in every tier."""
-    from tiering.ingest.platform import copy as ops
+    from tiering.ingest.platform import api as ops
 
     with opened() as stores, _platform() as platform:
         return ops.verify(stores, platform, _silent)

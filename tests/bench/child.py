@@ -274,7 +274,7 @@ def adopt(values: dict[str, str], servers: list[int]) -> Found:
     """`tiering adopt copy`, then `verify`."""
     from tests.bench.world import YEAR, opened
     from tiering.cli.ingest.adopt import limit_heaps
-    from tiering.ingest.platform import copy as ops
+    from tiering.ingest.platform import api as ops
     from tiering.ingest.platform.stores.mongo import Platform
 
     def quiet(_count: int, _name: str) -> None:

@@ -18,7 +18,7 @@ from tests.bench.ground import Ground, as_values
 from tests.bench.rows import WITH_MONGO, Group, Row, alternate, at_most, higher
 from tests.bench.world import YEAR, opened
 from tests.ingest.platform.platform_database import HOURS, identity
-from tiering.ingest.platform.ready import make_ready
+from tiering.ingest.platform.api import make_ready
 from tiering.ingest.platform.stores.mongo import HOME
 from tiering.lifecycle import install
 from tiering.lifecycle.survey import dataset_named

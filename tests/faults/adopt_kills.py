@@ -25,10 +25,10 @@ from tests.ingest.platform.adoption import Adoption, open_adoption, quiet
 from tests.ingest.platform.platform_database import HOURS, LATE, identity
 from tests.lifecycle.world import POLICIES
 from tiering.embedded import Stack
-from tiering.ingest.platform import copy, record
-from tiering.ingest.platform.follow import follow_once
+from tiering.ingest.platform import api
+from tiering.ingest.platform.api import follow_once, go_back, switch
+from tiering.ingest.platform.stores import ledger as migration
 from tiering.ingest.platform.stores.mongo import HOME, Platform
-from tiering.ingest.platform.switch import go_back, switch
 from tiering.kernels import compile_all
 from tiering.policy.parser import parse_policies
 from tiering.query.api import query
@@ -51,7 +51,7 @@ def work(settings: Settings, other: str, deed: str, is_open: Any) -> None:
         if deed == SWITCH:
             switch(stores, platform, BEGIN, quiet)
         else:
-            {COPY: copy.copy, FOLLOW: follow_once}[deed](stores, platform, quiet)
+            {COPY: api.copy, FOLLOW: follow_once}[deed](stores, platform, quiet)
 
 
 class Campaign:
@@ -84,7 +84,7 @@ class Campaign:
             else:
                 self.seconds = min(SECONDS_MAX, time.monotonic() - began)
             process.join()
-            if record.switched(self.adoption.stores):
+            if migration.switched(self.adoption.stores):
                 go_back(self.adoption.stores, self.adoption.platform)
 
     def write(self) -> None:

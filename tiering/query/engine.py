@@ -116,7 +116,7 @@ def opened(stores: Stores, memory_limit: str, threads: int) -> Iterator[Any]:
         )
         try:
             with duck.mapped("open", "DuckDB"):
-                engine.execute(f"SET temp_directory = '{spill.replace(chr(39), chr(39) * 2)}'")
+                engine.execute(f"SET temp_directory = {literal(spill)}")
                 # Else a misspelt table is looked up among this module's variables.
                 engine.execute("SET python_enable_replacements = false")
                 # Else the tiers are read in turn by one thread, and another spins while that waits for the lake.
@@ -201,7 +201,7 @@ def _same_value(scan: Scan, name: str) -> str:
     column = quoted(name)
     if name not in scan.exact_identity:
         return f"o.{column} = r.{column}"
-    path = _text(f'$."{name}"')
+    path = literal(f'$."{name}"')
     left, right = (f"json_extract_string({row}.{EXACT_COLUMN}, {path})" for row in "or")
     return f"(o.{column} = r.{column} OR (o.{column} IS NULL AND r.{column} IS NULL AND {left} = {right}))"
 
@@ -213,9 +213,10 @@ def _parquet(scan: Scan, files: Sequence[str]) -> str:
         fields.append((RAW_FIELD_ID, RAW_COLUMN, "BLOB"))
     fields += [(EXACT_FIELD_ID, EXACT_COLUMN, "VARCHAR")] if scan.wants_exact or scan.exact_identity else []
     schema = ", ".join(
-        f"{number}: {{name: {_text(name)}, type: {_text(kind)}, default_value: NULL}}" for number, name, kind in fields
+        f"{number}: {{name: {literal(name)}, type: {literal(kind)}, default_value: NULL}}"
+        for number, name, kind in fields
     )
-    return f"read_parquet([{', '.join(map(_text, files))}], schema = MAP {{{schema}}})"
+    return f"read_parquet([{', '.join(map(literal, files))}], schema = MAP {{{schema}}})"
 
 
 def _duck_type(column: Column) -> str:
@@ -229,5 +230,6 @@ def quoted(name: str) -> str:
     return '"' + name.replace('"', '""') + '"'
 
 
-def _text(value: str) -> str:
+def literal(value: str) -> str:
+    """Quote a string literal for DuckDB."""
     return "'" + value.replace("'", "''") + "'"

@@ -14,8 +14,8 @@ from pymongo import MongoClient
 import tiering.sql
 from tests.ingest.platform.platform_database import PASSWORD, Expected, PlatformDatabase
 from tests.lifecycle.world import POLICIES
+from tiering.ingest.platform.api import make_ready
 from tiering.ingest.platform.documents import ASIDE
-from tiering.ingest.platform.ready import make_ready
 from tiering.ingest.platform.stores.mongo import HOME, Platform
 from tiering.policy.parser import parse_policies
 from tiering.query.api import query

@@ -17,10 +17,10 @@ from tests.ingest.platform.platform_database import LATE
 from tests.lifecycle.world import POLICIES
 from tests.wait import wait_until
 from tiering.cli.commands import run
-from tiering.ingest.platform import copy as ops
+from tiering.ingest.platform import api as ops
 from tiering.ingest.platform import documents, reading
-from tiering.ingest.platform.plan.estimates import estimate_copy
 from tiering.ingest.platform.plan.routes import UNKNOWN
+from tiering.ingest.platform.reading import estimate_copy
 from tiering.ingest.platform.stores.mongo import Platform
 from tiering.lifecycle import install
 from tiering.lifecycle import moves as lifecycle

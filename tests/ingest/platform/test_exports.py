@@ -16,8 +16,8 @@ from tests.ingest.platform.adoption import Adoption, demand_all, quiet
 from tests.ingest.platform.platform_database import PASSWORD
 from tiering.cli.commands import run
 from tiering.errors import BadArgument
-from tiering.ingest.platform import copy as ops
-from tiering.ingest.platform.plan.exports import collection_named
+from tiering.ingest.platform import api as ops
+from tiering.ingest.platform.detect import collection_named
 from tiering.ingest.platform.stores.mongo import HOME
 
 
@@ -69,7 +69,7 @@ def test_an_export_becomes_what_its_database_does(
     lines = tmp_path / "user_favorites.json"
     lines.write_text("\n".join(json_util.dumps(one) for one in found["user_favorites"]))
     assert run(["load", str(lines)]) == 1
-    assert "1 of user_configurations are there with other values" in " ".join(capsys.readouterr().err.split())
+    assert "conflicts with 1 row in user_configurations" in " ".join(capsys.readouterr().err.split())
     assert run(["load", str(lines), "--on-conflict", "replace"]) == 0
     adoption.expected.watched[adoption.database.trader].pop(0)
     demand_all(adoption)

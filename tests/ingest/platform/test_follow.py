@@ -17,10 +17,10 @@ from tests.ingest.platform.adoption import Adoption, demand_all, quiet
 from tests.ingest.platform.platform_database import EARLY, HOURS, LATE, identity
 from tests.wait import wait_until
 from tiering.cli.commands import run
-from tiering.ingest.platform import copy as ops
-from tiering.ingest.platform import record
-from tiering.ingest.platform.follow import ROUNDS_PER_COMPARISON, follow_once
+from tiering.ingest.platform import api as ops
+from tiering.ingest.platform.api import ROUNDS_PER_COMPARISON, follow_once
 from tiering.ingest.platform.plan.routes import DATASETS
+from tiering.ingest.platform.stores import ledger
 from tiering.ingest.platform.stores.mongo import HOME
 from tiering.lifecycle import install
 from tiering.lifecycle import moves as lifecycle
@@ -123,8 +123,8 @@ def test_a_change_without_a_date_is_found_when_its_dataset_is_compared_whole(ado
     )
     assert written(adoption) == {}
     turn = len(DATASETS) + DATASETS.index("financial_statements")
-    state = replace(record.followed(stores, address), rounds=turn * ROUNDS_PER_COMPARISON)
-    record.put_followed(stores, address, state)
+    state = replace(ledger.followed(stores, address), rounds=turn * ROUNDS_PER_COMPARISON)
+    ledger.put_followed(stores, address, state)
     assert written(adoption) == {"financial_statements": 1}
 
 
@@ -146,7 +146,7 @@ def test_the_command_tells_how_far_behind_it_is(
     assert json.loads(capsys.readouterr().out)["number"] == 2
 
     def interrupt() -> None:
-        wait_until(lambda: record.followed(adoption.stores, adoption.platform.address).rounds == 3, "a third round")
+        wait_until(lambda: ledger.followed(adoption.stores, adoption.platform.address).rounds == 3, "a third round")
         os.kill(os.getpid(), signal.SIGINT)
 
     person = threading.Thread(target=interrupt)

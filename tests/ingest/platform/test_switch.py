@@ -9,10 +9,9 @@ import pytest
 from tests.ingest.platform.adoption import Adoption, demand_all, quiet
 from tests.ingest.platform.platform_database import LATE
 from tiering.errors import PermanentError
-from tiering.ingest.platform import copy as ops
-from tiering.ingest.platform.follow import follow_once
+from tiering.ingest.platform import api as ops
+from tiering.ingest.platform.api import follow_once, go_back, switch
 from tiering.ingest.platform.stores.mongo import HOME
-from tiering.ingest.platform.switch import go_back, switch
 from tiering.stores.postgres.connection import execute, fetch
 
 pytestmark = pytest.mark.slow
@@ -27,7 +26,7 @@ def test_a_platform_that_is_still_written_is_not_left(adoption: Adoption) -> Non
         if name == "stock_news":  # while it is read; what a platform that runs writes all day
             quotes.update_one({"code": "600519"}, {"$inc": {"volume": 1}}, upsert=True)
 
-    with pytest.raises(PermanentError, match="market_quotes changed while it was read"):
+    with pytest.raises(PermanentError, match="market_quotes changed while being read"):
         switch(adoption.stores, adoption.platform, AT, write)
     assert follow_once(adoption.stores, adoption.platform, quiet).written == 0, "all of it was copied, and goes on"
 
@@ -48,16 +47,16 @@ def test_after_the_switch_the_newer_rows_stay(adoption: Adoption) -> None:
         execute(connection, "UPDATE hot.index_bars SET close = 99 WHERE ts = '2025-12-21' AND source = 'baostock'")
         execute(connection, "UPDATE hot.audit_log SET ts = %s WHERE action = 'qwen/max'", (AT,))
     for write in (ops.copy, follow_once):
-        with pytest.raises(PermanentError, match="this system took its place at 2026-12-01"):
+        with pytest.raises(PermanentError, match="already switched over at 2026-12-01"):
             write(stores, platform, quiet)
     assert _newest_close(adoption) == 99
 
     adoption.database.add_bar("600519", "2025-12-22", "baostock", LATE)
-    with pytest.raises(PermanentError, match="stock_daily_quotes changed after the system was switched over"):
+    with pytest.raises(PermanentError, match="stock_daily_quotes changed after the switchover"):
         switch(stores, platform, AT, quiet)
 
     assert go_back(stores, platform) == (done, {"audit_log": 1})
-    with pytest.raises(PermanentError, match="was not switched over"):
+    with pytest.raises(PermanentError, match="there has been no switchover"):
         go_back(stores, platform)
     ops.copy(stores, platform, quiet)
     assert _newest_close(adoption) == 10.5, "the platform counts again"

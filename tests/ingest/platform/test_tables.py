@@ -7,7 +7,7 @@ from datetime import date, timedelta
 
 import pytest
 
-from tiering.ingest.platform.plan import work
+from tiering.ingest.platform.plan import records
 from tiering.ingest.platform.tables import PART_CHARACTERS, compared, load_wanted
 from tiering.lifecycle.survey import dataset_named
 
@@ -25,7 +25,7 @@ def statement(day, company, revenue):
         "code": f"{company:06}", "report_period": "20231231", "report_type": "quarterly", "data_source": "tushare",
         "ann_date": f"{announced:%Y%m%d}", "revenue": revenue, "notes": NOTES,
     }  # fmt: skip
-    return work.statement(document).values
+    return records.statement(document).values
 
 
 def test_long_rows_in_any_order_are_loaded_once_and_compared_in_every_part(adoption):

@@ -20,8 +20,8 @@ from tiering.context import opened
 from tiering.model.text import format_bytes
 
 if TYPE_CHECKING:
-    from tiering.ingest.platform.copy import Compared
     from tiering.ingest.platform.reading import Count
+    from tiering.ingest.platform.sync import Compared
 
 app = typer.Typer(
     help="Migrate the database of TradingAgents-CN.\n\nThe source database is only read. See docs/guides/adopting.md.",
@@ -45,7 +45,7 @@ def survey(platform: Source, as_json: Json = False) -> None:
         tiering adopt survey ../TradingAgents-CN/.env
     """
     from tiering.ingest.platform import reading
-    from tiering.ingest.platform.plan.estimates import estimate_copy
+    from tiering.ingest.platform.reading import estimate_copy
     from tiering.ingest.platform.stores.mongo import platform_of
 
     began = time.monotonic()
@@ -93,8 +93,7 @@ def follow(
     Examples:
         tiering adopt follow ../TradingAgents-CN/.env --every 30
     """
-    from tiering.ingest.platform.follow import follow_once
-    from tiering.ingest.platform.ready import make_ready
+    from tiering.ingest.platform.api import follow_once, make_ready
     from tiering.ingest.platform.stores.mongo import platform_of
 
     limit_heaps()
@@ -153,8 +152,8 @@ def switch(platform: Source, at: At = None, as_json: Json = False) -> None:
     Examples:
         tiering adopt switch ../TradingAgents-CN/.env
     """
-    from tiering.ingest.platform import switch as ops
-    from tiering.ingest.platform.ready import make_ready
+    from tiering.ingest.platform import api as ops
+    from tiering.ingest.platform.api import make_ready
     from tiering.ingest.platform.stores.mongo import platform_of
 
     limit_heaps()
@@ -176,7 +175,7 @@ def back(platform: Source, as_json: Json = False) -> None:
     Examples:
         tiering adopt back ../TradingAgents-CN/.env
     """
-    from tiering.ingest.platform import switch as ops
+    from tiering.ingest.platform import api as ops
     from tiering.ingest.platform.stores.mongo import platform_of
 
     with closing(platform_of(platform)) as source, opened() as stores:
@@ -196,8 +195,8 @@ def limit_heaps() -> None:
 
 
 def _run(platform: str, as_json: bool, *, is_copy: bool) -> bool:
-    from tiering.ingest.platform import copy as ops
-    from tiering.ingest.platform.ready import make_ready
+    from tiering.ingest.platform import api as ops
+    from tiering.ingest.platform.api import make_ready
     from tiering.ingest.platform.stores.mongo import platform_of
 
     limit_heaps()

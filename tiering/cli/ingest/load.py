@@ -132,9 +132,9 @@ def _is_given(context: typer.Context, name: str) -> bool:
 def _load_documents(files: dict[Path, str], dataset: str, on_conflict: str, *, dry_run: bool, as_json: bool) -> None:
     """Load exports of TradingAgents-CN and print the result."""
     from tiering.ingest.platform import exports
+    from tiering.ingest.platform.api import make_ready
     from tiering.ingest.platform.plan.routes import BECOMES, DATASETS
     from tiering.ingest.platform.reading import survey
-    from tiering.ingest.platform.ready import make_ready
 
     with (
         opened() as stores,

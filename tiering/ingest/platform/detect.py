@@ -1,4 +1,7 @@
-"""Tell the JSON of TradingAgents-CN from tables, by a file's name and first bytes."""
+"""Recognise JSON exports of TradingAgents-CN by file name and first bytes.
+
+Every `tiering load` runs this, so it is kept apart from exports.py, which imports the database drivers.
+"""
 
 from __future__ import annotations
 
@@ -11,26 +14,32 @@ from pathlib import Path
 from tiering import errors
 from tiering.ingest.files.formats import open_unpacked
 from tiering.ingest.files.sheet import mapped
-from tiering.ingest.platform.plan.exports import HEADS, collection_named
-from tiering.ingest.platform.plan.routes import BECOMES
+from tiering.ingest.platform.plan.routes import BARS, BECOMES
 
 MANY = "*"
-"""In the place of a collection's name: the file says which there are."""
+"""Stands for the collection name of a file that contains several collections."""
+
+HEADS = ("export_info", "backup_id")
+"""The first key of the platform's export and backup files, which contain several collections."""
+
+TABLES = ("index_bars", "financial_statements", "audit_log", "user_activity")
+"""Datasets that accept any table. JSON for them is a plain table unless it is identified as a platform export."""
+
 
 HEAD_BYTES = 1 << 12
 _HEAD = re.compile(r'\s*\{\s*"([^"]+)"\s*:\s*(\[)?')
 
 
 def collections_in(paths: Sequence[Path], dataset: str, kind: str) -> dict[Path, str]:
-    """Tell which files hold documents of the platform, and of which collection; the others are tables.
+    """Map each file that is a platform export to its collection. The result is empty if all files are plain tables.
 
     Raises:
-        BadArgument: some are, and some are not; or nothing tells what one is.
+        BadArgument: exports and tables are mixed, or the collection of an export is ambiguous.
     """
     found = {path: _collection_in(path, dataset, kind) for path in paths}
     if any(found.values()) and (others := [path.name for path, collection in found.items() if not collection]):
-        hint = "Load the platform's documents and your tables one after the other."
-        raise errors.BadArgument("load", others[0], "it is a table, and other files are exports of the platform", hint)
+        hint = "Load the platform's exports and your tables with separate commands."
+        raise errors.BadArgument("load", others[0], "this is a table, but other files are platform exports", hint)
     return {path: collection for path, collection in found.items() if collection}
 
 
@@ -44,3 +53,20 @@ def _collection_in(path: Path, dataset: str, kind: str) -> str:
     if head and (head[1] in HEADS or (head[2] and head[1] in BECOMES)):
         return MANY
     return collection_named(path.name.partition(".")[0], dataset, kind)
+
+
+def collection_named(stem: str, dataset: str, kind: str) -> str:
+    """Identify a file's collection by `--source-kind`, file name or target dataset. Empty for a plain table.
+
+    Raises:
+        BadArgument: several collections map to the dataset, and nothing identifies this one.
+    """
+    if kind in BECOMES:
+        return kind
+    if stem in BECOMES and stem != BARS:
+        return stem
+    known = [name for name, becomes in BECOMES.items() if becomes == dataset and dataset not in TABLES]
+    if len(known) > 1:
+        hint = f"Name the file after its collection, or use --source-kind {' or '.join(known)}."
+        raise errors.BadArgument("load", stem, f"ambiguous file: several collections map to {dataset}", hint)
+    return known[0] if known else ""

@@ -1,4 +1,4 @@
-"""Documents of the platform into our collections, under the `_id`s that they have there."""
+"""Compare migrated documents with a document dataset and write the differences. Documents keep their `_id`."""
 
 from __future__ import annotations
 
@@ -23,31 +23,31 @@ from tiering.stores.bson.encode import encode_document, encode_documents
 from tiering.stores.bson.typed import typed
 from tiering.stores.opening import Stores
 
-AT_ONCE, BYTES_AT_ONCE = 500, 4 << 20
+BATCH_DOCUMENTS, BATCH_BYTES = 500, 4 << 20
 MEMORY = "128MB"
 ASIDE = "adopt_set_aside"
-"""The collection of documents that no rule settled, with the reason beside each."""
+"""The collection that stores unusable source documents, each with the reason."""
 
 
 Span = tuple[datetime, datetime]
-"""The first and the last of some documents' times."""
+"""The earliest and latest timestamp of a set of documents."""
 
 
-class Found(Enum):
-    """How a document of the platform stands in our collection."""
+class Match(Enum):
+    """How a source document compares with the stored one."""
 
     SAME = "same"
     DIFFERENT = "different"
     MISSING = "missing"
 
 
-NOT_SAME = frozenset((Found.MISSING, Found.DIFFERENT))
+NOT_SAME = frozenset((Match.MISSING, Match.DIFFERENT))
 
 
-def known(stores: Stores, dataset: Dataset, span: Span | None = None) -> dict[str, bytes]:
-    """Read the `_id`s of a dataset's documents in every tier, as text, and a digest of each: some 150 bytes a document.
+def read_digests(stores: Stores, dataset: Dataset, span: Span | None = None) -> dict[str, bytes]:
+    """Map the `_id` (as text) of each document in any tier to its MD5. Takes about 150 bytes per document.
 
-    `span` leaves out documents of other times.
+    `span` restricts the result to a time range.
     """
     time = quoted(dataset.time_column)
     within = f"WHERE {time} >= '{span[0].isoformat()}' AND {time} <= '{span[1].isoformat()}'" if span else ""
@@ -60,67 +60,67 @@ def write(
     stores: Stores,
     dataset: Dataset,
     documents: Iterable[dict[str, Any]],
-    there: Mapping[str, bytes],
-    wanted: frozenset[Found],
+    existing: Mapping[str, bytes],
+    wanted: frozenset[Match],
 ) -> int:
-    """Write the documents that are `wanted`, by how they stand in our collection; return how many."""
+    """Write the documents whose comparison result is in `wanted`, and return their number."""
     place, written = places.hot(stores, dataset), 0
     for batch, ids in _encoded(dataset, documents):
-        chosen = [number for number, found in enumerate(_states(batch, ids, there)) if found in wanted]
+        chosen = [number for number, found in enumerate(_states(batch, ids, existing)) if found in wanted]
         if chosen:
             place.documents.put(place.collection, batch.take(np.array(chosen)))
             written += len(chosen)
     return written
 
 
-def compare(dataset: Dataset, documents: Iterable[dict[str, Any]], there: Mapping[str, bytes]) -> Counter[Found]:
-    """Count the documents that are there, that are missing, and that have other values there."""
-    counts = Counter[Found]()
+def compare(dataset: Dataset, documents: Iterable[dict[str, Any]], existing: Mapping[str, bytes]) -> Counter[Match]:
+    """Count the identical, missing and different documents."""
+    counts = Counter[Match]()
     for batch, ids in _encoded(dataset, documents):
-        counts.update(_states(batch, ids, there))
+        counts.update(_states(batch, ids, existing))
     return counts
 
 
-def _states(batch: RawBatch, ids: Sequence[str], there: Mapping[str, bytes]) -> Iterator[Found]:
+def _states(batch: RawBatch, ids: Sequence[str], existing: Mapping[str, bytes]) -> Iterator[Match]:
     for document, identity in zip(batch.documents(), ids, strict=True):
-        digest = there.get(identity)
+        digest = existing.get(identity)
         if digest is None:
-            yield Found.MISSING
+            yield Match.MISSING
         else:
             is_same = digest == hashlib.md5(document, usedforsecurity=False).digest()
-            yield Found.SAME if is_same else Found.DIFFERENT
+            yield Match.SAME if is_same else Match.DIFFERENT
 
 
 def _encoded(dataset: Dataset, documents: Iterable[dict[str, Any]]) -> Iterator[tuple[RawBatch, list[str]]]:
-    """Encode documents, some at a time or a few that are long, with their `_id`s as text."""
+    """Encode documents in batches of bounded count and size; yield each batch with its `_id`s as text."""
     part: list[bytes] = []
     size = 0
     for document in chain(documents, [None]):
         if document is not None:
             part.append(encode_document(document))
             size += len(part[-1])
-        if part and (document is None or len(part) == AT_ONCE or size >= BYTES_AT_ONCE):
+        if part and (document is None or len(part) == BATCH_DOCUMENTS or size >= BATCH_BYTES):
             batch = RawBatch.from_documents(part)
             part, size = [], 0
             yield batch, typed(batch, dataset)[0].column("_id").to_pylist()
 
 
-class Aside:
-    """Keeps what no rule settled: nothing of the platform's histories is dropped."""
+class SetAside:
+    """A buffered writer for unusable documents, so that the migration drops no history."""
 
     def __init__(self, stores: Stores) -> None:
         self._stores = stores
-        self._waiting: list[dict[str, Any]] = []
+        self._queue: list[dict[str, Any]] = []
 
-    def take(self, collection: str, document: dict[str, Any], reason: str) -> None:
-        """Keep a document; taken again, it stays as it is."""
+    def add(self, collection: str, document: dict[str, Any], reason: str) -> None:
+        """Queue a document. One that is already stored is left unchanged."""
         identity = {"collection": collection, "_id": document["_id"]}
-        self._waiting.append({"_id": identity, "reason": reason, "document": without_secrets(document)})
-        if len(self._waiting) >= AT_ONCE:
-            self.write()
+        self._queue.append({"_id": identity, "reason": reason, "document": without_secrets(document)})
+        if len(self._queue) >= BATCH_DOCUMENTS:
+            self.flush()
 
-    def write(self) -> None:
-        """Write those that wait."""
-        if self._waiting:
-            self._stores.hot_documents.insert_missing(ASIDE, encode_documents(self._waiting))
-            self._waiting = []
+    def flush(self) -> None:
+        """Write the queued documents."""
+        if self._queue:
+            self._stores.hot_documents.insert_missing(ASIDE, encode_documents(self._queue))
+            self._queue = []

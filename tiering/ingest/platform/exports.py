@@ -1,7 +1,7 @@
-"""Load documents of TradingAgents-CN from its own JSON: they become what `tiering adopt` makes of its database.
+"""Load JSON exports of TradingAgents-CN, with the same conversions as `tiering adopt`.
 
-A file is read whole before anything is written. It is an export or a backup with many collections, or one collection,
-as a list or an object a line.
+A file is either an export or backup with several collections, or one collection as a JSON array or JSON Lines.
+All files are parsed before anything is written.
 """
 
 from __future__ import annotations
@@ -17,25 +17,26 @@ from tiering import errors
 from tiering.ingest.files.formats import open_unpacked
 from tiering.ingest.files.json_text import JsonText
 from tiering.ingest.files.sheet import mapped
-from tiering.ingest.platform import record
-from tiering.ingest.platform.copy import Result, bring, compare
 from tiering.ingest.platform.detect import MANY
-from tiering.ingest.platform.documents import NOT_SAME, Found
-from tiering.ingest.platform.plan.exports import with_times
+from tiering.ingest.platform.documents import NOT_SAME, Match
 from tiering.ingest.platform.plan.routes import BECOMES
+from tiering.ingest.platform.plan.values import parse_export_times
 from tiering.ingest.platform.reading import Progress, open_reader
-from tiering.ingest.platform.state import users_there
-from tiering.ingest.platform.stores.exported import Exported, as_mongo_has_it
+from tiering.ingest.platform.state import user_ids
+from tiering.ingest.platform.stores import ledger
+from tiering.ingest.platform.stores.exported import Exported, decode_extended_json
+from tiering.ingest.platform.sync import READ_ONLY, Result, sync
+from tiering.model.text import plural
 from tiering.stores.opening import Stores
 from tiering.stores.temporary import temporary_directory
 
 
 @contextmanager
 def read_documents(stores: Stores, files: Mapping[Path, str], dataset: str, progress: Progress) -> Iterator[Exported]:
-    """Read the files, and yield what is in them for one dataset, or for all, as the platform's database would have it.
+    """Parse the files and yield their documents as a readable source, for one dataset or, if it is empty, for all.
 
     Raises:
-        SchemaMismatch: one is not whole, or no such JSON; it is named with the line. Or there is nothing in them.
+        SchemaMismatch: a file is truncated or malformed (the error gives the line), or has no matching documents.
     """
     chosen = {name for name, becomes in BECOMES.items() if dataset in ("", becomes)}
     with (
@@ -46,33 +47,33 @@ def read_documents(stores: Stores, files: Mapping[Path, str], dataset: str, prog
             with mapped(path), open_unpacked(path) as stream:
                 _read(JsonText(stream, path.name, "utf-8", json.JSONDecoder()), collection, chosen, exported, progress)
         if not exported.collections():
-            there = f"; there are {', '.join(exported.left_out)}" if exported.left_out else ""
-            cause = f"no documents for {dataset or 'any dataset'} are in it{there}"
-            hint = "`tiering adopt survey` says what becomes of each collection."
+            present = f", only {', '.join(exported.left_out)}" if exported.left_out else ""
+            cause = f"found no documents for {dataset or 'any dataset'}{present}"
+            hint = "`tiering adopt survey` shows the target dataset of each collection."
             raise errors.SchemaMismatch("load", ", ".join(path.name for path in files), cause, hint)
         yield exported
 
 
 def _read(text: JsonText, collection: str, chosen: Container[str], exported: Exported, progress: Progress) -> None:
     one = ((collection, line, value) for line, value in text.listed()) if collection != MANY else None
-    for name, line, document in one or _many(text):
+    for name, line, document in one or _read_collections(text):
         progress(1, name)
         if name not in chosen:
             exported.left_out[name] += 1
             continue
         try:
             if not isinstance(document, dict):
-                raise ValueError("no object with names")
-            exported.add(name, with_times(name, as_mongo_has_it(document)))
+                raise ValueError("expected a JSON object")
+            exported.add(name, parse_export_times(name, decode_extended_json(document)))
         except ValueError as exc:
             text.line = line
-            raise text.refused(f"no document of {name}: {exc}") from exc
+            raise text.refused(f"invalid {name} document: {exc}") from exc
 
 
-def _many(text: JsonText) -> Iterator[tuple[str, int, Any]]:
-    """Yield what is in the lists of a file, each with the list's name and the line."""
+def _read_collections(text: JsonText) -> Iterator[tuple[str, int, Any]]:
+    """Yield the collection name, line and value of each document in a file with several collections."""
     depth = 0
-    while (sign := text.peek(":")) in ("{", "}"):  # of the file, and of its `data`
+    while (sign := text.peek(":")) in ("{", "}"):  # braces of the top-level object and of its `data` member
         text.skip()
         depth += 1 if sign == "{" else -1
         while text.peek(":") == '"':
@@ -86,23 +87,23 @@ def _many(text: JsonText) -> Iterator[tuple[str, int, Any]]:
             for line, value in text.listed():
                 yield name, line, value
     if sign or depth:
-        raise text.refused("no name of a collection" if sign else "the file ends too early")
+        raise text.refused("expected a collection name" if sign else "the file is truncated")
 
 
 def load(stores: Stores, exported: Exported, on_conflict: str, progress: Progress) -> Result:
-    """Load documents that were read; `on_conflict` is about those that are there with other values.
+    """Load parsed documents. `on_conflict` applies to those that already exist with different values.
 
     Raises:
-        PermanentError: there are some, and it says "refuse"; nothing was loaded.
+        PermanentError: there are conflicts and `on_conflict` is "refuse". Nothing is loaded.
     """
-    with record.alone(stores):
+    with ledger.exclusive(stores):
         reader = open_reader(exported, progress)
-        reader = replace(reader, names={**users_there(stores), **reader.names}, is_part=True)
+        reader = replace(reader, names={**user_ids(stores), **reader.names}, is_partial=True)
         if on_conflict == "refuse":
-            found, _ = compare(stores, reader, progress)
+            found, _ = sync(stores, reader, progress, READ_ONLY)
             if different := {one.dataset: one.different for one in found if one.different}:
-                listed = ", ".join(f"{count:,} of {name}" for name, count in different.items())
-                hint = "Say --on-conflict skip or replace; nothing was loaded."
-                raise errors.PermanentError("load", "documents", f"{listed} are there with other values", hint)
-        wanted = NOT_SAME if on_conflict == "replace" else frozenset((Found.MISSING,))
-        return bring(stores, reader, progress, wanted)
+                listed = ", ".join(f"{plural(count, 'row')} in {name}" for name, count in different.items())
+                hint = "Use --on-conflict skip or replace; nothing was loaded."
+                raise errors.PermanentError("load", "documents", f"conflicts with {listed}", hint)
+        wanted = NOT_SAME if on_conflict == "replace" else frozenset((Match.MISSING,))
+        return sync(stores, reader, progress, wanted)

@@ -1,4 +1,4 @@
-"""Read the platform's collections as what they become, and count what was settled on the way."""
+"""Read and convert the platform's collections, count their defects, and survey a source before it is copied."""
 
 from __future__ import annotations
 
@@ -12,6 +12,7 @@ from functools import partial
 from typing import Any
 
 from tiering.ingest.platform.plan.bars import Group, Units, bar
+from tiering.ingest.platform.plan.records import article
 from tiering.ingest.platform.plan.routes import (
     BARS,
     BECOMES,
@@ -23,28 +24,42 @@ from tiering.ingest.platform.plan.routes import (
     UNKNOWN,
     Route,
 )
-from tiering.ingest.platform.plan.texts import article
 from tiering.ingest.platform.plan.values import CODES, Adopted, Unusable
-from tiering.ingest.platform.stores.mongo import WINDOW, Collected, Filters, Readable
+from tiering.ingest.platform.stores.mongo import WINDOW, CollectionStats, Filters, Readable
 
 Progress = Callable[[int, str], None]
-"""Told of documents, and of their collection."""
+"""Called with a number of documents and the name of their collection."""
 
 UNIT_FIELDS = dict.fromkeys(("amount", "volume", "close", "data_source", "created_at", "updated_at"), 1)
 
 ARTICLE_FIELDS = ("url", "title", "publish_time", "data_source", *CODES)
 
 
+COPY_PER_SURVEY = 1.0
+"""A copy takes about as long as a survey, because reading dominates both. Measured: 76 s and 82 s for 60,000 bars."""
+
+STORED_PER_BYTE = 1.0
+"""Bytes stored per source byte. Measured: 0.7 for bars with their indexes, 1 for documents."""
+
+
+@dataclass(frozen=True, slots=True)
+class Estimate:
+    """The estimated duration of a copy at this machine's current load, and its size in the hot tier."""
+
+    seconds: float
+    size_bytes: int
+
+
 @dataclass(slots=True)
 class Count:
-    """What came of a collection.
+    """Conversion statistics of one collection.
 
     Attributes:
-        dataset: where it goes; empty: it stays.
-        usable: that become something.
-        mended: how often each flaw was settled.
-        set_aside: how many documents no rule settles, by reason.
-        twice: that say the same as another one.
+        dataset: the target; empty if the collection is not migrated.
+        usable: documents that were converted.
+        mended: repaired defects, by label.
+        set_aside: unusable documents, by reason.
+        twice: duplicates of another document.
     """
 
     collection: str
@@ -58,29 +73,29 @@ class Count:
 
 @dataclass(frozen=True, slots=True)
 class Reader:
-    """Reads collections of the platform as rows and documents of ours.
+    """Reads source collections and converts their documents.
 
     Attributes:
-        scales: what volumes and amounts of bars count for.
-        filters: collection → which documents; the others are read whole.
-        names: user's name → identity; old versions wrote the one where others write the other.
-        is_part: users may have more than is read.
+        scales: the volume and amount multipliers of each group of bars.
+        filters: collection → the documents to read. Other collections are read in full.
+        names: user name → user id, because old versions refer to users by name.
+        is_part: the source may hold only part of a user's data.
     """
 
     platform: Readable
     scales: Mapping[Group, tuple[int, int]]
     filters: Mapping[str, Filters] = field(default_factory=dict)
     names: Mapping[str, str] = field(default_factory=dict)
-    is_part: bool = False
+    is_partial: bool = False
 
     def is_whole(self, routes: Iterable[Route]) -> bool:
-        """Tell whether collections are read whole."""
+        """Return whether all these collections are read without a filter."""
         return not any(route.collection in self.filters for route in routes)
 
     def read(
         self, route: Route, count: Count, progress: Progress, aside: Callable[[dict[str, Any], str], None] | None = None
     ) -> Iterator[tuple[dict[str, Any], Adopted]]:
-        """Yield each document that is usable, and what it becomes; `aside` takes the others, with the reason."""
+        """Yield each usable document with its conversion, and pass the others to `aside` with the reason."""
         convert = route.convert or partial(bar, scales=self.scales)
         for document in self.platform.read(route.collection, filters=self.filters.get(route.collection)):
             count.documents += 1
@@ -90,7 +105,7 @@ class Reader:
             try:
                 found = convert(document)
             except Unusable as exc:
-                count.set_aside[_without_value(str(exc))] += 1
+                count.set_aside[str(exc).partition(": ")[0]] += 1  # group by reason, without the bad value
                 if aside:
                     aside(document, str(exc))
                 continue
@@ -98,23 +113,21 @@ class Reader:
             count.usable += 1
             yield document, found
 
-    def first_articles(self, there: Container[str], span: tuple[datetime, datetime] | None) -> dict[bytes, Any]:
-        """Choose of each article that came twice which one counts: one that is `there`, else the first.
+    def first_articles(self, existing: Container[str], span: tuple[datetime, datetime] | None) -> dict[bytes, Any]:
+        """Map each article's digest to the `_id` of the copy to keep: one that is already stored, or else the first.
 
-        `there` has the `_id`s of our documents, as text; `span` leaves out articles of other times.
-
-        Returns:
-            A digest of the article → its `_id`.
+        The platform can store an article twice, eight hours apart. `existing` contains the stored `_id`s as text, and
+        `span` restricts the search to a time range.
         """
         near = {"publish_time": {"$gte": span[0] - WINDOW, "$lte": span[1] + WINDOW}} if span else {}
         fields = dict.fromkeys(ARTICLE_FIELDS, 1)
         first, settled = dict[bytes, Any](), set[bytes]()
         for document in self.platform.read(NEWS, fields, dict.fromkeys(self.platform.databases, near)):
             with suppress(Unusable):
-                digest, is_there = digest_of(article(document).values), str(document["_id"]) in there
-                if digest not in first or (is_there and digest not in settled):
+                digest, is_stored = digest_of(article(document).values), str(document["_id"]) in existing
+                if digest not in first or (is_stored and digest not in settled):
                     first[digest] = document["_id"]
-                if is_there:
+                if is_stored:
                     settled.add(digest)
         return first
 
@@ -125,17 +138,17 @@ def open_reader(
     filters: Mapping[str, Filters] | None = None,
     scales: Mapping[Group, tuple[int, int]] | None = None,
 ) -> Reader:
-    """Learn what reading needs: the units of bars that will be read, of which some `scales` are known, and users."""
+    """Create a reader: infer the units of the bars to read, unless `scales` has them, and look up the user ids."""
     units = Units()
     for document in platform.read(BARS, UNIT_FIELDS, (filters or {}).get(BARS)):
-        units.look(document)
+        units.add(document)
         progress(1, "units of bars")
     names = {str(one.get("username")): str(one["_id"]) for one in platform.read("users", {"username": 1})}
     return Reader(platform, {**units.scales(), **(scales or {})}, filters or {}, names)
 
 
-def survey(platform: Readable, progress: Progress) -> tuple[list[Collected], list[Count]]:
-    """Read everything, and write nothing: what there is, what it becomes, and what is wrong with it."""
+def survey(platform: Readable, progress: Progress) -> tuple[list[CollectionStats], list[Count]]:
+    """Read and convert the whole source without writing. Return its collections and their conversion statistics."""
     found = platform.collections()
     names, counts = {one.name for one in found}, []
     reader = open_reader(platform, progress)
@@ -151,18 +164,17 @@ def survey(platform: Readable, progress: Progress) -> tuple[list[Collected], lis
     return found, counts
 
 
+def estimate_copy(size_bytes: int, survey_seconds: float) -> Estimate:
+    """Estimate a copy from the size of the source and the duration of its survey."""
+    return Estimate(survey_seconds * COPY_PER_SURVEY, int(size_bytes * STORED_PER_BYTE))
+
+
 def reason_to_stay(collection: str) -> str:
-    """Say why nothing of a collection is copied; empty if it is."""
+    """Return why a collection is not migrated; empty if it is."""
     return "" if collection in BECOMES else STAYS.get(collection, UNKNOWN)
 
 
 def digest_of(values: Mapping[str, Any]) -> bytes:
-    """Make a number of what tells an article from others; its two copies have two `_id`s."""
-    told = [str(values.get(name)) for name in ("url", "title", "publish_time")]
-    return hashlib.blake2b("\0".join(told).encode("utf-8", "replace"), digest_size=16).digest()
-
-
-def _without_value(text: str) -> str:
-    """Take the value out of a reason, `'17' is no day`, so that equal ones are counted together."""
-    _, quote, rest = text.rpartition("' ")
-    return f"its value {rest}" if quote else text
+    """Hash the fields that identify an article. Its duplicates have different `_id`s."""
+    identity = [str(values.get(name)) for name in ("url", "title", "publish_time")]
+    return hashlib.blake2b("\0".join(identity).encode("utf-8", "replace"), digest_size=16).digest()

@@ -1,6 +1,6 @@
-"""What the platform's users have now into our state tables, whole each time: it is little, and changes without a date.
+"""Synchronise users' current state into the state tables, always in full: it is small and changes without timestamps.
 
-The platform deletes a position that was sold, and nothing is deleted here: its quantity becomes zero.
+The platform deletes a position when it is sold. Here the row is kept and its quantity becomes zero.
 """
 
 from __future__ import annotations
@@ -14,9 +14,18 @@ from functools import partial
 from psycopg2 import sql
 from psycopg2.extensions import connection as Connection
 
-from tiering.ingest.platform.documents import Aside, Found
+from tiering.ingest.platform.documents import Match, SetAside
 from tiering.ingest.platform.plan.routes import STATE_ROUTES
-from tiering.ingest.platform.plan.users import CONFIGURATIONS, KEYS, POSITIONS, Key, Row, added_to, closed, joined
+from tiering.ingest.platform.plan.users import (
+    CONFIGURATIONS,
+    KEYS,
+    POSITIONS,
+    Key,
+    Row,
+    close_sold,
+    merge_rows,
+    overlay,
+)
 from tiering.ingest.platform.reading import Count, Progress, Reader
 from tiering.stores.opening import Stores
 from tiering.stores.postgres import partitions as tables
@@ -24,8 +33,8 @@ from tiering.stores.postgres.connection import execute, fetch, fetch_one, identi
 
 
 @dataclass(frozen=True, slots=True)
-class Held:
-    """A state table beside what the platform has: the rows that are to be there, and those that are not there so."""
+class TableDiff:
+    """The number of rows that a state table should have, and those that are missing or different."""
 
     table: str
     expected: int
@@ -34,61 +43,61 @@ class Held:
 
 
 def read(
-    reader: Reader, present: Iterable[str], progress: Progress, aside: Aside | None
+    reader: Reader, present: Iterable[str], progress: Progress, aside: SetAside | None
 ) -> tuple[dict[str, dict[Key, Row]], list[Count]]:
-    """Read what users have, by state table and key; and count what came of each collection that is `present`."""
-    there, counts = set(present), list[Count]()
-    # Both: where the last position was sold, its collection is empty.
+    """Convert the state collections that are `present`. Return the rows by table and key, and the statistics."""
+    existing, counts = set(present), list[Count]()
+    # Always both tables: the positions collection is empty once the last position is sold.
     parts: dict[str, list[Row]] = {table: [] for table in KEYS}
     for route in STATE_ROUTES:
-        if route.collection in there:
+        if route.collection in existing:
             counts.append(Count(route.collection, route.dataset))
-            keep = partial(aside.take, route.collection) if aside else None
+            keep = partial(aside.add, route.collection) if aside else None
             found = reader.read(route, counts[-1], progress, keep)
             parts[route.dataset] += [adopted.values for _, adopted in found]
-    return {table: joined(table, rows) for table, rows in parts.items()} if counts else {}, counts
+    return {table: merge_rows(table, rows) for table, rows in parts.items()} if counts else {}, counts
 
 
-def compare(stores: Stores, wanted: Mapping[str, dict[Key, Row]], *, is_part: bool) -> list[Held]:
-    """Hold what users have there against our tables; also positions that are open here alone.
+def compare(stores: Stores, wanted: Mapping[str, dict[Key, Row]], *, is_partial: bool) -> list[TableDiff]:
+    """Compare converted rows with the state tables, including positions that are open only here.
 
-    `is_part`: there may be more than was read, and it says nothing of the rest.
+    With `is_partial` the source is incomplete, so settings are merged and no position is closed.
     """
     users = sorted({key[0] for rows in wanted.values() for key in rows})
     found = []
-    with stores.hot.transaction("read", "what users have", read_only=True) as connection:
+    with stores.hot.transaction("read", "user state", read_only=True) as connection:
         for table, rows in wanted.items():
-            there = _rows(connection, table, users)
-            if is_part and table == CONFIGURATIONS:
-                rows = {key: added_to(row, there.get(key)) for key, row in rows.items()}
-            elif not is_part and table == POSITIONS:
-                rows = rows | closed(wanted.get(CONFIGURATIONS, {}), rows, there)
-            missing = [row for key, row in rows.items() if key not in there]
-            different = [row for key, row in rows.items() if key in there and not _is_same(row, there[key])]
-            found.append(Held(table, len(rows), missing, different))
+            existing = _rows(connection, table, users)
+            if is_partial and table == CONFIGURATIONS:
+                rows = {key: overlay(row, existing.get(key)) for key, row in rows.items()}
+            elif not is_partial and table == POSITIONS:
+                rows = rows | close_sold(wanted.get(CONFIGURATIONS, {}), rows, existing)
+            missing = [row for key, row in rows.items() if key not in existing]
+            different = [row for key, row in rows.items() if key in existing and not _is_same(row, existing[key])]
+            found.append(TableDiff(table, len(rows), missing, different))
     return found
 
 
-def write(stores: Stores, held: Held, wanted: frozenset[Found]) -> int:
-    """Write the rows that are `wanted`, all or none; return how many."""
-    rows = [*held.missing, *(held.different if Found.DIFFERENT in wanted else ())]
+def write(stores: Stores, diff: TableDiff, wanted: frozenset[Match]) -> int:
+    """Write the missing rows, and the different ones if `wanted`, in one transaction. Return their number."""
+    rows = [*diff.missing, *(diff.different if Match.DIFFERENT in wanted else ())]
     if rows:
-        with stores.hot.transaction("write", held.table) as connection:
+        with stores.hot.transaction("write", diff.table) as connection:
             for row in rows:
-                _put(connection, held.table, row)
+                _put(connection, diff.table, row)
     return len(rows)
 
 
-def users_there(stores: Stores) -> dict[str, str]:
-    """Read the names of users that are known here, with their identities."""
+def user_ids(stores: Stores) -> dict[str, str]:
+    """Map the names of existing users to their ids."""
     statement = "SELECT settings ->> 'username', user_id FROM hot.user_configurations WHERE settings ? 'username'"
-    with stores.hot.transaction("read", "names of users", read_only=True) as connection:
+    with stores.hot.transaction("read", "user names", read_only=True) as connection:
         return dict(fetch(connection, statement))
 
 
 def rows_since(stores: Stores, at: datetime) -> Iterator[tuple[str, int]]:
-    """Count in each state table the rows that were changed since."""
-    with stores.hot.transaction("count", "what users have", read_only=True) as connection:
+    """Count the rows of each state table that were updated at or after a time."""
+    with stores.hot.transaction("count", "user state", read_only=True) as connection:
         for table in KEYS:
             statement = sql.SQL("SELECT count(*) FROM {} WHERE updated_at >= %s")
             row = fetch_one(connection, statement.format(identifier(tables.hot_parent(table))), (at,))
@@ -96,9 +105,9 @@ def rows_since(stores: Stores, at: datetime) -> Iterator[tuple[str, int]]:
             yield table, int(row[0])
 
 
-def _is_same(row: Row, there: Row) -> bool:
-    """Compare the columns that the platform fills: a table may have more."""
-    return all(there[name] == value for name, value in row.items())
+def _is_same(row: Row, existing: Row) -> bool:
+    """Compare only the migrated columns; the table may have more."""
+    return all(existing[name] == value for name, value in row.items())
 
 
 def _rows(connection: Connection, table: str, users: list[str]) -> dict[Key, Row]:

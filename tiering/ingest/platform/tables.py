@@ -1,13 +1,13 @@
-"""Rows of the platform into our tables: written to a file first, then loaded part by part, only what is not there so.
+"""Compare migrated rows with a table dataset and load the differences.
 
-So a copy that was killed is called again, and a later call brings what came since.
+Rows are spooled to disk and processed in parts. Only differences are loaded, so a killed copy can be rerun.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
-from datetime import date, datetime
+from datetime import datetime
 from pathlib import Path
 from typing import Any
 
@@ -18,46 +18,44 @@ from tiering.ingest.platform.plan.values import jsonb_text
 from tiering.ingest.platform.stores.spool import Spool, open_spool
 from tiering.model import Dataset
 from tiering.query.api import query
-from tiering.query.engine import opened, quoted
+from tiering.query.engine import literal, opened, quoted
 from tiering.stores.opening import Stores
 from tiering.stores.postgres import partitions as tables
 from tiering.stores.temporary import temporary_directory
 
 MEMORY, THREADS = "80MB", 1
 ORDER = "tiering_order"
-"""Of rows with one key the last written counts."""
+"""The extra column that orders rows with the same key. The last write wins."""
 
 PART_CHARACTERS = 4 << 20
-"""What is compared at once: some 27,000 bars, or 20 statements."""
+"""The size of a part: about 27,000 bars or 20 financial statements."""
 
 
 def _text(value: Any) -> str | None:
     if value is None:
         return None
     if isinstance(value, str):
-        return value.replace("\0", "\ufffd") if "\0" in value else value  # PostgreSQL stores none
+        return value.replace("\0", "\ufffd") if "\0" in value else value  # PostgreSQL cannot store NUL
     if isinstance(value, dict | list):
         return jsonb_text(value)
     if isinstance(value, datetime):
         return value.isoformat().replace("+00:00", "Z")
-    return (
-        value.isoformat() if isinstance(value, date) else str(value).lower() if isinstance(value, bool) else str(value)
-    )
+    return str(value).lower() if isinstance(value, bool) else str(value)
 
 
 class Comparison:
-    """Rows that were put aside, beside those that a dataset has in any tier; `types` are those of its columns."""
+    """Compares spooled rows with a dataset's rows in all tiers. `types` maps its columns to PostgreSQL types."""
 
     def __init__(self, engine: Any, stores: Stores, dataset: Dataset, types: dict[str, str], given: Spool) -> None:
         self._engine, self._stores, self._dataset, self._given = engine, stores, dataset, given
         self.types = types
         self.rows = 0
-        """So many were in the parts gone through: one for each key."""
+        """The number of distinct keys in the parts processed so far."""
 
     def parts(self) -> Iterator[None]:
-        """Go through the rows by their time, a part at once, beside those of the same time that are there already.
+        """Advance through the parts in time order, fetching the dataset's existing rows for each.
 
-        Of rows with one key the last written counts; a key has its time in it, so they are in one part.
+        The key includes the timestamp, so duplicates are always in the same part; the last write wins.
         """
         time, names = quoted(self._dataset.time_column), ", ".join(map(quoted, self.types))
         key = ", ".join(map(quoted, self._dataset.key))
@@ -68,54 +66,45 @@ class Comparison:
                     QUALIFY row_number() OVER (PARTITION BY {key} ORDER BY {ORDER} DESC) = 1"""
             )
             self._engine.unregister("given")
-            self.rows += int(self._one("SELECT count(*) FROM part"))
+            self.rows += self._count("part")
             within = f"{time} >= '{first}' AND {time} <= '{last}'"
-            found = query(
-                self._stores,
-                f"SELECT {names} FROM {self._dataset.name} WHERE {within}",
-                memory_limit=MEMORY,
-                threads=THREADS,
-            )
+            select = f"SELECT {names} FROM {self._dataset.name} WHERE {within}"
+            found = query(self._stores, select, memory_limit=MEMORY, threads=THREADS)
             self._engine.register("there", found)
             yield
             self._engine.unregister("there")
             del found, rows
-            pa.default_memory_pool().release_unused()  # else the holes that parts leave add up to 100 MB
+            pa.default_memory_pool().release_unused()  # or fragmentation adds up to 100 MB
 
     def write_wanted(self, file: Path, *, is_replacing: bool) -> int:
-        """Write the rows of a part that are not there into a file to load, and of those with other values ours.
-
-        Returns:
-            How many.
-        """
+        """Write this part's missing rows, and if replacing its different rows, to Parquet. Return their number."""
         listed = ", ".join(f"g.{quoted(name)}" for name in self.types)
-        missing, different = self._tests()
-        select = f"SELECT {listed} {self._beside()} WHERE {missing} OR ({different} AND {is_replacing})"
-        wanted = int(self._one(f"SELECT count(*) FROM ({select})"))
+        missing, different = self._conditions()
+        select = f"SELECT {listed} {self._join()} WHERE {missing} OR ({different} AND {is_replacing})"
+        wanted = self._count(f"({select})")
         if wanted:
-            self._engine.execute(f"COPY ({select}) TO '{str(file).replace(chr(39), chr(39) * 2)}' (FORMAT parquet)")
+            self._engine.execute(f"COPY ({select}) TO {literal(str(file))} (FORMAT parquet)")
         return wanted
 
     def differences(self) -> tuple[int, int]:
-        """Count the rows of a part that are missing, and those that are there with other values."""
-        missing, different = self._tests()
-        select = f"SELECT count(*) FILTER ({missing}), count(*) FILTER ({different}) {self._beside()}"
+        """Count this part's missing rows and different rows."""
+        missing, different = self._conditions()
+        select = f"SELECT count(*) FILTER ({missing}), count(*) FILTER ({different}) {self._join()}"
         row = self._engine.execute(select).fetchone()
-        assert row is not None
         return int(row[0]), int(row[1])
 
-    def _beside(self) -> str:
+    def _join(self) -> str:
         same = " AND ".join(self._same(name) for name in self._dataset.key)
         return f"FROM part g LEFT JOIN there t ON {same}"
 
-    def _tests(self) -> tuple[str, str]:
-        """Write the conditions of a row that is missing, and of one that has other values."""
-        there = f"t.{quoted(self._dataset.key[0])}"
+    def _conditions(self) -> tuple[str, str]:
+        """Return the SQL conditions for a missing row and for a different row."""
+        existing = f"t.{quoted(self._dataset.key[0])}"
         equal = " AND ".join(self._same(name) for name in self.types if name not in self._dataset.key) or "true"
-        return f"{there} IS NULL", f"({there} IS NOT NULL AND NOT ({equal}))"
+        return f"{existing} IS NULL", f"({existing} IS NOT NULL AND NOT ({equal}))"
 
     def _same(self, name: str) -> str:
-        """Compare a text that was written with a typed value, as the type has it."""
+        """Return the SQL condition that a spooled string equals the stored, typed value."""
         kind = self.types[name]
         column = quoted(name)
         if kind.startswith("timestamp"):
@@ -124,15 +113,13 @@ class Comparison:
             return f"split_part(g.{column}, '/', 1) IS NOT DISTINCT FROM split_part(t.{column}::VARCHAR, '/', 1)"
         return f"g.{column} IS NOT DISTINCT FROM t.{column}::VARCHAR"
 
-    def _one(self, statement: str) -> Any:
-        row = self._engine.execute(statement).fetchone()
-        assert row is not None
-        return row[0]
+    def _count(self, relation: str) -> int:
+        return int(self._engine.execute(f"SELECT count(*) FROM {relation}").fetchone()[0])
 
 
 @contextmanager
 def compared(stores: Stores, dataset: Dataset, rows: Iterable[tuple[str, dict[str, Any]]]) -> Iterator[Comparison]:
-    """Put rows aside as text, as a file of a person's would have them; each comes after its value of ORDER."""
+    """Spool rows as text and yield their comparison. Each item of `rows` is the value for `ORDER` and the row."""
     with stores.hot.transaction("describe", dataset.name, read_only=True) as connection:
         described = tables.described_columns(connection, tables.hot_parent(dataset.name))
     types = {name: pg_type for name, pg_type, _ in described}
@@ -143,7 +130,7 @@ def compared(stores: Stores, dataset: Dataset, rows: Iterable[tuple[str, dict[st
 
 
 def load_wanted(comparison: Comparison, stores: Stores, dataset: Dataset, *, is_replacing: bool) -> int:
-    """Load what is missing, and what is different where that replaces it, each part all or nothing; return the rows."""
+    """Load the missing rows, and if replacing the different ones, one transaction per part. Return their number."""
     loaded = 0
     with temporary_directory("tiering-adopt-part-", stores.scratch_dir) as private:
         for _ in comparison.parts():

@@ -1,7 +1,7 @@
-"""Daily, weekly and monthly bars of the platform, from three vendors with units of their own.
+"""Convert the platform's daily, weekly and monthly bars, which come from three vendors with different units.
 
-Volumes came in lots and amounts in thousand yuan from some vendor at some time. A rule per date would trust the
-platform's history; the data itself tells: amount / (volume × close) is 1 where both are in shares and yuan.
+Depending on vendor and date, volumes are in shares or lots, and amounts in yuan or thousands of yuan. The units are
+inferred from the data, not from the platform's release history: amount / (volume × close) is 1 for shares and yuan.
 """
 
 from __future__ import annotations
@@ -17,36 +17,36 @@ from typing import Any
 from tiering.ingest.files.plan.names import timeframe_of
 from tiering.ingest.platform.plan.values import Adopted, Document, Unusable, code_of, day_of, midnight, number_of
 
-SETTLED = datetime(2025, 11, 6, tzinfo=UTC)
-"""Since this version Tushare's bars are adjusted forward, and stored in shares and yuan."""
+UNITS_FIXED_AT = datetime(2025, 11, 6, tzinfo=UTC)
+"""Since this release, Tushare's bars are forward-adjusted and stored in shares and yuan."""
 
 PRICES = ("open", "high", "low", "close")
 SCALES = {100.0: (100, 1), 0.1: (100, 1000), 0.001: (1, 1000), 1.0: (1, 1)}
-"""Amount / (volume × close) → what a volume and an amount count for."""
+"""Amount / (volume × close) → the multipliers that convert volume to shares and amount to yuan."""
 
 SAMPLE_MAX = 4000
 CENT = Decimal("0.01")
 PRICE = Decimal("0.00000001")
 
 Group = tuple[str, bool]
-"""A vendor, and whether the bar was written before `SETTLED`."""
+"""A vendor, and whether the bar was written before `UNITS_FIXED_AT`."""
 
 
 def group_of(document: Document) -> Group:
-    """Tell which bars have the same units as this one."""
+    """Return the group of bars that use the same units as this one."""
     written = document.get("updated_at") or document.get("created_at")
-    is_early = isinstance(written, datetime) and written.replace(tzinfo=written.tzinfo or UTC) < SETTLED
+    is_early = isinstance(written, datetime) and written.replace(tzinfo=written.tzinfo or UTC) < UNITS_FIXED_AT
     return str(document.get("data_source") or "unknown"), is_early
 
 
 @dataclass(slots=True)
 class Units:
-    """What volumes and amounts of each group count for; learned from the bars themselves."""
+    """Infers the units of volume and amount for each group from a sample of its bars."""
 
     ratios: dict[Group, list[float]] = field(default_factory=dict)
 
-    def look(self, document: Document) -> None:
-        """Take a bar into account."""
+    def add(self, document: Document) -> None:
+        """Add a bar to its group's sample."""
         known = self.ratios.setdefault(group_of(document), [])
         if len(known) >= SAMPLE_MAX:
             return
@@ -55,7 +55,7 @@ class Units:
             known.append(float(amount / (volume * close)))
 
     def scales(self) -> Mapping[Group, tuple[int, int]]:
-        """Return the factors of volume and amount for each group; what has no amounts is taken as it is."""
+        """Return the volume and amount multipliers of each group. Groups without amounts are omitted."""
         return {group: _scale(ratios) for group, ratios in self.ratios.items() if ratios}
 
 
@@ -65,18 +65,18 @@ def _scale(ratios: Iterable[float]) -> tuple[int, int]:
 
 
 def bar(document: Document, scales: Mapping[Group, tuple[int, int]]) -> Adopted:
-    """Make a row of `index_bars` of a bar.
+    """Convert a bar to a row of `index_bars`.
 
     Raises:
-        Unusable: it has no day, no share, or a price that no rule of bars lets pass.
+        Unusable: it is sample data, lacks a date, symbol or close, or has a price that is not positive.
     """
     group = group_of(document)
     if group[0] == "example":
-        raise Unusable("an example of the platform's installer")
+        raise Unusable("sample data from the platform's installer")
     day = day_of(document.get("trade_date"))
     prices = {name: _price(document, name) for name in PRICES}
     if prices["close"] is None:
-        raise Unusable("it has no close")
+        raise Unusable("bar without a close")
     times_volume, times_amount = scales.get(group, (1, 1))
     is_raw = group == ("tushare", True)
     row: dict[str, Any] = {
@@ -87,7 +87,7 @@ def bar(document: Document, scales: Mapping[Group, tuple[int, int]]) -> Adopted:
         **prices,
         "volume": _whole(document.get("volume"), times_volume),
         "amount": _money(document.get("amount"), times_amount),
-        # Prices of one share that are adjusted, and others that are not, are two series.
+        # Adjusted and unadjusted prices of one stock are separate series.
         "source": "tushare-unadjusted" if is_raw else group[0],
     }
     mended = []
@@ -96,17 +96,17 @@ def bar(document: Document, scales: Mapping[Group, tuple[int, int]]) -> Adopted:
     if times_amount != 1:
         mended.append("amount in thousand yuan")
     if is_raw:
-        mended.append("prices of Tushare that are not adjusted, as a source of their own")
+        mended.append("unadjusted Tushare prices, stored as a separate source")
     return Adopted(row, tuple(mended))
 
 
 def _price(document: Document, name: str) -> str | None:
     value = document.get(name)
     if type(value) is float and value > 0 and float(text := f"{value:.8f}") == value:
-        return text  # as nearly all are; what follows says the same in ten times the time
+        return text  # fast path for nearly all prices; Decimal gives the same result ten times slower
     price = number_of(value)
     if price is not None and price <= 0:
-        raise Unusable("a price that is not above zero, as forward adjustment makes them")
+        raise Unusable("zero or negative price, as forward adjustment can produce")
     return None if price is None else str(price.quantize(PRICE))
 
 

@@ -1,4 +1,4 @@
-"""What becomes of each collection of TradingAgents-CN: a dataset, or why it stays where it is."""
+"""Map each TradingAgents-CN collection to its target dataset, or to the reason why it is not migrated."""
 
 from __future__ import annotations
 
@@ -6,25 +6,23 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from datetime import timedelta
 
-from tiering.ingest.platform.plan import texts, users, work
+from tiering.ingest.platform.plan import records, users
 from tiering.ingest.platform.plan.values import Adopted, Document
 
 BARS, NEWS = "stock_daily_quotes", "stock_news"
 
-TWO_CLOCKS = timedelta(hours=9)
-"""The window where one writer stores UTC, and another Shanghai's time: that is eight hours ahead."""
+MIXED_ZONES = timedelta(hours=9)
+"""The overlap window for a collection in which one writer stores UTC and another Shanghai time (UTC+8)."""
 
 
 @dataclass(frozen=True, slots=True)
 class Route:
-    """Where the documents of a collection go.
+    """Maps a source collection to a dataset.
 
     Attributes:
-        collection: of the platform.
-        dataset: of ours.
-        convert: makes a row or a document of one; None for bars, whose units have to be learned first.
-        changed_in: the fields with the date of a document's last change; empty: its writers only add documents.
-        window: how far dates and order of writing may differ.
+        convert: converts one document. None for bars, whose units must be inferred first.
+        changed_in: the fields that record a document's last update; empty if the collection is append-only.
+        window: how far timestamps may deviate from the order of writing.
     """
 
     collection: str
@@ -36,18 +34,18 @@ class Route:
 
 ROUTES = (
     Route(BARS, "index_bars"),
-    Route("stock_financial_data", "financial_statements", work.statement),
-    Route(NEWS, "news", texts.article),
-    Route("social_media_messages", "social_posts", texts.post),
-    Route("analysis_tasks", "analysis_sessions", work.task),
-    Route("analysis_reports", "research_reports", work.report, ("updated_at", "saved_at"), TWO_CLOCKS),
-    Route("operation_logs", "audit_log", work.operation, ()),
-    Route("token_usage", "audit_log", work.usage, ()),
-    Route("scheduler_executions", "audit_log", work.job),
+    Route("stock_financial_data", "financial_statements", records.statement),
+    Route(NEWS, "news", records.article),
+    Route("social_media_messages", "social_posts", records.post),
+    Route("analysis_tasks", "analysis_sessions", records.task),
+    Route("analysis_reports", "research_reports", records.report, ("updated_at", "saved_at"), MIXED_ZONES),
+    Route("operation_logs", "audit_log", records.operation, ()),
+    Route("token_usage", "audit_log", records.usage, ()),
+    Route("scheduler_executions", "audit_log", records.job),
     Route("paper_orders", users.ACTIVITY, users.order, ()),
     Route("paper_trades", users.ACTIVITY, users.trade, ()),
 )
-"""Histories."""
+"""Collections with history, which go to tiered datasets."""
 
 STATE_ROUTES = (
     Route("users", users.CONFIGURATIONS, users.account),
@@ -56,20 +54,19 @@ STATE_ROUTES = (
     Route("paper_accounts", users.CONFIGURATIONS, users.cash),
     Route("paper_positions", users.POSITIONS, users.position),
 )
-"""What users have now: little, in tables that never move, and always read whole."""
+"""Collections with users' current state. They are small, always read in full, and go to tables that stay hot."""
 
 DATASETS = tuple(dict.fromkeys(route.dataset for route in ROUTES))
 BECOMES = {route.collection: route.dataset for route in (*ROUTES, *STATE_ROUTES)}
-"""Collection → where it goes."""
+"""Collection → target dataset."""
 
 OF_USERS = (users.ACTIVITY, *users.KEYS)
-"""Datasets whose documents may name a user by name, where others have the identity."""
+"""Datasets whose source documents may refer to a user by name instead of by id."""
 
-_PRESENT = "the present, not a history: the platform overwrites it every day"
-_CACHE = "a cache: the platform makes it anew"
-_SETTINGS = "settings of the platform, with keys in them"
-_EMPTY = "usually empty: user_favorites and user_tags have what counts"
-_TOLD = "what users were told: the platform deletes it after 90 days"
+_PRESENT = "current state, not history: the platform overwrites it daily"
+_CACHE = "a cache that the platform rebuilds"
+_SETTINGS = "platform settings, which contain API keys"
+_EMPTY = "usually empty: the data is in user_favorites and user_tags"
 STAYS = {
     **dict.fromkeys(("market_quotes", "market_quotes_hk", "market_quotes_us"), _PRESENT),
     **dict.fromkeys(("stock_basic_info", "stock_basic_info_hk", "stock_basic_info_us"), _PRESENT),
@@ -80,16 +77,16 @@ STAYS = {
     **dict.fromkeys(("market_categories", "datasource_groupings", "platform_configs"), _SETTINGS),
     **dict.fromkeys(("scheduler_metadata", "paper_market_rules"), _SETTINGS),
     **dict.fromkeys(("favorites", "tags"), _EMPTY),
-    **dict.fromkeys(("user_activities", "login_attempts", "analysis_results"), "made at the start, and not written"),
-    "internal_messages": "each has an access level, which readers of social_posts would not be asked for",
-    "notifications": _TOLD,
-    **dict.fromkeys(("analysis_batches", "scheduler_history", "database_backups"), "a list of what is adopted itself"),
+    **dict.fromkeys(("user_activities", "login_attempts", "analysis_results"), "created at setup but never written"),
+    "internal_messages": "each message has an access level, which social_posts would not enforce",
+    "notifications": "user notifications, which the platform deletes after 90 days",
+    **dict.fromkeys(("analysis_batches", "scheduler_history", "database_backups"), "only lists data that is migrated"),
 }
-"""Collection → why nothing of it is copied."""
+"""Collection → why it is not migrated."""
 
-UNKNOWN = "no collection of the platform that is known: load it by itself, or keep it there"
+UNKNOWN = "not a known platform collection: load it separately or leave it in the source"
 
 
 def is_watched(collection: str) -> bool:
-    """Tell whether a platform that runs writes there: caches apart, of which its server deletes by itself."""
+    """Return whether a change means that the platform is running. Caches do not count: the server expires them."""
     return STAYS.get(collection, "") != _CACHE

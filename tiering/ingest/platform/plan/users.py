@@ -1,6 +1,6 @@
-"""What users of the platform have and did: accounts, favourites, and orders and positions of its simulated trading.
+"""Convert user data: accounts, favourites, and the orders and positions of paper trading.
 
-An account is one row here, and several documents there. Passwords and keys stay there.
+Several source documents merge into one row per account. Passwords and keys are not migrated.
 """
 
 from __future__ import annotations
@@ -18,6 +18,7 @@ from tiering.ingest.platform.plan.values import (
     Unusable,
     code_of,
     event_id_of,
+    fields_except,
     instant_of,
     market_of,
     number_of,
@@ -30,49 +31,49 @@ Key = tuple[str, ...]
 
 CONFIGURATIONS, POSITIONS, ACTIVITY = "user_configurations", "positions", "user_activity"
 KEYS = {CONFIGURATIONS: ("user_id",), POSITIONS: ("user_id", "symbol")}
-"""State table → what tells its rows apart."""
+"""State table → its primary key."""
 
 CURRENCIES = {"CN": "CNY", "HK": "HKD", "US": "USD"}
 QUANTITY, PRICE = Decimal("0.0001"), Decimal("0.00000001")
-OLD_FAVOURITES = "favourites in the account, where old versions kept them"
-OLD_CASH = "cash without a currency, as yuan"
+OLD_FAVOURITES = "favourites stored in the account by an old version"
+OLD_CASH = "cash without a currency, assumed to be CNY"
 
 
 def account(document: Document) -> Adopted:
-    """Make the first part of a user's row of `user_configurations`."""
-    own = {key: value for key, value in document.items() if key not in ("_id", "favorite_stocks")}
+    """Convert an account to the base of the user's row in `user_configurations`."""
+    own = fields_except(document, "favorite_stocks")
     old = document.get("favorite_stocks")
     settings = plain(without_secrets(own)) | (_listed(old) if old else {})
     return Adopted(_part(str(document["_id"]), settings, document), (OLD_FAVOURITES,) if old else ())
 
 
 def favourites(document: Document) -> Adopted:
-    """Make a user's watch list, in the place of the one that old versions kept."""
+    """Convert a watch list. It replaces the one that old versions stored in the account."""
     return Adopted(_part(_user(document), _listed(document.get("favorites")), document))
 
 
 def tag(document: Document) -> Adopted:
-    """Make one of a user's tags."""
+    """Convert one of a user's tags."""
     kept = {name: document.get(name) for name in ("name", "color", "sort_order")}
     return Adopted(_part(_user(document), {"tags": [plain(kept)]}, document))
 
 
 def cash(document: Document) -> Adopted:
-    """Make what a user has to trade with in the simulation."""
+    """Convert the balances of a paper trading account."""
     sums = {name: document.get(name) for name in ("cash", "realized_pnl")}
     are_old = [name for name, value in sums.items() if not isinstance(value, Mapping)]
     sums |= {name: {"CNY": sums[name] or 0.0, "HKD": 0.0, "USD": 0.0} for name in are_old}
-    rest = {key: value for key, value in document.items() if key not in ("_id", "user_id")}
+    rest = fields_except(document, "user_id")
     settings = {"paper_account": plain(without_secrets(rest | sums))}
     return Adopted(_part(_user(document), settings, document), (OLD_CASH,) if are_old else ())
 
 
 def position(document: Document) -> Adopted:
-    """Make a row of `positions`."""
+    """Convert a position to a row of `positions`."""
     market = market_of(document)
     quantity, price = number_of(document.get("quantity")), number_of(document.get("avg_cost"))
     if quantity is None or price is None:
-        raise Unusable("a position without a quantity or a price")
+        raise Unusable("position without a quantity or price")
     changed = _changed(document)
     row = {
         "user_id": _user(document),
@@ -87,17 +88,17 @@ def position(document: Document) -> Adopted:
 
 
 def order(document: Document) -> Adopted:
-    """Make a row of `user_activity` of an order."""
+    """Convert an order to a row of `user_activity`."""
     return _activity(document, "paper_order", document.get("created_at"))
 
 
 def trade(document: Document) -> Adopted:
-    """Make a row of `user_activity` of a trade."""
+    """Convert a trade to a row of `user_activity`."""
     return _activity(document, "paper_trade", document.get("timestamp"))
 
 
-def joined(dataset: str, rows: Iterable[Row]) -> dict[Key, Row]:
-    """Join the rows of one key: of settings all count, of all else the last changed."""
+def merge_rows(dataset: str, rows: Iterable[Row]) -> dict[Key, Row]:
+    """Reduce rows to one per key: settings are merged, and in other tables the latest update wins."""
     found: dict[Key, Row] = {}
     for row in rows:
         key = tuple(row[name] for name in KEYS[dataset])
@@ -114,22 +115,24 @@ def joined(dataset: str, rows: Iterable[Row]) -> dict[Key, Row]:
     return found
 
 
-def added_to(row: Row, there: Row | None) -> Row:
-    """Put a part of what a user has set over what is there."""
-    if there is None:
+def overlay(row: Row, existing: Row | None) -> Row:
+    """Overlay partial settings on the user's existing row, if there is one."""
+    if existing is None:
         return row
-    changed = max(row["updated_at"], there["updated_at"])
-    return {**row, "settings": there["settings"] | row["settings"], "updated_at": changed}
+    changed = max(row["updated_at"], existing["updated_at"])
+    return {**row, "settings": existing["settings"] | row["settings"], "updated_at": changed}
 
 
-def closed(configurations: Mapping[Key, Row], positions: Mapping[Key, Row], there: Mapping[Key, Row]) -> dict[Key, Row]:
-    """Close positions that are `there` and that the platform has no more: it deletes what was sold.
+def close_sold(
+    configurations: Mapping[Key, Row], positions: Mapping[Key, Row], existing: Mapping[Key, Row]
+) -> dict[Key, Row]:
+    """Set the quantity of existing positions to zero if the source lacks them: the platform deletes sold positions.
 
-    One that was changed here after its owner last traded on the platform is newer, and stays.
+    A position that was updated here after its owner's last trade on the platform is newer, and is left unchanged.
     """
     traded = {key: _traded(row["settings"].get("paper_account")) for key, row in configurations.items()}
     found = {}
-    for key, row in there.items():
+    for key, row in existing.items():
         at = traded.get(key[:1])
         if key not in positions and row["quantity"] and at and row["updated_at"] <= at:
             found[key] = {**row, "quantity": Decimal(0), "updated_at": at}
@@ -147,7 +150,7 @@ def _activity(document: Document, action: str, at: Any) -> Adopted:
         "ts": instant_of(at, is_local=False),
         "action": action,
         "symbol": code_of(document, market_of(document)),
-        "details": plain(without_secrets({key: value for key, value in document.items() if key != "_id"})),
+        "details": plain(without_secrets(fields_except(document))),
     }
     return Adopted(row)
 
@@ -158,18 +161,18 @@ def _part(user: str, settings: Row, document: Document) -> Row:
 
 def _user(document: Document) -> str:
     if not document.get("user_id"):
-        raise Unusable("it names no user")
+        raise Unusable("document without a user id")
     return str(document["user_id"])
 
 
 def _changed(document: Document) -> datetime:
-    """Find when a document was last changed; one without a date was when it was made."""
+    """Return the time of a document's last update, or of its creation if it records none."""
     at = document.get("updated_at") or document.get("created_at")
     return instant_of(at or getattr(document["_id"], "generation_time", None), is_local=False)
 
 
 def _listed(found: Any) -> Row:
-    """List favourites as they are, and the symbols of which there are any: others read these."""
+    """Return the favourites unchanged, plus their valid symbols as the `watchlist` that other features read."""
     entries = [one for one in found or () if isinstance(one, Mapping)]
     symbols = dict.fromkeys(filter(None, map(_symbol, entries)))
     return {"favorites": plain(entries), "watchlist": list(symbols)}

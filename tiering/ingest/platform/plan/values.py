@@ -1,13 +1,14 @@
-"""Values as TradingAgents-CN stores them, and what they mean: times, codes of shares, numbers.
+"""Interpret the timestamps, stock codes and numbers that TradingAgents-CN stores.
 
-The platform writes the time of its containers, Shanghai's, as if it were UTC, in some collections and since some
-dates; each route says which. Documents come as plain values: an identity has `generation_time` where it is MongoDB's.
+In some collections and versions the platform stores its containers' local time, Shanghai time, as if it were UTC; each
+converter decides whether that applies. Documents are plain values, and an ObjectId is recognised by `generation_time`.
 """
 
 from __future__ import annotations
 
 import re
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from datetime import UTC, date, datetime, timedelta
 from decimal import Decimal, InvalidOperation
@@ -24,14 +25,23 @@ Document = Mapping[str, Any]
 
 SHANGHAI = ZoneInfo("Asia/Shanghai")
 CODES = ("symbol", "code", "stock_code", "stock_symbol", "ts_code")
-"""Where the platform keeps the code of a share, whichever version wrote it."""
+"""The fields in which different versions of the platform store the stock code."""
 
-LOCAL = "a time of Shanghai, stored as UTC"
-"""How that is counted."""
+TIMES = frozenset(
+    (
+        *("created_at", "updated_at", "started_at", "completed_at", "finished_at", "saved_at", "added_at"),
+        *("publish_time", "scheduled_time", "timestamp", "last_login", "last_sync", "_created_at", "original_utc_time"),
+    )
+)
+"""Fields that are timestamps in the platform's database but strings in its exports."""
+
+
+LOCAL = "Shanghai time stored as UTC"
+"""The label under which that repair is counted."""
 
 MARKETS = {"港股": "HK", "美股": "US", "HK": "HK", "US": "US"}
 AHEAD_MIN = timedelta(hours=7)
-"""What is dated so long after it was written was written in Shanghai's time: that is eight hours ahead."""
+"""A timestamp this far ahead of its document's creation is in Shanghai time (UTC+8)."""
 
 _SECRET = re.compile(r"passw|secret|api_?key|private_?key|credential|jwt|(^|_)token$", re.IGNORECASE)
 
@@ -39,53 +49,45 @@ _quoted = JSONEncoder(ensure_ascii=False).encode
 
 
 class Unusable(ValueError):
-    """A document that no rule settles; its text says why."""
+    """A document cannot be converted. The message is the reason, optionally followed by `: ` and the bad value."""
 
 
 @dataclass(frozen=True, slots=True)
 class Adopted:
-    """What a document becomes.
-
-    Attributes:
-        mended: what was wrong with it and is settled, in words that are counted.
-    """
+    """A converted document, and in `mended` the labels of the defects that were repaired."""
 
     values: dict[str, Any]
     mended: tuple[str, ...] = ()
 
 
 def code_of(document: Document, market: str = "CN") -> str:
-    """Return the code of the share that a document is of: six digits in China. Unusable where it names none."""
+    """Return a document's stock code, which has six digits in China. Raises Unusable if there is none."""
     for name in CODES:
         if document.get(name):
             try:
                 return _symbol_of(str(document[name]), market)
             except Unclear:
                 continue
-    raise Unusable("it names no share")
+    raise Unusable("document without a stock code")
 
 
 _symbol_of = lru_cache(maxsize=20_000)(symbol_of)
 
 
 def instant_of(value: Any, *, is_local: bool) -> datetime:
-    """Read a time; `is_local`: what says no zone is Shanghai's. Unusable where it is none."""
+    """Parse a timestamp, or raise Unusable. With `is_local`, a naive or UTC value is taken as Shanghai time."""
     if isinstance(value, str):
-        try:
+        with suppress(ValueError):
             value = datetime.fromisoformat(value.strip())
-        except ValueError:
-            raise Unusable(f"{value!r} is no time") from None
     if not isinstance(value, datetime):
-        raise Unusable(f"{value!r} is no time")
-    if value.tzinfo is not None and not is_local:
-        return value.astimezone(UTC)
+        raise Unusable(f"invalid timestamp: {value!r}")
     if value.tzinfo in (None, UTC):
         return value.replace(tzinfo=SHANGHAI if is_local else UTC).astimezone(UTC)
     return value.astimezone(UTC)
 
 
 def is_ahead(document: Document, value: Any) -> bool:
-    """Tell whether a time is later than its document: then it was written in Shanghai's."""
+    """Return whether a timestamp is so far ahead of its document's creation that it must be in Shanghai time."""
     written = getattr(document.get("_id"), "generation_time", None)
     if written is None or not isinstance(value, datetime):
         return False
@@ -93,10 +95,10 @@ def is_ahead(document: Document, value: Any) -> bool:
 
 
 def day_of(value: Any) -> date:
-    """Read a day, with dashes or without.
+    """Parse a date, with or without dashes.
 
     Raises:
-        Unusable: it is none; versions before 23 October 2025 stored numbers of rows there.
+        Unusable: it is invalid. Versions before 23 October 2025 stored row numbers in the date field.
     """
     return _day_of(str(value or "").strip()[:10])
 
@@ -106,19 +108,19 @@ def _day_of(text: str) -> date:
     for form in ("%Y-%m-%d", "%Y%m%d"):
         try:
             if len(text) >= 8:
-                return datetime.strptime(text, form).date()  # noqa: DTZ007 (a day, of whatever zone)
+                return datetime.strptime(text, form).date()  # noqa: DTZ007 (a date has no time zone)
         except ValueError:
             continue
-    raise Unusable(f"{text!r} is no day")
+    raise Unusable(f"invalid date: {text!r}")
 
 
 def midnight(day: date) -> datetime:
-    """Return the instant by which a day's bar is known: its date at 00:00 UTC, whatever the exchange's hours."""
+    """Return the timestamp of a daily bar: 00:00 UTC of its date, regardless of the exchange's hours."""
     return datetime(day.year, day.month, day.day, tzinfo=UTC)
 
 
 def number_of(value: Any) -> Decimal | None:
-    """Read a number, every digit as written; None for what is none, or not finite."""
+    """Parse a number without losing digits. Return None if it is missing, invalid or not finite."""
     if value is None or value == "" or isinstance(value, bool) or (isinstance(value, float) and not isfinite(value)):
         return None
     try:
@@ -129,7 +131,7 @@ def number_of(value: Any) -> Decimal | None:
 
 
 def plain(value: Any) -> Any:
-    """Write a value as JSON has it: identities and times as text, what is no number as null."""
+    """Convert a value to JSON types: ObjectIds and timestamps become strings, NaN and infinity become null."""
     if isinstance(value, Mapping):
         return {str(key): plain(item) for key, item in value.items()}
     if isinstance(value, Sequence) and not isinstance(value, str | bytes):
@@ -137,7 +139,7 @@ def plain(value: Any) -> Any:
     if isinstance(value, datetime):
         return instant_of(value, is_local=False).isoformat().replace("+00:00", "Z")
     if isinstance(value, str):
-        return value.replace("\0", "\ufffd")  # PostgreSQL stores none
+        return value.replace("\0", "\ufffd")  # PostgreSQL cannot store NUL
     if value is None or isinstance(value, bool | int):
         return value
     if isinstance(value, float):
@@ -145,8 +147,13 @@ def plain(value: Any) -> Any:
     return value.hex() if isinstance(value, bytes) else str(value)
 
 
+def fields_except(document: Document, *names: str) -> dict[str, Any]:
+    """Copy a document without its `_id` and the named fields."""
+    return {key: value for key, value in document.items() if key != "_id" and key not in names}
+
+
 def without_secrets(value: Any) -> Any:
-    """Leave out passwords, keys and tokens, however deep: nobody needs them in a history."""
+    """Remove passwords, keys and tokens at any depth."""
     if isinstance(value, Mapping):
         return {name: without_secrets(item) for name, item in value.items() if not _is_secret(str(name))}
     if isinstance(value, Sequence) and not isinstance(value, str | bytes):
@@ -160,14 +167,14 @@ def _is_secret(name: str) -> bool:
 
 
 def event_id_of(document: Document) -> str:
-    """Make a UUID of a document's `_id`: the same one each time."""
+    """Derive a deterministic UUID from a document's `_id`."""
     text = f"tradingagents/{document['_id']}"
     digits = blake2b(text.encode("utf-8", "replace"), digest_size=16).hexdigest()
     return "-".join((digits[:8], digits[8:12], digits[12:16], digits[16:20], digits[20:]))
 
 
 def jsonb_text(value: Any) -> str:
-    """Write a plain value as PostgreSQL writes a jsonb: shorter names first, numbers without exponents."""
+    """Serialise a value as PostgreSQL prints jsonb: shorter keys first, numbers without exponents."""
     if isinstance(value, Mapping):
         names = sorted(value, key=lambda name: (len(name.encode("utf-8", "replace")), name))
         return "{" + ", ".join(f"{_quoted(name)}: {jsonb_text(value[name])}" for name in names) + "}"
@@ -179,5 +186,27 @@ def jsonb_text(value: Any) -> str:
 
 
 def market_of(document: Document) -> str:
-    """Return the market of the share that an analysis is of."""
+    """Return the market that a document refers to; the default is CN."""
     return MARKETS.get(str(document.get("market_type") or document.get("market")), "CN")
+
+
+def parse_export_times(collection: str, document: Mapping[str, Any]) -> dict[str, Any]:
+    """Parse the timestamps of an exported document, except those that the database also stores as strings."""
+    if collection.startswith("paper_"):
+        return dict(document)
+    found: dict[str, Any] = _parse_times(document)
+    if collection == "token_usage" and "timestamp" in document:
+        found["timestamp"] = document["timestamp"]
+    return found
+
+
+def _parse_times(value: Any, *, is_time: bool = False) -> Any:
+    if isinstance(value, Mapping):
+        return {name: _parse_times(item, is_time=name in TIMES) for name, item in value.items()}
+    if isinstance(value, list):
+        return [_parse_times(item) for item in value]
+    if is_time and isinstance(value, str) and len(value) >= len("2025-12-05T01:30:00"):
+        with suppress(ValueError):
+            at = datetime.fromisoformat(value)
+            return at if at.tzinfo else at.replace(tzinfo=UTC)
+    return value

@@ -1,7 +1,4 @@
-"""Documents of a platform that came as JSON, kept in files until they are read like its database.
-
-JSON has no identities and no times: who fills this says which texts are times. Does not: read JSON.
-"""
+"""Buffer exported documents in BSON files, so that they can be read like the platform's database."""
 
 from __future__ import annotations
 
@@ -15,16 +12,16 @@ from bson import decode_file_iter, encode, json_util
 from bson.errors import BSONError
 from bson.objectid import ObjectId
 
-from tiering.ingest.platform.stores.mongo import CODEC, HOME, Collected, Filters
+from tiering.ingest.platform.stores.mongo import CODEC, HOME, CollectionStats, Filters
 
 _EXTENDED: json_util.JSONOptions = json_util.JSONOptions(tz_aware=True)
 
 
 class Exported:
-    """Collections in a directory.
+    """Collections stored in a directory. The caller parses the JSON and its timestamps.
 
     Attributes:
-        left_out: how many documents there were of collections that nobody takes.
+        left_out: the number of documents in each collection that is not loaded.
     """
 
     databases = (HOME,)
@@ -36,10 +33,10 @@ class Exported:
         self._counts = Counter[str]()
 
     def add(self, collection: str, document: Mapping[str, Any]) -> None:
-        """Take a document; one without an `_id` is known by what it says.
+        """Append a document. One without an `_id` gets the hash of its content.
 
         Raises:
-            ValueError: MongoDB has no such document.
+            ValueError: the document cannot be encoded as BSON.
         """
         values = dict(document)
         identity = values.pop("_id", None)
@@ -57,17 +54,17 @@ class Exported:
         self._files[collection].write(content)
         self._counts[collection] += 1
 
-    def collections(self) -> list[Collected]:
-        """List the collections that hold documents, by name."""
+    def collections(self) -> list[CollectionStats]:
+        """List the non-empty collections, sorted by name."""
         for file in self._files.values():
             file.flush()
         sizes = {name: self._path(name).stat().st_size for name in self._counts}
-        return [Collected(HOME, name, count, sizes[name]) for name, count in sorted(self._counts.items())]
+        return [CollectionStats(HOME, name, count, sizes[name]) for name, count in sorted(self._counts.items())]
 
     def read(
         self, collection: str, fields: Mapping[str, Any] | None = None, filters: Filters | None = None
     ) -> Iterator[dict[str, Any]]:
-        """Yield the documents of a collection, whole and all of them, in the order in which they came."""
+        """Yield all documents of a collection in insertion order, ignoring `fields` and `filters`."""
         if collection in self._files:
             self._files[collection].flush()
             with self._path(collection).open("rb") as file:
@@ -79,19 +76,16 @@ class Exported:
             file.close()
 
     def _path(self, collection: str) -> Path:
-        return (
-            self._directory
-            / f"{hashlib.blake2b(collection.encode('utf-8', 'replace'), digest_size=8).hexdigest()}.bson"
-        )
+        name = hashlib.blake2b(collection.encode("utf-8", "replace"), digest_size=8).hexdigest()
+        return self._directory / f"{name}.bson"
 
 
-def as_mongo_has_it(document: dict[str, Any]) -> dict[str, Any]:
-    """Read what MongoDB's own exports wrap: `{"$oid": "…"}`, `{"$date": "…"}`; ValueError where it is wrong."""
+def decode_extended_json(document: dict[str, Any]) -> dict[str, Any]:
+    """Decode MongoDB Extended JSON, such as `{"$oid": "…"}` and `{"$date": "…"}`. Raises ValueError if invalid."""
     try:
-        found = {name: _unwrapped(value) for name, value in document.items()}
+        return {name: _unwrapped(value) for name, value in document.items()}
     except (BSONError, TypeError, KeyError, OverflowError) as exc:
         raise ValueError(str(exc)) from exc
-    return found
 
 
 def _unwrapped(value: Any) -> Any:

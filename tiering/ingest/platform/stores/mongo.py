@@ -1,7 +1,6 @@
-"""Read the database of TradingAgents-CN: a MongoDB 4.4 by itself, with documents under two database names.
+"""Read-only access to the database of TradingAgents-CN: a standalone MongoDB 4.4 with data in two databases.
 
-It has no change streams. What is new is found by `_id`, what was changed by the dates that the platform writes beside.
-Does not: write there, or know what a collection means (plan/adopt/).
+A standalone server has no change streams, so inserts are found by `_id` and updates by timestamp fields.
 """
 
 from __future__ import annotations
@@ -29,11 +28,11 @@ from tiering.stores.mongo.errors import mapped
 from tiering.stores.mongo.remove import raw
 
 HOME = "tradingagents"
-"""Where bars, news and posts are, whatever MONGODB_DATABASE says."""
+"""The database that holds bars, news and posts, regardless of MONGODB_DATABASE."""
 
 BATCH, BATCH_BYTES = 1000, 2 << 20
 WINDOW = timedelta(hours=9)
-"""How far dates of one moment may be apart: Shanghai's time, stored as UTC beside UTC, is eight hours ahead."""
+"""The largest difference between simultaneous timestamps: Shanghai time stored as UTC is eight hours ahead."""
 
 _FIRST = datetime(1970, 1, 1, tzinfo=UTC)
 _DATE = {"$type": "date"}
@@ -44,8 +43,8 @@ CODEC: CodecOptions[dict[str, Any]] = CodecOptions(
 
 
 @dataclass(frozen=True, slots=True)
-class Collected:
-    """A collection as its server counts it."""
+class CollectionStats:
+    """A collection's document count and size, as reported by the server."""
 
     database: str
     name: str
@@ -54,18 +53,18 @@ class Collected:
 
 
 Filters = Mapping[str, Mapping[str, Any]]
-"""Database → which documents of a collection, as MongoDB's filters have it; an empty one, or none: all."""
+"""Database → MongoDB query filter. An empty or absent filter matches all documents."""
 
 
 @dataclass(frozen=True, slots=True)
-class Mark:
-    """How far a collection of one database was read.
+class Watermark:
+    """How far a collection in one database has been read.
 
     Attributes:
-        newest: the newest `_id` that MongoDB made.
-        changed: of each field that says when a document was changed, the newest date.
-        window: how far before the newest is looked again: writers take a while, and some clocks differ.
-        settled: how many documents were older than `newest` by `window`; fewer later: some were deleted.
+        newest: the newest ObjectId.
+        changed: the latest value of each update timestamp field.
+        window: how far back the next read starts, to allow for slow writers and clock skew.
+        settled: the number of documents at least `window` older than `newest`. A later decrease reveals deletions.
     """
 
     newest: ObjectId | None
@@ -74,26 +73,26 @@ class Mark:
     settled: int = 0
 
     @classmethod
-    def from_plain(cls, found: Mapping[str, Any]) -> Mark:
-        """Read what `as_plain` wrote."""
+    def from_plain(cls, found: Mapping[str, Any]) -> Watermark:
+        """Deserialise the result of `as_plain`."""
         changed = {name: datetime.fromisoformat(at) if at else None for name, at in found["changed"].items()}
         newest = ObjectId(found["newest"]) if found["newest"] else None
         return cls(newest, changed, timedelta(seconds=found["window_seconds"]), found["settled"])
 
     def as_plain(self) -> dict[str, Any]:
-        """Write it as JSON has it."""
+        """Serialise to JSON types."""
         changed = {name: at.isoformat() if at else None for name, at in self.changed.items()}
         newest, seconds = str(self.newest) if self.newest else None, self.window.total_seconds()
         return {"newest": newest, "changed": changed, "window_seconds": seconds, "settled": self.settled}
 
     @property
     def old(self) -> dict[str, Any]:
-        """Filter the documents that `settled` counts."""
+        """A filter for the documents that `settled` counts."""
         return {"_id": {"$lt": _id_at(self.newest.generation_time - self.window if self.newest else _FIRST)}}
 
     @property
     def recent(self) -> dict[str, Any]:
-        """Filter what was written since, and shortly before."""
+        """A filter for documents written after the watermark or within `window` before it."""
         if self.newest is None and not any(self.changed.values()):
             return {}
         dates = [{name: {"$gte": at - self.window} if at else _DATE} for name, at in self.changed.items()]
@@ -101,37 +100,37 @@ class Mark:
 
     @property
     def later(self) -> dict[str, Any]:
-        """Filter what was written since."""
+        """A filter for documents written after the watermark."""
         dates = [{name: {"$gt": at} if at else _DATE} for name, at in self.changed.items()]
         return {"$or": [{"_id": {"$gt": self.newest or _id_at(_FIRST)}}, *dates]}
 
 
 class Readable(Protocol):
-    """What the platform's documents can be read from: its server, or files that it exported."""
+    """A source of platform documents: its server, or exported files."""
 
     @property
     def databases(self) -> Sequence[str]:
-        """Name the databases."""
+        """The database names."""
 
-    def collections(self) -> list[Collected]:
-        """List the collections that hold documents, by name."""
+    def collections(self) -> list[CollectionStats]:
+        """List the non-empty collections, sorted by name."""
 
     def read(
         self, collection: str, fields: Mapping[str, Any] | None = None, filters: Filters | None = None
     ) -> Iterator[dict[str, Any]]:
-        """Yield the documents of a collection, at least those that `filters` let pass."""
+        """Yield at least those documents of a collection that match `filters`."""
 
 
 class Platform:
-    """The platform's server. Safe to make: nothing is reached until something is asked."""
+    """The platform's MongoDB server. Connects on first use."""
 
     def __init__(self, url: SecretStr, databases: Sequence[str]) -> None:
         self.databases = tuple(dict.fromkeys((HOME, *databases)))
         self.address = urlsplit(url.get_secret_value()).netloc.rpartition("@")[2]
         self._kept = KeptClient(url, "the platform's MongoDB", appname="tiering adopt", serverSelectionTimeoutMS=10_000)
 
-    def collections(self) -> list[Collected]:
-        """List the collections that hold documents, by name."""
+    def collections(self) -> list[CollectionStats]:
+        """List the non-empty collections, sorted by name."""
         client, found = self._kept.get(), []
         with mapped("list collections", "the platform's MongoDB"):
             for name in self.databases:
@@ -140,58 +139,48 @@ class Platform:
                     if one["name"].startswith("system.") or one.get("type", "collection") != "collection":
                         continue
                     size = 0
-                    with suppress(PyMongoError):  # not every server tells it
+                    with suppress(PyMongoError):  # not every server supports collStats
                         size = int(database.command("collStats", one["name"]).get("size", 0))
                     count = database[one["name"]].estimated_document_count()
                     if count:
-                        found.append(Collected(name, one["name"], count, size))
+                        found.append(CollectionStats(name, one["name"], count, size))
         return sorted(found, key=lambda one: (one.name, one.database))
 
     def read(
-        self,
-        collection: str,
-        fields: Mapping[str, Any] | None = None,
-        filters: Filters | None = None,
+        self, collection: str, fields: Mapping[str, Any] | None = None, filters: Filters | None = None
     ) -> Iterator[dict[str, Any]]:
-        """Yield the documents of a collection, of each database that has it, in the order of their `_id`s.
-
-        Those that `filters` let pass come in no order.
-        """
+        """Yield a collection's documents from each database: in `_id` order, or unordered if filtered."""
         with mapped("read", collection):
             for name, place in self._places(collection).items():
                 wanted = (filters or {}).get(name)
                 cursor = place.find(wanted or {}, fields, batch_size=_batch_size(place))
-                # A server sorts what a filter found in memory, and has little for it.
+                # The server would sort a filtered result in memory, which is limited.
                 for document in cursor if wanted else cursor.sort("_id", ASCENDING):
-                    # An old writer stored identities as text. An export cannot tell the two apart, so neither do we.
+                    # An old version stored ObjectIds as strings. Exports cannot distinguish the two, so normalise.
                     if isinstance(document["_id"], str) and ObjectId.is_valid(document["_id"]):
                         document["_id"] = ObjectId(document["_id"])
                     yield document
 
-    def marks(self, collection: str, changed_in: Sequence[str], window: timedelta) -> dict[str, Mark]:
-        """Look how far a collection goes now, in each database.
-
-        `changed_in` names the fields with the date of a change.
-        """
-        with mapped("look at", collection):
-            # A date in the future, of a broken clock, would hide all that is written until then.
+    def marks(self, collection: str, changed_in: Sequence[str], window: timedelta) -> dict[str, Watermark]:
+        """Take a collection's current watermark in each database. `changed_in` lists its update timestamp fields."""
+        with mapped("inspect", collection):
+            # A future timestamp from a faulty clock would hide all writes until that time.
             latest = self._kept.get().admin.command("hello")["localTime"].replace(tzinfo=UTC) + WINDOW
             return {name: _mark(place, changed_in, window, latest) for name, place in self._places(collection).items()}
 
     def count(self, collection: str, filters: Filters) -> int:
-        """Count the documents that filters let pass, in the databases that have one."""
+        """Count the matching documents in the databases that have a filter."""
         with mapped("count", collection):
             places = self._places(collection)
             return sum(places[name].count_documents(wanted) for name, wanted in filters.items() if name in places)
 
     def digest(self, collection: str) -> str:
-        """Read a collection whole, and make a number of its bytes: the same one as long as nobody writes there."""
+        """Hash the raw bytes of a whole collection, to detect any write to it."""
         found = hashlib.blake2b(digest_size=16)
         with mapped("read", collection):
             for place in self._places(collection).values():
-                with closing(
-                    place.find_raw_batches({}, batch_size=_batch_size(place)).sort("_id", ASCENDING)
-                ) as cursor:
+                cursor = place.find_raw_batches({}, batch_size=_batch_size(place)).sort("_id", ASCENDING)
+                with closing(cursor):
                     for documents in raw(cursor):
                         found.update(documents)
         return found.hexdigest()
@@ -209,56 +198,58 @@ def _batch_size(place: Collection[dict[str, Any]]) -> int:
     return min(BATCH, 1 + BATCH_BYTES // (ask_mean_bytes(place) or 1))
 
 
-def _mark(place: Collection[dict[str, Any]], changed_in: Sequence[str], window: timedelta, latest: datetime) -> Mark:
+def _mark(
+    place: Collection[dict[str, Any]], changed_in: Sequence[str], window: timedelta, latest: datetime
+) -> Watermark:
     changed: dict[str, datetime | None] = {}
     for name in changed_in:
         found = place.find_one({name: _DATE | {"$lte": latest}}, {name: 1}, sort=[(name, DESCENDING)])
         changed[name] = found[name] if found and isinstance(found[name], datetime) else None
     newest = place.find_one({"_id": {"$lte": _id_at(latest)}}, {"_id": 1}, sort=[("_id", DESCENDING)])
-    mark = Mark(newest["_id"] if newest else None, changed, window)
+    mark = Watermark(newest["_id"] if newest else None, changed, window)
     return replace(mark, settled=place.count_documents(mark.old))
 
 
 def _id_at(instant: datetime) -> ObjectId:
-    """Make the first `_id` of a second."""
+    """Return the lowest ObjectId of a second."""
     return ObjectId.from_datetime(max(instant, _FIRST))
 
 
 def platform_of(source: str) -> Platform:
-    """Find the platform's database by what a person has: the platform's `.env`, or a URL without a password.
+    """Locate the platform's database from the path of its `.env` file, or from a URL without a password.
 
     Raises:
-        BadArgument: it is neither.
-        SettingsError: the URL holds a password, which everybody on the machine could read in the list of processes.
+        BadArgument: `source` is neither.
+        SettingsError: the URL contains a password, which other users could read in the process list.
     """
     if source.startswith(("mongodb://", "mongodb+srv://")):
         if urlsplit(source).password:
-            hint = "Write the URL into a file as MONGODB_CONNECTION_STRING=…, and name the file."
-            raise SettingsError("read", "the platform's URL", "everybody on this machine sees its password", hint)
+            hint = "Put the URL in a file as MONGODB_CONNECTION_STRING=…, and pass that file."
+            raise SettingsError("read", "the platform's URL", "its password is visible in the process list", hint)
         return platform_at(SecretStr(source))
     file = Path(source)
     if not file.is_file():
-        hint = "Name the `.env` of TradingAgents-CN, or mongodb://host:27017."
-        raise BadArgument("find the platform", source, "there is no such file", hint)
-    return _of_settings(file)
+        hint = "Pass the `.env` file of TradingAgents-CN, or a URL such as mongodb://host:27017."
+        raise BadArgument("find the platform", source, "no such file", hint)
+    return _from_env_file(file)
 
 
 def platform_at(url: SecretStr | None) -> Platform:
-    """Find the platform's database by its URL, whose path is MONGODB_DATABASE; SettingsError without one."""
+    """Locate the platform's database from a URL whose path is MONGODB_DATABASE. Raises SettingsError if unset."""
     if url is None or not url.get_secret_value():
         hint = "Set TIERING_PLATFORM_URL: mongodb://user:password@host:27017/tradingagents?authSource=admin."
-        raise SettingsError("find", "the platform's MongoDB", "no server is named", hint)
+        raise SettingsError("find", "the platform's MongoDB", "no URL is configured", hint)
     return Platform(url, [urlsplit(url.get_secret_value()).path.strip("/") or HOME])
 
 
-def _of_settings(file: Path) -> Platform:
+def _from_env_file(file: Path) -> Platform:
     given = {name: value for name, value in dotenv_values(file, encoding="utf-8-sig").items() if value}
     database = given.get("MONGODB_DATABASE") or given.get("MONGODB_DATABASE_NAME") or HOME
     if url := given.get("MONGODB_CONNECTION_STRING") or given.get("MONGODB_URL") or given.get("MONGO_URI"):
         return Platform(SecretStr(url), [database])
     if "MONGODB_HOST" not in given:
-        hint = "It has MONGODB_HOST, or MONGODB_CONNECTION_STRING."
-        raise BadArgument("read", str(file), "it does not say where the platform's MongoDB is", hint)
+        hint = "The file must set MONGODB_HOST or MONGODB_CONNECTION_STRING."
+        raise BadArgument("read", str(file), "the address of the platform's MongoDB is missing", hint)
     login = ""
     if user := given.get("MONGODB_USERNAME"):
         login = f"{quote_plus(user)}:{quote_plus(given.get('MONGODB_PASSWORD', ''))}@"

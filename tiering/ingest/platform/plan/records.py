@@ -1,4 +1,4 @@
-"""Analyses of the platform, its statements, and its logs."""
+"""Convert the platform's news, posts, analyses, financial statements and logs."""
 
 from __future__ import annotations
 
@@ -13,6 +13,7 @@ from tiering.ingest.platform.plan.values import (
     code_of,
     day_of,
     event_id_of,
+    fields_except,
     instant_of,
     is_ahead,
     market_of,
@@ -22,30 +23,51 @@ from tiering.ingest.platform.plan.values import (
     without_secrets,
 )
 
+LOCAL_NEWS = ("akshare", "tushare")
+"""Vendors whose publication times the platform stores in Shanghai time. Its aggregator stores UTC."""
+
+
 INTEGER_MAX = 2**31 - 1
 FIGURES = ("revenue", "net_income", "total_assets", "total_equity")
 
 
+def article(document: Document) -> Adopted:
+    """Convert an article for `news`. Raises Unusable if it has no title or timestamp."""
+    if not str(document.get("title") or "").strip():
+        raise Unusable("article without a title")
+    at = document.get("publish_time")
+    is_local = document.get("data_source") in LOCAL_NEWS or is_ahead(document, at)
+    return _timed(document, "publish_time", is_local)
+
+
+def post(document: Document) -> Adopted:
+    """Convert a post for `social_posts`. Raises Unusable if it has no message id, platform or timestamp."""
+    if not (document.get("message_id") and document.get("platform")):
+        raise Unusable("post without a message id or platform")
+    # Crawlers write Shanghai time; API clients write their own.
+    is_local = bool(document.get("crawler_version")) or is_ahead(document, document.get("publish_time"))
+    return _timed(document, "publish_time", is_local)
+
+
 def task(document: Document) -> Adopted:
-    """Make a document of `analysis_sessions`; the report that a task repeats is in `research_reports`."""
-    kept = {key: value for key, value in document.items() if key not in ("_id", "result")}
-    values: dict[str, Any] = without_secrets(kept)
+    """Convert a task for `analysis_sessions`, without its copy of the report, which is in `research_reports`."""
+    values: dict[str, Any] = without_secrets(fields_except(document, "result"))
     values |= {"session_id": str(document.get("task_id") or document["_id"]), "symbol": _symbol(document)}
     values |= {"user_id": _text(document.get("user_id")), "status": _text(document.get("status")) or "unknown"}
     for name in ("created_at", "completed_at"):
         if document.get(name) is not None:
             values[name] = instant_of(document[name], is_local=False)
     if "created_at" not in values:
-        raise Unusable("a task without a time")
-    return Adopted(values, ("a task's copy of its report",) if document.get("result") else ())
+        raise Unusable("task without a creation time")
+    return Adopted(values, ("duplicate report embedded in a task",) if document.get("result") else ())
 
 
 def report(document: Document) -> Adopted:
-    """Make a document of `research_reports`; those of the web page are in Shanghai's time."""
+    """Convert a report for `research_reports`. The web UI writes its reports in Shanghai time."""
     at = document.get("created_at") or document.get("timestamp") or document.get("saved_at")
     is_local = document.get("source") == "mongodb" or is_ahead(document, at)
     symbol = _symbol(document)
-    values: dict[str, Any] = without_secrets({key: value for key, value in document.items() if key != "_id"})
+    values: dict[str, Any] = without_secrets(fields_except(document))
     values |= {
         "report_id": str(document.get("analysis_id") or document["_id"]),
         "title": f"{document.get('stock_name') or symbol} ({symbol})",
@@ -58,13 +80,13 @@ def report(document: Document) -> Adopted:
 
 
 def statement(document: Document) -> Adopted:
-    """Make a row of `financial_statements`: the figures that every vendor has, and the whole document beside them."""
+    """Convert a statement for `financial_statements`: the figures common to all vendors, plus the raw document."""
     period = day_of(document.get("report_period"))
     announced = document.get("ann_date")
     known = midnight(day_of(announced)) if announced else midnight(period)
     figures = {name: number_of(document.get(name)) for name in FIGURES}
     if figures["net_income"] is None and isinstance(profit := document.get("profit_data"), dict):
-        figures["net_income"] = number_of(profit.get("netProfit"))  # BaoStock's
+        figures["net_income"] = number_of(profit.get("netProfit"))  # BaoStock's layout
     row = {
         "symbol": code_of(document),
         "report_period": period,
@@ -73,14 +95,14 @@ def statement(document: Document) -> Adopted:
         "source": str(document.get("data_source") or "unknown"),
         **{name: None if value is None else round(value, 4) for name, value in figures.items()},
         "currency": "CNY",
-        "raw": plain({key: value for key, value in document.items() if key != "_id"}),
+        "raw": plain(fields_except(document)),
     }
-    return Adopted(row, () if announced else ("a statement without the day it was published",))
+    return Adopted(row, () if announced else ("statement without a publication date",))
 
 
 def operation(document: Document) -> Adopted:
-    """Make a row of `audit_log` of what somebody did on the platform's page."""
-    # The platform's repair of time zones added eight hours, and kept what stood there before.
+    """Convert a user action in the web UI to a row of `audit_log`."""
+    # The platform's own time zone fix added eight hours and saved the previous value.
     at = document.get("original_utc_time") or document.get("timestamp") or document.get("created_at")
     is_local = is_ahead(document, at)
     row = _event(document, instant_of(at, is_local=is_local), str(document.get("username") or "unknown"))
@@ -97,17 +119,17 @@ def operation(document: Document) -> Adopted:
 
 
 def usage(document: Document) -> Adopted:
-    """Make a row of `audit_log` of a call of a language model."""
+    """Convert an LLM call to a row of `audit_log`."""
     at = document.get("_created_at") or document.get("timestamp")
     is_local = is_ahead(document, at) or (isinstance(at, str) and "+" not in at and not at.endswith("Z"))
     instant = instant_of(at, is_local=is_local)
-    row = _event({**document, "timestamp": instant}, instant, "model")  # the same, whether it was a text or a date
+    row = _event({**document, "timestamp": instant}, instant, "model")  # same details for a string and a date
     row |= {"action_type": "token_usage", "action": f"{document.get('provider')}/{document.get('model_name')}"}
     return Adopted(row, (LOCAL,) if is_local else ())
 
 
 def job(document: Document) -> Adopted:
-    """Make a row of `audit_log` of a scheduled job."""
+    """Convert a scheduled job's run to a row of `audit_log`."""
     row = _event(document, instant_of(document.get("timestamp"), is_local=True), "scheduler")
     seconds = number_of(document.get("execution_time"))
     row |= {
@@ -120,14 +142,21 @@ def job(document: Document) -> Adopted:
     return Adopted(row, (LOCAL,))
 
 
+def _timed(document: Document, name: str, is_local: bool) -> Adopted:
+    values: dict[str, Any] = fields_except(document)
+    values[name] = instant_of(document.get(name), is_local=is_local)
+    if values.get("symbol"):
+        values["symbol"] = code_of(document)
+    return Adopted(values, (LOCAL,) if is_local else ())
+
+
 def _event(document: Document, at: Any, actor: str) -> dict[str, Any]:
-    details = without_secrets({key: value for key, value in document.items() if key != "_id"})
     return {
         "event_id": event_id_of(document),
         "ts": at,
         "user_id": _text(document.get("user_id")),
         "actor": actor,
-        "details": plain(details),
+        "details": plain(without_secrets(fields_except(document))),
         "success": True,
         "error_message": None,
         "duration_ms": None,
@@ -148,7 +177,7 @@ def _text(value: Any) -> str | None:
 
 
 def _address(value: Any) -> str | None:
-    """Return an address of a machine; what is none stays in `details`."""
+    """Return a valid IP address or None. An invalid value remains available in `details`."""
     try:
         found = ip_address(str(value))
     except ValueError:

@@ -1,0 +1,199 @@
+"""The steps of a migration: copy, follow, verify, switch over and switch back.
+
+Every step only reads the platform's database, and can be killed and run again.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, replace
+from datetime import datetime
+
+from tiering.errors import PermanentError, VerificationError
+from tiering.ingest.platform import state
+from tiering.ingest.platform.plan.routes import BARS, DATASETS, ROUTES, is_watched
+from tiering.ingest.platform.reading import Count, Progress, open_reader
+from tiering.ingest.platform.stores import ledger
+from tiering.ingest.platform.stores.ledger import SUBJECT, Switched
+from tiering.ingest.platform.stores.mongo import Platform, Watermark
+from tiering.ingest.platform.sync import READ_ONLY, Compared, Result, sync
+from tiering.lifecycle import install
+from tiering.lifecycle.survey import dataset_named
+from tiering.model.text import plural
+from tiering.query.api import query
+from tiering.query.engine import quoted
+from tiering.stores.opening import Stores
+from tiering.stores.postgres.connection import execute
+
+ROUNDS_PER_COMPARISON = 20
+
+
+@dataclass(frozen=True, slots=True)
+class Round:
+    """The result of one incremental round.
+
+    Attributes:
+        deleted: documents deleted in the source, by collection. Their rows are kept.
+        behind: documents that the platform has written since the round started.
+    """
+
+    number: int
+    datasets: list[Compared]
+    collections: list[Count]
+    deleted: dict[str, int]
+    behind: int
+
+    @property
+    def written(self) -> int:
+        """The total of rows and documents written."""
+        return sum(one.written for one in self.datasets)
+
+    def __str__(self) -> str:
+        """Summarise the round in one line."""
+        written = ", ".join(f"{one.dataset} {one.written:,}" for one in self.datasets if one.written) or "nothing new"
+        text = f"round {self.number}: {written}; {plural(self.behind, 'document')} behind"
+        if self.deleted:
+            listed = ", ".join(f"{name} {count:,}" for name, count in self.deleted.items())
+            text += f"; deleted in the source but kept here: {listed}"
+        return text
+
+
+def make_ready(stores: Stores, scripts: tuple[str, str, str], datasets: Iterable[str] = DATASETS) -> None:
+    """Create the schemas, ledger, tables and datasets that a migration needs, unless they exist."""
+    schemas, ledger, tables = scripts
+    install.install_schemas(stores, schemas, ledger)
+    with stores.hot.transaction("install", "application tables") as connection:
+        execute(connection, tables)
+    for name in datasets:
+        install.install_dataset(stores, dataset_named(stores, name))
+
+
+def copy(stores: Stores, platform: Platform, progress: Progress) -> Result:
+    """Copy everything that is missing or has changed in the source. Idempotent, so a rerun resumes a killed copy.
+
+    Raises:
+        PermanentError: the switchover is done, so the source is out of date.
+    """
+    with ledger.writing(stores):
+        return sync(stores, open_reader(platform, progress), progress)
+
+
+def verify(stores: Stores, platform: Platform, progress: Progress) -> Result:
+    """Compare the platform's database with the datasets, in every tier. Writes nothing."""
+    return sync(stores, open_reader(platform, progress), progress, READ_ONLY)
+
+
+def follow_once(stores: Stores, platform: Platform, progress: Progress) -> Round:
+    """Copy what the platform has written since the last round. The first round copies everything that is missing.
+
+    The source has no change streams, so inserts are found by `_id` and updates by the platform's timestamp fields.
+    Both scans overlap the previous round, because writes arrive out of order and clocks differ. A collection that has
+    gained old documents is read in full, and so is one dataset every `ROUNDS_PER_COMPARISON` rounds, which finds
+    updates without a timestamp. Deletions are counted but not applied.
+
+    The watermarks are saved after the last write and writes are idempotent, so a killed round is simply repeated.
+
+    Raises:
+        PermanentError: the switchover is done.
+    """
+    with ledger.writing(stores):
+        before = ledger.followed(stores, platform.address)
+        decrease = _count_deleted(platform, before.marks)
+        marks = {route.collection: platform.marks(route.collection, route.changed_in, route.window) for route in ROUTES}
+        turn, rest = divmod(before.rounds, ROUNDS_PER_COMPARISON)
+        whole = DATASETS[turn % len(DATASETS)] if turn and not rest else None
+        known = {
+            route.collection: before.marks[route.collection]
+            for route in ROUTES
+            if route.collection in before.marks and route.dataset != whole and decrease[route.collection] >= 0
+        }
+        filters = {name: {database: mark.recent for database, mark in those.items()} for name, those in known.items()}
+        reader = open_reader(platform, progress, filters, before.scales if BARS in known else {})
+        datasets, counts = sync(stores, reader, progress)
+        ledger.put_followed(stores, platform.address, ledger.Followed(before.rounds + 1, marks, reader.scales))
+    deleted = {name: count for name, count in decrease.items() if count > 0}
+    behind = sum(
+        platform.count(name, {database: mark.later for database, mark in those.items()})
+        for name, those in marks.items()
+    )
+    return Round(before.rounds + 1, datasets, counts, deleted, behind)
+
+
+def switch(stores: Stores, platform: Platform, now: datetime, progress: Progress) -> tuple[Switched, list[Compared]]:
+    """Switch over from a stopped platform: run a final copy, compare everything, and record the time.
+
+    A second call returns the recorded switchover. The operator stops the platform and redirects the applications.
+
+    Raises:
+        PermanentError: the platform is still writing, or has written since the switchover.
+        VerificationError: rows are missing or different.
+    """
+    done = ledger.switched(stores)
+    if done:
+        hint = "If the platform was restarted, run `tiering adopt back` and then switch again."
+        _require_unchanged(done.digests, _digests(platform, progress), "after the switchover", hint)
+        return done, []
+    with ledger.writing(stores):
+        before = _digests(platform, progress)
+        reader = open_reader(platform, progress)
+        copied, _ = sync(stores, reader, progress)
+        compared, _ = sync(stores, reader, progress, READ_ONLY)
+        hint = "Stop the platform, including its workers and schedules, and try again; nothing was switched."
+        _require_unchanged(before, _digests(platform, progress), "while being read", hint)
+        if wrong := [one.dataset for one in compared if one.missing or one.different]:
+            hint = "Run `tiering adopt verify` to see how many, then try again; nothing was switched."
+            raise VerificationError("switch", SUBJECT, f"rows are missing or different in {', '.join(wrong)}", hint)
+        done = Switched(now, before)
+        ledger.put_switched(stores, done)
+    written = {one.dataset: one.written for one in copied}
+    return done, [replace(one, written=written.get(one.dataset, 0)) for one in compared]
+
+
+def go_back(stores: Stores, platform: Platform) -> tuple[Switched, dict[str, int]]:
+    """Undo the switchover. The source was never modified, so the platform can simply be restarted.
+
+    Returns:
+        The switchover, and for each dataset the number of rows dated after it. They are kept here, but the platform
+        does not have them.
+
+    Raises:
+        PermanentError: there has been no switchover.
+    """
+    done = ledger.switched(stores)
+    if done is None:
+        raise PermanentError("switch back to", SUBJECT, "there has been no switchover", "There is nothing to undo.")
+    platform.collections()  # fail if the platform's database is unreachable
+    since = {name: _rows_since(stores, name, done.at) for name in DATASETS} | dict(state.rows_since(stores, done.at))
+    ledger.forget_switched(stores)
+    return done, {name: count for name, count in since.items() if count}
+
+
+def _count_deleted(platform: Platform, marks: Mapping[str, Mapping[str, Watermark]]) -> dict[str, int]:
+    """Count deleted old documents by collection. Negative if old `_id`s have appeared, e.g. from a restore."""
+    found = {}
+    for name, those in marks.items():
+        there = platform.count(name, {database: mark.old for database, mark in those.items()})
+        found[name] = sum(mark.settled for mark in those.values()) - there
+    return found
+
+
+def _rows_since(stores: Stores, name: str, at: datetime) -> int:
+    time = quoted(dataset_named(stores, name).time_column)
+    found = query(stores, f"SELECT count(*) FROM {name} WHERE {time} >= '{at.isoformat()}'")
+    return int(found.column(0)[0].as_py())
+
+
+def _digests(platform: Platform, progress: Progress) -> dict[str, str]:
+    """Hash every collection that a running platform writes to."""
+    names = sorted({one.name for one in platform.collections() if is_watched(one.name)})
+    found = {}
+    for name in names:
+        progress(0, f"checking {name} for changes")
+        found[name] = platform.digest(name)
+    return found
+
+
+def _require_unchanged(before: Mapping[str, str], after: Mapping[str, str], when: str, hint: str) -> None:
+    changed = sorted(name for name in {*before, *after} if before.get(name) != after.get(name))
+    if changed:
+        raise PermanentError("switch", SUBJECT, f"{', '.join(changed)} changed {when}", hint)
