@@ -60,7 +60,8 @@ def record(title: str, fields: Mapping[str, Any]) -> Table:
 def plain(value: Any) -> Any:
     """Convert a value to JSON types: timestamps to ISO 8601, decimals to exact strings, tuples to lists."""
     if is_dataclass(value) and not isinstance(value, type):
-        return plain(asdict(value))
+        # Not `asdict`, which rebuilds a Counter from its items and so counts each (key, count) pair.
+        return {field.name: plain(getattr(value, field.name)) for field in fields(value)}
     if isinstance(value, dict):
         return {str(key): plain(item) for key, item in value.items()}
     if isinstance(value, list | tuple | set | frozenset):

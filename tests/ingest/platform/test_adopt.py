@@ -108,6 +108,10 @@ def test_the_platform_s_env_says_where_its_database_is(
     told = json.loads(capsys.readouterr().out)
     assert {one["name"] for one in told["collections"]} >= {"stock_news", "analysis_reports", "users"}
     assert told["estimate"]["seconds"] > 0
+    counts = {one["collection"]: one for one in told["adopted"]}
+    assert counts["stock_news"]["set_aside"] == {"article without a title": 1}
+    assert counts["stock_daily_quotes"]["mended"]["volume in lots"] == 240
+    assert counts["stock_daily_quotes"]["set_aside"]["invalid date"] == 1
     assert run(["adopt", "survey", "mongodb://user:hunter2@127.0.0.1", "--json"]) == 2
     assert "hunter2" not in capsys.readouterr().out
 
