@@ -1,8 +1,8 @@
 """`python -m tests.faults.recovery.postgres_recovery [--targets N] [--kills N]`: adds to build/faults.json.
 
-Rows: `recovery.postgres.pitr` (random moments of every kind restored, the rows compared on both sides of the boundary),
-`recovery.postgres.rpo` and `recovery.postgres.rpo_sync` (servers killed and deleted under load, with nothing but the
-bucket left).
+Rows: `recovery.postgres.pitr` (PITR to random targets of every kind, with the rows on both sides of each compared),
+`recovery.postgres.rpo` and `recovery.postgres.rpo_sync` (servers killed and deleted under load, with only the bucket
+left).
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ from tiering.stores.objects.s3 import S3Objects
 ROWS_PER_ROUND, TARGETS_PER_ROUND = 600, 60
 LIVES_PER_FULL, LIVES_PER_FULL_SYNC = 10, 3
 WRITERS = 4
-# Longer than the bars, mostly: a server that stored nothing at all has to fail them.
+# Mostly longer than the RPO targets, so that a server that archived nothing fails them.
 LOAD_SECONDS = 1.0, 7.0
 RPO_P99_MAX, RPO_MAX = 1.0, 5.0
 LATEST = Target(TargetKind.LATEST)
@@ -73,7 +73,7 @@ def main() -> int:
 
 @contextmanager
 def ground() -> Iterator[Path]:
-    """A directory for servers, in memory where there is room: thousands of small files are made again and again."""
+    """A directory for servers, in memory if enough is free, because thousands of small files are rewritten."""
     directory = Path(tempfile.mkdtemp(prefix="tiering-pgr-", dir=MEMORY))
     directory.chmod(0o711)  # under root, PostgreSQL runs as nobody
     try:
@@ -82,11 +82,11 @@ def ground() -> Iterator[Path]:
         shutil.rmtree(directory, ignore_errors=True)
 
 
-# Moments.
+# PITR.
 
 
 def pitr(seed: int, targets: int) -> dict[str, object]:
-    """Restore random moments, in rounds, each with a server, backups and a noisy neighbour of its own."""
+    """Restore to random targets in rounds, each with its own server, backups and concurrent writer."""
     began, outcome, kinds, done = time.monotonic(), Exactness(), Counter[str](), 0
     while done < targets:
         choice = random.Random(seed + done)
@@ -111,17 +111,17 @@ def pitr(seed: int, targets: int) -> dict[str, object]:
 
 @dataclass
 class Exactness:
-    """How moments came back: after how many whole restores, and which ones wrongly."""
+    """The outcome of PITRs: the number of full restores, and the targets that came back wrong."""
 
     whole: int = 0
     wrong: list[str] = field(default_factory=list)
 
 
 def check_moments(world: PgWorld, chosen: list[tuple[Target, int]], outcome: Exactness) -> None:
-    """Bring each moment back on a server of its own, and compare its rows.
+    """Recover to each target on its own server, and compare its rows.
 
     Every target is resolved as a restore resolves it. Those on the same backups share one whole restore, of the last
-    of them, which has all the log that the others need: each recovers a copy of that directory to its own end.
+    of them, which has all the WAL that the others need: each recovers a copy of that directory to its own end.
     """
     together: dict[str, list[tuple[Moment, Target, int]]] = {}
     for target, last in chosen:
@@ -187,7 +187,7 @@ def make_noise(world: PgWorld, stop: threading.Event) -> None:
 def choose_moment(
     choice: random.Random, entries: list[Entry], first: int, names: dict[str, int]
 ) -> tuple[str, Target, int]:
-    """Choose a moment and say which row is the last one in it."""
+    """Choose a recovery target, and return it with the last row that it includes."""
     row = choice.randrange(first + 1, len(entries) - 1)
     entry, following = entries[row], entries[row + 1]
     kind = choice.choice(["time", "time between", "time exclusive", "xid", "xid exclusive", "lsn", "name"])
