@@ -1,4 +1,4 @@
-"""What is compiled when installing is all that there is to compile."""
+"""Installation compiles every kernel, and loading them does not initialise the compiler."""
 
 from __future__ import annotations
 
@@ -14,22 +14,24 @@ import tiering.stores
 from tiering import kernels
 
 
-def test_no_kernel_is_left_to_its_first_use() -> None:
+def test_every_kernel_is_compiled_at_installation() -> None:
     for part in kernels.PARTS:
         part()
     found = pkgutil.walk_packages(tiering.stores.__path__, "tiering.stores.")
-    modules = [importlib.import_module(module.name) for module in found if ".operators." not in module.name]  # an extra
+    modules = [
+        importlib.import_module(module.name) for module in found if ".operators." not in module.name
+    ]  # optional dependency
     known = {kernel for module in modules for kernel in vars(module).values() if isinstance(kernel, CPUDispatcher)}
     assert len(known) > 50
-    # A kernel that others call is compiled into them.
+    # A kernel that other kernels call is compiled into them.
     inner = {name for kernel in known for name in kernel.py_func.__code__.co_names}
     left = [k.py_func.__name__ for k in known if not k.signatures and k.py_func.__name__ not in inner]
-    assert left == [], "name them in tiering/kernels.py or pgcopy.py"
+    assert left == [], "add them to tiering/kernels.py"
 
 
 @pytest.mark.slow
-def test_what_is_on_disk_is_loaded_without_the_compiler() -> None:
-    """Getting it ready costs every process 33 MB and 0.6 s; an update of numba may bring that back unseen."""
+def test_cached_kernels_load_without_the_compiler() -> None:
+    """Initialising it costs every process 47 MB and 0.7 s, and a numba upgrade could silently bring that back."""
     kernels.warm_documents()
     program = """
 from numba.core.runtime import rtsys

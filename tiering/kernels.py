@@ -1,6 +1,6 @@
-"""`python -m tiering.kernels`: compile all machine code now, on every processor, when installing.
+"""`python -m tiering.kernels`: compile all numba kernels at installation time, on all cores.
 
-Else its first use does, in each of the processes that need it at that moment: twenty seconds of a processor each time.
+Otherwise they are compiled on first use, which costs 20 CPU seconds in each process that needs them at that time.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from tiering.stores.postgres.copy import decode, encode, hash_kernels, receive
 
 
 def warm_up() -> float:
-    """Compile every kernel for the types it is called with, or load it; give the seconds that took."""
+    """Compile or load the COPY, hash and sort kernels; return the elapsed seconds."""
     began = time.monotonic()
     warm_reading()
     warm_writing()
@@ -39,7 +39,7 @@ _GRID, _STATES, _SHORT = types.int64[:, ::1], types.uint8[:, ::1], types.int16[:
 
 
 def warm_reading() -> None:
-    """Compile what turns COPY's rows into columns."""
+    """Compile the kernels that decode COPY rows into columns."""
     i8, u1, line = _NUMBER, _BYTES, _LINE
     rows = (line, line, line, line, line, _GRID, _GRID, _STATES, u1, _GRID, types.uint64[::1])
     _compile(
@@ -51,7 +51,7 @@ def warm_reading() -> None:
 
 
 def warm_writing() -> None:
-    """Compile what turns columns into COPY's rows, and what hashes and sorts them."""
+    """Compile the kernels that encode columns as COPY rows, and those that hash and sort them."""
     i8, u1, line, short = _NUMBER, _BYTES, _LINE, _SHORT
     flags, hashes = types.boolean[::1], types.uint64[::1]
     gathered = (types.uint8, types.int16, types.int32, types.int64)
@@ -76,7 +76,7 @@ FIELD_KINDS = (Kind.TEXT, Kind.FLOAT8, Kind.INT8, Kind.BOOL, Kind.TIMESTAMPTZ, K
 
 
 def warm_documents() -> None:
-    """Compile the kernels of documents, or load them, by sending one document through them all."""
+    """Compile the BSON kernels by passing one document through all of them."""
     document = b"\x10_id\0" + struct.pack("<i", 1)
     document = struct.pack("<i", len(document) + 5) + document + b"\0"
     batch = RawBatch.from_documents(RawBatch.from_bytes(document * 2).take([0]).documents())
@@ -87,23 +87,23 @@ def warm_documents() -> None:
 
 
 def warm_chunking() -> None:
-    """Compile what cuts files into chunks, or load it."""
+    """Compile the kernel that splits files into chunks."""
     assert list(chunking.cut([b"x"], chunking.gear_of(b""))) == [b"x"]
 
 
 def warm_backup() -> None:
-    """Compile what receives a base backup, or load it."""
+    """Compile the kernel that receives a base backup."""
     _compile((base_backup.receive, (_LINE, _LINE, _BYTES)))
 
 
 PARTS = (warm_reading, warm_writing, warm_documents, warm_chunking, warm_backup)
-"""The longest first."""
+"""Slowest first."""
 
 
 def compile_all() -> float:
-    """Compile everything, and give the seconds that took.
+    """Compile everything in subprocesses and return the elapsed seconds.
 
-    Not by Python's own pool of processes: its locks need /dev/shm, which some containers do not have.
+    A multiprocessing pool is not used: its locks need /dev/shm, which some containers lack.
     """
     began = time.monotonic()
     with ThreadPoolExecutor(os.cpu_count()) as pool:
@@ -115,7 +115,7 @@ def compile_all() -> float:
 
 if __name__ == "__main__":
     if sys.argv[1:]:
-        compiled.log.setLevel(logging.ERROR)  # that it compiles is why it was started
+        compiled.log.setLevel(logging.ERROR)  # compiling is expected here
         next(part for part in PARTS if part.__name__ == sys.argv[1])()
     else:
         print(f"kernels ready in {compile_all():.0f} s")

@@ -161,7 +161,7 @@ def test_a_crash_between_packing_and_the_ledger_goes_on_from_there(world: World)
     rows = world.rows()
     (record,) = world.stores.ledger.units(world.dataset.name)
     with world.stores.warm.transaction("pack", "and crash") as connection:
-        world.stores.warm_tables.pack(connection, world.dataset, record, record.unit, ())
+        world.stores.warm_tables.compress(connection, world.dataset, record, record.unit, ())
     assert [packed for _, packed in chunks(world)] == [True]
     assert [r.state for r in world.run(Transition.COMPRESS)] == [State.COMMITTED]
     assert world.rows() == rows

@@ -39,7 +39,7 @@ def witness(fresh_settings: Settings) -> Iterator[tuple[FaultyProxy, PlainRecord
     """A witness on a real S3 server, behind a line that can be broken."""
     proxy = FaultyProxy(fresh_settings.s3_url)
     keys = fresh_settings.s3_access_key, fresh_settings.s3_secret_key
-    yield proxy, PlainRecords(S3Objects(proxy.url, fresh_settings.backup_bucket, *keys, answer_seconds=2))
+    yield proxy, PlainRecords(S3Objects(proxy.url, fresh_settings.backup_bucket, *keys, timeout_seconds=2))
     proxy.close()
 
 

@@ -25,7 +25,7 @@ def test_a_sweep_waits_for_a_mirror_that_lags(fresh_settings: Settings) -> None:
             world.run(transition)
         before, later = world.rows(), add(NOW, world.stores.policies.undo_window) + timedelta(minutes=1)
         mirrored = replace(world.stores.objects, bucket=fresh_settings.files_bucket)
-        away = replace(mirrored, endpoint_url="http://127.0.0.1:9", answer_seconds=1)
+        away = replace(mirrored, endpoint_url="http://127.0.0.1:9", timeout_seconds=1)
         superseded = {item.location for item in world.stores.ledger.trash("market_bars")}
         assert superseded
 

@@ -1,4 +1,4 @@
-"""A real TCP proxy on loopback that breaks connections, or answers in the server's place, when told to."""
+"""A TCP proxy on loopback that breaks connections, or responds in place of the server, on demand."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ _CHUNK_BYTES = 16 << 10
 
 @dataclass
 class Fault:
-    """Break what flows `up` to the server or `down` from it after so many bytes, or answer instead of the server."""
+    """Cut the stream `up` to or `down` from the server after some bytes, or send a canned response."""
 
     direction: str = "up"
     after_bytes: int = 0
@@ -25,13 +25,13 @@ class Fault:
 
 
 class FaultyProxy:
-    """Forwards to one server; `url` is where clients go."""
+    """Forwards to one server. Clients connect to `url`."""
 
     def __init__(self, target_url: str) -> None:
         self.lead_to(target_url)
         self._listener = socket.create_server(("127.0.0.1", 0))
         self.url = f"http://127.0.0.1:{self._listener.getsockname()[1]}"
-        self.held_up: dict[bytes, float] = {}  # what has these words in it is passed on so many seconds late
+        self.held_up: dict[bytes, float] = {}  # data containing these bytes is delayed by this many seconds
         self._fault: Fault | None = None
         self._passed = {"up": 0, "down": 0}
         self._lock = threading.Lock()
@@ -40,13 +40,13 @@ class FaultyProxy:
         self._acceptor.start()
 
     def lead_to(self, target_url: str) -> None:
-        """Lead new connections elsewhere, as a name does whose address moves; those that are open stay."""
+        """Send new connections to another server, like a DNS change. Open connections stay."""
         address = urlsplit(target_url)
         self._target = (address.hostname or "", address.port or 80)
 
     @contextmanager
     def fault(self, fault: Fault) -> Iterator[Fault]:
-        """Let the fault happen while the body runs; connections made before are cut first."""
+        """Inject the fault while the body runs. Existing connections are closed first."""
         self._cut_all()
         with self._lock:
             self._fault, self._passed = fault, {"up": 0, "down": 0}
@@ -94,7 +94,7 @@ class FaultyProxy:
                 self._open.discard(end)
 
     def _passing(self, direction: str, count: int) -> int:
-        """Say how many of the next bytes get through."""
+        """Return how many of the next bytes may pass."""
         with self._lock:
             fault = self._fault
             if fault is None or fault.direction != direction or fault.struck >= fault.times:
@@ -116,7 +116,7 @@ class FaultyProxy:
 
 
 def http_answer(status: str, code: str = "", message: str = "") -> bytes:
-    """Write an S3 error answer."""
+    """Build an S3 error response."""
     body = f"<?xml version='1.0'?><Error><Code>{code}</Code><Message>{message}</Message></Error>" if code else ""
     head = f"HTTP/1.1 {status}\r\nContent-Type: application/xml\r\nContent-Length: {len(body)}\r\n"
     return f"{head}Connection: close\r\n\r\n{body}".encode()

@@ -1,4 +1,4 @@
-"""Documents on a real server: bytes come back as they went, nothing is overwritten, nothing changed is removed."""
+"""Documents on a real server: bytes are preserved, nothing is overwritten, and no changed document is deleted."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ def client(url: SecretStr) -> Iterator[MongoClient[dict[str, object]]]:
 
 
 def make(count: int, step_ms: int = 1000, first: int = 0) -> RawBatch:
-    """Documents a step apart, from DAY on."""
+    """Return documents at regular intervals, starting at DAY."""
     return RawBatch.from_documents(
         [
             bson.encode({"_id": i, "t": DAY + timedelta(milliseconds=i * step_ms), "n": 0, "text": f"news {i} " * 5})
@@ -68,7 +68,7 @@ def everything(store: Documents, collection: str = "news") -> list[bytes]:
     )
 
 
-def test_the_torture_set_goes_through_the_wire_byte_for_byte(store: Documents) -> None:
+def test_difficult_values_round_trip_byte_for_byte(store: Documents) -> None:
     raw = torture(STORED, DAY_MS)
     batch = RawBatch.from_documents(raw)
     assert store.insert_missing("news", batch) == len(raw)
@@ -106,7 +106,7 @@ def test_ids_of_every_type_are_found_and_removed(store: Documents, time_field: s
 
 @pytest.mark.slow
 @pytest.mark.parametrize("time_field", [None, "t"])
-def test_ids_that_exceed_one_command_together_are_found_and_removed(store: Documents, time_field: str | None) -> None:
+def test_ids_exceeding_one_command_are_found_and_removed(store: Documents, time_field: str | None) -> None:
     batch = RawBatch.from_documents([bson.encode({"_id": f"{i:02}" + "x" * 1_000_000, "t": DAY}) for i in range(20)])
     store.insert_missing("news", batch)
     assert sorted(store.find("news", ids(batch)).documents()) == batch.documents()
@@ -146,7 +146,7 @@ def test_only_dates_of_the_range_are_read_counted_and_removed(store: Documents) 
     assert len(everything(store)) == 4
 
 
-def test_a_scan_goes_from_date_to_date(store: Documents) -> None:
+def test_scan_skips_from_date_to_date(store: Documents) -> None:
     assert store.newest("news", "t") is None
     assert store.first_at_or_after("news", "t", None) is None
     days = [DAY + timedelta(days=d, milliseconds=3) for d in (0, 1, 40, 2000)]
@@ -161,7 +161,7 @@ def test_a_scan_goes_from_date_to_date(store: Documents) -> None:
     assert found == days
 
 
-def test_documents_are_counted_by_the_hour_at_both_ends_of_the_calendar(store: Documents) -> None:
+def test_hourly_counts_work_at_both_ends_of_the_date_range(store: Documents) -> None:
     hour, tick = timedelta(hours=1), timedelta(milliseconds=1)
     hours = [EARLIEST, datetime(1969, 12, 31, 23, tzinfo=UTC), DAY, DAY + hour, datetime(9999, 12, 31, 23, tzinfo=UTC)]
     times = [*(begin + later for begin in hours for later in (0 * tick, hour - tick)), [DAY], "2024-01-01", None]
@@ -172,7 +172,7 @@ def test_documents_are_counted_by_the_hour_at_both_ends_of_the_calendar(store: D
 
 
 @pytest.mark.slow
-def test_what_is_there_is_never_overwritten(store: Documents, client: MongoClient[dict[str, object]]) -> None:
+def test_existing_documents_are_never_overwritten(store: Documents, client: MongoClient[dict[str, object]]) -> None:
     batch = make(2500)
     news = client.get_default_database()["news"]
     news.insert_many([{"_id": i, "t": DAY, "mine": True} for i in range(0, 2500, 3)])
@@ -182,7 +182,7 @@ def test_what_is_there_is_never_overwritten(store: Documents, client: MongoClien
     assert news.count_documents({}) == 2500
 
 
-def test_another_unique_index_is_an_error_and_not_a_document_less(
+def test_other_unique_index_raises_instead_of_dropping_a_document(
     store: Documents, client: MongoClient[dict[str, object]]
 ) -> None:
     client.get_default_database()["news"].create_index("n", unique=True)
@@ -192,14 +192,14 @@ def test_another_unique_index_is_an_error_and_not_a_document_less(
 
 @pytest.mark.parametrize("time_field", [None, "t"])
 @pytest.mark.parametrize("step_ms", [1000, 0])
-def test_changed_documents_stay(
+def test_changed_documents_are_not_removed(
     store: Documents, client: MongoClient[dict[str, object]], time_field: str | None, step_ms: int
 ) -> None:
     batch = make(1500, step_ms)
     store.insert_missing("news", batch)
     news = client.get_default_database()["news"]
     news.update_one({"_id": 3}, {"$set": {"n": 1}})
-    news.update_one({"_id": 4}, {"$set": {"n": 0.0}})  # equal to MongoDB, and yet another document
+    news.update_one({"_id": 4}, {"$set": {"n": 0.0}})  # equal for MongoDB, but a different document
     news.update_one({"_id": 5}, {"$set": {"t": DAY + timedelta(days=400)}})
     news.update_one({"_id": 6}, {"$unset": {"n": 1}})
     news.delete_one({"_id": 7})
@@ -209,7 +209,7 @@ def test_changed_documents_stay(
     assert store.remove_unchanged("news", batch, time_field) == 0
 
 
-def test_a_sparse_batch_leaves_what_lies_between(store: Documents) -> None:
+def test_sparse_batch_keeps_the_documents_in_between(store: Documents) -> None:
     batch = make(2000)
     store.insert_missing("news", batch)
     assert store.remove_unchanged("news", batch.take(range(0, 2000, 7)), "t") == len(range(0, 2000, 7))
@@ -228,7 +228,7 @@ def test_without_transactions_a_filter_compares_the_whole_document(store: Docume
 
 
 class Updater(threading.Thread):
-    """Counts documents up one by one at random until told to stop, and knows which updates were acknowledged."""
+    """Increments random documents until it is stopped, and records which updates were acknowledged."""
 
     def __init__(self, url: str, count: int, seed: int) -> None:
         super().__init__()
@@ -244,7 +244,7 @@ class Updater(threading.Thread):
                 news = client.get_default_database()["news"]
                 while not self.stopped.is_set():
                     key = self.random.randrange(self.count)
-                    # Another size or only another number of the same size; both must be seen.
+                    # Change either the size or only a number of the same size; both must be detected.
                     done = news.update_one({"_id": key}, {"$inc": {"n": 1}})
                     if done.matched_count:
                         self.updated[key] = self.updated.get(key, 0) + 1
@@ -255,7 +255,7 @@ class Updater(threading.Thread):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("time_field", [None, "t"])
-def test_no_update_is_lost_to_a_removal_at_the_same_time(
+def test_no_update_is_lost_to_a_concurrent_removal(
     store: Documents, client: MongoClient[dict[str, object]], url: SecretStr, time_field: str | None
 ) -> None:
     count, seed = 4000, choose_seed()
@@ -280,9 +280,7 @@ def test_no_update_is_lost_to_a_removal_at_the_same_time(
     assert removed + len(left) == count
 
 
-def test_a_removal_meets_a_writer_that_is_in_the_middle(
-    store: Documents, client: MongoClient[dict[str, object]]
-) -> None:
+def test_removal_during_an_open_write_transaction(store: Documents, client: MongoClient[dict[str, object]]) -> None:
     batch = make(100)
     store.insert_missing("news", batch)
     news = client.get_default_database()["news"]
@@ -294,7 +292,7 @@ def test_a_removal_meets_a_writer_that_is_in_the_middle(
     assert [(d["_id"], d["n"]) for d in news.find()] == [(50, 1)]
 
 
-def test_collections_are_made_named_and_dropped(store: Documents) -> None:
+def test_collections_are_created_renamed_and_dropped(store: Documents) -> None:
     store.prepare("news", "t")
     store.insert_missing("news", make(10))
     assert store.collections() == ["news"]
@@ -314,7 +312,7 @@ def test_collections_are_made_named_and_dropped(store: Documents) -> None:
     assert list(store.read("nothing", "t", DAY, DAY + SECOND)) == []
 
 
-def test_databases_of_a_test_are_apart(fresh_two_database_settings: Settings) -> None:
+def test_databases_of_tests_are_isolated(fresh_two_database_settings: Settings) -> None:
     hot, warm = fresh_two_database_settings.hot_mongo_url, fresh_two_database_settings.warm_mongo_url
     assert hot is not None
     assert warm is not None
@@ -323,7 +321,7 @@ def test_databases_of_a_test_are_apart(fresh_two_database_settings: Settings) ->
     assert (first.exists("news"), second.exists("news")) == (True, False)
 
 
-def test_a_wrong_password_is_denied_and_not_told(url: SecretStr) -> None:
+def test_wrong_password_is_denied_and_not_leaked(url: SecretStr) -> None:
     password = url.get_secret_value().split(":")[2].split("@")[0]
     wrong = SecretStr(url.get_secret_value().replace(password, "wrong-pass-word"))
     with pytest.raises(errors.AccessDenied) as caught:
@@ -332,13 +330,13 @@ def test_a_wrong_password_is_denied_and_not_told(url: SecretStr) -> None:
 
 
 @pytest.mark.parametrize("bad", ["mongodb://u:sec@ret@h/d", "http://u:secret@h/d", "mongodb://u:secret@h"])
-def test_a_bad_url_is_a_setting_and_not_quoted(bad: str) -> None:
+def test_bad_url_is_a_settings_error_and_not_quoted(bad: str) -> None:
     with pytest.raises(errors.SettingsError) as caught:
         Documents(SecretStr(bad), "hot MongoDB").ping()
     assert "ret" not in str(caught.value).replace("read settings", "")
 
 
-def test_a_server_that_is_away_is_unavailable() -> None:
+def test_unreachable_server_is_unavailable() -> None:
     store = Documents(SecretStr("mongodb://127.0.0.1:9/x?serverSelectionTimeoutMS=200"), "hot MongoDB")
     with pytest.raises(errors.StoreUnavailable):
         store.ping()
@@ -346,7 +344,7 @@ def test_a_server_that_is_away_is_unavailable() -> None:
 
 @contextmanager
 def by_proxy(url: SecretStr) -> Iterator[tuple[Documents, FaultyProxy]]:
-    """The same database through a proxy; a direct connection, or the driver would ask the server for its address."""
+    """The same database through a proxy. The connection is direct, or the driver would discover the real address."""
     there = url.get_secret_value().split("@")[1].split("/")[0]
     proxy = FaultyProxy(f"http://{there}")
     here = url.get_secret_value().replace(there, proxy.url.removeprefix("http://"))
@@ -360,7 +358,7 @@ def by_proxy(url: SecretStr) -> Iterator[tuple[Documents, FaultyProxy]]:
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("direction", "after_bytes"), [("down", 60_000), ("down", 150_000), ("up", 5000)])
-def test_a_connection_that_breaks_is_never_a_short_read(
+def test_broken_connection_is_never_a_short_read(
     store: Documents, url: SecretStr, direction: str, after_bytes: int
 ) -> None:
     store.insert_missing("news", make(2000))
@@ -373,10 +371,10 @@ def test_a_connection_that_breaks_is_never_a_short_read(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("after_bytes", [50_000, 120_000])
-def test_an_insert_that_is_cut_off_is_carried_on(store: Documents, url: SecretStr, after_bytes: int) -> None:
+def test_interrupted_insert_can_be_resumed(store: Documents, url: SecretStr, after_bytes: int) -> None:
     batch = make(2000)
     with by_proxy(url) as (through, proxy):
-        # The driver tries once again by itself, which may be enough.
+        # The driver retries once by itself, which may succeed.
         with proxy.fault(Fault("up", after_bytes)) as fault, suppress(errors.StoreUnavailable):
             through.insert_missing("news", batch)
         assert fault.struck
@@ -385,7 +383,7 @@ def test_an_insert_that_is_cut_off_is_carried_on(store: Documents, url: SecretSt
 
 
 def test_views_and_system_collections_are_not_listed(fresh_settings: Settings) -> None:
-    """Erasures read every listed collection and drills list its indexes; MongoDB refuses both for these."""
+    """Erasures read every listed collection and drills list its indexes; MongoDB rejects both for these."""
     with closing(Documents(fresh_settings.hot_mongo_url, "hot")) as store:
         store._database.news.insert_one({"n": 1})
         store._database.command("create", "latest", viewOn="news", pipeline=[])

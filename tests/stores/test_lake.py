@@ -1,4 +1,4 @@
-"""The Iceberg lake on a real PostgreSQL and a real S3 server: staging, the swap in our transaction, its readers."""
+"""The Iceberg lake on real PostgreSQL and S3 servers: staging, the transactional pointer swap, and readers."""
 
 from __future__ import annotations
 
@@ -42,14 +42,14 @@ BEGIN = datetime(2024, 1, 5, tzinfo=UTC)
 
 @dataclass(frozen=True)
 class Bench:
-    """A lake with one empty table, and what a test needs beside it."""
+    """A lake with one empty table, and helpers for tests."""
 
     lake: IcebergLake
     objects: S3Objects
     settings: Settings
 
     def another_lake(self) -> IcebergLake:
-        """The same lake as another process sees it: nothing cached."""
+        """Open the same lake as another process would, with nothing cached."""
         return open_lake(self.settings)
 
     def connect(self) -> Any:
@@ -101,11 +101,11 @@ def bench(fresh_settings: Settings) -> Iterator[Bench]:
     lake.close()
 
 
-def test_a_server_that_dies_while_the_catalog_asks_is_tried_again(bench: Bench) -> None:
-    """The catalog has a driver's driver of its own: its errors must be ours too, or nobody tries again."""
+def test_server_failure_during_a_catalog_query_is_transient(bench: Bench) -> None:
+    """The catalog connects through SQLAlchemy. Its errors must be mapped too, or nothing retries."""
     found: list[BaseException] = []
 
-    def ask() -> None:
+    def query_catalog() -> None:
         try:
             bench.lake.metadata_location("bars")
         except errors.TieringError as exc:
@@ -115,7 +115,7 @@ def test_a_server_that_dies_while_the_catalog_asks_is_tried_again(bench: Bench) 
     with bench.connect() as holder, bench.connect() as other, holder.cursor() as lock, other.cursor() as cursor:
         other.autocommit = True
         lock.execute("LOCK TABLE tiering.iceberg_tables IN ACCESS EXCLUSIVE MODE")
-        thread = threading.Thread(target=ask)
+        thread = threading.Thread(target=query_catalog)
         thread.start()
         wait_until(lambda: cursor.execute(waiting) or cursor.fetchone())
         cursor.execute(f"SELECT pg_terminate_backend(pid) FROM ({waiting}) AS waiting")
@@ -124,7 +124,7 @@ def test_a_server_that_dies_while_the_catalog_asks_is_tried_again(bench: Bench) 
     assert bench.lake.metadata_location("bars")
 
 
-def test_a_url_that_only_the_driver_reads_is_named(bench: Bench) -> None:
+def test_url_that_only_the_driver_accepts_is_a_settings_error(bench: Bench) -> None:
     with bench.connect() as connection:
         dsn = f"{connection.dsn} password={connection.info.password}"
     wrong = bench.settings.model_copy(update={"warm_pg_url": SecretStr(dsn)})
@@ -133,7 +133,7 @@ def test_a_url_that_only_the_driver_reads_is_named(bench: Bench) -> None:
 
 
 def outside_catalog(settings: Settings) -> SqlCatalog:
-    """What a user of pyiceberg writes who has never heard of us."""
+    """Open the catalog as an ordinary pyiceberg user would."""
     url = settings.warm_pg_url.get_secret_value().replace("postgresql://", "postgresql+psycopg2://")
     properties = {
         "uri": f"{url}{'&' if '?' in url else '?'}options=-csearch_path%3Dtiering",
@@ -150,7 +150,7 @@ def scanned(settings: Settings, dataset: str = "bars") -> pa.Table:
 
 
 @pytest.mark.slow
-def test_a_commit_is_seen_when_the_callers_transaction_commits(bench: Bench) -> None:
+def test_commit_is_visible_when_the_transaction_commits(bench: Bench) -> None:
     file = bench.bars()
     before = bench.lake.metadata_location("bars")
     staged = bench.lake.stage("bars", add=[file])
@@ -183,7 +183,7 @@ def test_a_rollback_changes_nothing_and_the_stage_can_be_repeated(bench: Bench) 
 
 
 @pytest.mark.slow
-def test_of_two_commits_at_once_one_stages_again(bench: Bench) -> None:
+def test_one_of_two_concurrent_commits_must_stage_again(bench: Bench) -> None:
     first, second = bench.bars(), bench.bars(BEGIN + timedelta(days=1))
     staged = bench.lake.stage("bars", add=[first]), bench.another_lake().stage("bars", add=[second])
     holder, waiter = bench.connect(), bench.connect()
@@ -211,13 +211,13 @@ def test_of_two_commits_at_once_one_stages_again(bench: Bench) -> None:
 
 
 def wait_for_lock(bench: Bench) -> None:
-    """Return when somebody in this database waits for a lock."""
+    """Wait until a session in this database is waiting for a lock."""
     query = "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND wait_event_type = 'Lock'"
     with bench.connect() as connection, connection.cursor() as cursor:
         wait_until(lambda: cursor.execute(query) or cursor.fetchone()[0], "somebody waits for the pointer's row")
 
 
-def test_duckdb_pyiceberg_and_we_read_the_same_rows(bench: Bench) -> None:
+def test_duckdb_and_pyiceberg_read_the_same_rows(bench: Bench) -> None:
     rows = bar_rows(BEGIN, 50) + bar_rows(BEGIN + timedelta(days=1), 50)
     bench.publish(bench.write(rows[:50]), bench.write(rows[50:]))
     with duckdb_connection(bench.objects) as duck:
@@ -234,8 +234,8 @@ def test_duckdb_pyiceberg_and_we_read_the_same_rows(bench: Bench) -> None:
 
 
 @pytest.mark.slow
-def test_a_file_is_not_left_out_by_the_bounds_of_some_of_its_row_groups(bench: Bench) -> None:
-    """Arrow keeps no min and max of texts above 4 KB: the groups with one have no bounds, the others do."""
+def test_partial_row_group_bounds_do_not_prune_a_file(bench: Bench) -> None:
+    """Arrow omits min and max for strings above 4 KB, so only some row groups have bounds."""
     rows = bar_rows(BEGIN, 6)
     for row, symbol in zip(rows, ("m", "n", "a", "z" * 5000, None, None), strict=True):
         row["symbol"] = symbol
@@ -247,8 +247,8 @@ def test_a_file_is_not_left_out_by_the_bounds_of_some_of_its_row_groups(bench: B
     with duckdb_connection(bench.objects) as duck:
         location = bench.lake.metadata_location("bars")
         for symbol in ("a", "m", "z" * 5000):
-            asked = "SELECT count(*) FROM iceberg_scan($1) WHERE symbol = $2"
-            assert duck.execute(asked, [location, symbol]).fetchone() == (1,)
+            statement = "SELECT count(*) FROM iceberg_scan($1) WHERE symbol = $2"
+            assert duck.execute(statement, [location, symbol]).fetchone() == (1,)
             assert table.scan(row_filter=EqualTo("symbol", symbol)).to_arrow().num_rows == 1
 
 
@@ -271,7 +271,7 @@ EVERY_KIND: dict[Kind, Any] = {
 
 
 @pytest.mark.slow
-def test_every_kind_of_column_is_carried(bench: Bench) -> None:
+def test_every_column_kind_is_supported(bench: Bench) -> None:
     kinds = list(Kind)
     digits = {Kind.DECIMAL: (38, 2)}
     columns = tuple(
@@ -295,7 +295,7 @@ def test_every_kind_of_column_is_carried(bench: Bench) -> None:
     assert read | {"uuid": uuid.UUID(int=7)} == expected
 
 
-def test_field_ids_are_the_columns_own(bench: Bench) -> None:
+def test_field_ids_are_preserved(bench: Bench) -> None:
     schema = outside_catalog(bench.settings).load_table(("lake", "bars")).schema()
     ids = {field.name: field.field_id for field in schema.fields}
     assert ids == {"symbol": 1, "ts": 2, "close": 4, "volume": 7, "_exact": 1000}
@@ -326,7 +326,7 @@ def test_no_unit_straddles_a_partition(bench: Bench, unit: Span, partition: str)
 
 
 @pytest.mark.slow
-def test_a_table_is_made_and_grown_once_however_many_ask(fresh_settings: Settings) -> None:
+def test_concurrent_callers_create_and_evolve_a_table_once(fresh_settings: Settings) -> None:
     grown = (*BARS, Column("source", "text", Kind.TEXT, field_id=9))
     start, problems = threading.Barrier(4), []
 
@@ -372,7 +372,7 @@ def test_a_new_column_reaches_the_table_and_old_files_stay_readable(bench: Bench
 
 
 @pytest.mark.slow
-def test_a_lost_column_stays_for_the_old_files(bench: Bench) -> None:
+def test_dropped_column_stays_for_old_files(bench: Bench) -> None:
     bench.publish(bench.bars())
     assert not bench.lake.evolve("bars", BARS[:3])
     assert scanned(bench.settings).column_names == ["symbol", "ts", "close", "volume", "_exact"]
@@ -390,7 +390,7 @@ def test_a_lost_column_stays_for_the_old_files(bench: Bench) -> None:
         replace(BARS[2], field_id=1000),
     ],
 )
-def test_a_change_that_old_files_cannot_follow_is_refused(bench: Bench, changed: Column) -> None:
+def test_incompatible_schema_change_is_rejected(bench: Bench, changed: Column) -> None:
     before = bench.lake.metadata_location("bars")
     with pytest.raises(errors.SchemaMismatch, match="bars"):
         bench.lake.ensure_table("bars", (*BARS[:2], changed, BARS[3]), DAY, "ts")
@@ -425,7 +425,7 @@ def test_a_removed_file_is_gone_for_readers(bench: Bench) -> None:
 
 
 @pytest.mark.slow
-def test_what_does_not_belong_is_refused(bench: Bench) -> None:
+def test_invalid_files_are_rejected(bench: Bench) -> None:
     file = bench.bars()
     bench.publish(file)
     before = bench.lake.metadata_location("bars")
@@ -467,7 +467,7 @@ def test_a_crash_between_stage_and_apply_leaves_only_orphans(bench: Bench) -> No
 
 
 @pytest.mark.slow
-def test_expired_snapshots_let_go_of_their_objects(bench: Bench) -> None:
+def test_expired_snapshots_release_their_objects(bench: Bench) -> None:
     files = [bench.bars(BEGIN + timedelta(days=n)) for n in range(4)]
     for file in files:
         bench.publish(file)
@@ -484,7 +484,7 @@ def test_expired_snapshots_let_go_of_their_objects(bench: Bench) -> None:
         bench.lake.expire_snapshots("bars", datetime(2024, 1, 1))
 
 
-def test_a_database_that_is_away_or_shut_says_so(bench: Bench) -> None:
+def test_unreachable_or_denied_database_is_reported(bench: Bench) -> None:
     url = bench.settings.warm_pg_url.get_secret_value()
     away = bench.settings.model_copy(update={"warm_pg_url": SecretStr("postgresql://u:hunter2@127.0.0.1:9/none")})
     with pytest.raises(errors.StoreUnavailable) as caught:

@@ -1,4 +1,4 @@
-"""What is done with a lake table costs no more for the files and snapshots that it has already."""
+"""The cost of lake operations does not grow with a table's existing files and snapshots."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from tests.stores.objects.contract_objects import fetched
 from tests.stores.test_lake import BEGIN, Bench, bench, outside_catalog, scanned
 from tiering import errors
 from tiering.backup.stores.lake import table_references
-from tiering.stores.lake.catalog import FULL
+from tiering.stores.lake.catalog import MANIFEST_FILES_MAX
 
 pytestmark = pytest.mark.slow
 
@@ -27,7 +27,7 @@ def test_a_commit_copies_no_earlier_snapshot(bench: Bench) -> None:
     assert len(bench.another_lake()._table("bars").metadata.snapshots) == 8
 
 
-def test_many_snapshots_expire_with_as_few_searches_as_some(bench: Bench) -> None:
+def test_expiring_more_snapshots_takes_no_more_searches(bench: Bench) -> None:
     def searches(count: int) -> int:
         for _ in range(count):
             bench.publish(bench.bars())
@@ -42,15 +42,15 @@ def test_many_snapshots_expire_with_as_few_searches_as_some(bench: Bench) -> Non
     assert scanned(bench.settings).num_rows == 140
 
 
-def test_a_full_manifest_is_not_written_again_when_files_are_added(bench: Bench) -> None:
+def test_full_manifest_is_not_rewritten_on_append(bench: Bench) -> None:
     def manifests() -> list[str]:
         table = bench.lake._table("bars")
         return [manifest.manifest_path for manifest in table.current_snapshot().manifests(table.io)]
 
-    files = [bench.bars(count=1) for _ in range(FULL + 25)]
-    bench.publish(*files[:FULL])
+    files = [bench.bars(count=1) for _ in range(MANIFEST_FILES_MAX + 25)]
+    bench.publish(*files[:MANIFEST_FILES_MAX])
     (full,) = manifests()
-    for file in files[FULL:]:
+    for file in files[MANIFEST_FILES_MAX:]:
         bench.publish(file)
     assert full in manifests()
     assert len(manifests()) < 20, "the others are merged"
@@ -61,7 +61,7 @@ def test_a_full_manifest_is_not_written_again_when_files_are_added(bench: Bench)
     assert scanned(bench.settings).num_rows == len(files) - 1
 
 
-def test_a_new_file_is_looked_for_only_in_the_manifests_of_its_month(bench: Bench) -> None:
+def test_duplicate_check_reads_only_manifests_of_the_same_month(bench: Bench) -> None:
     files = [bench.bars(datetime(year, 1, 5, tzinfo=UTC)) for year in (1965, 1969, 1970, 2024, 2025)]
     for file in files:
         assert calls(lambda file=file: bench.publish(file), "fetch_manifest_entry") == 0
@@ -70,33 +70,33 @@ def test_a_new_file_is_looked_for_only_in_the_manifests_of_its_month(bench: Benc
             bench.publish(bench.bars(), file)
 
 
-def test_a_restore_reads_each_part_of_the_metadata_once(bench: Bench) -> None:
+def test_restore_reads_each_metadata_object_once(bench: Bench) -> None:
     files = [bench.bars(BEGIN + timedelta(days=day)) for day in range(4)]
     for file in files:
         bench.publish(file)
     bench.lake.publish(bench.lake.stage("bars", remove=[files[0].location]))
-    asked = []
+    requested = []
 
     def read(location: str) -> bytes:
-        asked.append(location)
+        requested.append(location)
         return fetched(bench.objects, bench.objects.key(location))
 
     needed = {one.location: one.is_needed for one in table_references(bench.lake.metadata_location("bars"), read)}
     assert needed.keys() == bench.lake.snapshot_files("bars")
     assert [needed[file.location] for file in files] == [False, True, True, True]
-    assert len(asked) == len(set(asked))
+    assert len(requested) == len(set(requested))
 
 
-def test_files_of_all_snapshots_are_listed_with_one_look_into_each_manifest(bench: Bench) -> None:
-    looks = {}
+def test_snapshot_files_reads_each_manifest_once(bench: Bench) -> None:
+    reads = {}
     for count in range(1, 13):
         bench.publish(bench.bars(BEGIN + timedelta(days=count)))
-        looks[count] = calls(lambda: bench.lake.snapshot_files("bars"), "data_files")
-    assert looks[12] <= 4 * looks[3]
+        reads[count] = calls(lambda: bench.lake.snapshot_files("bars"), "data_files")
+    assert reads[12] <= 4 * reads[3]
 
 
-def test_a_commit_writes_as_much_in_a_long_table_as_in_a_short_one(bench: Bench) -> None:
-    """Forty commits, so that manifests are merged twice: else each would list all manifests before it."""
+def test_commit_size_does_not_grow_with_the_table(bench: Bench) -> None:
+    """Forty commits merge the manifests twice. Without merging, each commit would list all earlier manifests."""
     files = [bench.bars(BEGIN + timedelta(days=n)) for n in range(40)]
     for file in files:
         bench.publish(file)

@@ -1,4 +1,4 @@
-"""A file that is to leave a lake table is found, whichever manifest lists it."""
+"""A file to remove from a lake table is found in whichever manifest lists it."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from tiering.model import Span
 pytestmark = pytest.mark.slow
 
 
-def test_among_the_manifests_of_many_months_while_threads_take_turns_quickly(bench):  # noqa: F811
+def test_file_is_found_among_many_manifests_with_fast_thread_switching(bench):  # noqa: F811
     files = [bench.bars(BEGIN + timedelta(days=31 * month)) for month in range(7)]
     for file in files:
         bench.publish(file)
@@ -27,7 +27,7 @@ def test_among_the_manifests_of_many_months_while_threads_take_turns_quickly(ben
     assert set(bench.lake.files("bars")) == set(files[1::2])
 
 
-def test_in_a_table_without_partitions(bench):  # noqa: F811
+def test_file_is_found_in_an_unpartitioned_table(bench):  # noqa: F811
     bench.lake.ensure_table("weeks", BARS, Span(days=7), "ts")
     assert bench.lake.partition("weeks") == ""
     old, new = (bench.write(bar_rows(BEGIN, count), dataset="weeks") for count in (1, 2))

@@ -1,4 +1,4 @@
-"""What programs that do not run here ask of us, by their documentation."""
+"""Requirements of external programs that the tests cannot run, taken from their documentation."""
 
 from __future__ import annotations
 
@@ -19,17 +19,17 @@ from tiering.stores.mongo.errors import translate
 PROJECT = tomllib.loads((Path(__file__).parents[2] / "pyproject.toml").read_text())["project"]
 
 
-def test_spark_is_told_to_read_without_its_vectorised_reader():
+def test_spark_vectorized_reader_is_disabled():
     assert table_properties(Schema())["read.parquet.vectorization.enabled"] == "false"
 
 
-def test_a_partition_field_has_no_number_of_a_column():
+def test_partition_field_id_differs_from_column_ids():
     schema = lake_schema("bars", BARS)
     assert partition_spec(DAY, schema, "ts").last_assigned_field_id not in schema.field_ids
 
 
 @pytest.mark.parametrize("code", [290, 365, 402, 433, 449])
-def test_an_overloaded_mongodb_is_tried_again(code):
+def test_overloaded_mongodb_is_transient(code):
     assert isinstance(translate(OperationFailure("busy", code), "move", "news"), errors.TransientError)
 
 
@@ -38,7 +38,7 @@ def test_an_overloaded_mongodb_is_tried_again(code):
     [("boto3", "1.40.60"), ("pyarrow", "20.0.0")],
     ids=["no conditional copy", "no UUID in Parquet"],
 )
-def test_versions_that_lack_what_we_use_cannot_be_installed(name, version):
+def test_unsupported_dependency_versions_are_excluded(name, version):
     (required,) = (one for one in map(Requirement, PROJECT["dependencies"]) if one.name == name)
     assert version not in required.specifier
 

@@ -1,4 +1,4 @@
-"""Lake files: sorted, small, the same bytes for the same rows, readable by anyone, written in bounded memory."""
+"""Lake files are sorted, small, deterministic, readable by other tools, and written in bounded memory."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ def pg_url(fresh_settings: Settings) -> str:
 def make_batches(
     rows: int, seed: int, names: int, size: int = 10_000, columns: tuple[Column, ...] = ITEMS
 ) -> list[pa.RecordBatch]:
-    """Make shuffled batches whose (name, ts) is unique; with few names they come as dictionaries."""
+    """Return shuffled batches with unique (name, ts). With few names, these are dictionary-encoded."""
     rng = np.random.default_rng(seed)
     order = rng.permutation(rows)
     schema = batch_schema(columns)
@@ -70,7 +70,7 @@ def make_batches(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("names", [7, 60_000], ids=["dictionary", "plain"])
-def test_the_same_rows_make_the_same_bytes_in_any_order(tmp_path: Path, names: int) -> None:
+def test_same_rows_produce_the_same_bytes_in_any_order(tmp_path: Path, names: int) -> None:
     rows = 400_000
     receipts = []
     for seed in (1, 2):
@@ -89,7 +89,7 @@ def test_the_same_rows_make_the_same_bytes_in_any_order(tmp_path: Path, names: i
     assert prices.equals(pa.chunked_array([pa.array(np.arange(rows) * 7)]))
 
 
-def test_a_dictionary_that_overflows_half_way_changes_nothing(tmp_path: Path) -> None:
+def test_dictionary_overflow_does_not_change_the_output(tmp_path: Path) -> None:
     few, many = make_batches(20_000, 3, 900), make_batches(80_000, 4, 40_000)
     shift = pa.scalar(10**15, pa.duration("us"))
     later = [b.set_column(1, "ts", pa.compute.add(b.column(1), shift)) for b in many]
@@ -110,7 +110,7 @@ QUOTES = plan_columns(
 
 
 def make_quotes(rows: int, seed: int, names: int, *, long_prices: bool = False) -> list[pa.RecordBatch]:
-    """Make shuffled batches of fixed width with nulls in every column but ts; each brings its own dictionary."""
+    """Return shuffled fixed-width batches with nulls in every column but ts, each with its own dictionary."""
     rng = np.random.default_rng(seed)
     order, schema = rng.permutation(rows), batch_schema(QUOTES)
     found = []
@@ -134,8 +134,8 @@ def make_quotes(rows: int, seed: int, names: int, *, long_prices: bool = False) 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("names", [1, 40, 20_000], ids=["one word", "some words", "many words"])
-def test_rows_of_fixed_width_take_a_shorter_way_to_the_same_bytes(tmp_path: Path, names: int) -> None:
-    """Long decimals go the general way; one word of this many rows changes over to it in the middle."""
+def test_fast_path_produces_the_same_bytes(tmp_path: Path, names: int) -> None:
+    """Wide decimals use the general sort. A single word with this many rows switches to it midway."""
     rows, sort = 420_000, ("name", "lot", "ts")
     short = write_parquet(make_quotes(rows, 1, names), QUOTES, sort, tmp_path / "short.parquet")
     general = write_parquet(make_quotes(rows, 2, names, long_prices=True), QUOTES, sort, tmp_path / "general.parquet")
@@ -150,8 +150,8 @@ def test_rows_of_fixed_width_take_a_shorter_way_to_the_same_bytes(tmp_path: Path
 
 @pytest.mark.slow
 @pytest.mark.parametrize("after_fewer", [False, True], ids=["at once", "half way"])
-def test_more_words_than_the_shorter_way_can_code_change_nothing(tmp_path, after_fewer):
-    """As a lake file of 40,000 users comes back, to be written anew without one of them."""
+def test_dictionary_overflow_in_the_fast_path_does_not_change_the_output(tmp_path, after_fewer):
+    """This happens when a lake file with 40,000 users is rewritten without one of them."""
     quotes = make_quotes(50_000, 4, 40_000)
     quotes = make_quotes(10_000, 5, 40)[:after_fewer] + quotes
     plain = [batch.set_column(0, "name", batch.column(0).dictionary_decode()) for batch in quotes]
@@ -161,7 +161,7 @@ def test_more_words_than_the_shorter_way_can_code_change_nothing(tmp_path, after
 
 
 @pytest.mark.slow
-def test_plain_text_in_the_middle_of_fixed_width_changes_nothing(tmp_path: Path) -> None:
+def test_plain_text_in_the_fast_path_does_not_change_the_output(tmp_path: Path) -> None:
     quotes = make_quotes(150_000, 3, 40)
     last = quotes.pop()
     plain = last.set_column(0, "name", last.column(0).dictionary_decode())
@@ -171,7 +171,7 @@ def test_plain_text_in_the_middle_of_fixed_width_changes_nothing(tmp_path: Path)
     assert one.row_count == 150_000
 
 
-def test_the_file_tells_the_truth_about_itself(pg_url: str, tmp_path: Path) -> None:
+def test_file_metadata_is_accurate(pg_url: str, tmp_path: Path) -> None:
     columns = make_bars(pg_url, "bars", symbols=20, minutes=500)
     file = tmp_path / "bars.parquet"
     write_parquet(read_batches(connect(pg_url), "bars", columns), columns, BARS_KEY, file)
@@ -193,7 +193,7 @@ def test_the_file_tells_the_truth_about_itself(pg_url: str, tmp_path: Path) -> N
     assert row[1] > 0
 
 
-def test_floats_have_no_statistics_because_nan_makes_them_lie(tmp_path: Path) -> None:
+def test_floats_have_no_statistics(tmp_path: Path) -> None:
     file = tmp_path / "nan.parquet"
     write_parquet(make_batches(2_000, 5, 3), ITEMS, ("name", "ts"), file)
     group = pq.ParquetFile(file).metadata.row_group(0)
@@ -231,7 +231,7 @@ def test_any_sort_columns_sort_with_nulls_first(
     assert keys == sorted(keys, key=lambda k: [(v is not None, v) if v is not None else (False,) for v in k])
 
 
-def test_damage_is_noticed(tmp_path: Path) -> None:
+def test_damage_is_detected(tmp_path: Path) -> None:
     file = tmp_path / "damaged.parquet"
     write_parquet(make_batches(50_000, 6, 3), ITEMS, ("name", "ts"), file)
     whole = file.read_bytes()
@@ -243,7 +243,7 @@ def test_damage_is_noticed(tmp_path: Path) -> None:
         list(read_parquet_batches(file, ITEMS))
 
 
-def test_another_table_s_file_and_unknown_sort_columns_are_refused(tmp_path: Path) -> None:
+def test_wrong_schema_and_unknown_sort_columns_are_rejected(tmp_path: Path) -> None:
     file = tmp_path / "items.parquet"
     write_parquet(make_batches(100, 7, 3), ITEMS, ("name", "ts"), file)
     with pytest.raises(SchemaMismatch, match="volume"):
@@ -252,7 +252,7 @@ def test_another_table_s_file_and_unknown_sort_columns_are_refused(tmp_path: Pat
         write_parquet([], ITEMS, ("volume",), tmp_path / "never.parquet")
 
 
-def test_a_source_that_fails_leaves_no_file(tmp_path: Path) -> None:
+def test_failing_source_leaves_no_file(tmp_path: Path) -> None:
     def failing() -> Iterator[pa.RecordBatch]:
         yield from make_batches(100, 8, 3)
         raise CorruptCopy("read", "test", "the source failed")
@@ -262,7 +262,7 @@ def test_a_source_that_fails_leaves_no_file(tmp_path: Path) -> None:
     assert list(tmp_path.iterdir()) == []
 
 
-def test_no_rows_make_a_file_without_rows(tmp_path: Path) -> None:
+def test_empty_input_writes_an_empty_file(tmp_path: Path) -> None:
     file = tmp_path / "empty.parquet"
     assert write_parquet([], ITEMS, ("name", "ts"), file).row_count == 0
     assert list(read_parquet_batches(file, ITEMS)) == []
@@ -287,8 +287,8 @@ print(made.row_count, int(status["VmHWM"].split()[0]) // 1024)
 
 
 @pytest.mark.slow
-def test_peak_memory_does_not_follow_the_table(pg_url: str, tmp_path: Path) -> None:
-    """The whole export with verification, in a process of its own, stays within the promised 400 MB."""
+def test_peak_memory_does_not_grow_with_the_table(pg_url: str, tmp_path: Path) -> None:
+    """A whole export with verification, in a subprocess, stays within the promised 400 MB."""
     peaks = []
     for minutes in (300, 1_200):
         make_bars(pg_url, "bars", symbols=500, minutes=minutes)

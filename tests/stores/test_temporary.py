@@ -1,4 +1,4 @@
-"""Directories of killed processes: the next process removes them, and no other's."""
+"""The next process removes the temporary directories of killed processes, and no others."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def age(directory: Path) -> None:
     os.utime(directory, (made_at, made_at))
 
 
-def test_a_killed_process_leaves_nothing_behind_once_another_comes(tmp_path: Path) -> None:
+def test_next_process_removes_the_directory_of_a_killed_one(tmp_path: Path) -> None:
     subprocess.run([sys.executable, "-c", KILLED, tmp_path], check=False)
     (left,) = tmp_path.iterdir()
     assert (left / "spilled").exists()
@@ -33,7 +33,7 @@ def test_a_killed_process_leaves_nothing_behind_once_another_comes(tmp_path: Pat
     assert not list(tmp_path.iterdir())
 
 
-def test_directories_in_use_of_another_prefix_or_just_made_stay(tmp_path: Path) -> None:
+def test_locked_recent_and_unrelated_directories_are_kept(tmp_path: Path) -> None:
     fresh, other = tmp_path / "query-1.held", tmp_path / "files-1.held"
     fresh.mkdir()
     other.mkdir()

@@ -232,8 +232,8 @@ def _swap(
     location = warm.put(connection, dataset, unit, stage)
     made = UnitRecord(unit, Tier.WARM, location, False, rows, warm.size_bytes(connection, dataset, location))
     if record.is_compressed:
-        packed = warm.pack(connection, dataset, made, unit, columns)
-        location, left = warm.swap_packed(connection, dataset, made, packed, f"{old}_rows")
+        packed = warm.compress(connection, dataset, made, unit, columns)
+        location, left = warm.swap_compressed(connection, dataset, made, packed, f"{old}_rows")
         _drop_if(connection, left)
         made = UnitRecord(unit, Tier.WARM, location, True, rows, warm.size_bytes(connection, dataset, location))
     stores.ledger.put_unit(connection, made)

@@ -118,7 +118,7 @@ def install_dataset(stores: Stores, dataset: Dataset) -> tuple[Column, ...]:
         execute(connection, "SELECT pg_advisory_xact_lock(hashtextextended('tiering.install', 0))")
         is_new = not tables.exists(connection, tables.warm_parent(dataset.name))
         stores.warm_tables.install(connection, dataset, layout.stored)
-        packed = stores.warm_tables.packed_types(dataset, layout.stored)
+        packed = stores.warm_tables.compressed_types(dataset, layout.stored)
         companions = [(tables.warm_parent(dataset.name), wanted(layout.stored))]
         companions += [(table, wanted(layout.stored)) for kind, table in in_stage if kind != "packed"]
         if packed:

@@ -1,7 +1,7 @@
-"""Hold what stored bytes say of themselves to limits: sizes, counts and depths are judged before memory is taken.
+"""Limits on the sizes, counts and nesting that stored data may declare, checked before memory is allocated.
 
-Whoever can write into a bucket, a cache or a disk can state any number there. The limits lie well above what is stored
-in practice; docs/reference/limits.md lists them. Does not: know a format that only one store has; its reader does.
+Anyone who can write to a bucket, cache or disk can declare any size there. The limits are well above real data;
+docs/reference/limits.md lists them. Formats that only one store uses are checked by their own readers.
 """
 
 from __future__ import annotations
@@ -14,22 +14,22 @@ from typing import IO, Any, Protocol, cast
 from tiering.errors import CorruptCopy
 
 STORED_BYTES_MAX = 1 << 30
-"""Of an object that is read into memory as it is: nothing that is written that way comes near."""
+"""Maximum size of an object that is read into memory whole; far above anything written that way."""
 
 PLAIN_BYTES_MAX = 72 << 20
-"""What any object may become when it is unpacked, however small it is stored."""
+"""Decompressed size that is allowed at any compression ratio."""
 
 RECORD_RATIO_MAX, LOG_RATIO_MAX = 16, 256
-"""How many times its stored size something large may have: names and hashes pack badly, logs and columns well."""
+"""Maximum compression ratios of large data: names and hashes compress badly, logs and columns well."""
 
 JSON_VALUES_MAX, JSON_BYTES_PER_VALUE = 1_000_000, 16
-"""A value takes up to 80 bytes of memory: a text has so many at most, or one in so many of its bytes."""
+"""A parsed value takes up to 80 bytes. A JSON text may have this many values, or one per this many bytes."""
 
-_PACKED_BYTES = 16 << 10
-"""Unpacked at a time: deflate makes a thousand times as much of it at most."""
+_CHUNK_BYTES = 16 << 10
+"""Input decompressed per step. Deflate expands it at most a thousandfold."""
 
 NESTED_MAX = 4_000_000
-"""Lists and maps in a packed value; an empty one is a byte there, and 64 in memory."""
+"""Maximum lists and maps in a msgpack value. An empty one takes one byte encoded and 64 in memory."""
 
 
 class _Fetched(Protocol):
@@ -37,47 +37,47 @@ class _Fetched(Protocol):
 
 
 class _Bounded:
-    """A file to write to that refuses to grow beyond a limit."""
+    """An output file with a size limit."""
 
     def __init__(self, file: IO[bytes], subject: str, most: int) -> None:
         self._file, self._subject, self._most, self._size = file, subject, most, 0
 
     def write(self, data: Any) -> int:
-        """Write as files do; CorruptCopy where that would be too much."""
+        """Write to the file; CorruptCopy if that would exceed the limit."""
         self._size += memoryview(data).nbytes
         if self._size > self._most:
-            raise too_much("fetch", self._subject, "bytes and more", self._size, self._most)
+            raise too_much("fetch", self._subject, "bytes or more", self._size, self._most)
         return self._file.write(data)
 
 
-def too_much(operation: str, subject: str, what: str, stated: int, most: int, hint: str = "") -> CorruptCopy:
-    """Make the error that refuses a stated number."""
-    cause = f"it states {stated:,} {what}, where {most:,} are the most: it is damaged or forged"
-    return CorruptCopy(operation, subject, cause, hint or "Take another copy of it. Limits: docs/reference/limits.md.")
+def too_much(operation: str, subject: str, what: str, declared: int, most: int, hint: str = "") -> CorruptCopy:
+    """Return the error for a declared size or count that exceeds its limit."""
+    cause = f"it declares {declared:,} {what}, above the limit of {most:,}: it is damaged or forged"
+    return CorruptCopy(operation, subject, cause, hint or "Use another copy. See docs/reference/limits.md.")
 
 
 def fetch_bytes(objects: _Fetched, key: str, most: int = STORED_BYTES_MAX) -> bytes:
-    """Read an object into memory; CorruptCopy where it is larger than that."""
+    """Read an object into memory; CorruptCopy if it is larger than `most`."""
     file = io.BytesIO()
     fetch_into(objects, key, file, most)
     return file.getvalue()
 
 
 def fetch_into(objects: _Fetched, key: str, file: IO[bytes], most: int) -> None:
-    """Read an object into a file; CorruptCopy where it is larger than that."""
+    """Read an object into a file; CorruptCopy if it is larger than `most`."""
     objects.fetch(key, cast(IO[bytes], _Bounded(file, key, most)))
 
 
 def plain_limit(stored_bytes: int, ratio: int, least: int = PLAIN_BYTES_MAX) -> int:
-    """Say how large something may be unpacked: some megabytes in any case, beyond that in proportion to its bytes."""
+    """Return the maximum decompressed size: at least `least`, and beyond that proportional to the stored size."""
     return max(least, min(ratio * stored_bytes, STORED_BYTES_MAX))
 
 
 def parse_json(data: bytes, operation: str, subject: str, hint: str = "") -> Any:
-    """Parse a stored JSON text.
+    """Parse stored JSON.
 
     Raises:
-        CorruptCopy: it is none, is nested too deeply, or has more values than a text of its size has.
+        CorruptCopy: it is invalid, is nested too deeply, or has too many values for its size.
     """
     count = sum(data.count(mark) for mark in (b",", b"[", b"{"))
     most = max(JSON_VALUES_MAX, len(data) // JSON_BYTES_PER_VALUE)
@@ -86,38 +86,38 @@ def parse_json(data: bytes, operation: str, subject: str, hint: str = "") -> Any
     try:
         return json.loads(data)
     except (ValueError, RecursionError) as exc:
-        raise CorruptCopy(operation, subject, f"it is not understood: {exc}", hint) from exc
+        raise CorruptCopy(operation, subject, f"it is not valid JSON: {exc}", hint) from exc
 
 
 def gunzip(data: bytes, most: int, subject: str, hint: str = "") -> bytes:
-    """Unpack what `gzip.compress` made.
+    """Decompress the output of `gzip.compress`.
 
     Raises:
-        CorruptCopy: it is something else, or becomes larger than that.
+        CorruptCopy: the data is not valid gzip, or expands to more than `most` bytes.
     """
     inflating, plain = zlib.decompressobj(16 + zlib.MAX_WBITS), io.BytesIO()
-    for begin in range(0, len(data), _PACKED_BYTES):
+    for begin in range(0, len(data), _CHUNK_BYTES):
         try:
-            plain.write(inflating.decompress(data[begin : begin + _PACKED_BYTES]))
+            plain.write(inflating.decompress(data[begin : begin + _CHUNK_BYTES]))
         except zlib.error as exc:
-            raise CorruptCopy("unpack", subject, str(exc), hint) from exc
+            raise CorruptCopy("decompress", subject, str(exc), hint) from exc
         if plain.tell() > most:
-            raise too_much("unpack", subject, "bytes and more", plain.tell(), most, hint)
+            raise too_much("decompress", subject, "bytes or more", plain.tell(), most, hint)
     if not inflating.eof or inflating.unused_data:
-        cause = "there are bytes behind its end" if inflating.eof else "it ends in the middle"
-        raise CorruptCopy("unpack", subject, cause, hint)
+        cause = "it has trailing bytes" if inflating.eof else "it is truncated"
+        raise CorruptCopy("decompress", subject, cause, hint)
     return plain.getvalue()
 
 
 _CONTAINERS = bytes(range(0x80, 0xA0))
-"""The first bytes of short maps and lists in msgpack. Source: https://github.com/msgpack/msgpack/blob/master/spec.md"""
+"""Type bytes of msgpack's fixmap and fixarray. Source: https://github.com/msgpack/msgpack/blob/master/spec.md"""
 
 
-def check_nested(packed: bytes) -> None:
-    """See that a msgpack value does not consist of empty lists. Of long ones msgpack believes no length by itself.
+def check_nested(encoded: bytes) -> None:
+    """Reject a msgpack value that may consist of many empty lists. msgpack itself checks the length of long ones.
 
     Raises:
-        ValueError: it may.
+        ValueError: the value may contain more than NESTED_MAX lists and maps.
     """
-    if len(packed) > NESTED_MAX and len(packed) - len(packed.translate(None, _CONTAINERS)) > NESTED_MAX:
+    if len(encoded) > NESTED_MAX and len(encoded) - len(encoded.translate(None, _CONTAINERS)) > NESTED_MAX:
         raise ValueError(f"more than {NESTED_MAX:,} lists and maps")

@@ -1,4 +1,4 @@
-"""What to do when a server refuses a login: try again for a moment, as the password may just be being changed."""
+"""Retry a rejected login briefly, in case the password is being rotated."""
 
 from __future__ import annotations
 
@@ -12,13 +12,13 @@ from pydantic import SecretStr
 from tiering.model.secret import LiveSecret
 
 PAUSES = (0.05, 0.1, 0.2)
-"""Between the attempts, in seconds. The file with the new password is written a moment before the server takes it."""
+"""Seconds between attempts. The new password is written to its file just before the server accepts it."""
 
 Result = TypeVar("Result")
 
 
 def log_in(secret: SecretStr, attempt: Callable[[], Result], is_refusal: Callable[[Exception], bool]) -> Result:
-    """Make an attempt that reads the secret; one that was refused again, where the secret can change."""
+    """Call `attempt`, which reads the secret. Retry a rejected login if the secret can be rotated."""
     for pause in PAUSES if isinstance(secret, LiveSecret) else ():
         try:
             return attempt()
@@ -32,7 +32,7 @@ def log_in(secret: SecretStr, attempt: Callable[[], Result], is_refusal: Callabl
 async def log_in_async(
     secret: SecretStr, attempt: Callable[[], Awaitable[Result]], is_refusal: Callable[[Exception], bool]
 ) -> Result:
-    """As `log_in`, in an event loop."""
+    """The asynchronous version of `log_in`."""
     for pause in PAUSES if isinstance(secret, LiveSecret) else ():
         try:
             return await attempt()

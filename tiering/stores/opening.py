@@ -1,4 +1,4 @@
-"""The composition root: the one place that takes a `Settings` apart and names concrete stores."""
+"""Open the lifecycle's stores from `Settings`."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class Stores:
-    """Every store that the lifecycle touches. Opening one makes no network call; the first use does."""
+    """Every store that the lifecycle uses. Each one connects on first use."""
 
     policies: Policies
     hot: Postgres
@@ -44,29 +44,29 @@ class Stores:
     scratch_dir: Path | None
     heat: HeatCounters
     open_mirrors: Callable[[], dict[str, S3Objects]] = dict
-    """The lake's bucket in every other region that could take over, by the region's name."""
+    """Returns region name → lake bucket for every other region that could take over."""
 
     @property
     def lake(self) -> IcebergLake:
-        """The lake, imported when it is asked for: that takes a second, and not every command needs it."""
+        """The lake. Imported on first use, because that takes a second and many commands do not need it."""
         return self.open_lake()
 
     def location(self, key: str) -> str:
-        """Return the full name of a lake object, as the ledger and Iceberg write it."""
+        """Return the URL of a lake object, as recorded in the ledger and in Iceberg."""
         return self.objects.location(key)
 
     def key(self, location: str) -> str:
-        """Return the key of a lake object from its full name."""
+        """Return the key of a lake object from its URL."""
         return self.objects.key(location)
 
 
 HEAT_SECONDS = 5.0
-"""Placement may wait for it, once a day; who only counts an access never waits."""
+"""Timeout of the heat counters. Only the daily placement run waits for them; counting an access never blocks."""
 
 
 @contextmanager
 def open_stores(settings: Settings, policies: Policies) -> Iterator[Stores]:
-    """Open the stores that the settings name; close their connections at the end."""
+    """Open the stores configured in the settings, and close their connections on exit."""
     warm = Postgres(settings.warm_pg_url, "warm PostgreSQL")
     hot = warm if settings.is_one_database else Postgres(settings.hot_pg_url, "hot PostgreSQL")
     objects = S3Objects(
@@ -109,7 +109,7 @@ def open_stores(settings: Settings, policies: Policies) -> Iterator[Stores]:
 
 
 def _open_mirrors(settings: Settings, policies: Policies) -> dict[str, S3Objects]:
-    """Name the mirrors of the lake. A region without a database of ours can take over nothing."""
+    """Return the lake's mirrors. Regions without a database are skipped, since they cannot take over."""
     regions, mirrors = policies.regions, {}
     for name in regions.names if regions else ():
         is_own = regions is not None and name == (settings.region or regions.primary)

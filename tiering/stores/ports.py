@@ -1,6 +1,6 @@
-"""The ports: what the rest of the system may ask of a store, with the contract in prose.
+"""The object store interface and its contract.
 
-Every implementation of a port passes the port's one contract suite under `tests/stores/`.
+Every implementation passes the contract suite in `tests/stores/objects/`.
 """
 
 from __future__ import annotations
@@ -14,15 +14,15 @@ from typing import IO, BinaryIO, Protocol
 
 @dataclass(frozen=True, slots=True)
 class ObjectStat:
-    """What a store says of one object.
+    """The metadata of one object.
 
     Attributes:
-        key: relative name, parts joined by `/`.
+        key: relative name, with `/` as the separator.
         size: in bytes.
-        etag: opaque; equal while the bytes are the same write.
-        modified_at: when it became visible, in UTC, by the store's own clock.
-        sha256: hexadecimal, as given to `put_new`; empty where the store does not say (`list` never does).
-        storage_class: in S3's words.
+        etag: opaque; unchanged until the object is written again.
+        modified_at: when the object became visible, in UTC by the store's clock.
+        sha256: in hex, as passed to `put_new`; empty if the store does not report it (`list` never does).
+        storage_class: the S3 name of the class.
     """
 
     key: str
@@ -35,7 +35,7 @@ class ObjectStat:
 
 @dataclass(frozen=True, slots=True)
 class ObjectVersion:
-    """One version of an object, or the mark that it was deleted."""
+    """One version of an object, or a delete marker."""
 
     key: str
     version_id: str
@@ -47,7 +47,7 @@ class ObjectVersion:
 
 
 class RestoreState(StrEnum):
-    """Where the restore of an archived object stands, as the ledger spells it."""
+    """The restore state of an archived object, as stored in the ledger."""
 
     NONE = ""
     REQUESTED = "REQUESTED"
@@ -56,117 +56,115 @@ class RestoreState(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class RestoreStatus:
-    """A restore; `until` is when an AVAILABLE object goes back, None where the store does not say."""
+    """The status of a restore. `until` is when an AVAILABLE copy expires, or None if the store does not report it."""
 
     state: RestoreState
     until: datetime | None
 
 
 class ObjectStore(Protocol):
-    """Write-once named bytes.
+    """A store of write-once objects.
 
-    Safe to share between threads. Making one reaches no server. Every method may raise the transient
-    `StoreUnavailable` and `Throttled` and the permanent `AccessDenied`, and has then had no visible effect
-    unless its text says otherwise; trying again is always allowed.
+    Thread-safe. Creating one makes no network call. Every method may raise the transient `StoreUnavailable` and
+    `Throttled` and the permanent `AccessDenied`. Unless documented otherwise, the call then had no visible effect.
+    Retrying is always safe.
     """
 
     def put_new(
         self, key: str, file: IO[bytes], size: int, sha256: str, *, locked_until: datetime | None = None
     ) -> None:
-        """Store the whole of `file` under a new key.
+        """Store the contents of `file` under a new key.
 
-        All or nothing: nobody ever sees a part of the object, and an object that exists is never replaced.
-        The file is read from position 0 and left at any position; it must be seekable.
+        Atomic: a partial object is never visible, and an existing object is never replaced. The file is read from
+        position 0 and left at an arbitrary position.
 
-        After a lost answer a repeated call may find its own first try and say AlreadyExists. Callers whose
-        keys carry a content hash may take AlreadyExists for success once `stat` confirms the size.
+        A retry after a lost response may raise AlreadyExists for its own first attempt. Callers whose keys contain a
+        content hash may treat that as success once `stat` confirms the size.
 
         Args:
             key: relative, without `..`, empty parts or a leading `/`.
-            file: seekable binary file.
+            file: a seekable binary file.
             size: its length in bytes.
-            sha256: its hash, hexadecimal; the store's side recomputes it.
-            locked_until: until then nobody can delete or change this version, however privileged.
+            sha256: its hash in hex, which the store verifies.
+            locked_until: until then no user, however privileged, can delete or change this version.
 
         Raises:
-            AlreadyExists: the key is taken, whatever its bytes.
-            CorruptCopy: the bytes received do not have this size and hash; nothing was stored.
-            StoreFull: no room.
-            PermanentError: a lock was asked for, and the store has none; nothing was stored.
+            AlreadyExists: the key exists, whatever its contents.
+            CorruptCopy: the bytes received do not match the size and hash. Nothing was stored.
+            StoreFull: the store is out of space.
+            PermanentError: a lock was requested and the store does not support locks. Nothing was stored.
         """
 
     def open(self, key: str) -> BinaryIO:
-        """Open an object for reading and seeking; fetches only the ranges that are read.
+        """Open an object as a seekable file that fetches only the ranges that are read.
 
-        A read that the server breaks off is tried again; when that fails too, the read raises and the file
-        stays usable at the same position.
+        An interrupted read is retried. If that fails too, the read raises and the file stays usable at the same
+        position.
 
         Raises:
             NotFound: no such object.
         """
 
     def fetch(self, key: str, file: IO[bytes], version_id: str = "") -> None:
-        """Write a whole object (the newest version unless said otherwise) to `file`, in bounded memory, and check its
-        hash on the way.
+        """Download an object (by default its latest version) to `file` in bounded memory, verifying its hash.
 
-        On any error `file` may hold a beginning of the object: the caller discards it.
+        After an error, `file` may hold part of the object and the caller must discard it.
 
         Raises:
             NotFound: no such object.
-            CorruptCopy: the bytes read are not the bytes that `put_new` was given.
+            CorruptCopy: the bytes read differ from those passed to `put_new`.
         """
 
     def stat(self, key: str) -> ObjectStat:
-        """Describe one object.
+        """Return an object's metadata.
 
         Raises:
             NotFound: no such object.
         """
 
     def list(self, prefix: str = "", *, after: str = "") -> Iterator[ObjectStat]:
-        """Yield every object whose key begins with `prefix` and sorts behind `after`, ordered by key.
+        """Yield every object whose key starts with `prefix` and sorts after `after`, ordered by key.
 
-        `after` must not name a folder: SeaweedFS would leave out what is in that.
-
-        Objects written or deleted meanwhile may or may not appear. A store without objects yields nothing.
+        `after` must not be a directory: SeaweedFS would skip its contents. Objects written or deleted during the
+        listing may or may not appear. An empty store yields nothing.
         """
 
     def delete(self, keys: Iterable[str]) -> None:
-        """Delete objects with all their versions; a key that does not exist is not an error: call it twice.
+        """Delete objects with all their versions. Idempotent: missing keys are ignored.
 
-        Not atomic: when it raises, some of the keys may be gone already. Only `lifecycle/sweep.py` calls this.
+        Not atomic: after an error, some keys may already be deleted. Only `lifecycle/sweep.py` calls this.
 
         Raises:
-            ObjectLocked: a version is under lock; names the date. All that was not locked is gone.
+            ObjectLocked: a version is locked; the error gives the date. Everything that was not locked is deleted.
         """
 
     def is_versioned(self) -> bool:
-        """Tell whether an object may have versions besides the one that is read."""
+        """Return whether objects may have versions other than the current one."""
 
     def versions(self, prefix: str = "") -> Iterator[ObjectVersion]:
-        """Yield every version of every object whose key begins with `prefix`: by key, the newest first.
+        """Yield every version of every object whose key starts with `prefix`, by key and then newest first.
 
-        A store without versions yields each object once, with "null" or nothing for its version id.
+        An unversioned store yields each object once, with "null" or an empty string as its version id.
         """
 
     def locked_until(self, key: str, version_id: str = "") -> datetime | None:
-        """Say until when an object's version (the newest unless said otherwise) is locked; None if it is not.
+        """Return when the lock on a version (by default the latest) expires; None if it is not locked.
 
         Raises:
             NotFound: no such object.
         """
 
     def made_of(self, key: str, version_id: str) -> str:
-        """Name the version that a version is a copy of, made for another storage class; empty if it is none.
+        """Return the source version of a copy made by a change of storage class; empty for any other version.
 
         Raises:
             NotFound: no such version.
         """
 
     def drop_unfinished(self, older_than: datetime, *, prefix: str = "") -> int:
-        """Drop what crashed writers left behind that `list` does not show; say how many.
+        """Remove the unfinished uploads of crashed writers, which `list` does not show, and return their count.
 
-        May be called at any time and twice; `older_than` must be older than any upload still running.
-        Only uploads to keys that begin with `prefix` are touched: others may be somebody else's. A store that
-        does not know what an unfinished upload was to become has no other users, and drops it whatever the prefix.
+        Idempotent and safe at any time, provided that `older_than` precedes every running upload. Only uploads to keys
+        that start with `prefix` are removed, since others may belong to another application. A store that does not know
+        the key of an unfinished upload has no other users, and ignores the prefix.
         """

@@ -1,7 +1,4 @@
-"""Directories for what a process works out and throws away: also those of a process that was killed go, with the next.
-
-Does not: look at directories of other prefixes, or keep anything.
-"""
+"""Temporary directories that are cleaned up even after a kill, by the next process that uses the same prefix."""
 
 from __future__ import annotations
 
@@ -15,27 +12,27 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 
 SUFFIX = ".held"
-"""Tells directories under a lock from those of releases that took none."""
+"""Distinguishes locked directories from those of earlier releases, which took no lock."""
 
 FRESH_SECONDS = 60
-"""A directory is made before it is locked: one this new is left alone."""
+"""A directory is created before it is locked, so one younger than this is never removed."""
 
 
 @contextmanager
 def temporary_directory(prefix: str, parent: Path | None = None) -> Iterator[str]:
-    """Make a private directory and remove it at the end, with those of its prefix whose processes are dead.
+    """Create a private directory and remove it on exit. Also remove those with this prefix that dead processes left.
 
-    A lock on the directory says that its process lives: the kernel lets go of it however the process ends. Each use has
-    a prefix of its own.
+    A lock on the directory shows that its process is alive: the kernel releases it however the process exits. Each use
+    needs its own prefix.
     """
     for left in Path(parent or tempfile.gettempdir()).glob(f"{prefix}*{SUFFIX}"):
-        with suppress(OSError):  # held, gone already, or another user's
+        with suppress(OSError):  # locked, already removed, or another user's
             if time.time() - left.lstat().st_mtime > FRESH_SECONDS:
                 with _opened(left) as descriptor:
                     fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
                     shutil.rmtree(left)
     with tempfile.TemporaryDirectory(SUFFIX, prefix, parent) as directory, _opened(Path(directory)) as descriptor:
-        with suppress(OSError):  # a file system without locks: nobody else gets one either, and removes it
+        with suppress(OSError):  # on a file system without locks, no other process can lock and remove it either
             fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
         yield directory
 

@@ -171,7 +171,7 @@ def test_a_backup_has_all_of_its_log_though_its_cursor_stays_with_a_primary_that
 def test_who_may_not_read_the_log_is_told_the_role_for_it(regions, catalogue):
     roles = {"roles": ["readWriteAnyDatabase"], "writeConcern": {"w": 3}}
     regions.client.admin.command("createUser", "writer", pwd="of-a-test", **roles)
-    with pytest.raises(errors.AccessDenied, match="the role `backup`"):
+    with pytest.raises(errors.AccessDenied, match="the `backup` role"):
         backup(catalogue, url_of(regions.ports, "writer"), "main", datetime.now(UTC))
 
 

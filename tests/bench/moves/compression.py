@@ -134,7 +134,7 @@ def _pack_chunk(connection: Connection, seed: int) -> tuple[int, int]:
     record = UnitRecord(unit, Tier.WARM, warm.put(connection, dataset, unit, table), False, 0, 0)
     connection.commit()
     before = warm.size_bytes(connection, dataset, record.location)
-    packed = warm.pack(connection, dataset, record, unit, columns)
+    packed = warm.compress(connection, dataset, record, unit, columns)
     connection.commit()
     return warm.size_bytes(connection, dataset, packed), before
 

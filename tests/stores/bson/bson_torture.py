@@ -1,4 +1,4 @@
-"""Every BSON value that has bitten somebody, as raw bytes: what drivers decode and encode again does not survive."""
+"""BSON values known to cause trouble, as raw bytes, because they do not survive a driver's decoding and encoding."""
 
 from __future__ import annotations
 
@@ -8,12 +8,12 @@ from bson.decimal128 import Decimal128
 
 
 def element(kind: int, name: str, value: bytes = b"") -> bytes:
-    """One field."""
+    """Encode one field."""
     return bytes([kind]) + name.encode() + b"\0" + value
 
 
 def document(*elements: bytes) -> bytes:
-    """A document of fields."""
+    """Encode a document from its fields."""
     body = b"".join(elements)
     return struct.pack("<i", len(body) + 5) + body + b"\0"
 
@@ -135,11 +135,11 @@ RAW_ONLY: dict[str, bytes] = {
 }
 
 STORED = KEPT | {name: value for name, value in RAW_ONLY.items() if name != "bool_two"}
-"""What mongod stores byte for byte: all but a boolean that is neither 0 nor 1."""
+"""The values that mongod stores byte for byte: all except a boolean that is neither 0 nor 1."""
 
 
 def torture(values: dict[str, bytes], time_ms: int) -> list[bytes]:
-    """One document per value, `_id` its number, `t` a date."""
+    """Return one document per value, with its index as `_id` and a date in `t`."""
     return [
         document(
             element(16, "_id", int32(i)),

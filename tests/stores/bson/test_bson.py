@@ -1,4 +1,4 @@
-"""Kernels over raw BSON agree with the bson package, and no damaged byte is believed."""
+"""The BSON kernels agree with the bson package and detect damaged input."""
 
 from __future__ import annotations
 
@@ -51,14 +51,14 @@ CODEC: CodecOptions[dict[str, Any]] = CodecOptions(
 
 
 def make_dataset(path: str = "v", kinds: tuple[Kind, ...] = FIELD_KINDS) -> Dataset:
-    """A dataset that has the same field once as each kind."""
+    """Return a dataset that declares the same field once per kind."""
     fields = tuple(Field(f"as_{kind.value}", path, kind) for kind in kinds)
     policy = Policy("news_data", None, None, None, None)
     return Dataset("news", policy, "mongodb", "mongodb", "t", ("_id",), Span(days=1), fields=fields)
 
 
 def one(value: bytes, kind: Kind) -> tuple[Any, str | None]:
-    """The typed cell of one value, and its text where it has none."""
+    """Return the typed cell of one value, and its text if it cannot be typed."""
     batch = RawBatch.from_bytes(document(element(16, "_id", int32(1)), value))
     rows, untyped = typed(batch, make_dataset(kinds=(kind,)))
     name = f"as_{kind.value}"
@@ -74,7 +74,7 @@ def is_text(value: Any) -> bool:
 
 
 def slowly(value: Any, kind: Kind) -> Any:
-    """What the typed column must hold, by way of Python; NotImplemented where it can hold nothing."""
+    """Compute the expected typed value in Python; NotImplemented if the column cannot hold it."""
     is_int = isinstance(value, int) and not isinstance(value, bool)
     if value is None:
         return None
@@ -118,7 +118,7 @@ bodies = st.dictionaries(st.sampled_from(["v", "w", "x", "", "vv"]), trees, max_
 @pytest.mark.slow
 @settings(deadline=None)
 @given(st.lists(bodies, max_size=6), st.sampled_from(["v", "v.x", "w", "v.v.v"]))
-def test_typed_values_are_those_that_the_bson_package_decodes(contents: list[dict[str, Any]], path: str) -> None:
+def test_typed_values_match_the_bson_package(contents: list[dict[str, Any]], path: str) -> None:
     raw = [bson.encode({"_id": i, **body}, codec_options=CODEC) for i, body in enumerate(contents)]
     rows, untyped = typed(RawBatch.from_documents(raw), make_dataset(path))
     exact = [json.loads(text) if text else {} for text in rows.column("_exact").to_pylist()]
@@ -137,7 +137,7 @@ def test_typed_values_are_those_that_the_bson_package_decodes(contents: list[dic
 
 
 def at_path(found: Any, path: str) -> Any:
-    """Walk sub-documents only."""
+    """Follow a path through sub-documents only."""
     for name in path.split("."):
         found = found.get(name) if isinstance(found, dict) else None
     return found
@@ -179,15 +179,15 @@ def test_damage_is_reported_and_never_followed(contents: list[dict[str, Any]], d
         document(element(15, "_id", int32(13) + b"\0" * 9)),
     ],
 )
-def test_malformed_documents_are_a_corrupt_copy(raw: bytes) -> None:
+def test_malformed_documents_raise_corrupt_copy(raw: bytes) -> None:
     with pytest.raises(CorruptCopy):
         ids(RawBatch.from_bytes(raw))
 
 
-def test_a_document_without_an_id_is_a_corrupt_copy() -> None:
-    for look in (ids, lambda batch: print_of([batch]), lambda batch: typed(batch, make_dataset())):
+def test_document_without_id_raises_corrupt_copy() -> None:
+    for read in (ids, lambda batch: print_of([batch]), lambda batch: typed(batch, make_dataset())):
         with pytest.raises(CorruptCopy, match="no _id"):
-            look(RawBatch.from_bytes(document(element(16, "v", int32(1)))))
+            read(RawBatch.from_bytes(document(element(16, "v", int32(1)))))
 
 
 @pytest.mark.parametrize(
@@ -222,20 +222,18 @@ def test_a_document_without_an_id_is_a_corrupt_copy() -> None:
         (KEPT["missing"], Kind.EXACT_TEXT, None, None),
     ],
 )
-def test_what_a_column_cannot_hold_is_null_with_its_text_beside(
-    value: bytes, kind: Kind, cell: object, text: str | None
-) -> None:
+def test_value_of_wrong_type_is_null_and_kept_as_text(value: bytes, kind: Kind, cell: object, text: str | None) -> None:
     found, exact = one(value, kind)
     assert (found, exact and exact.replace(".0e", "e")) == (cell, text)
 
 
-def test_uuids_of_the_old_subtype_are_untyped() -> None:
+def test_legacy_uuid_subtype_is_untyped() -> None:
     cell, text = one(KEPT["binary_3"], Kind.UUID)
     assert cell is None
     assert "$binary" in str(text)
 
 
-def test_the_torture_set_comes_back_from_parquet_byte_for_byte(tmp_path: Any) -> None:
+def test_difficult_values_round_trip_through_parquet(tmp_path: Any) -> None:
     raw = torture(KEPT | RAW_ONLY, 1_700_000_000_000)
     dataset = make_dataset()
     columns = document_columns(dataset)
@@ -298,7 +296,7 @@ ID_VALUES = [
 ]  # fmt: skip
 
 
-def test_every_id_has_a_text_of_its_own_that_leads_back() -> None:
+def test_id_text_is_unique_and_reversible() -> None:
     batch = RawBatch.from_documents([document(value) for value in ID_VALUES])
     found = ids(batch)
     assert len(set(found)) == len(ID_VALUES)
@@ -310,7 +308,7 @@ def test_every_id_has_a_text_of_its_own_that_leads_back() -> None:
 
 @settings(deadline=None)
 @given(st.one_of(values, st.text(st.sampled_from('0123abcdefABC{"'), min_size=23, max_size=25), trees))
-def test_any_id_leads_back(value: Any) -> None:
+def test_any_id_round_trips(value: Any) -> None:
     batch = RawBatch.from_bytes(bson.encode({"_id": value}, codec_options=CODEC))
     (key,) = ids(batch)
     (text,) = typed(batch, make_dataset())[0].column("_id").to_pylist()
@@ -318,7 +316,7 @@ def test_any_id_leads_back(value: Any) -> None:
     assert id_element(text) == key
 
 
-def test_batches_are_cut_and_chosen_without_losing_a_byte() -> None:
+def test_slicing_and_selecting_batches_preserves_bytes() -> None:
     raw = torture(KEPT, 0)
     batch = RawBatch.from_documents(raw)
     assert batch.documents() == raw
@@ -331,7 +329,7 @@ def test_batches_are_cut_and_chosen_without_losing_a_byte() -> None:
         batch.take([len(raw)])
 
 
-def test_the_print_is_free_of_order_and_sees_every_bit() -> None:
+def test_fingerprint_ignores_order_and_detects_every_bit() -> None:
     raw = torture(KEPT, 0)
     whole = print_of([RawBatch.from_documents(raw)])
     assert print_of([RawBatch.from_documents(raw[i : i + 1]) for i in reversed(range(len(raw)))]) == whole
@@ -349,7 +347,7 @@ def flipped(raw: bytes, bit: int) -> bytes:
     return bytes(changed)
 
 
-def test_digests_tell_documents_apart() -> None:
+def test_digests_distinguish_documents() -> None:
     raw = torture(KEPT, 0)
     found = digests(RawBatch.from_documents([*raw, raw[0]]))
     assert found.shape == (len(raw) + 1, 16)
@@ -357,7 +355,7 @@ def test_digests_tell_documents_apart() -> None:
     assert len({row.tobytes() for row in found}) == len(raw)
 
 
-def test_paths_walk_documents_and_not_arrays() -> None:
+def test_paths_enter_documents_but_not_arrays() -> None:
     inner = document(element(16, "b", int32(1)))
     raw = [
         document(element(16, "_id", int32(0)), element(3, "a", inner)),
@@ -372,7 +370,7 @@ def test_paths_walk_documents_and_not_arrays() -> None:
     assert cells.kinds[3].tolist() == [0, 0, 0, 0, 16]
 
 
-def test_times_are_the_lake_s_times() -> None:
+def test_dates_become_lake_timestamps() -> None:
     raw = bson.encode({"_id": 1, "t": datetime(2024, 2, 29, 1, 2, 3, 456000, tzinfo=UTC)})
     rows, untyped = typed(RawBatch.from_bytes(raw), make_dataset())
     assert rows.column("t").to_pylist() == [datetime(2024, 2, 29, 1, 2, 3, 456000, tzinfo=UTC)]

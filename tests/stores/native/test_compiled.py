@@ -1,4 +1,4 @@
-"""Machine code on a disk that cannot be written, as in an image, is loaded and not made anew."""
+"""Kernels cached on a read-only disk, as in an image, are loaded instead of recompiled."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ print(sum(doubling.double.stats.cache_hits.values()))
 
 
 def obey_modes() -> None:
-    """Let a child of root, too, be refused what a file's mode refuses."""
+    """Make file permissions apply to a child process of root."""
     for capability in (CAP_DAC_OVERRIDE, CAP_DAC_READ_SEARCH):
         ctypes.CDLL(None).prctl(PR_CAPBSET_DROP, capability, 0, 0, 0)
 
@@ -41,7 +41,7 @@ def run(directory: Path, **more: str) -> subprocess.CompletedProcess[str]:
 
 
 @pytest.mark.parametrize(("place", "has_home"), [("beside the source", False), ("NUMBA_CACHE_DIR", True)])
-def test_a_read_only_directory_of_machine_code_is_read(tmp_path: Path, place: str, has_home: bool) -> None:
+def test_read_only_cache_is_loaded(tmp_path: Path, place: str, has_home: bool) -> None:
     code, home = tmp_path / "code", tmp_path / "home"
     code.mkdir()
     home.mkdir()
@@ -61,7 +61,7 @@ def test_a_read_only_directory_of_machine_code_is_read(tmp_path: Path, place: st
     assert (again.stdout, again.stderr) == ("1\n", "")
 
 
-def test_machine_code_that_another_user_keeps_to_himself_is_made_anew(tmp_path: Path) -> None:
+def test_unreadable_cache_is_recompiled(tmp_path: Path) -> None:
     (tmp_path / "doubling.py").write_text(SOURCE)
     run(tmp_path, HOME=str(tmp_path))
     kept = tmp_path / "__pycache__"

@@ -1,4 +1,4 @@
-"""What every ObjectStore must do: run against each implementation by `test_objects.py`."""
+"""The contract of ObjectStore. `test_objects.py` runs it against each implementation."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def fetched(store: ObjectStore, key: str) -> bytes:
 
 
 class ObjectStoreContract:
-    """Subclasses give a `store` fixture."""
+    """Subclasses provide a `store` fixture."""
 
     @pytest.fixture
     def prefix(self) -> str:
@@ -39,25 +39,25 @@ class ObjectStoreContract:
     def data(self, request: pytest.FixtureRequest) -> bytes:
         return random.Random(7).randbytes(request.param)
 
-    def test_bytes_come_back_as_they_went(self, store: ObjectStore, prefix: str, data: bytes) -> None:
+    def test_bytes_round_trip(self, store: ObjectStore, prefix: str, data: bytes) -> None:
         put(store, f"{prefix}a/b=1/c.bin", data)
         assert fetched(store, f"{prefix}a/b=1/c.bin") == data
         with store.open(f"{prefix}a/b=1/c.bin") as file:
             assert file.read() == data
 
-    def test_a_file_is_stored_from_its_beginning(self, store: ObjectStore, prefix: str) -> None:
+    def test_file_is_stored_from_its_start(self, store: ObjectStore, prefix: str) -> None:
         file = io.BytesIO(b"whole")
         file.read(3)
         store.put_new(f"{prefix}x", file, 5, hashlib.sha256(b"whole").hexdigest())
         assert fetched(store, f"{prefix}x") == b"whole"
 
-    def test_a_key_is_written_once(self, store: ObjectStore, prefix: str) -> None:
+    def test_key_is_write_once(self, store: ObjectStore, prefix: str) -> None:
         put(store, f"{prefix}x", b"first")
         with pytest.raises(AlreadyExists, match=prefix):
             put(store, f"{prefix}x", b"second")
         assert fetched(store, f"{prefix}x") == b"first"
 
-    def test_of_many_writers_at_once_one_wins(self, store: ObjectStore, prefix: str) -> None:
+    def test_one_concurrent_writer_wins(self, store: ObjectStore, prefix: str) -> None:
         start, won = threading.Barrier(8), []
 
         def write(number: int) -> None:
@@ -77,13 +77,13 @@ class ObjectStoreContract:
         assert fetched(store, f"{prefix}x") == bytes(won) * 1000
 
     @pytest.mark.parametrize(("size", "sha256"), [(4, hashlib.sha256(b"else").hexdigest())])
-    def test_other_bytes_than_said_are_refused(self, store: ObjectStore, prefix: str, size: int, sha256: str) -> None:
+    def test_wrong_size_or_hash_is_rejected(self, store: ObjectStore, prefix: str, size: int, sha256: str) -> None:
         with pytest.raises(CorruptCopy):
             store.put_new(f"{prefix}x", io.BytesIO(b"data"), size, sha256)
         assert list(store.list(prefix)) == []
 
-    def test_stat_describes(self, store: ObjectStore, prefix: str) -> None:
-        began_at = datetime.now(UTC) - timedelta(seconds=2)  # stores keep whole seconds
+    def test_stat_returns_metadata(self, store: ObjectStore, prefix: str) -> None:
+        began_at = datetime.now(UTC) - timedelta(seconds=2)  # stores keep only whole seconds
         put(store, f"{prefix}x", b"data")
         found = store.stat(f"{prefix}x")
         assert (found.key, found.size, found.sha256) == (f"{prefix}x", 4, hashlib.sha256(b"data").hexdigest())
@@ -91,7 +91,7 @@ class ObjectStoreContract:
         assert began_at <= found.modified_at <= datetime.now(UTC) + timedelta(seconds=2)
 
     @pytest.mark.parametrize("verb", ["stat", "open", "fetch"])
-    def test_what_is_not_there_is_not_found(self, store: ObjectStore, prefix: str, verb: str) -> None:
+    def test_missing_object_raises_not_found(self, store: ObjectStore, prefix: str, verb: str) -> None:
         arguments = (f"{prefix}none", io.BytesIO()) if verb == "fetch" else (f"{prefix}none",)
         with pytest.raises(NotFound, match="none") as caught:
             getattr(store, verb)(*arguments)
@@ -107,7 +107,7 @@ class ObjectStoreContract:
             found = [stat.key.removeprefix(prefix) for stat in store.list(prefix, after=prefix + after)]
             assert found == expected, after
 
-    def test_delete_may_be_called_twice(self, store: ObjectStore, prefix: str) -> None:
+    def test_delete_is_idempotent(self, store: ObjectStore, prefix: str) -> None:
         put(store, f"{prefix}x", b"data")
         put(store, f"{prefix}y", b"data")
         store.delete([f"{prefix}x", f"{prefix}none"])
@@ -116,7 +116,7 @@ class ObjectStoreContract:
         assert [found.key for found in store.list(prefix)] == [f"{prefix}y"]
         put(store, f"{prefix}x", b"again")
 
-    def test_an_open_object_can_be_read_in_any_order(self, store: ObjectStore, prefix: str) -> None:
+    def test_open_object_supports_random_access(self, store: ObjectStore, prefix: str) -> None:
         seed = choose_seed()
         dice = random.Random(seed)
         data = dice.randbytes(3_000_000)
@@ -137,13 +137,13 @@ class ObjectStoreContract:
         with store.open(f"{prefix}t.parquet") as source:
             assert pq.read_table(source, columns=["word"]).equals(table.select(["word"]))
 
-    def test_unfinished_leftovers_can_be_dropped_twice(self, store: ObjectStore, prefix: str) -> None:
+    def test_drop_unfinished_is_idempotent(self, store: ObjectStore, prefix: str) -> None:
         put(store, f"{prefix}x", b"data")
         store.drop_unfinished(datetime.now(UTC))
         assert store.drop_unfinished(datetime.now(UTC)) == 0
         assert fetched(store, f"{prefix}x") == b"data"
 
-    def test_the_newest_version_is_what_is_read(self, store: ObjectStore, prefix: str) -> None:
+    def test_reads_return_the_newest_version(self, store: ObjectStore, prefix: str) -> None:
         put(store, f"{prefix}x", b"data")
         put(store, f"{prefix}xy", b"other")
         newest = [version for version in store.versions(prefix) if version.is_latest]
@@ -157,7 +157,7 @@ class ObjectStoreContract:
         store.delete([f"{prefix}x"])
         assert {version.key for version in store.versions(prefix)} == {f"{prefix}xy"}
 
-    def test_what_was_not_locked_is_not(self, store: ObjectStore, prefix: str) -> None:
+    def test_object_is_unlocked_by_default(self, store: ObjectStore, prefix: str) -> None:
         put(store, f"{prefix}x", b"data")
         assert store.locked_until(f"{prefix}x") is None
         with pytest.raises(NotFound):

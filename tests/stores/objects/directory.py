@@ -1,7 +1,4 @@
-"""A folder as an ObjectStore: the trivial reference implementation, and a lake on a local or network disk.
-
-Does not: keep the sha256 it was given (a folder has no place for it); `stat` computes it.
-"""
+"""The reference implementation of ObjectStore, in a directory. It does not store the SHA-256; `stat` computes it."""
 
 from __future__ import annotations
 
@@ -34,14 +31,13 @@ _CHUNK_BYTES = 1 << 20
 
 @dataclass(frozen=True)
 class DirectoryObjects:
-    """Keep each object as a file below `root`; see `ports.ObjectStore` for the contract."""
+    """Stores each object as a file below `root`."""
 
     root: Path
 
     def put_new(
         self, key: str, file: IO[bytes], size: int, sha256: str, *, locked_until: datetime | None = None
     ) -> None:
-        """See `ObjectStore.put_new`."""
         if locked_until:
             hint = "Keep datasets with `lock: true` in an S3 bucket that was made for object lock."
             raise PermanentError("lock", key, "a folder cannot lock a file", hint)
@@ -54,30 +50,27 @@ class DirectoryObjects:
                 if (_hash(incoming), incoming.stat().st_size) != (sha256, size):
                     raise CorruptCopy("put", str(target), "bytes received have another hash or size")
                 target.parent.mkdir(parents=True, exist_ok=True)
-                # A hard link fails when the name is taken, and shows the whole file or nothing.
+                # A hard link fails if the name exists, and makes the whole file visible atomically.
                 os.link(incoming, target)
             finally:
                 incoming.unlink(missing_ok=True)
 
     def open(self, key: str) -> BinaryIO:
-        """See `ObjectStore.open`."""
         path = self._path(key)
         with _mapped("open", str(path)):
             return path.open("rb")
 
     def fetch(self, key: str, file: IO[bytes], version_id: str = "") -> None:
-        """See `ObjectStore.fetch`. A folder knows no hash to check against."""
+        """A directory stores no hash to verify."""
         with _mapped("fetch", str(self._path(key))), self._path(key).open("rb") as source:
             shutil.copyfileobj(source, file, _CHUNK_BYTES)
 
     def stat(self, key: str) -> ObjectStat:
-        """See `ObjectStore.stat`."""
         path = self._path(key)
         with _mapped("stat", str(path)):
             return self._stat(path, _hash(path))
 
     def list(self, prefix: str = "", *, after: str = "") -> Iterator[ObjectStat]:
-        """See `ObjectStore.list`."""
         with _mapped("list", str(self.root / prefix)):
             files = {path.relative_to(self.root).as_posix(): path for path in self.root.rglob("*") if path.is_file()}
         for key in sorted(files):
@@ -85,34 +78,31 @@ class DirectoryObjects:
                 try:
                     yield self._stat(files[key])
                 except FileNotFoundError:
-                    continue  # deleted meanwhile
+                    continue  # deleted concurrently
 
     def delete(self, keys: Iterable[str]) -> None:
-        """See `ObjectStore.delete`. Folders stay, so that no writer loses the folder it is about to use."""
+        """Directories are kept, since a concurrent writer may be about to use them."""
         for key in keys:
             with _mapped("delete", str(self._path(key))):
                 self._path(key).unlink(missing_ok=True)
 
     def is_versioned(self) -> bool:
-        """See `ObjectStore.is_versioned`."""
         return False
 
     def versions(self, prefix: str = "") -> Iterator[ObjectVersion]:
-        """See `ObjectStore.versions`."""
         for found in self.list(prefix):
             yield ObjectVersion(found.key, "", found.size, True, False, found.modified_at)
 
     def locked_until(self, key: str, version_id: str = "") -> datetime | None:
-        """See `ObjectStore.locked_until`."""
         self.stat(key)
         return None
 
     def made_of(self, key: str, version_id: str) -> str:
-        """See `ObjectStore.made_of`: a folder has no storage classes."""
+        """A directory has no storage classes."""
         return ""
 
     def drop_unfinished(self, older_than: datetime, *, prefix: str = "") -> int:
-        """See `ObjectStore.drop_unfinished`. What is being received has no key yet, and is ours alone."""
+        """Ignores the prefix: unfinished files have no key yet, and the directory has no other users."""
         with _mapped("drop unfinished", str(self.root)):
             old = [p for p in (self.root / _INCOMING).glob("*") if p.stat().st_mtime < older_than.timestamp()]
             for path in old:

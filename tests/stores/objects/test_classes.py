@@ -1,4 +1,4 @@
-"""Storage classes, restores, versions and locks: on SeaweedFS as far as it goes, on moto where it takes a Glacier."""
+"""Storage classes, restores, versions and locks: on SeaweedFS where supported, and on moto for Glacier."""
 
 from __future__ import annotations
 
@@ -62,7 +62,7 @@ def versioned_bucket(settings: Settings) -> S3Objects:
 
 
 class TestVersionedS3(ObjectStoreContract):
-    """The contract of every object store, in a bucket that keeps versions."""
+    """The object store contract in a versioned bucket."""
 
     @pytest.fixture
     def store(self, versioned_bucket: S3Objects) -> S3Objects:
@@ -70,20 +70,20 @@ class TestVersionedS3(ObjectStoreContract):
 
 
 def write(store: S3Objects, key: str, data: bytes, **options: object) -> str:
-    """Write as an application does: over what is there."""
+    """Overwrite an object, as an application would."""
     answer = store._client.put_object(Bucket=store.bucket, Key=key, Body=data, **options)
     return str(answer.get("VersionId", ""))
 
 
-def test_a_server_that_is_away_is_said_in_our_words() -> None:
+def test_unreachable_server_error_is_mapped() -> None:
     away = S3Objects("http://127.0.0.1:1", "none", SecretStr("key"), SecretStr("secret"))
-    for ask in (away.is_versioned, away.is_lockable, lambda: away.request_restore("x", 1)):
+    for request in (away.is_versioned, away.is_lockable, lambda: away.request_restore("x", 1)):
         with pytest.raises(errors.StoreUnavailable):
-            ask()
+            request()
 
 
 @pytest.mark.slow
-def test_a_change_of_class_keeps_all_else(store: S3Objects) -> None:
+def test_class_change_preserves_everything_else(store: S3Objects) -> None:
     data = b"picture" * 100_000
     kept = {"ContentType": "image/png", "CacheControl": "no-cache", "ContentDisposition": "inline"}
     sha256 = hashlib.sha256(data).hexdigest()
@@ -105,8 +105,8 @@ def test_a_change_of_class_keeps_all_else(store: S3Objects) -> None:
 
 
 @pytest.mark.slow
-def test_a_change_of_class_by_parts(store: S3Objects) -> None:
-    """Above 5 GiB S3 copies by ranges; here every object is above the limit."""
+def test_multipart_class_change(store: S3Objects) -> None:
+    """S3 copies in parts above 5 GiB; here every object is above the limit."""
     data = b"model" * 300_000
     write(store, "m", data, Metadata={"sha256": hashlib.sha256(data).hexdigest()}, ContentType="application/x-onnx",
           Tagging="team=a%2Bb%3Dc")  # fmt: skip
@@ -123,10 +123,12 @@ def test_a_change_of_class_by_parts(store: S3Objects) -> None:
 
 
 @pytest.mark.parametrize("by_parts", [False, True])
-def test_who_may_read_an_object_may_still(moto: Moto, by_parts: bool) -> None:
+def test_class_change_preserves_the_acl(moto: Moto, by_parts: bool) -> None:
     store = made(on_moto(moto))
     store = dataclasses.replace(store, whole_copy_max=1) if by_parts else store
-    keys = ("chart.png",) if by_parts else ("chart.png", "mine.png")  # moto forgets whose an upload in parts is
+    keys = (
+        ("chart.png",) if by_parts else ("chart.png", "mine.png")
+    )  # moto does not keep the owner of a multipart upload
     write(store, "chart.png", b"x" * 100, ACL="public-read")
     write(store, "mine.png", b"x" * 100)
 
@@ -141,13 +143,13 @@ def test_who_may_read_an_object_may_still(moto: Moto, by_parts: bool) -> None:
 
 
 def refuse(http_response: Any, parsed: dict[str, object], **_: object) -> None:
-    """Make an answer of S3 what a role without the right gets."""
+    """Turn an S3 response into the one that a role without the permission gets."""
     http_response.status_code = 403
     parsed["Error"] = {"Code": "AccessDenied", "Message": "Access Denied"}
 
 
 @pytest.mark.parametrize("denied", [("GetObjectRetention",), ("GetObjectRetention", "GetObjectLockConfiguration")])
-def test_where_nothing_is_locked_nobody_needs_the_right_to_see_locks(moto: Moto, denied: tuple[str, ...]) -> None:
+def test_bucket_without_locks_needs_no_permission_to_read_them(moto: Moto, denied: tuple[str, ...]) -> None:
     store = made(on_moto(moto))
     put(store, "chart", b"x")
     events = store._client.meta.events
@@ -161,8 +163,8 @@ def test_where_nothing_is_locked_nobody_needs_the_right_to_see_locks(moto: Moto,
             events.unregister(f"after-call.s3.{name}", refuse)
 
 
-def test_a_lock_that_we_may_not_see_is_not_lost(moto: Moto) -> None:
-    """A role without the right gets a head that says nothing of a lock."""
+def test_unreadable_lock_is_not_lost(moto: Moto) -> None:
+    """For a role without the permission, the HEAD response omits the lock."""
     store = made(on_moto(moto), lockable=True)
     until = datetime.now(UTC) + timedelta(days=1)
     write(
@@ -188,10 +190,10 @@ def test_a_lock_that_we_may_not_see_is_not_lost(moto: Moto) -> None:
     assert store.stat("audit").storage_class == "STANDARD"
 
 
-def test_a_copy_by_parts_is_completed_with_their_checksums(moto: Moto) -> None:
-    """AWS answers with them for an object under lock, and refuses the end without; moto does neither."""
-    store, completed = dataclasses.replace(made(on_moto(moto)), whole_copy_max=0, answer_seconds=31), []
-    events = store._client.meta.events  # of a client of its own, by that number
+def test_multipart_copy_is_completed_with_part_checksums(moto: Moto) -> None:
+    """For a locked object AWS returns part checksums and requires them on completion; moto does neither."""
+    store, completed = dataclasses.replace(made(on_moto(moto)), whole_copy_max=0, timeout_seconds=31), []
+    events = store._client.meta.events  # the unusual timeout gives this store its own client
     events.register(
         "after-call.s3.UploadPartCopy", lambda parsed, **_: parsed["CopyPartResult"].update(ChecksumSHA256="c2hh")
     )
@@ -202,7 +204,7 @@ def test_a_copy_by_parts_is_completed_with_their_checksums(moto: Moto) -> None:
 
 
 @pytest.mark.slow
-def test_a_change_may_be_made_twice(store: S3Objects) -> None:
+def test_class_change_is_idempotent(store: S3Objects) -> None:
     put(store, "x", b"data")
     etag = store.stat("x").etag
     first = store.change_class("x", "STANDARD_IA", etag)
@@ -211,7 +213,7 @@ def test_a_change_may_be_made_twice(store: S3Objects) -> None:
     assert fetched(store, "x") == b"data"
 
 
-def test_another_object_is_left_alone(store: S3Objects) -> None:
+def test_class_change_leaves_a_different_object_alone(store: S3Objects) -> None:
     put(store, "x", b"data")
     etag = store.stat("x").etag
     write(store, "x", b"other")
@@ -224,8 +226,8 @@ def test_another_object_is_left_alone(store: S3Objects) -> None:
         store.change_class("x", "STANDARD_IA", etag)
 
 
-def test_a_change_that_was_cut_off_is_finished_by_the_next(server: S3Objects) -> None:
-    """Killed after the copy and before the source went: the copy says what it was made of."""
+def test_interrupted_class_change_is_finished_by_the_next(server: S3Objects) -> None:
+    """After a kill between the copy and the deletion of its source, the copy's metadata names the source."""
     store = made(server, versioned=True)
     put(store, "x", b"data")
     etag = store.stat("x").etag
@@ -237,8 +239,8 @@ def test_a_change_that_was_cut_off_is_finished_by_the_next(server: S3Objects) ->
     assert store.finish_change("x").storage_class == "STANDARD_IA"
 
 
-def test_a_copy_that_was_made_twice_goes_with_its_source(server: S3Objects) -> None:
-    """As where the answer is lost, and the client asks again by itself."""
+def test_duplicate_copy_is_deleted_with_its_source(server: S3Objects) -> None:
+    """This happens when the response is lost and the client retries."""
     store = made(server, versioned=True)
     put(store, "x", b"data")
     etag, head = store.stat("x").etag, store._head("x")
@@ -252,8 +254,8 @@ def test_a_copy_that_was_made_twice_goes_with_its_source(server: S3Objects) -> N
 
 @pytest.mark.slow
 @pytest.mark.parametrize("finder", ["finish_change", "change_class"])
-def test_of_what_was_overwritten_our_copy_goes(server: S3Objects, finder: str) -> None:
-    """Somebody writes between copy and finish: what they wrote stays, and what was there before, once each."""
+def test_copy_of_an_overwritten_object_is_deleted(server: S3Objects, finder: str) -> None:
+    """After a write between copy and finish, the new and the original version each remain exactly once."""
     store = made(server, versioned=True)
     put(store, "x", b"data")
     etag = store.stat("x").etag
@@ -267,8 +269,8 @@ def test_of_what_was_overwritten_our_copy_goes(server: S3Objects, finder: str) -
 
 
 @pytest.mark.slow
-def test_an_overwrite_at_the_same_instant_is_what_counts(settings: Settings) -> None:
-    """SeaweedFS looks at a copy's conditions without a lock, so some copies end up over a newer version."""
+def test_concurrent_overwrite_wins(settings: Settings) -> None:
+    """SeaweedFS checks a copy's conditions without a lock, so some copies end up above a newer version."""
     store = made(on_seaweed(settings), versioned=True)
     outcomes: list[str] = []
     for number in range(60):
@@ -301,12 +303,12 @@ def test_an_overwrite_at_the_same_instant_is_what_counts(settings: Settings) -> 
 
 
 @pytest.mark.slow
-def test_deep_archive_says_so_at_once_and_is_readable_once_restored(moto: Moto) -> None:
+def test_deep_archive_fails_fast_and_is_readable_after_restore(moto: Moto) -> None:
     store = made(on_moto(moto), versioned=True)
     put(store, "x", b"data")
     store.change_class("x", "DEEP_ARCHIVE", store.stat("x").etag)
     for attempt in (lambda: fetched(store, "x"), lambda: store.open("x").read()):
-        with pytest.raises(errors.InDeepArchive, match="no restore was asked for") as caught:
+        with pytest.raises(errors.InDeepArchive, match="no restore was requested") as caught:
             attempt()
         assert (caught.value.key, caught.value.is_requested) == ("x", False)
         assert pickle.loads(pickle.dumps(caught.value)).key == "x"
@@ -314,7 +316,7 @@ def test_deep_archive_says_so_at_once_and_is_readable_once_restored(moto: Moto) 
     assert {store.restore_status("x").state for _ in range(20)} == {RestoreState.NONE}
     assert store.request_restore("x", 3).state is RestoreState.REQUESTED
     assert store.request_restore("x", 3).state is RestoreState.REQUESTED
-    with pytest.raises(errors.InDeepArchive, match="under way") as caught:
+    with pytest.raises(errors.InDeepArchive, match="in progress") as caught:
         fetched(store, "x")
     assert caught.value.is_requested
     states = [store.restore_status("x") for _ in range(20)]
@@ -326,7 +328,7 @@ def test_deep_archive_says_so_at_once_and_is_readable_once_restored(moto: Moto) 
     assert store.request_restore("x", 1).until == states[-1].until, "asked again for less, it stays as long"
 
 
-def test_what_is_in_deep_archive_cannot_change_its_class(moto: Moto) -> None:
+def test_object_in_deep_archive_cannot_change_class(moto: Moto) -> None:
     store = made(on_moto(moto))
     put(store, "x", b"data")
     etag = store.change_class("x", "DEEP_ARCHIVE", store.stat("x").etag).etag
@@ -334,7 +336,7 @@ def test_what_is_in_deep_archive_cannot_change_its_class(moto: Moto) -> None:
         store.change_class("x", "STANDARD", etag)
 
 
-def test_a_store_without_restores_has_everything_at_hand(settings: Settings) -> None:
+def test_store_without_restores_reports_available(settings: Settings) -> None:
     store = made(on_seaweed(settings))
     put(store, "x", b"data")
     store.change_class("x", "DEEP_ARCHIVE", store.stat("x").etag)
@@ -342,8 +344,8 @@ def test_a_store_without_restores_has_everything_at_hand(settings: Settings) -> 
     assert fetched(store, "x") == b"data"
 
 
-# moto forgets the lock of an upload in parts, and refuses one on a copy.
-def test_a_lock_keeps_every_version_until_its_date(settings: Settings) -> None:
+# moto drops the lock of a multipart upload, and rejects one on a copy.
+def test_lock_protects_every_version_until_it_expires(settings: Settings) -> None:
     store = made(on_seaweed(settings), lockable=True)
     until = (datetime.now(UTC) + timedelta(days=1)).replace(microsecond=0)
     data = b"log"
@@ -363,7 +365,7 @@ def test_a_lock_keeps_every_version_until_its_date(settings: Settings) -> None:
 
 
 @pytest.mark.slow
-def test_a_lock_ends_at_its_date(settings: Settings) -> None:
+def test_lock_expires_on_time(settings: Settings) -> None:
     store = made(on_seaweed(settings), lockable=True)
     until = (datetime.now(UTC) + timedelta(seconds=4)).replace(microsecond=0)
     store.put_new("x", io.BytesIO(b"log"), 3, hashlib.sha256(b"log").hexdigest(), locked_until=until)
@@ -373,7 +375,7 @@ def test_a_lock_ends_at_its_date(settings: Settings) -> None:
     assert list(store.versions("x")) == []
 
 
-def test_a_lock_on_an_object_that_goes_up_in_parts(settings: Settings) -> None:
+def test_multipart_upload_can_be_locked(settings: Settings) -> None:
     store = dataclasses.replace(made(on_seaweed(settings), lockable=True), whole_bytes_max=0)
     until = (datetime.now(UTC) + timedelta(days=1)).replace(microsecond=0)
     store.put_new("x", io.BytesIO(b"log"), 3, hashlib.sha256(b"log").hexdigest(), locked_until=until)
@@ -401,7 +403,7 @@ def test_delete_leaves_no_version_and_no_marker(server: S3Objects) -> None:
 
 
 @pytest.mark.slow
-def test_an_expired_object_goes_and_what_was_written_over_it_stays(server: S3Objects) -> None:
+def test_deleting_an_expired_object_keeps_its_overwrite(server: S3Objects) -> None:
     store = made(server, versioned=True)
     later = datetime.now(UTC) + timedelta(hours=1)
     put(store, "same", b"old")

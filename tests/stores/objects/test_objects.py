@@ -1,4 +1,4 @@
-"""The object stores against their contract, and S3 against a network that breaks."""
+"""The object stores against their contract, and S3 under network faults."""
 
 from __future__ import annotations
 
@@ -31,13 +31,13 @@ from tests.stores.objects.contract_objects import ObjectStoreContract, fetched, 
 from tests.stores.objects.directory import DirectoryObjects
 from tiering import errors
 from tiering.settings import Settings
-from tiering.stores.objects.client import ANSWER_SECONDS
+from tiering.stores.objects.client import TIMEOUT_SECONDS
 from tiering.stores.objects.errors import BY_CLASS, mapped, translate
 from tiering.stores.objects.listing import STATS
 from tiering.stores.objects.s3 import PART_BYTES, S3Objects
 
-# Mistakes of a caller or of a configuration file: nothing a running store can answer. A class that is new in botocore
-# makes the test below fail until someone has put it here or given it a row of its own.
+# Mistakes in calls or in the configuration, which no running store can cause. A class that is new in botocore fails the
+# test below until it is added here or to BY_CLASS.
 BY_MISTAKE = """
 AliasConflictParameterError ApiVersionNotFoundError AwsChunkedWrapperError BaseEndpointResolverError BotoCoreError
 ConfigNotFound ConfigParseError DataNotFoundError EndpointProviderError EndpointResolutionError EndpointVariantError
@@ -77,14 +77,14 @@ class TestDirectory(ObjectStoreContract):
     def store(self, tmp_path: Path) -> DirectoryObjects:
         return DirectoryObjects(tmp_path / "objects")
 
-    def test_a_folder_does_not_pretend_to_lock(self, store: DirectoryObjects) -> None:
+    def test_directory_rejects_locks(self, store: DirectoryObjects) -> None:
         with pytest.raises(errors.PermanentError, match="cannot lock"):
             store.put_new("x", io.BytesIO(b""), 0, hashlib.sha256(b"").hexdigest(), locked_until=datetime.now(UTC))
         assert list(store.list()) == []
         assert not store.is_versioned()
 
     @pytest.mark.parametrize("key", ["", "/etc/passwd", "../up", "a//b", ".incoming/x"])
-    def test_a_key_stays_in_its_folder(self, store: DirectoryObjects, key: str) -> None:
+    def test_key_cannot_escape_the_directory(self, store: DirectoryObjects, key: str) -> None:
         with pytest.raises(ValueError, match="not an object key"):
             store.stat(key)
 
@@ -96,7 +96,7 @@ class TestS3(ObjectStoreContract):
 
 
 class TestS3InParts(ObjectStoreContract):
-    """The same contract when every object goes up in parts."""
+    """The same contract when every upload is multipart."""
 
     @pytest.fixture
     def store(self, bucket: S3Objects) -> S3Objects:
@@ -104,7 +104,7 @@ class TestS3InParts(ObjectStoreContract):
 
     @pytest.mark.slow
     @pytest.mark.skip(reason="SeaweedFS 4.48 checks If-None-Match of a completion without a lock; see WHOLE_BYTES_MAX")
-    def test_of_many_writers_at_once_one_wins(self) -> None: ...
+    def test_one_concurrent_writer_wins(self) -> None: ...
 
 
 @pytest.fixture
@@ -116,7 +116,7 @@ def proxy(bucket: S3Objects) -> Iterator[FaultyProxy]:
 
 @pytest.fixture
 def shaky(bucket: S3Objects, proxy: FaultyProxy) -> S3Objects:
-    """The bucket as seen through the proxy; objects of two parts and more go up in parts."""
+    """The bucket behind the proxy. Objects of two or more parts use multipart uploads."""
     return dataclasses.replace(bucket, endpoint_url=proxy.url, whole_bytes_max=2 * PART_BYTES - 1)
 
 
@@ -127,7 +127,7 @@ ANSWER_500 = {"answer": http_answer("500 Internal Server Error", "InternalError"
 @pytest.mark.slow
 @pytest.mark.parametrize("fault", [CUT, ANSWER_500], ids=["cut half-way", "answers 500"])
 @pytest.mark.parametrize("size", [2_000_000, 2 * PART_BYTES + 5], ids=["whole", "in parts"])
-def test_a_broken_upload_leaves_nothing_and_can_be_repeated(
+def test_broken_upload_leaves_nothing_and_can_be_retried(
     bucket: S3Objects, shaky: S3Objects, proxy: FaultyProxy, fault: dict[str, int], size: int
 ) -> None:
     key, data = f"{uuid.uuid4().hex}/x", random.Random(1).randbytes(size)
@@ -144,7 +144,7 @@ def test_a_broken_upload_leaves_nothing_and_can_be_repeated(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("fault", [CUT, ANSWER_500], ids=["cut half-way", "answers 500"])
-def test_a_broken_download_is_an_error_and_can_be_repeated(
+def test_broken_download_raises_and_can_be_retried(
     bucket: S3Objects, shaky: S3Objects, proxy: FaultyProxy, fault: dict[str, int]
 ) -> None:
     key, data = f"{uuid.uuid4().hex}/x", random.Random(2).randbytes(8_000_000)
@@ -160,7 +160,7 @@ def test_a_broken_download_is_an_error_and_can_be_repeated(
         assert file.read() == data
 
 
-def test_one_broken_answer_is_bridged(bucket: S3Objects, shaky: S3Objects, proxy: FaultyProxy) -> None:
+def test_one_broken_response_is_retried(bucket: S3Objects, shaky: S3Objects, proxy: FaultyProxy) -> None:
     key, data = f"{uuid.uuid4().hex}/x", random.Random(3).randbytes(8_000_000)
     put(bucket, key, data)
     with proxy.fault(Fault("down", after_bytes=3_000_000, times=1)) as happened:
@@ -190,7 +190,7 @@ def test_one_broken_answer_is_bridged(bucket: S3Objects, shaky: S3Objects, proxy
         (http_answer("400 Bad Request", "BadDigest", "other bytes"), errors.CorruptCopy),
     ],
 )
-def test_an_answer_becomes_the_error_to_react_to(
+def test_error_response_maps_to_the_right_exception(
     shaky: S3Objects, proxy: FaultyProxy, answer: bytes, family: type[errors.TieringError]
 ) -> None:
     with proxy.fault(Fault(answer=answer)), pytest.raises(family) as caught:
@@ -199,9 +199,7 @@ def test_an_answer_becomes_the_error_to_react_to(
     assert type(pickle.loads(pickle.dumps(caught.value))) is family
 
 
-def test_a_copy_whose_answer_was_cut_is_to_be_tried_again(
-    bucket: S3Objects, shaky: S3Objects, proxy: FaultyProxy
-) -> None:
+def test_truncated_copy_response_is_transient(bucket: S3Objects, shaky: S3Objects, proxy: FaultyProxy) -> None:
     key = f"{uuid.uuid4().hex}/x"
     put(bucket, key, b"data")
     head = bucket._head(key)
@@ -210,43 +208,43 @@ def test_a_copy_whose_answer_was_cut_is_to_be_tried_again(
 
 
 @pytest.mark.slow
-def test_the_copy_of_a_large_object_may_take_longer_than_other_answers(bucket, shaky, proxy) -> None:
+def test_copy_of_a_large_object_gets_a_longer_timeout(bucket, shaky, proxy) -> None:
     key = f"{uuid.uuid4().hex}/x"
     put(bucket, key, bytes(65 << 20))
     proxy.held_up[b"x-amz-copy-source"] = 6
-    changed = dataclasses.replace(shaky, answer_seconds=5).change_class(key, "STANDARD_IA", bucket.stat(key).etag)
+    changed = dataclasses.replace(shaky, timeout_seconds=5).change_class(key, "STANDARD_IA", bucket.stat(key).etag)
     assert changed.storage_class == "STANDARD_IA"
 
 
 @pytest.mark.slow
-def test_an_answer_is_whole_or_an_error_wherever_it_is_cut(bucket, shaky, proxy) -> None:
+def test_response_cut_anywhere_is_complete_or_an_error(bucket, shaky, proxy) -> None:
     key = f"{uuid.uuid4().hex}/x"
     put(bucket, key, b"data")
     bucket.change_class(key, "GLACIER_IR", bucket.stat(key).etag)
-    asked_once = dataclasses.replace(shaky, answer_seconds=ANSWER_SECONDS - 1)
-    for ask in (lambda store: store.stat(key), lambda store: list(store.list(key))):
-        right = ask(bucket)
+    no_retries = dataclasses.replace(shaky, timeout_seconds=TIMEOUT_SECONDS - 1)
+    for request in (lambda store: store.stat(key), lambda store: list(store.list(key))):
+        right = request(bucket)
         for length in itertools.count(1, 7):
             with proxy.fault(Fault("down", after_bytes=length)), suppress(errors.StoreUnavailable):
-                assert ask(asked_once) == right, f"cut after {length} bytes"
+                assert request(no_retries) == right, f"cut after {length} bytes"
                 break
         assert length > 200
 
 
-def test_a_store_without_the_class_says_what_to_take_out(shaky: S3Objects, proxy: FaultyProxy) -> None:
+def test_unsupported_storage_class_has_a_hint(shaky: S3Objects, proxy: FaultyProxy) -> None:
     answer = http_answer("400 Bad Request", "InvalidStorageClass", "Invalid storage class.")
-    with proxy.fault(Fault(answer=answer)), pytest.raises(errors.Unsupported, match="take `storage` out"):
+    with proxy.fault(Fault(answer=answer)), pytest.raises(errors.Unsupported, match="remove `storage` from"):
         put(shaky, f"{uuid.uuid4().hex}/x", b"data")
 
 
-def test_a_lock_in_minios_words_is_a_refusal_and_no_failure(shaky, proxy) -> None:
+def test_minio_lock_error_is_recognised(shaky, proxy) -> None:
     error = "<Key>x</Key><VersionId>1</VersionId><Code>InvalidRequest</Code><Message>Object is WORM protected</Message>"
     answer = f"HTTP/1.1 200 OK\r\nConnection: close\r\n\r\n<DeleteResult><Error>{error}</Error></DeleteResult>"
     with proxy.fault(Fault(answer=answer.encode())):
         assert shaky._delete([("x", "1")]) == [("x", "1")]
 
 
-def test_a_store_that_is_away_is_unavailable(bucket: S3Objects) -> None:
+def test_unreachable_store_is_unavailable(bucket: S3Objects) -> None:
     with socket.create_server(("127.0.0.1", 0)) as taken:
         port = taken.getsockname()[1]
     away = dataclasses.replace(bucket, endpoint_url=f"http://127.0.0.1:{port}")
@@ -254,7 +252,7 @@ def test_a_store_that_is_away_is_unavailable(bucket: S3Objects) -> None:
         away.stat("x")
 
 
-def test_wrong_credentials_are_refused_without_telling_them(bucket: S3Objects) -> None:
+def test_wrong_credentials_are_rejected_and_not_leaked(bucket: S3Objects) -> None:
     wrong = dataclasses.replace(bucket, secret_key=SecretStr("hunter2hunter2"))
     for attempt in (lambda: wrong.stat("x"), lambda: list(wrong.list()), lambda: put(wrong, "x", b"data")):
         with pytest.raises(errors.AccessDenied, match="TIERING_S3_SECRET_KEY") as caught:
@@ -264,8 +262,8 @@ def test_wrong_credentials_are_refused_without_telling_them(bucket: S3Objects) -
 
 
 @pytest.mark.slow
-def test_without_keys_those_of_the_machine_are_used(bucket: S3Objects) -> None:
-    """By botocore and by DuckDB, in a process of its own: credentials are kept for as long as one lives."""
+def test_default_credential_chain_is_used_without_keys(bucket: S3Objects) -> None:
+    """For botocore and DuckDB. Runs in a subprocess, because credentials are cached for the life of a process."""
     key = f"{uuid.uuid4().hex}.txt"
     put(bucket, key, b"read with the machine's keys")
     program = f"""
@@ -281,12 +279,14 @@ with duckdb_connection(objects) as connection:
     keys = bucket.credentials()
     given = {"AWS_ACCESS_KEY_ID": keys.access_key, "AWS_SECRET_ACCESS_KEY": keys.secret_key}
     environment = os.environ | given | {"AWS_EC2_METADATA_DISABLED": "true"}
-    told = subprocess.run([sys.executable, "-c", program], env=environment, capture_output=True, text=True, check=True)
-    assert told.stdout == 2 * "read with the machine's keys\n" + "bar False\n"
+    result = subprocess.run(
+        [sys.executable, "-c", program], env=environment, capture_output=True, text=True, check=True
+    )
+    assert result.stdout == 2 * "read with the machine's keys\n" + "bar False\n"
 
 
 @pytest.mark.slow
-def test_a_listing_is_what_botocore_reads_at_a_part_of_its_calls(bucket: S3Objects) -> None:
+def test_listing_matches_botocore_with_fewer_calls(bucket: S3Objects) -> None:
     prefix = uuid.uuid4().hex
     for name in ("a b", "a+b", "a%2Fb", "a%252Fb", "<Contents>&amp;", "行情/é", *map(str, range(60))):
         put(bucket, f"{prefix}/{name}", name.encode())
@@ -294,31 +294,31 @@ def test_a_listing_is_what_botocore_reads_at_a_part_of_its_calls(bucket: S3Objec
     plain = botocore.session.get_session().create_client(
         "s3", bucket.region, endpoint_url=bucket.endpoint_url, aws_access_key_id=key, aws_secret_access_key=secret
     )
-    ask = functools.partial(plain.list_objects_v2, Bucket=bucket.bucket, Prefix=prefix)
-    theirs = [(one["Key"], one["Size"], one["ETag"].strip('"'), one["LastModified"]) for one in ask()["Contents"]]
+    request = functools.partial(plain.list_objects_v2, Bucket=bucket.bucket, Prefix=prefix)
+    theirs = [(one["Key"], one["Size"], one["ETag"].strip('"'), one["LastModified"]) for one in request()["Contents"]]
     pages = list(bucket._pages("list", "list_objects_v2", prefix, PaginationConfig={"PageSize": 25}))
     assert [len(page[STATS]) for page in pages] == [25, 25, 16]
     assert [dataclasses.astuple(stat)[:4] for page in pages for stat in page[STATS]] == theirs
-    assert calls(lambda: list(bucket.list(prefix)), "_parse_shape") < 5 < len(theirs) < calls(ask, "_parse_shape")
+    assert calls(lambda: list(bucket.list(prefix)), "_parse_shape") < 5 < len(theirs) < calls(request, "_parse_shape")
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("body", ["", "<html>Sign in</html>", "<ListBucketResult><Contents><Key>a", "<Error></Error>"])
-def test_what_is_no_whole_listing_is_not_an_empty_one(shaky: S3Objects, proxy: FaultyProxy, body: str) -> None:
-    asked_once = dataclasses.replace(shaky, answer_seconds=ANSWER_SECONDS - 1)
+def test_invalid_listing_is_not_treated_as_empty(shaky: S3Objects, proxy: FaultyProxy, body: str) -> None:
+    no_retries = dataclasses.replace(shaky, timeout_seconds=TIMEOUT_SECONDS - 1)
     answer = f"HTTP/1.1 200 OK\r\nConnection: close\r\n\r\n{body}".encode()
     with proxy.fault(Fault(answer=answer)), pytest.raises(errors.StoreUnavailable):
-        list(asked_once.list("a"))
+        list(no_retries.list("a"))
 
 
-def test_a_bucket_that_is_missing_is_named(settings: Settings) -> None:
+def test_missing_bucket_error_names_the_setting(settings: Settings) -> None:
     keys = settings.s3_access_key, settings.s3_secret_key
     with pytest.raises(errors.NotFound, match="TIERING_LAKE_BUCKET"):
         list(S3Objects(settings.s3_url, "no-such-bucket", *keys).list())
 
 
-def test_a_changed_byte_is_found_on_the_way_back(bucket: S3Objects) -> None:
-    """The hash that `put_new` was given comes back with the object and is checked."""
+def test_fetch_detects_a_changed_byte(bucket: S3Objects) -> None:
+    """The hash passed to `put_new` is returned with the object and verified."""
     key = f"{uuid.uuid4().hex}/x"
     sha256 = hashlib.sha256(b"data").hexdigest()
     bucket._client.put_object(Bucket=bucket.bucket, Key=key, Body=b"dbta", Metadata={"sha256": sha256})
@@ -326,7 +326,7 @@ def test_a_changed_byte_is_found_on_the_way_back(bucket: S3Objects) -> None:
         bucket.fetch(key, io.BytesIO())
 
 
-def test_an_upload_nobody_completed_is_dropped(bucket: S3Objects) -> None:
+def test_incomplete_upload_is_dropped(bucket: S3Objects) -> None:
     key = f"{uuid.uuid4().hex}/x"
     upload = bucket._client.create_multipart_upload(Bucket=bucket.bucket, Key=key)["UploadId"]
     bucket._client.upload_part(Bucket=bucket.bucket, Key=key, UploadId=upload, PartNumber=1, Body=b"data")
@@ -334,7 +334,7 @@ def test_an_upload_nobody_completed_is_dropped(bucket: S3Objects) -> None:
     assert bucket.drop_unfinished(datetime.now(UTC) + timedelta(minutes=1)) == 1
 
 
-def test_an_upload_under_another_prefix_is_left_alone(bucket: S3Objects) -> None:
+def test_upload_under_another_prefix_is_kept(bucket: S3Objects) -> None:
     ours, theirs = (f"{uuid.uuid4().hex}/" for _ in range(2))
     for prefix in (ours, theirs):
         bucket._client.create_multipart_upload(Bucket=bucket.bucket, Key=f"{prefix}x")
@@ -343,7 +343,7 @@ def test_an_upload_under_another_prefix_is_left_alone(bucket: S3Objects) -> None
     assert bucket.drop_unfinished(later, prefix=theirs) == 1, "it was still there"
 
 
-def test_every_botocore_exception_has_an_answer() -> None:
+def test_every_botocore_exception_is_mapped() -> None:
     classes = [
         found
         for found in vars(boto).values()
@@ -354,15 +354,15 @@ def test_every_botocore_exception_has_an_answer() -> None:
     for found in classes:
         row = next((theirs for theirs, _ in BY_CLASS if issubclass(found, theirs)), None)
         is_client_error = issubclass(found, boto.ClientError)
-        assert is_client_error or row is not None, f"{found.__name__}: give it a row in objects_errors.BY_CLASS"
+        assert is_client_error or row is not None, f"{found.__name__}: give it a row in objects/errors.py: BY_CLASS"
         if row in (boto.BotoCoreError, boto.UndefinedModelAttributeError):
             assert found.__name__ in BY_MISTAKE.split(), f"{found.__name__}: new in botocore? Decide what it means"
 
 
-def test_an_unknown_answer_is_judged_by_its_status() -> None:
-    def judge(status: int) -> type[errors.TieringError]:
+def test_unknown_error_code_is_mapped_by_status() -> None:
+    def mapped_class(status: int) -> type[errors.TieringError]:
         answer = {"Error": {"Code": "Strange"}, "ResponseMetadata": {"HTTPStatusCode": status}}
         return type(translate(boto.ClientError(answer, "GetObject"), "get", "x"))
 
-    assert judge(502) is errors.StoreUnavailable
-    assert judge(418) is errors.PermanentError
+    assert mapped_class(502) is errors.StoreUnavailable
+    assert mapped_class(418) is errors.PermanentError

@@ -1,4 +1,4 @@
-"""What the tests of COPY share: a server, tables described as the planner sees them, and the torture set."""
+"""Shared helpers of the COPY tests: connections, table descriptions and the set of difficult values."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ def connect(url: str) -> Connection:
 
 
 def run(url: str, *statements: str) -> list[tuple[object, ...]]:
-    """Run statements in one transaction; give the rows of the last, if it has some."""
+    """Run statements in one transaction and return the rows of the last one, if any."""
     connection = connect(url)
     try:
         with connection, connection.cursor() as cursor:
@@ -91,7 +91,7 @@ def make_torture(url: str, table: str = "torture") -> tuple[Column, ...]:
 
 
 def differences(url: str, one: str, other: str) -> int:
-    """Count the rows that only one of two tables has, by every value's text: `=` would take -0 for 0."""
+    """Count the rows that are in only one of two tables, comparing as text: `=` would treat -0 as 0."""
     (row,) = run(
         url,
         f"SELECT (SELECT count(*) FROM (SELECT t::text FROM {one} t EXCEPT ALL SELECT t::text FROM {other} t) x)"

@@ -1,4 +1,4 @@
-"""PostgreSQL → Arrow → Parquet → PostgreSQL keeps every value; a broken stream is never a short read."""
+"""PostgreSQL → Arrow → Parquet → PostgreSQL preserves every value, and a broken stream is never a short read."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def second_url(fresh_two_database_settings: Settings) -> str:
     return fresh_two_database_settings.warm_pg_url.get_secret_value()
 
 
-def test_every_value_survives_hot_to_lake_and_back(pg_url: str, tmp_path: Path) -> None:
+def test_every_value_round_trips_through_the_lake(pg_url: str, tmp_path: Path) -> None:
     columns = make_torture(pg_url)
     file = tmp_path / "torture.parquet"
     written = write_parquet(read_batches(connect(pg_url), "torture", columns), columns, ("id",), file)
@@ -51,7 +51,7 @@ def test_every_value_survives_hot_to_lake_and_back(pg_url: str, tmp_path: Path) 
     assert differences(pg_url, "torture", "back") == 0
 
 
-def test_the_fingerprint_of_every_type_is_the_same_on_both_sides(pg_url: str, tmp_path: Path) -> None:
+def test_fingerprint_of_every_type_matches_on_both_sides(pg_url: str, tmp_path: Path) -> None:
     columns = make_torture(pg_url)
     file = tmp_path / "torture.parquet"
     write_parquet(read_batches(connect(pg_url), "torture", columns), columns, ("id",), file)
@@ -64,7 +64,7 @@ def test_the_fingerprint_of_every_type_is_the_same_on_both_sides(pg_url: str, tm
 
 
 @pytest.mark.slow
-def test_parallel_readers_see_one_snapshot_once(pg_url: str) -> None:
+def test_parallel_readers_read_one_snapshot_exactly_once(pg_url: str) -> None:
     columns = make_bars(pg_url, "bars", symbols=50, minutes=400)
     batches = read_parallel(lambda: connect(pg_url), "bars", columns, readers=3, rows_per_batch=1000)
     first = next(batches)
@@ -78,7 +78,7 @@ def test_parallel_readers_see_one_snapshot_once(pg_url: str) -> None:
 
 
 @pytest.mark.slow
-def test_a_pump_carries_every_value_between_databases(pg_url: str, second_url: str) -> None:
+def test_stream_table_preserves_every_value(pg_url: str, second_url: str) -> None:
     columns = make_torture(pg_url)
     make_torture(second_url, "copy")
     run(second_url, "DELETE FROM copy")
@@ -92,7 +92,7 @@ def test_a_pump_carries_every_value_between_databases(pg_url: str, second_url: s
 
 
 @pytest.mark.slow
-def test_rows_wider_than_the_buffers_pass(pg_url: str, second_url: str) -> None:
+def test_rows_wider_than_the_buffers_are_copied(pg_url: str, second_url: str) -> None:
     run(pg_url, "CREATE TABLE wide AS SELECT i, repeat(chr(64 + i), 3000000) AS t FROM generate_series(1, 3) i")
     run(second_url, "CREATE TABLE wide (i integer, t text)")
     columns = describe(pg_url, "wide")
@@ -103,7 +103,7 @@ def test_rows_wider_than_the_buffers_pass(pg_url: str, second_url: str) -> None:
 
 
 @pytest.mark.slow
-def test_many_specials_and_no_rows_at_all(pg_url: str) -> None:
+def test_many_special_values_and_empty_table(pg_url: str) -> None:
     run(
         pg_url,
         "CREATE TABLE specials AS SELECT i, 'NaN'::numeric(9,2) AS n, 'infinity'::date AS d "
@@ -154,7 +154,7 @@ def test_a_backend_killed_while_writing_leaves_nothing(pg_url: str) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("victim", ["source", "target"])
-def test_a_pump_that_loses_a_side_commits_nothing(pg_url: str, second_url: str, victim: str) -> None:
+def test_stream_table_commits_nothing_if_one_side_fails(pg_url: str, second_url: str, victim: str) -> None:
     columns = make_bars(pg_url, "bars", symbols=100, minutes=3000)
     make_bars(second_url, "bars", symbols=0, minutes=0)
     source, target = connect(pg_url), connect(second_url)
@@ -193,7 +193,7 @@ def test_an_abandoned_iterator_closes_its_connection(pg_url: str) -> None:
     assert connection.closed
 
 
-def test_the_connection_is_usable_after_a_whole_read(pg_url: str) -> None:
+def test_connection_is_usable_after_a_complete_read(pg_url: str) -> None:
     columns = make_bars(pg_url, "bars", symbols=5, minutes=4)
     connection = connect(pg_url)
     for _ in range(2):
@@ -205,7 +205,7 @@ def test_the_connection_is_usable_after_a_whole_read(pg_url: str) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("scale", "value"), [(0, "1234567890123456789"), (1, "8999999999999999999.5"), (4, "1e15")])
-def test_a_number_that_outgrew_its_column_is_refused(pg_url: str, scale: int, value: str) -> None:
+def test_number_too_large_for_its_column_is_rejected(pg_url: str, scale: int, value: str) -> None:
     run(pg_url, f"CREATE TABLE grown (amount numeric(18,{scale}))")
     columns = describe(pg_url, "grown")
     run(pg_url, "ALTER TABLE grown ALTER amount TYPE numeric(30,4)", f"INSERT INTO grown VALUES ({value})")
@@ -213,7 +213,7 @@ def test_a_number_that_outgrew_its_column_is_refused(pg_url: str, scale: int, va
         list(read_batches(connect(pg_url), "grown", columns))
 
 
-def test_refusals_name_what_was_refused(pg_url: str) -> None:
+def test_errors_name_their_subject(pg_url: str) -> None:
     columns = make_bars(pg_url, "bars", symbols=5, minutes=4)
     with pytest.raises(NotFound, match="nowhere"):
         list(read_batches(connect(pg_url), "nowhere", columns))
@@ -227,7 +227,7 @@ def test_refusals_name_what_was_refused(pg_url: str) -> None:
         list(read_batches(connect(pg_url), "bars", columns))
 
 
-def test_a_process_with_very_many_open_files_reads_as_well(pg_url: str) -> None:
+def test_reading_works_with_high_file_descriptors(pg_url: str) -> None:
     columns = make_bars(pg_url, "bars", symbols=1, minutes=10)
     limits = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (limits[1], limits[1]))

@@ -1,4 +1,4 @@
-"""Rows written as COPY's text are the rows that asyncpg writes: `analytical` and `real_time` store the same values."""
+"""COPY text and asyncpg write the same rows, so `analytical` and `real_time` store the same values."""
 
 from __future__ import annotations
 
@@ -51,12 +51,12 @@ VALUES: dict[str, list[Any]] = {
     "text[]": [[], ["a", None, 'b"\\', "NULL", "{,}", "\n\t"], [["a"], ["b"]]],
     "integer[]": [[1, None, 3]],
 }  # fmt: skip
-"""By type, each written in a column of its own beside NULL."""
+"""Values by type. Each type is written to its own column, together with NULL."""
 
 
 @pytest.fixture(scope="module")
 def run(stack: Stack) -> Callable[[Callable[[Any], Awaitable[Any]]], Any]:
-    """Give a connection to a coroutine."""
+    """Run a coroutine with a connection."""
 
     def call(work: Callable[[Any], Awaitable[Any]]) -> Any:
         async def connected() -> Any:
@@ -71,7 +71,7 @@ def run(stack: Stack) -> Callable[[Callable[[Any], Awaitable[Any]]], Any]:
     return call
 
 
-def test_both_ways_of_writing_give_the_same_rows(run: Callable[..., Any]) -> None:
+def test_copy_text_and_asyncpg_write_the_same_rows(run: Callable[..., Any]) -> None:
     async def work(connection: Any) -> None:
         for place, (pg_type, values) in enumerate(VALUES.items()):
             pair = f"pair{place}"
@@ -99,7 +99,7 @@ def test_both_ways_of_writing_give_the_same_rows(run: Callable[..., Any]) -> Non
         ("bigint", 1.0), ("integer", "1"), ("jsonb", {"a": math.nan}), ("text", "a\0"),
     ],
 )  # fmt: skip
-def test_what_no_column_takes_is_refused_to_the_caller(pg_type: str, value: object) -> None:
+def test_invalid_values_are_rejected_before_copy(pg_type: str, value: object) -> None:
     with pytest.raises(PermanentError):
         encode_rows([(value,)], (pg_type,))
 
@@ -112,7 +112,7 @@ TEXTS = (
 @pytest.mark.slow
 @given(st.lists(st.tuples(TEXTS, TEXTS), min_size=1, max_size=6), st.data())
 @settings(deadline=None)
-def test_lines_are_read_back_and_cut_between_rows(
+def test_lines_are_decoded_and_split_between_rows(
     rows: list[tuple[str | None, str | None]], data: st.DataObject
 ) -> None:
     lines = encode_rows(rows, ("text", "text"))

@@ -1,4 +1,4 @@
-"""Our hashes are PostgreSQL's; a change of any one value is seen, and says in which column."""
+"""Our hashes match PostgreSQL's, and a change to any one value is detected and attributed to its column."""
 
 from __future__ import annotations
 
@@ -87,7 +87,7 @@ TYPES = """k text, i8 bigint, i4 integer, i2 smallint, d8 numeric(18,8), d2 nume
 @pytest.mark.slow
 @hypothesis_settings(max_examples=60, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture])
 @given(rows=ROWS)
-def test_our_hashes_are_postgresql_s(pg_url: str, rows: list[tuple[object, ...]]) -> None:
+def test_hashes_match_postgresql(pg_url: str, rows: list[tuple[object, ...]]) -> None:
     run(pg_url, "DROP TABLE IF EXISTS random", f"CREATE TABLE random ({TYPES})")
     columns = describe(pg_url, "random")
     schema = arrow_schema(columns)
@@ -106,8 +106,8 @@ def test_our_hashes_are_postgresql_s(pg_url: str, rows: list[tuple[object, ...]]
     assert again.differences(fingerprint_batches([batch], columns, ("k",))) == []
 
 
-def test_numbers_and_texts_of_every_length_hash_as_postgresql_s(pg_url: str) -> None:
-    """Short ones are hashed in words, side by side, and long ones by themselves: around each edge both must agree."""
+def test_numbers_and_strings_of_every_length_hash_like_postgresql(pg_url: str) -> None:
+    """Short values are hashed vectorised and long ones individually; both must agree around every boundary."""
     edges = {10**digits + step for digits in range(19) for step in (-1, 0, 1)} | {9 * 10**15 + step for step in (-1, 0)}
     numbers = sorted({sign * number for number in edges if number < 10**18 for sign in (-1, 1)})
     scales = range(9)
@@ -146,7 +146,7 @@ def _array(values: tuple[object, ...], kind: pa.DataType) -> pa.Array:
         ("amount", "0"),
     ],
 )
-def test_one_flipped_value_is_caught_and_named(pg_url: str, column: str, change: str) -> None:
+def test_one_changed_value_is_detected_and_named(pg_url: str, column: str, change: str) -> None:
     columns = make_bars(pg_url, "bars", symbols=10, minutes=20)
     before = fingerprint_of_table(pg_url, "bars", columns, BARS_KEY)
     run(pg_url, f"UPDATE bars SET {column} = {change} WHERE symbol = '605.SH' AND volume = 507")
@@ -177,8 +177,8 @@ PLANTED = {
 
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", PLANTED)
-def test_the_sums_alone_tell_every_value_from_every_other(pg_url, kind):
-    """Each value as the source beside each as the copy, NULL among them, with and without negative ones expected."""
+def test_hash_sums_distinguish_all_values(pg_url, kind):
+    """Compare every pair of source and copy values, including NULL, with and without expecting negative ones."""
     run(pg_url, f"CREATE TABLE one (k integer PRIMARY KEY, v {kind})", "INSERT INTO one VALUES (1), (2)")
     columns, copies, sources, unsigned = describe(pg_url, "one"), {}, {}, {}
     for value in ("NULL", *(f"'{text}'" for text in PLANTED[kind])):
@@ -197,7 +197,7 @@ def test_the_sums_alone_tell_every_value_from_every_other(pg_url, kind):
         )
 
 
-def test_values_swapped_between_two_rows_are_caught(pg_url: str) -> None:
+def test_swapped_values_are_detected(pg_url: str) -> None:
     columns = make_bars(pg_url, "bars", symbols=10, minutes=20)
     before = fingerprint_of_table(pg_url, "bars", columns, BARS_KEY)
     run(
@@ -209,7 +209,7 @@ def test_values_swapped_between_two_rows_are_caught(pg_url: str) -> None:
     assert [line.split(":")[0] for line in found] == ["column close"]
 
 
-def test_a_changed_key_a_lost_row_and_a_doubled_row_are_caught(pg_url: str) -> None:
+def test_changed_key_lost_row_and_duplicate_row_are_detected(pg_url: str) -> None:
     columns = make_bars(pg_url, "bars", symbols=10, minutes=20)
     batches = list(read_batches(connect(pg_url), "bars", columns))
     before = fingerprint_of_table(pg_url, "bars", columns, BARS_KEY)
@@ -235,17 +235,17 @@ def test_the_source_side_is_one_parallel_scan(pg_url: str) -> None:
         plan = "\n".join(str(row[0]) for row in cursor.fetchall())
     assert plan.count("Scan on") == 1
     assert "Parallel Seq Scan" in plan
-    # The key's hash is computed once per row, in the scan; above it only its result is used.
+    # The key's hash is computed once per row, in the scan; the nodes above only use its result.
     assert plan.split("Parallel Seq Scan")[0].count("Subquery Scan") <= 1
 
 
-def test_a_key_outside_the_columns_is_refused(pg_url: str) -> None:
+def test_key_outside_the_columns_is_rejected(pg_url: str) -> None:
     columns = make_bars(pg_url, "bars", symbols=1, minutes=1)
     with pytest.raises(SchemaMismatch, match="nothing"):
         fingerprint_query("bars", columns, ("nothing",))
 
 
-def test_days_are_days(pg_url: str, tmp_path: Path) -> None:
+def test_dates_hash_like_postgresql(pg_url: str, tmp_path: Path) -> None:
     run(pg_url, "CREATE TABLE days (d date PRIMARY KEY)", "INSERT INTO days VALUES ('2024-02-29')")
     (batch,) = read_batches(connect(pg_url), "days", describe(pg_url, "days"))
     assert batch.column("d").to_pylist() == [date(2024, 2, 29)]

@@ -1,4 +1,4 @@
-"""The PostgreSQL store: a malformed URL is refused without showing what is in it; connections are kept and replaced."""
+"""PostgreSQL connections: URL errors that hide secrets, session settings, pooling and failover."""
 
 from __future__ import annotations
 
@@ -25,13 +25,13 @@ from tiering.stores.postgres.pool import IDLE_MAX, OPEN_MAX, Pool
     "url",
     ["postgresql+psycopg2://bob:s3cret@h/db", "postgres:/bob:s3cret@h/db", "postgresql://bob:s3%zzcret@h/db"],
 )
-def test_a_malformed_url_is_refused_and_its_password_stays_secret(url: str) -> None:
+def test_malformed_url_is_rejected_without_leaking_its_password(url: str) -> None:
     database = Postgres(SecretStr(url), "hot PostgreSQL")
     with pytest.raises(errors.SettingsError, match="malformed") as caught, database.transaction("look", "around"):
         pass
-    told = str(caught.value) + "".join(traceback.format_exception(caught.value))
-    assert "s3cret" not in told
-    assert "zzcret" not in told
+    output = str(caught.value) + "".join(traceback.format_exception(caught.value))
+    assert "s3cret" not in output
+    assert "zzcret" not in output
     with pytest.raises(errors.SettingsError, match="malformed"):
         database.connect()
 
@@ -40,8 +40,8 @@ def pid(connection: Connection) -> int:
     return int(fetch(connection, "SELECT pg_backend_pid()")[0][0])
 
 
-def test_rows_that_a_policy_hides_are_an_error_and_never_missing(settings: Settings) -> None:
-    """Else a move would copy what it sees, and destroy the rest."""
+def test_row_level_security_raises_instead_of_hiding_rows(settings: Settings) -> None:
+    """Otherwise a move would copy the visible rows and destroy the rest."""
     database = Postgres(settings.hot_pg_url, "hot PostgreSQL")
     refused = pytest.raises(errors.TieringError, match="row-level security")
     with refused, database.transaction("read", "hidden rows") as connection:
@@ -53,20 +53,20 @@ def test_rows_that_a_policy_hides_are_an_error_and_never_missing(settings: Setti
         fetch(connection, "SELECT * FROM public.hidden")
 
 
-def test_a_pooler_that_ignores_our_settings_is_refused(settings: Settings) -> None:
-    """Locks do not pass it either. What PgBouncer itself says: `make matrix`."""
+def test_pooler_that_ignores_session_settings_is_rejected(settings: Settings) -> None:
+    """A pooler does not preserve locks either. `make matrix` tests PgBouncer itself."""
     database = Postgres(settings.hot_pg_url, "hot PostgreSQL")
     with closing(database.connect()) as connection:
-        database._demand_server(connection)
-        execute(connection, "RESET ALL")  # what a start-up packet asked for is the default of a session
-        database._demand_server(connection)
+        database._reject_pooler(connection)
+        execute(connection, "RESET ALL")  # start-up parameters are the session's defaults
+        database._reject_pooler(connection)
     ignoring = psycopg2.connect(settings.hot_pg_url.get_secret_value())
     with pytest.raises(errors.SettingsError, match="PgBouncer"):
-        database._demand_server(ignoring)
+        database._reject_pooler(ignoring)
     assert ignoring.closed
 
 
-def test_a_connection_is_used_again_until_it_may_be_broken(settings: Settings) -> None:
+def test_connection_is_reused_unless_it_may_be_broken(settings: Settings) -> None:
     database = Postgres(settings.hot_pg_url, "hot PostgreSQL")
 
     def pid_in_transaction() -> int:
@@ -83,7 +83,7 @@ def test_a_connection_is_used_again_until_it_may_be_broken(settings: Settings) -
     database.close()
 
 
-def test_a_connection_that_broke_while_it_rested_is_replaced(settings: Settings) -> None:
+def test_connection_that_broke_while_idle_is_replaced(settings: Settings) -> None:
     database = Postgres(settings.hot_pg_url, "hot PostgreSQL")
     pool = Pool(database.connect, ping_seconds=0.0)
     with pool.borrow("read", "pid") as connection:
@@ -97,7 +97,7 @@ def test_a_connection_that_broke_while_it_rested_is_replaced(settings: Settings)
     database.close()
 
 
-def test_only_so_many_connections_are_open_at_once_and_fewer_stay(settings: Settings) -> None:
+def test_pool_limits_open_and_idle_connections(settings: Settings) -> None:
     pool = Pool(Postgres(settings.hot_pg_url, "hot PostgreSQL").connect, wait_seconds=0.0)
     with ExitStack() as borrowed:
         lent = [borrowed.enter_context(pool.borrow("hold", "a connection")) for _ in range(OPEN_MAX)]
@@ -109,8 +109,8 @@ def test_only_so_many_connections_are_open_at_once_and_fewer_stay(settings: Sett
 
 
 @pytest.mark.slow
-def test_a_server_out_of_locks_is_told_which_setting_to_raise(settings: Settings) -> None:
-    """Whoever reads a dataset's view takes two locks for each unit: several readers of ten years of days at once."""
+def test_out_of_locks_error_names_the_setting(settings: Settings) -> None:
+    """Reading a dataset's view takes two locks per unit, which adds up with several readers of ten years of days."""
     database = Postgres(settings.hot_pg_url, "hot")
     with database.transaction("lock", "40,000 keys") as connection:
         execute(connection, "SELECT pg_advisory_xact_lock(19, key) FROM generate_series(1, 40000) key")
@@ -122,26 +122,26 @@ def test_a_server_out_of_locks_is_told_which_setting_to_raise(settings: Settings
     database.close()
 
 
-def test_both_drivers_take_a_url_of_several_hosts(settings: Settings) -> None:
-    """With words that only one of them knows; the first host does not answer."""
+def test_both_drivers_accept_a_multi_host_url(settings: Settings) -> None:
+    """The URL has parameters that only one driver knows, and its first host is unreachable."""
     login, _, place = settings.hot_pg_url.get_secret_value().rpartition("@")
     url = SecretStr(f"{login}@127.0.0.1:1,{place}?connect_timeout=3&sslmode=prefer")
 
-    async def ask() -> object:
+    async def query() -> object:
         connection = await asyncpg.connect(**connection_arguments(url, "hot"))
         try:
             return await connection.fetchval("SELECT 1")
         finally:
             await connection.close()
 
-    assert asyncio.run(ask()) == 1
+    assert asyncio.run(query()) == 1
     with Postgres(url, "hot PostgreSQL").transaction("ask", "1") as connection:
         assert fetch(connection, "SELECT 1") == [(1,)]
 
 
 @pytest.fixture
 def former_primary(fresh_settings: Settings) -> Iterator[Callable[[], None]]:
-    """Sessions only read until the function is called: those opened before go on so, as after a failover."""
+    """Make new sessions read-only until the function is called. Earlier ones stay so, as after a failover."""
     url = fresh_settings.hot_pg_url
     name = url.get_secret_value().rpartition("/")[2]
     plain = Postgres(url, "primary")
@@ -160,16 +160,14 @@ def former_primary(fresh_settings: Settings) -> Iterator[Callable[[], None]]:
     plain.close()
 
 
-def test_after_a_failover_one_write_fails_and_no_other(
-    former_primary: Callable[[], None], fresh_settings: Settings
-) -> None:
+def test_only_one_write_fails_after_a_failover(former_primary: Callable[[], None], fresh_settings: Settings) -> None:
     database = Postgres(fresh_settings.hot_pg_url, "hot PostgreSQL")
 
     def write() -> None:
         with database.transaction("write", "notes") as connection:
             execute(connection, "INSERT INTO public.notes VALUES (1)")
 
-    with ExitStack() as several:  # three connections to the old primary, and one that is lent throughout
+    with ExitStack() as several:  # three connections to the old primary, one of which is then kept in use
         for _ in range(3):
             several.enter_context(database.transaction("hold", "open"))
     with database.transaction("read", "notes") as connection:
@@ -183,9 +181,7 @@ def test_after_a_failover_one_write_fails_and_no_other(
     database.close()
 
 
-def test_an_applications_pool_leaves_the_old_primary(
-    former_primary: Callable[[], None], fresh_settings: Settings
-) -> None:
+def test_async_pool_leaves_the_old_primary(former_primary: Callable[[], None], fresh_settings: Settings) -> None:
     async def work() -> None:
         database = AsyncPostgres(fresh_settings.hot_pg_url, "hot PostgreSQL", size=3)
         await asyncio.gather(*(database.fetch("SELECT pg_sleep(0.05)", seconds=60) for _ in range(3)))

@@ -1,4 +1,4 @@
-"""A URL may name several hosts: moves, the lake's catalog and the access client find the one that lives."""
+"""With a multi-host URL, moves, the lake's catalog and the access client find the host that is up."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ pytestmark = pytest.mark.slow
 
 @pytest.fixture
 def settings(fresh_settings: Settings) -> Settings:
-    """Before the server stands one that is lost."""
+    """The URL lists an unreachable host before the real server."""
     urls = {
         name: SecretStr(
             re.sub(r"@(127\.0\.0\.1:\d+)", r"@127.0.0.1:1,\1", getattr(fresh_settings, name).get_secret_value())

@@ -1,4 +1,4 @@
-"""PostgreSQL as sites and providers set it up: sessions that may not wait, certificates, a log that is hidden."""
+"""PostgreSQL as sites and providers configure it: idle timeouts, certificates, and unavailable WAL functions."""
 
 from __future__ import annotations
 
@@ -22,14 +22,14 @@ def alter_database(url, *settings):
             execute(connection, f"ALTER DATABASE {connection.info.dbname} SET {setting}")
 
 
-def test_our_sessions_may_wait_where_others_may_not(fresh_settings):
+def test_sessions_override_idle_timeouts(fresh_settings):
     limits = ("idle_session_timeout", "idle_in_transaction_session_timeout")
     alter_database(fresh_settings.hot_pg_url, *(f"{limit} = '1h'" for limit in limits))
     with closing(Postgres(fresh_settings.hot_pg_url, "hot")) as database, database.transaction("ask", "") as session:
         assert [fetch(session, f"SHOW {limit}") for limit in limits] == [[("0",)]] * 2
 
 
-def test_the_client_reads_the_authority_that_the_url_names(settings, tmp_path):
+def test_client_uses_the_root_certificate_in_the_url(settings, tmp_path):
     (bundle := tmp_path / "bundle.pem").write_text("no certificate")
     url = SecretStr(f"{settings.hot_pg_url.get_secret_value()}?sslmode=verify-full&sslrootcert={bundle}")
     with pytest.raises(ssl.SSLError, match="no certificate or crl found"):
@@ -37,8 +37,8 @@ def test_the_client_reads_the_authority_that_the_url_names(settings, tmp_path):
 
 
 @pytest.mark.slow
-def test_the_cache_has_an_epoch_where_the_log_may_not_be_asked_about(fresh_settings):
-    """As on Aurora, which is known by a function of its own."""
+def test_cache_has_an_epoch_without_wal_functions(fresh_settings):
+    """As on Aurora, which is recognised by one of its own functions."""
     refusal = "BEGIN RAISE 'WAL control functions cannot be executed' USING ERRCODE = '55000'; END"
     with open_world(fresh_settings) as world, world.stores.warm.transaction("set up", "site") as connection:
         execute(connection, "CREATE FUNCTION public.aurora_version() RETURNS text RETURN '16.4'")

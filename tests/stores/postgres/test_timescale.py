@@ -1,4 +1,4 @@
-"""Warm units as TimescaleDB chunks, on the WebAssembly build (everywhere) and on a native server where it is there."""
+"""Warm units as TimescaleDB chunks, on the WebAssembly build and, if available, on a native server."""
 
 from __future__ import annotations
 
@@ -67,7 +67,7 @@ def url(request: pytest.FixtureRequest) -> Iterator[str]:
 
 @pytest.fixture
 def connection(url: str) -> Iterator[Connection]:
-    """The one connection, in empty schemas with a hot table of bars."""
+    """The only connection, with empty schemas and a hot table of bars."""
     opened = psycopg2.connect(url)
     with opened.cursor() as cursor:
         for name, value in SESSION.items():
@@ -91,14 +91,14 @@ def install(connection: Connection, installed: Dataset = BARS) -> None:
 
 
 def stage(connection: Connection, of: Unit = DAY, rows: int = DAY_ROWS, seed: int = 7) -> str:
-    """Make a fenced standalone table of bars, as sealing leaves it, and a plain copy of it to compare with."""
+    """Create a write-protected standalone table of bars, as sealing leaves it, and a plain copy for comparison."""
     print(f"seed {seed}")
     table = tables.hot_partition(of)
     tables.create_like(connection, table, tables.hot_parent(of.dataset), of, "ts")
     made = bars(rows, seed, begin=of.begin, symbols=5)
     with connection.cursor() as cursor:
         pattern = "(" + ", ".join(["%s"] * len(BAR_COLUMNS)) + ")"
-        for start in range(0, len(made), 200):  # the WebAssembly server takes messages of one packet only
+        for start in range(0, len(made), 200):  # the WebAssembly server accepts only single-packet messages
             values = b",".join(cursor.mogrify(pattern, row) for row in made[start : start + 200])
             cursor.execute(b"INSERT INTO " + table.encode() + b" VALUES " + values)
     tables.fence(connection, table)
@@ -113,13 +113,13 @@ def put(connection: Connection, of: Unit = DAY, rows: int = DAY_ROWS) -> UnitRec
     return UnitRecord(of, Tier.WARM, location, False, rows, 0)
 
 
-def pack(connection: Connection, record: UnitRecord, of: Dataset = BARS) -> None:
-    assert WARM.pack(connection, of, record, record.unit, ()) == record.location
+def compress(connection: Connection, record: UnitRecord, of: Dataset = BARS) -> None:
+    assert WARM.compress(connection, of, record, record.unit, ()) == record.location
     connection.commit()
 
 
 def differences(connection: Connection, one: str, other: str) -> int:
-    """Count rows that are in one of two tables only, with their repetitions."""
+    """Count the rows that are in only one of two tables, including duplicates."""
     both = f"(TABLE {one} EXCEPT ALL TABLE {other}) UNION ALL (TABLE {other} EXCEPT ALL TABLE {one})"
     row = fetch_one(connection, f"SELECT count(*) FROM ({both}) d")
     assert row is not None
@@ -132,17 +132,17 @@ def count(connection: Connection, table: str) -> int:
     return int(row[0])
 
 
-def test_a_unit_is_put_packed_and_taken_and_keeps_every_row(connection: Connection) -> None:
+def test_put_compress_and_take_keep_every_row(connection: Connection) -> None:
     install(connection)
     record = put(connection)
     heap = WARM.size_bytes(connection, BARS, record.location)
     assert differences(connection, "warm.market_bars", "tiering_stage.expected") == 0
 
-    pack(connection, record)
-    pack(connection, record)
-    packed = WARM.size_bytes(connection, BARS, record.location)
-    print(f"heap {heap} columnstore {packed} ratio {packed / heap:.3f}")
-    assert packed <= COLUMNSTORE_RATIO_MAX * heap
+    compress(connection, record)
+    compress(connection, record)
+    compressed = WARM.size_bytes(connection, BARS, record.location)
+    print(f"heap {heap} columnstore {compressed} ratio {compressed / heap:.3f}")
+    assert compressed <= COLUMNSTORE_RATIO_MAX * heap
     assert differences(connection, record.location, "tiering_stage.expected") == 0
     assert differences(connection, "warm.market_bars", "tiering_stage.expected") == 0
 
@@ -165,12 +165,12 @@ def test_a_heap_unit_is_taken_by_detaching_it(connection: Connection) -> None:
     assert count(connection, "warm.market_bars") == 0
 
 
-@pytest.mark.parametrize("packed", [False, True])
-def test_a_rolled_back_take_brings_every_row_back(connection: Connection, packed: bool) -> None:
+@pytest.mark.parametrize("compressed", [False, True])
+def test_rolled_back_take_restores_every_row(connection: Connection, compressed: bool) -> None:
     install(connection)
     record = put(connection, rows=500)
-    if packed:
-        pack(connection, record)
+    if compressed:
+        compress(connection, record)
     WARM.take(connection, BARS, record, tables.trash_table(DAY, 1, "warm"))
     assert count(connection, "warm.market_bars") == 0
     connection.rollback()
@@ -178,7 +178,7 @@ def test_a_rolled_back_take_brings_every_row_back(connection: Connection, packed
     assert not tables.exists(connection, tables.trash_table(DAY, 1, "warm"))
 
 
-def test_a_rolled_back_put_and_pack_leave_nothing(connection: Connection) -> None:
+def test_rolled_back_put_and_compress_leave_nothing(connection: Connection) -> None:
     install(connection)
     table = stage(connection, rows=500)
     WARM.put(connection, BARS, DAY, table)
@@ -189,18 +189,18 @@ def test_a_rolled_back_put_and_pack_leave_nothing(connection: Connection) -> Non
     connection.commit()
     record = UnitRecord(DAY, Tier.WARM, tables.warm_partition(DAY), False, 500, 0)
     heap = WARM.size_bytes(connection, BARS, record.location)
-    WARM.pack(connection, BARS, record, DAY, ())
+    WARM.compress(connection, BARS, record, DAY, ())
     connection.rollback()
     assert WARM.size_bytes(connection, BARS, record.location) == heap
     assert differences(connection, "warm.market_bars", "tiering_stage.expected") == 0
 
 
-@pytest.mark.parametrize("packed", [False, True])
-def test_nobody_writes_to_a_warm_unit(connection: Connection, packed: bool) -> None:
+@pytest.mark.parametrize("compressed", [False, True])
+def test_warm_unit_rejects_writes(connection: Connection, compressed: bool) -> None:
     install(connection)
     record = put(connection, rows=100)
-    if packed:
-        pack(connection, record)
+    if compressed:
+        compress(connection, record)
     for statement in (
         "INSERT INTO warm.market_bars VALUES ('Z','US','1m','2024-01-05',1,1,1,1,1,1,'late')",
         f"INSERT INTO {record.location} VALUES ('Z','US','1m','2024-01-05',1,1,1,1,1,1,'late')",
@@ -216,10 +216,10 @@ def test_nobody_writes_to_a_warm_unit(connection: Connection, packed: bool) -> N
     assert differences(connection, "warm.market_bars", "tiering_stage.expected") == 0
 
 
-def test_the_next_generation_takes_the_place_of_a_packed_one_in_one_transaction(connection: Connection) -> None:
+def test_next_generation_replaces_a_compressed_one_atomically(connection: Connection) -> None:
     install(connection)
     record = put(connection, rows=500)
-    pack(connection, record)
+    compress(connection, record)
     merged = unit("2024-01-05", generation=2)
     table = tables.stage_table(merged, "rows")
     tables.create_like(connection, table, "warm.market_bars", merged, "ts")
@@ -256,7 +256,7 @@ def test_units_of_any_length_are_one_chunk_each(connection: Connection, length: 
     assert chunks == [(tables.warm_partition(u).removeprefix("warm."), u.begin, u.end) for u in (first, second)], name
 
 
-def test_a_row_outside_the_units_bounds_is_refused(connection: Connection) -> None:
+def test_row_outside_the_unit_bounds_is_rejected(connection: Connection) -> None:
     install(connection)
     execute(connection, "CREATE TABLE tiering_stage.wrong (LIKE warm.market_bars INCLUDING ALL)")
     execute(connection, "INSERT INTO tiering_stage.wrong VALUES ('Z','US','1m','2024-01-06',1,1,1,1,1,1,'late')")
@@ -267,7 +267,7 @@ def test_a_row_outside_the_units_bounds_is_refused(connection: Connection) -> No
     assert tables.exists(connection, "tiering_stage.wrong")
 
 
-def test_a_chunk_that_somebody_made_by_hand_is_not_overwritten(connection: Connection) -> None:
+def test_manually_created_chunk_is_not_overwritten(connection: Connection) -> None:
     install(connection)
     execute(connection, "DROP TRIGGER sealed_table ON warm.market_bars")
     execute(connection, "INSERT INTO warm.market_bars VALUES ('Z','US','1m','2024-01-05',1,1,1,1,1,1,'by hand')")
@@ -278,10 +278,10 @@ def test_a_chunk_that_somebody_made_by_hand_is_not_overwritten(connection: Conne
     assert count(connection, table) == 100
 
 
-def test_a_column_that_the_hot_table_gains_reaches_packed_units(connection: Connection) -> None:
+def test_new_hot_column_reaches_compressed_units(connection: Connection) -> None:
     install(connection)
     record = put(connection, rows=100)
-    pack(connection, record)
+    compress(connection, record)
     execute(connection, "ALTER TABLE hot.market_bars ADD COLUMN note text")
     install(connection)
     follow(connection, "warm.market_bars", [Wanted(12, "note", "text")])
@@ -292,7 +292,7 @@ def test_a_column_that_the_hot_table_gains_reaches_packed_units(connection: Conn
     assert count(connection, "warm.market_bars") == 200
 
 
-def test_packing_keeps_values_that_break_other_tools(connection: Connection) -> None:
+def test_compression_preserves_difficult_values(connection: Connection) -> None:
     execute(
         connection,
         """CREATE TABLE hot.torture (symbol text NOT NULL, source text NOT NULL, ts timestamptz NOT NULL, n numeric,
@@ -307,16 +307,16 @@ def test_packing_keeps_values_that_break_other_tools(connection: Connection) -> 
     execute(connection, f"INSERT INTO {table} VALUES {TORTURE}")
     execute(connection, f"CREATE TABLE tiering_stage.expected AS TABLE {table}")
     record = UnitRecord(day, Tier.WARM, WARM.put(connection, of, day, table), False, 5, 0)
-    pack(connection, record, of)
+    compress(connection, record, of)
     assert differences(connection, "warm.torture", "tiering_stage.expected") == 0
     same_text = "SELECT count(DISTINCT w::text) FROM (TABLE warm.torture UNION ALL TABLE tiering_stage.expected) w"
     assert fetch(connection, same_text) == [(5,)], "equal to the last digit of scale, not only equal"
 
 
-def test_a_packed_unit_is_copied_out_whole(connection: Connection) -> None:
+def test_compressed_unit_is_copied_completely(connection: Connection) -> None:
     install(connection)
     record = put(connection, rows=1000)
-    pack(connection, record)
+    compress(connection, record)
     copies = []
     for table in (record.location, "tiering_stage.expected"):
         out = io.BytesIO()
@@ -327,7 +327,7 @@ def test_a_packed_unit_is_copied_out_whole(connection: Connection) -> None:
     assert copies[0] == copies[1]
 
 
-def test_timescale_is_chosen_where_it_is_and_native_partitions_stay_what_they_are(connection: Connection) -> None:
+def test_timescale_is_chosen_except_for_existing_native_partitions(connection: Connection) -> None:
     assert isinstance(choose_for(connection, BARS), TimescaleWarm)
     install(connection)
     assert isinstance(choose_for(connection, BARS), TimescaleWarm)

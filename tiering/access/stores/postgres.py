@@ -171,7 +171,7 @@ class AsyncPostgres:
         )
         if not self._is_server and not await connection.fetchval(ARE_OURS):
             connection.terminate()
-            raise errors.SettingsError("connect", self.name, "our session's settings did not arrive", POOLER)
+            raise errors.SettingsError("connect", self.name, "the session settings were not applied", POOLER)
         self._is_server = True
         return connection
 

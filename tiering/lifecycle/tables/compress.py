@@ -33,9 +33,9 @@ def copy(work: Work) -> MoveRecord:
         work.stores.ledger.demand_lease(connection, work.record)
         rows = warm.relation(connection, dataset, unit, columns)
         source = pghash.fingerprint(connection, rows, compared, dataset.key)
-        packed = warm.pack(connection, dataset, unit, work.unit, columns)
+        packed = warm.compress(connection, dataset, unit, work.unit, columns)
         if packed == unit.location:
-            relation = warm.packed_relation(connection, dataset, work.unit, packed, columns)
+            relation = warm.compressed_relation(connection, dataset, work.unit, packed, columns)
             demand_equal(subject, source, pghash.fingerprint(connection, relation, compared, dataset.key))
         size = warm.size_bytes(connection, dataset, packed)
     return work.advance_alone(
@@ -47,7 +47,9 @@ def verify(work: Work) -> MoveRecord:
     """Compare the rows, as they were before packing, with what the packed copy unpacks to."""
     columns, subject, stores = work.stored_columns(), str(work.unit), work.stores
     with stores.warm.transaction("find", subject) as connection:
-        packed = stores.warm_tables.packed_relation(connection, work.dataset, work.unit, work.record.target, columns)
+        packed = stores.warm_tables.compressed_relation(
+            connection, work.dataset, work.unit, work.record.target, columns
+        )
     source = fingerprint_from_json(work.record.details["rows"])
     assert source is not None, "written by copy"
     demand_equal(subject, source, fingerprint_of(stores.warm, packed, work.dataset, columns, subject))
@@ -59,7 +61,9 @@ def commit(work: Work) -> MoveRecord:
     unit = work.home(Tier.WARM)
     with work.commit() as connection:
         trash = tables.trash_table(work.unit, work.record.move_id, "rows")
-        location, left = work.stores.warm_tables.swap_packed(connection, work.dataset, unit, work.record.target, trash)
+        location, left = work.stores.warm_tables.swap_compressed(
+            connection, work.dataset, unit, work.record.target, trash
+        )
         if left:
             work.trash(connection, "warm", left, unit.size_bytes)
         record = work.record

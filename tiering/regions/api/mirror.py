@@ -48,7 +48,7 @@ class Regions:
 
         def records(place: RegionSettings, bucket: str) -> PlainRecords:
             keys = place.s3_access_key, place.s3_secret_key, place.s3_region
-            return PlainRecords(S3Objects(place.s3_url or "", bucket, *keys, answer_seconds=answer_seconds))
+            return PlainRecords(S3Objects(place.s3_url or "", bucket, *keys, timeout_seconds=answer_seconds))
 
         witness = self.places.get(self.policy.witness)
         if witness is None or not witness.s3_url:

@@ -1,0 +1,1 @@
+"""Arrow types and buffers, and validation of untrusted Arrow and Parquet data."""

@@ -1,7 +1,6 @@
-"""Arrow arrays to NumPy and back, by their buffers.
+"""Convert between Arrow and NumPy arrays through their buffers.
 
-Why not `pa.array` and `to_numpy`: they import pandas, to see whether they have to do with something of it, and that is
-50 MB and a quarter of a second of every process that only copies.
+`pa.array` and `to_numpy` import pandas, which would add 50 MB and 0.25 s to every process that only copies rows.
 """
 
 from __future__ import annotations
@@ -15,22 +14,22 @@ import pyarrow.compute as pc
 
 
 def numbers(values: Any) -> pa.Array:
-    """Make an array of a NumPy array's numbers, without a copy where they lie in a row; it has no nulls."""
+    """Wrap a NumPy array as an Arrow array without nulls; zero-copy if it is contiguous."""
     values = np.ascontiguousarray(values)
     return pa.Array.from_buffers(pa.from_numpy_dtype(values.dtype), values.size, [None, pa.py_buffer(values)])
 
 
 def texts(values: Sequence[str | None]) -> pa.Array:
-    """Make an array of text, None as null.
+    """Build a string array; None becomes null.
 
     Raises:
-        UnicodeEncodeError: one has half a surrogate pair, which UTF-8 cannot say.
+        UnicodeEncodeError: a value contains a lone surrogate.
     """
     encoded = [b"" if value is None else value.encode() for value in values]
     ends = np.zeros(len(values) + 1, np.int64)
     np.cumsum([len(value) for value in encoded], out=ends[1:])
     if ends[-1] > np.iinfo(np.int32).max:
-        raise OverflowError(f"{ends[-1]} bytes of text are more than one array holds")
+        raise OverflowError(f"{ends[-1]} bytes of text exceed the capacity of one array")
     valid = bitmap(np.array([value is not None for value in values], np.uint8))
     offsets = pa.py_buffer(ends.astype(np.int32))
     return pa.Array.from_buffers(pa.string(), len(values), [valid, offsets, pa.py_buffer(b"".join(encoded))])
@@ -42,7 +41,7 @@ def bitmap(valid: Any) -> pa.Buffer | None:
 
 
 def values_of(array: pa.Array, dtype: Any = None) -> Any:
-    """View a fixed-width array's values, whatever stands under its nulls; unsigned ones as signed."""
+    """View the values of a fixed-width array, including those masked as null. Unsigned values appear as signed."""
     width = array.type.bit_width // 8
     floats = {4: np.float32, 8: np.float64}
     kind = dtype or (floats[width] if pa.types.is_floating(array.type) else np.dtype(f"i{width}"))
@@ -52,9 +51,9 @@ def values_of(array: pa.Array, dtype: Any = None) -> Any:
 
 
 def truths(array: pa.BooleanArray) -> Any:
-    """Copy a boolean array's values, whatever stands under its nulls; TypeError for any other array."""
+    """Copy the values of a boolean array, including those masked as null; TypeError for any other type."""
     if not pa.types.is_boolean(array.type):
-        raise TypeError(f"{array.type} is no boolean")
+        raise TypeError(f"{array.type} is not boolean")
     if not len(array):
         return np.zeros(0, bool)
     bits = np.unpackbits(
@@ -64,12 +63,12 @@ def truths(array: pa.BooleanArray) -> Any:
 
 
 def valid_of(array: pa.Array) -> Any:
-    """Tell of each value whether it is there."""
+    """Return a boolean mask of the values that are not null."""
     return truths(array.is_valid())
 
 
 def with_nulls(array: pa.Array, like: pa.Array) -> pa.Array:
-    """Give an array the nulls of another."""
+    """Set `array` to null wherever `like` is null."""
     if not like.null_count:
         return array
     return pc.if_else(like.is_valid(), array, pa.scalar(None, array.type))

@@ -1,4 +1,4 @@
-"""The values that a typed column cannot hold, as PostgreSQL writes them: `_exact` (see `model.EXACT_COLUMN`)."""
+"""The `_exact` column (`model.EXACT_COLUMN`): values that a typed column cannot hold, in PostgreSQL's text form."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ _TIMESTAMP = re.compile(r"(\d{4,6}-\d\d-\d\d) (\d\d):(\d\d):(\d\d)(?:\.(\d{1,6})
 
 
 def exact_text(kind: Kind, raw: int) -> str:
-    """Write a special value as PostgreSQL does, from its wire form: numeric's sign word, or the integer."""
+    """Format a special value as PostgreSQL does. `raw` is its wire form: the sign word of a numeric, or the integer."""
     if kind is Kind.DECIMAL:
         return _NUMERIC[raw]
     if kind is Kind.DATE:
@@ -33,7 +33,7 @@ def exact_text(kind: Kind, raw: int) -> str:
 
 
 def exact_raw(kind: Kind, text: str) -> int:
-    """Read a special value back to its wire form; ValueError for what `exact_text` does not write."""
+    """Parse a special value into its wire form; ValueError for text that `exact_text` does not produce."""
     if kind is Kind.DECIMAL:
         return {name: code for code, name in _NUMERIC.items()}[text]
     if text in ("infinity", "-infinity"):
@@ -43,7 +43,7 @@ def exact_raw(kind: Kind, text: str) -> int:
         return INT32_MIN if is_date else INT64_MIN
     match = _TIMESTAMP.fullmatch(text)
     if match is None:
-        raise ValueError(f"no exact value: {text!r}")
+        raise ValueError(f"not an exact value: {text!r}")
     days = int((np.datetime64(match[1], "D") - _FIRST_DAY).astype(np.int64))
     hour, minute, second = (int(part) for part in match.groups()[1:4])
     micros = int((match[5] or "").ljust(6, "0"))
@@ -51,7 +51,7 @@ def exact_raw(kind: Kind, text: str) -> int:
 
 
 def exact_json(values: dict[str, str]) -> str:
-    """Write one row's `_exact` cell, the same bytes for the same values."""
+    """Serialise one row's `_exact` cell deterministically."""
     return json.dumps(values, ensure_ascii=False, sort_keys=True, separators=(",", ":"))
 
 
@@ -63,7 +63,7 @@ def exact_array(rows: dict[int, dict[str, str]], count: int) -> pa.Array:
 
 
 def _timestamp_text(raw: int) -> str:
-    """Write microseconds since 2000; only years beyond what int64 holds since 1970 come here (all AD)."""
+    """Format microseconds since 2000. Only used for timestamps that overflow int64 when counted from 1970 (all AD)."""
     days, micros = divmod(raw, _DAY)
     seconds, fraction = divmod(micros, 1_000_000)
     clock = f"{seconds // 3600:02}:{seconds // 60 % 60:02}:{seconds % 60:02}"

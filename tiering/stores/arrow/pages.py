@@ -1,6 +1,6 @@
-"""Walk the pages of a Parquet file before it is read: what they say of themselves is held to limits.
+"""Validate the page headers of a Parquet file against size limits before the file is read.
 
-Arrow makes room for the size that a page states, and for as many values. Does not: unpack anything.
+Arrow allocates memory for whatever size and value count a page declares. Nothing is decompressed here.
 Source: https://github.com/apache/parquet-format/blob/master/src/main/thrift/parquet.thrift (PageHeader), in the compact
 protocol, https://github.com/apache/thrift/blob/master/doc/specs/thrift-compact-protocol.md
 """
@@ -16,11 +16,11 @@ from tiering.errors import CorruptCopy
 from tiering.stores.limits import LOG_RATIO_MAX, plain_limit, too_much
 
 CONTAINER_SIZE_MAX = 100_000
-"""Row groups, or columns, of one file: for each Arrow makes room before it reads them."""
+"""Maximum row groups or columns in a file. Arrow allocates memory for each before reading it."""
 
 GROUP_ROWS_MAX = 1 << 24
 PAGE_BYTES_MAX = 32 << 20
-"""Unpacked, however small it is stored; a page is begun anew at one megabyte, and one value may be larger."""
+"""Decompressed size allowed at any compression ratio. Pages are split at 1 MB, but a single value may be larger."""
 _HEADER_BYTES = (512, 1 << 16, 1 << 24)
 _PLAIN_BYTES, _STORED_BYTES = 2, 3
 _DATA, _DICTIONARY, _DATA_2 = 5, 7, 8
@@ -29,7 +29,7 @@ _TRUE, _FALSE, _BYTE, _INTEGERS, _DOUBLE, _BINARY, _STRUCT = 1, 2, 3, (4, 5, 6),
 
 
 def open_parquet(source: Any, **options: Any) -> pq.ParquetFile:
-    """Open a file, or its path, whose footer is not believed to have any number of parts."""
+    """Open a file or path, limiting the number of entries that its footer may declare."""
     return pq.ParquetFile(source, pre_buffer=False, thrift_container_size_limit=CONTAINER_SIZE_MAX, **options)
 
 
@@ -41,15 +41,17 @@ def check_pages(file: Any, metadata: pq.FileMetaData, subject: str) -> None:
         return
     rows = sum(metadata.row_group(number).num_rows for number in range(metadata.num_row_groups))
     if rows != metadata.num_rows:
-        raise CorruptCopy("read parquet", subject, f"it states {metadata.num_rows:,} rows, and its groups {rows:,}")
+        raise CorruptCopy(
+            "read parquet", subject, f"it declares {metadata.num_rows:,} rows, but its row groups have {rows:,}"
+        )
     for number in range(metadata.num_row_groups):
         group = metadata.row_group(number)
         if not 0 <= group.num_rows <= GROUP_ROWS_MAX:
-            raise too_much("read parquet", subject, "rows in a group", group.num_rows, GROUP_ROWS_MAX)
+            raise too_much("read parquet", subject, "rows in a row group", group.num_rows, GROUP_ROWS_MAX)
         for place in range(group.num_columns):
             column = group.column(place)
             if column.num_values != group.num_rows:
-                raise too_much("read parquet", subject, "values of a column", column.num_values, group.num_rows)
+                raise too_much("read parquet", subject, "values in a column", column.num_values, group.num_rows)
             begins = [at for at in (column.dictionary_page_offset, column.data_page_offset) if at]
             _check_column(file, min(begins, default=0), column.total_compressed_size, group.num_rows, subject)
 
@@ -62,25 +64,25 @@ def _check_column(file: IO[bytes], at: int, size: int, rows: int, subject: str) 
         if stored < 0 or plain < 0 or at + header_bytes + stored > end:
             raise CorruptCopy("read parquet", subject, f"a page of {stored:,} bytes does not fit its column")
         if plain > (most := plain_limit(stored, LOG_RATIO_MAX, PAGE_BYTES_MAX)):
-            raise too_much("read parquet", subject, "bytes of a page", plain, most)
+            raise too_much("read parquet", subject, "bytes in a page", plain, most)
         values = _number(page.get(_DATA) or page.get(_DATA_2) or page.get(_DICTIONARY), _VALUES)
         found += values if _DICTIONARY not in page else 0
         if not 0 <= values <= rows or found > rows:
-            raise too_much("read parquet", subject, "values of a column", max(values, found), rows)
+            raise too_much("read parquet", subject, "values in a column", max(values, found), rows)
         at += header_bytes + stored
     if found != rows:
-        raise CorruptCopy("read parquet", subject, f"a column has {found:,} values of {rows:,}")
+        raise CorruptCopy("read parquet", subject, f"a column has {found:,} of {rows:,} values")
 
 
 def _number(fields: Any, number: int) -> int:
-    """Return a number that a page has to have; less than nothing where it has none."""
+    """Return a required integer field of a page header, or -1 if it is missing."""
     found = fields.get(number) if isinstance(fields, dict) else None
     return found if isinstance(found, int) else -1
 
 
 def _header_at(file: IO[bytes], at: int, subject: str) -> tuple[dict[int, Any], int]:
-    """Read the header that begins there; return its fields by number, and its length."""
-    for size in _HEADER_BYTES:  # the longest hold the least and greatest of long texts
+    """Parse the page header at an offset; return its fields by number, and its length."""
+    for size in _HEADER_BYTES:  # large headers hold the minimum and maximum of long strings
         file.seek(at)
         data = file.read(size)
         try:
@@ -90,7 +92,7 @@ def _header_at(file: IO[bytes], at: int, subject: str) -> tuple[dict[int, Any], 
                 break
         except (ValueError, RecursionError):
             break
-    raise CorruptCopy("read parquet", subject, f"there is no page at byte {at:,}")
+    raise CorruptCopy("read parquet", subject, f"no valid page header at byte {at:,}")
 
 
 def _struct(data: bytes, at: int) -> tuple[dict[int, Any], int]:
@@ -113,7 +115,7 @@ def _struct(data: bytes, at: int) -> tuple[dict[int, Any], int]:
         elif kind in (_BYTE, _DOUBLE):
             at += 1 if kind == _BYTE else 8
         elif kind not in (_TRUE, _FALSE):
-            raise ValueError("a field that page headers do not have")
+            raise ValueError("unexpected field type in a page header")
     return fields, at + 1
 
 
@@ -131,4 +133,4 @@ def _varint(data: bytes, at: int) -> tuple[int, int]:
         if byte < 0x80:
             return number, at
         shift += 7
-    raise ValueError("a number without an end")
+    raise ValueError("unterminated varint")

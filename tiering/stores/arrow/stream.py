@@ -1,7 +1,7 @@
-"""Read tables that somebody left in Arrow's stream format, without believing what they say of themselves.
+"""Read and validate untrusted Arrow IPC streams.
 
-Source: https://github.com/apache/arrow/blob/main/format/Message.fbs, and https://flatbuffers.dev/internals/ for where a
-field is.
+Source: https://github.com/apache/arrow/blob/main/format/Message.fbs, and https://flatbuffers.dev/internals/ for the
+field layout.
 """
 
 from __future__ import annotations
@@ -17,20 +17,20 @@ _HEADER, _COMPRESSION, _BATCH = 2, 3, 1
 
 
 def read_stream(data: bytes, subject: str) -> pa.Table:
-    """Read a whole stream, as this library writes it: not compressed, so that it is no larger than its bytes.
+    """Read a whole stream. It must be uncompressed, as this library writes it, so its size bounds the table's.
 
     Raises:
-        CorruptCopy: it is none, or says more than is there.
+        CorruptCopy: the stream is invalid or compressed, or declares more data than it contains.
     """
     try:
         for message in pa.ipc.MessageReader.open_stream(data):
             if message.type != "schema" and _is_compressed(bytes(message.metadata), message.type == "dictionary"):
-                raise CorruptCopy("read", subject, "it is compressed, which no answer of ours is")
+                raise CorruptCopy("read", subject, "it is compressed, but this library never writes compressed streams")
         table = pa.ipc.open_stream(data).read_all()
         table.validate(full=True)
     except (pa.ArrowException, OSError, ValueError, struct.error, RecursionError) as exc:
-        raise CorruptCopy("read", subject, f"it is no table: {exc}") from exc
-    if table.num_rows > (most := 8 * len(data)):  # the smallest value takes a bit
+        raise CorruptCopy("read", subject, f"not a valid Arrow stream: {exc}") from exc
+    if table.num_rows > (most := 8 * len(data)):  # a value takes at least one bit
         raise too_much("read", subject, "rows", table.num_rows, most)
     return table
 
@@ -47,7 +47,7 @@ def _table(message: bytes, at: int) -> int:
 
 
 def _field(message: bytes, table: int, number: int) -> int:
-    """Say where a field of a table is; 0: it has none."""
+    """Return the offset of a FlatBuffers table's field, or 0 if it is absent."""
     fields = table - int(struct.unpack_from("<i", message, table)[0])
     (size,) = struct.unpack_from("<H", message, fields)
     place = 4 + 2 * number

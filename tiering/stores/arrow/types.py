@@ -1,4 +1,4 @@
-"""The lake's types: what Arrow and Parquet call each `model.Column`."""
+"""Map `model.Column` to the Arrow and Parquet types of the lake."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from tiering.model import EXACT_COLUMN, Column, Kind
 from tiering.stores.arrow.pages import open_parquet
 
 EXACT_FIELD_ID = 1000
-"""Iceberg field id of `_exact`: far from those of the table's own columns."""
+"""Iceberg field id of `_exact`, well above the ids of the table's own columns."""
 
 DECIMAL64_DIGITS_MAX = 18
 
@@ -34,29 +34,29 @@ _TYPES: dict[Kind, pa.DataType] = {
 
 
 def arrow_type(column: Column) -> pa.DataType:
-    """Name the Arrow type of a column as other programs see it."""
+    """Return the Arrow type of a column as external readers see it."""
     if column.kind is Kind.DECIMAL:
         return pa.decimal128(column.precision, column.scale)
     return _TYPES[column.kind]
 
 
 def batch_type(column: Column) -> pa.DataType:
-    """Name the Arrow type of a column in our own batches: short decimals take 8 bytes instead of 16."""
+    """Return the Arrow type of a column in internal batches, where short decimals take 8 bytes instead of 16."""
     if column.kind is Kind.DECIMAL and column.precision <= DECIMAL64_DIGITS_MAX:
         return pa.decimal64(column.precision, column.scale)
     return arrow_type(column)
 
 
 def arrow_schema(columns: Sequence[Column]) -> pa.Schema:
-    """Describe a lake file: the columns and `_exact`, with Iceberg field ids.
+    """Return the schema of a lake file: the columns and `_exact`, with Iceberg field ids.
 
-    Every field is optional, NOT NULL ones too: a value that only `_exact` can hold leaves its column null.
+    Every field is optional, even NOT NULL ones: a value that only `_exact` can hold leaves its column null.
     """
     return _schema(columns, arrow_type)
 
 
 def batch_schema(columns: Sequence[Column]) -> pa.Schema:
-    """Describe our own batches: as `arrow_schema`, with short decimals as 64-bit integers."""
+    """Return the schema of internal batches: `arrow_schema` with short decimals as 64-bit integers."""
     return _schema(columns, batch_type)
 
 
@@ -69,21 +69,18 @@ def _schema(columns: Sequence[Column], type_of: Callable[[Column], pa.DataType])
 
 
 def field_names(schema: pa.Schema) -> dict[int, str]:
-    """Name a lake file's columns by field id: the names are those of the day when it was written."""
+    """Return field id → column name of a lake file. The names are those at the time it was written."""
     return {number: field.name for number, field in _by_id(schema).items()}
 
 
 def columns_in(file: IO[bytes], columns: Sequence[Column]) -> tuple[Column, ...]:
-    """Choose those of the columns that a lake file has, by field id: a file may be older than a column.
-
-    Rewinds the file.
-    """
+    """Return the columns that a lake file contains, by field id; a file may predate a column. Rewinds the file."""
     present_ids = fields_in(file)
     return tuple(column for column in columns if column.field_id in present_ids)
 
 
 def fields_in(file: IO[bytes]) -> dict[int, pa.Field]:
-    """Describe an open lake file's columns by field id. Rewinds the file."""
+    """Return field id → field of an open lake file. Rewinds the file."""
     try:
         with open_parquet(file) as parquet:
             fields = _by_id(parquet.schema_arrow)

@@ -1,0 +1,1 @@
+"""Raw BSON documents: batches, typed columns and oplog updates. Start with `batches.py`."""

@@ -1,7 +1,6 @@
-"""Batches of raw BSON documents: their bytes as the server gave them, identities, digests and fingerprints.
+"""Batches of raw BSON documents, with their `_id`s, digests and fingerprints.
 
-Does not: know a column (`typed.py`) or a server (`stores/mongo/`). The kernels are imported where they are called:
-Numba takes a third of a second, and those who only ask a server for numbers need not wait for it.
+The kernels are imported on use: importing numba takes 0.3 s, and callers that only query statistics do not need it.
 """
 
 from __future__ import annotations
@@ -23,7 +22,7 @@ DIGEST_BYTES = 16
 
 
 def _view(data: bytes | memoryview) -> Array:
-    """Look at bytes as numbers; always read-only, so that each kernel is compiled once."""
+    """View bytes as an array. Always read-only, so that each kernel is compiled for one signature only."""
     view = np.frombuffer(data, np.uint8) if len(data) else np.empty(0, np.uint8)
     view.flags.writeable = False
     return view
@@ -31,7 +30,7 @@ def _view(data: bytes | memoryview) -> Array:
 
 @dataclass(frozen=True, slots=True, eq=False)
 class RawBatch:
-    """Documents end to end: document `i` is `data[offsets[i]:offsets[i + 1]]`. Slices share the bytes."""
+    """Concatenated documents: document `i` is `data[offsets[i]:offsets[i + 1]]`. Slices share the bytes."""
 
     data: bytes | memoryview
     offsets: Array
@@ -41,29 +40,29 @@ class RawBatch:
 
     @property
     def size_bytes(self) -> int:
-        """Bytes of the documents."""
+        """Total size of the documents."""
         return int(self.offsets[-1] - self.offsets[0])
 
     @property
     def bytes_view(self) -> Array:
-        """The bytes as numbers, not copied."""
+        """The bytes as an array, without a copy."""
         return _view(self.data)
 
     def document(self, index: int) -> bytes:
-        """Copy one document out."""
+        """Return a copy of one document."""
         return bytes(self.data[int(self.offsets[index]) : int(self.offsets[index + 1])])
 
     def documents(self) -> list[bytes]:
-        """Copy every document out."""
+        """Return a copy of every document."""
         ends = self.offsets.tolist()
         return [bytes(self.data[a:b]) for a, b in pairwise(ends)]
 
     def part(self, begin: int, end: int) -> RawBatch:
-        """Take documents `[begin, end)` without copying them."""
+        """Return documents `[begin, end)` without copying them."""
         return RawBatch(self.data, self.offsets[begin : end + 1])
 
     def parts(self, documents_max: int, bytes_max: int) -> Iterator[RawBatch]:
-        """Cut it into slices of so many documents and bytes at most; a single document may be larger."""
+        """Split the batch into slices of limited count and size; a single document may exceed `bytes_max`."""
         begin = 0
         while begin < len(self):
             by_bytes = int(np.searchsorted(self.offsets, self.offsets[begin] + bytes_max, "right")) - 1
@@ -77,7 +76,7 @@ class RawBatch:
 
         chosen = np.asarray(indices, np.int64)
         if chosen.size and (chosen.min() < 0 or chosen.max() >= len(self)):
-            raise IndexError(f"no such document among {len(self)}")
+            raise IndexError(f"document index out of range for a batch of {len(self)}")
         ends = np.zeros(chosen.size + 1, np.int64)
         np.cumsum(self.offsets[chosen + 1] - self.offsets[chosen], out=ends[1:])
         out = np.empty(int(ends[-1]), np.uint8)
@@ -86,46 +85,46 @@ class RawBatch:
 
     @classmethod
     def from_bytes(cls, data: bytes | memoryview) -> RawBatch:
-        """Split documents that lie end to end by their lengths; CorruptCopy where these do not fill the bytes."""
+        """Split concatenated documents; CorruptCopy if their lengths do not add up to the data."""
         from tiering.stores.bson import kernels
 
         view = _view(data)
         count = int(kernels.count_documents(view))
         if count < 0:
-            raise CorruptCopy("read documents", f"{len(data)} bytes", "they are not BSON documents end to end")
+            raise CorruptCopy("read documents", f"{len(data)} bytes", "they are not a sequence of BSON documents")
         offsets = np.zeros(count + 1, np.int64)
         kernels.split_documents(view, offsets)
         return cls(data, offsets)
 
     @classmethod
     def from_documents(cls, documents: Sequence[bytes]) -> RawBatch:
-        """Join documents, e.g. the cells of a `_raw` column; CorruptCopy where one has not the length that it says."""
+        """Concatenate documents, such as the cells of a `_raw` column; CorruptCopy if a declared length is wrong."""
         from tiering.stores.bson import kernels
 
         offsets = np.zeros(len(documents) + 1, np.int64)
         np.cumsum([len(document) for document in documents], out=offsets[1:])
         batch = cls(b"".join(documents), offsets)
         if len(documents) and not kernels.check_documents(batch.bytes_view, offsets):
-            raise CorruptCopy("read documents", f"{len(documents)} documents", "one is not as long as it says")
+            raise CorruptCopy("read documents", f"{len(documents)} documents", "one does not have its declared length")
         return batch
 
 
 @dataclass(frozen=True, slots=True)
 class Cells:
-    """Where the values at some paths are: path × document; `kinds` is BSON's type, 0 where there is no value."""
+    """Locations of values, indexed by path × document. `kinds` holds the BSON type, or 0 for a missing value."""
 
     kinds: Array
     starts: Array
     lengths: Array
 
     def element(self, batch: RawBatch, path: int, row: int) -> bytes:
-        """Copy one value out, with its type in front."""
+        """Return a copy of one value, prefixed with its type byte."""
         first = int(self.starts[path, row])
         return bytes([self.kinds[path, row]]) + bytes(batch.data[first : first + int(self.lengths[path, row])])
 
 
 def locate(batch: RawBatch, paths: Sequence[str]) -> Cells:
-    """Find the values at dotted paths, through sub-documents but not arrays; the first of equal names counts.
+    """Locate the values at dotted paths, through sub-documents but not arrays. Of duplicate names the first counts.
 
     Raises:
         CorruptCopy: a document is malformed.
@@ -149,7 +148,7 @@ def locate(batch: RawBatch, paths: Sequence[str]) -> Cells:
 
 
 def _tree(paths: Sequence[str]) -> tuple[Array, Array]:
-    """Lay the paths out for the kernel: one row per node, names end to end."""
+    """Encode the paths as a tree for the kernel: one row per node, and the concatenated names."""
     nodes: dict[tuple[bytes, ...], int] = {(): 0}
     rows, names = [[-1, -1, -1, 0, 0]], bytearray()
     for field, path in enumerate(paths):
@@ -175,7 +174,7 @@ def _locate_ids(batch: RawBatch) -> Cells:
 
 
 def ids(batch: RawBatch) -> list[bytes]:
-    """Return each document's `_id`: the byte of its type, then its value as BSON has it.
+    """Return each document's `_id` as its type byte followed by the BSON value.
 
     Raises:
         CorruptCopy: a document is malformed or has no `_id`.
@@ -187,14 +186,14 @@ def ids(batch: RawBatch) -> list[bytes]:
 
 
 def only_ids(keys: Sequence[bytes]) -> RawBatch:
-    """Make documents of nothing but these `_id`s, as `ids` gives them."""
+    """Build documents that contain only these `_id`s, given in the format of `ids`."""
     return RawBatch.from_documents([join({b"_id": key}) for key in keys])
 
 
 def digests(batch: RawBatch) -> Array:
-    """Return 128 bits of BLAKE2b of each document's bytes, as (n, 16) bytes.
+    """Return the 128-bit BLAKE2b digest of each document, as an (n, 16) byte array.
 
-    Why so many: a document is removed because its digest is that of the copy.
+    The digest is this long because a document is deleted when its digest matches that of the copy.
     """
     view, ends = memoryview(batch.data), batch.offsets.tolist()
     hashes = [hashlib.blake2b(view[a:b], digest_size=DIGEST_BYTES).digest() for a, b in pairwise(ends)]
@@ -202,12 +201,12 @@ def digests(batch: RawBatch) -> Array:
 
 
 def sum_of_ids(identities: Iterable[bytes]) -> int:
-    """Add 128-bit hashes of `_id`s: equal numbers of them with equal sums are the same, in whatever order."""
+    """Sum the 128-bit hashes of `_id`s. Sets with equal counts and sums are equal, in any order."""
     return sum(int.from_bytes(hashlib.blake2b(i, digest_size=DIGEST_BYTES).digest(), "little") for i in identities)
 
 
 def print_of(batches: Iterable[RawBatch]) -> Fingerprint:
-    """Fingerprint documents in whatever order: the sum of their hashes, each seeded by its `_id`.
+    """Fingerprint documents regardless of their order: the sum of their hashes, each seeded by its `_id`.
 
     Raises:
         CorruptCopy: a document is malformed or has no `_id`.

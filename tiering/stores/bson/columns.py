@@ -1,4 +1,4 @@
-"""The lake's columns of a documents dataset. Apart from typed.py, which fills them: that takes compiled code along."""
+"""The lake columns of a documents dataset. Separate from `typed.py`, which fills them and imports numba."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from tiering.model import Column, Dataset, Kind
 ID_COLUMN = "_id"
 RAW_COLUMN = "_raw"
 MD5_COLUMN = "_md5"
-"""Of the raw bytes, for who names it in a query: to compare documents costs no memory for their contents."""
+"""MD5 of the raw bytes, for queries that name it: compares documents without holding their contents in memory."""
 RAW_FIELD_ID, _FIRST_FIELD_ID = 2, 4
 _PG_TYPES = {
     Kind.TEXT: "text",
@@ -21,7 +21,7 @@ _PG_TYPES = {
 
 
 def document_columns(dataset: Dataset) -> tuple[Column, ...]:
-    """List the lake columns of a documents dataset; a field's id is its place in the declaration."""
+    """Return the lake columns of a documents dataset. Field ids follow the order of declaration."""
     fixed = (
         Column(ID_COLUMN, "text", Kind.TEXT, field_id=1, nullable=False),
         Column(RAW_COLUMN, "bytea", Kind.BYTES, field_id=RAW_FIELD_ID, nullable=False),

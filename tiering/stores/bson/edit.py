@@ -1,12 +1,10 @@
-"""Change a document as an entry of MongoDB's oplog says, on its BSON bytes: what is not touched stays byte for byte.
+"""Apply oplog updates to raw BSON documents, preserving untouched fields byte for byte.
 
-Two notations are known: the deltas of MongoDB 5 and later (`{u, i, d, s<field>}`), and lists of dotted paths, as
-MongoDB up to 4.4 (`$set`, `$unset`) logs them and as backups taken from SecantusDB hold them (`updatedFields`, …).
+Two update formats are supported: the deltas of MongoDB 5 and later (`{u, i, d, s<field>}`), and lists of dotted paths,
+as in MongoDB up to 4.4 (`$set`, `$unset`) and in backups taken from SecantusDB (`updatedFields`, …).
 
-Does not: know the oplog; that is `stores/mongo/server/entries.py`.
-
-Why tolerant of what is not there: a dump is read while documents change, so that the first entries after it meet
-documents that are newer than they are. What such an entry cannot reach, a later one replaces.
+Missing paths are tolerated. A dump is read while documents change, so the first entries replayed after it may be older
+than the documents. Whatever such an entry cannot update is replaced by a later one.
 """
 
 from __future__ import annotations
@@ -19,9 +17,9 @@ from typing import TypeAlias
 from tiering.errors import CorruptCopy
 
 Element: TypeAlias = bytes
-"""One value: the byte of its type, then the value as BSON has it."""
+"""One value: its type byte followed by the BSON value."""
 Fields: TypeAlias = dict[bytes, Element]
-"""A document's fields in their order; names as UTF-8."""
+"""A document's fields in order, with UTF-8 names."""
 
 DOUBLE, STRING, DOCUMENT, ARRAY, BOOL, DATE, NULL = 1, 2, 3, 4, 8, 9, 10
 INT32, TIMESTAMP, INT64 = 16, 17, 18
@@ -33,7 +31,7 @@ _PADDING_MAX = 1_500_001  # MongoDB's own limit
 
 
 def split(document: bytes) -> Fields:
-    """Take a document apart; of equal names the last counts. CorruptCopy where it is no BSON."""
+    """Split a document into fields; of duplicate names the last counts. CorruptCopy if it is not valid BSON."""
     fields: Fields = {}
     at, end = 4, len(document) - 1
     try:
@@ -52,45 +50,45 @@ def split(document: bytes) -> Fields:
 
 
 def join(fields: Mapping[bytes, Element]) -> bytes:
-    """Put a document together."""
+    """Build a document from fields."""
     body = b"".join(value[:1] + name + b"\0" + value[1:] for name, value in fields.items())
     return _INT.pack(len(body) + 5) + body + b"\0"
 
 
 def items(element: Element) -> list[Element]:
-    """Take an array apart."""
+    """Split an array into its elements."""
     return list(split(element[1:]).values())
 
 
 def array(values: Sequence[Element]) -> Element:
-    """Put an array together."""
+    """Build an array from elements."""
     return bytes([ARRAY]) + join({str(i).encode(): value for i, value in enumerate(values)})
 
 
 def text(element: Element) -> str:
-    """Read a string."""
+    """Decode a string."""
     return element[5:-1].decode()
 
 
 def number(element: Element) -> int:
-    """Read a whole number of any type; true is 1, what is no number 0."""
+    """Decode an integer from any numeric type; true is 1, and a non-numeric value is 0."""
     if element[0] == DOUBLE:
         return int(struct.unpack("<d", element[1:])[0])
     return int.from_bytes(element[1:], "little", signed=True) if element[0] in (INT32, INT64, BOOL) else 0
 
 
 def apply_update(document: bytes, update: Fields, *, may_be_newer: bool = False) -> bytes:
-    """Return the document as it is after an update entry's `o`; a replacement is `o` itself.
+    """Apply an update entry to a document and return the result. For a replacement, that is `o` itself.
 
     Args:
-        document: as it was before, or, if it `may_be_newer`, as it was at any later moment.
+        document: its state before the update or, with `may_be_newer`, at any later time.
         update: the entry's `o`.
-        may_be_newer: the entry may long be in the document; only what all entries together give is right then.
+        may_be_newer: the entry may already be applied. The document is then correct only after all later entries.
 
     Raises:
-        CorruptCopy: the entry is in a notation that is not known.
+        CorruptCopy: the update format is unknown.
     """
-    if b"_id" in update:  # a whole document, however its other fields are named
+    if b"_id" in update:  # a replacement, whatever its other fields are called
         return join(update)
     if b"diff" in update and b"$v" in update:
         diff = split(update[b"diff"][1:])
@@ -101,7 +99,7 @@ def apply_update(document: bytes, update: Fields, *, may_be_newer: bool = False)
         return _by_operators(document, update, may_be_newer)
     if any(name.startswith(b"$") for name in update):
         names = ", ".join(name.decode() for name in update)
-        raise CorruptCopy("read oplog", names, "an update in a notation that is not known here")
+        raise CorruptCopy("read oplog", names, "unknown update format")
     return join(update)
 
 
@@ -126,13 +124,13 @@ def _by_delta(fields: Fields, diff: Fields) -> Fields:
         elif key in (b"u", b"i"):
             for name, new in split(value[1:]).items():
                 if key == b"i":
-                    fields.pop(name, None)  # it was removed and came again: it is the last now
+                    fields.pop(name, None)  # removed and added again, so it moves to the end
                 fields[name] = new
         elif key.startswith(b"s"):
             if key[1:] in fields:
                 fields[key[1:]] = _sub_delta(fields[key[1:]], split(value[1:]))
         else:
-            raise CorruptCopy("read oplog", key.decode(), "a delta in a notation that is not known here")
+            raise CorruptCopy("read oplog", key.decode(), "unknown delta format")
     return fields
 
 
@@ -180,7 +178,7 @@ def _by_paths(document: bytes, diff: Fields, may_be_newer: bool) -> bytes:
 
 @dataclass(frozen=True, slots=True)
 class _Put:
-    """Set (or remove, or cut) what is at a dotted path; the types of what is on the way tell names from indexes."""
+    """Set, remove or truncate the value at a dotted path. Container types distinguish field names from indexes."""
 
     may_be_newer: bool
 
@@ -223,15 +221,15 @@ class _Put:
 
 
 def _forget_below(fields: Fields, name: bytes) -> None:
-    """Undo what an entry older than the document did: its path led below a field that was gone, and made one."""
+    """Remove fields that an entry older than the document created because its path led below a missing field."""
     for other in [other for other in fields if other.startswith(name + b".")]:
         del fields[other]
 
 
 def _first_name(fields: Fields, path: bytes) -> tuple[bytes, bytes]:
-    """Part a path where the document has a field. Where it has none, the whole path is the name of a new one.
+    """Split a path after its first existing field. If there is none, the whole path is the name of a new field.
 
-    Why: an entry names the topmost thing that is new, and a field's own name may hold dots.
+    An entry names the topmost new field, and a field name may itself contain dots.
     """
     at = path.find(b".")
     while at >= 0:
@@ -243,7 +241,7 @@ def _first_name(fields: Fields, path: bytes) -> tuple[bytes, bytes]:
 
 def _pad(values: list[Element], index: int) -> None:
     if index > _PADDING_MAX:
-        raise CorruptCopy("read oplog", f"item {index}", "no array is that long")
+        raise CorruptCopy("read oplog", f"item {index}", "the array index is too large")
     values.extend([_NULL] * (index + 1 - len(values)))
 
 

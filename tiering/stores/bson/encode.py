@@ -1,7 +1,4 @@
-"""Write documents as raw BSON: for those who make documents rather than copy them.
-
-Does not: read one; what is copied is never decoded (batches.py).
-"""
+"""Encode new documents as raw BSON. Copied documents are never decoded or encoded; see `batches.py`."""
 
 from __future__ import annotations
 
@@ -28,12 +25,12 @@ _CODEC: CodecOptions[dict[str, Any]] = CodecOptions(
 
 
 def encode_document(document: Mapping[str, Any]) -> bytes:
-    """Encode plain values: a Decimal becomes a Decimal128, and twelve bytes under `_id` an ObjectId."""
+    """Encode plain values. A Decimal becomes a Decimal128, and a 12-byte `_id` an ObjectId."""
     identity = document.get("_id")
     is_object_id = isinstance(identity, bytes) and len(identity) == 12
     return encode({**document, "_id": ObjectId(identity)} if is_object_id else document, codec_options=_CODEC)
 
 
 def encode_documents(documents: Sequence[Mapping[str, Any]]) -> RawBatch:
-    """Encode several as `encode_document` does."""
+    """Encode documents into one batch with `encode_document`."""
     return RawBatch.from_documents([encode_document(document) for document in documents])

@@ -1,7 +1,7 @@
 # mypy: disallow-untyped-defs=False, disallow-untyped-calls=False
-"""Numba kernels: find and convert values in concatenated BSON documents, without Python per document.
+"""Numba kernels that locate and convert values in concatenated BSON documents.
 
-Bytes are checked before they are believed: a length that leads out of its document is malformed, never followed.
+Every length is bounds-checked: one that points outside its document is reported as malformed and never followed.
 Source: https://bsonspec.org/spec.html (version 1.1)
 """
 
@@ -19,7 +19,7 @@ REGEX, POINTER, CODE, SYMBOL, SCOPED_CODE, INT32, TIMESTAMP, INT64, DECIMAL = ra
 MIN_KEY, MAX_KEY = 255, 127
 
 MISSING, FOUND, UNTYPED = range(3)
-"""What a cell is: no value (or null), a value of the column's type, or a value that the type cannot hold."""
+"""Cell states: missing or null, a value of the column's type, or a value that the type cannot hold."""
 
 _MALFORMED = np.int64(-1)
 _SMALLEST = 5
@@ -37,7 +37,7 @@ def _load_i32(at):
 
 
 @compiled
-def _behind_cstring(at, end):
+def _skip_cstring(at, end):
     while at < end:
         if load_u8(at) == 0:
             return at + 1
@@ -46,7 +46,7 @@ def _behind_cstring(at, end):
 
 
 @compiled
-def _behind_string(at, end):
+def _skip_string(at, end):
     if at + 4 > end:
         return _MALFORMED
     length = _load_i32(at)
@@ -56,7 +56,7 @@ def _behind_string(at, end):
 
 
 @compiled
-def _behind_document(at, end):
+def _skip_document(at, end):
     if at + _SMALLEST > end:
         return _MALFORMED
     length = _load_i32(at)
@@ -66,53 +66,53 @@ def _behind_document(at, end):
 
 
 @compiled
-def _behind_fixed(at, end, size):
+def _skip_fixed(at, end, size):
     return at + size if at + size <= end else _MALFORMED
 
 
 @compiled
-def _behind_value(kind, at, end):
-    """Give the address behind the value of a type that begins at `at`, or -1 when it does not end before `end`."""
+def _skip_value(kind, at, end):
+    """Return the address after the value that starts at `at`, or -1 if it extends beyond `end`."""
     if kind in (STRING, CODE, SYMBOL):
-        return _behind_string(at, end)
+        return _skip_string(at, end)
     if kind in (DOUBLE, DATE, TIMESTAMP, INT64):
-        return _behind_fixed(at, end, 8)
+        return _skip_fixed(at, end, 8)
     if kind == INT32:
-        return _behind_fixed(at, end, 4)
+        return _skip_fixed(at, end, 4)
     if kind in (DOCUMENT, ARRAY):
-        return _behind_document(at, end)
+        return _skip_document(at, end)
     if kind == OBJECT_ID:
-        return _behind_fixed(at, end, 12)
+        return _skip_fixed(at, end, 12)
     if kind == BOOL:
-        return _behind_fixed(at, end, 1)
+        return _skip_fixed(at, end, 1)
     if kind in (NULL, UNDEFINED, MIN_KEY, MAX_KEY):
         return at
     if kind == DECIMAL:
-        return _behind_fixed(at, end, 16)
+        return _skip_fixed(at, end, 16)
     if kind == BINARY:
         if at + 5 > end or _load_i32(at) < 0:
             return _MALFORMED
-        return _behind_fixed(at + 5, end, _load_i32(at))
+        return _skip_fixed(at + 5, end, _load_i32(at))
     if kind == REGEX:
-        options = _behind_cstring(at, end)
-        return _behind_cstring(options, end) if options > 0 else _MALFORMED
+        options = _skip_cstring(at, end)
+        return _skip_cstring(options, end) if options > 0 else _MALFORMED
     if kind == POINTER:
-        behind = _behind_string(at, end)
-        return _behind_fixed(behind, end, 12) if behind > 0 else _MALFORMED
+        after = _skip_string(at, end)
+        return _skip_fixed(after, end, 12) if after > 0 else _MALFORMED
     if kind == SCOPED_CODE:
         if at + 14 > end or _load_i32(at) < 14:
             return _MALFORMED
-        return _behind_fixed(at, end, _load_i32(at))
+        return _skip_fixed(at, end, _load_i32(at))
     return _MALFORMED
 
 
 @compiled
 def count_documents(data):
-    """Count the documents that lie end to end in the bytes; -1 when they do not fill them exactly."""
+    """Count the concatenated documents; -1 if they do not fill the data exactly."""
     at, count = np.int64(data.ctypes.data), 0
     end = at + data.size
     while at < end:
-        at = _behind_document(at, end)
+        at = _skip_document(at, end)
         if at < 0:
             return _MALFORMED
         count += 1
@@ -121,7 +121,7 @@ def count_documents(data):
 
 @compiled
 def split_documents(data, offsets):
-    """Write where each document begins, and where the last one ends; the bytes have been counted before."""
+    """Write the start offset of each document and the end of the last. `count_documents` has validated the data."""
     base = np.int64(data.ctypes.data)
     for i in range(offsets.size - 1):
         offsets[i + 1] = offsets[i] + _load_i32(base + offsets[i])
@@ -129,19 +129,19 @@ def split_documents(data, offsets):
 
 @compiled
 def check_documents(data, offsets):
-    """Say whether every document is as long as its offsets say."""
+    """Return whether every document's declared length matches its offsets."""
     base = np.int64(data.ctypes.data)
     for i in range(offsets.size - 1):
         if offsets[i] < 0 or offsets[i + 1] > data.size or offsets[i] + _SMALLEST > offsets[i + 1]:
             return False
-        if _behind_document(base + offsets[i], base + offsets[i + 1]) != base + offsets[i + 1]:
+        if _skip_document(base + offsets[i], base + offsets[i + 1]) != base + offsets[i + 1]:
             return False
     return True
 
 
 @compiled
 def gather_documents(data, offsets, indices, out, ends):
-    """Copy the chosen documents end to end; `ends` already holds where each goes."""
+    """Concatenate the chosen documents into `out`, at the offsets already in `ends`."""
     source, target = np.int64(data.ctypes.data), np.int64(out.ctypes.data)
     for i in range(indices.size):
         first = offsets[indices[i]]
@@ -152,7 +152,7 @@ def gather_documents(data, offsets, indices, out, ends):
 def _same_name(at, length, names, first, last):
     if length != last - first:
         return False
-    for i in range(length):  # noqa: SIM110 - numba compiles no generators here
+    for i in range(length):  # noqa: SIM110 - numba cannot compile a generator here
         if load_u8(at + i) != names[first + i]:
             return False
     return True
@@ -160,9 +160,9 @@ def _same_name(at, length, names, first, last):
 
 @compiled
 def _locate_one(base, at, end, row, tree, names, seen, kinds, starts, lengths, stack):
-    """Walk one document, and those of its sub-documents that a path leads into; False when malformed.
+    """Scan one document and the sub-documents that a path leads into; return False if it is malformed.
 
-    Only the first of fields with the same name counts, as for MongoDB's own queries.
+    Of fields with the same name only the first counts, as in MongoDB's queries.
     """
     seen[:] = 0
     depth, node = 0, np.int64(0)
@@ -176,37 +176,37 @@ def _locate_one(base, at, end, row, tree, names, seen, kinds, starts, lengths, s
             continue
         kind = np.int64(load_u8(at))
         name = at + 1
-        value = _behind_cstring(name, end)
+        value = _skip_cstring(name, end)
         if value < 0:
             return False
-        behind = _behind_value(kind, value, end)
-        if behind < 0:
+        after = _skip_value(kind, value, end)
+        if after < 0:
             return False
         child = tree[node, 0]
         while child >= 0 and not _same_name(name, value - 1 - name, names, tree[child, 3], tree[child, 4]):
             child = tree[child, 1]
-        at_next = behind
+        at_next = after
         if child >= 0 and seen[child] == 0:
             seen[child] = 1
             field = tree[child, 2]
             if field >= 0:
                 kinds[field, row] = kind
                 starts[field, row] = value - base
-                lengths[field, row] = behind - value
+                lengths[field, row] = after - value
             if tree[child, 0] >= 0 and kind == DOCUMENT:
-                stack[depth, 0], stack[depth, 1], stack[depth, 2] = node, behind, end
+                stack[depth, 0], stack[depth, 1], stack[depth, 2] = node, after, end
                 depth += 1
-                node, at_next, end = child, value + 4, behind - 1
+                node, at_next, end = child, value + 4, after - 1
         at = at_next
 
 
 @allocating
 def locate(data, offsets, tree, names, kinds, starts, lengths):
-    """Find the values at the paths of a tree in every document; give the first malformed document, else -1.
+    """Locate the values at a tree of paths in every document; return the first malformed document, or -1.
 
-    Args: `tree` has one row per node: first child, next sibling, field (-1: none), begin and end of its name in
-    `names`; node 0 is the document. `kinds` (BSON's type, 0 where there is no value), `starts` and `lengths` are
-    field × document.
+    `tree` has one row per node: first child, next sibling, field (-1 for none), and the start and end of its name in
+    `names`. Node 0 is the document. `kinds` (the BSON type, 0 for a missing value), `starts` and `lengths` are indexed
+    by field × document.
     """
     base = np.int64(data.ctypes.data)
     seen, stack = np.zeros(tree.shape[0], np.uint8), np.zeros(tree.shape, np.int64)
@@ -238,7 +238,7 @@ def _is_empty(kind):
 
 @compiled
 def to_float8(data, kinds, starts, values, states):
-    """Convert numbers that a double holds exactly."""
+    """Convert numbers that a double represents exactly."""
     base = np.int64(data.ctypes.data)
     bits = values.view(np.int64)
     for row in range(kinds.size):
@@ -261,7 +261,7 @@ def to_float8(data, kinds, starts, values, states):
 
 @allocating
 def to_int8(data, kinds, starts, values, states):
-    """Convert whole numbers; a double counts when it is one."""
+    """Convert integers, including doubles with an integer value."""
     base = np.int64(data.ctypes.data)
     number = np.zeros(1, np.int64)
     for row in range(kinds.size):
@@ -296,7 +296,7 @@ def to_bool(data, kinds, starts, values, states):
 
 @compiled
 def to_timestamp(data, kinds, starts, values, states):
-    """Convert dates to microseconds since 1970, where 64 bits hold them."""
+    """Convert dates to microseconds since 1970, if these fit in 64 bits."""
     base = np.int64(data.ctypes.data)
     for row in range(kinds.size):
         values[row] = 0
@@ -310,7 +310,7 @@ def to_timestamp(data, kinds, starts, values, states):
 
 @compiled
 def to_uuid(data, kinds, starts, lengths, values, states):
-    """Convert binaries of subtype 4 and 16 bytes."""
+    """Convert 16-byte binaries of subtype 4."""
     base, target = np.int64(data.ctypes.data), np.int64(values.ctypes.data)
     values[:] = 0
     for row in range(kinds.size):
@@ -323,7 +323,7 @@ def to_uuid(data, kinds, starts, lengths, values, states):
 
 @compiled
 def _is_utf8(at, end):
-    """Say whether bytes are UTF-8 as Unicode has it: no overlong forms, no surrogates, nothing above U+10FFFF."""
+    """Return whether bytes are valid UTF-8: no overlong forms, no surrogates, nothing above U+10FFFF."""
     while at < end:
         if at + 8 <= end and (load_u64(at) & uint64(0x8080808080808080)) == 0:
             at += 8
@@ -349,7 +349,7 @@ def _is_utf8(at, end):
 
 @compiled
 def measure_text(data, kinds, starts, lengths, ends, states):
-    """Decide which cells are text and how long: strings of good UTF-8, and ObjectIds as 24 hex digits."""
+    """Find the text cells and their lengths: valid UTF-8 strings, and ObjectIds as 24 hex digits."""
     base, total = np.int64(data.ctypes.data), np.int64(0)
     for row in range(kinds.size):
         kind, at = kinds[row], base + starts[row]
@@ -384,7 +384,7 @@ def write_text(data, kinds, starts, ends, out):
 
 @compiled
 def mark_quoted(data, kinds, starts, lengths, states):
-    """Unmark the `_id`s whose own text could be taken for another's: 24 hex digits, or a brace or quote first."""
+    """Mark as untyped the string `_id`s that need quoting: 24 hex digits, or a leading brace or quote."""
     base = np.int64(data.ctypes.data)
     for row in range(kinds.size):
         at, length = base + starts[row] + 4, lengths[row] - 5

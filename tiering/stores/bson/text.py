@@ -1,4 +1,4 @@
-"""Single BSON values as text: `_id`s that no other `_id` is written as, and extended JSON. Python per value."""
+"""Format single BSON values as extended JSON, and `_id`s as unique strings. Runs in Python, per value."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def _decoded(element: bytes, codec: CodecOptions[dict[str, Any]]) -> Any:
 
 
 def canonical_text(element: bytes) -> str | None:
-    """Write a value as canonical extended JSON, a Decimal128 as its own digits; None where it is no Unicode."""
+    """Format a value as canonical extended JSON, or a Decimal128 as its digits; None if it is not valid Unicode."""
     try:
         value = _decoded(element, _CODEC)
     except (BSONError, UnicodeError, ValueError):
@@ -49,9 +49,9 @@ def canonical_text(element: bytes) -> str | None:
 
 
 def relaxed_text(element: bytes) -> str:
-    """Write a value as relaxed extended JSON, for people; bytes that are no Unicode show as escapes.
+    """Format a value as relaxed extended JSON, for people. Invalid Unicode is shown as escapes.
 
-    What no driver decodes (a boolean of 2) is shown as its bytes: a strange value never stops a move.
+    A value that drivers cannot decode (a boolean of 2) is shown in hex, so that it never stops a move.
     """
     try:
         return str(json_util.dumps(_decoded(element, _LENIENT), json_options=_RELAXED))
@@ -60,11 +60,11 @@ def relaxed_text(element: bytes) -> str:
 
 
 def id_text(element: bytes) -> str:
-    """Write an `_id` so that different `_id`s have different texts; `id_element` reads it back.
+    """Format an `_id` so that different `_id`s give different strings. `id_element` is the inverse.
 
-    ObjectIds are 24 hex digits and strings themselves; a string that could be taken for something else is quoted,
-    everything else is canonical extended JSON. What JSON does not give back byte for byte (NaN payloads, symbols,
-    broken Unicode) or writes without braces (true, null) is `{"$bson": "<hex>"}`.
+    An ObjectId is 24 hex digits and a string is itself, quoted if it would be ambiguous. Everything else is canonical
+    extended JSON. Values that JSON does not round-trip (NaN payloads, symbols, invalid Unicode) or writes without
+    braces (true, null) become `{"$bson": "<hex>"}`.
     """
     if element[0] == _OBJECT_ID:
         return element[1:].hex()
@@ -79,7 +79,7 @@ def id_text(element: bytes) -> str:
 
 
 def id_element(text: str) -> bytes:
-    """Read an `_id` back from its text: type byte and value; ValueError where no `_id` is written so."""
+    """Parse the output of `id_text` into type byte and value; ValueError for any other text."""
     if _HEX24.fullmatch(text):
         return bytes([_OBJECT_ID]) + bytes.fromhex(text)
     if text.startswith(_BSON):

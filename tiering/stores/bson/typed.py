@@ -1,7 +1,7 @@
-"""Documents as rows of the lake: `_id` and declared fields as typed columns, the whole document as raw bytes.
+"""Convert documents to lake rows: `_id` and declared fields as typed columns, the whole document as raw bytes.
 
-A value that is not of its column's type never fails: the column is null, the value's text is in `_exact`, and it is
-counted. The document itself is in `_raw`, byte for byte, so that nothing depends on the typed columns.
+A value of the wrong type is not an error: its column is null, its text goes to `_exact`, and it is counted. `_raw`
+holds the document byte for byte, so nothing depends on the typed columns.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from tiering.stores.bson.text import canonical_text, id_text, relaxed_text
 
 
 def typed(batch: RawBatch, dataset: Dataset) -> tuple[pa.RecordBatch, dict[str, int]]:
-    """Lay documents out as `parquet.write_parquet` wants them, and count the untyped values per column.
+    """Convert documents to a batch for `write_parquet`, and count the values of the wrong type per column.
 
     Raises:
         CorruptCopy: a document is malformed or has no `_id`.
@@ -61,7 +61,7 @@ def _id_array(batch: RawBatch, cells: Cells) -> pa.Array:
 
 
 def _raw_array(batch: RawBatch) -> pa.Array:
-    """The documents as they lie, not copied: a batch is far below the 2 GiB that 32-bit offsets reach."""
+    """Wrap the documents without a copy. A batch is far below the 2 GiB limit of 32-bit offsets."""
     offsets = batch.offsets.astype(np.int32)
     return pa.BinaryArray.from_buffers(
         pa.binary(), len(batch), [None, pa.py_buffer(offsets), pa.py_buffer(batch.data)], null_count=0
@@ -71,7 +71,7 @@ def _raw_array(batch: RawBatch) -> pa.Array:
 def _fixed(
     convert: Callable[..., object], item: str
 ) -> Callable[[RawBatch, Cells, int, pa.DataType], tuple[pa.Array, Array]]:
-    """Make the converter of a kind whose values have a fixed width."""
+    """Return the converter for a fixed-width type."""
 
     def run(batch: RawBatch, cells: Cells, path: int, arrow: pa.DataType) -> tuple[pa.Array, Array]:
         count = len(batch)

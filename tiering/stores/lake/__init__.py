@@ -1,0 +1,1 @@
+"""The cold tier as Iceberg tables. Start with `tables.py`."""

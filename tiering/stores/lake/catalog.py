@@ -1,6 +1,6 @@
-"""pyiceberg's SQL catalog with two changes: it commits without moving the pointer, and uses our object store.
+"""pyiceberg's SQL catalog, changed to commit without moving the metadata pointer and to use our object store.
 
-Does not: move a pointer (`tables.py` does, inside the caller's transaction), or delete an object.
+`tables.py` moves the pointer, inside the caller's transaction. Nothing here deletes objects.
 """
 
 from __future__ import annotations
@@ -37,20 +37,20 @@ from tiering.errors import AlreadyExists, NotFound
 from tiering.stores.objects.s3 import S3Objects
 
 CATALOG = "tiering"
-"""The catalog's name: what an outside reader passes to `SqlCatalog(name, …)`."""
+"""The catalog name that external readers pass to `SqlCatalog(name, …)`."""
 
 NAMESPACE = "lake"
 CATALOG_SCHEMA = "tiering"
 
-FULL = 250
-"""Files in a manifest that takes no more: to add or remove one file, about so many entries are written at most."""
+MANIFEST_FILES_MAX = 250
+"""A manifest with this many files is no longer merged, which bounds the entries rewritten per added or removed file."""
 
 _ENTRIES_KEPT = 200_000
 _OF_SNAPSHOTS = ("snapshots", "snapshot_log")
 
 
 def open_catalog(database_url: SecretStr, objects: S3Objects) -> StagingCatalog:
-    """Connect to the catalog, creating its two tables if the schema has none."""
+    """Connect to the catalog, creating its two tables if they do not exist."""
     url = _parsed(database_url.get_secret_value()).set(drivername="postgresql+psycopg2")
     existing = url.query.get("options", "")
     options = f"{existing if isinstance(existing, str) else ' '.join(existing)} -csearch_path={CATALOG_SCHEMA}".strip()
@@ -71,7 +71,7 @@ def open_catalog(database_url: SecretStr, objects: S3Objects) -> StagingCatalog:
 
 
 def _parsed(text: str) -> URL:
-    """Take a URL apart; one with several hosts as SQLAlchemy writes them."""
+    """Parse a URL, converting a multi-host URL to SQLAlchemy's notation."""
     parts = parse_dsn(text)
     hosts, ports = parts.pop("host", "").split(","), parts.pop("port", "5432").split(",")
     if len(hosts) == 1:
@@ -83,10 +83,10 @@ def _parsed(text: str) -> URL:
 
 
 class StagingCatalog(SqlCatalog):
-    """A SQL catalog whose commits write everything but leave the pointer alone.
+    """A SQL catalog whose commits write all metadata but do not move the pointer.
 
-    After a commit through it, `Table.metadata_location` names the new metadata, which nobody else sees yet.
-    Metadata and manifests never change once written, so both are kept by location.
+    After a commit, `Table.metadata_location` is the new metadata, which is not yet visible to others. Metadata and
+    manifests are immutable, so both are cached by location.
     """
 
     def __init__(self, name: str, **properties: str) -> None:
@@ -98,7 +98,7 @@ class StagingCatalog(SqlCatalog):
     def commit_table(
         self, table: Table, requirements: tuple[TableRequirement, ...], updates: tuple[TableUpdate, ...]
     ) -> CommitTableResponse:
-        """Write the new metadata file. The parent's method would go on to swap the pointer by itself."""
+        """Write the new metadata file. Unlike the inherited method, do not swap the pointer."""
         staged = self._update_and_stage_table(table, table.name(), requirements, updates)
         if staged.metadata == table.metadata:
             return _response(table.metadata, table.metadata_location)
@@ -108,7 +108,7 @@ class StagingCatalog(SqlCatalog):
         return _response(staged.metadata, staged.metadata_location)
 
     def load_table(self, identifier: str | Identifier) -> Table:
-        """Load what the pointer names now."""
+        """Load the table's current metadata."""
         location = self.pointer(identifier)
         files = self._load_file_io(location=location)
         with self._lock:
@@ -122,7 +122,7 @@ class StagingCatalog(SqlCatalog):
         return Table(Catalog.identifier_to_tuple(identifier), metadata, location, files, self)
 
     def pointer(self, identifier: str | Identifier) -> str:
-        """Read where the table's metadata is now; NoSuchTableError where there is no such table."""
+        """Return the table's current metadata location; NoSuchTableError if there is no such table."""
         namespace = Catalog.namespace_to_string(Catalog.namespace_from(identifier))
         with Session(self.engine) as session:
             location = session.scalar(
@@ -137,18 +137,18 @@ class StagingCatalog(SqlCatalog):
         return location
 
     def data_files(self, manifest: ManifestFile, files: FileIO) -> tuple[DataFile, ...]:
-        """List the live data files that one manifest names."""
+        """List the live data files in one manifest."""
         with self._lock:
             data_files = self._data_files.get(manifest.manifest_path)
         if data_files is None:
             data_files = tuple(entry.data_file for entry in manifest.fetch_manifest_entry(files, discard_deleted=True))
-            with self._lock, suppress(ValueError):  # larger than all that is kept
+            with self._lock, suppress(ValueError):  # larger than the whole cache
                 self._data_files[manifest.manifest_path] = data_files
         return data_files
 
 
 def may_hold(table: Table, manifest: ManifestFile, file: DataFile) -> bool:
-    """Tell whether a manifest's partitions span that of a new file; True where its list does not say."""
+    """Return whether a manifest's partition range includes a new file's partition; True if the range is unknown."""
     summaries = manifest.partitions or []
     if manifest.partition_spec_id != table.metadata.default_spec_id or len(summaries) != 1:
         return True
@@ -160,10 +160,10 @@ def may_hold(table: Table, manifest: ManifestFile, file: DataFile) -> bool:
 
 
 def expire(table: Table, older_than: datetime) -> None:
-    """Commit a table without its snapshots of before an instant, but for the heads of its branches and tags.
+    """Expire the snapshots older than an instant, except the heads of branches and tags.
 
-    Why in two steps: pyiceberg goes through all snapshots for each that it removes. It is left those that something
-    refers to, and the last, so that there is a change to commit.
+    pyiceberg scans all snapshots for each one that it removes, so most are removed here first. It only gets those that
+    are still referenced, and the last one, so that there is a change to commit.
     """
     metadata, before = table.metadata, datetime_to_millis(older_than)
     heads = {ref.snapshot_id for ref in metadata.refs.values()}
@@ -181,9 +181,10 @@ def _response(metadata: TableMetadata, location: str) -> CommitTableResponse:
 
 
 class _SharingMetadata(TableMetadataV2):
-    """Metadata whose copies share its snapshots, which never change.
+    """Metadata whose deep copies share the immutable snapshots.
 
-    Why: pyiceberg copies all of it several times in a commit, and a first move of ten years makes thousands in a day.
+    pyiceberg copies the metadata several times per commit, and moving ten years of data creates thousands of snapshots
+    in a day.
     """
 
     def __deepcopy__(self, memo: dict[int, Any] | None = None) -> Self:
@@ -193,10 +194,10 @@ class _SharingMetadata(TableMetadataV2):
 
 
 class QuickTransaction(Transaction):
-    """A transaction that works out its metadata once per change.
+    """A transaction that computes its metadata once per change.
 
-    Why: the parent copies the whole metadata, every snapshot of it, at each of some fifteen reads per commit;
-    with 200 snapshots that was most of a commit's time.
+    The base class copies the whole metadata on each of about fifteen reads per commit. With 200 snapshots, that took
+    most of the commit time.
     """
 
     def __init__(self, table: Table) -> None:
@@ -205,31 +206,35 @@ class QuickTransaction(Transaction):
 
     @property
     def table_metadata(self) -> TableMetadata:
-        """The metadata as it will be after the changes so far."""
+        """The metadata with the changes so far applied."""
         if self._known[0] != len(self._updates):
             self._known = (len(self._updates), super().table_metadata)
         return self._known[1]
 
 
 class Append(_MergeAppendFiles):
-    """A snapshot that adds files, and merges only manifests that are not full.
+    """A snapshot that adds files and merges only manifests that are not full.
 
-    Why: the parent goes by bytes, and writes the entries of ten years anew at every twentieth commit.
+    The base class merges by size in bytes, which rewrites ten years of entries on every twentieth commit.
     """
 
     def __init__(self, transaction: Transaction, io: FileIO) -> None:
         super().__init__(Operation.APPEND, transaction, io)
 
     def _process_manifests(self, manifests: list[ManifestFile]) -> list[ManifestFile]:
-        full = [one for one in manifests if (one.added_files_count or 0) + (one.existing_files_count or 0) >= FULL]
+        full = [
+            one
+            for one in manifests
+            if (one.added_files_count or 0) + (one.existing_files_count or 0) >= MANIFEST_FILES_MAX
+        ]
         return super()._process_manifests([one for one in manifests if one not in full]) + full
 
 
 class Overwrite(_OverwriteFiles):
-    """A snapshot that removes files, and opens only the manifests that the catalog knows to name one.
+    """A snapshot that removes files and opens only the manifests known to contain them.
 
-    Why: the parent chooses manifests by their months, and decodes each twice. And its threads share one evaluator,
-    which keeps the manifest that it is judging: one is then judged by another's months, and a file called missing.
+    The base class selects manifests by partition range and decodes each twice. Its threads also share one stateful
+    evaluator, so a manifest can be evaluated against another's range and a file reported as missing.
     """
 
     def __init__(self, transaction: Transaction, io: FileIO, catalog: StagingCatalog) -> None:
@@ -241,7 +246,7 @@ class Overwrite(_OverwriteFiles):
 
 
 class ObjectFiles(FileIO):
-    """pyiceberg's file layer over S3Objects: one error mapping, one connection pool, write-once everywhere."""
+    """pyiceberg's FileIO on S3Objects, sharing its error mapping, connection pool and write-once semantics."""
 
     def _objects(self, location: str) -> S3Objects:
         bucket = location.removeprefix("s3://").split("/", 1)[0]
@@ -250,19 +255,19 @@ class ObjectFiles(FileIO):
         return S3Objects(properties["s3.endpoint"], bucket, *keys, properties["s3.region"])
 
     def new_input(self, location: str) -> InputFile:
-        """Name an object to read."""
+        """Return an object to read."""
         return _File(location, self._objects(location))
 
     def new_output(self, location: str) -> OutputFile:
-        """Name an object to write."""
+        """Return an object to write."""
         return _File(location, self._objects(location))
 
     def delete(self, location: str | InputFile | OutputFile) -> None:
-        """Leave it: pyiceberg tidies up after failed commits here, but only `lifecycle/sweep.py` destroys data."""
+        """Do nothing. pyiceberg calls this after a failed commit, but only `lifecycle/sweep.py` deletes data."""
 
 
-class _Recent:
-    """The small objects that this process wrote or read last; right for ever, because they are write-once."""
+class _ObjectCache:
+    """An LRU cache of small objects. Objects are write-once, so entries never go stale."""
 
     def __init__(self, bytes_max: int) -> None:
         self._bytes: LRUCache[tuple[S3Objects, str], bytes] = LRUCache(bytes_max, len)
@@ -278,7 +283,7 @@ class _Recent:
                 self._bytes[objects, key] = data
 
 
-_recent = _Recent(16 << 20)
+_object_cache = _ObjectCache(16 << 20)
 
 
 class _File(InputFile, OutputFile):
@@ -299,18 +304,18 @@ class _File(InputFile, OutputFile):
             return False
 
     def open(self, seekable: bool = True) -> Any:
-        # Parquet is read in ranges; metadata, manifests and their lists are small and read whole.
+        # Parquet is read in ranges. Metadata, manifests and manifest lists are small and are read whole.
         if self._key.endswith(".parquet"):
             file = self._objects.open(self._key)
             self._size = file.seek(0, io.SEEK_END)
             file.seek(0)
             return file
-        data = _recent.get(self._objects, self._key)
+        data = _object_cache.get(self._objects, self._key)
         if data is None:
             whole = io.BytesIO()
             self._objects.fetch(self._key, whole)
             data = whole.getvalue()
-            _recent.put(self._objects, self._key, data)
+            _object_cache.put(self._objects, self._key, data)
         return io.BytesIO(data)
 
     def to_input_file(self) -> InputFile:
@@ -321,7 +326,7 @@ class _File(InputFile, OutputFile):
 
 
 class _Upload(io.BytesIO):
-    """Collects a small object and stores it when closed without an error."""
+    """Buffer a small object and upload it when it is closed without an error."""
 
     def __init__(self, objects: S3Objects, key: str) -> None:
         super().__init__()
@@ -341,7 +346,7 @@ class _Upload(io.BytesIO):
             try:
                 self._objects.put_new(self._key, io.BytesIO(data), len(data), sha256)
             except AlreadyExists:
-                # The answer to the first try was lost, and its repetition found it: the names are random.
+                # Names are random, so this is normally a retry that found its own first attempt.
                 if self._objects.stat(self._key).sha256 != sha256:
                     raise
-            _recent.put(self._objects, self._key, data)
+            _object_cache.put(self._objects, self._key, data)

@@ -1,9 +1,8 @@
-"""Joined lake files: one object that Iceberg readers see in the place of several small ones.
+"""Compacted lake files: one object that Iceberg readers see instead of several small ones.
 
-The small objects stay: each is its unit's authoritative copy, which moves, merges, expires and is erased on its own.
-A joined file is derived from them. The moment that one of its parts changes, `change_files` publishes the others as
-they are and forgets the joined file, in the same transaction; its object is then a leftover for the sweep.
-Functions join the caller's transaction.
+The small objects remain the authoritative copies of their units, and are moved, merged, expired and erased
+individually. When one of them changes, `change_files` publishes the other parts again and drops the record of the
+compacted file in the same transaction; the sweep later deletes its object. Functions join the caller's transaction.
 """
 
 from __future__ import annotations
@@ -24,10 +23,10 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class JoinedFile:
-    """One row of tiering.joined.
+    """A compacted file: one row of tiering.joined.
 
     Attributes:
-        parts: the locations of the objects that it stands for.
+        parts: the locations of the objects that it replaces.
     """
 
     dataset: str
@@ -41,7 +40,7 @@ class JoinedFile:
 
 
 def list_joined(connection: Connection, dataset: str) -> list[JoinedFile]:
-    """List a dataset's joined files, oldest first."""
+    """List a dataset's compacted files, oldest first."""
     rows = fetch(
         connection,
         """SELECT dataset, location, begin_at, end_at, row_count, size_bytes, sha256, parts FROM tiering.joined
@@ -52,7 +51,7 @@ def list_joined(connection: Connection, dataset: str) -> list[JoinedFile]:
 
 
 def put_joined(connection: Connection, file: JoinedFile) -> None:
-    """Record a joined file."""
+    """Record a compacted file."""
     execute(
         connection,
         """INSERT INTO tiering.joined (dataset, location, begin_at, end_at, row_count, size_bytes, sha256, parts)
@@ -62,7 +61,7 @@ def put_joined(connection: Connection, file: JoinedFile) -> None:
 
 
 def lock_publisher(connection: Connection, dataset: str) -> None:
-    """Let one publisher per lake table work at a time: the loser of a pointer race writes its metadata again."""
+    """Serialise the publishers of a lake table; the loser of a race would have to write its metadata again."""
     execute(connection, "SELECT pg_advisory_xact_lock(hashtextextended(%s, 0))", (f"tiering.publish.{dataset}",))
 
 
@@ -74,13 +73,13 @@ def change_files(
     add: Sequence[LakeFile] = (),
     remove: Collection[str] = (),
 ) -> None:
-    """Change which units' objects Iceberg readers see, in the caller's transaction and one Iceberg commit.
+    """Add and remove units' objects in one Iceberg commit, inside the caller's transaction.
 
-    Of a joined file that stands for a removed object, the other parts are published again on their own.
+    If a removed object is part of a compacted file, the other parts are published again individually.
 
     Raises:
         CommitConflict: another commit moved the pointer first.
-        NotFound: an object to remove is not published, neither itself nor in a joined file.
+        NotFound: an object to remove is not published, either directly or in a compacted file.
     """
     lock_publisher(connection, dataset)
     gone = set(remove)
@@ -94,7 +93,7 @@ def change_files(
 
 
 def forget_joined(connection: Connection, file: JoinedFile) -> None:
-    """Forget a joined file; its object is a leftover as soon as no snapshot names it."""
+    """Drop the record of a compacted file. Its object becomes an orphan once no snapshot refers to it."""
     execute(
         connection, "DELETE FROM tiering.joined WHERE dataset = %s AND location = %s", (file.dataset, file.location)
     )

@@ -1,4 +1,4 @@
-"""A file of the lake, for those who need not open the lake's tables."""
+"""`LakeFile`, in a module of its own so that using it does not import pyiceberg."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True, slots=True)
 class LakeFile:
-    """A Parquet object as the lake names it: `s3://bucket/key`, its bytes and its rows."""
+    """A Parquet object in the lake, located by `s3://bucket/key`."""
 
     location: str
     size_bytes: int

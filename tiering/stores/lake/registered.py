@@ -1,6 +1,6 @@
-"""Register the lake's tables in another catalog, for readers who do not ask ours: Glue with Athena, Hive, REST.
+"""Register the lake's tables in an external Iceberg catalog, such as Glue (for Athena), Hive or REST.
 
-Only where a table's metadata is now is registered: after each commit it is another place, and they ask the old one.
+Only the current metadata location is registered. After a commit, that catalog is stale until this runs again.
 """
 
 from __future__ import annotations
@@ -12,20 +12,20 @@ from pyiceberg.exceptions import NoSuchTableError
 
 from tiering import errors
 
-_HINT = "Name one that pyiceberg knows: PYICEBERG_CATALOG__NAME__TYPE=glue, or ~/.pyiceberg.yaml."
+_HINT = "Configure the catalog for pyiceberg, with PYICEBERG_CATALOG__NAME__TYPE=glue or in ~/.pyiceberg.yaml."
 
 
 def register_tables(name: str, namespace: str, locations: Mapping[str, str]) -> dict[str, str]:
-    """Make another catalog name the tables' metadata as it is now.
+    """Point an external catalog at the tables' current metadata, creating the namespace if needed.
 
-    `locations`: table → its metadata. The namespace is created where it is missing.
+    `locations` maps each table to its metadata location.
 
     Returns:
-        Table → "registered", "refreshed" or "unchanged". A refreshed one is away for a moment.
+        Table → "registered", "refreshed" or "unchanged". A refreshed table is briefly absent from the catalog.
 
     Raises:
-        SettingsError: there is no such catalog.
-        StoreUnavailable: it does not answer, or refuses.
+        SettingsError: the catalog is not configured.
+        StoreUnavailable: the catalog is unreachable or rejects the request.
     """
     try:
         catalog = load_catalog(name)
@@ -34,7 +34,7 @@ def register_tables(name: str, namespace: str, locations: Mapping[str, str]) -> 
     try:
         catalog.create_namespace_if_not_exists(namespace)
         return {table: _register(catalog, (namespace, table), location) for table, location in locations.items()}
-    except Exception as exc:  # each kind of catalog has its driver's own
+    except Exception as exc:  # each catalog type raises its own driver's exceptions
         raise errors.StoreUnavailable("register tables in", name, f"{type(exc).__name__}: {exc}", _HINT) from exc
 
 
@@ -42,7 +42,7 @@ def _register(catalog: Catalog, table: tuple[str, str], location: str) -> str:
     try:
         if catalog.load_table(table).metadata_location == location:
             return "unchanged"
-        catalog.drop_table(table)  # the entry: files and metadata stay
+        catalog.drop_table(table)  # drops only the catalog entry, not files or metadata
         done = "refreshed"
     except NoSuchTableError:
         done = "registered"

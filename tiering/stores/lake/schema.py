@@ -1,7 +1,7 @@
-"""What a dataset's columns are in Iceberg: types, field ids, partitions, and which changes lose nothing.
+"""Iceberg schemas of datasets: types, field ids, partitioning and schema evolution.
 
-Why every field is optional: a value that the typed column cannot hold is null there and text in `_exact`, even
-where PostgreSQL says NOT NULL.
+Every field is optional, even NOT NULL ones: a value that the typed column cannot hold is null there and is stored as
+text in `_exact`.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ from tiering.model import EXACT_COLUMN, Column, Kind, Span
 from tiering.stores.arrow.types import EXACT_FIELD_ID
 
 _PARTITION_FIELD_ID = 2000
-"""Not the usual 1000, which `_exact` has: before Iceberg 1.6 Spark puts both into one schema."""
+"""Not the usual 1000, which `_exact` uses: before Iceberg 1.6, Spark puts both in one schema."""
 
 _TYPES: dict[Kind, IcebergType] = {
     Kind.BOOL: BooleanType(),
@@ -51,46 +51,45 @@ _TYPES: dict[Kind, IcebergType] = {
 
 
 def lake_schema(dataset: str, columns: tuple[Column, ...]) -> Schema:
-    """Make a new lake table's schema, with the columns' own field ids.
+    """Return the schema of a new lake table, keeping the columns' field ids.
 
     Raises:
-        SchemaMismatch: field ids are missing, doubled or not below 1000.
+        SchemaMismatch: field ids are missing, duplicated or not below 1000.
     """
     ids = [column.field_id for column in columns]
     if len(set(ids)) != len(ids) or not all(0 < number < EXACT_FIELD_ID for number in ids):
-        raise SchemaMismatch("draw lake schema", dataset, f"field ids {ids} are not distinct numbers in 1…999")
+        raise SchemaMismatch("build lake schema", dataset, f"field ids {ids} are not distinct numbers in 1…999")
     return _schema([_field(column) for column in columns])
 
 
 def evolve_schema(dataset: str, current: Schema, columns: tuple[Column, ...], schema_id: int) -> Schema:
-    """Add to a lake table's schema what the source has gained; columns it has lost stay, for the old files.
+    """Evolve a lake table's schema to match the source. Dropped columns stay, for the old files.
 
-    `schema_id` is one that no schema of the table has had yet.
+    `schema_id` must be one that the table has never used.
 
     Raises:
-        SchemaMismatch: a column changed its type in a way that old files cannot follow, or its name returned
-            under another field id.
+        SchemaMismatch: a column's type changed incompatibly, or its name reappeared with another field id.
     """
     wanted = {field.field_id: field for field in lake_schema(dataset, columns).fields}
     fields = []
     for old in current.fields:
         new = wanted.pop(old.field_id, old)
         if not _is_widening(old.field_type, new.field_type):
-            change = f"column {new.name} was {old.field_type} and is {new.field_type}"
-            hint = "Give the column a new name; old files stay."
+            change = f"column {new.name} changed from {old.field_type} to {new.field_type}"
+            hint = "Give the column a new name; the old files stay as they are."
             raise IncompatibleColumns("evolve lake table", dataset, change, hint)
         fields.append(new)
     fields = [field for field in fields if field.field_id != EXACT_FIELD_ID] + list(wanted.values())
     names = [field.name for field in fields]
     if doubled := sorted({name for name in names if names.count(name) > 1}):
-        raise SchemaMismatch("evolve lake table", dataset, f"column {doubled[0]} returned with another field id")
+        raise SchemaMismatch("evolve lake table", dataset, f"column {doubled[0]} reappeared with another field id")
     return _schema(fields, schema_id)
 
 
 def partition_spec(unit: Span, schema: Schema, time_column: str) -> PartitionSpec:
-    """Choose partitions that no unit can straddle: months or years, else none.
+    """Return a partition spec that no unit can straddle: by month, by year, or unpartitioned.
 
-    Why no days: a file keeps its bounds of time anyway, and small files of a month can be joined into one.
+    Days are not used: each file has its own time bounds, and monthly partitions let small files be compacted.
     """
     transform = _partition_transform(unit)
     if transform is None:
@@ -101,21 +100,21 @@ def partition_spec(unit: Span, schema: Schema, time_column: str) -> PartitionSpe
 
 
 def table_properties(schema: Schema) -> dict[str, str]:
-    """Choose a lake table's properties; the ones that depend on the columns follow the schema.
+    """Return a lake table's properties, some of which depend on its schema.
 
-    Why no bounds for floats: min and max leave NaN out, so a reader that prunes by them loses rows.
-    Why few manifests: a scan opens each of them. Source: https://iceberg.apache.org/docs/latest/configuration/
+    Floats get no bounds: min and max ignore NaN, so a reader that prunes by them would lose rows. Manifests are merged
+    because a scan opens each one. Source: https://iceberg.apache.org/docs/latest/configuration/
     """
     floats = [field.name for field in schema.fields if isinstance(field.field_type, FloatType | DoubleType)]
     return {
-        # A rolled-back commit must find the metadata that the pointer still names.
+        # After a rollback, the metadata that the pointer still refers to must exist.
         "write.metadata.delete-after-commit.enabled": "false",
         "write.metadata.previous-versions-max": "20",
         "commit.manifest-merge.enabled": "true",
         "commit.manifest.min-count-to-merge": "20",
         "commit.manifest.target-size-bytes": str(512 << 10),
-        # Spark below Iceberg 1.11 reads our encodings only so.
-        # Source: https://iceberg.apache.org/releases/ (vectorized Parquet reads)
+        # Before Iceberg 1.11, Spark's vectorized reader does not support our encodings. Source:
+        # https://iceberg.apache.org/releases/ (vectorized Parquet reads)
         "read.parquet.vectorization.enabled": "false",
         "schema.name-mapping.default": schema.name_mapping.model_dump_json(),
         **{f"write.metadata.metrics.column.{name}": "counts" for name in floats},
@@ -134,7 +133,7 @@ def _field(column: Column) -> NestedField:
 
 
 def _is_widening(old: IcebergType, new: IcebergType) -> bool:
-    """Judge by Iceberg's list of safe promotions. Source: https://iceberg.apache.org/spec/#schema-evolution"""
+    """Check for a safe type promotion. Source: https://iceberg.apache.org/spec/#schema-evolution"""
     if isinstance(old, DecimalType) and isinstance(new, DecimalType):
         return old.scale == new.scale and old.precision <= new.precision
     wider = {(IntegerType(), LongType()), (FloatType(), DoubleType())}

@@ -1,10 +1,10 @@
-"""The data lake: Iceberg tables whose pointer moves inside our own PostgreSQL transaction.
+"""The data lake: Iceberg tables whose metadata pointer moves inside our own PostgreSQL transaction.
 
-A commit has two halves. `stage` writes manifests and new metadata to the object store, where nobody looks yet;
-`apply` swaps the pointer by compare-and-set in the caller's transaction, together with the ledger and whatever else
-must happen at once. A crash or rollback between the two leaves orphan objects for the sweep, and nothing else.
+A commit has two phases. `stage` writes manifests and new metadata to the object store, invisible to readers. `apply`
+swaps the pointer by compare-and-set in the caller's transaction, atomically with the ledger update. A crash or rollback
+between the two only leaves orphan objects.
 
-Does not: write or delete data files, or delete anything at all. The sweep does, after asking `snapshot_files`.
+Does not write data files or delete anything. The sweep deletes orphans, using `snapshot_files`.
 """
 
 from __future__ import annotations
@@ -51,11 +51,11 @@ from tiering.stores.objects.s3 import S3Objects
 from tiering.stores.postgres import connection as postgres
 from tiering.stores.postgres.connection import Postgres
 
-_INSTALL_LOCK = 0x7469_6572_6C61_6B65  # "tierlake": one creator of the catalog's tables at a time
+_INSTALL_LOCK = 0x7469_6572_6C61_6B65  # "tierlake": serialises the creation of the catalog's tables
 
 _EVOLVE_ATTEMPTS = 3
 
-# pyiceberg warns about every column of long texts, which has no bounds, on the terminal of whoever moves one.
+# pyiceberg would warn on the terminal about every column of long strings, since these have no bounds.
 logging.getLogger("pyiceberg.io.pyarrow").addFilter(lambda record: "statistics missing" not in str(record.msg))
 
 _SWAP_POINTER = """
@@ -67,7 +67,7 @@ _SWAP_POINTER = """
 
 @dataclass(frozen=True, slots=True)
 class StagedCommit:
-    """A commit that is written but not visible: it moves the dataset's pointer from old to new."""
+    """A commit that is written but not yet visible. Applying it moves the pointer from the old location to the new."""
 
     dataset: str
     old_location: str
@@ -75,11 +75,10 @@ class StagedCommit:
 
 
 class IcebergLake:
-    """The lake of one bucket, its catalog in schema `tiering` of the warm database.
+    """The lake in one bucket, with its catalog in schema `tiering` of the warm database.
 
-    Making one reaches no server. Safe to share between threads. Every method may raise the transient
-    `StoreUnavailable` and the permanent `AccessDenied`; methods that name a dataset raise `NotFound` when it has
-    no lake table.
+    Thread-safe. Creating one makes no network call. Every method may raise the transient `StoreUnavailable` and the
+    permanent `AccessDenied`. Methods that take a dataset raise `NotFound` if it has no lake table.
     """
 
     def __init__(self, database_url: SecretStr, objects: S3Objects) -> None:
@@ -88,10 +87,10 @@ class IcebergLake:
         self._opened: tuple[int, StagingCatalog] | None = None
 
     def ensure_table(self, dataset: str, columns: tuple[Column, ...], unit: Span, time_column: str) -> None:
-        """Create the dataset's lake table, or bring it up to its columns. Idempotent; two callers may race.
+        """Create the dataset's lake table, or evolve its schema. Idempotent, and safe to call concurrently.
 
         Raises:
-            SchemaMismatch: the table exists and a column changed in a way that old files cannot follow.
+            SchemaMismatch: the table exists and a column changed incompatibly.
         """
         try:
             self.evolve(dataset, columns)
@@ -100,7 +99,7 @@ class IcebergLake:
             schema = lake_schema(dataset, columns)
         spec = partition_spec(unit, schema, time_column)
         location = self._objects.location(self.metadata_prefix(dataset).rstrip("/"))
-        # Not catalog.create_table(): it numbers the fields anew, and our Parquet files carry ours.
+        # catalog.create_table() would renumber the fields, but our Parquet files carry our own field ids.
         metadata = TableMetadataV2.model_validate(
             {
                 "location": location,
@@ -126,49 +125,49 @@ class IcebergLake:
                 self.evolve(dataset, columns)
 
     def evolve(self, dataset: str, columns: tuple[Column, ...]) -> bool:
-        """Bring added, widened or renamed columns to the lake table; say whether anything changed.
+        """Apply added, widened and renamed columns to the lake table; return whether anything changed.
 
         Raises:
-            SchemaMismatch: a column changed in a way that old files cannot follow; nothing was changed.
-            CommitConflict: others committed meanwhile, three times over; nothing was changed.
+            SchemaMismatch: a column changed incompatibly. Nothing was changed.
+            CommitConflict: three attempts conflicted with other commits. Nothing was changed.
         """
         for _ in range(_EVOLVE_ATTEMPTS - 1):
             try:
                 return self._evolve(dataset, columns)
             except CommitConflict:
-                continue  # most likely another run made the same change just now
+                continue  # most likely another run just made the same change
         return self._evolve(dataset, columns)
 
     def field_ids(self, dataset: str) -> dict[str, int]:
-        """Return the field id of every column that the table has or ever had, by its last name."""
+        """Return the field id of every column that the table has ever had, by its latest name."""
         ids: dict[str, int] = {}
         for schema in sorted(self._table(dataset).metadata.schemas, key=lambda schema: schema.schema_id):
             ids |= {field.name: field.field_id for field in schema.fields if field.field_id != EXACT_FIELD_ID}
         return ids
 
     def partition(self, dataset: str) -> str:
-        """Name the time that a partition of the table spans: "day", "month", "year", or "" without partitions."""
+        """Return the partition transform: "day", "month", "year", or "" for an unpartitioned table."""
         names = [str(field.transform) for field in self._table(dataset).spec().fields]
         return names[0] if names else ""
 
     def stage(self, dataset: str, *, add: Iterable[LakeFile] = (), remove: Iterable[str] = ()) -> StagedCommit:
-        """Write a commit that adds and removes files, without showing it to anyone. May be repeated.
+        """Write a commit that adds and removes files, without making it visible. Can be repeated.
 
-        Of an added file only the footer is read. The objects of a stage that is never applied are orphans.
+        Only the footer of an added file is read. If the commit is never applied, its objects are orphans.
 
         Raises:
-            AlreadyExists: a file to add is in the table already.
-            NotFound: a file to remove is not in the table, or one to add is not in the store.
-            CorruptCopy: a file to add has not the size or rows that were said, or is not Parquet.
-            SchemaMismatch: a file to add has other columns than the table, or spans partitions.
+            AlreadyExists: a file to add is already in the table.
+            NotFound: a file to remove is not in the table, or a file to add is not in the store.
+            CorruptCopy: a file to add is not Parquet, or has a different size or row count than given.
+            SchemaMismatch: a file to add has different columns than the table, or spans partitions.
         """
         table = self._table(dataset)
         added = [self._describe(table, file) for file in {file.location: file for file in add}.values()]
         removed = self._find(table, list(remove))
-        # A name means one content, so one partition: the manifests of other years are not read.
+        # A name identifies its content, and so one partition. Manifests of other partitions are not read.
         there = self._live(table, lambda manifest: any(may_hold(table, manifest, file) for file in added))
         if twice := {file.file_path for file in added} & {file.file_path for file in there}:
-            raise AlreadyExists("add to lake", min(twice), f"is in lake table {dataset} already")
+            raise AlreadyExists("add to lake", min(twice), f"is already in lake table {dataset}")
         old_location = table.metadata_location
         with (
             _mapped("stage lake commit", dataset),
@@ -182,13 +181,14 @@ class IcebergLake:
         return StagedCommit(dataset, old_location, table.metadata_location)
 
     def apply(self, connection: Connection, staged: StagedCommit) -> None:
-        """Move the pointer inside the caller's transaction; readers see it when the caller commits.
+        """Move the pointer inside the caller's transaction. Readers see the change when the caller commits.
 
-        One UPDATE. It waits for another transaction that moves the same pointer, under the caller's lock_timeout.
-        Staging reads the committed pointer: one commit per dataset and transaction, so add several files as one.
+        This is one UPDATE, which waits up to the caller's lock_timeout for a transaction that moves the same pointer.
+        Staging reads the committed pointer, so a transaction can apply only one commit per dataset: stage several files
+        together.
 
         Raises:
-            CommitConflict: the pointer is not where it was at staging; stage again. The caller rolls back.
+            CommitConflict: the pointer has moved since staging. The caller must roll back and stage again.
         """
         arguments = {"catalog": CATALOG, "namespace": NAMESPACE, "dataset": staged.dataset}
         arguments |= {"old": staged.old_location, "new": staged.new_location}
@@ -198,26 +198,26 @@ class IcebergLake:
             raise CommitConflict("commit to lake", staged.dataset, "the pointer moved since staging", "Stage it again.")
 
     def publish(self, staged: StagedCommit) -> None:
-        """Apply a staged commit in a transaction of its own; raises as `apply`."""
+        """Apply a staged commit in its own transaction. Raises the same errors as `apply`."""
         with self._database.transaction("commit to lake", staged.dataset) as connection:
             self.apply(connection, staged)
 
     def files(self, dataset: str) -> tuple[LakeFile, ...]:
-        """List the data files that a reader of the table sees now."""
+        """List the data files of the current snapshot."""
         table = self._table(dataset)
         return tuple(LakeFile(f.file_path, f.file_size_in_bytes, f.record_count) for f in self._live(table))
 
     def metadata_location(self, dataset: str) -> str:
-        """Name the table's current metadata: what DuckDB's `iceberg_scan` takes."""
+        """Return the location of the table's current metadata, as passed to DuckDB's `iceberg_scan`."""
         with _mapped("locate lake table", dataset):
             return self._catalog.pointer((NAMESPACE, dataset))
 
     def metadata_prefix(self, dataset: str) -> str:
-        """Name the keys under which the table's metadata, manifests and their lists are, staged ones too."""
+        """Return the key prefix of the table's metadata, manifests and manifest lists, including staged ones."""
         return f"iceberg/{dataset}/"
 
     def exists(self, dataset: str) -> bool:
-        """Say whether the dataset has a lake table."""
+        """Return whether the dataset has a lake table."""
         try:
             self.metadata_location(dataset)
         except NotFound:
@@ -230,16 +230,16 @@ class IcebergLake:
             return tuple(sorted(name for _, name in self._catalog.list_tables(NAMESPACE)))
 
     def snapshot_files(self, dataset: str) -> frozenset[str]:
-        """Name every object that some reader of the current metadata may still open; the rest are orphans.
+        """Return every object that a reader of the current metadata may still open. All others are orphans.
 
-        Data files, manifests and manifest lists of every snapshot in the metadata, the metadata itself and the
-        earlier ones in its log. Staged commits are not among them: only their age protects those.
+        These are the data files, manifests and manifest lists of every snapshot, the metadata file, and the earlier
+        ones in the metadata log. Staged commits are not included: only their age protects them.
         """
         table = self._table(dataset)
         locations = {table.metadata_location, *(entry.metadata_file for entry in table.metadata.metadata_log)}
         locations |= {statistics.statistics_path for statistics in table.metadata.statistics}
         with _mapped("list lake objects", dataset):
-            manifests = dict[str, ManifestFile]()  # snapshots share most of them: each is decoded once
+            manifests = dict[str, ManifestFile]()  # mostly shared between snapshots, so decode each once
             for snapshot in table.metadata.snapshots:
                 locations.add(snapshot.manifest_list)
                 manifests |= {manifest.manifest_path: manifest for manifest in snapshot.manifests(table.io)}
@@ -249,12 +249,12 @@ class IcebergLake:
         return frozenset(locations)
 
     def expire_snapshots(self, dataset: str, older_than: datetime) -> int:
-        """Forget snapshots made before `older_than`, never the current one; return how many.
+        """Expire snapshots created before `older_than`, except the current one; return how many.
 
-        Metadata only, in a transaction of its own: the objects become orphans for the sweep.
+        Changes only metadata, in its own transaction. The objects become orphans for the sweep.
 
         Raises:
-            CommitConflict: somebody committed meanwhile; nothing was changed.
+            CommitConflict: there was a concurrent commit. Nothing was changed.
         """
         if older_than.tzinfo is None:
             raise ValueError("older_than needs a time zone: pyiceberg would take local time for UTC")
@@ -268,25 +268,25 @@ class IcebergLake:
         return count - len(table.metadata.snapshots)
 
     def close(self) -> None:
-        """Close idle connections; the object may be used again."""
+        """Close idle connections; the object stays usable."""
         self._database.close()
         if self._opened is not None:
             self._opened[1].engine.dispose()
 
     @property
     def _catalog(self) -> StagingCatalog:
-        """Return the catalog; another one when a password has changed, which its connections would need."""
+        """The catalog. It is reopened when a password changes, because its connections keep the old one."""
         secrets = hash((self._database.url, self._objects.access_key, self._objects.secret_key))
         if self._opened is None or self._opened[0] != secrets:
             self._opened = secrets, self._open_catalog()
         return self._opened[1]
 
     def _open_catalog(self) -> StagingCatalog:
-        """Open the catalog at first use, creating schema, tables and namespace where they are missing."""
+        """Open the catalog, creating its schema, tables and namespace if they do not exist."""
         with self._database.transaction("open lake catalog", NAMESPACE) as connection:
             postgres.execute(connection, "SELECT pg_advisory_xact_lock(%s)", (_INSTALL_LOCK,))
             if postgres.fetch_value(connection, "SELECT to_regnamespace('tiering')") is None:
-                # Committed at once: the catalog's own connection creates its tables in it.
+                # Commit now: the catalog creates its tables in this schema over its own connection.
                 postgres.execute(connection, "CREATE SCHEMA tiering")
                 connection.commit()
                 postgres.execute(connection, "SELECT pg_advisory_xact_lock(%s)", (_INSTALL_LOCK,))
@@ -316,7 +316,7 @@ class IcebergLake:
             return self._catalog.load_table((NAMESPACE, dataset))
 
     def _live(self, table: Table, is_wanted: Callable[[ManifestFile], bool] = lambda _: True) -> Iterator[DataFile]:
-        """Yield the current snapshot's data files, of the manifests that are wanted."""
+        """Yield the current snapshot's data files, from the manifests that `is_wanted` accepts."""
         snapshot = table.current_snapshot()
         with _mapped("read manifests", table.name()[-1]):
             for manifest in snapshot.manifests(table.io) if snapshot else ():
@@ -324,7 +324,7 @@ class IcebergLake:
                     yield from self._catalog.data_files(manifest, table.io)
 
     def _find(self, table: Table, locations: Sequence[str]) -> list[DataFile]:
-        """Return the entries of files that are to be removed."""
+        """Return the manifest entries of the files to remove."""
         live = {data_file.file_path: data_file for data_file in self._live(table)} if locations else {}
         for location in locations:
             if location not in live:
@@ -332,8 +332,8 @@ class IcebergLake:
         return [live[location] for location in locations]
 
     def _describe(self, table: Table, file: LakeFile) -> DataFile:
-        """Read a new file's footer and compare it with what was said of the file."""
-        # Here, for it brings 50 MB of pandas along, which a process that only copies must not pay for.
+        """Read a new file's footer and check its size and row count."""
+        # Imported here because it imports pandas (50 MB), which a process that only copies rows does not need.
         from pyiceberg.io.pyarrow import parquet_file_to_data_file
 
         try:
@@ -347,31 +347,31 @@ class IcebergLake:
         except (ValueError, TypeError, KeyError) as exc:
             raise SchemaMismatch("add to lake", file.location, " ".join(str(exc).split())) from exc
         if (data_file.file_size_in_bytes, data_file.record_count) != (file.size_bytes, file.row_count):
-            cause = f"{data_file.record_count} rows in {data_file.file_size_in_bytes} bytes, not as said: {file}"
+            cause = f"{data_file.record_count} rows in {data_file.file_size_in_bytes} bytes, but expected {file}"
             raise CorruptCopy("add to lake", file.location, cause)
         return data_file
 
 
 def _without_far_bounds(table: Table) -> TableMetadata:
-    """Return the metadata as if it asked for no bounds of dates and times, but the partition's own.
+    """Return a copy of the metadata that disables bounds for date and time columns, except the partition column.
 
-    Why: pyiceberg reads bounds as Python dates, which end with the year 9999; PostgreSQL's do not. The file's own
-    statistics stay right, so readers that look into it lose nothing.
+    pyiceberg reads bounds as Python dates, which end at year 9999; PostgreSQL's do not. The statistics inside the file
+    are unaffected, so readers can still use those.
     """
     sources = {field.source_id for field in table.spec().fields}
     is_time = (DateType, TimestampType, TimestamptzType)
     far = [f.name for f in table.schema().fields if isinstance(f.field_type, is_time) and f.field_id not in sources]
-    asked = {f"write.metadata.metrics.column.{name}": "counts" for name in far}
-    return table.metadata.model_copy(update={"properties": {**table.metadata.properties, **asked}})
+    properties = {f"write.metadata.metrics.column.{name}": "counts" for name in far}
+    return table.metadata.model_copy(update={"properties": {**table.metadata.properties, **properties}})
 
 
 def _drop_partial_bounds(table: Table, data_file: DataFile) -> None:
-    """Take bounds off columns that they do not hold for: readers leave a file out by its bounds, rows and all.
+    """Remove column bounds that do not cover the whole file; readers would skip the file and miss rows.
 
-    Why: Arrow keeps no min and max of a row group where one is longer than 4 KB, and pyiceberg makes the file's bounds
-    of the other groups'.
+    Arrow omits a row group's min and max if either exceeds 4 KB, and pyiceberg then derives the file's bounds from the
+    remaining row groups.
     """
-    if len(data_file.split_offsets or ()) < 2:  # one row group: its bounds are the file's, or there are none
+    if len(data_file.split_offsets or ()) < 2:  # with one row group, the bounds are complete or absent
         return
     from pyiceberg.io.pyarrow import parquet_path_to_id_mapping
 
@@ -388,13 +388,13 @@ def _drop_partial_bounds(table: Table, data_file: DataFile) -> None:
 
 @contextmanager
 def _mapped(operation: str, dataset: str) -> Iterator[None]:
-    """Turn pyiceberg's and the catalog database's exceptions into ours; the object store's are ours already."""
+    """Map the exceptions of pyiceberg and the catalog database. The object store's are already mapped."""
     try:
         with postgres.mapped(operation, dataset):
             yield
     except NoSuchTableError as exc:
-        raise NotFound(operation, dataset, "has no lake table", "`tiering install` creates it.") from exc
-    except DBAPIError as exc:  # the catalog asks by way of SQLAlchemy, which wraps the driver's
+        raise NotFound(operation, dataset, "has no lake table", "Run `tiering install` to create it.") from exc
+    except DBAPIError as exc:  # SQLAlchemy wraps the driver's exceptions
         cause = exc.orig if isinstance(exc.orig, psycopg2.Error) else psycopg2.OperationalError(str(exc.orig))
         raise postgres.translate(cause, operation, dataset) from exc
     except SQLAlchemyError as exc:

@@ -1,4 +1,4 @@
-"""Read the audit trail's chain beside its rows. Rows are written by `ledger.audit`, links by PostgreSQL itself."""
+"""Read the audit trail with its hash chain. `units.audit` writes the rows, and PostgreSQL itself adds the links."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from tiering.stores.postgres.connection import Postgres, fetch_one
 
 _BATCH_ROWS = 10_000
 
-# The row's content is spelt out here as in tiering/sql/ledger.sql: a function in the database could be replaced.
+# Repeats the row's canonical text from tiering/sql/ledger.sql, because a function in the database could be replaced.
 _LINKS = """
     SELECT c.position, coalesce(a.audit_id, c.audit_id),
         CASE WHEN a.audit_id IS NOT NULL THEN
@@ -23,9 +23,9 @@ _LINKS = """
 
 
 def links(database: Postgres) -> Iterator[tuple[int | None, int, str | None, bytes]]:
-    """Yield (position, audit id, the row's canonical text, hash) in the chain's order, in bounded memory.
+    """Yield (position, audit id, the row's canonical text, hash) in chain order, in bounded memory.
 
-    A row without a link comes last, with position None; a link without its row has the text None.
+    Rows without a link come last, with position None. A link without a row has the text None.
     """
     with (
         database.transaction("read", "the audit chain", read_only=True) as connection,
@@ -38,7 +38,7 @@ def links(database: Postgres) -> Iterator[tuple[int | None, int, str | None, byt
 
 
 def head(database: Postgres) -> tuple[int, str, datetime] | None:
-    """Read the chain's last position, its hash and the server's clock; None while there is no chain."""
+    """Return the chain's last position, its hash and the server's time; None if the chain is empty."""
     with database.transaction("read", "the audit chain's head", read_only=True) as connection:
         row = fetch_one(
             connection,

@@ -1,4 +1,4 @@
-"""The catalogue of backups as rows, for those who ask in SQL. A mirror: the bucket is the truth."""
+"""A copy of the backup catalogue in `tiering.backup`, for SQL queries. The catalogue in the bucket is authoritative."""
 
 from __future__ import annotations
 
@@ -27,15 +27,15 @@ _WRITE = f"""
 
 
 def mirror(database: Postgres, entries: Sequence[CatalogueEntry]) -> None:
-    """Make the table say what the catalogue says, in one transaction."""
-    with database.transaction("mirror", "the catalogue of backups") as connection:
+    """Synchronise the table with the catalogue, in one transaction."""
+    with database.transaction("mirror", "the backup catalogue") as connection:
         execute(connection, _REMOVE, ([entry.backup.backup_id for entry in entries],))
         for entry in entries:
             execute(connection, _WRITE, _row(entry))
 
 
 def newest(connection: Connection, *, proven: bool = False) -> dict[tuple[str, str], datetime]:
-    """Return (store, source) → when the newest backup began that did not fail, or of those that are proven."""
+    """Return (store, source) → start time of the newest backup that did not fail, or of the newest PROVEN one."""
     rows = fetch(
         connection,
         """SELECT store, source, max(began_at) FROM tiering.backup

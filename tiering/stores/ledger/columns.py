@@ -1,8 +1,8 @@
-"""Columns through time: what the ledger remembers of them, and companion tables that follow the hot table's.
+"""Schema evolution: the ledger's column history, and the companion tables that follow the hot table's columns.
 
-A companion (the sealed, warm and packed tables, and stages) carries each column's field id as its comment, so that
-it is known under any name, after any crash. Functions join the caller's transaction.
-Does not: recognise columns (lifecycle/plan/columns.py).
+A companion (a sealed, warm, compressed or staging table) stores each column's field id in the column's comment, so the
+column can be identified after any rename or crash. `lifecycle/plan/columns.py` matches columns to field ids. Functions
+join the caller's transaction.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ _TAG = "tiering field "
 
 @dataclass(frozen=True, slots=True)
 class Wanted:
-    """One column that a companion is to have."""
+    """A column that a companion table should have."""
 
     field_id: int
     name: str
@@ -31,9 +31,10 @@ class Wanted:
 
 
 def identity_of(connection: Connection, table: str) -> str:
-    """Tell a table from every other that ever had its name: while this stays, attnums mean what they meant.
+    """Return an identity that distinguishes a table from earlier ones of the same name.
 
-    Why the timeline: a server restored to an earlier moment may give an attnum again that was given already.
+    While it is unchanged, attnums identify the same columns. It includes the timeline, because a server may reuse an
+    attnum after point-in-time recovery.
     """
     row = fetch_one(
         connection,
@@ -51,7 +52,7 @@ def identity_of(connection: Connection, table: str) -> str:
 
 
 def known_columns(connection: Connection, dataset: str) -> tuple[str, list[LakeColumn]]:
-    """Read what the ledger remembers: the identity of the hot table that it saw, and every column ever."""
+    """Return the recorded identity of the hot table, and every column that it has ever had."""
     rows = fetch(
         connection,
         """SELECT source, field_id, name, pg_type, attnum, is_live FROM tiering.lake_column
@@ -62,7 +63,7 @@ def known_columns(connection: Connection, dataset: str) -> tuple[str, list[LakeC
 
 
 def put_columns(connection: Connection, dataset: str, source: str, columns: Sequence[LakeColumn]) -> None:
-    """Make these the columns that the ledger remembers; none is ever forgotten."""
+    """Insert or update the recorded columns. Columns are never removed."""
     for column in columns:
         execute(
             connection,
@@ -75,7 +76,7 @@ def put_columns(connection: Connection, dataset: str, source: str, columns: Sequ
 
 
 def tagged_columns(connection: Connection, table: str) -> dict[int, str]:
-    """Name a companion's columns by field id; those that carry none are left out."""
+    """Return field id → name of a companion's columns, omitting those without a field id."""
     rows = fetch(
         connection,
         """SELECT substr(d.description, %s)::integer, a.attname FROM pg_attribute a
@@ -88,16 +89,16 @@ def tagged_columns(connection: Connection, table: str) -> dict[int, str]:
 
 
 def changes_types(connection: Connection, table: str, wanted: Sequence[Wanted]) -> bool:
-    """Tell whether `follow` would change a column's type, which no view may stand upon."""
+    """Return whether `follow` would change a column's type, which fails while a view depends on the column."""
     types = {name: kind for _, name, kind, _ in numbered_columns(connection, table)}
     ids = _existing(connection, table, wanted)
     return any(c.field_id in ids and types[ids[c.field_id]] != c.pg_type for c in wanted)
 
 
 def follow(connection: Connection, table: str, wanted: Sequence[Wanted]) -> None:
-    """Bring a companion's columns up to the wanted ones by field id: rename, add, widen, allow NULL. Idempotent.
+    """Update a companion's columns by field id: rename, add, widen, allow NULL. Idempotent.
 
-    Why over names that nobody has: two columns may have taken each other's. A wider type rewrites the table.
+    Renames go through temporary names, because two columns may have swapped names. Widening rewrites the table.
     """
     existing = _existing(connection, table, wanted)
     moved = [c for c in wanted if c.field_id in existing and existing[c.field_id] != c.name]
@@ -124,7 +125,7 @@ def follow(connection: Connection, table: str, wanted: Sequence[Wanted]) -> None
 
 
 def _existing(connection: Connection, table: str, wanted: Sequence[Wanted]) -> dict[int, str]:
-    """Find the wanted columns that a companion has: by its tags, and by name where it has none (made before them)."""
+    """Match a companion's columns to the wanted ones by field id, or by name if they predate field id comments."""
     tagged = tagged_columns(connection, table)
     untagged = {name for _, name, _, _ in numbered_columns(connection, table)} - set(tagged.values())
     by_name = {c.field_id: c.name for c in wanted if c.name in untagged and c.field_id not in tagged}

@@ -1,6 +1,6 @@
-"""What the ledger knows of single objects: created when, in which class, restored or not (tiering.object).
+"""The ledger's records of individual objects (tiering.object): creation time, storage class and restore state.
 
-Does not: ask the object store. Functions that take a connection join the caller's transaction.
+Does not query the object store. Functions join the caller's transaction.
 """
 
 from __future__ import annotations
@@ -23,11 +23,11 @@ class ObjectRecord:
     """One row of tiering.object.
 
     Attributes:
-        begin: of its unit.
-        etag: as the store's head gave it when it was last looked at.
-        created_at: its age counts from here: a change of class renews the store's own date.
-        storage_class: as the store spells it.
-        restore_state, asked_at, ready_at, until: of its restore; `ready_at` is expected while REQUESTED.
+        begin: the start of the object's unit.
+        etag: from the most recent HEAD request.
+        created_at: the basis of the object's age; changing the storage class resets the store's own timestamp.
+        storage_class: as the store reports it.
+        restore_state, asked_at, ready_at, until: its restore; `ready_at` is an estimate while REQUESTED.
     """
 
     bucket: str
@@ -59,7 +59,7 @@ def list_objects(
     state: RestoreState | None = None,
     limit: int | None = None,
 ) -> list[ObjectRecord]:
-    """List the rows that match all that is given, by bucket and key."""
+    """List the rows that match all the given filters, ordered by bucket and key."""
     rows = fetch(
         connection,
         f"""SELECT {_COLUMNS} FROM tiering.object
@@ -75,7 +75,7 @@ def list_objects(
 
 
 def put_objects(connection: Connection, records: Sequence[ObjectRecord]) -> None:
-    """Record what objects are now; of one that is known, the time of creation and its restore stay as they were."""
+    """Insert or update object records. The restore state of an existing record is kept."""
     execute(
         connection,
         """INSERT INTO tiering.object (bucket, object_key, dataset, begin_at, etag, size_bytes, created_at,
@@ -102,9 +102,9 @@ def note_restore(
     ready_at: datetime | None = None,
     until: datetime | None = None,
 ) -> bool:
-    """Record where an object's restore stands; False if another run has recorded the same state already.
+    """Record an object's restore state; return False if another run has already recorded the same state.
 
-    Why tell: of several polls at once, one announces that an object is ready.
+    The result lets exactly one of several concurrent polls report that the object is ready.
     """
     return bool(
         execute(
@@ -118,6 +118,6 @@ def note_restore(
 
 
 def forget_objects(connection: Connection, bucket: str, keys: Iterable[str]) -> None:
-    """Drop the rows of objects that are gone, or that are other objects now."""
+    """Delete the records of objects that were deleted or overwritten."""
     statement = "DELETE FROM tiering.object WHERE bucket = %s AND object_key = ANY(%s)"
     execute(connection, statement, (bucket, list(keys)))

@@ -1,7 +1,7 @@
-"""Keep the decisions of placement: one row per dataset or unit and transition, in the ledger's database.
+"""Store placement decisions (pins) in the ledger's database: one row per dataset or unit and transition.
 
-Lapsed rows stay, because residency counts from them; there are at most two per unit, and each is written over.
-Does not: decide (lifecycle/plan/placement.py).
+Expired rows stay, because residency is counted from them. There are at most two per unit, and they are updated in
+place. `lifecycle/plan/placement.py` makes the decisions.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from tiering.stores.postgres.connection import Postgres, execute, fetch
 
 
 def list_pins(database: Postgres, dataset: str | None = None) -> list[Pin]:
-    """List the recorded decisions about a dataset (None: all), lapsed ones too."""
+    """List the pins of a dataset (None: all datasets), including expired ones."""
     with database.transaction("list pins of", dataset or "all datasets", read_only=True) as connection:
         rows = fetch(
             connection,
@@ -33,9 +33,9 @@ def list_pins(database: Postgres, dataset: str | None = None) -> list[Pin]:
 
 
 def put_pin(connection: Connection, pin: Pin, expected: Pin | None) -> bool:
-    """Record a decision in the caller's transaction, if what it was decided upon still stands; tell whether it did.
+    """Record a pin in the caller's transaction if the stored one is still `expected`; return whether it was.
 
-    Why compare: two runs of placement at once would each begin a residency, and the shift could change twice in one.
+    Without the comparison, two concurrent placement runs could each start a residency and change the shift twice.
     """
     values = (
         pin.shift_seconds,

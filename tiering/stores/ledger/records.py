@@ -1,4 +1,4 @@
-"""The rows of the ledger as values: moves, units, trash, holds. What they mean stands in tiering/sql/ledger.sql."""
+"""The ledger's rows as values: moves, units, trash and holds. tiering/sql/ledger.sql documents the columns."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ STEPS = (State.PLANNED, State.SEALED, State.COPIED, State.VERIFIED, State.COMMIT
 
 @dataclass(frozen=True, slots=True)
 class MoveRecord:
-    """One row of tiering.move. `details` is a plain JSON object that the transition's steps share."""
+    """One row of tiering.move. `details` is a JSON object shared by the transition's steps."""
 
     move_id: int
     unit: Unit
@@ -37,7 +37,7 @@ class MoveRecord:
         return f"{self.transition} {self.unit}"
 
     def has_reached(self, state: State) -> bool:
-        """Tell whether the move is at `state` or past it (a quarantined move has reached nothing more)."""
+        """Return whether the move is at or past `state`; always False for a quarantined move."""
         return self.state in STEPS and STEPS.index(self.state) >= STEPS.index(state)
 
 
@@ -73,7 +73,7 @@ class TrashRecord:
 
 @dataclass(frozen=True, slots=True)
 class HoldRecord:
-    """A legal hold in force; `begin` None holds the whole dataset."""
+    """An active legal hold; `begin` is None for a hold on the whole dataset."""
 
     dataset: str
     begin: datetime | None
@@ -82,13 +82,13 @@ class HoldRecord:
 
 
 def fingerprint_to_json(fingerprint: Fingerprint) -> dict[str, Any]:
-    """Write a fingerprint as a JSON object; hashes as hex, because JSON numbers are doubles to many readers."""
+    """Convert a fingerprint to JSON. Hashes are in hex, because many readers parse JSON numbers as doubles."""
     columns = [[c.name, c.value_count, f"{c.hash_sum:016x}"] for c in fingerprint.columns]
     return {"rows": fingerprint.row_count, "columns": columns}
 
 
 def fingerprint_from_json(value: Mapping[str, Any] | None) -> Fingerprint | None:
-    """Read what `fingerprint_to_json` wrote."""
+    """The inverse of `fingerprint_to_json`."""
     if value is None:
         return None
     columns = tuple(ColumnPrint(name, count, int(digits, 16)) for name, count, digits in value["columns"])

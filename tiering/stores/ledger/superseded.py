@@ -1,8 +1,6 @@
-"""Documents in cold files that count no more: the same `_id` went on with another time, into another unit.
+"""Superseded documents in cold files: the same `_id` now exists with another time, in another unit.
 
-Functions join the caller's transaction.
-Does not: find them (lifecycle/documents/collections.py), or take them out of the files
-(lifecycle/documents/merge.py).
+`lifecycle/documents/` finds them and removes them from the files. Functions join the caller's transaction.
 """
 
 from __future__ import annotations
@@ -20,7 +18,7 @@ from tiering.stores.postgres.connection import execute, fetch
 
 @dataclass(frozen=True, slots=True)
 class Superseded:
-    """One row of tiering.superseded: which `_id`, as `bson_batches.ids` writes it, in the cold file of which unit."""
+    """One row of tiering.superseded: a unit's time range, and an `_id` in the format of `bson.batches.ids`."""
 
     begin: datetime
     end: datetime
@@ -28,7 +26,7 @@ class Superseded:
 
 
 def put_superseded(connection: Connection, unit: Unit, keys: Iterable[bytes]) -> None:
-    """Record documents of a unit's file; those that are recorded stay so."""
+    """Record documents in a unit's file as superseded. Idempotent."""
     rows = [(unit.dataset, unit.begin, unit.end, key) for key in keys]
     with connection.cursor() as cursor:
         statement = "INSERT INTO tiering.superseded (dataset, begin_at, end_at, id) VALUES %s ON CONFLICT DO NOTHING"
@@ -36,7 +34,7 @@ def put_superseded(connection: Connection, unit: Unit, keys: Iterable[bytes]) ->
 
 
 def list_superseded(connection: Connection, dataset: str, begin: datetime | None = None) -> list[Superseded]:
-    """List a dataset's, or those of the unit that begins then."""
+    """List the superseded documents of a dataset, or of its unit that starts at `begin`."""
     rows = fetch(
         connection,
         """SELECT begin_at, end_at, id FROM tiering.superseded WHERE dataset = %(dataset)s
@@ -47,6 +45,6 @@ def list_superseded(connection: Connection, dataset: str, begin: datetime | None
 
 
 def clear_superseded(connection: Connection, unit: Unit) -> None:
-    """Forget a unit's, because its file is another one or none from this transaction on."""
+    """Delete a unit's records, because this transaction replaces or removes its file."""
     statement = "DELETE FROM tiering.superseded WHERE dataset = %s AND begin_at = %s"
     execute(connection, statement, (unit.dataset, unit.begin))

@@ -1,7 +1,4 @@
-"""Read where every unit of a dataset is, set by set: a few statements however many units there are. Writes nothing.
-
-Does not: decide what is due (lifecycle/plan/moves.py), or put the answers together (lifecycle/moves.py).
-"""
+"""Read-only queries that locate all units of a dataset in a few statements, however many units there are."""
 
 from __future__ import annotations
 
@@ -21,12 +18,12 @@ from tiering.stores.postgres.connection import fetch, fetch_one, fetch_value, id
 from tiering.stores.postgres.partitions import regclass
 
 PROBES_MAX = 100
-"""Tables looked into by one statement: longer ones take longer to plan than they save in round trips."""
+"""Tables probed per statement. Longer statements cost more in planning than they save in round trips."""
 
 
 @dataclass(frozen=True, slots=True)
 class PastMove:
-    """What one finished move took and did."""
+    """The size and duration of one finished move."""
 
     dataset: str
     transition: str
@@ -37,7 +34,7 @@ class PastMove:
 
 
 def paged(connection: Connection, tables: Sequence[str]) -> list[str]:
-    """Leave out tables without a page: they hold no row. One that has another name by now stays in the list."""
+    """Filter out tables without pages, which are empty. A table that has since been renamed stays in the list."""
     by_quoted = {regclass(table): table for table in tables}
     rows = fetch(
         connection,
@@ -49,10 +46,10 @@ def paged(connection: Connection, tables: Sequence[str]) -> list[str]:
 
 
 def filled(connection: Connection, tables: Sequence[str]) -> set[str]:
-    """Name those of the tables that hold a row.
+    """Return the tables that contain at least one row.
 
     Raises:
-        NotFound: (from the server) one has another name by now: look again.
+        NotFound: a table has been renamed; list the tables again.
     """
     filled_tables: set[str] = set()
     for start in range(0, len(tables), PROBES_MAX):
@@ -64,7 +61,7 @@ def filled(connection: Connection, tables: Sequence[str]) -> set[str]:
 
 
 def newest_in(connection: Connection, table: str, time_column: str) -> datetime | None:
-    """Return the newest time in a table that lies inside the calendar."""
+    """Return the newest time in a table, ignoring times outside the supported range of years."""
     row = fetch_one(
         connection,
         sql.SQL("SELECT max({ts}) FROM {t} WHERE {ts} < '9999-01-01' AND {ts} >= '0001-01-02'").format(
@@ -75,7 +72,7 @@ def newest_in(connection: Connection, table: str, time_column: str) -> datetime 
 
 
 def undated_rows(connection: Connection, table: str, time_column: str) -> int:
-    """Count the rows whose time lies outside the calendar: they belong to no unit and never move."""
+    """Count the rows whose time is outside the supported range of years. They belong to no unit and never move."""
     return int(
         fetch_value(
             connection,
@@ -89,9 +86,9 @@ def undated_rows(connection: Connection, table: str, time_column: str) -> int:
 def homes(
     connection: Connection, dataset: str, within: tuple[datetime | None, datetime | None] = (None, None)
 ) -> list[UnitRecord]:
-    """List a dataset's units as `ledger.units` does, without their fingerprints, which take long to read.
+    """List a dataset's units like `units.units`, but without the fingerprints, which are slow to read.
 
-    `within`: only those that begin in this range.
+    `within` limits the result to units that start in that range.
     """
     rows = fetch(
         connection,
@@ -118,7 +115,7 @@ def homes(
 
 
 def rows_before(connection: Connection, unit: Unit) -> int | None:
-    """Count the rows of the unit just before a hot one: moved already, or on its way and through its checkpoint."""
+    """Return the row count of the unit preceding a hot one, if it has moved or has passed its move's checkpoint."""
     row = fetch_one(
         connection,
         """SELECT row_count FROM tiering.unit WHERE dataset = %(dataset)s AND end_at = %(at)s AND tier <> 'expired'
@@ -132,7 +129,7 @@ def rows_before(connection: Connection, unit: Unit) -> int | None:
 
 
 def lease_owners(connection: Connection, dataset: str) -> dict[int, str]:
-    """Return move → the run that holds its lease at this moment, whatever the ledger remembers of dead ones."""
+    """Return move id → the run that holds its lease now, according to the live locks and not the ledger."""
     rows = fetch(
         connection,
         """SELECT m.move_id, m.lease_owner FROM pg_locks l JOIN tiering.move m ON m.move_id = l.objid::bigint
@@ -144,12 +141,12 @@ def lease_owners(connection: Connection, dataset: str) -> dict[int, str]:
 
 
 def read_copies(connection: Connection, dataset: str) -> dict[datetime, datetime]:
-    """Return begin → until when a cold unit has a read copy in the warm tier."""
+    """Return unit start → expiry of its read copy in the warm tier."""
     return dict(fetch(connection, "SELECT begin_at, until_at FROM tiering.rehydrated WHERE dataset = %s", (dataset,)))
 
 
 def past_moves(connection: Connection, most: int) -> list[PastMove]:
-    """List the last finished moves of all datasets, newest first: what a move takes is learnt from them."""
+    """List the most recent finished moves of all datasets, newest first. Estimates are based on them."""
     rows = fetch(
         connection,
         """SELECT dataset, transition, row_count, bytes_before, bytes_after, stage_seconds
@@ -161,12 +158,12 @@ def past_moves(connection: Connection, most: int) -> list[PastMove]:
 
 
 def position(connection: Connection) -> int:
-    """Return the number of the last move that was ever recorded, 0 before the first."""
+    """Return the highest move id, or 0 if there are no moves."""
     return int(fetch_value(connection, "SELECT coalesce(max(move_id), 0) FROM tiering.move"))
 
 
 def moves_of(connection: Connection, dataset: str, begins: Sequence[datetime]) -> list[tuple[Any, ...]]:
-    """List (move, begin, generation, transition, state) of some of a dataset's units, oldest move first."""
+    """List (move id, begin, generation, transition, state) for some of a dataset's units, oldest move first."""
     return fetch(
         connection,
         """SELECT move_id, begin_at, generation, transition, state FROM tiering.move

@@ -1,8 +1,7 @@
-"""The ledger: the PostgreSQL tables that say which copy of which unit counts, and how far each move is.
+"""The ledger: the PostgreSQL tables that record the authoritative copy of each unit and the state of each move.
 
-Every change of state is one `UPDATE … WHERE state = previous AND lease_epoch = mine`: run twice, the second
-changes nothing and says so. Functions that take a connection join the caller's transaction.
-Does not: touch rows of a dataset; decide anything.
+Every state change is one `UPDATE … WHERE state = previous AND lease_epoch = mine`, so repeating it changes nothing and
+is detected. Functions that take a connection join the caller's transaction.
 """
 
 from __future__ import annotations
@@ -31,7 +30,7 @@ from tiering.stores.ledger.records import (
 from tiering.stores.postgres.connection import Postgres, execute, fetch, fetch_one, fetch_value, mapped
 
 LEASE_SPACE = 0x7 << 28
-"""First half of our advisory lock keys, so that an application's own locks do not meet them."""
+"""The first of our two advisory lock keys, chosen to avoid collisions with applications' locks."""
 
 _MOVE_COLUMNS = """move_id, dataset, begin_at, end_at, generation, transition, state, source, target, details,
     row_count, bytes_before, bytes_after, checkpoints_passed, stage_seconds, problem, forced_because, lease_epoch"""
@@ -43,7 +42,7 @@ def _move(row: Sequence[Any]) -> MoveRecord:
 
 
 class Ledger:
-    """The ledger in the warm database. Safe to share between threads."""
+    """The ledger in the warm database. Thread-safe."""
 
     def __init__(self, database: Postgres) -> None:
         self.database = database
@@ -51,11 +50,11 @@ class Ledger:
     # -- moves ---------------------------------------------------------------------------------------------
 
     def open_moves(self, plan: Plan, policy_version: str) -> list[int]:
-        """Record a plan's moves as PLANNED and return the ids of all its units' open moves, in plan order.
+        """Record a plan's moves as PLANNED and return the ids of its units' open moves, in plan order.
 
-        May be called twice, and by two schedulers at once: a unit has at most one open move, and whoever
-        comes second gets the first one's id. A move that another scheduler has carried through since this plan
-        was made is not begun again: its id is returned, and running it changes nothing.
+        Idempotent, and safe for concurrent schedulers: a unit has at most one open move, and the second caller gets the
+        first one's id. If another scheduler has completed a move since the plan was made, that move's id is returned
+        and running it changes nothing.
         """
         with self.database.transaction("record moves of", plan.dataset) as connection:
             return [self._open_move(connection, move, policy_version) for move in plan.moves]
@@ -72,8 +71,8 @@ class Ledger:
                RETURNING move_id""",
             (*astuple(unit), move.transition, move.row_count, move.size_bytes, policy_version),
         )
-        # Only now, in a snapshot that is newer than the insert: a move of this unit that was open until a moment
-        # ago, and made the insert possible by its commit, has then changed the unit as well.
+        # Check the unit only now, in a snapshot newer than the insert: a move whose commit has just made the insert
+        # possible has also changed the unit.
         if inserted and not _fits(move, next(iter(units(connection, unit.dataset, unit.begin)), None)):
             execute(connection, "DELETE FROM tiering.move WHERE move_id = %s", inserted)
         move_id = fetch_value(
@@ -82,7 +81,7 @@ class Ledger:
                 ORDER BY move_id DESC LIMIT 1""",
             (unit.dataset, unit.begin, [str(state) for state in OPEN_STATES]),
         )
-        if move_id is None:  # the other scheduler has committed it since we planned: look at the last one
+        if move_id is None:  # another scheduler has committed it since we planned
             move_id = fetch_value(
                 connection,
                 "SELECT max(move_id) FROM tiering.move WHERE dataset = %s AND begin_at = %s",
@@ -105,7 +104,7 @@ class Ledger:
         return [records[move_id] for move_id in move_ids]
 
     def moves(self, dataset: str | None, states: Sequence[State], begin: datetime | None = None) -> list[MoveRecord]:
-        """List a dataset's (None: every dataset's) moves in the given states, oldest unit first; or one unit's."""
+        """List the moves in the given states, oldest unit first: of one unit, one dataset, or all (None)."""
         with self.database.transaction("list moves of", dataset or "all datasets") as connection:
             rows = fetch(
                 connection,
@@ -119,10 +118,10 @@ class Ledger:
 
     @contextlib.contextmanager
     def lease(self, move_id: int, owner: str) -> Iterator[MoveRecord]:
-        """Hold a move while one step runs: nobody else can, and nobody who lost it can commit.
+        """Hold a move's lease for one step. No other run can take it, and a run that lost it cannot commit.
 
         Raises:
-            LeaseHeld: another run works on it now.
+            LeaseHeld: another run is working on the move.
         """
         with self.leases([move_id], owner) as leased:
             held_move = leased[move_id]
@@ -134,10 +133,10 @@ class Ledger:
     def leases(
         self, move_ids: Sequence[int], owner: str
     ) -> Iterator[dict[int, MoveRecord | errors.LeaseHeld | errors.NotFound]]:
-        """Hold several moves while one step runs over them, by one connection; say of the others why they are not held.
+        """Hold the leases of several moves on one connection. Moves that could not be leased map to an error.
 
-        The locks die with this process's connection, so a killed run blocks nobody; the epoch is the
-        fencing token, so a run that only *seems* dead cannot advance a move after somebody took over.
+        The locks end with the connection, so a killed run blocks nobody. The epoch is the fencing token: a run that
+        only seemed dead cannot advance a move after another run has taken over.
         """
         subject = ", ".join(map(str, move_ids))
         connection = self.database.connect(f"lease move {subject}")
@@ -148,8 +147,8 @@ class Ledger:
             yield leased
         finally:
             with contextlib.suppress(psycopg2.Error):
-                # Asked for, not left to the closing: the server notices that in its own time, and our own next
-                # step would find the lease held.
+                # Unlock explicitly: the server notices a closed connection asynchronously, and our own next step could
+                # find the lease still held.
                 execute(connection, "SELECT pg_advisory_unlock_all()")
                 connection.close()
 
@@ -162,17 +161,17 @@ class Ledger:
         details: Mapping[str, Any] | None = None,
         **columns: Any,
     ) -> MoveRecord:
-        """Set the move to `state` in the caller's transaction, if it is still ours and where we left it.
+        """Set a move's state in the caller's transaction, if its lease epoch and state still match `record`.
 
         Args:
-            connection: the transaction that also holds the step's effects.
-            record: as leased or last advanced.
-            state: the next state (or the same, to record a target before writing it).
+            connection: the transaction that also contains the step's effects.
+            record: the move as leased or as last advanced.
+            state: the next state, or the same one to record a target before writing it.
             details: merged into the move's details.
             columns: source, target, row_count, bytes_before, bytes_after, checkpoints_passed, problem.
 
         Raises:
-            LeaseHeld: somebody else took the lease or advanced the move.
+            LeaseHeld: another run took the lease or advanced the move.
         """
         allowed = {"source", "target", "row_count", "bytes_before", "bytes_after", "checkpoints_passed", "problem"}
         assert columns.keys() <= allowed, f"not columns of a move: {columns.keys() - allowed}"
@@ -197,25 +196,25 @@ class Ledger:
         return _move(row)
 
     def demand_lease(self, connection: Connection, record: MoveRecord) -> None:
-        """Let nobody take the move over until the caller's transaction ends.
+        """Check the lease and prevent a takeover until the caller's transaction ends.
 
-        For effects under a name that the next run uses too: a run that lost its lease without noticing must not
-        make a copy again that the other one has verified already.
+        Needed for writes to a name that the next run also uses: a run that lost its lease without noticing must not
+        overwrite a copy that the other run has already verified.
 
         Raises:
-            LeaseHeld: somebody took it over before.
+            LeaseHeld: another run has already taken over.
         """
         statement = "SELECT 1 FROM tiering.move WHERE move_id = %s AND lease_epoch = %s FOR SHARE"
         if fetch_one(connection, statement, (record.move_id, record.lease_epoch)) is None:
             raise _lost("hold lease", record)
 
     def advance_alone(self, record: MoveRecord, state: State, **kwargs: Any) -> MoveRecord:
-        """`advance` in a transaction of its own."""
+        """Call `advance` in its own transaction."""
         with self.database.transaction("advance", str(record)) as connection:
             return self.advance(connection, record, state, **kwargs)
 
     def note_seconds(self, stage: str, seconds: Mapping[int, float]) -> None:
-        """Record how long a stage took with each move; for reports only, so it needs no lease."""
+        """Record how long a stage took for each move. Only used in reports, so it needs no lease."""
         with self.database.transaction("note", stage) as connection:
             execute(
                 connection,
@@ -225,13 +224,13 @@ class Ledger:
             )
 
     def release(self, unit_name: str, dataset: str, begin: datetime, actor: str, force_reason: str) -> MoveRecord:
-        """Send a quarantined unit's move back to be tried again: its checkpoint, or its copy made anew.
+        """Release a quarantined move, so that its checkpoint is retried or its copy is made again.
 
-        A move that stands at COPIED or VERIFIED and cannot be finished is sent back as well. With a `force_reason` the
-        checkpoint that failed is ignored; else it is tried again.
+        Also resets a move that is stuck at COPIED or VERIFIED. With a `force_reason`, the failed checkpoint is ignored
+        instead of retried.
 
         Raises:
-            NotFound: the unit is neither quarantined nor stuck behind its copy.
+            NotFound: the unit's move is not QUARANTINED, COPIED or VERIFIED.
         """
         with self.database.transaction("release", unit_name) as connection:
             row = fetch_one(
@@ -250,18 +249,18 @@ class Ledger:
     # -- units ---------------------------------------------------------------------------------------------
 
     def units(self, dataset: str, *, fingerprints: bool = True) -> list[UnitRecord]:
-        """List every unit of a dataset that has left the hot tier, oldest first; fingerprints take most of the time."""
+        """List a dataset's units that have left the hot tier, oldest first. Fingerprints take most of the time."""
         with self.database.transaction("list units of", dataset) as connection:
             return units(connection, dataset, fingerprints=fingerprints)
 
     def unit(self, dataset: str, begin: datetime) -> UnitRecord | None:
-        """Read one unit, None while it is hot."""
+        """Read one unit; None while it is hot."""
         with self.database.transaction("read unit of", dataset) as connection:
             records = units(connection, dataset, begin)
         return records[0] if records else None
 
     def put_unit(self, connection: Connection, record: UnitRecord) -> None:
-        """Make `record` the truth about its unit, in the caller's transaction."""
+        """Insert or update a unit's record in the caller's transaction."""
         copy = (record.tier, record.location, record.is_compressed, record.row_count, record.size_bytes)
         proof = json.dumps(fingerprint_to_json(record.fingerprint)) if record.fingerprint else None
         execute(
@@ -279,8 +278,8 @@ class Ledger:
         )
 
     def knows(self, dataset: str) -> bool:
-        """Tell whether any unit or move of a dataset was ever recorded."""
-        with self.database.transaction("look for", dataset) as connection:
+        """Return whether any move of a dataset was ever recorded."""
+        with self.database.transaction("find moves of", dataset) as connection:
             return bool(
                 fetch_value(connection, "SELECT EXISTS (SELECT 1 FROM tiering.move WHERE dataset = %s)", (dataset,))
             )
@@ -290,7 +289,7 @@ class Ledger:
     def put_trash(
         self, connection: Connection, record: MoveRecord, store: str, location: str, size_bytes: int, at: datetime
     ) -> None:
-        """Note that a copy is superseded; it is destroyed by the sweep after the undo window. Idempotent."""
+        """Record a superseded copy, which the sweep deletes after the undo window. Idempotent."""
         execute(
             connection,
             """INSERT INTO tiering.trash (move_id, dataset, begin_at, store, location, size_bytes, trashed_at)
@@ -299,7 +298,7 @@ class Ledger:
         )
 
     def trash(self, dataset: str | None = None, before: datetime | None = None) -> list[TrashRecord]:
-        """List superseded copies not yet destroyed, those trashed before an instant if one is given."""
+        """List the superseded copies that are not yet deleted, optionally only those trashed before an instant."""
         with self.database.transaction("list trash of", dataset or "all datasets") as connection:
             rows = fetch(
                 connection,
@@ -312,7 +311,7 @@ class Ledger:
         return [TrashRecord(*row) for row in rows]
 
     def place_hold(self, dataset: str, begin: datetime | None, reason: str, actor: str) -> None:
-        """Put a legal hold on a dataset (begin None) or on one unit. Again with a new reason: replaces it."""
+        """Place a legal hold on one unit or, if `begin` is None, a dataset. Repeating it replaces the reason."""
         with self.database.transaction("hold", dataset) as connection:
             execute(
                 connection,
@@ -333,11 +332,11 @@ class Ledger:
                 (dataset, begin),
             )
             if not lifted:
-                raise errors.NotFound("lift hold on", dataset, "no such hold", "List holds: `tiering hold list`.")
+                raise errors.NotFound("lift hold on", dataset, "no such hold", "List holds with `tiering hold list`.")
             audit(connection, actor, "lift-hold", dataset, begin, {"reason": reason})
 
     def holds(self, dataset: str | None = None) -> list[HoldRecord]:
-        """List the holds in force."""
+        """List the active holds."""
         with self.database.transaction("list holds of", dataset or "all datasets") as connection:
             rows = fetch(
                 connection,
@@ -381,11 +380,11 @@ def _lost(operation: str, record: MoveRecord) -> errors.LeaseHeld:
 
 
 def _fits(move: Move, unit: UnitRecord | None) -> bool:
-    """Tell whether a planned move still starts from where its unit is (None: hot)."""
+    """Return whether a planned move still applies to its unit's current state (None: hot)."""
     if move.transition is Transition.HOT_TO_WARM:
         return unit is None
     if unit is None:
-        # Files: a unit is recorded once its objects have left STANDARD.
+        # A unit of files is recorded only once its objects have left STANDARD.
         return move.transition in (Transition.ARCHIVE, Transition.EXPIRE)
     is_next = unit.unit.generation == move.unit.generation - 1
     is_same = unit.unit.generation == move.unit.generation
@@ -401,7 +400,7 @@ def _fits(move: Move, unit: UnitRecord | None) -> bool:
 def units(
     connection: Connection, dataset: str, begin: datetime | None = None, *, fingerprints: bool = True
 ) -> list[UnitRecord]:
-    """Read units of a dataset inside the caller's snapshot, oldest first."""
+    """Read a dataset's units in the caller's snapshot, oldest first."""
     rows = fetch(
         connection,
         """SELECT begin_at, end_at, generation, tier, location, is_compressed, row_count, size_bytes,
@@ -427,9 +426,9 @@ def units(
 
 
 def held(connection: Connection, unit: Unit) -> str:
-    """Return the reason of the hold on a unit, empty if none; locks the hold table's answer into the transaction.
+    """Return the reason for the hold on a unit, or "", and block changes to holds until the transaction ends.
 
-    Why SHARE: a hold placed while an expiry commits must either stop it or come after it.
+    The SHARE lock ensures that a hold placed while an expiry commits either stops the expiry or follows it.
     """
     execute(connection, "LOCK TABLE tiering.hold IN SHARE MODE")
     row = fetch_one(

@@ -1,4 +1,4 @@
-"""Keep the driver's client for one URL: opened at first use, and anew when the password in it has been changed."""
+"""A MongoDB client that opens on first use, and reopens when the password in its URL is rotated."""
 
 from __future__ import annotations
 
@@ -20,9 +20,9 @@ LOGIN_SECONDS = 1.0
 
 
 def ask_mean_bytes(collection: Collection[Any]) -> int:
-    """Return the mean size of a collection's documents; 0 if it is empty or its statistics cannot be read.
+    """Return the mean document size of a collection; 0 if it is empty or its statistics cannot be read.
 
-    Why: a cursor's batches are counted in documents, and one of 16 MiB takes a hundred on its way through the driver.
+    Cursor batches are sized in documents, and a 16 MiB batch takes about 100 MB on its way through the driver.
     """
     with suppress(OperationFailure):
         return int(collection.database.command("collStats", collection.name).get("avgObjSize", 0))
@@ -30,7 +30,7 @@ def ask_mean_bytes(collection: Collection[Any]) -> int:
 
 
 class KeptClient:
-    """Safe to share between threads. `name` is what errors call the server; `options` are the driver's."""
+    """The client for one URL. Thread-safe. `name` identifies the server in errors; `options` go to the driver."""
 
     def __init__(self, url: SecretStr, name: str, **options: Any) -> None:
         self._url, self._name, self._options = url, name, options
@@ -38,10 +38,10 @@ class KeptClient:
         self._opened: tuple[str, MongoClient[dict[str, Any]]] | None = None
 
     def get(self) -> MongoClient[dict[str, Any]]:
-        """Return it; whoever still uses the one for the former password may go on.
+        """Return the client. One that was opened with an earlier password stays usable.
 
         Raises:
-            SettingsError: there is no URL, or none that the driver reads.
+            SettingsError: the URL is missing or malformed.
         """
         with self._lock:
             url = self._url.get_secret_value()
@@ -60,7 +60,7 @@ class KeptClient:
 
     def _open(self) -> tuple[str, MongoClient[dict[str, Any]]]:
         if isinstance(self._url, LiveSecret):
-            with suppress(OperationFailure):  # told to whoever uses it
+            with suppress(OperationFailure):  # raised again on first use
                 return log_in(self._url, self._log_in, is_refused)
         return self._make()
 
@@ -73,7 +73,7 @@ class KeptClient:
             client.close()
             raise
         except PyMongoError:
-            pass  # the server is away: told to whoever uses it
+            pass  # the server is unreachable; raised again on first use
         return url, client
 
     def _make(self) -> tuple[str, MongoClient[dict[str, Any]]]:

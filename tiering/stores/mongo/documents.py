@@ -1,9 +1,8 @@
-"""Reach MongoDB: a database whose documents are read, written and removed as raw BSON; never one dict each.
+"""Read, write and delete the documents of a MongoDB database as raw BSON, without decoding them.
 
-Does not: know a unit or a tier. Needs MongoDB 4.4; with a replica set, removal is in transactions.
+Requires MongoDB 4.4 or later. On a replica set, deletion uses transactions.
 
-Modules that work on batches are imported where they are called: NumPy and Numba take half a second to import, and many
-callers only ask a server for numbers.
+The batch modules are imported on use: NumPy and numba take 0.5 s to import, and many callers only query statistics.
 """
 
 from __future__ import annotations
@@ -35,35 +34,35 @@ _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _MS, _HOUR = timedelta(milliseconds=1), timedelta(hours=1)
 _FIRST = -((_EPOCH - datetime(1, 1, 1, tzinfo=UTC)) // _MS)
 _END = (datetime(9999, 12, 31, 23, 59, 59, 999000, tzinfo=UTC) - _EPOCH) // _MS + 1
-"""Dates that count, in milliseconds: years 1 to 9999, as Python, PostgreSQL and the units have them."""
+"""The supported dates in milliseconds: years 1 to 9999, common to Python, PostgreSQL and units."""
 
 _BATCH_BYTES = 3 << 19
 _ASSUMED_BYTES = 1536
-"""A document's size before any was read, where the server does not tell. None sends more than 16 MiB at once."""
+"""Document size assumed until one is read, if the server reports none. A batch never exceeds 16 MiB anyway."""
 _INSERT_DOCUMENTS, _INSERT_BYTES = 4000, 8 << 20
 _CODEC: CodecOptions[dict[str, Any]] = CodecOptions(datetime_conversion=DatetimeConversion.DATETIME_MS)
 _WRITE = WriteConcern("majority", wtimeout=60_000)
 
 
 class Documents:
-    """One MongoDB database. Reaches no server until asked; safe to share between threads."""
+    """One MongoDB database. Connects on first use; thread-safe."""
 
     def __init__(self, url: SecretStr, name: str) -> None:
         self.name = name
         self.url = url
         self._mean_bytes: dict[str, int] = {}
-        self._kept = KeptClient(
+        self._client = KeptClient(
             url,
             name,
             appname="tiering",
             serverSelectionTimeoutMS=5000,
             connectTimeoutMS=5000,
-            socketTimeoutMS=600_000,  # a half-dead server must not keep us waiting for ever
+            socketTimeoutMS=600_000,  # do not wait forever for a hung server
         )
 
     @property
     def is_named(self) -> bool:
-        """Whether the settings name a server at all."""
+        """Whether a server is configured."""
         return bool(self.url.get_secret_value())
 
     def __repr__(self) -> str:
@@ -71,7 +70,7 @@ class Documents:
 
     @property
     def _database(self) -> Database[dict[str, Any]]:
-        client = self._kept.get()
+        client = self._client.get()
         try:
             return client.get_default_database(
                 codec_options=_CODEC, read_preference=ReadPreference.PRIMARY, write_concern=_WRITE
@@ -84,41 +83,41 @@ class Documents:
 
     @cached_property
     def _has_transactions(self) -> bool:
-        with mapped("ask", self.name):
-            hello = self._kept.get().admin.command("hello")
+        with mapped("query", self.name):
+            hello = self._client.get().admin.command("hello")
         return "setName" in hello or hello.get("msg") == "isdbgrid"
 
     def close(self) -> None:
-        """Close idle connections; the object may be used again."""
-        self._kept.close()
+        """Close idle connections; the object stays usable."""
+        self._client.close()
 
     def ping(self) -> None:
-        """Check that the server answers a logged-in client.
+        """Check that the server accepts an authenticated request.
 
         Raises:
-            StoreUnavailable, AccessDenied: there is none, or not for us.
+            StoreUnavailable, AccessDenied: the server is unreachable, or rejects the credentials.
         """
         with mapped("ping", self.name):
             self._database.list_collection_names(filter={"name": ""})
 
     def collections(self) -> list[str]:
-        """List the collections that store users' documents: no views, and none of the server's own."""
+        """List the user collections, excluding views and system collections."""
         with mapped("list collections", self.name):
             names = self._database.list_collection_names(filter={"type": {"$ne": "view"}})
         return sorted(name for name in names if not name.startswith("system."))
 
     def exists(self, collection: str) -> bool:
-        """Say whether there is such a collection."""
-        with mapped("look for", collection):
+        """Return whether the collection exists."""
+        with mapped("query", collection):
             return bool(self._database.list_collection_names(filter={"name": collection}))
 
-    def prepare(self, collection: str, time_field: str, asked_by: Sequence[str] = ()) -> None:
-        """Make the index that everything here reads by, and the collection, unless they are there.
+    def prepare(self, collection: str, time_field: str, lookup_fields: Sequence[str] = ()) -> None:
+        """Create the collection and the time index that all reads here use, if they do not exist.
 
-        Fields of `asked_by` get one each, with the time behind: for readers of one symbol in a range of time.
+        Each field in `lookup_fields` gets an index on (field, time), for reading one symbol over a time range.
         """
         wanted = {f"tiering_{time_field}": (time_field, "_id")}
-        wanted |= {f"tiering_{field}_{time_field}": (field, time_field) for field in asked_by}
+        wanted |= {f"tiering_{field}_{time_field}": (field, time_field) for field in lookup_fields}
         with mapped("prepare", collection):
             target = self._collection(collection)
             existing = [list(index["key"].items()) for index in target.list_indexes()]
@@ -127,16 +126,16 @@ class Documents:
                     target.create_index(keys, name=name)
 
     def newest(self, collection: str, time_field: str) -> datetime | None:
-        """Find the newest date in the field, of years 1 to 9999; values of other types never count."""
+        """Return the newest date in the field, within years 1 to 9999. Values of other types are ignored."""
         return self._edge(collection, time_field, _FIRST, DESCENDING)
 
     def first_at_or_after(self, collection: str, time_field: str, instant: datetime | None) -> datetime | None:
-        """Find the oldest date at or after an instant (None: of all)."""
+        """Return the oldest date at or after an instant (None: the oldest of all)."""
         return self._edge(collection, time_field, _FIRST if instant is None else to_ms(instant), ASCENDING)
 
     def _edge(self, collection: str, time_field: str, begin: int, direction: int) -> datetime | None:
         fields = {"_id": 0, time_field: 1}
-        with mapped("look for", collection):
+        with mapped("query", collection):
             value: Any = self._collection(collection).find_one(
                 _dated(time_field, begin, _END), fields, sort=[(time_field, direction)]
             )
@@ -152,7 +151,7 @@ class Documents:
             return self._collection(collection).count_documents(_dated(time_field, to_ms(begin), to_ms(end)))
 
     def count_by_hour(self, collection: str, time_field: str, begin: datetime, end: datetime) -> dict[datetime, int]:
-        """Count the documents of `[begin, end)` by the hour that they fall into; hours without any are left out."""
+        """Count the documents of `[begin, end)` per hour, omitting empty hours."""
         since_1970 = {"$subtract": [f"${time_field}", DatetimeMS(0)]}
         pipeline: list[_Document] = [
             {"$match": _dated(time_field, to_ms(begin), to_ms(end))},
@@ -163,7 +162,7 @@ class Documents:
             return {_EPOCH + int(hour["_id"]) * _HOUR: hour["count"] for hour in hours}
 
     def undated(self, collection: str, time_field: str) -> int:
-        """Count the documents that no unit will ever hold: no date in the field, or none of years 1 to 9999."""
+        """Count the documents that belong to no unit, because the field has no date within years 1 to 9999."""
         with mapped("count", collection):
             return self._collection(collection).count_documents({"$nor": [_dated(time_field, _FIRST, _END)]})
 
@@ -172,12 +171,12 @@ class Documents:
     ) -> Iterator[RawBatch]:
         """Read the documents of `[begin, end)` in batches of about `batch_bytes`, oldest first.
 
-        It is no snapshot: a document whose date changes meanwhile may come twice or not at all.
+        This is not a snapshot: a document whose date changes during the read may appear twice or not at all.
         """
         return self._read(collection, time_field, begin, end, None, batch_bytes)
 
     def read_ids(self, collection: str, time_field: str, begin: datetime, end: datetime) -> Iterator[list[bytes]]:
-        """Read the `_id`s of the documents of `[begin, end)`: type byte and value."""
+        """Read the `_id`s of the documents of `[begin, end)`, each as type byte and value."""
         from tiering.stores.bson.batches import ids
 
         for batch in self._read(collection, time_field, begin, end, {"_id": 1, time_field: 1}, _BATCH_BYTES):
@@ -214,7 +213,7 @@ class Documents:
                         yield batch
 
     def find(self, collection: str, ids: Sequence[bytes]) -> RawBatch:
-        """Read those of the documents with these `_id`s that are there, whatever their date."""
+        """Read the documents with these `_id`s, whatever their date. Missing ones are skipped."""
         from tiering.stores.bson.batches import RawBatch
         from tiering.stores.mongo.remove import id_groups, raw, with_ids
 
@@ -227,12 +226,12 @@ class Documents:
         return RawBatch.from_bytes(b"".join(pieces))
 
     def insert_missing(self, collection: str, batch: RawBatch) -> int:
-        """Insert the documents whose `_id` is not there, never overwriting one; return how many.
+        """Insert the documents whose `_id` does not exist yet, never overwriting; return how many.
 
-        Why the number is a lower bound: after a broken connection the driver tries again, and finds its own.
+        The count is a lower bound: after a broken connection, the driver's retry finds its own earlier inserts.
 
         Raises:
-            AlreadyExists: another unique index refuses a document.
+            AlreadyExists: another unique index rejects a document.
         """
         inserted = 0
         with mapped("insert", collection):
@@ -246,10 +245,10 @@ class Documents:
         return inserted
 
     def put(self, collection: str, batch: RawBatch) -> None:
-        """Insert the documents, each in the place of the one with its `_id`, if there is one.
+        """Upsert the documents by `_id`.
 
         Raises:
-            AlreadyExists: another unique index refuses a document.
+            AlreadyExists: another unique index rejects a document.
         """
         from tiering.stores.bson.batches import ids
         from tiering.stores.mongo.remove import Replacement, with_id
@@ -261,28 +260,28 @@ class Documents:
                 target.bulk_write([ReplaceOne(key, body, upsert=True) for key, body in pairs], ordered=False)
 
     def remove_unchanged(self, collection: str, batch: RawBatch, time_field: str | None = None) -> int:
-        """Remove the documents whose stored bytes are those of the batch at this moment; return how many.
+        """Delete the documents whose stored bytes still equal those in the batch; return how many.
 
-        A document that somebody changes meanwhile stays. In transactions, which conflict with every other writer. With
-        a `time_field` they are found by the index on time, which is faster than by `_id`.
+        A document that is modified concurrently stays, because the transactions conflict with every other writer. With
+        a `time_field`, documents are found through the time index, which is faster than by `_id`.
 
-        Why a standalone server is less exact: it has no transactions, so that the filter must compare, and for a
-        filter an integer, a double and a decimal of the same value are equal. The document's size must agree too.
+        A standalone server has no transactions, so a filter compares the documents and their sizes. That is less exact:
+        to a filter, an integer, a double and a decimal of the same value are equal.
         """
         from tiering.stores.mongo.remove import Removal
 
         with mapped("remove", collection):
-            removal = Removal(self._kept.get(), self._collection(collection), time_field)
+            removal = Removal(self._client.get(), self._collection(collection), time_field)
             return removal.in_transactions(batch) if self._has_transactions else removal.by_filter(batch)
 
     def remove_range(self, collection: str, time_field: str, begin: datetime, end: datetime) -> int:
-        """Remove every document of `[begin, end)`; return how many. For leftovers and for the sweep."""
+        """Delete every document of `[begin, end)`; return how many. Used for leftovers and by the sweep."""
         with mapped("remove", collection):
             result = self._collection(collection).delete_many(_dated(time_field, to_ms(begin), to_ms(end)))
             return result.deleted_count
 
     def size_bytes(self, collection: str, count: int | None = None) -> int:
-        """Estimate the bytes of `count` documents (None: of all), uncompressed, by their mean size."""
+        """Estimate the uncompressed size of `count` documents (None: all) from their mean size."""
         with mapped("measure", collection):
             source = self._collection(collection)
             if count is None:
@@ -290,23 +289,23 @@ class Documents:
             return count * (ask_mean_bytes(source) or _ASSUMED_BYTES) if count else 0
 
     def rename(self, old: str, new: str) -> None:
-        """Give a collection another name; NotFound where there is none, AlreadyExists where the name is taken."""
+        """Rename a collection; NotFound if it does not exist, AlreadyExists if the new name is taken."""
         with mapped("rename", old):
             self._collection(old).rename(new)
 
     def drop(self, collection: str) -> None:
-        """Remove a collection and its indexes, if it is there."""
+        """Drop a collection and its indexes, if it exists."""
         with mapped("drop", collection):
             self._collection(collection).drop()
 
 
 def to_ms(instant: datetime) -> int:
-    """Count milliseconds since 1970, rounded up: a date is at or after an instant exactly if its count is."""
+    """Return milliseconds since 1970, rounded up so that comparing a BSON date with `>=` stays exact."""
     return -((_EPOCH - instant) // _MS)
 
 
 def _dated(time_field: str, begin: int, end: int) -> dict[str, Any]:
-    """Filter the documents whose field is a date in `[begin, end)` and of years 1 to 9999, outside of any array."""
+    """Return a filter for documents whose field is a date in `[begin, end)` and years 1 to 9999, not in an array."""
     names = time_field.split(".")
     query: dict[str, Any] = {".".join(names[: i + 1]): {"$not": {"$type": "array"}} for i in range(len(names))}
     query[time_field] |= {"$gte": DatetimeMS(max(begin, _FIRST)), "$lt": DatetimeMS(min(end, _END))}
@@ -314,7 +313,7 @@ def _dated(time_field: str, begin: int, end: int) -> dict[str, Any]:
 
 
 def _inserted(exc: BulkWriteError) -> int:
-    """Count what a bulk insert inserted, where all that failed are documents that were there; else raise."""
+    """Return how many documents a bulk insert wrote if all its errors are duplicate `_id`s; otherwise re-raise."""
     details: dict[str, Any] = dict(exc.details or {})
     if details.get("writeConcernErrors") or not all(is_known_id(e) for e in details.get("writeErrors", [])):
         raise exc

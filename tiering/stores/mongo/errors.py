@@ -1,4 +1,4 @@
-"""Turn pymongo's exceptions into ours."""
+"""Map pymongo's exceptions to `tiering.errors`."""
 
 from __future__ import annotations
 
@@ -25,35 +25,35 @@ _Family = type[errors.TieringError]
 
 DUPLICATE_KEY = 11000
 REFUSED = 18
-_AGAIN = "The server was busy, stopping or electing; it is tried again."
+_RETRY = "The server was busy, stopping or in an election; it will be retried."
 _BY_CODE: dict[int, tuple[_Family, str]] = {
     13: (
         errors.AccessDenied,
-        "Moves need readWrite on the database, backups the role `backup`: docs/reference/servers.md.",
+        "Moves need readWrite on the database, and backups need the `backup` role. See docs/reference/servers.md.",
     ),
     REFUSED: (errors.AccessDenied, "Check the user and password in the TIERING_*_MONGO_URL."),
-    26: (errors.NotFound, "The collection is gone: `tiering fsck`."),
-    48: (errors.AlreadyExists, "The collection's new name is taken: `tiering fsck`."),
-    DUPLICATE_KEY: (errors.AlreadyExists, "Another unique index than _id forbids the document; drop that index."),
+    26: (errors.NotFound, "The collection does not exist. Run `tiering fsck`."),
+    48: (errors.AlreadyExists, "The collection's new name is taken. Run `tiering fsck`."),
+    DUPLICATE_KEY: (errors.AlreadyExists, "A unique index other than _id rejects the document; drop that index."),
     14031: (errors.StoreFull, "Free space on the MongoDB server's disk."),
-    10334: (errors.PermanentError, "A document is larger than the server takes."),
-    211: (errors.StoreUnavailable, _AGAIN),  # a member that has just started has not read the keys of its set yet
-    136: (errors.StoreUnavailable, "The oplog or capped collection overwrote what was being read; it is tried again."),
-    112: (errors.CommitConflict, "Another transaction was in the way; it is tried again."),
-    **dict.fromkeys((24, 50, 239, 246, 251, 262), (errors.CommitConflict, _AGAIN)),
+    10334: (errors.PermanentError, "A document exceeds the server's size limit."),
+    211: (errors.StoreUnavailable, _RETRY),  # a newly started member has not read its replica set's keys yet
+    136: (errors.StoreUnavailable, "The oplog or capped collection overwrote what was being read; it will be retried."),
+    112: (errors.CommitConflict, "It conflicted with another transaction; it will be retried."),
+    **dict.fromkeys((24, 50, 239, 246, 251, 262), (errors.CommitConflict, _RETRY)),
     **dict.fromkeys(
         (6, 7, 43, 64, 89, 91, 133, 134, 189, 202, 290, 365, 402, 433, 449, 9001, 10107, 11600, 11602, 13435, 13436),
-        (errors.StoreUnavailable, _AGAIN),
+        (errors.StoreUnavailable, _RETRY),
     ),
 }
 _COMMAND = re.compile(r"(?<=to execute command )\{ (\w+).*", re.DOTALL)
-"""Refusing a command, MongoDB quotes all of it, with its filters' values."""
-_UP = "Is the server up? `tiering stack status`."
+"""When MongoDB rejects a command, it quotes all of it, including the values in its filters."""
+_CHECK_SERVER = "Check that the server is running: `tiering stack status`."
 
 
 @contextlib.contextmanager
 def mapped(operation: str, subject: str) -> Iterator[None]:
-    """Turn the driver's exceptions into ours, naming the operation and its subject."""
+    """Map the driver's exceptions to `tiering.errors`, adding the operation and its subject."""
     try:
         yield
     except PyMongoError as exc:
@@ -63,19 +63,19 @@ def mapped(operation: str, subject: str) -> Iterator[None]:
 
 
 def translate(exc: PyMongoError, operation: str, subject: str) -> errors.TieringError:
-    """Choose our exception for one of pymongo's.
+    """Return the `tiering.errors` exception for a pymongo exception.
 
-    Why no document and no password leak: only the server's message is quoted, without the details behind it.
+    No document or password can leak: only the server's message is quoted, without its details.
     """
     if isinstance(exc, BulkWriteError):
         return _translate_bulk(exc, operation, subject)
     if isinstance(exc, ConnectionFailure | WTimeoutError | ExecutionTimeout):
-        # The driver lists every server it asked; who reads a log needs the first line.
-        return errors.StoreUnavailable(operation, subject, str(exc).split(", Timeout:")[0], _UP)
+        # Drop the driver's list of every server that it tried.
+        return errors.StoreUnavailable(operation, subject, str(exc).split(", Timeout:")[0], _CHECK_SERVER)
     if isinstance(exc, OperationFailure):
         text = _COMMAND.sub(r"\1", str(exc).split(", full error:")[0])
         return _of_code(exc.code or 0, text, operation, subject, exc)
-    if isinstance(exc, ConfigurationError):  # its text may quote the URL, password and all
+    if isinstance(exc, ConfigurationError):  # its message may quote the URL, including the password
         return bad_url(subject)
     if isinstance(exc, InvalidOperation) and "after close" in str(exc):
         return errors.PermanentError(operation, subject, "the store was closed while it was in use")
@@ -83,18 +83,18 @@ def translate(exc: PyMongoError, operation: str, subject: str) -> errors.Tiering
 
 
 def is_refused(exc: Exception) -> bool:
-    """Say whether the server did not take our login."""
+    """Return whether the server rejected the login."""
     return isinstance(exc, OperationFailure) and exc.code == REFUSED
 
 
 def no_url(subject: str) -> errors.SettingsError:
-    """Say what a dataset of documents needs."""
-    hint = "Set TIERING_HOT_MONGO_URL; or choose what is no documents: --class market_data."
-    return errors.SettingsError("read settings", subject, "no server is named for documents", hint)
+    """Return the error for a documents dataset without a configured server."""
+    hint = "Set TIERING_HOT_MONGO_URL, or select a data class without documents, such as --class market_data."
+    return errors.SettingsError("read settings", subject, "no MongoDB server is configured", hint)
 
 
 def bad_url(subject: str) -> errors.SettingsError:
-    """Say how a URL is written, without quoting the one that is wrong."""
+    """Return the error for a malformed URL, without quoting the URL."""
     hint = "Write mongodb://user:password@host:port/database; in a password write % / @ : as %25 %2F %40 %3A."
     return errors.SettingsError("read settings", subject, "its URL is malformed or names no database", hint)
 
@@ -104,7 +104,7 @@ def _of_code(code: int, text: str, operation: str, subject: str, exc: PyMongoErr
         family, hint = _BY_CODE[code]
         return family(operation, subject, text, hint)
     if exc.has_error_label("TransientTransactionError") or exc.has_error_label("RetryableWriteError"):
-        return errors.StoreUnavailable(operation, subject, text, _AGAIN)
+        return errors.StoreUnavailable(operation, subject, text, _RETRY)
     return errors.PermanentError(operation, subject, text, "Read the server's message.")
 
 
@@ -112,14 +112,14 @@ def _translate_bulk(exc: BulkWriteError, operation: str, subject: str) -> errors
     details: dict[str, Any] = dict(exc.details or {})
     failed = details.get("writeErrors") or details.get("writeConcernErrors") or [{}]
     first = next((e for e in failed if not is_known_id(e)), failed[0])
-    text = "a unique index refuses it" if first.get("code") == DUPLICATE_KEY else str(first.get("errmsg", exc))
+    text = "a unique index rejects it" if first.get("code") == DUPLICATE_KEY else str(first.get("errmsg", exc))
     if not details.get("writeErrors"):
-        return errors.StoreUnavailable(operation, subject, text, _AGAIN)
+        return errors.StoreUnavailable(operation, subject, text, _RETRY)
     return _of_code(int(first.get("code") or 0), text, operation, subject, exc)
 
 
 def is_known_id(error: dict[str, Any]) -> bool:
-    """Say whether a write error is only that a document with this `_id` is there already."""
+    """Return whether a write error is only a duplicate `_id`."""
     if error.get("code") != DUPLICATE_KEY:
         return False
     pattern = error.get("keyPattern")

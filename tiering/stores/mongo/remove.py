@@ -1,4 +1,4 @@
-"""Remove documents that are still what was copied, and no other: the part of `Documents` that must not err."""
+"""Delete only those documents that still equal their copies: the safety-critical part of `Documents`."""
 
 from __future__ import annotations
 
@@ -21,19 +21,19 @@ from tiering.stores.bson.batches import RawBatch, ids, locate
 
 _DOCUMENTS_MAX, _BYTES_MAX = 500, 8 << 20
 _IDS_MAX, _IDS_BYTES_MAX = 1000, 4 << 20
-"""Per query. A command is one BSON document of at most 16 MiB, and a single `_id` may be nearly that long."""
+"""Limits per query. A command is one BSON document of at most 16 MiB, and a single `_id` may be almost that long."""
 _TRIES = 5
 
 
 class Replacement(RawBSONDocument):
-    """A document for `ReplaceOne`, which would decode it to test its truth, and fail on what Python cannot hold."""
+    """A document for `ReplaceOne`, whose truth test would otherwise decode it and fail on values that Python lacks."""
 
     def __bool__(self) -> bool:
         return True
 
 
 class Removal:
-    """One call's work on one collection."""
+    """One conditional deletion from one collection."""
 
     def __init__(
         self, client: MongoClient[dict[str, Any]], collection: Collection[dict[str, Any]], time_field: str | None
@@ -43,7 +43,7 @@ class Removal:
         self._time_field = time_field
 
     def in_transactions(self, batch: RawBatch) -> int:
-        """Remove in transactions of a few hundred documents; a conflict splits one until the changed is alone."""
+        """Delete in transactions of a few hundred documents. On conflict, bisect to isolate the changed document."""
         ordered, times = self._by_time(batch)
         removed = 0
         for part in ordered.parts(_DOCUMENTS_MAX, _BYTES_MAX):
@@ -52,7 +52,7 @@ class Removal:
         return removed
 
     def _by_time(self, batch: RawBatch) -> tuple[RawBatch, list[int]]:
-        """Sort by time, so that a transaction's documents lie together; without dates (or their field) do nothing."""
+        """Sort by time, so that each transaction covers a short range. Skipped unless every document has a date."""
         from tiering.stores.bson import kernels
 
         if self._time_field is None or not len(batch):
@@ -79,14 +79,14 @@ class Removal:
             half = len(part) // 2
             first = self._remove(part.part(0, half), times[:half])
             return first + self._remove(part.part(half, len(part)), times[half:])
-        # Conflicts that do not end mean that somebody is changing the document: it stays, as any changed one does.
+        # Persistent conflicts mean that the document is being modified, so it stays like any changed document.
         return self._remove(part, times, tries - 1) if tries > 1 else 0
 
     def _remove_at_once(self, part: RawBatch, times: list[int]) -> int:
         """Read, compare and delete in one transaction.
 
-        Why it removes nothing that changed: the deletion works on the snapshot that was compared, and the server
-        refuses it (or the commit) when one of the documents was written after that.
+        No changed document is deleted: the delete runs on the snapshot that was compared, and the server rejects it (or
+        the commit) if one of the documents was written after that snapshot.
         """
         expected = dict(zip(ids(part), part.documents(), strict=True))
         with (
@@ -103,9 +103,9 @@ class Removal:
             return removed
 
     def _by_range(self, session: ClientSession, expected: dict[bytes, bytes], times: list[int]) -> int | None:
-        """Remove by a range of time, sparing what else is in it; None when that is more than what is to go.
+        """Delete by time range, excluding other documents in it; None if those outnumber the ones to delete.
 
-        Why: one scan of the index on time takes little more than half the CPU time of a lookup for each `_id`.
+        One scan of the time index takes little more than half the CPU time of a lookup per `_id`.
         """
         assert self._time_field is not None
         between = {self._time_field: {"$gte": DatetimeMS(times[0]), "$lte": DatetimeMS(times[-1])}}
@@ -139,13 +139,15 @@ class Removal:
         return self._checked(done.deleted_count, unchanged)
 
     def _checked(self, deleted: int, unchanged: list[bytes]) -> int:
-        """Roll back (by raising) when the server deleted anything else than what was compared."""
+        """Raise, which rolls back, if the server deleted a different number of documents than were compared."""
         if deleted != len(unchanged):
-            raise CommitConflict("remove", self._collection.name, f"{deleted} would go instead of {len(unchanged)}")
+            raise CommitConflict(
+                "remove", self._collection.name, f"{deleted} documents would be deleted instead of {len(unchanged)}"
+            )
         return deleted
 
     def by_filter(self, batch: RawBatch) -> int:
-        """Remove one by one, by filters that compare the whole document, where there are no transactions."""
+        """Delete one by one with filters that compare the whole document, for servers without transactions."""
         removed = 0
         for part in batch.parts(_DOCUMENTS_MAX, _BYTES_MAX):
             deletes = [DeleteOne(_equal(*pair)) for pair in zip(ids(part), part.documents(), strict=True)]
@@ -154,18 +156,18 @@ class Removal:
 
 
 def raw(cursor: Any) -> Iterator[bytes]:
-    """Take the bytes that a raw cursor gives; pymongo's own types call them documents."""
+    """Iterate over a raw cursor's batches as bytes; pymongo's annotations call them documents."""
     return iter(cursor)
 
 
 def with_ids(keys: Sequence[bytes], operator: str = "$in") -> RawBSONDocument:
-    """Filter documents by their `_id`s, which go out as they came in: no type is lost on the way through Python."""
+    """Return a filter on raw `_id`s, so that no type is lost by decoding them in Python."""
     test = edit.join({operator.encode(): edit.array(keys)})
     return RawBSONDocument(edit.join({b"_id": bytes([edit.DOCUMENT]) + test}))
 
 
 def with_id(key: bytes) -> RawBSONDocument:
-    """Filter one document. Why with $eq: a regular expression as an `_id` would be taken for a pattern."""
+    """Return a filter on one `_id`. Without $eq, an `_id` that is a regular expression would act as a pattern."""
     return RawBSONDocument(edit.join({b"_id": bytes([edit.DOCUMENT]) + edit.join({b"$eq": key})}))
 
 

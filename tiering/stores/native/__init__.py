@@ -1,0 +1,1 @@
+"""Support for numba kernels: compilation, raw memory access and hashing."""

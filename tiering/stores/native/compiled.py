@@ -1,8 +1,8 @@
-"""`@compiled`: numba's machine code without the interpreter lock, kept on disk.
+"""`@compiled`: numba compilation that releases the GIL and caches the machine code on disk.
 
-numba keeps it beside the source, else in the user's cache directory; where neither can be written (a read-only
-installation without a home) in a new private directory, for this process alone. What stands in a directory that is
-read-only (an image's) is loaded all the same, where numba would pass over it.
+numba caches next to the source, or else in the user's cache directory. If neither is writable (a read-only installation
+without a home), a new private directory is used for this process. Unlike numba's own cache, this one also loads from
+read-only directories, such as those of an image. Decision 29 has the measurements.
 """
 
 from __future__ import annotations
@@ -27,14 +27,13 @@ log = logging.getLogger(__name__)
 
 
 _given: str = _config.CACHE_DIR
-"""The directory that NUMBA_CACHE_DIR names; empty: none."""
+"""The directory in NUMBA_CACHE_DIR; empty if it is not set."""
 
 
 class _Cache(FunctionCache):
-    """Load machine code, and nothing that only compiling needs: 0.6 s and 33 MB less in every process.
+    """Load cached machine code without initialising the compiler, which saves every process 0.7 s and 47 MB.
 
-    numba gets its whole compiler ready before it looks whether there is anything to compile. It does so again when
-    there is, so what is not on disk is compiled as ever.
+    numba initialises the compiler before it checks the cache. It does so again on a miss, so compiling works as usual.
     """
 
     def __init__(self, function: Callable[..., object]) -> None:
@@ -43,7 +42,7 @@ class _Cache(FunctionCache):
         places = [os.path.join(os.path.dirname(source), "__pycache__")]
         if _given:
             places.append(os.path.join(_given, locator.get_suitable_cache_subpath(source)))
-        # Trusted as the source is, or as whoever set the variable.
+        # These are as trusted as the source, or as whoever set the variable.
         self._read_only = [
             IndexDataCacheFile(place, self._impl.filename_base, locator.get_source_stamp())  # type: ignore[no-untyped-call]
             for place in places
@@ -51,41 +50,41 @@ class _Cache(FunctionCache):
         ]
 
     def load_overload(self, sig: Any, target_context: Any) -> Any:
-        """See `numba.core.caching.Cache`."""
+        """Return the cached overload from the writable or a read-only cache, or None."""
         overload: Any = None
         with self._guard_against_spurious_io_errors():
             overload = self._load_overload(sig, target_context)  # type: ignore[no-untyped-call]
             if overload is None:
                 overload = self._load_read_only(sig, target_context)
         if overload is None and next(_missing) == 0:
-            log.warning("compiling functions for this processor, once per installation: half a minute or less")
+            log.warning("compiling functions for this CPU, once per installation; this takes up to half a minute")
         return overload
 
     def _load_read_only(self, sig: Any, target_context: Any) -> Any:
         key = self._index_key(sig, target_context.codegen())  # type: ignore[no-untyped-call]
         for file in self._read_only:
-            with contextlib.suppress(OSError):  # kept by another user for himself
+            with contextlib.suppress(OSError):  # readable only by another user
                 data = file.load(key)  # type: ignore[no-untyped-call]
                 if data is not None:
                     return self._impl.rebuild(target_context, data)
         return None
 
 
-for _name, _address in _runtime.c_helpers.items():  # machine code calls them, and the compiler did not name them yet
+for _name, _address in _runtime.c_helpers.items():  # cached code calls these; normally the compiler registers them
     binding.add_symbol(_name if _name.startswith("_") else f"NRT_{_name}", _address)
 
 
 def compiled(function: Callable[..., object]) -> Any:
-    """Compile a function at its first call, or load it from disk. It works on the arrays it is given and makes none.
+    """Compile a function on first call, or load it from disk. The function must not allocate arrays.
 
-    Why: numba counts who uses an array, atomically, at each call of one function by another. That was a quarter of
-    the time in which rows are decoded. Our callers hold the arrays anyhow.
+    This disables numba's atomic reference counting of arrays on calls between kernels, which took a quarter of the time
+    of decoding rows. The Python callers keep the arrays alive.
     """
     return _compiled(function, _nrt=False)
 
 
 def allocating(function: Callable[..., object]) -> Any:
-    """Compile as `compiled` does a function that makes arrays of its own; no place for what is called by the row."""
+    """Like `compiled`, for a function that allocates arrays. Do not use it for functions that are called per row."""
     return _compiled(function)
 
 
@@ -98,7 +97,7 @@ def _compiled(function: Callable[..., object], **options: Any) -> Any:
 def _cache_of(function: Callable[..., object]) -> _Cache:
     try:
         return _Cache(function)
-    except RuntimeError:  # numba found no directory that it can write
-        # Ours alone, and new: numba trusts what it finds there, and anybody may have made a name that can be guessed.
+    except RuntimeError:  # numba found no writable directory
+        # A new private directory: numba trusts its contents, and anyone could have created one with a guessable name.
         _config.CACHE_DIR = tempfile.mkdtemp(prefix="tiering-numba-")
         return _Cache(function)

@@ -1,5 +1,5 @@
 # mypy: disallow-untyped-defs=False, disallow-untyped-calls=False
-"""Bob Jenkins's hash of 64 bits, compiled: PostgreSQL's `hash_any_extended`, and what documents are compared by."""
+"""Bob Jenkins's 64-bit lookup3 hash as numba kernels: PostgreSQL's `hash_any_extended`, also used for documents."""
 
 from __future__ import annotations
 
@@ -10,40 +10,40 @@ from tiering.stores.native.memory import load_u8, load_u32
 
 _START = 0x9E3779B9 + 3_923_095
 SHORT_BYTES_MAX = 11
-"""Fewer bytes than a round takes: they are hashed without one."""
+"""Inputs up to this length are shorter than one round, and are hashed without one."""
 
 
 @compiled
-def _turn(word, bits):
+def _rotate(word, bits):
     return uint32((word << uint32(bits)) | (word >> uint32(32 - bits)))
 
 
 @compiled
 def _mix(a, b, c):
-    a = uint32(a - c) ^ _turn(c, 4)
+    a = uint32(a - c) ^ _rotate(c, 4)
     c = uint32(c + b)
-    b = uint32(b - a) ^ _turn(a, 6)
+    b = uint32(b - a) ^ _rotate(a, 6)
     a = uint32(a + c)
-    c = uint32(c - b) ^ _turn(b, 8)
+    c = uint32(c - b) ^ _rotate(b, 8)
     b = uint32(b + a)
-    a = uint32(a - c) ^ _turn(c, 16)
+    a = uint32(a - c) ^ _rotate(c, 16)
     c = uint32(c + b)
-    b = uint32(b - a) ^ _turn(a, 19)
+    b = uint32(b - a) ^ _rotate(a, 19)
     a = uint32(a + c)
-    c = uint32(c - b) ^ _turn(b, 4)
+    c = uint32(c - b) ^ _rotate(b, 4)
     b = uint32(b + a)
     return a, b, c
 
 
 @compiled
 def _finish(a, b, c):
-    c = uint32((c ^ b) - _turn(b, 14))
-    a = uint32((a ^ c) - _turn(c, 11))
-    b = uint32((b ^ a) - _turn(a, 25))
-    c = uint32((c ^ b) - _turn(b, 16))
-    a = uint32((a ^ c) - _turn(c, 4))
-    b = uint32((b ^ a) - _turn(a, 14))
-    c = uint32((c ^ b) - _turn(b, 24))
+    c = uint32((c ^ b) - _rotate(b, 14))
+    a = uint32((a ^ c) - _rotate(c, 11))
+    b = uint32((b ^ a) - _rotate(a, 25))
+    c = uint32((c ^ b) - _rotate(b, 16))
+    a = uint32((a ^ c) - _rotate(c, 4))
+    b = uint32((b ^ a) - _rotate(a, 14))
+    c = uint32((c ^ b) - _rotate(b, 24))
     return (uint64(b) << uint64(32)) | uint64(c)
 
 
@@ -59,17 +59,17 @@ def _begin(length, seed):
 
 @compiled
 def hash_words(length, first, second, third, seed):
-    """Hash up to SHORT_BYTES_MAX bytes that are at hand as three words, zeros behind them, the third shifted by one."""
+    """Hash up to SHORT_BYTES_MAX bytes, given as three zero-padded words with the third shifted left by one byte."""
     start = uint32(uint32(_START) + uint32(length))
     a, b, c = _mix(uint32(start + uint32(seed >> uint64(32))), uint32(start + uint32(seed & uint64(0xFFFFFFFF))), start)
-    # Chosen, not branched to: the compiler hashes several values at once.
+    # A select instead of a branch, so that the compiler can vectorise the caller's loop.
     a, b, c = (a, b, c) if seed != 0 else (start, start, start)
     return _finish(uint32(a + first), uint32(b + second), uint32(c + third))
 
 
 @compiled
 def _tail(at, length, first):
-    """Gather up to four bytes from `first` on, little-endian; bytes beyond `length` are zero."""
+    """Load up to four bytes from offset `first`, little-endian; bytes beyond `length` are zero."""
     word = uint32(0)
     for i in range(max(0, min(4, length - first))):
         word |= uint32(uint32(load_u8(at + first + i)) << uint32(8 * i))
@@ -84,7 +84,7 @@ def hash_bytes(at, length, seed):
         a, b, c = _mix(uint32(a + load_u32(at)), uint32(b + load_u32(at + 4)), uint32(c + load_u32(at + 8)))
         at += 12
         length -= 12
-    # The lowest byte of the last word is kept for the length.
+    # The lowest byte of the last word is reserved for the length.
     a = uint32(a + (load_u32(at) if length >= 4 else _tail(at, length, 0)))
     b = uint32(b + (load_u32(at + 4) if length >= 8 else _tail(at, length, 4)))
     c = uint32(c + uint32(_tail(at, length, 8) << uint32(8)))

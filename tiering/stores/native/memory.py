@@ -1,7 +1,7 @@
 # mypy: disallow-untyped-decorators=False
 """Numba intrinsics: call a C function by address, and read or write raw memory.
 
-Kernels get addresses as plain int64 arguments and so stay cacheable on disk. Assumes a 64-bit,
+Kernels receive addresses as plain int64 arguments, which keeps them cacheable on disk. This assumes a 64-bit
 little-endian machine (x86-64, arm64), as the wheels of numba and psycopg2 do.
 """
 
@@ -24,7 +24,7 @@ def _make_load(bits: int, result: Any, is_big_endian: bool) -> Any:
     def load(typing_context: Any, address: Any) -> Any:
         def generate(context: Any, builder: Any, signature: Any, args: Any) -> Any:
             value = builder.load(_pointer(builder, args[0], bits))
-            value.align = 1  # values in a row lie anywhere
+            value.align = 1  # values in a row are unaligned
             return builder.bswap(value) if is_big_endian else value
 
         return result(types.int64), generate
@@ -73,7 +73,7 @@ def copy_memory(typing_context: Any, target: Any, source: Any, length: Any) -> A
 
 @intrinsic
 def call_function(typing_context: Any, function: Any, first: Any, second: Any, third: Any) -> Any:
-    """Call `int function(void *, void * or long, int)` at an address: the shape of `PQgetCopyData` and of `poll`."""
+    """Call `int function(void *, void * or long, int)` by address: the signature of `PQgetCopyData` and `poll`."""
 
     def generate(context: Any, builder: Any, signature: Any, args: Any) -> Any:
         i64, i32 = ir.IntType(64), ir.IntType(32)

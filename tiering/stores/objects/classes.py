@@ -1,6 +1,6 @@
-"""Storage classes of a bucket's objects: change them, and have archived ones restored for reading.
+"""Change the storage class of objects, and request restores of archived ones.
 
-Does not: wait for a restore, which takes hours; who asked comes back.
+Does not wait for a restore, which takes hours; callers poll.
 """
 
 from __future__ import annotations
@@ -23,19 +23,19 @@ from tiering.stores.objects.errors import mapped
 from tiering.stores.objects.versions import VersionedBucket, lock_of
 from tiering.stores.ports import ObjectStat, RestoreState, RestoreStatus
 
-WHOLE_COPY_MAX = 5 << 30  # S3's own limit of a CopyObject
+WHOLE_COPY_MAX = 5 << 30  # S3's limit for CopyObject
 _COPY_PART_BYTES = 1 << 30
 _QUICK_COPY_BYTES_MAX = 64 << 20
-_COPY_PATIENCE = 20
-"""So many times as long is a larger copy waited for: a server may be silent until it is done."""
+_COPY_TIMEOUT_FACTOR = 20
+"""Timeout multiplier for larger copies: a server may send nothing until the copy is complete."""
 COPIED_FROM = "tiering-from-version"
-"""Metadata of a copy that we made: the version it was made of, so that a later run can finish for a killed one."""
+"""Metadata key holding a copy's source version, so that a later run can finish the work of a killed one."""
 
-# What an object is known by besides its bytes. The copy says it again in full: "keep it" (MetadataDirective COPY) is
-# refused by SeaweedFS 4.48 on a bucket without versions, where it sees no change in a change of class.
-KNOWN_BY = ("CacheControl", "ContentDisposition", "ContentEncoding", "ContentLanguage", "ContentType")
+# Headers that describe an object. A copy sends them all again, because SeaweedFS 4.48 rejects MetadataDirective COPY on
+# an unversioned bucket: it does not count a new storage class as a change.
+HEADERS = ("CacheControl", "ContentDisposition", "ContentEncoding", "ContentLanguage", "ContentType")
 _KEPT = (
-    *(*KNOWN_BY, "Expires"),
+    *(*HEADERS, "Expires"),
     *("WebsiteRedirectLocation", "ServerSideEncryption", "SSEKMSKeyId", "BucketKeyEnabled"),
 )
 _GRANTS = {
@@ -54,27 +54,27 @@ class ClassedBucket(VersionedBucket):
     whole_copy_max: int = WHOLE_COPY_MAX
 
     def change_class(self, key: str, storage_class: str, if_etag: str, *, keep_source: bool = False) -> ObjectStat:
-        """Give an object another storage class and leave all else as it is: bytes, metadata, tags, lock.
+        """Change an object's storage class, preserving its bytes, metadata, tags and lock.
 
-        May be called again after a crash at any point. In a versioned bucket an object that somebody overwrites at
-        the same instant is never lost, and no version is left behind by us, except of a locked one: that version
-        stays until its lock ends. Without versions it is as safe as the server's conditional copy.
+        Can be repeated after a crash at any point. In a versioned bucket a concurrent overwrite is never lost, and no
+        old version is left behind unless it is locked; that one stays until its lock expires. In an unversioned bucket
+        this is as safe as the server's conditional copy.
 
         Args:
-            key: of the object.
-            storage_class: the new one.
-            if_etag: as `stat` gave it: the object that is meant (`list` may give another one for the same object).
-            keep_source: leave the version it was made of, and the second look at what else was written, to
-                `finish_change`, so that an overwrite which is still under way shows until then as well.
+            key: the object's key.
+            storage_class: the new class.
+            if_etag: the expected ETag, from `stat` (`list` may report a different one for the same object).
+            keep_source: leave deleting the source version and checking for concurrent writes to `finish_change`, which
+                then also detects an overwrite that is still in progress now.
 
         Returns:
-            The object as it is now; its etag and date may be new.
+            The object's current state. Its ETag and modification time may have changed.
 
         Raises:
-            CommitConflict: another object is there now; it was not touched.
-            InDeepArchive: it must be restored first.
+            CommitConflict: the key now holds a different object, which was not touched.
+            InDeepArchive: the object must be restored first.
             NotFound: no such object.
-            AccessDenied: also where we may not see whether it is locked.
+            AccessDenied: also raised without permission to read the object's lock.
         """
         head = self._head_with_lock(key)
         current = describe(key, head)
@@ -85,31 +85,31 @@ class ClassedBucket(VersionedBucket):
         if current.etag != if_etag:
             raise self._overwritten(key)
         source = head.get("VersionId", "")
-        patience = _COPY_PATIENCE if current.size > _QUICK_COPY_BYTES_MAX else 1
-        patient = replace(self, answer_seconds=patience * self.answer_seconds)
+        factor = _COPY_TIMEOUT_FACTOR if current.size > _QUICK_COPY_BYTES_MAX else 1
+        slow = replace(self, timeout_seconds=factor * self.timeout_seconds)
         try:
             with mapped("change class", self.location(key)):
-                copy = patient._copy_parts if current.size > self.whole_copy_max else patient._copy_whole
+                copy = slow._copy_parts if current.size > self.whole_copy_max else slow._copy_whole
                 made, etag = copy(key, head, storage_class)
-        except AlreadyExists as exc:  # the condition did not hold
+        except AlreadyExists as exc:  # the precondition failed
             raise self._overwritten(key) from exc
-        if keep_source:  # finish_change looks closer; a round trip for each object counts where there are many
+        if keep_source:  # finish_change checks the result; this saves a round trip per object
             return replace(current, etag=etag, storage_class=storage_class, modified_at=datetime.now(UTC))
         self._finish(key, made, source)
         return self._stat_copy(key, storage_class)
 
     def finish_change(self, key: str, if_etag: str = "") -> ObjectStat:
-        """Remove the version that the newest one was made of by `change_class`, if it was. May be called again.
+        """Delete the source version that `change_class` left behind, if there is one. Idempotent.
 
         Args:
-            key: of the object.
-            if_etag: as `change_class` gave it; empty where the caller compares what is there by itself.
+            key: the object's key.
+            if_etag: the ETag returned by `change_class`; empty if the caller compares the object itself.
 
         Returns:
-            The object as it is now.
+            The object's current state.
 
         Raises:
-            CommitConflict: somebody's newer version came to light; it is the object now.
+            CommitConflict: another writer's newer version was found, and is now the current one.
             NotFound: no such object.
         """
         head = self._head(key)
@@ -120,19 +120,19 @@ class ClassedBucket(VersionedBucket):
         return current
 
     def request_restore(self, key: str, days: int, speed: str = "Bulk") -> RestoreStatus:
-        """Ask for an archived object to be readable for some days. Asked again, it only prolongs.
+        """Request temporary access to an archived object. A repeated request can only extend it.
 
         Args:
-            key: of the object.
-            days: how long it stays readable, once it is.
+            key: the object's key.
+            days: how long the object stays readable once it is restored.
             speed: "Bulk" (up to 48 hours from DEEP_ARCHIVE, cheapest) or "Standard" (12 hours).
 
         Returns:
-            Where that stands; AVAILABLE at once from a store that has no restores and reads archived objects.
+            The restore status; AVAILABLE immediately on a store that reads archived objects without a restore.
         """
         status = self.restore_status(key)
         if status.until and status.until > datetime.now(UTC) + timedelta(days=days):
-            return status  # S3 would count anew from now, and shorten it
+            return status  # S3 would restart the period from now, shortening it
         request = {"Days": days, "GlacierJobParameters": {"Tier": speed}}
         with mapped("request restore", self.location(key)):
             try:
@@ -145,26 +145,26 @@ class ClassedBucket(VersionedBucket):
         return self.restore_status(key)
 
     def restore_status(self, key: str) -> RestoreStatus:
-        """Say where the restore of an archived object stands; NotFound if there is no such object."""
+        """Return the restore status of an archived object; NotFound if there is no such object."""
         return restore_of(self._head(key))
 
     def _copy_whole(self, key: str, head: Any, storage_class: str) -> tuple[str, str]:
-        """Copy an object onto itself in one request; return version and etag made. Exceptions are botocore's."""
-        answer = self._client.copy_object(
+        """Copy an object onto itself in one request; return the new version and ETag. Raises botocore's exceptions."""
+        response = self._client.copy_object(
             Bucket=self.bucket,
             Key=key,
             CopySource=self._source(key, head),
             CopySourceIfMatch=head["ETag"],
-            # Of the target: the source's condition is checked when the copy begins, this one when it ends.
+            # Checked on the target when the copy ends; the source's condition is only checked when it starts.
             IfMatch=head["ETag"],
             MetadataDirective="REPLACE",
             **_kept(head, storage_class),
             **self._grants(key),
         )
-        return str(answer.get("VersionId", "")), _etag_of(answer["CopyObjectResult"]).strip('"')
+        return str(response.get("VersionId", "")), _etag_of(response["CopyObjectResult"]).strip('"')
 
     def _copy_parts(self, key: str, head: Any, storage_class: str) -> tuple[str, str]:
-        """Copy an object onto itself by ranges; return version and etag made. Exceptions are botocore's."""
+        """Copy an object onto itself in parts; return the new version and ETag. Raises botocore's exceptions."""
         where = {"Bucket": self.bucket, "Key": key}
         tags = self._client.get_object_tagging(**where)["TagSet"]
         tagging = {"Tagging": urlencode([(tag["Key"], tag["Value"]) for tag in tags])} if tags else {}
@@ -175,7 +175,7 @@ class ClassedBucket(VersionedBucket):
             parts, size = [], head["ContentLength"]
             for number, begin in enumerate(range(0, size, _COPY_PART_BYTES), start=1):
                 end = min(begin + _COPY_PART_BYTES, size) - 1
-                answer = self._client.upload_part_copy(
+                response = self._client.upload_part_copy(
                     **where,
                     UploadId=upload,
                     PartNumber=number,
@@ -183,31 +183,31 @@ class ClassedBucket(VersionedBucket):
                     CopySourceRange=f"bytes={begin}-{end}",
                     CopySourceIfMatch=head["ETag"],
                 )
-                part = answer["CopyPartResult"]
-                # An upload that was begun with a checksum, as one under lock is, ends only with that of each part.
+                part = response["CopyPartResult"]
+                # An upload created with a checksum algorithm, as locked ones are, needs each part's checksum.
                 checksum = {name: value for name, value in part.items() if name == "ChecksumSHA256"}
                 parts.append({"PartNumber": number, "ETag": _etag_of(part), **checksum})
-            answer = self._client.complete_multipart_upload(
+            response = self._client.complete_multipart_upload(
                 **where, UploadId=upload, MultipartUpload={"Parts": parts}, IfMatch=head["ETag"]
             )
-            return str(answer.get("VersionId", "")), _etag_of(answer).strip('"')
+            return str(response.get("VersionId", "")), _etag_of(response).strip('"')
         except BaseException:
-            with suppress(ClientError):  # completed all the same, and only the answer was lost
+            with suppress(ClientError):  # the upload may have completed with only the response lost
                 self._client.abort_multipart_upload(**where, UploadId=upload)
             raise
 
     def _grants(self, key: str) -> dict[str, str]:
-        """Say who may read the object besides its owner: a copy forgets that. Most buckets have no such rights."""
+        """Return the object's ACL as request parameters, since a copy drops it. Most buckets have no ACLs."""
         if not _has_grants(self):
             return {}
-        with suppress(ClientError):  # who may not see the rights cannot keep them
-            told = self._client.get_object_acl(Bucket=self.bucket, Key=key)
-            if "Owner" not in told or "Grants" not in told:  # an answer that was cut off
+        with suppress(ClientError):  # an ACL that cannot be read cannot be preserved
+            response = self._client.get_object_acl(Bucket=self.bucket, Key=key)
+            if "Owner" not in response or "Grants" not in response:  # truncated response
                 raise IncompleteReadError(actual_bytes=0, expected_bytes=1)
-            owner = told["Owner"].get("ID")
-            others = [grant for grant in told["Grants"] if grant["Grantee"].get("ID") != owner]
+            owner = response["Owner"].get("ID")
+            others = [grant for grant in response["Grants"] if grant["Grantee"].get("ID") != owner]
             found: dict[str, list[str]] = {}
-            for grant in told["Grants"] if others else ():
+            for grant in response["Grants"] if others else ():
                 grantee = grant["Grantee"]
                 who = f'id="{grantee["ID"]}"' if "ID" in grantee else f'uri="{grantee.get("URI", "")}"'
                 found.setdefault(_GRANTS[grant["Permission"]], []).append(who)
@@ -219,33 +219,33 @@ class ClassedBucket(VersionedBucket):
         return {"Bucket": self.bucket, "Key": key} | ({"VersionId": version} if version else {})
 
     def _finish(self, key: str, made: str, source: str) -> None:
-        """Remove the version that our copy was made of; or our copy, where it hides somebody's newer version.
+        """Delete the source version of our copy, or the copy itself if it hides another writer's newer version.
 
-        Why look again: SeaweedFS 4.48 checks a copy's conditions without a lock, and sorts versions by when their
-        writing began. Of 150 overwrites at the same instant, 60 stood below our copy afterwards. And a request whose
-        answer was lost is made again: then there are two copies.
+        SeaweedFS 4.48 checks a copy's conditions without a lock and orders versions by when their write started: of 150
+        concurrent overwrites, 60 ended up below our copy. Also, a request that is retried after a lost response leaves
+        two copies.
         """
         if not made or not source:
             return
         names = self._names_of(key)
         if made not in names or source not in names:
-            return  # finished by another run, or overwritten and cleaned up by somebody
+            return  # finished by another run, or overwritten and cleaned up by another writer
         others = [name for name in names[: names.index(source)] if name != made]
         if any(self.made_of(key, other) != source for other in others):
             raise self._overwritten(key)
-        with suppress(ObjectLocked):  # it goes when its lock ends
+        with suppress(ObjectLocked):  # deleted once its lock expires
             self.delete_versions((key, name) for name in (*others, source))
 
     def _overwritten(self, key: str) -> CommitConflict:
-        """Remove our copies of versions that are still there, since another object is the one that counts."""
+        """Delete our copies of versions that still exist, so that the other writer's object is current."""
         names = self._names_of(key)
         copies = [name for name in names if self.made_of(key, name) in names] if len(names) > 1 else []
         with suppress(ObjectLocked):
             self.delete_versions((key, name) for name in copies)
-        return CommitConflict("change class", self.location(key), "somebody wrote another object under this key")
+        return CommitConflict("change class", self.location(key), "another writer replaced the object")
 
     def _names_of(self, key: str) -> list[str]:
-        """List the versions that have bytes, the newest first."""
+        """List the version ids, newest first, without delete markers."""
         return [version.version_id for version in self.versions_of(key) if not version.is_delete_marker]
 
     @override
@@ -261,17 +261,17 @@ class ClassedBucket(VersionedBucket):
 
 @lru_cache(maxsize=64)
 def _has_grants(bucket: ClassedBucket) -> bool:
-    """Tell whether objects of a bucket may have rights of their own; since 2023 new buckets have none."""
+    """Return whether objects in the bucket can have ACLs. Since 2023, new buckets disable them."""
     try:
-        told = bucket._client.get_bucket_ownership_controls(Bucket=bucket.bucket)
+        response = bucket._client.get_bucket_ownership_controls(Bucket=bucket.bucket)
     except ClientError:
         return True
-    rules = told.get("OwnershipControls", {}).get("Rules", [{}])
+    rules = response.get("OwnershipControls", {}).get("Rules", [{}])
     return any(rule.get("ObjectOwnership") != "BucketOwnerEnforced" for rule in rules)
 
 
 def _kept(head: Any, storage_class: str) -> dict[str, Any]:
-    """Say all that the copy of an object must have."""
+    """Return the request parameters that preserve an object's attributes in a copy."""
     kept: dict[str, Any] = {name: head[name] for name in _KEPT if head.get(name)}
     source = {COPIED_FROM: head["VersionId"]} if head.get("VersionId") else {}
     kept |= {"StorageClass": storage_class, "Metadata": {**head["Metadata"], **source}}
@@ -279,14 +279,14 @@ def _kept(head: Any, storage_class: str) -> dict[str, Any]:
         until = head["ObjectLockRetainUntilDate"]
         if until > datetime.now(UTC):
             kept |= {"ObjectLockMode": head["ObjectLockMode"], "ObjectLockRetainUntilDate": until}
-            kept |= {"ChecksumAlgorithm": "SHA256"}  # S3 wants one with a lock
+            kept |= {"ChecksumAlgorithm": "SHA256"}  # S3 requires a checksum with a lock
     if head.get("ObjectLockLegalHoldStatus") == "ON":
         kept["ObjectLockLegalHoldStatus"] = "ON"
     return kept
 
 
 def restore_of(head: Any) -> RestoreStatus:
-    """Read from an object's head where its restore stands."""
+    """Parse the restore status from a HEAD response."""
     text = head.get("Restore", "")
     if not text:
         return RestoreStatus(RestoreState.NONE, None)
@@ -296,8 +296,8 @@ def restore_of(head: Any) -> RestoreStatus:
     return RestoreStatus(RestoreState.AVAILABLE, parsedate_to_datetime(expiry[1]) if expiry else None)
 
 
-def _etag_of(answer: Any) -> str:
-    """Read the etag in an answer's body; of a body that was cut off botocore makes an empty one, and no error."""
-    if "ETag" not in answer:
+def _etag_of(response: Any) -> str:
+    """Return the ETag in a response body. botocore parses a truncated body as empty instead of raising."""
+    if "ETag" not in response:
         raise IncompleteReadError(actual_bytes=0, expected_bytes=1)
-    return str(answer["ETag"])
+    return str(response["ETag"])

@@ -1,7 +1,4 @@
-"""Turn botocore's exceptions into ours.
-
-Does not: retry. botocore does, within seconds; a Prefect task does, within minutes.
-"""
+"""Map botocore's exceptions to `tiering.errors`. Retries are left to botocore (seconds) and Prefect (minutes)."""
 
 from __future__ import annotations
 
@@ -20,7 +17,7 @@ _BY_CODE: dict[str, type[TieringError]] = {
     "InternalError": errors.StoreUnavailable,
     "PreconditionFailed": errors.AlreadyExists,
     "InvalidRange": errors.NotFound,
-    # S3's answer to two writers of one new key at once: it asks the loser to come again.
+    # Two writers created the same key concurrently; S3 asks the loser to retry.
     "ConditionalRequestConflict": errors.CommitConflict,
     "OperationAborted": errors.CommitConflict,
     "BadDigest": errors.CorruptCopy,
@@ -49,8 +46,8 @@ _BY_STATUS: dict[int, type[TieringError]] = {
     507: errors.StoreFull,
 }
 
-# First match wins, so subclasses stand before their parents. The last two rows are the mistakes of a caller or of a
-# configuration file; a test lists them by name, so that a class new in botocore is looked at by a person.
+# The first match wins, so subclasses precede their parents. The last two rows cover mistakes in calls or in the
+# configuration; a test lists those classes by name, so that any class new in botocore gets reviewed.
 BY_CLASS: tuple[tuple[type[Exception], type[TieringError]], ...] = (
     (boto.HTTPClientError, errors.StoreUnavailable),
     (boto.ConnectionError, errors.StoreUnavailable),
@@ -73,21 +70,21 @@ BY_CLASS: tuple[tuple[type[Exception], type[TieringError]], ...] = (
 )
 
 _HINTS: dict[type[TieringError], str] = {
-    errors.AccessDenied: "Check TIERING_S3_ACCESS_KEY, TIERING_S3_SECRET_KEY and their rights on the bucket.",
-    # SeaweedFS 4.48 with a full disk answers a plain "500 InternalError": no telling it from other trouble.
-    errors.StoreUnavailable: "Is the object store up, its disk not full, and TIERING_S3_URL right? It is tried again.",
-    errors.Throttled: "The object store asks for fewer requests; lower TIERING_FAN_OUT if this persists.",
-    errors.Unsupported: "The object store has no such class: take `storage` out of the dataset in the policy file.",
+    errors.AccessDenied: "Check TIERING_S3_ACCESS_KEY, TIERING_S3_SECRET_KEY and their permissions on the bucket.",
+    # SeaweedFS 4.48 reports a full disk as a plain "500 InternalError", like any other failure.
+    errors.StoreUnavailable: "Check TIERING_S3_URL, and that the store is up and not full. It will be retried.",
+    errors.Throttled: "The object store is throttling requests; lower TIERING_FAN_OUT if this persists.",
+    errors.Unsupported: "The store lacks this storage class: remove `storage` from the dataset in the policy file.",
     errors.StoreFull: "Free or add space in the object store, then run again.",
     errors.SettingsError: "Check TIERING_S3_URL, TIERING_S3_REGION and the bucket's name.",
-    errors.InDeepArchive: "Ask for a restore, which takes hours: tiering objects restore; then run this again.",
-    errors.CorruptCopy: "The bytes changed under way; keep the source and look at the network and the disk.",
+    errors.InDeepArchive: "Request a restore with `tiering objects restore` (it takes hours), then run this again.",
+    errors.CorruptCopy: "The bytes changed in transit; keep the source and check the network and the disk.",
 }
 
 
 @contextmanager
 def mapped(operation: str, subject: str) -> Iterator[None]:
-    """Turn botocore's exceptions into ours, naming the operation and its subject."""
+    """Map botocore's exceptions to `tiering.errors`, adding the operation and its subject."""
     try:
         yield
     except (boto.ClientError, boto.BotoCoreError, boto.UndefinedModelAttributeError) as exc:
@@ -95,12 +92,12 @@ def mapped(operation: str, subject: str) -> Iterator[None]:
 
 
 def translate(exc: Exception, operation: str, subject: str) -> TieringError:
-    """Choose our exception for one of botocore's.
+    """Return the `tiering.errors` exception for a botocore exception.
 
-    Why no secret can leak: S3's messages carry at most the access key's id; botocore's carry the endpoint.
+    No secret can leak: S3's messages contain at most the access key id, and botocore's the endpoint.
     """
     if isinstance(exc, boto.ClientError):
-        family, cause = _judge_answer(exc)
+        family, cause = _classify_response(exc)
     else:
         family = next((ours for theirs, ours in BY_CLASS if isinstance(exc, theirs)), errors.PermanentError)
         cause = " ".join(str(exc).split())
@@ -110,9 +107,9 @@ def translate(exc: Exception, operation: str, subject: str) -> TieringError:
     return family(operation, subject, cause, hint)
 
 
-def _judge_answer(exc: boto.ClientError) -> tuple[type[TieringError], str]:
-    answer = exc.response.get("Error", {})
-    code, message = str(answer.get("Code", "")), str(answer.get("Message", ""))
+def _classify_response(exc: boto.ClientError) -> tuple[type[TieringError], str]:
+    response = exc.response.get("Error", {})
+    code, message = str(response.get("Code", "")), str(response.get("Message", ""))
     status = int(exc.response.get("ResponseMetadata", {}).get("HTTPStatusCode", 0))
     cause = f"{status} {code}: {message}"
     if any(word in message.lower() for word in _FULL_WORDS):

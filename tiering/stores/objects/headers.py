@@ -1,7 +1,7 @@
-"""Refuse an HTTP answer whose headers were cut off.
+"""Reject HTTP responses with truncated headers.
 
-Python's client takes the end of a connection for the end of the headers. S3 says much by leaving things out: such an
-answer would describe an object without its class, lock or metadata, or an empty listing.
+`http.client` treats the end of the connection as the end of the headers. In S3 an absent header has meaning, so such a
+response would describe an object without its storage class, lock or metadata, or an empty listing.
 """
 
 from __future__ import annotations
@@ -13,39 +13,39 @@ from botocore import awsrequest
 from typing_extensions import override
 
 
-def demand_whole_headers(client: Any) -> None:
-    """Let a botocore client treat such an answer as a lost connection, which it tries again."""
+def reject_truncated_headers(client: Any) -> None:
+    """Make a botocore client treat truncated headers as a lost connection, which it retries."""
     client._endpoint.http_session._pool_classes_by_scheme.update(http=_Pool, https=_TlsPool)
 
 
-class _WholeLines:
+class _CompleteLines:
     def __init__(self, source: IO[bytes]) -> None:
         self._source, self.close = source, source.close
 
     def readline(self, limit: int = -1) -> bytes:
         line = self._source.readline(limit)
         if not line.endswith(b"\n"):
-            raise RemoteDisconnected("the answer ends within its headers")
+            raise RemoteDisconnected("the response ends within its headers")
         return line
 
 
-class _Answer(HTTPResponse):
+class _Response(HTTPResponse):
     fp: Any
 
     @override
     def begin(self) -> None:
-        source, self.fp = self.fp, _WholeLines(self.fp)
+        source, self.fp = self.fp, _CompleteLines(self.fp)
         try:
             super().begin()
         finally:
-            self.fp = self.fp and source  # None: it was closed meanwhile
+            self.fp = self.fp and source  # None if it was closed in the meantime
 
 
 class _Pool(awsrequest.AWSHTTPConnectionPool):  # type: ignore[misc]
     class ConnectionCls(awsrequest.AWSHTTPConnection):  # type: ignore[misc]
-        response_class = _Answer
+        response_class = _Response
 
 
 class _TlsPool(awsrequest.AWSHTTPSConnectionPool):  # type: ignore[misc]
     class ConnectionCls(awsrequest.AWSHTTPSConnection):  # type: ignore[misc]
-        response_class = _Answer
+        response_class = _Response

@@ -1,6 +1,6 @@
-"""Compare what two buckets hold, however many objects there are: by their listings, and by their bytes in doubt.
+"""Compare two buckets of any size by their listings, and by content where those are inconclusive.
 
-Does not: copy or delete; `regions/mirror.py` does.
+Does not copy or delete; `regions/mirror.py` does.
 """
 
 from __future__ import annotations
@@ -17,10 +17,10 @@ from tiering.stores.objects.s3 import S3Objects
 from tiering.stores.ports import ObjectStat
 
 LANES = 8
-"""Copies and questions at once: over a line of 80 ms, one at a time fell behind ten objects a second."""
+"""Concurrent copies and requests. Over an 80 ms link, a single lane could not keep up with ten objects a second."""
 
-_ALONE_MAX = 5_000
-_AT_ONCE = 1_000
+_UNMATCHED_MAX = 5_000
+_BATCH_SIZE = 1_000
 
 Both = tuple[ObjectStat | None, ObjectStat | None]
 
@@ -34,7 +34,7 @@ class Kind(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Difference:
-    """An object that the mirror does not have as it is at home."""
+    """An object that is missing or different in the mirror."""
 
     key: str
     kind: Kind
@@ -44,43 +44,43 @@ class Difference:
 def paired(here: Iterable[ObjectStat], there: Iterable[ObjectStat]) -> Iterator[Both]:
     """Join two listings by key, in bounded memory.
 
-    What stands on one side alone comes with None, and is to be asked for again: servers list in different orders
-    (SeaweedFS folder by folder, S3 by the bytes of the whole key), so that its other half may come much later.
+    An unmatched entry is paired with None, and the caller must check it again. Servers list in different orders
+    (SeaweedFS by directory, S3 by the bytes of the whole key), so its match may come much later.
     """
     sides = iter(here), iter(there)
     heads = [next(side, None) for side in sides]
-    alone: tuple[dict[str, ObjectStat], dict[str, ObjectStat]] = {}, {}
+    unmatched: tuple[dict[str, ObjectStat], dict[str, ObjectStat]] = {}, {}
     while heads[0] or heads[1]:
-        which = int(heads[0] is None or (heads[1] is not None and _place(heads[1]) < _place(heads[0])))
+        which = int(heads[0] is None or (heads[1] is not None and _sort_key(heads[1]) < _sort_key(heads[0])))
         stat, heads[which] = heads[which], next(sides[which], None)
         assert stat is not None
-        if other := alone[1 - which].pop(stat.key, None):
+        if other := unmatched[1 - which].pop(stat.key, None):
             yield (other, stat) if which else (stat, other)
         elif heads[1 - which] is None:
             yield (None, stat) if which else (stat, None)
         else:
-            alone[which][stat.key] = stat
-            if len(alone[which]) > _ALONE_MAX:
-                oldest = alone[which].pop(next(iter(alone[which])))
+            unmatched[which][stat.key] = stat
+            if len(unmatched[which]) > _UNMATCHED_MAX:
+                oldest = unmatched[which].pop(next(iter(unmatched[which])))
                 yield (None, oldest) if which else (oldest, None)
-    yield from ((stat, None) for stat in alone[0].values())
-    yield from ((None, stat) for stat in alone[1].values())
+    yield from ((stat, None) for stat in unmatched[0].values())
+    yield from ((None, stat) for stat in unmatched[1].values())
 
 
 def compare(
     source: S3Objects, target: S3Objects, both: Iterable[Both], settled_before: datetime, *, read: bool = False
 ) -> Iterator[Difference | None]:
-    """Judge each pair: None where both are the same, or home has deleted what the mirror still keeps.
+    """Yield the difference for each pair; None if they match or the object exists only in the mirror.
 
     Args:
         source: the region's bucket.
         target: its mirror.
-        both: as `paired` gives them.
-        settled_before: what was written at home later may still be under way.
-        read: read every byte of the mirror, not only of those objects whose listings differ.
+        both: the output of `paired`.
+        settled_before: objects written to the source after this may still be in transit.
+        read: hash every object in the mirror, not only those whose listings differ.
     """
 
-    def judge(pair: Both) -> Difference | None:
+    def compare_pair(pair: Both) -> Difference | None:
         here, there = pair
         if here is None:
             return None
@@ -97,12 +97,12 @@ def compare(
 
     rest = iter(both)
     with ThreadPoolExecutor(LANES, "compare") as lanes:
-        while some := list(islice(rest, _AT_ONCE)):
-            yield from lanes.map(judge, some)
+        while some := list(islice(rest, _BATCH_SIZE)):
+            yield from lanes.map(compare_pair, some)
 
 
 def has(objects: S3Objects, key: str) -> bool:
-    """Ask for one object."""
+    """Return whether an object exists."""
     try:
         objects.stat(key)
         return True
@@ -111,7 +111,7 @@ def has(objects: S3Objects, key: str) -> bool:
 
 
 def is_proven(source: S3Objects, target: S3Objects, key: str) -> bool:
-    """Tell whether the mirror has an object whose bytes it checked when they arrived, and that are those of home."""
+    """Return whether the mirror has the object with a checksum, verified on upload, that matches the source."""
     try:
         here, there = source.stat(key), target.stat(key)
     except NotFound:
@@ -119,5 +119,5 @@ def is_proven(source: S3Objects, target: S3Objects, key: str) -> bool:
     return bool(there.sha256) and (here.sha256 or source.digest(key), here.size) == (there.sha256, there.size)
 
 
-def _place(stat: ObjectStat) -> list[str]:
+def _sort_key(stat: ObjectStat) -> list[str]:
     return stat.key.split("/")

@@ -1,7 +1,6 @@
-"""Read a page of a listing from the server's XML.
+"""Parse S3 listing pages directly from the XML, about four times as fast as botocore (decision 29).
 
-botocore's way, which parses it twice and asks its model of S3 about every field, takes several times as long.
-Does not: read an answer that is cut or an error; those stay botocore's.
+Truncated and error responses are left to botocore.
 """
 
 from __future__ import annotations
@@ -17,26 +16,26 @@ from botocore.utils import parse_timestamp
 from tiering.stores.ports import ObjectStat
 
 STATS = "Stats"
-"""Where a page of `list_objects_v2` has its entries, in the place of `Contents`."""
+"""The key that holds the entries of a `list_objects_v2` page, instead of `Contents`."""
 
-_Answer = dict[str, Any]
+_Response = dict[str, Any]
 
 
-def read_listings(client: Any) -> None:
-    """Let a botocore client answer `list_objects_v2` so."""
-    # By the star it comes before botocore's look for an error, which would parse all of the page once more.
-    client.meta.events.register("before-parse.*.ListObjectsV2", _take_page)
+def install_parser(client: Any) -> None:
+    """Install this parser for `list_objects_v2` in a botocore client."""
+    # The wildcard makes this run before botocore's error check, which would parse the whole page again.
+    client.meta.events.register("before-parse.*.ListObjectsV2", _parse_page)
 
 
 def parse_time(text: Any) -> datetime:
-    """Read a moment as a listing or a header has it; botocore's own way, which knows every notation, is slow."""
+    """Parse a timestamp from a listing or header, falling back to botocore's slow general parser."""
     try:
         return parsedate_to_datetime(text) if text.endswith(" GMT") else datetime.fromisoformat(text)
     except (AttributeError, ValueError):
         return cast(datetime, parse_timestamp(text))
 
 
-def _take_page(response_dict: _Answer, customized_response_dict: _Answer, **_: Any) -> None:
+def _parse_page(response_dict: _Response, customized_response_dict: _Response, **_: Any) -> None:
     try:
         entries, rest = _read(response_dict["body"])
     except expat.ExpatError:
@@ -61,7 +60,7 @@ def _take_page(response_dict: _Answer, customized_response_dict: _Answer, **_: A
 
 
 def _read(body: bytes) -> tuple[list[dict[str, str]], dict[str, str]]:
-    """Return the texts of each entry, and of what stands outside of them, by the names of their elements."""
+    """Return element name → text for each entry, and for the elements outside the entries."""
     entries: list[dict[str, str]] = []
     fields = rest = dict[str, str]()
     texts: list[str] = []
@@ -86,4 +85,4 @@ def _read(body: bytes) -> tuple[list[dict[str, str]], dict[str, str]]:
 
 
 def _unquoted(key: str) -> str:
-    return unquote_plus(key.replace("%2F", "/"))  # most keys then have nothing left to decode, which is quick
+    return unquote_plus(key.replace("%2F", "/"))  # most keys then need no further decoding, which is fast

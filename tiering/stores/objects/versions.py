@@ -1,7 +1,4 @@
-"""Versions and locks of a bucket's objects, and deletion that leaves no version behind.
-
-Does not: lift or shorten a lock; nobody can.
-"""
+"""Object versions and locks, and deletion of all versions of an object. A lock cannot be removed or shortened."""
 
 from __future__ import annotations
 
@@ -19,58 +16,58 @@ from tiering.stores.objects.client import S3Bucket, describe
 from tiering.stores.objects.errors import mapped
 from tiering.stores.ports import ObjectStore, ObjectVersion
 
-_DELETE_BATCH = 1000  # S3's own limit
+_DELETE_BATCH = 1000  # S3's limit
 _NO_LOCKS = ("ObjectLockConfigurationNotFoundError", "NoSuchObjectLockConfiguration", "NotImplemented")
 _FOREVER = datetime.max.replace(tzinfo=UTC)
 _DENIED = ("AccessDenied", "403")
 
-_seen: set[VersionedBucket] = set()
-"""Buckets whose locks we are known to be allowed to see."""
+_lock_readers: set[VersionedBucket] = set()
+"""Buckets whose locks we are known to have permission to read."""
 
 
 class VersionedBucket(S3Bucket, ObjectStore):
-    """A bucket that may keep several versions of an object, and may have some of them under lock."""
+    """A bucket that may keep several versions of an object, some of them under Object Lock."""
 
     @override
     def is_versioned(self) -> bool:
-        """A suspended bucket still holds the versions it had."""
-        with mapped("look at", self.bucket):
-            answer = self._client.get_bucket_versioning(Bucket=self.bucket)
-        return bool(answer.get("Status"))
+        """Also true when versioning is suspended: the bucket still holds its earlier versions."""
+        with mapped("inspect", self.bucket):
+            response = self._client.get_bucket_versioning(Bucket=self.bucket)
+        return bool(response.get("Status"))
 
     def is_lockable(self) -> bool:
-        """Say whether the bucket was made for object locks."""
-        with mapped("look at", self.bucket):
+        """Return whether Object Lock is enabled on the bucket."""
+        with mapped("inspect", self.bucket):
             try:
-                answer = self._client.get_object_lock_configuration(Bucket=self.bucket)
+                response = self._client.get_object_lock_configuration(Bucket=self.bucket)
             except ClientError as exc:
                 if exc.response["Error"].get("Code") in _NO_LOCKS:
                     return False
                 raise
-        return bool(answer.get("ObjectLockConfiguration", {}).get("ObjectLockEnabled") == "Enabled")
+        return bool(response.get("ObjectLockConfiguration", {}).get("ObjectLockEnabled") == "Enabled")
 
     @override
     def versions(self, prefix: str = "") -> Iterator[ObjectVersion]:
         for page in self._pages("list versions", "list_object_versions", prefix):
             versions = [_version(entry, False) for entry in page.get("Versions", ())]
             versions += [_version(entry, True) for entry in page.get("DeleteMarkers", ())]
-            # A page has its versions in order and its markers in order, each apart. The sort is stable.
+            # A page lists versions and delete markers separately, each in order. The sort is stable.
             yield from sorted(versions, key=lambda version: (version.key, not version.is_latest, -_time(version)))
 
     def versions_of(self, key: str) -> Iterator[ObjectVersion]:
-        """Yield the versions of one object, the newest first."""
-        # Of all keys that begin with this one, it comes first.
+        """Yield the versions of one object, newest first."""
+        # The key sorts before all other keys that start with it.
         return itertools.takewhile(lambda version: version.key == key, self.versions(key))
 
     def put_over(self, key: str, data: bytes) -> None:
-        """Store a newer version over a spoiled object; what was there stays below it as an older version.
+        """Write a new version over a damaged object, which is kept as an older version.
 
         Raises:
-            PermanentError: the bucket keeps no versions, so something would be lost; nothing was stored.
+            PermanentError: the bucket is unversioned, so data would be lost. Nothing was written.
         """
         if not self.is_versioned():
-            hint = "Restore into an empty bucket, or switch versioning on."
-            raise PermanentError("put over", self.location(key), "the bucket keeps no versions", hint)
+            hint = "Restore into an empty bucket, or enable versioning."
+            raise PermanentError("put over", self.location(key), "the bucket is not versioned", hint)
         self._put(key, data, hashlib.sha256(data).hexdigest())
 
     @override
@@ -78,26 +75,26 @@ class VersionedBucket(S3Bucket, ObjectStore):
         return lock_of(self._head_with_lock(key, version_id))
 
     def _head_with_lock(self, key: str, version_id: str = "") -> Any:
-        """Ask for an object's head, and be sure that it would tell of a lock: S3 says nothing to who may not know.
+        """Send a HEAD request and ensure that it would show a lock: without permission, S3 omits locks silently.
 
         Raises:
-            AccessDenied: we may not know.
+            AccessDenied: no permission to read locks.
         """
         head = self._head(key, version_id)
-        if self not in _seen and self._may_have_locks():
+        if self not in _lock_readers and self._may_have_locks():
             where = {"Bucket": self.bucket, "Key": key} | ({"VersionId": version_id} if version_id else {})
-            for ask in (self._client.get_object_retention, self._client.get_object_legal_hold):
+            for request in (self._client.get_object_retention, self._client.get_object_legal_hold):
                 try:
-                    ask(**where)
+                    request(**where)
                 except ClientError as exc:
                     if exc.response["Error"].get("Code") in _DENIED:
-                        hint = "Grant s3:GetObjectRetention and s3:GetObjectLegalHold: else a lock could be lost."
-                        raise AccessDenied("look at the lock of", self.location(key), str(exc), hint) from exc
-        _seen.add(self)
+                        hint = "Grant s3:GetObjectRetention and s3:GetObjectLegalHold; otherwise a lock could be lost."
+                        raise AccessDenied("read the lock of", self.location(key), str(exc), hint) from exc
+        _lock_readers.add(self)
         return head
 
     def _may_have_locks(self) -> bool:
-        """Tell whether the bucket has locks to lose. Who writes under lock has asked that before, and may."""
+        """Return whether the bucket uses Object Lock. A role that writes locked objects is allowed to query this."""
         try:
             return self.is_lockable()
         except AccessDenied:
@@ -105,7 +102,7 @@ class VersionedBucket(S3Bucket, ObjectStore):
 
     @override
     def delete(self, keys: Iterable[str]) -> None:
-        """In a versioned bucket one more request for each key finds its versions."""
+        """In a versioned bucket, one extra request per key lists its versions."""
         rest = iter(keys)
         with_versions: bool | None = None
         refused: list[tuple[str, str]] = []
@@ -120,64 +117,64 @@ class VersionedBucket(S3Bucket, ObjectStore):
             raise self._locked("delete", *refused[0])
 
     def delete_versions(self, named: Iterable[tuple[str, str]]) -> None:
-        """Delete versions of objects, by key and version id; those that are gone already are no error.
+        """Delete object versions by key and version id. Missing versions are ignored.
 
         Raises:
-            ObjectLocked: one of them is under lock; the others are deleted.
+            ObjectLocked: a version is locked; the others are deleted.
         """
         if refused := self._delete(list(named)):
             raise self._locked("delete", *refused[0])
 
     def delete_expired(self, key: str, etag: str, before: datetime) -> None:
-        """Delete every version of an object, if it still is the one meant; else what is below the one written since.
+        """Delete all versions of an expired object or, if it has been overwritten, only those below the new one.
 
-        Why by version: what somebody writes under this key from now on has a version of its own, and stays.
+        Deleting by version id protects anything written to this key from now on.
 
         Args:
-            key: of the object; it may be gone.
-            etag: as `stat` gave it for the object that is meant.
-            before: of an object written since, versions older than this go as well.
+            key: the object's key; it may no longer exist.
+            etag: the expired object's ETag, from `stat`.
+            before: if the object has been overwritten, versions older than this are deleted too.
 
         Raises:
-            ObjectLocked: a version is under lock; the others are deleted.
+            ObjectLocked: a version is locked; the others are deleted.
         """
         versions = list(self.versions_of(key))
         if not versions:
             return
         newest = versions[0]
-        is_meant = newest.is_delete_marker or describe(key, self._head(key, newest.version_id)).etag == etag
-        doomed = versions if is_meant else [v for v in versions[1:] if v.etag == etag or v.modified_at < before]
-        self.delete_versions((key, version.version_id) for version in doomed)
+        is_expired = newest.is_delete_marker or describe(key, self._head(key, newest.version_id)).etag == etag
+        obsolete = versions if is_expired else [v for v in versions[1:] if v.etag == etag or v.modified_at < before]
+        self.delete_versions((key, version.version_id) for version in obsolete)
 
     def _delete(self, named: list[tuple[str, str]]) -> list[tuple[str, str]]:
-        """Delete what may be deleted; return what the server refused."""
+        """Delete the versions and return those that the server refused to delete."""
         refused = []
         for start in range(0, len(named), _DELETE_BATCH):
             batch = [{"Key": k, "VersionId": v} if v else {"Key": k} for k, v in named[start : start + _DELETE_BATCH]]
             with mapped("delete", self.location(batch[0]["Key"])):
-                answer = self._client.delete_objects(Bucket=self.bucket, Delete={"Objects": batch, "Quiet": True})
-                for failure in answer.get("Errors", ()):
-                    # MinIO names a lock otherwise: "Object is WORM protected and cannot be overwritten".
+                response = self._client.delete_objects(Bucket=self.bucket, Delete={"Objects": batch, "Quiet": True})
+                for failure in response.get("Errors", ()):
+                    # MinIO reports a lock as "Object is WORM protected and cannot be overwritten".
                     if failure.get("Code") != "AccessDenied" and "WORM" not in failure.get("Message", ""):
                         raise ClientError({"Error": failure}, "DeleteObjects")
                     refused.append((failure["Key"], failure.get("VersionId", "")))
         return refused
 
     def _locked(self, operation: str, key: str, version_id: str) -> ObjectLocked | AccessDenied:
-        """Tell a lock from missing rights: both are answered by AccessDenied."""
+        """Distinguish a lock from missing permissions; the server returns AccessDenied for both."""
         head = self._head_with_lock(key, version_id)
         until, subject = lock_of(head), self.location(key)
         if until is None:
-            return AccessDenied(operation, subject, "access denied", "Check the rights of TIERING_S3_ACCESS_KEY.")
+            return AccessDenied(operation, subject, "access denied", "Check the permissions of TIERING_S3_ACCESS_KEY.")
         if head.get("ObjectLockLegalHoldStatus") == "ON":
             hint = "Lift the hold in the object store first."
             return ObjectLocked(operation, subject, "under a legal hold of the object store", hint, until=until)
-        hint = "Nobody can shorten a COMPLIANCE lock; run this again after that date."
+        hint = "A COMPLIANCE lock cannot be shortened; run this again after that date."
         return ObjectLocked(operation, subject, f"under object lock until {until:%Y-%m-%d %H:%M}Z", hint, until=until)
 
 
 def lock_of(head: Any) -> datetime | None:
-    """Read from an object's head until when it is locked; None where it is not, or not any more."""
+    """Return the end of the lock in a HEAD response; None if it reports no lock."""
     if head.get("ObjectLockLegalHoldStatus") == "ON":
         return _FOREVER
     until: datetime | None = head.get("ObjectLockRetainUntilDate")

@@ -1,0 +1,1 @@
+"""Sorted, deterministic Parquet files. Start with `file.py`."""

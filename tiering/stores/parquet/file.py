@@ -1,7 +1,7 @@
-"""Lake files: write sorted Parquet in bounded memory, read it back for verification.
+"""Write sorted Parquet files for the lake in bounded memory, and read them back for verification.
 
-The same rows make the same bytes (so the same sha256) in whatever order they arrive, given that `sort` is
-unique, on the same pyarrow. Statistics are kept but for floats: a NaN makes min and max lie.
+With a unique `sort` and the same pyarrow version, the same rows produce the same bytes (and SHA-256) in any input
+order. Float columns have no statistics, because NaN makes min and max unreliable.
 """
 
 from __future__ import annotations
@@ -28,16 +28,16 @@ from tiering.stores.parquet.sort import SortedRows, release_memory
 ROW_GROUP_ROWS_MAX = 131_072
 _ROW_GROUP_BYTES = 16 << 20
 _WIDE_ROW_BYTES, _WIDE_GROUP_BYTES = 512, 2 << 20
-"""Of wide rows (whole documents) a group holds less: it is in memory a few times while it is made and written."""
+"""Row groups of wide rows (whole documents) are smaller: a group is in memory several times while it is written."""
 _SINK_BYTES = 1 << 20
-"""Written at a time: each of a file's thousands of pages would be a call into Python."""
+"""Write buffer size. Without it, each of a file's thousands of pages would be a call into Python."""
 _READ_ROWS = 16_384
 _ENCODED_ROWS = 16_384
-"""Encoded at a time: of Arrow's own 1,024 the calls alone take a twentieth of the writing."""
+"""Rows encoded per call. With Arrow's default of 1,024, call overhead is 5% of the write time."""
 
-# Sorted integers differ little from row to row; decimals of up to 18 digits are stored as integers too.
+# Sorted integers differ little between rows. Decimals of up to 18 digits are stored as integers too.
 _DELTA = (Kind.INT2, Kind.INT4, Kind.INT8, Kind.DATE, Kind.TIMESTAMP, Kind.TIMESTAMPTZ)
-# Of fixed-size bytes too, says the format; DuckDB 1.5 reads it of floats only.
+# The format also allows BYTE_STREAM_SPLIT for fixed-size binary, but DuckDB 1.5 reads it only for floats.
 _FLOATS = (Kind.FLOAT4, Kind.FLOAT8)
 _DICTIONARY = (Kind.TEXT, Kind.EXACT_TEXT)
 _WIDENINGS = ((pa.int32(), pa.int64()), (pa.float32(), pa.float64()))
@@ -45,7 +45,7 @@ _WIDENINGS = ((pa.int32(), pa.int64()), (pa.float32(), pa.float64()))
 
 @dataclass(frozen=True, slots=True)
 class ParquetReceipt:
-    """What was written: enough to name the object by its content."""
+    """The row count, size and hash of a written file: enough to give it a content-addressed name."""
 
     row_count: int
     size_bytes: int
@@ -63,15 +63,15 @@ def write_parquet(
     """Write the batches, globally sorted, as one Parquet file.
 
     Args:
-        batches: of `batch_schema(columns)` or `arrow_schema(columns)`; text may be dictionary-encoded.
-        columns: of the table, without `_exact`.
-        sort: column names; unique together for bytes that do not depend on the order of arrival.
+        batches: with `batch_schema(columns)` or `arrow_schema(columns)`; text may be dictionary-encoded.
+        columns: the table's columns, without `_exact`.
+        sort: column names. They must be unique together for the output to be independent of the input order.
         sink: a path (a partial file is removed on failure), or a file open for writing and reading ("w+b").
-        scratch: directory for spilled runs; default: the system's.
+        scratch: directory for spill files; defaults to the system's temporary directory.
 
     Raises:
-        SchemaMismatch: `sort` names no column.
-        StoreFull: no room in scratch or sink.
+        SchemaMismatch: `sort` is empty or names an unknown column.
+        StoreFull: no disk space in `scratch` or `sink`.
         TieringError: whatever `batches` raises.
     """
     unknown = sorted(set(sort) - {c.name for c in columns})
@@ -108,7 +108,7 @@ def _write(
         pa.BufferedOutputStream(pa.PythonFile(hashed, "w"), _SINK_BYTES) as sink,
         pq.ParquetWriter(sink, schema, **_options(columns, sort)) as writer,
     ):
-        for group in _ahead(_groups(rows, schema, per_group)):
+        for group in _prefetch(_groups(rows, schema, per_group)):
             writer.write_table(group, row_group_size=per_group)
             release_memory()
     file.flush()
@@ -116,7 +116,7 @@ def _write(
 
 
 class _Hashed:
-    """A file that Parquet is written to, from front to end, and hashed on the way: no second pass over the bytes."""
+    """A sequential output file that hashes what is written, which saves a second pass over the bytes."""
 
     def __init__(self, file: BinaryIO) -> None:
         self._file = file
@@ -125,7 +125,7 @@ class _Hashed:
         self.closed = False
 
     def write(self, data: Any) -> int:
-        """Write all of the bytes and add them to the hash."""
+        """Write all the bytes and add them to the hash."""
         size = memoryview(data).nbytes
         self.digest.update(data)
         self._file.write(data)
@@ -133,42 +133,42 @@ class _Hashed:
         return size
 
     def tell(self) -> int:
-        """Give the position, which is the end."""
+        """Return the position, which is always the end."""
         return self.size_bytes
 
     def flush(self) -> None:
-        """Hand everything to the system."""
+        """Flush the underlying file."""
         self._file.flush()
 
     def close(self) -> None:
-        """Leave the file open: it is the caller's."""
+        """Leave the underlying file open; the caller owns it."""
         self.closed = True
 
 
 def _group_rows(row_bytes: int) -> int:
-    """Choose rows per row group from the average row alone, so that the same rows give the same groups."""
+    """Choose the rows per row group from the average row size alone, so that the same rows give the same groups."""
     group_bytes = _ROW_GROUP_BYTES if row_bytes < _WIDE_ROW_BYTES else _WIDE_GROUP_BYTES
     return max(1, min(ROW_GROUP_ROWS_MAX, group_bytes // max(1, row_bytes)))
 
 
 def _groups(rows: SortedRows, schema: pa.Schema, per_group: int) -> Iterator[pa.Table]:
-    """Cut the sorted slices into groups of exactly `per_group` rows."""
+    """Regroup the sorted slices into row groups of exactly `per_group` rows."""
     waiting: list[pa.Table] = []
     count = 0
-    # Half a group at a time: sorting takes a few times the room of what it sorts.
+    # Half a group at a time: sorting needs several times the memory of its input.
     for part in rows.slices(max(1, per_group // 2)):
         waiting.append(part)
         count += part.num_rows
         while count >= per_group:
             table = pa.concat_tables(waiting, promote_options="default")
-            # In one chunk: page ends follow chunk ends, and those depend on the order of arrival.
+            # Combine into one chunk: page boundaries follow chunk boundaries, which depend on the input order.
             yield rows.decode(table.slice(0, per_group)).cast(schema).combine_chunks()
             waiting, count = [table.slice(per_group)], count - per_group
     if count:
         yield rows.decode(pa.concat_tables(waiting, promote_options="default")).cast(schema).combine_chunks()
 
 
-def _ahead(tables: Iterator[pa.Table]) -> Iterator[pa.Table]:
+def _prefetch(tables: Iterator[pa.Table]) -> Iterator[pa.Table]:
     """Prepare the next table on another thread while this one is written."""
     with ThreadPoolExecutor(1, thread_name_prefix="sort") as pool:
         coming = pool.submit(next, tables, None)
@@ -182,7 +182,7 @@ def _options(columns: Sequence[Column], sort: Sequence[str]) -> dict[str, Any]:
     encodings = {c.name: encoding for c in columns if (encoding := _encoding(c))}
     return {
         "compression": "zstd",
-        "compression_level": 2,  # of a million bars smaller than 3 makes them, and sooner; 1 is a tenth larger
+        "compression_level": 2,  # on a million bars, smaller and faster than level 3; level 1 is 10% larger
         "write_batch_size": _ENCODED_ROWS,
         "use_dictionary": [c.name for c in columns if c.kind in _DICTIONARY] + [EXACT_COLUMN],
         "column_encoding": encodings,
@@ -205,17 +205,17 @@ def _encoding(column: Column) -> str:
 def read_parquet_batches(
     source: Path | BinaryIO | pa.NativeFile, columns: Sequence[Column]
 ) -> Iterator[pa.RecordBatch]:
-    """Read a lake file back in bounded memory, in file order; text comes as dictionaries.
+    """Read a lake file in bounded memory, in file order. Text is returned dictionary-encoded.
 
-    Columns are found by field id: under another name or a narrower type they come as they are called and typed now.
+    Columns are matched by field id. Renamed and widened columns are returned with their current names and types.
 
     Args:
         source: a path or an open, seekable file.
-        columns: what the file must hold.
+        columns: the columns that the file must contain.
 
     Raises:
-        CorruptCopy: the file is no Parquet file, is damaged, or lacks rows.
-        SchemaMismatch: its columns are not `columns`.
+        CorruptCopy: the file is not Parquet, is damaged, or is missing rows.
+        SchemaMismatch: the file's columns do not match `columns`.
     """
     subject = str(source) if isinstance(source, Path) else "parquet file"
     try:
@@ -225,15 +225,15 @@ def read_parquet_batches(
         if not isinstance(source, Path):
             source.seek(0)
         text = [known[c.name] for c in columns if c.kind in _DICTIONARY]
-        asked = [*(known[c.name] for c in columns), EXACT_COLUMN]
+        selected = [*(known[c.name] for c in columns), EXACT_COLUMN]
         with open_parquet(source, read_dictionary=text) as file:
             translate = _translator(file.schema_arrow, columns, known)
             count = 0
-            for batch in file.iter_batches(_read_rows(file.metadata), columns=asked, use_threads=False):
+            for batch in file.iter_batches(_read_rows(file.metadata), columns=selected, use_threads=False):
                 count += batch.num_rows
                 yield translate(batch)
             if count != file.metadata.num_rows:
-                raise CorruptCopy("read parquet", subject, f"{count} rows of {file.metadata.num_rows}")
+                raise CorruptCopy("read parquet", subject, f"read {count} of {file.metadata.num_rows} rows")
     except FileNotFoundError as exc:
         raise StoreUnavailable("read parquet", subject, str(exc)) from exc
     except (pa.ArrowException, OSError) as exc:
@@ -241,13 +241,13 @@ def read_parquet_batches(
 
 
 def _read_rows(metadata: pq.FileMetaData) -> int:
-    """Choose rows per batch: no more than a row group has, which of wide rows is few."""
+    """Choose the rows per batch: at most one row group, which is small for wide rows."""
     first = metadata.row_group(0).num_rows if metadata.num_row_groups else 0
     return min(_READ_ROWS, first) if first else _READ_ROWS
 
 
 def _match(schema: pa.Schema, columns: Sequence[Column], subject: str) -> dict[str, str]:
-    """Find every column's name in the file by its field id, and see that its type there fits."""
+    """Return each column's name in the file, matched by field id, and check that its type is compatible."""
     names = field_names(schema)
     if names.get(EXACT_FIELD_ID) != EXACT_COLUMN:
         raise SchemaMismatch("read parquet", subject, f"column {EXACT_COLUMN} is missing")
@@ -269,7 +269,7 @@ def _match(schema: pa.Schema, columns: Sequence[Column], subject: str) -> dict[s
 def _fits(file_type: pa.DataType, wanted: pa.DataType) -> bool:
     if pa.types.is_decimal(file_type) and pa.types.is_decimal(wanted):
         return bool(file_type.scale == wanted.scale and file_type.precision <= wanted.precision)
-    if isinstance(wanted, pa.BaseExtensionType):  # as written without Arrow's own schema, a UUID is its storage
+    if isinstance(wanted, pa.BaseExtensionType):  # without the Arrow schema, a UUID is read as its storage type
         return file_type in (wanted, wanted.storage_type)
     return file_type == wanted or (file_type, wanted) in _WIDENINGS
 
@@ -277,7 +277,7 @@ def _fits(file_type: pa.DataType, wanted: pa.DataType) -> bool:
 def _translator(
     schema: pa.Schema, columns: Sequence[Column], known: Mapping[str, str]
 ) -> Callable[[pa.RecordBatch], pa.RecordBatch]:
-    """Make the function that gives a batch of the file the columns' names and types of today."""
+    """Return a function that converts the file's batches to the current column names and types."""
     cast = {c.name: arrow_type(c) for c in columns if _is_narrower(schema.field(known[c.name]).type, arrow_type(c))}
     renamed = {old: new for new, old in known.items()}
     is_same = not cast and all(old == new for new, old in known.items())

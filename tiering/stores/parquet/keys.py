@@ -1,4 +1,4 @@
-"""Sort keys of Arrow columns as integers: codes of repetitive text, ranks, and one packed integer per row."""
+"""Encode sort keys as integers: dictionary codes, ranks, and one packed integer per row."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ _DICTIONARIES_KEPT = 4
 
 
 class Words:
-    """The dictionary of one text column over all batches; `is_open` is False once there are too many words."""
+    """The dictionary of one text column across all batches. `is_open` becomes False when it overflows."""
 
     def __init__(self) -> None:
         self.words: pa.Array = pa.nulls(0, pa.string())
@@ -24,7 +24,7 @@ class Words:
         self._known: dict[tuple[int, ...], tuple[pa.Array, Any]] = {}
 
     def code(self, array: pa.DictionaryArray) -> pa.Array | None:
-        """Translate a batch's own codes to ours; None when the words have become too many."""
+        """Translate a batch's dictionary codes to the shared ones; None on overflow."""
         mapping = self.mapping(array.dictionary)
         if mapping is None:
             return None
@@ -32,8 +32,8 @@ class Words:
         return with_nulls(numbers(codes), array.indices)
 
     def mapping(self, local: pa.Array) -> Any:
-        """Give our code (int16) for each word of a batch's own dictionary; None when they have become too many."""
-        # Readers send the same dictionary with batch after batch; its buffers stay alive here, so addresses tell.
+        """Return the shared code (int16) for each word of a batch's dictionary; None on overflow."""
+        # Readers reuse one dictionary for many batches. Its buffers are kept alive here, so addresses identify it.
         key = (len(local), local.offset, *(0 if b is None else b.address for b in local.buffers()))
         if key in self._known:
             return self._known[key][1]
@@ -51,18 +51,18 @@ class Words:
         return mapping
 
     def rank(self) -> Any:
-        """Give each code its place in the order of the words."""
+        """Return the sort rank of each code."""
         return values_of(pc.rank(self.words, tiebreaker="dense")).copy()
 
 
 def order_rows(words: list[Any], count: int) -> Any:
-    """Give the order of rows by their sort words: by one packed integer where they fit in one."""
+    """Return the sort order of rows, by radix sort if their keys fit in one packed integer."""
     packed, bits = pack(words)
     return order_of(packed, bits) if packed is not None else np.lexsort(words[::-1] or [np.zeros(count)])
 
 
 def pack(words: list[Any]) -> tuple[Any, int]:
-    """Join the sort words in one int64, and say how many bits it uses; None when 63 are not enough."""
+    """Pack the keys into one int64 per row and return it with the number of bits used; None if 63 bits are too few."""
     packed: Any = None
     bits_used = 0
     for word in words:
@@ -78,7 +78,7 @@ def pack(words: list[Any]) -> tuple[Any, int]:
 
 
 def integers(array: pa.Array) -> Any:
-    """Map a column to int64 in the same order; texts and other long values by their rank among themselves."""
+    """Map a column to int64, preserving order. Strings and other long values are mapped to their ranks."""
     if is_rankable(array.type):
         return values_of(pc.rank(storage(array), tiebreaker="dense")).copy()
     if pa.types.is_boolean(array.type):
@@ -90,15 +90,15 @@ def integers(array: pa.Array) -> Any:
 
 
 def storage(array: pa.Array) -> pa.Array:
-    """Give an extension array's plain values."""
+    """Return the storage array of an extension array, or any other array unchanged."""
     return array.storage if isinstance(array, pa.ExtensionArray) else array
 
 
 def is_variable(kind: pa.DataType) -> bool:
-    """Tell whether values of a type differ in length."""
+    """Return whether a type has variable-length values."""
     return bool(pa.types.is_string(kind) or pa.types.is_binary(kind))
 
 
 def is_rankable(kind: pa.DataType) -> bool:
-    """Tell whether a type is sorted by the ranks of its values among each other."""
+    """Return whether a type is sorted by the ranks of its values."""
     return bool(is_variable(kind) or kind == pa.uuid() or pa.types.is_decimal128(kind))

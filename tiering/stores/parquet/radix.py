@@ -1,7 +1,7 @@
 # mypy: disallow-untyped-defs=False, disallow-untyped-calls=False
-"""Numba kernels of the sort: orders by radix and by counting, and rows moved into them.
+"""Numba kernels for sorting: radix sort, counting sort and gather.
 
-Radix sort of packed 63-bit keys is about six times as fast as a comparison sort.
+A radix sort of packed 63-bit keys is about six times as fast as a comparison sort.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ _BITS = 11
 
 @allocating
 def order_of(keys, bits):
-    """Give the stable order of non-negative int64 keys below 2**bits."""
+    """Return the stable sort order of non-negative int64 keys below 2**bits."""
     size = 1 << _BITS
     passes = max(1, (bits + _BITS - 1) // _BITS)
     counts = np.zeros((passes, size), np.uint32)
@@ -50,7 +50,7 @@ def order_of(keys, bits):
 
 @compiled
 def recode(local, present, mapping, codes, counts):
-    """Translate a batch's codes (null: -1, wherever `present` is 0) and count each word at its code + 1."""
+    """Translate a batch's codes (-1 for null, where `present` is 0), and count each word at index code + 1."""
     for i in range(local.size):
         code = np.int64(-1)
         if present.size == 0 or present[i]:
@@ -61,7 +61,7 @@ def recode(local, present, mapping, codes, counts):
 
 @allocating
 def order_by_word(codes, places, order, ends):
-    """Give the stable order of rows by their words' places, and where each place's rows end."""
+    """Compute the stable order of rows by the ranks of their words, and the end row of each rank."""
     starts = np.zeros(ends.size + 1, np.int64)
     for code in codes:
         starts[places[code + 1] + 1] += 1
@@ -76,7 +76,7 @@ def order_by_word(codes, places, order, ends):
 
 @allocating
 def places_of(codes, places, low):
-    """Look up each code's place among its group's words."""
+    """Return the rank of each code, relative to `low`."""
     found = np.empty(codes.size, np.int64)
     for i in range(codes.size):
         found[i] = places[codes[i] + 1] - low
@@ -85,6 +85,6 @@ def places_of(codes, places, low):
 
 @compiled
 def gather(values, order, target):
-    """Put values in order."""
+    """Copy the values to `target` in the given order."""
     for i in range(order.size):
         target[i] = values[order[i]]

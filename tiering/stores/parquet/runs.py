@@ -1,8 +1,8 @@
-"""The short way of `sort.py`: rows of fixed width, spilled by column in the order of their first sort column.
+"""The fast path of `sort.py`, for fixed-width rows whose first sort column is dictionary-encoded text.
 
-That column is repetitive text, whose words keep their order among each other whatever words come later. So every
-run holds each word's rows together and the words in their final order, and the rows of some neighbouring words
-are one stretch of every run: read, sorted by the other sort columns, and given out.
+Each run is spilled column by column, grouped by the words of that column. New words never change the relative order of
+earlier ones, so the rows of adjacent words are one contiguous range in every run. These ranges are read together and
+sorted once by the remaining sort columns. Decision 29 has the measured gain.
 """
 
 from __future__ import annotations
@@ -24,18 +24,18 @@ from tiering.stores.parquet.radix import gather, order_by_word, places_of, recod
 
 RUN_ROWS = 131_072
 WORD_ROWS_MAX = 262_144
-"""One word's rows are sorted together in memory: with more of them than this the general way takes over."""
+"""The rows of one word are sorted in memory. Above this count, the general sort takes over."""
 _INDEX_MAX = 3_000_000
 _ALL_PRESENT = np.empty(0, np.uint8)
 
 
 def suits(schema: pa.Schema, sort: Sequence[str]) -> bool:
-    """Tell whether a table's columns allow the short way."""
+    """Return whether the fast path can sort a table with this schema."""
     return schema.field(sort[0]).type == pa.string() and all(f.type == pa.string() or _width(f) for f in schema)
 
 
 def _width(field: pa.Field) -> int:
-    """Give a fixed-width column's bytes per value; 0 for any other column."""
+    """Return the bytes per value of a 32- or 64-bit column, and 0 for any other."""
     try:
         bits = int(field.type.bit_width)
     except ValueError:
@@ -45,23 +45,23 @@ def _width(field: pa.Field) -> int:
 
 @dataclass(slots=True)
 class _Run:
-    """Where a spilled run's columns begin in the file, and where its words' rows end (`places`: ascending)."""
+    """A spilled run: the file offsets of its columns, and the end row of each word (`places` is ascending)."""
 
     places: Any
     ends: Any
     columns: list[int]
     present: list[int | None]
 
-    def stretch(self, first: int, end: int) -> tuple[int, int]:
-        """Give the rows of the words from place `first` to before place `end`."""
+    def row_range(self, first: int, end: int) -> tuple[int, int]:
+        """Return the row range of the words with ranks in `[first, end)`."""
         at, until = np.searchsorted(self.places, (first, end))
         return int(self.ends[at - 1]) if at else 0, int(self.ends[until - 1]) if until else 0
 
 
 class FixedRuns:
-    """Rows of fixed width, in any order; gives them back sorted, as tables of codes.
+    """Accept fixed-width rows in any order and return them sorted, as tables of codes.
 
-    The first column of `sort` is text; the dictionaries `words` are shared with the general way.
+    The first column of `sort` is text. The dictionaries in `words` are shared with the general sort.
     """
 
     def __init__(self, schema: pa.Schema, sort: Sequence[str], words: dict[str, Words], scratch: Path | None) -> None:
@@ -78,8 +78,8 @@ class FixedRuns:
 
     @property
     def text_bytes(self) -> int:
-        """Sum the lengths of all text values."""
-        # A dictionary that has just overflowed has more words than any row was taken with.
+        """Total length of all text values."""
+        # A dictionary that has just overflowed contains words that no accepted row uses.
         lengths = {name: values_of(pc.binary_length(words.words))[:WORDS_MAX] for name, words in self.words.items()}
         return sum(
             int((self.counts[name][1 : len(word_lengths) + 1] * word_lengths).sum())
@@ -87,7 +87,7 @@ class FixedRuns:
         )
 
     def add(self, batch: pa.RecordBatch) -> bool:
-        """Take one batch; False (and nothing taken) when it, or what there is already, needs the general way."""
+        """Add one batch. Return False, without adding it, if this batch or the earlier rows need the general sort."""
         if self._index_size > _INDEX_MAX or self.counts[self.sort[0]].max() > WORD_ROWS_MAX:
             return False
         arrays = batch.columns
@@ -116,7 +116,7 @@ class FixedRuns:
         return True
 
     def _put(self, i: int, array: pa.Array, mappings: dict[str, Any]) -> None:
-        """Copy a piece of one column behind what the run has."""
+        """Append a slice of one column to the current run."""
         name, count = self.schema.names[i], len(array)
         is_empty = array.null_count == count
         present = valid_of(array).view(np.uint8) if array.null_count else _ALL_PRESENT
@@ -126,7 +126,7 @@ class FixedRuns:
                 target[:] = -1
                 self.counts[name][0] += count
             else:
-                # A copy: views of Arrow's memory are read-only, another type to the kernel.
+                # Copy: views of Arrow memory are read-only, which is a different signature for the kernel.
                 codes = values_of(array.indices).astype(np.int16)
                 recode(codes, present, mappings[name], target, self.counts[name])
             return
@@ -137,9 +137,9 @@ class FixedRuns:
             self._present[i][self._used : self._used + count] = present if present.size else 1
 
     def _close_run(self) -> None:
-        """Spill what there is, each column in the order of the first sort column's words."""
+        """Spill the current run, with each column ordered by the first sort column."""
         if self._file is None:
-            self._file = tempfile.TemporaryFile(dir=self._scratch, prefix="tiering-sort-")  # noqa: SIM115 - slices closes
+            self._file = tempfile.TemporaryFile(dir=self._scratch, prefix="tiering-sort-")  # noqa: SIM115 - closed by _close
         name = self.sort[0]
         codes = self._columns[self.schema.names.index(name)][: self._used]
         ranks = _places(self.words[name])
@@ -164,7 +164,7 @@ class FixedRuns:
         return at
 
     def slices(self, rows: int) -> Iterator[pa.Table]:
-        """Give all rows in order, whole words together, in tables of `rows` rows or more; call once, at the end."""
+        """Yield all rows in order, in tables of at least `rows` rows that never split a word. Call once, at the end."""
         if self._used:
             self._close_run()
         self._columns, self._present = [], []
@@ -182,14 +182,14 @@ class FixedRuns:
         self._close()
 
     def drain(self) -> Iterator[pa.RecordBatch]:
-        """Give all rows back in no order, in pieces of a run; the end of this object."""
+        """Yield all rows unsorted, one run at a time. The object is unusable afterwards."""
         if self._used:
             self._close_run()
         self._columns, self._present = [], []
         for run in self._runs:
             count = int(run.ends[-1])
-            stretches = [(run, 0, count)]
-            arrays = [self._array(i, *self._read(i, stretches, count), None) for i in range(len(self.schema))]
+            ranges = [(run, 0, count)]
+            arrays = [self._array(i, *self._read(i, ranges, count), None) for i in range(len(self.schema))]
             yield pa.RecordBatch.from_arrays(arrays, names=self.schema.names)
         self._close()
 
@@ -199,36 +199,36 @@ class FixedRuns:
         self._runs = []
 
     def _sorted(self, first: int, end: int, count: int, ranks: dict[str, Any]) -> pa.Table:
-        """Read the rows of the words from place `first` to before place `end`, and sort them."""
-        stretches = [(run, *run.stretch(first, end)) for run in self._runs]
+        """Read and sort the rows of the words with ranks in `[first, end)`."""
+        ranges = [(run, *run.row_range(first, end)) for run in self._runs]
         read: dict[int, tuple[Any, Any]] = {}
         keys: list[Any] = []
         for name in self.sort:
             i = self.schema.names.index(name)
-            read[i] = self._read(i, stretches, count)
+            read[i] = self._read(i, ranges, count)
             keys += self._keys(i, *read[i], ranks.get(name), first if name == self.sort[0] else 0)
         order = order_rows(keys, count).astype(np.uint32, copy=False)
         del keys
         arrays = [
-            self._array(i, *(read.pop(i) if i in read else self._read(i, stretches, count)), order)
+            self._array(i, *(read.pop(i) if i in read else self._read(i, ranges, count)), order)
             for i in range(len(self.schema))
         ]
         return pa.Table.from_arrays(arrays, names=self.schema.names)
 
     def _keys(self, i: int, values: Any, present: Any, ranks: Any, low: int) -> list[Any]:
-        """Express a column as integers in the same order, nulls first."""
+        """Encode a column as order-preserving integers, nulls first."""
         if ranks is not None:
             return [places_of(values, ranks, low)]
         ordered = integers(pa.Array.from_buffers(self.schema.field(i).type, len(values), [None, pa.py_buffer(values)]))
         return [ordered] if present is None else [present.astype(np.int64), np.where(present, ordered, 0)]
 
-    def _read(self, i: int, stretches: list[tuple[_Run, int, int]], count: int) -> tuple[Any, Any]:
-        """Read stretches of one column, and which of its values are present (None: all)."""
+    def _read(self, i: int, ranges: list[tuple[_Run, int, int]], count: int) -> tuple[Any, Any]:
+        """Read ranges of one column; return the values and their validity (None if no value is null)."""
         values = np.empty(count, self._kinds[i])
-        has_present = any(run.present[i] is not None for run, *_ in stretches)
+        has_present = any(run.present[i] is not None for run, *_ in ranges)
         present = np.ones(count, np.uint8) if has_present else None
         at = 0
-        for run, begin, end in stretches:
+        for run, begin, end in ranges:
             if end > begin:
                 self._fill(values[at : at + end - begin], run.columns[i], begin)
                 where = run.present[i]
@@ -240,10 +240,10 @@ class FixedRuns:
     def _fill(self, target: Any, offset: int, begin: int) -> None:
         got = os.preadv(self._file.fileno(), [target.data], offset + begin * target.itemsize)
         if got != target.nbytes:
-            raise OSError(f"the spill file gave {got} bytes of {target.nbytes}")
+            raise OSError(f"read {got} of {target.nbytes} bytes from the spill file")
 
     def _array(self, i: int, values: Any, present: Any, order: Any) -> pa.Array:
-        """Make an Arrow array of a column's values, in order."""
+        """Build an Arrow array from a column's values, in the given order."""
         if order is not None:
             values = _ordered(values, order)
             present = None if present is None else _ordered(present, order)
@@ -262,7 +262,7 @@ class FixedRuns:
 
 
 def _places(words: Words) -> Any:
-    """Give each word's place in order at its code + 1; the null's place, 0, comes first."""
+    """Return each word's rank, indexed by code + 1. Null is at index 0 and has rank 0."""
     ranks = words.rank() if len(words.words) else np.empty(0, np.int64)
     return np.concatenate((np.zeros(1, np.int64), ranks)).astype(np.int32)
 

@@ -1,8 +1,8 @@
-"""Sort Arrow batches of any total size in bounded memory: sorted runs, spilled, then merged slice by slice.
+"""External merge sort of Arrow batches in bounded memory: sorted runs are spilled, then merged slice by slice.
 
-Repetitive text is held as codes of one dictionary per column; `SortedRows.slices` gives plain tables of
-codes, and `decode` turns a row group's codes into a dictionary of exactly its own words, in order, so that
-the same rows make the same bytes whatever order they came in.
+Repetitive text is held as codes into one dictionary per column. `SortedRows.slices` yields tables of codes, and
+`decode` gives each row group a sorted dictionary of exactly its own words, so that the same rows produce the same bytes
+in any input order.
 """
 
 from __future__ import annotations
@@ -29,12 +29,12 @@ _DRAIN_ROWS = 16_384
 
 
 class SortedRows:
-    """Take batches in any order, give them back sorted by `sort`.
+    """Accept batches in any order and return their rows sorted by `sort`.
 
     Args:
-        schema: of the batches; text columns may come as dictionaries.
-        sort: column names; unique together when the result shall be the same for any order of arrival.
-        scratch: directory for the spill file, which has no name and dies with the process.
+        schema: the schema of the batches; text columns may be dictionary-encoded.
+        sort: column names. They must be unique together for the output to be independent of the input order.
+        scratch: directory for the spill files, which are unlinked and disappear with the process.
     """
 
     def __init__(self, schema: pa.Schema, sort: Sequence[str], scratch: Path | None = None) -> None:
@@ -45,33 +45,33 @@ class SortedRows:
         self._batches: list[pa.RecordBatch] = []
         self._batch_bytes = 0
         self._runs: list[_Run] = []
-        self._short_way = FixedRuns(schema, sort, self.words, scratch) if suits(schema, sort) else None
+        self._fast_path = FixedRuns(schema, sort, self.words, scratch) if suits(schema, sort) else None
 
     @property
     def row_bytes(self) -> int:
-        """Average width of a row, the same for the same rows."""
+        """Average row size, independent of the input order."""
         fixed = sum(1 for f in self.schema if not is_variable(f.type)) * _FIXED_BYTES
-        text_bytes = self.text_bytes + (self._short_way.text_bytes if self._short_way else 0)
+        text_bytes = self.text_bytes + (self._fast_path.text_bytes if self._fast_path else 0)
         return fixed + text_bytes // max(1, self.row_count)
 
     def add(self, batch: pa.RecordBatch) -> None:
-        """Take one batch."""
+        """Add one batch."""
         self.row_count += batch.num_rows
-        if self._short_way is not None:
-            if self._short_way.add(batch):
+        if self._fast_path is not None:
+            if self._fast_path.add(batch):
                 return
-            self._leave_short_way(self._short_way)
+            self._leave_fast_path(self._fast_path)
         open_before = {name for name, words in self.words.items() if words.is_open}
         arrays = [self._stored(name, batch.column(name)) for name in self.schema.names]
         if any(not self.words[name].is_open for name in open_before):
             self._batches = [self._plain(waiting) for waiting in self._batches]
         self._take(pa.RecordBatch.from_arrays(arrays, names=self.schema.names))
 
-    def _leave_short_way(self, short_way: FixedRuns) -> None:
-        """Sort in the general way from here on, what is there already too."""
-        self._short_way = None
-        self.text_bytes = short_way.text_bytes
-        for batch in short_way.drain():
+    def _leave_fast_path(self, fast_path: FixedRuns) -> None:
+        """Switch to the general sort, taking over the rows added so far."""
+        self._fast_path = None
+        self.text_bytes = fast_path.text_bytes
+        for batch in fast_path.drain():
             for begin in range(0, batch.num_rows, _DRAIN_ROWS):
                 self._take(self._plain(batch.slice(begin, _DRAIN_ROWS)))
 
@@ -97,7 +97,7 @@ class SortedRows:
         self._batches, self._batch_bytes = [], 0
         keys = self._keys(table, range(0, table.num_rows, _BLOCK_ROWS))
         if is_last and not self._runs:
-            self._runs.append(_Run(keys, table))  # all there is: no need of a file
+            self._runs.append(_Run(keys, table))  # the only run needs no file
         else:
             file = tempfile.TemporaryFile(dir=self._scratch, prefix="tiering-sort-")  # noqa: SIM115 - the run closes it
             self._runs.append(_Run(keys, _spill(table, file), file))
@@ -105,9 +105,9 @@ class SortedRows:
         release_memory()
 
     def slices(self, rows: int) -> Iterator[pa.Table]:
-        """Give all rows in order, in tables of about `rows` rows; call once, after the last `add`."""
-        if self._short_way is not None:
-            yield from self._short_way.slices(rows)
+        """Yield all rows in order, in tables of about `rows` rows. Call once, after the last `add`."""
+        if self._fast_path is not None:
+            yield from self._fast_path.slices(rows)
             return
         if self._batches:
             self._close_run(is_last=True)
@@ -134,7 +134,7 @@ class SortedRows:
         self._runs = []
 
     def decode(self, table: pa.Table) -> pa.Table:
-        """Turn codes into dictionaries of this table's own words, sorted."""
+        """Convert codes to dictionary arrays, each with a sorted dictionary of the words in this table."""
         return pa.Table.from_arrays(
             [self._decoded(f, table.column(f.name)) for f in self.schema], names=table.column_names
         )
@@ -145,7 +145,7 @@ class SortedRows:
         if field.name not in self.words or not self.words[field.name].is_open:
             return column
         array = column.combine_chunks()
-        codes = values_of(array).astype(np.intp)  # else NumPy converts them for each look-up, and slowly
+        codes = values_of(array).astype(np.intp)  # otherwise NumPy converts them, slowly, on each lookup
         used = np.zeros(len(self.words[field.name].words), bool)
         used[codes[valid_of(array)] if array.null_count else codes] = True
         own_codes = np.flatnonzero(used)
@@ -157,13 +157,13 @@ class SortedRows:
         return pa.DictionaryArray.from_arrays(indices, words.take(order), safe=False)
 
     def decoded_type(self, field: pa.Field) -> pa.DataType:
-        """Name the type that `decode` gives a column."""
+        """Return the type of a column after `decode`."""
         if field.name in self.words and self.words[field.name].is_open:
             return pa.dictionary(pa.int32(), pa.string())
         return field.type
 
     def _plain(self, part: Any) -> Any:
-        """Bring a batch or table that was coded before its dictionary overflowed to plain text."""
+        """Convert to plain text the columns that were encoded before their dictionary overflowed."""
         for name, words in self.words.items():
             if not words.is_open and pa.types.is_integer(part.schema.field(name).type):
                 codes = part.column(name)
@@ -172,13 +172,13 @@ class SortedRows:
         return part
 
     def _arrange(self, table: pa.Table) -> pa.Table:
-        """Sort a table in memory: by one packed integer where the keys allow it."""
+        """Sort a table in memory, by one packed integer if the keys fit."""
         table = table.combine_chunks()
         keys = [word for name in self.sort for word in self._sort_words(name, table.column(name))]
         return table.take(numbers(order_rows(keys, table.num_rows)))
 
     def _sort_words(self, name: str, column: pa.ChunkedArray) -> list[Any]:
-        """Express a column as integers in the same order, nulls first."""
+        """Encode a column as order-preserving integers, nulls first."""
         if pa.types.is_null(column.type):
             return []
         array = column.combine_chunks() if isinstance(column, pa.ChunkedArray) else column
@@ -192,7 +192,7 @@ class SortedRows:
         return [*valid, ranks]
 
     def _keys(self, table: pa.Table, positions: Sequence[int]) -> list[tuple[Any, ...]]:
-        """Give rows' sort keys as Python values that compare like the rows."""
+        """Return the sort keys of rows as Python values that compare in the same order."""
         sample = table.select(self.sort).take(numbers(np.array(positions, np.int64)))
         return list(zip(*(self._comparable(name, sample.column(name)) for name in self.sort), strict=True))
 
@@ -216,19 +216,19 @@ class SortedRows:
 
 
 def release_memory() -> None:
-    """Give Arrow's free memory back to the system: its pool would keep a run's worth of it."""
+    """Return Arrow's free memory to the operating system; its pool would otherwise retain about one run."""
     pa.default_memory_pool().release_unused()
 
 
 class _Run:
-    """One sorted run, in memory or in a file, read once from the front in blocks."""
+    """One sorted run, in memory or in a file, read once sequentially in blocks."""
 
     def __init__(self, keys: list[tuple[Any, ...]], source: Any, file: BinaryIO | None = None) -> None:
         self.keys, self._source, self._file = keys, source, file
         self._next = 0
 
     def take_until(self, edge: tuple[Any, ...] | None) -> Iterator[pa.Table]:
-        """Give the blocks not given yet that may hold rows below `edge`."""
+        """Yield the unread blocks that may contain rows below `edge`."""
         end = len(self.keys) if edge is None else bisect_left(self.keys, edge)
         if end > self._next and self._file is None:
             begin = self._next * _BLOCK_ROWS
@@ -238,21 +238,21 @@ class _Run:
         self._next = max(self._next, end)
 
     def close(self) -> None:
-        """Give the spill file's room back."""
+        """Close the spill file, freeing its disk space."""
         self._source = None
         if self._file is not None:
             self._file.close()
 
 
 def _spill(table: pa.Table, file: BinaryIO) -> Any:
-    """Write a table to a nameless file and open it for reading by block; no memory map, which would count as ours."""
+    """Write a table to a spill file and open it for reading by block. A memory map would count towards our RSS."""
     with pa.ipc.new_file(file, table.schema) as writer:
         writer.write_table(table, max_chunksize=_BLOCK_ROWS)
     return pa.ipc.open_file(file)
 
 
 def _unified(parts: list[Any]) -> list[Any]:
-    """Give parts one schema: a column that is all null in some takes its type from the others."""
+    """Give the parts one schema: a column that is all null in some parts takes its type from the others."""
     types: dict[str, pa.DataType] = {}
     for part in parts:
         for field in part.schema:
@@ -272,7 +272,7 @@ def _conform(part: Any, types: dict[str, pa.DataType]) -> Any:
 
 
 def _text_bytes(array: pa.Array) -> int:
-    """Count the bytes of a text column's values, coded or not."""
+    """Count the bytes of a text column's values, whether dictionary-encoded or not."""
     if isinstance(array, pa.DictionaryArray):
         lengths = values_of(pc.binary_length(array.dictionary))
         codes = values_of(array.indices)

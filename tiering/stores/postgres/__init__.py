@@ -1,0 +1,1 @@
+"""PostgreSQL: connections, partitions, binary COPY and fingerprints. Start with `connection.py`."""

@@ -1,8 +1,8 @@
-"""Move rows out of the late partition as if nothing had happened: they are the same rows, in another table.
+"""Move rows out of the late partition without triggers or logical replication seeing a change.
 
-To triggers and to whoever follows the server's log (subscribers, Debezium) such a move would be a DELETE, and an INSERT
-into a table that they do not know. So triggers rest meanwhile, and where the log is followed, the rows move outside it.
-Functions join the caller's transaction.
+To triggers and to logical decoding (subscribers, Debezium), the move would be a DELETE and an INSERT into an unknown
+table. Triggers are therefore disabled during the move, and if there is a logical replication slot, the tables are
+temporarily unlogged. Functions join the caller's transaction.
 """
 
 from __future__ import annotations
@@ -23,19 +23,19 @@ _ENABLED = {"O": "ENABLE", "R": "ENABLE REPLICA", "A": "ENABLE ALWAYS"}
 
 
 def has_late_rows(connection: Connection, unit: Unit, time_column: str) -> bool:
-    """Tell whether rows of a unit are in its dataset's late partition."""
+    """Return whether the dataset's late partition contains rows of a unit."""
     late, within = identifier(tables.late_partition(unit.dataset)), tables.within(unit, time_column)
     return bool(fetch(connection, sql.SQL("SELECT 1 FROM {} WHERE {} LIMIT 1").format(late, within)))
 
 
 def adopt_rows(connection: Connection, table: str, unit: Unit, time_column: str) -> int:
-    """Move the unit's rows from its dataset's late partition into a table that is attached to nothing yet.
+    """Move a unit's rows from its dataset's late partition into a table that is not yet attached.
 
-    The caller has the table's parent-to-be to itself (locks.py), or a reader could find the rows in neither table. Rows
-    committed later stay for the next time.
+    The caller must hold an exclusive lock on the future parent (`locks.py`), or a reader could find the rows in neither
+    table. Rows committed later stay for the next run.
 
     Raises:
-        SchemaMismatch: a publication names the late partition itself, so that its subscribers would lose the rows.
+        SchemaMismatch: a publication lists the late partition itself, so its subscribers would lose the rows.
     """
     if not has_late_rows(connection, unit, time_column):
         return 0
@@ -53,10 +53,10 @@ def adopt_rows(connection: Connection, table: str, unit: Unit, time_column: str)
 
 @contextlib.contextmanager
 def _unlogged(connection: Connection, late: str, table: str) -> Iterator[None]:
-    """Keep what happens to two tables out of the server's log, if anybody reads changes from it.
+    """Keep changes to two tables out of the WAL, if the database has a logical replication slot.
 
-    At the end both are in the log again, as whole tables, which nobody is told of: they are as safe as before. This
-    writes both once more, so it is done only where there is a reader.
+    At the end both tables are written to the WAL in full. That makes them durable again and is invisible to logical
+    decoding. It also rewrites them, which is why it is only done if there is a slot.
     """
     if not fetch(
         connection,
@@ -75,7 +75,7 @@ def _unlogged(connection: Connection, late: str, table: str) -> Iterator[None]:
 
 
 def _refuse_publications(connection: Connection, late: str) -> None:
-    """Refuse publications that name the late partition: the server lets no table out of its log that has one."""
+    """Reject publications that list the late partition: PostgreSQL cannot make a published table unlogged."""
     publications = fetch(
         connection,
         """SELECT quote_ident(pubname) FROM pg_publication p JOIN pg_publication_rel r ON r.prpubid = p.oid
@@ -87,15 +87,15 @@ def _refuse_publications(connection: Connection, late: str) -> None:
         raise errors.SchemaMismatch(
             "move late rows of",
             late,
-            f"subscribers of {', '.join(name for (name,) in publications)} would be told that the rows are deleted",
+            f"subscribers of {', '.join(name for (name,) in publications)} would see the rows as deleted",
             f"Publish the table, not its partition: ALTER PUBLICATION {publications[0][0]} DROP TABLE {late}; "
-            f"ALTER PUBLICATION {publications[0][0]} ADD TABLE {parent}. Until then the rows stay, and are found.",
+            f"ALTER PUBLICATION {publications[0][0]} ADD TABLE {parent}. Until then the rows stay readable.",
         )
 
 
 @contextlib.contextmanager
 def _without_triggers(connection: Connection, table: str) -> Iterator[None]:
-    """Let a table's triggers rest, those from its parent among them; an error rolls that back with all else."""
+    """Disable a table's triggers, including inherited ones. After an error, the rollback enables them again."""
     triggers = fetch(
         connection,
         """SELECT t.tgname, t.tgenabled FROM pg_trigger t LEFT JOIN pg_constraint c ON c.oid = t.tgconstraint

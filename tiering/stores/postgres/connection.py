@@ -1,7 +1,4 @@
-"""Reach PostgreSQL: pooled connections with one fixed session, transactions, and driver errors in our words.
-
-Does not: know a table. `partitions.py`, `stores/warm/` and `stores/ledger/` hold the statements.
-"""
+"""PostgreSQL connections with fixed session settings, transactions, and the mapping of driver errors."""
 
 from __future__ import annotations
 
@@ -19,7 +16,7 @@ from tiering import errors
 from tiering.stores.login import log_in
 from tiering.stores.postgres.pool import Pool
 
-# Text forms and hashes of values must not depend on who asks: every session is pinned to the same settings.
+# Every session uses the same settings, so that text forms and hashes of values do not depend on the client.
 SESSION = {
     "TimeZone": "UTC",
     "DateStyle": "ISO, YMD",
@@ -28,37 +25,35 @@ SESSION = {
     "bytea_output": "hex",
     "client_encoding": "UTF8",
     "synchronous_commit": "on",
-    # The server's own keepalives: the lease of a host that vanished must not last until TCP gives up, in hours.
+    # Server-side keepalives: otherwise the lease of a host that disappeared would last for hours, until TCP gives up.
     "tcp_keepalives_idle": "30",
     "tcp_keepalives_interval": "10",
     "tcp_keepalives_count": "3",
-    "statement_timeout": "2h",  # Prefect's time-outs cannot interrupt a driver: a hung server must not hold a run
-    # Sites end sessions that wait; ours wait for the object store in the middle of a transaction.
+    "statement_timeout": "2h",  # Prefect's timeouts cannot interrupt a driver that waits for a hung server
+    # Many servers end idle sessions, but ours wait for the object store in the middle of a transaction.
     "idle_in_transaction_session_timeout": "0",
     "idle_session_timeout": "0",
-    "row_security": "off",  # a policy that hides rows from us is an error: what we do not see would be destroyed
-    "jit": "off",  # our scans are short; compiling them costs more than it saves
+    "row_security": "off",  # fail if a policy hides rows: rows that we cannot see would be lost
+    "jit": "off",  # our scans are too short for JIT compilation to pay off
 }
 
 KEEPALIVES = {"keepalives_idle": 30, "keepalives_interval": 10, "keepalives_count": 3}
-"""Our own: a half-dead server must not keep us waiting for ever."""
+"""Client-side keepalives, so that we do not wait forever for an unreachable server."""
 
 LOCK_TIMEOUT_MS = 2000
-"""Longest that a move may queue for a lock: while it queues, everybody behind it waits too."""
+"""The longest that a move may queue for a lock. While it queues, it blocks everyone behind it."""
 
 READ_ONLY = "25006"
-"""What a former primary answers to a write: its connections live on after a failover."""
+"""The SQLSTATE of a write to a former primary, whose connections survive a failover."""
 
-POOLER = (
-    "That is PgBouncer or its like. Give the URL of the server itself: a session's locks and settings do not pass it."
-)
+POOLER = "Connect to the server directly: poolers such as PgBouncer do not preserve session locks and settings."
 ARE_OURS = "SELECT current_setting('row_security') = 'off' AND current_setting('extra_float_digits') = '3'"
-"""Asks whether a session has our settings: a pooler may have been told to ignore them. No server begins with these."""
+"""Checks that a session has our settings, which a pooler may be configured to ignore. Neither is a server default."""
 
 _BY_CODE: tuple[tuple[str, type[errors.TieringError], str], ...] = (  # {} is the server
     ("28", errors.AccessDenied, "Check the user and password in the TIERING_*_PG_URL."),
     ("3D000", errors.NotFound, "Create the database, or correct its name in the TIERING_*_PG_URL."),
-    ("42501", errors.AccessDenied, "Grant our role the right that the message names, on {}."),
+    ("42501", errors.AccessDenied, "Grant the role the privilege that the message names, on {}."),
     ("42P01", errors.NotFound, "Run `tiering install` to create the tables."),
     ("3F000", errors.NotFound, "Run `tiering install` to create the schemas."),
     ("427", errors.SchemaMismatch, "Compare the table's columns with the ledger's: `tiering fsck`."),
@@ -67,28 +62,28 @@ _BY_CODE: tuple[tuple[str, type[errors.TieringError], str], ...] = (  # {} is th
     (
         "53200",
         errors.StoreUnavailable,
-        "Out of shared memory? Raise the server's max_locks_per_transaction to 512; it is tried again.",
+        "If the server is out of shared memory, raise max_locks_per_transaction to 512; it will be retried.",
     ),
-    ("53", errors.StoreUnavailable, "The server is out of connections or memory; it is tried again."),
-    ("55P03", errors.CommitConflict, "A long transaction holds the table; it is tried again."),
-    ("40", errors.CommitConflict, "Another transaction was in the way; it is tried again."),
+    ("53", errors.StoreUnavailable, "The server is out of connections or memory; it will be retried."),
+    ("55P03", errors.CommitConflict, "A long transaction holds a lock on the table; it will be retried."),
+    ("40", errors.CommitConflict, "It conflicted with another transaction; it will be retried."),
     (
         READ_ONLY,
         errors.StoreUnavailable,
-        "{} only reads. After a failover the primary is another one, and is asked for anew: name all hosts in the URL, "
-        "with target_session_attrs=read-write. Else set default_transaction_read_only to off there.",
+        "{} is read-only. To reconnect to the new primary after a failover, list all hosts in the URL "
+        "with target_session_attrs=read-write. Otherwise set default_transaction_read_only to off there.",
     ),
-    ("57P", errors.StoreUnavailable, "The server is starting or stopping; it is tried again."),
-    ("57014", errors.StoreUnavailable, "The statement was cancelled or timed out; it is tried again."),
-    ("58", errors.StoreUnavailable, "The server has a problem of its own; see its log."),
-    ("08", errors.StoreUnavailable, "The connection broke; it is tried again."),
-    ("XX", errors.PermanentError, "The server reports damage or a bug; see its log before anything else."),
+    ("57P", errors.StoreUnavailable, "The server is starting or stopping; it will be retried."),
+    ("57014", errors.StoreUnavailable, "The statement was cancelled or timed out; it will be retried."),
+    ("58", errors.StoreUnavailable, "The server reports a system error; see its log."),
+    ("08", errors.StoreUnavailable, "The connection broke; it will be retried."),
+    ("XX", errors.PermanentError, "The server reports corruption or an internal error; check its log first."),
 )
 
 
 @contextlib.contextmanager
 def mapped(operation: str, subject: str) -> Iterator[None]:
-    """Turn psycopg2's exceptions, and the pool's, into ours, naming the operation and its subject."""
+    """Map psycopg2's exceptions to `tiering.errors`, adding the operation and its subject."""
     try:
         yield
     except psycopg2.Error as exc:
@@ -96,7 +91,7 @@ def mapped(operation: str, subject: str) -> Iterator[None]:
 
 
 def family_of(code: str) -> tuple[type[errors.TieringError], str]:
-    """Choose our exception, and its hint, for an SQLSTATE: for every driver that has one."""
+    """Return the exception class and hint for an SQLSTATE, from any driver."""
     for prefix, family, hint in _BY_CODE:
         if code.startswith(prefix):
             return family, hint.format("the server")
@@ -104,9 +99,9 @@ def family_of(code: str) -> tuple[type[errors.TieringError], str]:
 
 
 def translate(exc: psycopg2.Error, operation: str, subject: str) -> errors.TieringError:
-    """Choose our exception for one of psycopg2's, by SQLSTATE; without one it is the connection's fault.
+    """Return the `tiering.errors` exception for a psycopg2 exception. Without an SQLSTATE, it is a connection error.
 
-    Why the password cannot leak: libpq's messages name host, port, user and database only.
+    The password cannot leak: libpq's messages contain only the host, port, user and database.
     """
     code = exc.pgcode or ""
     detail = " ".join(str(exc).split()) or type(exc).__name__
@@ -122,19 +117,21 @@ def translate(exc: psycopg2.Error, operation: str, subject: str) -> errors.Tieri
             return errors.NotFound(operation, subject, detail, _BY_CODE[1][2])
         if "unsupported startup parameter" in detail:
             return errors.SettingsError(operation, subject, detail, POOLER)
-        return errors.StoreUnavailable(operation, subject, detail, "Is the server up? `tiering stack status`.")
+        return errors.StoreUnavailable(
+            operation, subject, detail, "Check that the server is running: `tiering stack status`."
+        )
     return errors.PermanentError(operation, subject, detail)
 
 
 def _is_read_only(exc: BaseException | None) -> bool:
-    """Tell whether a server that only reads is behind an error, in the driver's words or in ours."""
+    """Return whether an error, or any of its causes, came from writing to a read-only server."""
     while exc is not None and not (isinstance(exc, psycopg2.Error) and exc.pgcode == READ_ONLY):
         exc = exc.__cause__
     return exc is not None
 
 
 def _server_of(exc: psycopg2.Error) -> str:
-    """Name the server that an error came from, as far as it tells; its connection may be closed by now."""
+    """Describe the server that an error came from, if known. The connection may already be closed."""
     if exc.cursor is None:
         return "the server"
     known = parse_dsn(exc.cursor.connection.dsn)
@@ -142,7 +139,7 @@ def _server_of(exc: psycopg2.Error) -> str:
 
 
 class Postgres:
-    """One database. Opens no connection until asked; safe to share between threads."""
+    """One database. Connects on first use; thread-safe."""
 
     def __init__(self, url: SecretStr, name: str) -> None:
         self.name = name
@@ -160,7 +157,7 @@ class Postgres:
         options = " ".join(f"-c {key}={value.replace(' ', chr(92) + ' ')}" for key, value in SESSION.items())
         try:
             dsn = parse_dsn(self.url.get_secret_value())
-        except psycopg2.Error:  # its text quotes the URL, password and all
+        except psycopg2.Error:  # its message quotes the URL, including the password
             raise errors.SettingsError(
                 "read settings",
                 self.name,
@@ -177,19 +174,19 @@ class Postgres:
             }
         )
         if not self._is_server:
-            self._demand_server(connection)
+            self._reject_pooler(connection)
         return connection
 
-    def _demand_server(self, connection: Connection) -> None:
-        """Refuse a pooler: moves rely on locks that sessions hold, and on one written form of each value."""
+    def _reject_pooler(self, connection: Connection) -> None:
+        """Reject a connection pooler: moves depend on session locks and on fixed text forms of values."""
         if fetch(connection, ARE_OURS) != [(True,)]:
             connection.close()
-            raise errors.SettingsError("connect", self.name, "our session's settings did not arrive", POOLER)
+            raise errors.SettingsError("connect", self.name, "the session settings were not applied", POOLER)
         connection.rollback()
         self._is_server = True
 
     def connect(self, operation: str = "connect") -> Connection:
-        """Open a connection of its own, outside the pool; the caller closes it. For COPY and leases."""
+        """Open a connection outside the pool, for COPY and leases. The caller closes it."""
         with mapped(operation, self.name):
             return self._connect()
 
@@ -197,16 +194,16 @@ class Postgres:
     def transaction(
         self, operation: str, subject: str, *, lock_timeout_ms: int | None = None, read_only: bool = False
     ) -> Iterator[Connection]:
-        """Run the body in one transaction: commit at its end, roll back when it raises.
+        """Run the body in one transaction: commit on success, roll back on an exception.
 
         Args:
-            operation: for the error message.
-            subject: for the error message.
-            lock_timeout_ms: give up waiting for a lock after this long (raises CommitConflict).
-            read_only: one repeatable snapshot, and the server refuses any write.
+            operation: for error messages.
+            subject: for error messages.
+            lock_timeout_ms: stop waiting for a lock after this long, raising CommitConflict.
+            read_only: use one REPEATABLE READ snapshot, and have the server reject writes.
 
         Raises:
-            TieringError: the driver's error in our words.
+            TieringError: the driver's error, mapped.
         """
         with mapped(operation, subject), self._pool.borrow(operation, subject) as connection:
             try:
@@ -230,13 +227,13 @@ class Postgres:
 
     @contextlib.contextmanager
     def exclusive(self, operation: str, subject: str, hint: str) -> Iterator[Callable[[], bool]]:
-        """Let no second process do an operation on this database while the body runs.
+        """Prevent other processes from running the same operation on this database while the body runs.
 
-        A process that is killed loses the lock with its connection. A restart of the server ends the lock as well: the
-        function that is yielded tells whether it is still held.
+        A killed process loses the lock with its connection. A server restart also releases it; the yielded function
+        returns whether the lock is still held.
 
         Raises:
-            LeaseHeld: another one does it now.
+            LeaseHeld: another process is running the operation.
         """
         connection = self.connect(operation)
         try:
@@ -247,7 +244,7 @@ class Postgres:
                     execute(connection, "SET lock_timeout = '2s'")
                     execute(connection, "SELECT pg_advisory_lock(hashtextextended(%s, 0))", (f"tiering.{operation}",))
             except errors.CommitConflict as exc:
-                raise errors.LeaseHeld(operation, subject, "another process does it now", hint) from exc
+                raise errors.LeaseHeld(operation, subject, "another process is already doing this", hint) from exc
 
             def is_held() -> bool:
                 with contextlib.suppress(psycopg2.Error):
@@ -261,26 +258,26 @@ class Postgres:
                 connection.close()
 
     def close(self) -> None:
-        """Close idle connections; the object may be used again."""
+        """Close idle connections; the object stays usable."""
         self._pool.close()
 
 
 def execute(connection: Connection, statement: str | sql.Composable, arguments: Any = None) -> int:
-    """Run one statement; return the number of rows it touched."""
+    """Run one statement and return the number of rows affected."""
     with connection.cursor() as cursor:
         cursor.execute(statement, arguments)
         return int(cursor.rowcount)
 
 
 def fetch(connection: Connection, statement: str | sql.Composable, arguments: Any = None) -> list[tuple[Any, ...]]:
-    """Run one query; return all its rows."""
+    """Run one query and return all its rows."""
     with connection.cursor() as cursor:
         cursor.execute(statement, arguments)
         return list(cursor.fetchall())
 
 
 def fetch_one(connection: Connection, statement: str | sql.Composable, arguments: Any = None) -> tuple[Any, ...] | None:
-    """Run one query; return its first row, or None."""
+    """Run one query and return its first row, or None."""
     with connection.cursor() as cursor:
         cursor.execute(statement, arguments)
         row = cursor.fetchone()

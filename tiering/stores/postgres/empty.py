@@ -1,7 +1,4 @@
-"""Partitions without a row: made ahead of rows that never came. List them, note when they were seen so, drop them.
-
-Does not: decide which may go (`lifecycle/sweep.py`).
-"""
+"""List, mark and drop empty partitions, created ahead of rows that never came. `lifecycle/sweep.py` decides which."""
 
 from __future__ import annotations
 
@@ -15,11 +12,11 @@ from tiering.stores.postgres.connection import execute, fetch, identifier
 from tiering.stores.postgres.partitions import regclass
 
 NOTE = "without a row at "
-"""Begins the comment on a partition that was seen so."""
+"""The prefix of the comment on a partition that was seen empty."""
 
 
 def list_empty(connection: Connection, parent: str) -> dict[str, datetime | None]:
-    """Return a table's partitions without a page → when that was noted, None if it was not."""
+    """Return a table's partitions that have no pages → when each was marked as empty, or None."""
     rows = fetch(
         connection,
         """SELECT n.nspname || '.' || c.relname, obj_description(c.oid, 'pg_class')
@@ -34,22 +31,23 @@ def list_empty(connection: Connection, parent: str) -> dict[str, datetime | None
 
 
 def note_empty(connection: Connection, tables: Collection[str], now: datetime) -> None:
-    """Note on each table that it has no row now."""
+    """Mark each table as empty at `now`."""
     note = sql.Literal(f"{NOTE}{now.isoformat()}")
     notes = [sql.SQL("COMMENT ON TABLE {} IS {}").format(identifier(table), note) for table in tables]
     execute(connection, sql.SQL("; ").join(notes))
 
 
 def drop_empty(connection: Connection, parent: str, tables: Collection[str]) -> list[str]:
-    """Drop those of a table's partitions that still have no row, and name them.
+    """Drop those of the given partitions that are still empty, and return them.
 
-    Locks the parent first: nobody attaches or detaches then. Whoever reads or writes it waits, so drop a few at a time.
+    Locks the parent first, to prevent attaching and detaching. That also blocks readers and writers, so drop only a few
+    at a time.
     """
     lock = sql.SQL("LOCK TABLE {} IN ACCESS EXCLUSIVE MODE")
     execute(connection, lock.format(sql.SQL("ONLY {}").format(identifier(parent))))
     if empty := _still_empty(connection, parent, tables):
         execute(connection, lock.format(sql.SQL(", ").join(map(identifier, empty))))
-    # Again: until that lock a row may come by a partition's own name.
+    # Check again: until that lock, a row could be inserted directly into a partition.
     if empty := _still_empty(connection, parent, empty):
         execute(connection, sql.SQL("DROP TABLE {}").format(sql.SQL(", ").join(map(identifier, empty))))
     return empty

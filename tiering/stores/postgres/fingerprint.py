@@ -1,11 +1,11 @@
-"""Fingerprints: the same numbers from PostgreSQL's own hash functions and, independently, from Arrow batches.
+"""Table fingerprints, computed by PostgreSQL's own hash functions and, independently, from Arrow batches.
 
-Each value is hashed with the hash of its row's key as seed, and summed modulo 2**64 per column: the order of
-rows does not matter, values swapped between rows do. Key columns all carry the sum of the key hashes.
+Each value is hashed with the hash of its row's key as the seed, and the hashes are summed per column modulo 2**64. Row
+order therefore does not matter, but values swapped between rows do. Every key column gets the sum of the key hashes.
 
-PostgreSQL's numeric hash ignores the sign and gives back the seed for NaN; its float hash makes -0 and 0 equal.
-So a negative numeric is hashed with the seed inverted, and floats by the bits they are sent in. Of a bigint or a
-timestamp it hashes the two halves joined by XOR: the same bits flipped in both are not seen.
+PostgreSQL's numeric hash ignores the sign and returns the seed for NaN, and its float hash treats -0 as 0. So a
+negative numeric is hashed with the inverted seed, and a float by its binary form. One blind spot remains: a bigint or
+timestamp is hashed as the XOR of its halves, so flipping the same bits in both goes undetected.
 Source: the functions named here exist in PostgreSQL 14 and later.
 """
 
@@ -43,14 +43,14 @@ _SQL: dict[Kind, str] = {
     Kind.BYTES: "CASE WHEN {c} IS NOT NULL THEN hash_record_extended(ROW({c}), {k}) END",
     Kind.DATE: "CASE WHEN {c} IS NOT NULL THEN hash_record_extended(ROW({c}), {k}) END",
     Kind.TIMESTAMP: "timestamp_hash_extended({c}, {k})",
-    # An offset is added, where a cast would look into the calendar: a third of the time.
+    # Adding an offset takes a third of the time of a cast, which consults the calendar.
     Kind.TIMESTAMPTZ: "timestamp_hash_extended({c} AT TIME ZONE INTERVAL '0', {k})",
     Kind.UUID: "uuid_hash_extended({c}, {k})",
 }
 _RECODED = "CASE WHEN {c} IS NOT NULL THEN hash_record_extended(ROW(convert_to({c}::text, 'UTF8')), {k}) END"
-"""A text's hash in a database that stores other bytes than the UTF-8 which it sends."""
+"""The hash of text in a database whose encoding is not the UTF-8 that it sends."""
 _UNSIGNED = "hash_numeric_extended(numeric_larger({c}, -1e-44), {k})"
-"""A decimal's hash, if it is not negative; else that of a number which has more places than any column of a copy."""
+"""The hash of a non-negative decimal. A negative one hashes as a number that no column of a copy can hold."""
 
 _KERNEL: dict[Kind, int] = {
     **dict.fromkeys((Kind.BOOL, Kind.INT2, Kind.INT4, Kind.DATE), kernel.HASH_INT4),
@@ -63,15 +63,15 @@ _KERNEL: dict[Kind, int] = {
 def fingerprint_query(
     relation: Relation, columns: Sequence[Column], key: Sequence[str], hashes: Mapping[Kind, str] = _SQL
 ) -> sql.Composed:
-    """Make the one-scan query whose single row `parse_fingerprint` reads.
+    """Build the single-scan query whose row `parse_fingerprint` reads.
 
-    Run it in a session made ready by `copy.prepare_session`: values are hashed as UTC and as text there.
+    Run it in a session set up by `copy.prepare_session`, which fixes the time zone and the text forms of values.
 
     Args:
-        relation: table, view, or a subselect in parentheses with an alias.
-        columns: those to compare, the key's among them.
-        key: names of the columns that identify a row.
-        hashes: how each kind is hashed; default: as in a database of UTF-8.
+        relation: a table, a view, or a parenthesised subquery with an alias.
+        columns: the columns to compare, including the key.
+        key: the names of the columns that identify a row.
+        hashes: the hash expression for each kind; the default is for a UTF-8 database.
 
     Raises:
         SchemaMismatch: a key column is not among `columns`.
@@ -95,13 +95,13 @@ def _scan(
     hashes: Mapping[Kind, str],
     aggregates: Sequence[sql.Composable],
 ) -> sql.Composed:
-    """Make the query for the number of rows, the sum of their keys' hashes, and aggregates that take these as seeds."""
+    """Build the query for the row count, the sum of the key hashes, and aggregates seeded with those hashes."""
     seeds: sql.Composable = sql.SQL("0")
     for column in _key_columns(columns, key):
         hashed = sql.SQL(hashes[column.kind]).format(c=sql.Identifier(column.name), k=seeds)
         seeds = sql.SQL("COALESCE({}, {})").format(hashed, seeds) if column.nullable else hashed
-    # The volatile (but parallel-safe) call keeps the planner from pulling the subselect up, which would
-    # compute the seed again for every column; OFFSET 0 would too, but forbids a parallel scan. It is never made.
+    # The volatile but parallel-safe call, which is never executed, stops the planner from flattening the subquery and
+    # recomputing the seed for every column. OFFSET 0 would do that too, but prevents a parallel scan.
     return sql.SQL("SELECT {} FROM (SELECT {}, {} AS _seed, false AND pg_is_in_recovery() FROM {}) AS rows").format(
         sql.SQL(", ").join([sql.SQL("count(*), sum(_seed)"), *aggregates]),
         names([c.name for c in columns]),
@@ -111,7 +111,7 @@ def _scan(
 
 
 def parse_fingerprint(row: Sequence[Any], columns: Sequence[Column], key: Sequence[str]) -> Fingerprint:
-    """Read the row that `fingerprint_query` gives for the same columns and key."""
+    """Parse the row that `fingerprint_query` returns for the same columns and key."""
     cells = iter(row)
     row_count, key_sum = int(next(cells)), int(next(cells) or 0)
     prints = {}
@@ -125,42 +125,42 @@ def parse_fingerprint(row: Sequence[Any], columns: Sequence[Column], key: Sequen
 def fingerprint(
     connection: Connection, relation: Relation, columns: Sequence[Column], key: Sequence[str]
 ) -> Fingerprint:
-    """Ask PostgreSQL itself for a relation's fingerprint: one scan in the caller's transaction."""
+    """Compute a relation's fingerprint in PostgreSQL, with one scan in the caller's transaction."""
     row = fetch_one(connection, fingerprint_query(relation, columns, key, _hashes_of(connection)))
-    assert row is not None, "an aggregate gives one row"
+    assert row is not None, "an aggregate returns one row"
     return parse_fingerprint(row, columns, key)
 
 
 def hash_sums(
     connection: Connection, relation: Relation, columns: Sequence[Column], key: Sequence[str], unsigned: Collection[str]
 ) -> Fingerprint:
-    """Ask PostgreSQL for what proves a copy equal, in two thirds of the time: compare it with `without_counts` of that.
+    """Compute only the hash sums, in two thirds of the time. Compare the result with `without_counts` of a copy's.
 
-    Values are not counted: one that turns NULL, or stops being so, changes its column's sum. Of the columns `unsigned`
-    no negative value is expected; with one, the sum is that of no copy. So what is equal here is equal, and where
-    anything differs `fingerprint` has the last word.
+    Values are not counted, since a change to or from NULL also changes the column's sum. Columns in `unsigned` are
+    expected to have no negative values; if they do, the sum matches no copy. A match therefore proves equality, and
+    after a mismatch `fingerprint` decides.
     """
     others, hashes = [column for column in columns if column.name not in key], _hashes_of(connection)
     sums = [_sum(_UNSIGNED if c.kind is Kind.DECIMAL and c.name in unsigned else hashes[c.kind], c) for c in others]
     row = fetch_one(connection, _scan(relation, columns, key, hashes, sums))
-    assert row is not None, "an aggregate gives one row"
+    assert row is not None, "an aggregate returns one row"
     row_count, key_sum, *other_sums = (int(cell or 0) for cell in row)
     by_name = {column.name: total for column, total in zip(others, other_sums, strict=True)}
     return Fingerprint(row_count, tuple(_print(c.name, 0, by_name.get(c.name, key_sum)) for c in columns))
 
 
 def without_counts(whole: Fingerprint) -> Fingerprint:
-    """Keep of a fingerprint what `hash_sums` gives."""
+    """Reduce a fingerprint to what `hash_sums` returns."""
     return replace(whole, columns=tuple(replace(column, value_count=0) for column in whole.columns))
 
 
 def fingerprint_batches(
     batches: Iterable[pa.RecordBatch], columns: Sequence[Column], key: Sequence[str]
 ) -> Fingerprint:
-    """Compute the same fingerprint from Arrow batches, e.g. a lake file read back.
+    """Compute the same fingerprint from Arrow batches, such as a lake file that is read back.
 
     Raises:
-        SchemaMismatch: a key column is not among `columns`, or a batch does not fit them.
+        SchemaMismatch: a key column is not among `columns`, or a batch does not match them.
         TieringError: whatever `batches` raises.
     """
     keys = [list(columns).index(c) for c in _key_columns(columns, key)]

@@ -1,7 +1,7 @@
-"""Have a partitioned table to oneself while its partitions change, and keep its users waiting as briefly as can be.
+"""Lock a partitioned table exclusively while its partitions change, blocking its users as briefly as possible.
 
-ATTACH PARTITION asks for less, but a statement that has begun keeps the partitions that it found then. An INSERT would
-be sent to the late partition and refused there; a SELECT, UPDATE or DELETE would miss the rows that were moved.
+ATTACH PARTITION needs only a weaker lock, but a running statement keeps the set of partitions that it started with. An
+INSERT would be routed to the late partition and rejected there; a SELECT, UPDATE or DELETE would miss the moved rows.
 """
 
 from __future__ import annotations
@@ -20,19 +20,19 @@ _PAUSE_SECONDS = 0.01
 
 
 def lock_alone(connection: Connection, *tables: str) -> None:
-    """Lock out everybody else until the caller's transaction ends. Partitions are not locked with their parent.
+    """Take ACCESS EXCLUSIVE locks until the caller's transaction ends. Partitions are not locked with their parent.
 
-    Everybody waits behind one who queues for this lock. So the transactions that use the tables now are awaited
-    outside the queue: one that stays open holds up the caller only.
+    Queueing for this lock blocks all later statements. So this first waits, outside the queue, for the transactions
+    that currently use the tables: a long one then delays only the caller.
 
     Raises:
-        CommitConflict: such a transaction did not end.
+        CommitConflict: such a transaction did not end in time.
     """
     awaited, deadline = _holders(connection, tables), time.monotonic() + LOCK_TIMEOUT_MS / 1000
     while awaited:
         if time.monotonic() > deadline:
-            cause = f"a long transaction holds it: {', '.join(sorted(holder for _, holder in awaited))}"
-            hint = "pg_stat_activity says whose it is; it is tried again."
+            cause = f"a long transaction holds a lock on it: {', '.join(sorted(holder for _, holder in awaited))}"
+            hint = "Find its owner in pg_stat_activity; it will be retried."
             raise errors.CommitConflict("lock", tables[0], cause, hint)
         time.sleep(_PAUSE_SECONDS)
         awaited &= _holders(connection, tables)
@@ -41,13 +41,13 @@ def lock_alone(connection: Connection, *tables: str) -> None:
 
 
 def _holders(connection: Connection, tables: Sequence[str]) -> set[tuple[str, str]]:
-    """List the other transactions that have a lock on any of the tables, each with words for a person.
+    """Return the other transactions that hold a lock on any of the tables, each with a description.
 
-    Without VACUUM and ANALYZE: the server's own give way only to one who queues.
+    VACUUM and ANALYZE are excluded: autovacuum only yields to a session that is queueing.
     """
     rows = fetch(
         connection,
-        """SELECT virtualtransaction, coalesce('pid ' || pid, 'a prepared one') FROM pg_locks
+        """SELECT virtualtransaction, coalesce('pid ' || pid, 'a prepared transaction') FROM pg_locks
            WHERE relation = ANY(%s::regclass[]) AND granted AND mode <> 'ShareUpdateExclusiveLock'
              AND database = (SELECT oid FROM pg_database WHERE datname = current_database())
              AND pid IS DISTINCT FROM pg_backend_pid()""",

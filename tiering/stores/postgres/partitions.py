@@ -1,9 +1,8 @@
-"""Partitions of a dataset in PostgreSQL: create, list, seal, hand over, trash. All of it is catalog work:
-no function here writes rows (`adopt.py` moves them out of the late partition).
+"""Create, list, seal, attach and drop a dataset's partitions in PostgreSQL. Nothing here writes rows.
 
-Naming: `hot.x` partitioned by time · `hot.x_late` its default partition · `hot.x_sealed` the sealed units ·
-`warm.x` and `warm.x_packed`. A partition carries a CHECK of its bounds, so that attaching never scans it.
-Functions take a connection and join the caller's transaction.
+`hot.x` is partitioned by time, `hot.x_late` is its default partition, `hot.x_sealed` holds the sealed units, and
+`warm.x` and `warm.x_packed` hold the warm ones. Each partition has a CHECK constraint on its bounds, so attaching it
+needs no scan. Functions join the caller's transaction.
 """
 
 from __future__ import annotations
@@ -25,13 +24,15 @@ _WITHOUT_BOUND = {"MINVALUE": _FIRST, "-infinity": _FIRST, "MAXVALUE": _LAST, "i
 
 _SIZE = """coalesce(nullif(pg_relation_size(c.oid), 0) + coalesce(pg_relation_size(nullif(c.reltoastrelid, 0)), 0)
     + (SELECT coalesce(sum(pg_relation_size(indexrelid)), 0)::bigint FROM pg_index WHERE indrelid = c.oid), 0)"""
-"""Rows, long values and indexes. pg_total_relation_size adds their small maps, and asks for four times the files."""
+"""Heap, TOAST and indexes. pg_total_relation_size adds their small map files, and so stats four times as many files."""
 
 
 @dataclass(frozen=True, slots=True)
 class Partition:
-    """One attached partition; `begin` and `end` None for the default one, the calendar's ends where it has no bound;
-    `size_bytes` 0 where nobody asked for it, and where it has no page of rows.
+    """One attached partition.
+
+    `begin` and `end` are None for the default partition, and datetime's extremes for an open bound. `size_bytes` is 0
+    if it was not requested or the heap has no pages.
     """
 
     name: str
@@ -42,66 +43,66 @@ class Partition:
 
     @property
     def is_bounded(self) -> bool:
-        """Tell whether it holds a span of time, so that it can be a unit."""
+        """Whether it covers a finite time range, and so can be a unit."""
         return None not in (self.begin, self.end) and self.begin != _FIRST and self.end != _LAST
 
 
 def hot_parent(dataset: str) -> str:
-    """Name the table that applications write to."""
+    """Return the name of the table that applications write to."""
     return f"hot.{dataset}"
 
 
 def late_partition(dataset: str) -> str:
-    """Name the default partition: rows whose range has no partition of its own."""
+    """Return the name of the default partition, which holds rows whose range has no partition."""
     return f"hot.{dataset}_late"
 
 
 def sealed_parent(dataset: str) -> str:
-    """Name the parent of units that are being moved out of the hot tier."""
+    """Return the name of the parent of units that are being moved out of the hot tier."""
     return f"hot.{dataset}_sealed"
 
 
 def warm_parent(dataset: str) -> str:
-    """Name the parent of warm units."""
+    """Return the name of the parent of warm units."""
     return f"warm.{dataset}"
 
 
 def hot_partition(unit: Unit) -> str:
-    """Name a unit's table in the hot schema."""
+    """Return the name of a unit's table in the hot schema."""
     return f"hot.{unit.dataset}_{unit.slug}" + (f"_g{unit.generation}" if unit.generation > 1 else "")
 
 
 def warm_partition(unit: Unit) -> str:
-    """Name a unit's table in the warm schema."""
+    """Return the name of a unit's table in the warm schema."""
     return f"warm.{unit.dataset}_{unit.slug}_g{unit.generation}"
 
 
 def stage_table(unit: Unit, purpose: str) -> str:
-    """Name a copy that is being made; unique per unit, generation and purpose."""
+    """Return the name of a copy in progress, unique per unit, generation and purpose."""
     return f"tiering_stage.{unit.dataset}_{unit.slug}_g{unit.generation}_{purpose}"
 
 
 def trash_table(unit: Unit, move_id: int, purpose: str) -> str:
-    """Name a superseded copy in the undo window."""
+    """Return the name of a superseded copy during its undo window."""
     return f"tier_trash.{unit.dataset}_{unit.slug}_m{move_id}_{purpose}"
 
 
 def exists(connection: Connection, table: str) -> bool:
-    """Tell whether a relation exists."""
+    """Return whether a relation exists."""
     return bool(fetch_value(connection, "SELECT to_regclass(%s) IS NOT NULL", (regclass(table),)))
 
 
 def existing(connection: Connection, names: Sequence[str]) -> list[str]:
-    """Leave out the names that no relation has now."""
+    """Return the names of those relations that exist."""
     by_quoted = {regclass(name): name for name in names}
     statement = "SELECT t FROM unnest(%s::text[]) WITH ORDINALITY u(t, at) WHERE to_regclass(t) IS NOT NULL ORDER BY at"
     return [by_quoted[quoted] for (quoted,) in fetch(connection, statement, (list(by_quoted),))]
 
 
 def demand_same_files(connection: Connection, names: Sequence[str]) -> None:
-    """Raise NotFound if a partition was written anew since the transaction's snapshot: to that, it may look empty.
+    """Raise NotFound if a partition was rewritten since the transaction's snapshot, to which it may appear empty.
 
-    A column's new type does that, and so do rows that leave a late partition with followers (adopt.py).
+    Changing a column's type rewrites a table, and so does moving late rows under logical replication (`adopt.py`).
     """
     rewritten = fetch_one(
         connection,
@@ -110,17 +111,17 @@ def demand_same_files(connection: Connection, names: Sequence[str]) -> None:
         ([regclass(name) for name in names],),
     )
     if rewritten:
-        raise errors.NotFound("read", rewritten[0], "it was written anew meanwhile", "Try again.")
+        raise errors.NotFound("read", rewritten[0], "it was rewritten during the read", "Try again.")
 
 
 def comment_of(connection: Connection, table: str) -> str | None:
-    """Return a relation's comment, None without one or without the relation."""
+    """Return a relation's comment; None if it has none or does not exist."""
     row = fetch_one(connection, "SELECT obj_description(to_regclass(%s), 'pg_class')", (regclass(table),))
     return None if row is None else row[0]
 
 
 def parent_of(connection: Connection, table: str) -> str | None:
-    """Return the table that `table` is attached to, None if to none or if it does not exist."""
+    """Return the table that `table` is attached to; None if it is not attached or does not exist."""
     row = fetch_one(
         connection,
         """SELECT n.nspname || '.' || c.relname FROM pg_inherits i JOIN pg_class c ON c.oid = i.inhparent
@@ -131,7 +132,7 @@ def parent_of(connection: Connection, table: str) -> str | None:
 
 
 def children(connection: Connection, parent: str) -> list[str]:
-    """Name a table's partitions, or a hypertable's chunks, in the order of their names."""
+    """List a table's partitions, or a hypertable's chunks, ordered by name."""
     rows = fetch(
         connection,
         """SELECT n.nspname || '.' || c.relname FROM pg_inherits i JOIN pg_class c ON c.oid = i.inhrelid
@@ -142,10 +143,10 @@ def children(connection: Connection, parent: str) -> list[str]:
 
 
 def partitions(connection: Connection, parent: str, name: str = "", *, with_sizes: bool = False) -> list[Partition]:
-    """List a parent's partitions from the catalog, in order of time, the default one last; or only the one of a name.
+    """List a parent's partitions in time order, with the default one last; or only the one called `name`.
 
-    Bounds are read from the partition itself (true bounds), never from its name. Sizes take most of the time: the
-    server asks the disk for each file. Without them it opens no table: pg_get_expr is given none.
+    Bounds come from the catalog, never from the name. Sizes take most of the time, because the server stats every file.
+    Without them no table is opened, as pg_get_expr is not given a relation.
     """
     size = _SIZE if with_sizes else "0"
     rows = fetch(
@@ -161,9 +162,9 @@ def partitions(connection: Connection, parent: str, name: str = "", *, with_size
 
 
 def find(connection: Connection, parent: str, unit: Unit) -> Partition | None:
-    """Find a unit's partition under a parent by its true bounds, whatever its name.
+    """Find a unit's partition under a parent by its bounds, whatever its name.
 
-    First under the name that we would give it: with thousands of partitions, listing them costs more than a step.
+    The expected name is tried first: listing thousands of partitions costs more than a step of a move.
     """
     for name in (hot_partition(unit), ""):
         for part in partitions(connection, parent, name):
@@ -173,7 +174,7 @@ def find(connection: Connection, parent: str, unit: Unit) -> Partition | None:
 
 
 def _bounds(bound: str, name: str) -> tuple[datetime | None, datetime | None]:
-    """Read what the server writes: FOR VALUES FROM ('2024-01-01 00:00:00+00') TO (MAXVALUE)."""
+    """Parse a partition bound such as FOR VALUES FROM ('2024-01-01 00:00:00+00') TO (MAXVALUE)."""
     if bound == "DEFAULT":
         return None, None
     found = re.fullmatch(r"FOR VALUES FROM \('?([^',]+)'?\) TO \('?([^',]+)'?\)", bound)
@@ -185,28 +186,26 @@ def _bounds(bound: str, name: str) -> tuple[datetime | None, datetime | None]:
 
 
 def create_like(connection: Connection, table: str, like: str, unit: Unit, time_column: str) -> None:
-    """Create an empty standalone table with the columns, keys and indexes of `like` and a CHECK of the unit's
-    bounds; do nothing if it exists.
-    """
+    """Create a standalone table like `like`, with a CHECK on the unit's bounds, unless it exists."""
     statement = sql.SQL("CREATE TABLE IF NOT EXISTS {} (LIKE {} INCLUDING ALL EXCLUDING IDENTITY, CHECK ({}))")
     execute(connection, statement.format(identifier(table), identifier(like), within(unit, time_column)))
 
 
 def create_partition(connection: Connection, table: str, parent: str, unit: Unit, time_column: str) -> None:
-    """Create an empty partition with a CHECK of its bounds: less work for the server than to attach one."""
+    """Create an empty partition with a CHECK on its bounds. This is cheaper for the server than attaching one."""
     statement = sql.SQL("CREATE TABLE {} PARTITION OF {} (CHECK ({})) FOR VALUES FROM ({}) TO ({})")
     bounds = sql.Literal(unit.begin), sql.Literal(unit.end)
     execute(connection, statement.format(identifier(table), identifier(parent), within(unit, time_column), *bounds))
 
 
 def within(unit: Unit, time_column: str) -> sql.Composed:
-    """Write the condition that a unit's rows meet. With literals, not arguments: a column's name may have a %."""
+    """Return the condition for a unit's rows. It uses literals, not parameters, as a column name may contain %."""
     condition = sql.SQL("{0} >= {1} AND {0} < {2}")
     return condition.format(sql.Identifier(time_column), sql.Literal(unit.begin), sql.Literal(unit.end))
 
 
 def attach(connection: Connection, parent: str, table: str, unit: Unit) -> None:
-    """Attach a standalone table as the unit's partition. Instant: its CHECK spares the scan."""
+    """Attach a standalone table as the unit's partition. Its CHECK constraint avoids a scan."""
     fit(connection, parent, table)
     execute(
         connection,
@@ -217,7 +216,7 @@ def attach(connection: Connection, parent: str, table: str, unit: Unit) -> None:
 
 
 def fit(connection: Connection, parent: str, table: str) -> None:
-    """Make a table's columns those of its parent-to-be: null where it lacks one, kept where that computes none."""
+    """Match a table's columns to its future parent: add missing ones, drop expressions that the parent lacks."""
     existing = generated_kinds(connection, table)
     computed = generated_kinds(connection, parent)
     for name, pg_type, _ in described_columns(connection, parent):
@@ -233,7 +232,7 @@ def fit(connection: Connection, parent: str, table: str) -> None:
 
 
 def generated_kinds(connection: Connection, table: str) -> dict[str, str]:
-    """Tell of each column how the server computes it: "s" stored, "v" when it is read, "" not at all."""
+    """Return each column's `attgenerated`: "s" for stored, "v" for virtual, "" if it is not generated."""
     rows = fetch(
         connection,
         """SELECT attname, attgenerated::text FROM pg_attribute
@@ -244,12 +243,12 @@ def generated_kinds(connection: Connection, table: str) -> dict[str, str]:
 
 
 def virtual_columns(connection: Connection, table: str) -> list[str]:
-    """Name the columns that have no stored value: the server computes them whenever they are read."""
+    """List the virtual generated columns, which are computed on read and have no stored value."""
     return [name for name, how in generated_kinds(connection, table).items() if how == "v"]
 
 
 def order_text_alike(connection: Connection, table: str, like: str) -> None:
-    """Give an empty table's columns the collations that their namesakes have in another one."""
+    """Give an empty table's columns the collations of the columns with the same names in another table."""
     rows = fetch(
         connection,
         """SELECT own.attname, format_type(own.atttypid, own.atttypmod), n.nspname, c.collname
@@ -268,15 +267,15 @@ def order_text_alike(connection: Connection, table: str, like: str) -> None:
 
 
 def detach(connection: Connection, parent: str, table: str) -> None:
-    """Detach a partition: waits for its writers (up to the transaction's lock_timeout) and keeps its rows."""
+    """Detach a partition, keeping its rows. Waits for its writers, up to the transaction's lock_timeout."""
     execute(connection, sql.SQL("ALTER TABLE {} DETACH PARTITION {}").format(identifier(parent), identifier(table)))
 
 
 def state_bounds(connection: Connection, table: str, unit: Unit, time_column: str) -> bool:
-    """State a partition's bounds as a CHECK, as those that we make are born with; False: it has one.
+    """Add a NOT VALID CHECK on a partition's bounds, like the one we create partitions with; False if it has one.
 
-    Without it every attach reads the whole table while all who use the parent wait. `validate_bounds`, in a transaction
-    of its own, reads it while they go on.
+    Without it, every attach scans the table while blocking all users of the parent. `validate_bounds`, in a separate
+    transaction, scans it without blocking them.
     """
     is_stated = fetch_value(
         connection,
@@ -293,12 +292,12 @@ def state_bounds(connection: Connection, table: str, unit: Unit, time_column: st
 
 
 def validate_bounds(connection: Connection, table: str) -> None:
-    """Read the table once, under a lock that lets everybody read and write."""
+    """Validate the bounds constraint with one scan, under a lock that allows reads and writes."""
     execute(connection, sql.SQL("ALTER TABLE {} VALIDATE CONSTRAINT tiering_bounds").format(identifier(table)))
 
 
 def drop_foreign_keys(connection: Connection, table: str) -> None:
-    """Drop what a detached partition refers to: it would keep the other tables' rows from ever being deleted."""
+    """Drop a detached partition's foreign keys, which would prevent the referenced rows from ever being deleted."""
     keys = fetch(
         connection,
         "SELECT conname FROM pg_constraint WHERE conrelid = to_regclass(%s) AND contype = 'f'",
@@ -311,7 +310,7 @@ def drop_foreign_keys(connection: Connection, table: str) -> None:
 
 
 def rename(connection: Connection, table: str, to: str) -> None:
-    """Move a standalone table to another schema and name; its rows are not touched."""
+    """Change a standalone table's schema and name, without touching its rows."""
     schema, name = to.split(".", 1)
     old_schema, old_name = table.split(".", 1)
     if schema != old_schema:
@@ -324,12 +323,12 @@ def rename(connection: Connection, table: str, to: str) -> None:
 
 
 def lock(connection: Connection, table: str, mode: str) -> None:
-    """Lock a table until the transaction ends, up to its lock_timeout; `mode` as in LOCK TABLE."""
+    """Lock a table in a LOCK TABLE `mode` until the transaction ends, waiting up to its lock_timeout."""
     execute(connection, sql.SQL("LOCK TABLE {} IN {} MODE").format(identifier(table), sql.SQL(mode)))
 
 
 def fence(connection: Connection, table: str) -> None:
-    """Refuse every write to a table by its own name. Waits for writers in flight. Idempotent."""
+    """Block all direct writes to a table, after waiting for those in progress. Idempotent."""
     for name, when in (
         ("sealed_rows", "BEFORE INSERT OR UPDATE OR DELETE ON {} FOR EACH ROW"),
         ("sealed_table", "BEFORE TRUNCATE ON {} FOR EACH STATEMENT"),
@@ -339,7 +338,7 @@ def fence(connection: Connection, table: str) -> None:
 
 
 def references_to(connection: Connection, table: str) -> list[str]:
-    """Name the foreign keys that refer to a partitioned table or to one of its partitions, as `table: constraint`."""
+    """List the foreign keys that reference a partitioned table or its partitions, as `table: constraint`."""
     rows = fetch(
         connection,
         """SELECT conrelid::regclass::text || ': ' || conname FROM pg_constraint
@@ -351,12 +350,12 @@ def references_to(connection: Connection, table: str) -> list[str]:
 
 
 def drop(connection: Connection, table: str) -> None:
-    """Drop a table if it exists. Only the sweep calls this on what was once a copy."""
+    """Drop a table if it exists. Only the sweep may call this on a former copy of a unit."""
     execute(connection, sql.SQL("DROP TABLE IF EXISTS {}").format(identifier(table)))
 
 
 def size_bytes(connection: Connection, table: str) -> int:
-    """Return a table's bytes with its indexes and TOAST, 0 if it does not exist."""
+    """Return a table's size including indexes and TOAST; 0 if it does not exist."""
     return int(
         fetch_value(connection, "SELECT coalesce(pg_total_relation_size(to_regclass(%s)), 0)", (regclass(table),))
     )
@@ -380,7 +379,7 @@ def described_columns(connection: Connection, table: str) -> list[tuple[str, str
 
 
 def unique_key_covers(connection: Connection, table: str, key: Sequence[str]) -> bool:
-    """Tell whether a valid unique index over (a subset of) the key proves that the key is unique."""
+    """Return whether a valid unique index on the key, or on a subset of it, guarantees that the key is unique."""
     rows = fetch(
         connection,
         """SELECT array_agg(a.attname::text), bool_and(a.attnotnull) FROM pg_index x
@@ -393,12 +392,12 @@ def unique_key_covers(connection: Connection, table: str, key: Sequence[str]) ->
 
 
 def regclass(table: str) -> str:
-    """Write `schema.table` as text that to_regclass() reads back to exactly that."""
+    """Quote `schema.table` for to_regclass()."""
     return ".".join('"' + part.replace('"', '""') + '"' for part in table.split(".", 1))
 
 
 def partition_column(connection: Connection, table: str) -> str | None:
-    """Return the column a table is range-partitioned by, None if it is not (or by more than one)."""
+    """Return the column that a table is range-partitioned by; None unless there is exactly one."""
     row = fetch_one(
         connection,
         """SELECT a.attname FROM pg_partitioned_table p JOIN pg_attribute a ON a.attrelid = p.partrelid
@@ -410,7 +409,7 @@ def partition_column(connection: Connection, table: str) -> str | None:
 
 
 def default_partition(connection: Connection, table: str) -> str | None:
-    """Name the partition for rows that no other one takes, None without one."""
+    """Return the name of a table's default partition, or None."""
     row = fetch_one(
         connection,
         """SELECT n.nspname || '.' || c.relname FROM pg_partitioned_table p JOIN pg_class c ON c.oid = p.partdefid
@@ -423,8 +422,8 @@ def default_partition(connection: Connection, table: str) -> str | None:
 def late_counts(connection: Connection, dataset: Dataset) -> list[tuple[datetime, int]]:
     """Count the rows of the late partition by hour or day, oldest first.
 
-    Rows outside the calendar (±infinity, BC, year 9999 on) belong to no unit and stay where they are:
-    they never age, and every query sees them.
+    Rows outside the supported years (±infinity, BC, 9999 and later) belong to no unit. They never move, and every query
+    sees them.
     """
     step = "hour" if dataset.unit.hours else "day"
     return fetch(
@@ -441,5 +440,5 @@ def late_counts(connection: Connection, dataset: Dataset) -> list[tuple[datetime
 
 
 def has_rows(connection: Connection, table: str) -> bool:
-    """Tell whether a table has at least one row, without counting."""
+    """Return whether a table has at least one row, without counting."""
     return bool(fetch_value(connection, sql.SQL("SELECT EXISTS (SELECT 1 FROM {})").format(identifier(table))))

@@ -1,0 +1,1 @@
+"""The warm tier on native partitions or TimescaleDB. Start with `native.py`."""

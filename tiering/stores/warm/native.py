@@ -1,9 +1,10 @@
-"""The warm tier on plain PostgreSQL: native range partitions, and packed units behind the same view.
+"""The warm tier on plain PostgreSQL: native range partitions and compressed units, behind one view.
 
-A packed unit keeps one row per segment: the key's other columns as they are, and an array per remaining
-column of up to `SEGMENT_ROWS` values, which TOAST compresses. `unpacked` turns it back into rows.
-Warm partitions are fenced from birth and never changed in place: every change swaps a whole copy.
-Functions join the caller's transaction. `timescale.py` is the same on hypertables.
+A compressed unit has one row per segment: the key's columns other than the time, and for each remaining column an array
+of up to `SEGMENT_ROWS` values, which TOAST compresses. Warm partitions reject writes from the start, and every change
+swaps in a whole new copy.
+
+Functions join the caller's transaction. `timescale.py` implements the same interface on hypertables.
 """
 
 from __future__ import annotations
@@ -20,68 +21,66 @@ from tiering.stores.postgres import partitions as tables
 from tiering.stores.postgres.connection import execute, identifier, names
 
 SEGMENT_ROWS = 1000
-"""Most rows of one segment: long enough to compress well, short enough that one symbol's day reads little."""
+"""Maximum rows per segment: enough to compress well, few enough that reading one symbol's day is cheap."""
 
 
 class WarmTables(Protocol):
-    """Where warm units live. Every method joins the caller's transaction and leaves nothing if it rolls back.
+    """The storage of warm units. Every method joins the caller's transaction and leaves nothing after a rollback.
 
-    `put` and `take` are instant on plain PostgreSQL (catalog changes); a backend that must copy says so.
+    On plain PostgreSQL, `put` and `take` only change the catalog. A backend that has to copy rows documents that.
     """
 
     def install(self, connection: Connection, dataset: Dataset, columns: Sequence[Column]) -> None:
-        """Create the dataset's warm tables if they are missing; their columns follow later
-        (stores/ledger/columns.py).
-        """
+        """Create the dataset's warm tables if they do not exist. `ledger/columns.py` applies later column changes."""
 
-    def packed_types(self, dataset: Dataset, columns: Sequence[Column]) -> dict[str, str]:
-        """Return the types of the columns in the table of packed units; nothing where there is no such table."""
+    def compressed_types(self, dataset: Dataset, columns: Sequence[Column]) -> dict[str, str]:
+        """Return the column types of the table of compressed units; empty if the backend has no such table."""
 
     def relation(
         self, connection: Connection, dataset: Dataset, record: UnitRecord, columns: Sequence[Column]
     ) -> sql.Composable:
-        """Return what to SELECT FROM to read exactly the unit's rows, packed or not."""
+        """Return a relation with exactly the unit's rows, whether or not it is compressed."""
 
     def every_row(self, dataset: Dataset, columns: Sequence[Column], *, within: bool = False) -> list[sql.Composable]:
-        """Return the SELECTs whose UNION ALL is the whole warm tier of the dataset, for views.
+        """Return the SELECTs whose UNION ALL is the dataset's whole warm tier, for views.
 
-        `within` is for a function of two instants: packed units that do not begin in [$1, $2) may be left out, where a
-        test of the rows' own time would unpack them first.
+        `within` is for a SQL function of two instants. Compressed units that do not start in [$1, $2) may then be
+        skipped, whereas a filter on the rows' time would decompress them first.
         """
 
     def put(self, connection: Connection, dataset: Dataset, unit: Unit, table: str) -> str:
-        """Make a standalone table the unit's warm copy; return its location. No copy may be there before."""
+        """Make a standalone table the unit's warm copy and return its location. The unit must not have one yet."""
 
     def take(self, connection: Connection, dataset: Dataset, record: UnitRecord, trash: str) -> str | None:
-        """Detach the unit's copy, so that no reader sees it; return where it waits for the sweep, or None."""
+        """Detach the unit's copy, hiding it from readers; return its location in the trash, or None."""
 
-    def pack(
+    def compress(
         self, connection: Connection, dataset: Dataset, record: UnitRecord, unit: Unit, columns: Sequence[Column]
     ) -> str:
-        """Write the packed copy of a unit beside it, seen by nobody; return its location. May be called again.
+        """Write a compressed copy of a unit, invisible to readers, and return its location. Can be repeated.
 
-        A backend that packs in place returns the unit's own location: prove the rows before this commits.
+        A backend that compresses in place returns the unit's own location: verify the rows before committing.
         """
 
-    def swap_packed(
-        self, connection: Connection, dataset: Dataset, record: UnitRecord, packed: str, trash: str
+    def swap_compressed(
+        self, connection: Connection, dataset: Dataset, record: UnitRecord, compressed: str, trash: str
     ) -> tuple[str, str | None]:
-        """Put the packed copy in the place of the unpacked one; return its location and the old one's trash."""
+        """Replace the uncompressed copy with the compressed one; return its location and the old one's in the trash."""
 
-    def packed_relation(
-        self, connection: Connection, dataset: Dataset, unit: Unit, packed: str, columns: Sequence[Column]
+    def compressed_relation(
+        self, connection: Connection, dataset: Dataset, unit: Unit, compressed: str, columns: Sequence[Column]
     ) -> sql.Composable:
-        """Return what to SELECT FROM to read a packed copy that is not yet swapped in."""
+        """Return a relation with the rows of a compressed copy that is not yet swapped in."""
 
     def size_bytes(self, connection: Connection, dataset: Dataset, location: str) -> int:
-        """Return all the bytes of a copy at a location that `put` or `pack` returned; 0 if it is not there."""
+        """Return the total size of a copy at a location that `put` or `compress` returned; 0 if it does not exist."""
 
 
 class NativeWarm:
     """Warm units as native range partitions of `warm.<dataset>` and `warm.<dataset>_packed`."""
 
     def install(self, connection: Connection, dataset: Dataset, columns: Sequence[Column]) -> None:
-        """Create `warm.x` with the hot table's columns, and `warm.x_packed` with arrays of all but the group's."""
+        """Create `warm.x` with the hot table's columns, and `warm.x_packed` with arrays for the non-group columns."""
         execute(
             connection,
             sql.SQL("CREATE TABLE IF NOT EXISTS {} ({}) PARTITION BY RANGE ({})").format(
@@ -93,32 +92,35 @@ class NativeWarm:
         execute(
             connection,
             sql.SQL("CREATE TABLE IF NOT EXISTS {} ({}) PARTITION BY RANGE (unit_begin)").format(
-                identifier(_packed_parent(dataset)), _packed_definition(dataset, columns)
+                identifier(_compressed_parent(dataset)), _compressed_definition(dataset, columns)
             ),
         )
 
-    def packed_types(self, dataset: Dataset, columns: Sequence[Column]) -> dict[str, str]:
-        """Return an array type for each column but the group's."""
-        return dict(_packed_types(dataset, columns))
+    def compressed_types(self, dataset: Dataset, columns: Sequence[Column]) -> dict[str, str]:
+        """Return an array type for every column except the grouping columns."""
+        return dict(_compressed_types(dataset, columns))
 
     def relation(
         self, connection: Connection, dataset: Dataset, record: UnitRecord, columns: Sequence[Column]
     ) -> sql.Composable:
-        """Return the partition itself, or its unpacked rows as a subquery."""
+        """Return the partition itself, or a subquery that decompresses it."""
         if record.is_compressed:
-            return self.packed_relation(connection, dataset, record.unit, record.location, columns)
+            return self.compressed_relation(connection, dataset, record.unit, record.location, columns)
         return identifier(record.location)
 
     def every_row(self, dataset: Dataset, columns: Sequence[Column], *, within: bool = False) -> list[sql.Composable]:
-        """Return a SELECT over the heap partitions and one over the packed ones."""
+        """Return one SELECT over the heap partitions and one over the compressed ones."""
         plain = sql.SQL("SELECT {} FROM {}").format(
             names([c.name for c in columns]), identifier(tables.warm_parent(dataset.name))
         )
-        packed = unpacked(_packed_parent(dataset), dataset, columns)
-        return [plain, packed + sql.SQL(" WHERE p.unit_begin >= $1 AND p.unit_begin < $2") if within else packed]
+        compressed = decompressed(_compressed_parent(dataset), dataset, columns)
+        return [
+            plain,
+            compressed + sql.SQL(" WHERE p.unit_begin >= $1 AND p.unit_begin < $2") if within else compressed,
+        ]
 
     def put(self, connection: Connection, dataset: Dataset, unit: Unit, table: str) -> str:
-        """Rename the table into the warm schema, fence it and attach it. Instant."""
+        """Rename the table into the warm schema, block writes to it and attach it."""
         location = tables.warm_partition(unit)
         tables.rename(connection, table, location)
         tables.fence(connection, location)
@@ -126,56 +128,56 @@ class NativeWarm:
         return location
 
     def take(self, connection: Connection, dataset: Dataset, record: UnitRecord, trash: str) -> str | None:
-        """Detach the unit's partition and rename it into the trash schema. Instant."""
-        parent = _packed_parent(dataset) if record.is_compressed else tables.warm_parent(dataset.name)
+        """Detach the unit's partition and rename it into the trash schema."""
+        parent = _compressed_parent(dataset) if record.is_compressed else tables.warm_parent(dataset.name)
         tables.detach(connection, parent, record.location)
         tables.rename(connection, record.location, trash)
         return trash
 
-    def pack(
+    def compress(
         self, connection: Connection, dataset: Dataset, record: UnitRecord, unit: Unit, columns: Sequence[Column]
     ) -> str:
-        """Write the unit's segments into a table of the stage schema."""
+        """Write the unit's segments to a table in the staging schema."""
         stage = tables.stage_table(unit, "packed")
         tables.drop(connection, stage)
         execute(
             connection,
             sql.SQL("CREATE TABLE {} (LIKE {} INCLUDING ALL, CHECK (unit_begin >= {} AND unit_begin < {}))").format(
                 identifier(stage),
-                identifier(_packed_parent(dataset)),
+                identifier(_compressed_parent(dataset)),
                 sql.Literal(unit.begin),
                 sql.Literal(unit.end),
             ),
         )
-        execute(connection, _pack_statement(dataset, unit, record.location, stage, columns))
+        execute(connection, _compress_statement(dataset, unit, record.location, stage, columns))
         execute(connection, sql.SQL("ANALYZE {}").format(identifier(stage)))
         return stage
 
-    def swap_packed(
-        self, connection: Connection, dataset: Dataset, record: UnitRecord, packed: str, trash: str
+    def swap_compressed(
+        self, connection: Connection, dataset: Dataset, record: UnitRecord, compressed: str, trash: str
     ) -> tuple[str, str | None]:
-        """Detach the heap partition into the trash schema and attach the packed one. Instant."""
+        """Detach the heap partition into the trash schema and attach the compressed one."""
         location = f"{tables.warm_partition(record.unit)}_packed"
         tables.detach(connection, tables.warm_parent(dataset.name), record.location)
         tables.rename(connection, record.location, trash)
-        tables.rename(connection, packed, location)
+        tables.rename(connection, compressed, location)
         tables.fence(connection, location)
-        tables.attach(connection, _packed_parent(dataset), location, record.unit)
+        tables.attach(connection, _compressed_parent(dataset), location, record.unit)
         return location, trash
 
-    def packed_relation(
-        self, connection: Connection, dataset: Dataset, unit: Unit, packed: str, columns: Sequence[Column]
+    def compressed_relation(
+        self, connection: Connection, dataset: Dataset, unit: Unit, compressed: str, columns: Sequence[Column]
     ) -> sql.Composable:
-        """Return the packed table's rows as a subquery."""
-        return sql.SQL("({}) AS unpacked").format(unpacked(packed, dataset, columns))
+        """Return a subquery that decompresses the table."""
+        return sql.SQL("({}) AS unpacked").format(decompressed(compressed, dataset, columns))
 
     def size_bytes(self, connection: Connection, dataset: Dataset, location: str) -> int:
-        """Return the table's bytes with indexes and TOAST."""
+        """Return the table's size including indexes and TOAST."""
         return tables.size_bytes(connection, location)
 
 
 def definition(dataset: Dataset, columns: Sequence[Column]) -> sql.Composed:
-    """Write a table's columns and its key, as the hot table has them; that one may be in another database."""
+    """Return the column and key definitions of the hot table, which may be in another database."""
     parts = [
         sql.SQL("{} {}{}").format(
             sql.Identifier(c.name), sql.SQL(c.pg_type), sql.SQL("" if c.nullable else " NOT NULL")
@@ -187,9 +189,9 @@ def definition(dataset: Dataset, columns: Sequence[Column]) -> sql.Composed:
     return sql.SQL(", ").join(parts)
 
 
-def unpacked(table: str, dataset: Dataset, columns: Sequence[Column]) -> sql.Composed:
-    """Build the SELECT that turns segment rows back into the dataset's rows, columns in their order."""
-    packed = [c for c in columns if c.name not in _group(dataset)]
+def decompressed(table: str, dataset: Dataset, columns: Sequence[Column]) -> sql.Composed:
+    """Build the SELECT that expands segments into the dataset's rows, with the columns in their original order."""
+    compressed = [c for c in columns if c.name not in _group(dataset)]
     out = [
         sql.Identifier("p", c.name)
         if c.name in _group(dataset)
@@ -199,23 +201,25 @@ def unpacked(table: str, dataset: Dataset, columns: Sequence[Column]) -> sql.Com
         for c in columns
     ]
     aliased = [sql.SQL("{} AS {}").format(o, sql.Identifier(c.name)) for o, c in zip(out, columns, strict=True)]
-    # In a SELECT's list the arrays are walked in step; in its FROM each is stored row by row first, in twice the time.
-    walked = [sql.SQL("unnest(p.{0}) AS {0}").format(sql.Identifier(c.name)) for c in packed]
+    # In the select list, unnest walks the arrays in step. In FROM it would materialise each one, taking twice as long.
+    expanded = [sql.SQL("unnest(p.{0}) AS {0}").format(sql.Identifier(c.name)) for c in compressed]
     return sql.SQL("SELECT {} FROM {} p CROSS JOIN LATERAL (SELECT {}) AS u").format(
-        sql.SQL(", ").join(aliased), identifier(table), sql.SQL(", ").join(walked)
+        sql.SQL(", ").join(aliased), identifier(table), sql.SQL(", ").join(expanded)
     )
 
 
-def _pack_statement(dataset: Dataset, unit: Unit, source: str, stage: str, columns: Sequence[Column]) -> sql.Composed:
+def _compress_statement(
+    dataset: Dataset, unit: Unit, source: str, stage: str, columns: Sequence[Column]
+) -> sql.Composed:
     group = _group(dataset)
-    packed = [c for c in columns if c.name not in group]
+    compressed = [c for c in columns if c.name not in group]
     order = [*group, dataset.time_column, *(k for k in dataset.key if k not in group and k != dataset.time_column)]
     values = [
         sql.SQL("array_agg({}::text)" if _is_array(c) else "array_agg({})").format(sql.Identifier(c.name))
-        for c in packed
+        for c in compressed
     ]
-    # All arrays of a segment are built from one input order, so position i is one row in every array;
-    # the ORDER BY is only there to make neighbours alike, which is what compresses.
+    # All arrays of a segment are built from the same input order, so index i is the same row in each. The ORDER BY only
+    # puts similar values together, for compression.
     return sql.SQL(
         """INSERT INTO {stage} (unit_begin, segment, row_count, {columns})
            SELECT {begin}, segment, count(*), {group}{comma} {values}
@@ -224,7 +228,7 @@ def _pack_statement(dataset: Dataset, unit: Unit, source: str, stage: str, colum
            GROUP BY {group}{comma} segment"""
     ).format(
         stage=identifier(stage),
-        columns=names([*group, *(c.name for c in packed)]),
+        columns=names([*group, *(c.name for c in compressed)]),
         begin=sql.Literal(unit.begin),
         group=names(group),
         comma=sql.SQL("," if group else ""),
@@ -240,22 +244,24 @@ def _group(dataset: Dataset) -> list[str]:
     return [name for name in dataset.key if name != dataset.time_column]
 
 
-def _packed_parent(dataset: Dataset) -> str:
+def _compressed_parent(dataset: Dataset) -> str:
     return f"{tables.warm_parent(dataset.name)}_packed"
 
 
 def _is_array(column: Column) -> bool:
-    # array_agg over arrays wants equal dimensions, and would add one: arrays travel as their text
+    # array_agg over arrays needs equal dimensions and adds one, so arrays are stored as text.
     return column.pg_type.endswith("[]")
 
 
-def _packed_types(dataset: Dataset, columns: Sequence[Column]) -> list[tuple[str, str]]:
+def _compressed_types(dataset: Dataset, columns: Sequence[Column]) -> list[tuple[str, str]]:
     group = _group(dataset)
     return [(c.name, c.pg_type if c.name in group else "text[]" if _is_array(c) else f"{c.pg_type}[]") for c in columns]
 
 
-def _packed_definition(dataset: Dataset, columns: Sequence[Column]) -> sql.Composed:
+def _compressed_definition(dataset: Dataset, columns: Sequence[Column]) -> sql.Composed:
     own = sql.SQL("unit_begin timestamptz NOT NULL, segment integer NOT NULL, row_count integer NOT NULL")
-    rest = [sql.SQL("{} {}").format(sql.Identifier(n), sql.SQL(kind)) for n, kind in _packed_types(dataset, columns)]
+    rest = [
+        sql.SQL("{} {}").format(sql.Identifier(n), sql.SQL(kind)) for n, kind in _compressed_types(dataset, columns)
+    ]
     key = sql.SQL("PRIMARY KEY ({})").format(names([*_group(dataset), "unit_begin", "segment"]))
     return sql.SQL(", ").join([own, *rest, key])

@@ -1,8 +1,7 @@
-"""Read copies of cold units in the warm tier: recorded in tiering.rehydrated, partitions of the warm table.
+"""Read copies of cold units: partitions of the warm table that are recorded in tiering.rehydrated.
 
-A copy is never authoritative: the ledger says that the unit is cold, and whoever changes the unit drops its copy in
-the same transaction. Functions join the caller's transaction.
-Does not: make a copy (lifecycle/rehydrate.py).
+A read copy is never authoritative. The ledger still lists the unit as cold, and any change to the unit drops its copy
+in the same transaction. `lifecycle/rehydrate.py` creates the copies. Functions join the caller's transaction.
 """
 
 from __future__ import annotations
@@ -32,12 +31,12 @@ class CopyRecord:
 
     @property
     def as_warm(self) -> UnitRecord:
-        """The copy as if it were the unit's warm copy, for those who read it."""
+        """The copy described as a warm unit, for readers."""
         return UnitRecord(self.unit, Tier.WARM, self.location, False, self.row_count, self.size_bytes)
 
 
 def list_copies(connection: Connection, dataset: str, begin: datetime | None = None) -> list[CopyRecord]:
-    """List a dataset's read copies, or the one of the unit that begins then."""
+    """List a dataset's read copies, or that of the unit that starts at `begin`."""
     rows = fetch(
         connection,
         """SELECT begin_at, end_at, generation, location, row_count, size_bytes, made_at, until_at
@@ -49,19 +48,19 @@ def list_copies(connection: Connection, dataset: str, begin: datetime | None = N
 
 
 def lock_copy(connection: Connection, dataset: str, begin: datetime) -> None:
-    """Let nobody else make or drop this unit's copy until the transaction ends."""
+    """Prevent others from creating or dropping this unit's copy until the transaction ends."""
     key = f"tiering.rehydrate.{dataset}.{begin.isoformat()}"
     execute(connection, "SELECT pg_advisory_xact_lock(hashtextextended(%s, 0))", (key,))
 
 
 def lock_copies(connection: Connection, dataset: str, *, shared: bool) -> None:
-    """Lock all read copies of a dataset: shared while one is made, exclusively while leftovers are looked for."""
+    """Lock all read copies of a dataset: shared while creating one, exclusive while searching for leftovers."""
     function = "pg_advisory_xact_lock_shared" if shared else "pg_advisory_xact_lock"
     execute(connection, f"SELECT {function}(hashtextextended(%s, 0))", (f"tiering.rehydrate.{dataset}",))
 
 
 def take_record(connection: Connection, dataset: str, begin: datetime) -> list[CopyRecord]:
-    """Remove the record of a unit's copy and return it; the copy itself is the caller's to drop."""
+    """Delete and return the record of a unit's copy. The caller drops the copy itself."""
     copies = list_copies(connection, dataset, begin)
     execute(connection, "DELETE FROM tiering.rehydrated WHERE dataset = %s AND begin_at = %s", (dataset, begin))
     return copies
@@ -78,7 +77,7 @@ def put_copy(connection: Connection, copy: CopyRecord) -> None:
 
 
 def extend_copy(connection: Connection, unit: Unit, until: datetime) -> datetime | None:
-    """Keep a copy of this generation at least until then; return until when, None where there is no such copy."""
+    """Keep this generation's copy at least until the given time; return its expiry, or None if there is no copy."""
     rows = fetch(
         connection,
         """UPDATE tiering.rehydrated SET until_at = greatest(until_at, %s)
@@ -89,16 +88,16 @@ def extend_copy(connection: Connection, unit: Unit, until: datetime) -> datetime
 
 
 def forget_copy(connection: Connection, warm: WarmTables, dataset: Dataset, begin: datetime) -> bool:
-    """Drop a unit's read copy because the unit changes in this transaction; tell whether there was one.
+    """Drop a unit's read copy because this transaction changes the unit; return whether there was one.
 
-    Every merge, expiry and erasure of a cold unit calls this before it changes the ledger.
+    Every merge, expiry and erasure of a cold unit calls this before it updates the ledger.
     """
     lock_copy(connection, dataset.name, begin)
     return drop_copy(connection, warm, dataset, begin) is not None
 
 
 def drop_copy(connection: Connection, warm: WarmTables, dataset: Dataset, begin: datetime) -> CopyRecord | None:
-    """Drop a unit's read copy, whatever its generation, and its record; return it, None where there was none."""
+    """Drop a unit's read copy of any generation, and its record; return the record, or None."""
     copies = list_copies(connection, dataset.name, begin)
     for copy in copies:
         if tables.exists(connection, copy.location):

@@ -1,9 +1,10 @@
-"""The warm tier on TimescaleDB: `warm.<dataset>` is a hypertable, a unit is exactly one chunk of it.
+"""The warm tier on TimescaleDB: `warm.<dataset>` is a hypertable, and each unit is exactly one chunk.
 
-Chunks are attached with the unit's own bounds, so months and years are whole chunks too, and `put` reads rows
-only to prove them inside the bounds. Compression is TimescaleDB's columnstore, in place: the chunk's name stays.
-Nobody writes to the hypertable (a trigger) nor to a chunk by its own name (a trigger, and it is frozen).
-Functions join the caller's transaction. Needs TimescaleDB 2.23 or later under the Timescale licence.
+Chunks are attached with the unit's own bounds, so months and years are single chunks too. Compression uses the
+columnstore in place, so a chunk keeps its name. Triggers block writes to the hypertable and to each chunk, and chunks
+are also frozen.
+
+Functions join the caller's transaction. Requires TimescaleDB 2.23 or later under the Timescale licence.
 """
 
 from __future__ import annotations
@@ -31,7 +32,7 @@ class TimescaleWarm:
     """Warm units as chunks of the hypertable `warm.<dataset>`."""
 
     def install(self, connection: Connection, dataset: Dataset, columns: Sequence[Column]) -> None:
-        """Create the hypertable with the hot table's columns and key, and prepare its columnstore."""
+        """Create the hypertable with the hot table's columns and key, and configure its columnstore."""
         parent = tables.warm_parent(dataset.name)
         execute(
             connection,
@@ -40,26 +41,27 @@ class TimescaleWarm:
         if not _is_hypertable(connection, parent):
             _create_hypertable(connection, parent, dataset)
 
-    def packed_types(self, dataset: Dataset, columns: Sequence[Column]) -> dict[str, str]:
-        """Return nothing: units are packed in place."""
+    def compressed_types(self, dataset: Dataset, columns: Sequence[Column]) -> dict[str, str]:
+        """Return nothing: units are compressed in place."""
         return {}
 
     def relation(
         self, connection: Connection, dataset: Dataset, record: UnitRecord, columns: Sequence[Column]
     ) -> sql.Composable:
-        """Return the chunk: reading it by name shows heap rows and columnstore rows alike."""
+        """Return the chunk. Reading it by name includes both heap and columnstore rows."""
         if _is_columnstore(connection, record.location):
-            return self.packed_relation(connection, dataset, record.unit, record.location, columns)
+            return self.compressed_relation(connection, dataset, record.unit, record.location, columns)
         return identifier(record.location)
 
     def every_row(self, dataset: Dataset, columns: Sequence[Column], *, within: bool = False) -> list[sql.Composable]:
-        """Return one SELECT over the hypertable, which finds its chunks by the rows' own time."""
+        """Return one SELECT over the hypertable, which prunes chunks by the rows' time."""
         listed = names([c.name for c in columns])
         return [sql.SQL("SELECT {} FROM {}").format(listed, identifier(tables.warm_parent(dataset.name)))]
 
     def put(self, connection: Connection, dataset: Dataset, unit: Unit, table: str) -> str:
-        """Rename the table into the warm schema, attach it as a chunk and freeze it. Copies nothing, but scans
-        the table once: TimescaleDB validates the chunk's bounds itself.
+        """Rename the table into the warm schema, attach it as a chunk and freeze it.
+
+        This copies nothing, but TimescaleDB scans the table once to validate the chunk's bounds.
         """
         location = tables.warm_partition(unit)
         tables.rename(connection, table, location)
@@ -68,16 +70,16 @@ class TimescaleWarm:
         _attach(connection, dataset, unit, location)
         if tables.parent_of(connection, location) != tables.warm_parent(dataset.name):
             cause = f"{tables.warm_parent(dataset.name)} has another chunk in its place"
-            hint = "Somebody wrote to the warm table by its name: move those rows to the hot table, drop the chunk."
+            hint = "Rows were written directly to the warm table. Move them to the hot table and drop the chunk."
             raise errors.PermanentError("attach", str(unit), cause, hint)
         _freeze(connection, location)
         return location
 
     def take(self, connection: Connection, dataset: Dataset, record: UnitRecord, trash: str) -> str | None:
-        """Detach the chunk and rename it into the trash schema: instant.
+        """Detach the chunk and rename it into the trash schema.
 
-        A columnstore chunk cannot be detached: its rows are copied into the trash and the chunk is dropped, in the
-        same transaction. The copy is read only to undo, so it has no index.
+        A columnstore chunk cannot be detached, so its rows are copied to the trash and the chunk is dropped in the same
+        transaction. That copy is only read for an undo, so it has no index.
         """
         location = record.location
         _unfreeze(connection, location)
@@ -90,12 +92,12 @@ class TimescaleWarm:
             tables.rename(connection, location, trash)
         return trash
 
-    def pack(
+    def compress(
         self, connection: Connection, dataset: Dataset, record: UnitRecord, unit: Unit, columns: Sequence[Column]
     ) -> str:
-        """Turn the chunk into columnstore where it is; return the same location. May be called again.
+        """Convert the chunk to columnstore in place and return the same location. Can be repeated.
 
-        The rows are gone when the transaction commits: the caller compares before and after inside it.
+        The heap rows are gone after the commit, so the caller compares before and after inside the transaction.
         """
         _unfreeze(connection, record.location)
         execute(
@@ -105,20 +107,20 @@ class TimescaleWarm:
         execute(connection, sql.SQL("ANALYZE {}").format(identifier(record.location)))
         return record.location
 
-    def swap_packed(
-        self, connection: Connection, dataset: Dataset, record: UnitRecord, packed: str, trash: str
+    def swap_compressed(
+        self, connection: Connection, dataset: Dataset, record: UnitRecord, compressed: str, trash: str
     ) -> tuple[str, str | None]:
-        """Do nothing: the chunk was packed in place."""
-        return packed, None
+        """Do nothing: the chunk was compressed in place."""
+        return compressed, None
 
-    def packed_relation(
-        self, connection: Connection, dataset: Dataset, unit: Unit, packed: str, columns: Sequence[Column]
+    def compressed_relation(
+        self, connection: Connection, dataset: Dataset, unit: Unit, compressed: str, columns: Sequence[Column]
     ) -> sql.Composable:
-        """Return the chunk as a subquery: columnstore rows have no ctid, by which plain tables are read in ranges."""
-        return sql.SQL("(SELECT {} FROM {}) AS packed").format(names([c.name for c in columns]), identifier(packed))
+        """Return the chunk as a subquery: columnstore rows have no ctid, so they cannot be read in block ranges."""
+        return sql.SQL("(SELECT {} FROM {}) AS packed").format(names([c.name for c in columns]), identifier(compressed))
 
     def size_bytes(self, connection: Connection, dataset: Dataset, location: str) -> int:
-        """Return the chunk's bytes, heap and columnstore, with indexes and TOAST; a plain table's too."""
+        """Return the size of a chunk (heap and columnstore) or of a plain table, including indexes and TOAST."""
         schema, name = location.split(".", 1)
         row = None
         if tables.parent_of(connection, location) == tables.warm_parent(dataset.name):
@@ -131,33 +133,35 @@ class TimescaleWarm:
         return int(row[0]) if row else tables.size_bytes(connection, location)
 
 
-def _asked(name: str) -> Any:
-    """Make the method of `ChosenWarm` that asks the backend of its dataset."""
+def _delegated(name: str) -> Any:
+    """Return a `ChosenWarm` method that delegates to the dataset's backend."""
 
-    def ask(self: ChosenWarm, connection: Connection, dataset: Dataset, *rest: Any) -> Any:
+    def delegate(self: ChosenWarm, connection: Connection, dataset: Dataset, *rest: Any) -> Any:
         return getattr(self._of(connection, dataset), name)(connection, dataset, *rest)
 
-    return ask
+    return delegate
 
 
 class ChosenWarm:
-    """TimescaleDB for the datasets that can have it, native partitions for the others. Asks at first use only."""
+    """TimescaleDB for the datasets that can use it, and native partitions for the others. Chosen on first use."""
 
-    install, relation, put, take, pack = map(_asked, ("install", "relation", "put", "take", "pack"))
-    swap_packed, packed_relation, size_bytes = map(_asked, ("swap_packed", "packed_relation", "size_bytes"))
+    install, relation, put, take, compress = map(_delegated, ("install", "relation", "put", "take", "compress"))
+    swap_compressed, compressed_relation, size_bytes = map(
+        _delegated, ("swap_compressed", "compressed_relation", "size_bytes")
+    )
 
     def __init__(self, database: Postgres) -> None:
         self._database = database
         self._chosen: dict[str, WarmTables] = {}
 
-    def packed_types(self, dataset: Dataset, columns: Sequence[Column]) -> dict[str, str]:
-        """Ask the backend chosen by `install`."""
-        return self._chosen[dataset.name].packed_types(dataset, columns)
+    def compressed_types(self, dataset: Dataset, columns: Sequence[Column]) -> dict[str, str]:
+        """Delegate to the backend that `install` chose."""
+        return self._chosen[dataset.name].compressed_types(dataset, columns)
 
     def every_row(self, dataset: Dataset, columns: Sequence[Column], *, within: bool = False) -> list[sql.Composable]:
-        """Ask the chosen backend; open a connection only if nobody has asked about the dataset before."""
+        """Delegate to the dataset's backend, opening a connection only if it has not been chosen yet."""
         if dataset.name not in self._chosen:
-            with self._database.transaction("look at", dataset.name) as connection:
+            with self._database.transaction("inspect", dataset.name) as connection:
                 self._of(connection, dataset)
         return self._chosen[dataset.name].every_row(dataset, columns, within=within)
 
@@ -168,11 +172,10 @@ class ChosenWarm:
 
 
 def choose_for(connection: Connection, dataset: Dataset) -> WarmTables:
-    """Choose the backend of one dataset: what its warm table already is, else TimescaleDB where it can be used.
+    """Choose a dataset's backend: that of its existing warm table, or else TimescaleDB if it is usable.
 
-    Why not by the extension alone: a dataset that began on native partitions goes on with them when somebody
-    adds the extension later; the extension without its Timescale licence has no columnstore; before 2.23 it
-    cannot attach a table.
+    The extension being installed is not enough. A dataset that started on native partitions stays on them; without the
+    Timescale licence there is no columnstore; and versions before 2.23 cannot attach a table.
     """
     parent = tables.warm_parent(dataset.name)
     if tables.partition_column(connection, parent) is not None:
@@ -207,14 +210,14 @@ def _create_hypertable(connection: Connection, table: str, dataset: Dataset) -> 
         (regclass(table), dataset.time_column, dataset.unit.months, dataset.unit.days, dataset.unit.hours),
     )
     before = dataset.key.index(dataset.time_column)
-    # A segment is one series, the key's columns before the time; what follows the time only breaks ties.
+    # A segment is one series, identified by the key columns before the time. Later key columns only break ties.
     segment, order = dataset.key[:before], dataset.key[before:]
     options = sql.SQL("timescaledb.enable_columnstore, timescaledb.orderby = {}").format(sql.Literal(_listed(order)))
     if segment:
         options += sql.SQL(", timescaledb.segmentby = {}").format(sql.Literal(_listed(segment)))
     execute(connection, sql.SQL("ALTER TABLE {} SET ({})").format(identifier(table), options))
-    # By statement, on the hypertable: before 2.29 a frozen columnstore chunk still lets a DELETE through, and a row
-    # for a range without a unit would make a chunk that nobody knows of. Applications write to the hot table.
+    # A statement trigger on the hypertable: before 2.29 a frozen columnstore chunk still allows DELETE, and a row
+    # outside any unit would create an unrecorded chunk. Applications write to the hot table.
     execute(
         connection,
         sql.SQL(
@@ -225,7 +228,7 @@ def _create_hypertable(connection: Connection, table: str, dataset: Dataset) -> 
 
 
 def _attach(connection: Connection, dataset: Dataset, unit: Unit, location: str) -> None:
-    """Attach a table as the chunk of exactly the unit's bounds."""
+    """Attach a table as a chunk with exactly the unit's bounds."""
     bounds = [(instant - EPOCH) // timedelta(microseconds=1) for instant in (unit.begin, unit.end)]
     execute(
         connection,
@@ -243,7 +246,7 @@ def _unfreeze(connection: Connection, location: str) -> None:
 
 
 def _is_columnstore(connection: Connection, location: str) -> bool:
-    """Ask the server, not the ledger: a move may have packed the chunk and stopped before its commit."""
+    """Query the server, not the ledger: a move may have compressed the chunk and stopped before its commit."""
     return bool(
         fetch_value(
             connection,

@@ -1,8 +1,4 @@
-"""Read and write the documents of whole collections as raw BSON, and make, rename and remove collections.
-
-Does not: decide anything; `backup/mongo/take.py` reads with it, `replay.py` and `backup/mongo/restore.py`
-write.
-"""
+"""Dump and load whole collections as raw BSON, and create, rename and drop them, for backups and restores."""
 
 from __future__ import annotations
 
@@ -25,30 +21,30 @@ from tiering.stores.mongo.server.connection import MAJORITY, MongoServer, split_
 
 BATCH_DOCUMENTS = 2000
 _WRITE_DOCUMENTS, _WRITE_BYTES = 1000, 16 << 20
-_GONE = (26, 43, 175, 237)
-"""Codes of a server whose cursor lost its collection: no such namespace, cursor not found or killed, plan killed."""
+_DROPPED_CODES = (26, 43, 175, 237)
+"""Error codes of a cursor whose collection was dropped: namespace or cursor not found, cursor or query plan killed."""
 
 AT_THE_END = ("validator", "validationLevel", "validationAction", "expireAfterSeconds", "changeStreamPreAndPostImages")
-"""Options that would refuse, remove or copy documents while they are loaded."""
-_SERVERS_OWN = ("uuid", "autoIndexId", "temp", "recordIdsReplicated")
-"""What a server says of a collection, and does not take when one is made."""
-_INDEX_NOTES = ("ns", "background", "entryFormat", "multikey")
-"""The same for an index. The last two are in oplog archives written from SecantusDB."""
+"""Options that would reject, expire or copy documents during a load, and are therefore set afterwards."""
+_READ_ONLY_OPTIONS = ("uuid", "autoIndexId", "temp", "recordIdsReplicated")
+"""Collection options that the server reports but `create` does not accept."""
+_READ_ONLY_INDEX_FIELDS = ("ns", "background", "entryFormat", "multikey")
+"""The same for indexes. The last two occur in oplog archives from SecantusDB."""
 
 _EMPTY_TIMESTAMP = bytes([edit.TIMESTAMP]) + bytes(8)
-"""In a document that is inserted or replaced, MongoDB puts its own time in the place of a field with this value."""
+"""On insert or replace, MongoDB overwrites a field that has this value with the current time."""
 _MAYBE_EMPTY_TIMESTAMP = re.compile(rb"\x11[^\0\x11]*\0{9}")
 
 
 class CollectionDropped(Exception):
-    """The collection was dropped while it was read."""
+    """The collection was dropped while it was being read."""
 
 
 def documents(server: MongoServer, namespace: str) -> Iterator[RawBatch]:
-    """Read a collection in natural order, as a majority has it; that is no snapshot.
+    """Read a collection in natural order with majority read concern. This is not a snapshot.
 
     Raises:
-        CollectionDropped: that happened meanwhile.
+        CollectionDropped: the collection was dropped during the read.
     """
     source = server.collection(namespace).with_options(read_concern=ReadConcern("majority"))
     with mapped("dump", namespace):
@@ -57,16 +53,16 @@ def documents(server: MongoServer, namespace: str) -> Iterator[RawBatch]:
                 for data in raw(cursor):
                     yield RawBatch.from_bytes(data)
         except OperationFailure as exc:
-            if exc.code in _GONE:
+            if exc.code in _DROPPED_CODES:
                 raise CollectionDropped(namespace) from None
             raise
 
 
 def insert(server: MongoServer, namespace: str, batch: RawBatch) -> list[Element]:
-    """Insert documents in their order; return the `_id`s of those that were there already, which stay as they are.
+    """Insert documents in order; return the `_id`s that already existed, whose documents are left unchanged.
 
     Raises:
-        PermanentError: the server refuses one.
+        PermanentError: the server rejects a document.
     """
     existing: list[Element] = []
     target = server.collection(namespace).with_options(codec_options=DEFAULT_RAW_BSON_OPTIONS)
@@ -84,7 +80,7 @@ def insert(server: MongoServer, namespace: str, batch: RawBatch) -> list[Element
 
 
 def write(server: MongoServer, namespace: str, puts: Mapping[Element, bytes], removed: Sequence[Element]) -> None:
-    """Make documents what they are to be, whatever they were, and remove others."""
+    """Upsert the documents in `puts` and delete those in `removed`."""
     target = server.collection(namespace).with_options(codec_options=DEFAULT_RAW_BSON_OPTIONS)
     removals: list[Any] = [DeleteOne(with_id(identity)) for identity in removed]
     requests = removals + [_replacement(identity, document) for identity, document in puts.items()]
@@ -94,7 +90,7 @@ def write(server: MongoServer, namespace: str, puts: Mapping[Element, bytes], re
 
 
 def find(server: MongoServer, namespace: str, wanted: Sequence[Element]) -> dict[Element, bytes]:
-    """Read those of the documents with these `_id`s that are there."""
+    """Read the documents with these `_id`s. Missing ones are skipped."""
     by_id: dict[Element, bytes] = {}
     source = server.collection(namespace)
     with mapped("read", namespace):
@@ -108,33 +104,33 @@ def find(server: MongoServer, namespace: str, wanted: Sequence[Element]) -> dict
 
 
 def create(server: MongoServer, namespace: str, options: Mapping[str, Any]) -> None:
-    """Make a collection or view; what would refuse or remove documents is left for later."""
+    """Create a collection or view, without the options that `set_late_options` applies after the load."""
     database, name = split_namespace(namespace)
-    wanted = {key: value for key, value in options.items() if key not in (*AT_THE_END, *_SERVERS_OWN)}
+    wanted = {key: value for key, value in options.items() if key not in (*AT_THE_END, *_READ_ONLY_OPTIONS)}
     with mapped("create", namespace):
         server.database(database).command("create", name, **wanted)
 
 
 def drop(server: MongoServer, namespace: str) -> None:
-    """Remove a collection with its indexes, if it is there."""
+    """Drop a collection and its indexes, if it exists."""
     with mapped("drop", namespace):
         server.collection(namespace).drop()
 
 
 def drop_database(server: MongoServer, name: str) -> None:
-    """Remove a database, if it is there."""
+    """Drop a database, if it exists."""
     with mapped("drop", name):
         server.client.drop_database(name)
 
 
 def clear(server: MongoServer) -> None:
-    """Remove every database of the users."""
+    """Drop every user database."""
     for name in server.databases():
         drop_database(server, name)
 
 
 def rename(server: MongoServer, old: str, new: str) -> None:
-    """Give a collection another name, perhaps in another database, in place of one that has it."""
+    """Rename a collection, possibly into another database, replacing any collection with the new name."""
     with mapped("rename", old):
         server.client.admin.command("renameCollection", old, to=new, dropTarget=True, writeConcern=MAJORITY.document)
 
@@ -142,31 +138,31 @@ def rename(server: MongoServer, old: str, new: str) -> None:
 def create_indexes(
     server: MongoServer, namespace: str, indexes: Sequence[Mapping[str, Any]], options: Mapping[str, Any]
 ) -> None:
-    """Build indexes, as a server lists them, of a collection with these options."""
+    """Build indexes, given as the server lists them, on a collection with these options."""
     if indexes:
         database, name = split_namespace(namespace)
-        specs = [{k: v for k, v in index.items() if k not in _INDEX_NOTES} for index in indexes]
-        if "collation" in options:  # listed without one it compares bytes; made without one it gets the collection's
+        specs = [{k: v for k, v in index.items() if k not in _READ_ONLY_INDEX_FIELDS} for index in indexes]
+        if "collation" in options:  # listed without one, an index is binary; created without, it inherits one
             specs = [{"collation": {"locale": "simple"}} | spec for spec in specs]
         with mapped("build indexes", namespace):
             server.database(database).command("createIndexes", name, indexes=specs)
 
 
 def set_late_options(server: MongoServer, namespace: str, options: Mapping[str, Any]) -> None:
-    """Set those of a collection's options that `create` left out."""
+    """Set the collection options that `create` left out."""
     if late := {key: options[key] for key in AT_THE_END if key in options}:
         modify(server, namespace, late)
 
 
 def modify(server: MongoServer, namespace: str, options: Mapping[str, Any]) -> None:
-    """Change options of a collection."""
+    """Change a collection's options."""
     database, name = split_namespace(namespace)
     with mapped("set options", namespace):
         server.database(database).command("collMod", name, **options)
 
 
 def _replacement(identity: Element, document: bytes) -> ReplaceOne[RawBSONDocument] | UpdateOne:
-    """Replace a document. A pipeline is slower, and alone takes names that begin with $ and empty timestamps."""
+    """Return the upsert of a document. Names starting with $ and empty timestamps need the slower pipeline form."""
     has_dollar = b"$" in document and any(name.startswith(b"$") for name in edit.split(document))
     if has_dollar or _has_empty_timestamp(document):
         return UpdateOne(with_id(identity), [{"$replaceWith": {"$literal": RawBSONDocument(document)}}], upsert=True)
@@ -181,5 +177,5 @@ def _known(exc: BulkWriteError, part: Sequence[bytes]) -> list[Element]:
     details: dict[str, Any] = dict(exc.details or {})
     failed = details.get("writeErrors") or []
     if details.get("writeConcernErrors") or any(error.get("code") != DUPLICATE_KEY for error in failed):
-        raise exc  # an election or a full disk is told as such, and says nothing of a backup
+        raise exc  # an election or a full disk must not be reported as a bad backup
     return ids(RawBatch.from_documents([part[int(error["index"])] for error in failed]))

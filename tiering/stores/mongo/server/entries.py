@@ -1,10 +1,8 @@
-"""Entries of MongoDB's oplog: their positions, and what each of them says; the entries themselves stay raw BSON.
+"""Parse oplog entries and their positions. The entries themselves stay raw BSON.
 
-Does not: read them from a server (`oplog.py`) or carry them out (`replay.py`).
-
-Archives that earlier releases wrote from SecantusDB differ from mongod's, and must stay readable: each statement of a
-transaction is an entry of its own under one common `ts` (mongod writes one `applyOps`), a transaction may be stored
-after entries with a later `ts`, and an update lists dotted paths.
+Archives that earlier releases wrote from SecantusDB differ from mongod's and must stay readable. Each statement of a
+transaction is a separate entry with a common `ts` (mongod writes one `applyOps`), a transaction may be stored after
+entries with a later `ts`, and updates list dotted paths.
 """
 
 from __future__ import annotations
@@ -24,7 +22,7 @@ INCREMENT_MAX = 2**32 - 1
 
 @dataclass(frozen=True, slots=True, order=True)
 class Position:
-    """A moment of the oplog: seconds since 1970 and a count within the second."""
+    """An oplog timestamp: seconds since 1970 and a counter within the second."""
 
     seconds: int
     increment: int
@@ -34,7 +32,7 @@ class Position:
 
     @classmethod
     def parse(cls, text: str) -> Position:
-        """Read what `str` writes; ValueError for anything else."""
+        """Parse the output of `str`; ValueError for anything else."""
         seconds, comma, increment = text.partition(",")
         if not (comma and seconds.isdecimal() and increment.isdecimal()):
             raise ValueError(f"not seconds,increment: {text!r}")
@@ -42,14 +40,14 @@ class Position:
 
     @property
     def following(self) -> Position:
-        """Return the least position behind this one."""
+        """The smallest position after this one."""
         if self.increment < INCREMENT_MAX:
             return Position(self.seconds, self.increment + 1)
         return Position(self.seconds + 1, 0)
 
     @property
     def preceding(self) -> Position:
-        """Return the greatest position before this one."""
+        """The largest position before this one."""
         if self.increment:
             return Position(self.seconds, self.increment - 1)
         return Position(self.seconds - 1, INCREMENT_MAX)
@@ -57,19 +55,19 @@ class Position:
 
 @dataclass(frozen=True, slots=True)
 class Entry:
-    """One entry.
+    """One oplog entry.
 
     Attributes:
         position: its `ts`.
         wall: when it was written, by the server's clock.
-        kind: `i`, `u`, `d`, `c` (a command) or `n` (nothing).
-        namespace: database and collection; of a command `<database>.$cmd`.
-        change: `o`, apart.
-        document: `o` as it came.
-        target: `o2`, apart: which document.
-        uuid: of the collection; empty if not told.
-        transaction: session and number of the transaction it belongs to; empty if to none.
-        continues: an earlier entry of the same transaction has to be there.
+        kind: `i`, `u`, `d`, `c` (command) or `n` (no-op).
+        namespace: database and collection; `<database>.$cmd` for a command.
+        change: the fields of `o`.
+        document: `o` as raw BSON.
+        target: the fields of `o2`, which identify the document.
+        uuid: the collection's UUID; empty if absent.
+        transaction: the session id and transaction number; empty outside a transaction.
+        continues: whether an earlier entry of the same transaction must exist.
     """
 
     position: Position
@@ -85,20 +83,20 @@ class Entry:
 
     @property
     def database(self) -> str:
-        """Return the part of the namespace before the first dot."""
+        """The part of the namespace before the first dot."""
         return self.namespace.partition(".")[0]
 
     @property
     def document_id(self) -> Element:
-        """Return the `_id` of the document it is about; CorruptCopy where it names none."""
+        """The `_id` of the affected document; CorruptCopy if the entry has none."""
         identity = self.target.get(b"_id") or self.change.get(b"_id")
         if identity is None:
-            raise CorruptCopy("read oplog", str(self.position), f"{self.kind} in {self.namespace} names no _id")
+            raise CorruptCopy("read oplog", str(self.position), f"{self.kind} in {self.namespace} has no _id")
         return identity
 
 
 def positions(batch: RawBatch) -> list[Position]:
-    """Return the positions of raw entries; CorruptCopy where one has no `ts`."""
+    """Return the positions of raw entries; CorruptCopy if one has no `ts`."""
     cells = locate(batch, ["ts"])
     if len(batch) and not (cells.kinds[0] == edit.TIMESTAMP).all():
         raise CorruptCopy("read oplog", f"{len(batch)} entries", "one has no ts")
@@ -107,26 +105,26 @@ def positions(batch: RawBatch) -> list[Position]:
 
 
 def parse(raw: bytes) -> Entry:
-    """Take one raw entry apart; CorruptCopy where it is none."""
+    """Parse one raw entry; CorruptCopy if it is not an oplog entry."""
     fields = edit.split(raw)
     if b"ts" not in fields or fields[b"ts"][0] != edit.TIMESTAMP or b"op" not in fields:
-        raise CorruptCopy("read oplog", f"{len(raw)} bytes", "no entry of an oplog")
+        raise CorruptCopy("read oplog", f"{len(raw)} bytes", "not an oplog entry")
     return _entry(fields, _position(fields[b"ts"][1:]), wall_of(fields), _transaction(fields))
 
 
 def is_command(raw: bytes, name: bytes) -> bool:
-    """Tell whether a raw entry is this command. Most are of documents, and need not be taken apart for it."""
+    """Return whether a raw entry is the given command, without parsing most other entries."""
     return name + b"\0" in raw and (entry := parse(raw)).kind == "c" and name in entry.change
 
 
 def inner(outer: Entry, operations: Element) -> Iterator[Entry]:
-    """Take the operations of an `applyOps` apart; they have its position and time."""
+    """Yield the operations of an `applyOps`, each with the outer entry's position and time."""
     for operation in edit.items(operations):
         yield _entry(edit.split(operation[1:]), outer.position, outer.wall, b"")
 
 
 def wall_of(fields: Fields) -> datetime | None:
-    """Read the time an entry was written."""
+    """Return an entry's wall-clock time."""
     wall = fields.get(b"wall")
     if wall is None or wall[0] != edit.DATE:
         return None
@@ -134,26 +132,26 @@ def wall_of(fields: Fields) -> datetime | None:
 
 
 def wall_of_raw(raw: bytes) -> datetime | None:
-    """Read the time a raw entry was written."""
+    """Return a raw entry's wall-clock time."""
     return wall_of(edit.split(raw))
 
 
 def merged(batches: Iterable[bytes]) -> list[tuple[Position, bytes]]:
-    """Put raw entries of overlapping stretches in order, those of one position as they came, and each once."""
+    """Merge overlapping oplog ranges into position order, without duplicates. Ties keep their stored order."""
     by_position: dict[Position, list[bytes]] = {}
     for data in batches:
         in_batch: dict[Position, list[bytes]] = {}
         batch = RawBatch.from_bytes(data)
         for position, raw in zip(positions(batch), batch.documents(), strict=True):
             in_batch.setdefault(position, []).append(raw)
-        # Entries of one position are of one transaction, and were stored together.
+        # Entries with the same position belong to one transaction and were stored together.
         for position, raws in in_batch.items():
             by_position.setdefault(position, raws)
     return [(position, raw) for position in sorted(by_position) for raw in by_position[position]]
 
 
 def touched(entries: Iterable[bytes]) -> set[tuple[str, Element]]:
-    """Return namespace and `_id` of every document that raw entries are about."""
+    """Return the namespace and `_id` of every document that raw entries affect."""
     documents: set[tuple[str, Element]] = set()
     for raw in entries:
         outer = parse(raw)
@@ -165,7 +163,7 @@ def touched(entries: Iterable[bytes]) -> set[tuple[str, Element]]:
 
 
 def joined(entries: Sequence[tuple[Position, bytes]]) -> bytes:
-    """Lay raw entries end to end, as they are stored."""
+    """Concatenate raw entries, as they are stored."""
     return b"".join(raw for _, raw in entries)
 
 
@@ -188,12 +186,12 @@ def _entry(fields: Fields, position: Position, wall: datetime | None, transactio
 
 
 def _transaction(fields: Fields) -> bytes:
-    # A large insertMany is logged in pieces that look like those of a transaction, and stand alone.
-    # Source: mongodb/mongo, src/mongo/db/repl/oplog_entry.idl, kApplyOpsAppliedSeparately.
+    # A large insertMany is logged in pieces that look like a transaction's but are applied separately. Source:
+    # mongodb/mongo, src/mongo/db/repl/oplog_entry.idl, kApplyOpsAppliedSeparately.
     stands_alone = fields.get(b"multiOpType", b"")[1:5] == b"\1\0\0\0"
     if stands_alone or b"lsid" not in fields or b"txnNumber" not in fields:
         return b""
-    # Of a session the id alone: MongoDB adds the user's digest in some places only.
+    # Only the session's id: MongoDB adds the user digest to some entries but not to others.
     return edit.split(fields[b"lsid"][1:]).get(b"id", b"") + fields[b"txnNumber"]
 
 

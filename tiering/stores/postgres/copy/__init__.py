@@ -1,4 +1,4 @@
-"""PostgreSQL ↔ Arrow by binary COPY: what other packages use of these modules."""
+"""Move rows between PostgreSQL and Arrow with binary COPY. Start with `read.py` and `write.py`."""
 
 from __future__ import annotations
 

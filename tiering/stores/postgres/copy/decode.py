@@ -1,7 +1,7 @@
 # mypy: disallow-untyped-defs=False, disallow-untyped-calls=False
-"""Numba kernels: rows of PostgreSQL's binary COPY into columns, without Python per row.
+"""Numba kernels that decode rows of PostgreSQL's binary COPY format into columns.
 
-The kernels only move bits. What they mean (types, errors, Arrow) is `read.py`'s business.
+The kernels only move bits; `read.py` handles types, errors and Arrow.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from tiering.stores.native.memory import (
 )
 from tiering.stores.postgres.copy.receive import MESSAGE, next_message, release
 
-# How a column's bytes become a value.
+# Wire formats of columns.
 WIRE_INT, WIRE_TIMESTAMP, WIRE_DATE, WIRE_DECIMAL, WIRE_WIDE, WIRE_BYTES = range(6)
 # Why decode_rows returned.
 FULL, ENDED, FAILED, MALFORMED, INEXACT = range(5)
@@ -37,15 +37,15 @@ NUMERIC_NEGATIVE = 0x4000
 NUMERIC_SPECIAL = 0xC000
 _HEADER_BYTES = 19
 _TEN = np.array([10**i for i in range(19)], np.int64)
-# Divisions are the dearest that a row of numbers costs: the quotients are kept, or a multiplication finds them.
+# Division is the most expensive step in decoding numerics, so quotients are precomputed or found by multiplication.
 _SCALED_MAX = np.array([(10**18 - 1) // 10**i for i in range(19)], np.int64)
 _INVERSE = np.array([-(-(2**32) // 10**i) for i in range(4)], np.int64)
-"""(group * _INVERSE[i]) >> 32 is group // 10**i for every group of four digits."""
+"""(group * _INVERSE[i]) >> 32 equals group // 10**i for every four-digit group."""
 
 
 @compiled
 def _read_decimal(at, scale):
-    """Read a finite numeric of at most 18 digits as an integer of `scale`; False when it does not fit."""
+    """Read a finite numeric of at most 18 digits as an unscaled integer; also return whether it fits."""
     count, weight = np.int64(load_be16(at)), np.int64(load_be16(at + 2))
     value = np.int64(0)
     if count == 0:
@@ -61,7 +61,7 @@ def _read_decimal(at, scale):
             return value, False
         value *= _TEN[exponent]
     else:
-        # The last group reaches beyond the scale: its low digits must be zero.
+        # The last group extends beyond the scale, so its low digits must be zero.
         if exponent < -3 or value > _SCALED_MAX[4 + exponent]:
             return value, False
         last = np.int64(load_be16(at + 8 + 2 * whole))
@@ -85,7 +85,7 @@ def _multiply_add(limbs, factor, addend):
 
 @compiled
 def _read_wide(at, scale, limbs):
-    """Read a finite numeric of at most 38 digits into four 32-bit limbs, two's complement; False: no fit."""
+    """Read a finite numeric of at most 38 digits into four 32-bit limbs (two's complement); return whether it fits."""
     count, weight = np.int64(load_be16(at)), np.int64(load_be16(at + 2))
     limbs[:] = 0
     fits = True
@@ -125,7 +125,7 @@ def _read_int(at, length):
 
 @compiled
 def _decode_row(at, end, row, wire, scale, slot, values, extra, valid, heap, special, state, limbs):
-    """Decode the fields of one row that begin at `at`; give the address behind it, or minus a reason."""
+    """Decode the fields of the row at `at`; return the address after it, or a negated failure reason."""
     for c in range(wire.size):
         if at + 4 > end:
             return np.int64(-MALFORMED)
@@ -193,9 +193,9 @@ def _decode_row(at, end, row, wire, scale, slot, values, extra, valid, heap, spe
 
 @compiled
 def decode_rows(source, state, wire, scale, slot, values, extra, valid, heap, special, limbs):
-    """Fetch and decode rows until the batch is full or the stream ends; the state vector carries on.
+    """Receive and decode rows until the batch is full or the stream ends. `state` persists between calls.
 
-    A row that the heap has no room for stays pending: the caller takes the batch, or grows the heap.
+    A row that does not fit in the heap stays pending, and the caller takes the batch or grows the heap.
     """
     capacity = values.shape[1]
     while True:
@@ -262,7 +262,7 @@ def _same(a, b, length):
         a += 8
         b += 8
         length -= 8
-    for i in range(length):  # noqa: SIM110 - numba compiles no generators here
+    for i in range(length):  # noqa: SIM110 - numba cannot compile a generator here
         if load_u8(a + i) != load_u8(b + i):
             return False
     return True
@@ -270,10 +270,10 @@ def _same(a, b, length):
 
 @compiled
 def encode_words(heap, starts, lengths, valid, count, codes, table, words, word_ends, used):
-    """Replace values by codes of a growing dictionary; False when it has no room (then drop the codes).
+    """Encode values with a growing dictionary. Return False if it is full; the codes are then invalid.
 
-    Args: `table` is an open-addressing hash of size 2**n holding code + 1; `words` and `word_ends` hold
-    the dictionary; `used` = [word count, byte count].
+    `table` is an open-addressing hash table of size 2**n that holds code + 1. `words` and `word_ends` hold the
+    dictionary, and `used` is [word count, byte count].
     """
     mask = np.uint64(table.size - 1)
     source, target = np.int64(heap.ctypes.data), np.int64(words.ctypes.data)
@@ -312,7 +312,7 @@ def encode_words(heap, starts, lengths, valid, count, codes, table, words, word_
 
 @compiled
 def gather_bytes(heap, starts, lengths, valid, count, offsets, out):
-    """Lay the values of one column end to end, as Arrow's variable-size layout wants them."""
+    """Concatenate the values of one column in Arrow's variable-size layout."""
     source, target = np.int64(heap.ctypes.data), np.int64(out.ctypes.data)
     at = np.int64(0)
     for row in range(count):

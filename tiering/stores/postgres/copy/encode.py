@@ -1,5 +1,5 @@
 # mypy: disallow-untyped-defs=False, disallow-untyped-calls=False
-"""Numba kernels: columns into rows of PostgreSQL's binary COPY, and raw COPY bytes from libpq into chunks."""
+"""Numba kernels that encode columns as binary COPY rows, and collect raw COPY data from libpq into chunks."""
 
 from __future__ import annotations
 
@@ -15,14 +15,14 @@ from tiering.stores.native.memory import (
 )
 from tiering.stores.postgres.copy.receive import MESSAGE, next_message, release
 
-# How a value is written.
+# Wire formats of values.
 PUT_1, PUT_2, PUT_4, PUT_8, PUT_NUMERIC, PUT_BYTES, PUT_JSONB = range(7)
 NUMERIC_BYTES_MAX = 8 + 2 * 12
-"""A numeric of up to 38 digits on the wire: header and at most 11 groups."""
+"""Wire size of a numeric of up to 38 digits: the header and at most 11 groups."""
 
 GROUPS_MAX = 12
 DIGITS_SIZE = GROUPS_MAX + 4
-"""Of a number's digits while it is taken apart: its groups, and behind them the four parts of what is left of it."""
+"""Size of the scratch array for splitting a number: its groups, followed by the four limbs of the remainder."""
 
 SPECIAL = 2
 BUFFER, LENGTH, BYTES = range(3)
@@ -30,10 +30,10 @@ BUFFER, LENGTH, BYTES = range(3)
 
 @compiled
 def split_decimal(low, high, scale, digits):
-    """Split an unscaled 128-bit integer into base-10000 groups, highest first, zero groups cut at both ends.
+    """Split an unscaled 128-bit integer into base-10000 groups, highest first, without leading or trailing zeros.
 
     Returns:
-        The group count, the weight (power of 10000) of the first group, and whether it is negative.
+        The group count, the weight (power of 10000) of the first group, and whether the number is negative.
     """
     negative = high < 0
     if negative:
@@ -112,7 +112,7 @@ def _put_numeric(at, value, high, state, scale, digits):
 
 @allocating
 def encode_rows(put, scale, values, extra, state, out):
-    """Write all rows of a matrix; give the byte count. The caller has made room for the longest case."""
+    """Encode all rows of a matrix and return the byte count. `out` must be large enough for the worst case."""
     begin = np.int64(out.ctypes.data)
     at = begin
     digits = np.zeros(DIGITS_SIZE, np.int64)
@@ -157,10 +157,10 @@ def encode_rows(put, scale, values, extra, state, out):
 
 @compiled
 def fill_chunk(source, state, chunk):
-    """Copy messages of a COPY OUT stream into a chunk until one has no room.
+    """Copy messages of a COPY OUT stream into a chunk until one does not fit.
 
     Returns:
-        1: the chunk is full (a message may wait in `state`), 0: the stream has ended, -1: it failed.
+        1 if the chunk is full (a message may be pending in `state`), 0 at the end of the stream, -1 on failure.
     """
     state[BYTES] = 0
     while True:

@@ -1,11 +1,11 @@
 # mypy: disallow-untyped-defs=False, disallow-untyped-calls=False
-"""Numba kernels: PostgreSQL's extended (64-bit, seeded) hashes over columns of a `Matrix`.
+"""Numba kernels that compute PostgreSQL's extended (64-bit, seeded) hashes over the columns of a `Matrix`.
 
-Most values are hashed from a few bytes. Those are first laid into three words each, and then hashed side by side in
-the processor's vectors; long texts and numbers, NaN and zero go one by one.
+Most values are only a few bytes long. These are packed into three words each and hashed with SIMD instructions. Long
+strings, long numbers, NaN and zero are hashed individually.
 
-Written from the published algorithm: Bob Jenkins, "lookup3.c", 2006 (public domain), of which PostgreSQL keeps
-the last two of three words. Source: https://burtleburtle.net/bob/c/lookup3.c
+Written from the published algorithm: Bob Jenkins, "lookup3.c", 2006 (public domain), of which PostgreSQL keeps the last
+two of three words. Source: https://burtleburtle.net/bob/c/lookup3.c
 """
 
 from __future__ import annotations
@@ -21,15 +21,15 @@ from tiering.stores.postgres.copy.encode import DIGITS_SIZE, GROUPS_MAX, split_d
 HASH_INT4, HASH_INT8, HASH_BITS4, HASH_BITS8, HASH_NUMERIC, HASH_BYTES = range(6)
 _SPECIAL = 2
 _LONG = 0
-"""Instead of a value's length in bytes: it is hashed by itself."""
+"""In place of a length, marks a value that is hashed individually."""
 
 _ALIGNED_MAX = 9_000_000_000_000_000
-"""Times a thousand it still is a word."""
+"""Below this, a value times 1,000 still fits in 64 bits."""
 
 
 @compiled
 def _hash_numeric(low, high, state, scale, digits, packed, seed):
-    """Hash the base-10000 groups, then join the weight; NaN gives the seed and zero the seed less one."""
+    """Hash the base-10000 groups and XOR the weight. NaN hashes to the seed, and zero to the seed minus one."""
     if state == _SPECIAL:
         return seed
     count, weight, negative = split_decimal(low, high, scale, digits)
@@ -44,7 +44,7 @@ def _hash_numeric(low, high, state, scale, digits, packed, seed):
 
 @compiled
 def _swap(value, size):
-    """Reverse the bytes of a 4- or 8-byte integer: floats are hashed in network order."""
+    """Reverse the bytes of a 4- or 8-byte integer: floats are hashed in network byte order."""
     swapped = uint64(0)
     bits = uint64(value)
     for _ in range(size):
@@ -54,8 +54,8 @@ def _swap(value, size):
 
 
 @compiled
-def _lay_numeric(value, scale):
-    """Lay a number's base-10000 groups into words, the highest first; give their bytes and the first one's weight."""
+def _pack_numeric(value, scale):
+    """Pack a number's base-10000 groups into words, highest first; return them with their length and weight."""
     low, high, count, groups = uint64(0), uint64(0), np.int64(0), np.int64(0)
     if -_ALIGNED_MAX < value < _ALIGNED_MAX:
         rest = uint64(abs(value))
@@ -77,8 +77,8 @@ def _lay_numeric(value, scale):
 
 
 @compiled
-def _lay_bytes(at, length):
-    """Lay a short text into words, zeros behind it."""
+def _pack_bytes(at, length):
+    """Pack a short string into zero-padded words."""
     low, high = uint64(0), uint64(0)
     for i in range(min(length, 8)):
         low |= uint64(load_u8(at + i)) << uint64(8 * i)
@@ -88,8 +88,8 @@ def _lay_bytes(at, length):
 
 
 @compiled
-def _lay(kind, scale, values, extra, state, seeds, lengths, words, own_seeds, weights):
-    """Lay a column's values into words; those that are too long for that, and nulls, are `_LONG`."""
+def _pack(kind, scale, values, extra, state, seeds, lengths, words, own_seeds, weights):
+    """Pack a column's values into words. Nulls and values that are too long are marked `_LONG`."""
     before, length_before, low, high = np.int64(0), np.int64(-1), uint64(0), uint64(0)
     for row in range(values.size):
         value, length, weight, seed = values[row], np.int64(4), np.int64(0), seeds[row]
@@ -101,14 +101,14 @@ def _lay(kind, scale, values, extra, state, seeds, lengths, words, own_seeds, we
         elif kind == HASH_NUMERIC:
             length = np.int64(_LONG)
             if state[row] != _SPECIAL and extra[row] == value >> 63:
-                low, high, length, weight = _lay_numeric(value, scale)
+                low, high, length, weight = _pack_numeric(value, scale)
                 seed = ~seed if value < 0 else seed
         elif kind == HASH_BYTES:
             length = extra[row]
             if length > SHORT_BYTES_MAX or state[row] == 0:
                 length = np.int64(_LONG)
-            elif value != before or length != length_before:  # of sorted rows many have their neighbour's text
-                low, high = _lay_bytes(value, length)
+            elif value != before or length != length_before:  # sorted rows often repeat the previous string
+                low, high = _pack_bytes(value, length)
                 before, length_before = value, length
         else:
             length = np.int64(8 if kind == HASH_BITS8 else 4)
@@ -122,8 +122,8 @@ def _lay(kind, scale, values, extra, state, seeds, lengths, words, own_seeds, we
 
 
 @compiled
-def _hash_side_by_side(lengths, words, seeds, weights, hashes):
-    """Hash what was laid into words. Nothing here depends on another row, or the compiler makes no vectors of it."""
+def _hash_vectorised(lengths, words, seeds, weights, hashes):
+    """Hash the packed words. Rows must stay independent of each other, or the compiler cannot vectorise the loop."""
     for row in range(lengths.size):
         hashed = hash_words(lengths[row], words[0, row], words[1, row], words[2, row], seeds[row])
         hashes[row] = hashed ^ weights[row]
@@ -131,7 +131,7 @@ def _hash_side_by_side(lengths, words, seeds, weights, hashes):
 
 @compiled
 def _hash_long(kind, scale, values, extra, state, seeds, lengths, digits, packed, hashes):
-    """Hash the values that found no room in words."""
+    """Hash the values that were too long to pack."""
     for row in range(values.size):
         if lengths[row] == _LONG and state[row] != 0:
             if kind == HASH_NUMERIC:
@@ -153,8 +153,8 @@ def hash_rows(kinds, scales, keys, is_key, values, extra, state, counts, sums):
         is_seed = place < keys.size
         if is_seed or not is_key[c]:
             kind, scale = kinds[c], scales[c]
-            _lay(kind, scale, values[c], extra[c], state[c], seeds, lengths, words, own_seeds, weights)
-            _hash_side_by_side(lengths, words, own_seeds, weights, hashes)
+            _pack(kind, scale, values[c], extra[c], state[c], seeds, lengths, words, own_seeds, weights)
+            _hash_vectorised(lengths, words, own_seeds, weights, hashes)
             _hash_long(kind, scale, values[c], extra[c], state[c], seeds, lengths, digits, packed, hashes)
         if is_seed:
             for row in range(rows):

@@ -1,7 +1,7 @@
-"""COPY through libpq's C functions, on a connection that psycopg2 has opened.
+"""Run COPY through libpq's C functions, on a connection that psycopg2 opened.
 
-psycopg2 keeps authentication, TLS and settings; the rows never become Python objects. The functions are
-those of the very library that psycopg2 has loaded, found through its extension module.
+psycopg2 handles authentication, TLS and settings; the rows never become Python objects. The functions come from the
+same libpq that psycopg2 loaded, resolved through its extension module.
 
 Source: https://www.psycopg.org/docs/connection.html#connection.pgconn_ptr
 """
@@ -25,7 +25,7 @@ from tiering.stores.postgres.connection import SESSION, family_of, mapped
 from tiering.stores.postgres.copy import receive
 
 _OF_TEXT = ("client_encoding", "TimeZone", "DateStyle", "IntervalStyle", "extra_float_digits", "bytea_output")
-"""Settings of our sessions that the text form of values depends on."""
+"""The session settings that affect the text form of values."""
 _COMMAND_OK, _TUPLES_OK, _COPY_OUT, _COPY_IN = 1, 2, 3, 4
 _CONNECTION_OK = 0
 _SQLSTATE = ord("C")
@@ -58,9 +58,9 @@ _CALLED = {receive.GET: _lib.PQgetCopyData, receive.FREE: _lib.PQfreemem, receiv
 
 
 class CopyStream:
-    """One COPY in progress. Leave it by `finish`; `copying` closes the connection on any other way out.
+    """One COPY in progress, with exclusive use of its connection.
 
-    Nobody else may use the connection meanwhile.
+    End it with `finish`; on any other exit, `copying` closes the connection.
     """
 
     def __init__(self, connection: Connection, operation: str, subject: str) -> None:
@@ -71,7 +71,7 @@ class CopyStream:
         self.is_done = False
 
     def source(self) -> Any:
-        """Describe the stream for the kernels of `receive.py`."""
+        """Return the `source` array for the kernels in `receive.py`."""
         slots = np.zeros(receive.SOURCE_SIZE, np.int64)
         for slot, function in _CALLED.items():
             slots[slot] = ctypes.cast(function, _pointer).value or 0
@@ -79,10 +79,10 @@ class CopyStream:
         return slots
 
     def start(self, statement: str, is_out: bool) -> None:
-        """Send the COPY statement, and wait until the server begins. Ctrl-C ends that.
+        """Send the COPY statement and wait until the server starts it. Ctrl-C interrupts the wait.
 
         Raises:
-            TieringError: the server refused it, or is gone.
+            TieringError: the server rejected the statement, or the connection broke.
         """
         if not _send_query(self.address, statement.encode()):
             raise self.error(None)
@@ -92,14 +92,14 @@ class CopyStream:
                 status = _result_status(result)
                 if status == (_COPY_OUT if is_out else _COPY_IN):
                     return
-                if status != _TUPLES_OK:  # BASE_BACKUP tells of its beginning first
+                if status != _TUPLES_OK:  # BASE_BACKUP first returns its start position
                     raise self.error(result)
             finally:
                 _clear(result)
 
     def _wait_result(self) -> int | None:
-        """Wait as Python can, which alone hears signals, and not as libpq does."""
-        arrival = select.poll()  # `select.select` refuses sockets beyond the 1,024th
+        """Wait for a result in Python, which handles signals, rather than in libpq."""
+        arrival = select.poll()  # `select.select` rejects descriptors from 1,024 up
         arrival.register(self.socket, select.POLLIN)
         while _is_busy(self.address):
             arrival.poll()
@@ -108,22 +108,22 @@ class CopyStream:
         return _get_result(self.address)  # type: ignore[no-any-return]
 
     def put(self, address: int, length: int) -> None:
-        """Send bytes of a COPY IN stream, in pieces that libpq takes; StoreUnavailable where the connection broke."""
+        """Send COPY IN data in pieces that libpq accepts; StoreUnavailable if the connection broke."""
         piece = 1 << 30
         for begin in range(0, length, piece):
             if _put_copy_data(self.address, address + begin, min(piece, length - begin)) != 1:
                 raise self.error(None)
 
     def end_input(self) -> None:
-        """Say that a COPY IN stream is complete; StoreUnavailable where the connection broke."""
+        """End a COPY IN stream; StoreUnavailable if the connection broke."""
         if _put_copy_end(self.address, None) != 1:
             raise self.error(None)
 
     def finish(self) -> int:
-        """Wait for the command to complete and give the rows that the server counted.
+        """Wait for the command to complete and return the server's row count.
 
         Raises:
-            TieringError: the command failed, even if only at its end.
+            TieringError: the command failed, possibly only at its end.
         """
         rows: int | None = None
         failure: TieringError | None = None
@@ -142,17 +142,19 @@ class CopyStream:
         if failure is not None:
             raise failure
         self.is_done = True
-        assert rows is not None  # else `failure` was set
+        assert rows is not None  # otherwise `failure` was set
         return rows
 
     def error(self, result: int | None) -> TieringError:
-        """Make our error from a result, or from the connection when there is none."""
+        """Return the mapped error of a result, or of the connection if there is no result."""
         state = _result_field(result, _SQLSTATE) if result else None
         is_broken = _status(self.address) != _CONNECTION_OK
         message = (_result_field(result, _PRIMARY) if result and state else None) or _error_message(self.address)
         cause = " ".join((message or b"the connection broke").decode(errors="replace").split())
         if is_broken and not state:
-            return StoreUnavailable(self.operation, self.subject, cause, "Is the server up? `tiering stack status`.")
+            return StoreUnavailable(
+                self.operation, self.subject, cause, "Check that the server is running: `tiering stack status`."
+            )
         family, hint = family_of((state or b"").decode())
         return family(self.operation, self.subject, cause, hint)
 
@@ -161,12 +163,12 @@ class CopyStream:
 def copying(
     connection: Connection, statement: sql.Composable, is_out: bool, operation: str, subject: str
 ) -> Iterator[CopyStream]:
-    """Run one COPY with PostgreSQL's text output set so that it can be read back exactly.
+    """Run one COPY, with session settings under which text output can be read back exactly.
 
-    The connection is left usable after success and closed after anything else, an abandoned iterator included.
+    The connection stays usable after success, and is closed in every other case, including an abandoned iterator.
 
     Raises:
-        TieringError: psycopg2's or libpq's failure, mapped.
+        TieringError: psycopg2's or libpq's error, mapped.
     """
     with mapped(operation, subject):
         prepare_session(connection)
@@ -181,7 +183,7 @@ def copying(
 
 
 def prepare_session(connection: Connection) -> None:
-    """Fix the settings that a value's text form depends on: exact, in UTC, the same on every server."""
+    """Fix the settings that affect the text form of values: exact, in UTC, and the same on every server."""
     settings = {name: SESSION[name] for name in _OF_TEXT} | {"lc_monetary": "C"}
     calls = [sql.SQL("set_config({}, {}, false)").format(sql.Literal(k), sql.Literal(v)) for k, v in settings.items()]
     with connection.cursor() as cursor:

@@ -1,7 +1,7 @@
-"""Arrow batches as plain integer matrices, the form that the encoding and hashing kernels take.
+"""Convert Arrow batches to the integer matrices that the encoding and hashing kernels take.
 
-One row of the matrices per column, in PostgreSQL's terms: days and microseconds since 2000, floats as bits,
-decimals as unscaled 128-bit integers, texts as address and length of their bytes.
+Each column becomes one matrix row, in PostgreSQL's representation: days and microseconds since 2000, floats as bits,
+decimals as unscaled 128-bit integers, and strings as the address and length of their bytes.
 """
 
 from __future__ import annotations
@@ -20,15 +20,15 @@ from tiering.stores.arrow.exact import exact_raw
 from tiering.stores.postgres.copy.decode import UNIX_TO_PG_DAYS, UNIX_TO_PG_MICROSECONDS
 
 NULL, PRESENT, SPECIAL = 0, 1, 2
-"""A cell's state; SPECIAL is a numeric NaN or infinity, whose value is numeric's sign word."""
+"""Cell states. SPECIAL is a numeric NaN or infinity, whose value is the numeric's sign word."""
 
 
 class Matrix:
-    """A batch's columns as integers. Keeps the Arrow buffers alive that its addresses point to.
+    """A batch's columns as integers. Keeps alive the Arrow buffers that its addresses point to.
 
     Raises:
-        SchemaMismatch: a column is missing or has a type that cannot be its kind.
-        CorruptCopy: `_exact` holds something that no export writes.
+        SchemaMismatch: a column is missing or its type does not match its kind.
+        CorruptCopy: `_exact` contains something that no export writes.
     """
 
     def __init__(self, batch: pa.RecordBatch, columns: Sequence[Column]) -> None:
@@ -41,12 +41,14 @@ class Matrix:
         for i, column in enumerate(columns):
             at = batch.schema.get_field_index(column.name)
             if at < 0:
-                raise SchemaMismatch("take rows", column.name, "the column is not in the batch")
+                raise SchemaMismatch("convert rows", column.name, "the column is not in the batch")
             array = batch.column(at)
             try:
                 self._fill(i, column, array)
             except (pa.ArrowException, ValueError, TypeError, AttributeError) as exc:
-                raise SchemaMismatch("take rows", column.name, f"{array.type} is no {column.kind}: {exc}") from exc
+                raise SchemaMismatch(
+                    "convert rows", column.name, f"{array.type} does not match {column.kind}: {exc}"
+                ) from exc
             if array.null_count:
                 self.state[i] = valid_of(array)
         at = batch.schema.get_field_index(EXACT_COLUMN)
@@ -61,7 +63,7 @@ class Matrix:
             self.values[i] = truths(array.fill_null(False))
         elif kind is Kind.DECIMAL:
             if array.type.scale != column.scale:
-                raise TypeError("other scale")
+                raise TypeError("different scale")
             words = _words(array, np.int64)
             if pa.types.is_decimal128(array.type):
                 self.values[i], self.extra[i] = words[::2], words[1::2]
@@ -93,7 +95,7 @@ class Matrix:
             self.values[i], self.extra[i] = self._places(array)
 
     def _places(self, array: pa.Array) -> tuple[Any, Any]:
-        """Give the address and the length of each value of a text or binary array."""
+        """Return the address and length of each value of a string or binary array."""
         count = len(array)
         if pa.types.is_fixed_size_binary(array.type):
             size = array.type.byte_width
@@ -109,7 +111,7 @@ class Matrix:
         return (data.address if data is not None else 0) + offsets[:-1], np.diff(offsets)
 
     def _fill_exact(self, columns: Sequence[Column], exact: pa.Array) -> None:
-        """Put the values of `_exact` in their cells."""
+        """Write the values of `_exact` into their cells."""
         if isinstance(exact, pa.DictionaryArray):
             exact = exact.dictionary_decode()
         places = {c.name: i for i, c in enumerate(columns)}
@@ -121,11 +123,11 @@ class Matrix:
                         self.values[i, row] = exact_raw(columns[i].kind, text)
                         self.state[i, row] = SPECIAL if columns[i].kind is Kind.DECIMAL else PRESENT
             except (ValueError, KeyError, AttributeError) as exc:
-                raise CorruptCopy("take rows", EXACT_COLUMN, f"unreadable: {exc}") from exc
+                raise CorruptCopy("convert rows", EXACT_COLUMN, f"unreadable: {exc}") from exc
 
 
 def _words(array: pa.Array, dtype: Any) -> Any:
-    """View a fixed-width array's memory as integers; decimals of 128 bits take two words each."""
+    """View a fixed-width array's memory as integers. A 128-bit decimal takes two words."""
     per_value = array.type.bit_width // (8 * np.dtype(dtype).itemsize)
     if array.buffers()[1] is None:
         return np.zeros(len(array) * per_value, dtype)

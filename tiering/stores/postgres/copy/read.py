@@ -1,7 +1,7 @@
-"""PostgreSQL → Arrow: `COPY … TO STDOUT (FORMAT binary)` decoded column by column.
+"""PostgreSQL → Arrow: decode `COPY … TO STDOUT (FORMAT binary)` into columns.
 
-Never a silent short read: the stream's trailer must come, the command must complete, and the server's
-row count must be ours; a decoder that meets anything unexpected raises.
+A short read is always an error: the stream's trailer must arrive, the command must complete, and the server's row count
+must match ours. Any unexpected input raises.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from tiering.stores.postgres.copy.receive import release
 
 ROWS_PER_BATCH = 32_768
 DICTIONARY_WORDS_MAX = 1 << 15
-"""A text column with more distinct values than this is not kept as a dictionary."""
+"""A text column with more distinct values than this is not dictionary-encoded."""
 _DICTIONARY_BYTES_MAX = 1 << 21
 _HEAP_BYTES = 1 << 20
 _SPECIALS_MAX = 8_192
@@ -45,14 +45,14 @@ Relation: TypeAlias = str | tuple[str, ...] | sql.Composable
 
 
 def identify(relation: Relation) -> sql.Composable:
-    """Quote a relation: a name, a (schema, name) pair, or SQL that is safe already."""
+    """Quote a relation, given as a name, a (schema, name) pair, or composed SQL."""
     if isinstance(relation, sql.Composable):
         return relation
     return sql.Identifier(*(relation if isinstance(relation, tuple) else (relation,)))
 
 
 def select_list(columns: Sequence[Column]) -> sql.Composable:
-    """List the columns as COPY fetches them: EXACT_TEXT ones as PostgreSQL's text."""
+    """Return the select list for COPY, with EXACT_TEXT columns cast to text."""
     casts = {True: sql.SQL("{}::text"), False: sql.SQL("{}")}
     return sql.SQL(", ").join(casts[c.kind is Kind.EXACT_TEXT].format(sql.Identifier(c.name)) for c in columns)
 
@@ -66,21 +66,21 @@ def read_batches(
     rows_per_batch: int = ROWS_PER_BATCH,
     subject: str = "",
 ) -> Iterator[pa.RecordBatch]:
-    """Read a table, or any relation, as Arrow batches (`batch_schema`; repetitive text comes as dictionaries).
+    """Read a relation as Arrow batches with `batch_schema`. Repetitive text is dictionary-encoded.
 
     Args:
-        connection: used alone by this iterator; closed if it fails or is abandoned half way.
-        relation: table, view, or a subselect in parentheses with an alias.
-        columns: what to read, in this order.
-        where: a condition without parameters, e.g. a ctid range.
-        rows_per_batch: rows in a batch at most; wide rows make smaller batches.
-        subject: for error messages; the relation if empty.
+        connection: used exclusively by this iterator, and closed if it fails or is abandoned.
+        relation: a table, a view, or a parenthesised subquery with an alias.
+        columns: the columns to read, in order.
+        where: a condition without parameters, such as a ctid range.
+        rows_per_batch: the maximum rows per batch; wide rows give smaller batches.
+        subject: for error messages; defaults to the relation.
 
     Raises:
         StoreUnavailable: the connection broke.
         SchemaMismatch: a value does not fit its column.
-        CorruptCopy: the stream is not what PostgreSQL sends, or rows are missing.
-        TieringError: any other refusal of the server.
+        CorruptCopy: the stream is malformed or rows are missing.
+        TieringError: any other server error.
     """
     condition = sql.SQL(" WHERE {}").format(where) if where is not None else sql.SQL("")
     statement = sql.SQL("COPY (SELECT {} FROM {}{}) TO STDOUT (FORMAT binary)").format(
@@ -99,17 +99,17 @@ def read_parallel(
     readers: int = 3,
     rows_per_batch: int = ROWS_PER_BATCH,
 ) -> Iterator[pa.RecordBatch]:
-    """Read one plain table over several connections: ranges of its blocks, in one snapshot, in no order.
+    """Read one table over several connections, by block ranges in one snapshot. Batches come in any order.
 
     Args:
-        connect: opens a connection outside any transaction; it is closed here.
-        table: a plain table (a leaf partition): blocks have no meaning in a view or a partitioned parent.
-        columns: what to read, in this order.
-        readers: connections at most; small tables take one. Three keep two processors busy where two leave gaps.
-        rows_per_batch: rows in a batch at most.
+        connect: opens a connection that is not in a transaction; this function closes it.
+        table: a plain table or leaf partition. Views and partitioned parents have no blocks.
+        columns: the columns to read, in order.
+        readers: the maximum connections; small tables use one. Two cores need three to stay busy.
+        rows_per_batch: the maximum rows per batch.
 
     Raises:
-        TieringError: as `read_batches`; the first failure of any reader.
+        TieringError: the first error of any reader, as for `read_batches`.
     """
     with mapped("read", ".".join(table) if isinstance(table, tuple) else table):
         leader = connect()
@@ -123,24 +123,24 @@ def read_parallel(
     stop = threading.Event()
 
     def read_range(number: int, where: sql.Composable) -> None:
-        follower: Connection | None = None
+        connection: Connection | None = None
         try:
             if number == 0:
-                follower = leader
+                connection = leader
             else:
                 with mapped("read", "snapshot"):
-                    follower = connect()
-                    _import_snapshot(follower, snapshot)
-            for batch in read_batches(follower, table, columns, where=where, rows_per_batch=rows_per_batch):
+                    connection = connect()
+                    _import_snapshot(connection, snapshot)
+            for batch in read_batches(connection, table, columns, where=where, rows_per_batch=rows_per_batch):
                 if not _offer(results, batch, stop):
                     return
             _offer(results, None, stop)
         except BaseException as exc:
             _offer(results, exc, stop)
         finally:
-            # The leader's snapshot must outlive its followers' start: it is closed last, below.
-            if follower is not None and follower is not leader:
-                follower.close()
+            # The leader is closed last, below: its snapshot must exist until the others have imported it.
+            if connection is not None and connection is not leader:
+                connection.close()
 
     threads = [
         threading.Thread(target=read_range, args=(i, where), name=f"read-{i}", daemon=True)
@@ -166,7 +166,7 @@ def read_parallel(
 
 
 def _offer(target: queue.Queue[Any], item: object, stop: threading.Event) -> bool:
-    """Put an item unless the consumer has left."""
+    """Put an item on the queue, unless the consumer has stopped."""
     while not stop.is_set():
         try:
             target.put(item, timeout=0.1)
@@ -196,7 +196,7 @@ def _import_snapshot(connection: Connection, snapshot: str) -> None:
 
 
 def _split_blocks(blocks: int, readers: int) -> list[sql.Composable]:
-    """Cut a table into block ranges; the last one is open, for rows that came behind the measured end."""
+    """Split a table into block ranges. The last is open-ended, for rows beyond the measured size."""
     readers = max(1, min(readers, blocks // 64))
     edges = [blocks * i // readers for i in range(readers)]
     ranges: list[sql.Composable] = []
@@ -209,7 +209,7 @@ def _split_blocks(blocks: int, readers: int) -> list[sql.Composable]:
 
 
 class _Dictionary:
-    """The words of one text column so far; gives up for good when they are many."""
+    """The dictionary of one text column. Abandoned permanently once it is full."""
 
     def __init__(self) -> None:
         self.table = np.zeros(4 * DICTIONARY_WORDS_MAX, np.int32)
@@ -239,7 +239,7 @@ class _Dictionary:
 
 
 class _Decoder:
-    """One COPY stream into batches. Owns the kernels' buffers and reuses them."""
+    """Decodes one COPY stream into batches, reusing the kernels' buffers."""
 
     def __init__(self, stream: CopyStream, columns: Sequence[Column], rows_per_batch: int) -> None:
         self.stream, self.columns, self.capacity = stream, tuple(columns), rows_per_batch
@@ -259,7 +259,7 @@ class _Decoder:
         self.row_count = 0
 
     def batches(self) -> Iterator[pa.RecordBatch]:
-        """Decode to the end of the stream, then check that it was whole."""
+        """Decode to the end of the stream, then check that it was complete."""
         source, limbs = self.stream.source(), np.zeros(4, np.uint64)
         try:
             while True:
@@ -272,7 +272,7 @@ class _Decoder:
                 if self.state[kernel.ROWS]:
                     yield self._take_batch()
                 elif reason == kernel.FULL:
-                    # Not one row fits: a row wider than the heap (up to PostgreSQL's 1 GB).
+                    # A single row is larger than the heap (PostgreSQL allows up to 1 GB).
                     self.heap = np.empty(int(self.state[kernel.LENGTH]) + _HEAP_BYTES, np.uint8)
                 if reason == kernel.ENDED:
                     break
@@ -296,7 +296,7 @@ class _Decoder:
         if not self.state[kernel.TRAILER]:
             raise CorruptCopy("read", self.stream.subject, "the COPY stream has no trailer")
         if counted != self.row_count:
-            raise CorruptCopy("read", self.stream.subject, f"{self.row_count} rows came of {counted} that were sent")
+            raise CorruptCopy("read", self.stream.subject, f"received {self.row_count} of {counted} rows")
 
     def _take_batch(self) -> pa.RecordBatch:
         count = int(self.state[kernel.ROWS])
@@ -328,7 +328,7 @@ class _Decoder:
                 return encoded
             del self.dictionaries[i]
         if column.kind is Kind.UUID:
-            lengths[:] = 16  # nulls take room too in a fixed-size layout
+            lengths[:] = 16  # nulls also take space in a fixed-size layout
         size = int(lengths.sum())
         offsets, data = np.empty(count + 1, np.int32), np.empty(size, np.uint8)
         present = np.ones(count, np.uint8) if column.kind is Kind.UUID else valid

@@ -1,7 +1,7 @@
 # mypy: disallow-untyped-defs=False, disallow-untyped-calls=False
-"""Numba kernels: take the messages of a COPY OUT stream from libpq, one by one.
+"""Numba kernels that receive the messages of a COPY OUT stream from libpq.
 
-A `source` is an array of int64 with the slots below, as `CopyStream.source` makes it.
+A `source` is an int64 array with the slots below, created by `CopyStream.source`.
 Source: https://www.postgresql.org/docs/current/libpq-copy.html#LIBPQ-COPY-RECEIVE
 """
 
@@ -23,15 +23,15 @@ _PAUSE_MS = 1
 
 @compiled
 def next_message(source):
-    """Wait for a message and put its address into `source[MESSAGE]`; give its length, -1 at the end, -2 on failure.
+    """Wait for a message and store its address in `source[MESSAGE]`; return its length, -1 at the end, -2 on failure.
 
-    A long stream that has run dry is given a millisecond to fill. Whoever waits on the socket itself is woken for
-    every 8 KB, and that costs both sides a tenth of their time.
+    When a long stream has no data ready, this sleeps for a millisecond to let the socket fill. Waiting on the socket
+    would wake the reader every 8 KB, which costs both sides a tenth of their time.
     """
     slots = np.int64(source.ctypes.data)
     message = slots + _SLOT_BYTES * MESSAGE
     length = call_function(source[GET], source[CONNECTION], message, 1)
-    if length == 0:  # libpq has no whole message
+    if length == 0:  # libpq has no complete message
         is_long = source[RECEIVED] > _LONG_STREAM_BYTES
         if is_long and call_function(source[POLL], slots + _SLOT_BYTES * WATCHED, 1, 0) == 0:
             call_function(source[POLL], 0, 0, _PAUSE_MS)
@@ -42,5 +42,5 @@ def next_message(source):
 
 @compiled
 def release(source, message):
-    """Give a message back to libpq."""
+    """Free a message that libpq allocated."""
     call_free(source[FREE], message)

@@ -1,8 +1,8 @@
-"""Rows as the text that PostgreSQL's COPY takes: made once, the journal keeps the same bytes that the table is given.
+"""Encode rows in COPY's text format, once, so that the journal and the table receive the same bytes.
 
-Why not the binary form that moves use (write.py): an application's rows come as Python values, one or a thousand at
-a time. A bar of eleven columns is text in 1.3 µs; asyncpg takes 8 µs to give it to COPY in binary.
-Does not: know a dataset; check what the server checks (ranges, lengths, NULLs).
+Moves use the binary format (`write.py`), but an application's rows arrive as Python values, one to a thousand at a
+time. An eleven-column bar takes 1.3 µs to encode as text, and 8 µs with asyncpg's binary COPY. Ranges, lengths and
+NULLs are left to the server to check.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ import re
 from collections.abc import Iterable, Sequence
 from datetime import UTC, date, datetime, time, timedelta
 from decimal import Decimal
-from enum import Enum
+from enum import Enum, auto
 from functools import lru_cache
 from ipaddress import IPv4Address, IPv4Interface, IPv6Address, IPv6Interface
 from typing import Any
@@ -28,27 +28,27 @@ _NULL = "\\N"
 _ENDS: dict[date, str] = {
     datetime.min: "-infinity", date.min: "-infinity", datetime.max: "infinity", date.max: "infinity",
 }  # fmt: skip
-"""The first and the last that Python knows stand for infinity, as asyncpg reads it."""
+"""Python's extreme dates represent infinity, as in asyncpg."""
 
 _FIRST, _LAST = datetime.min.replace(tzinfo=UTC), datetime.max.replace(tzinfo=UTC)
 
 _PLAIN = frozenset({
     int, float, Decimal, time, UUID, IPv4Address, IPv6Address, IPv4Interface, IPv6Interface,
 })  # fmt: skip
-"""What `str` writes as PostgreSQL reads it."""
+"""Types whose `str` is valid PostgreSQL input."""
 
 _PLAIN_KINDS = tuple(_PLAIN)
 
 
 class _Family(Enum):
-    """Types that are written alike."""
+    """Column types that are encoded the same way."""
 
-    TEXT = "takes nothing but text: a number among names is a mistake, and read back it would be another value"
-    INSTANT = "takes nothing but a datetime: a text could be any zone's"
-    JSON = "takes whatever JSON can say; a text is JSON already"
-    WHOLE = "takes nothing but whole numbers: pandas makes 100.0 of them where others are missing"
-    ARRAY = "takes a list"
-    OTHER = "the server judges"
+    TEXT = auto()  # only str: a number is probably a mistake, and would be read back as a different value
+    INSTANT = auto()  # only datetime: a string could be in any time zone
+    JSON = auto()  # anything serialisable; a str is taken to be JSON already
+    INTEGER = auto()  # only integers; note that pandas turns 100 into 100.0 in a column with missing values
+    ARRAY = auto()  # a list or tuple
+    OTHER = auto()  # validated by the server
 
 
 @lru_cache(maxsize=1024)
@@ -58,35 +58,35 @@ def _family(pg_type: str) -> _Family:
     if pg_type.startswith(("text", "character", "citext", "name")):
         return _Family.TEXT
     known = {"timestamp with time zone": _Family.INSTANT, "json": _Family.JSON, "jsonb": _Family.JSON}
-    known |= dict.fromkeys(("smallint", "integer", "bigint"), _Family.WHOLE)
+    known |= dict.fromkeys(("smallint", "integer", "bigint"), _Family.INTEGER)
     return known.get(pg_type, _Family.OTHER)
 
 
 def encode_rows(rows: Sequence[Sequence[Any]], types: Sequence[str]) -> bytes:
-    """Write rows as lines; each ends with a newline.
+    """Encode rows as newline-terminated lines.
 
     Args:
-        rows: not empty; their values in the order of the columns.
-        types: of the columns, as `format_type` names them.
+        rows: at least one, with the values in column order.
+        types: the column types, as `format_type` returns them.
 
     Raises:
-        PermanentError: a value that its column's type cannot take, in a way that the server would not notice.
+        PermanentError: a value is invalid for its column in a way that the server would not detect.
     """
     try:
         columns = [_texts(values, pg_type) for values, pg_type in zip(zip(*rows, strict=True), types, strict=True)]
         lines = ("\n".join(map("\t".join, zip(*columns, strict=True))) + "\n").encode()
-    except (ValueError, TypeError, ArithmeticError) as exc:  # a lone surrogate, a time before year 1, a list in itself
+    except (ValueError, TypeError, ArithmeticError) as exc:  # lone surrogate, year before 1, recursive list
         raise errors.PermanentError("write", "rows", " ".join(str(exc).split())[:200]) from exc
     if b"\0" in lines:
-        raise errors.PermanentError("write", "rows", "a text with a zero byte, which PostgreSQL cannot hold")
+        raise errors.PermanentError("write", "rows", "a string with a NUL byte, which PostgreSQL cannot store")
     return lines
 
 
 def decode_columns(lines: bytes) -> Sequence[Sequence[str | None]]:
-    """Read lines back as the texts of their columns; None is NULL."""
+    """Decode lines into columns of strings; None is NULL."""
     text = lines.decode()
     width = text.count("\t", 0, text.index("\n")) + 1
-    cells = text[:-1].replace("\n", "\t").split("\t")  # a list for each line would keep the garbage collector busy
+    cells = text[:-1].replace("\n", "\t").split("\t")  # a list per line would keep the garbage collector busy
     columns = [cells[first::width] for first in range(width)]
     if "\\" not in text:
         return columns
@@ -94,7 +94,7 @@ def decode_columns(lines: bytes) -> Sequence[Sequence[str | None]]:
 
 
 def split_lines(lines: bytes, count: int) -> tuple[bytes, bytes]:
-    """Cut lines behind the first `count` rows."""
+    """Split the lines after the first `count` rows."""
     rest = lines.split(b"\n", count)[-1]
     return lines[: len(lines) - len(rest)], rest
 
@@ -106,7 +106,7 @@ def _unescaped(text: str | None) -> str | None:
 
 
 def _texts(values: Sequence[Any], pg_type: str) -> Iterable[str]:
-    """Write a column; all at once where its values are of one simple kind."""
+    """Encode a column, in bulk if all its values have one simple type."""
     kinds, family = set(map(type, values)), _family(pg_type)
     if type(None) in kinds:
         others = iter(_texts([value for value in values if value is not None], pg_type))
@@ -116,50 +116,50 @@ def _texts(values: Sequence[Any], pg_type: str) -> Iterable[str]:
         if not any(sign in together for sign in _SPECIAL):
             return values
     elif kinds == {datetime} and family is _Family.INSTANT:
-        times = {value: str(value) for value in set(values)}  # many symbols have the same minute
+        times = {value: str(value) for value in set(values)}  # many symbols share a minute
         if {at.tzinfo for at in times} == {UTC} and times.keys().isdisjoint((_FIRST, _LAST)):
             return map(times.__getitem__, values)
-    elif (kinds <= _PLAIN and family is _Family.OTHER) or (kinds == {int} and family is _Family.WHOLE):
+    elif (kinds <= _PLAIN and family is _Family.OTHER) or (kinds == {int} and family is _Family.INTEGER):
         return map(str, values)
     return [_text(value, pg_type).translate(_ESCAPES) for value in values]
 
 
 def _text(value: Any, pg_type: str) -> str:
-    """Write one value of whatever kind, not yet escaped."""
+    """Format one value of any type, without escaping."""
     family = _family(pg_type)
-    if isinstance(value, str) and family not in (_Family.INSTANT, _Family.ARRAY, _Family.WHOLE):
+    if isinstance(value, str) and family not in (_Family.INSTANT, _Family.ARRAY, _Family.INTEGER):
         return str.__str__(value)
     if family is _Family.JSON:
         return json.dumps(value, default=str, allow_nan=False)
     if family is _Family.ARRAY and isinstance(value, list | tuple):
         return _array(value, pg_type.removesuffix("[]"))
     if family is _Family.INSTANT and isinstance(value, datetime):
-        return _when(value.astimezone(UTC))  # without a zone it is local, as it is for asyncpg
-    if family is _Family.WHOLE and hasattr(value, "__index__"):  # True, and numpy's integers
+        return _date_text(value.astimezone(UTC))  # a naive datetime is local time, as in asyncpg
+    if family is _Family.INTEGER and hasattr(value, "__index__"):  # bool and NumPy integers
         return str(int(value))
     if family is _Family.OTHER:
         if isinstance(value, datetime) and value.tzinfo is not None:
-            raise errors.PermanentError("write", pg_type, "a time with a zone, and the column has none", "Take it off.")
+            raise errors.PermanentError("write", pg_type, "the column has no time zone", "Pass a naive datetime.")
         if isinstance(value, date):
-            return _when(value)
+            return _date_text(value)
         if isinstance(value, bytes | bytearray | memoryview):
             return "\\x" + bytes(value).hex()
         if isinstance(value, timedelta):
             return f"{value.days} days {value.seconds} seconds {value.microseconds} microseconds"
-        if hasattr(value, "__index__"):  # True, and numpy's integers
+        if hasattr(value, "__index__"):  # bool and NumPy integers
             return str(value if pg_type == "boolean" else int(value))
         if isinstance(value, _PLAIN_KINDS):
             return str(value)
-    raise errors.PermanentError("write", pg_type, f"a column of this type takes no {type(value).__name__}")
+    raise errors.PermanentError("write", pg_type, f"a column of this type does not accept {type(value).__name__}")
 
 
-def _when(value: date) -> str:
-    """Write a time or a day."""
+def _date_text(value: date) -> str:
+    """Format a datetime or date."""
     return _ENDS.get(value.replace(tzinfo=None) if isinstance(value, datetime) else value) or str(value)
 
 
 def _array(values: Sequence[Any], pg_type: str) -> str:
-    """Write an array's literal; each value in it is quoted."""
+    """Format an array literal, quoting every element."""
     parts = []
     for value in values:
         if isinstance(value, list | tuple):

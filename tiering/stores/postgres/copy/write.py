@@ -1,4 +1,4 @@
-"""Arrow → PostgreSQL by binary COPY, and the pump that streams COPY from one PostgreSQL to another."""
+"""Write Arrow batches to PostgreSQL with binary COPY, and stream COPY from one server to another."""
 
 from __future__ import annotations
 
@@ -41,28 +41,28 @@ _PUT: dict[Kind, int] = {
     Kind.TIMESTAMPTZ: kernel.PUT_8,
     Kind.DECIMAL: kernel.PUT_NUMERIC,
 }
-# Types whose binary form is their text; every other EXACT_TEXT is cast by PostgreSQL from a staging table.
+# Types whose binary form is their text. PostgreSQL casts every other EXACT_TEXT type from a staging table.
 _TEXT_ON_WIRE = re.compile(r"json|xml|character(\(\d+\))?")
 
 
 def write_rows(
     connection: Connection, table: Relation, columns: Sequence[Column], batches: Iterable[pa.RecordBatch]
 ) -> int:
-    """Insert batches (as read from a lake file, `_exact` included) into a table, exactly as they once were.
+    """Insert batches from a lake file into a table, restoring the original values exactly, including `_exact`.
 
-    Runs in the caller's transaction, or opens one; never commits.
+    Runs in the caller's transaction or starts one, and never commits.
 
     Args:
-        connection: not in autocommit mode; closed on failure, so that its transaction is gone.
-        table: has at least `columns`, with their PostgreSQL types.
-        columns: what to write; others get their defaults.
-        batches: of `batch_schema` or `arrow_schema`; consumed once.
+        connection: not in autocommit mode. It is closed on failure, which aborts its transaction.
+        table: must have `columns`, with their PostgreSQL types.
+        columns: the columns to write; others get their defaults.
+        batches: with `batch_schema` or `arrow_schema`; consumed once.
 
     Returns:
-        The rows written, as counted by the server and by us.
+        The number of rows written, confirmed by the server.
 
     Raises:
-        TieringError: the server refused a row or is gone, or a batch does not fit `columns`.
+        TieringError: the server rejected a row or is unreachable, or a batch does not match `columns`.
     """
     if all(_is_direct(c) for c in columns):
         return _copy_in(connection, table, columns, batches)
@@ -80,7 +80,7 @@ def write_rows(
         raise
     if inserted != count:
         connection.close()
-        raise CorruptCopy("write", subject, f"{inserted} rows inserted of {count}")
+        raise CorruptCopy("write", subject, f"inserted {inserted} of {count} rows")
     return count
 
 
@@ -90,12 +90,12 @@ def _is_direct(column: Column) -> bool:
 
 
 def _staged(column: Column) -> Column:
-    """Give the column as the staging table has it."""
+    """Return the column's definition in the staging table."""
     return column if _is_direct(column) else Column(column.name, "text", Kind.TEXT, field_id=column.field_id)
 
 
 def _create_stage(connection: Connection, table: Relation, columns: Sequence[Column]) -> sql.Identifier:
-    """Create a temporary table like the target, with text where PostgreSQL itself must parse the value."""
+    """Create a temporary table like the target, with text columns for the values that PostgreSQL must parse."""
     stage = sql.Identifier(f"tiering_rows_{secrets.token_hex(6)}")
     empty = sql.SQL("CREATE TEMPORARY TABLE {} AS SELECT {} FROM {} WHERE false").format(
         stage,
@@ -142,8 +142,8 @@ def _copy_in(
         stream.end_input()
         counted = stream.finish()
         if counted != count:
-            stream.is_done = False  # closes the connection: nothing of this may be committed
-            raise CorruptCopy("write", stream.subject, f"{counted} rows arrived of {count} that were sent")
+            stream.is_done = False  # closes the connection, so that nothing can be committed
+            raise CorruptCopy("write", stream.subject, f"the server received {counted} of {count} rows")
     return count
 
 
@@ -153,7 +153,7 @@ def _put_bytes(stream: CopyStream, data: bytes) -> None:
 
 
 class _Encoder:
-    """Batches into COPY bytes, in a buffer that grows to the widest batch."""
+    """Encodes batches as COPY data, in a buffer that grows to fit the largest batch."""
 
     def __init__(self, columns: Sequence[Column]) -> None:
         self.columns = tuple(columns)
@@ -164,10 +164,10 @@ class _Encoder:
     def encode(self, batch: pa.RecordBatch) -> int:
         matrix = Matrix(batch, self.columns)
         is_bytes = self.put >= kernel.PUT_BYTES
-        room = batch.num_rows * (2 + len(self.columns) * (5 + kernel.NUMERIC_BYTES_MAX))
-        room += int(matrix.extra[is_bytes].sum())
-        if room > self.out.size:
-            self.out = np.empty(room, np.uint8)
+        size_max = batch.num_rows * (2 + len(self.columns) * (5 + kernel.NUMERIC_BYTES_MAX))
+        size_max += int(matrix.extra[is_bytes].sum())
+        if size_max > self.out.size:
+            self.out = np.empty(size_max, np.uint8)
         size: int = kernel.encode_rows(self.put, self.scale, matrix.values, matrix.extra, matrix.state, self.out)
         return size
 
@@ -183,15 +183,15 @@ def stream_table(
     target_table: Relation,
     columns: Sequence[Column],
 ) -> tuple[int, int]:
-    """Stream a table from one PostgreSQL into another by binary COPY, reading and writing overlapped.
+    """Stream a table from one server to another with binary COPY, reading and writing concurrently.
 
-    The target's transaction is the caller's to commit. Both tables must have the columns with equal types.
+    The caller commits the target's transaction. The columns must have the same types in both tables.
 
     Returns:
-        Rows, as both servers count them, and bytes of the stream.
+        The row count, confirmed by both servers, and the size of the stream in bytes.
 
     Raises:
-        TieringError: either side failed; both connections are closed then, so nothing can be committed.
+        TieringError: either side failed. Both connections are then closed, so nothing can be committed.
     """
     listed = names([c.name for c in columns])
     read = sql.SQL("COPY (SELECT {} FROM {}) TO STDOUT (FORMAT binary)").format(listed, identify(source_table))
@@ -199,10 +199,10 @@ def stream_table(
     source_subject = identify(source_table).as_string(source)
     target_subject = identify(target_table).as_string(target)
     with (
-        copying(target, write, False, "pump into", target_subject) as sink,
-        copying(source, read, True, "pump from", source_subject) as tap,
+        copying(target, write, False, "stream into", target_subject) as sink,
+        copying(source, read, True, "stream from", source_subject) as reader,
     ):
-        chunks = _Chunks(tap)
+        chunks = _Chunks(reader)
         total = 0
         try:
             for chunk, size in chunks:
@@ -211,20 +211,20 @@ def stream_table(
                 chunks.give_back(chunk)
         finally:
             chunks.close()
-        sent = tap.finish()
+        sent = reader.finish()
         sink.end_input()
         arrived = sink.finish()
         if sent != arrived:
             sink.is_done = False
-            raise CorruptCopy("pump into", target_subject, f"{arrived} rows arrived of {sent}")
+            raise CorruptCopy("stream into", target_subject, f"the server received {arrived} of {sent} rows")
     return arrived, total
 
 
 class _Chunks:
-    """A thread that fetches a COPY OUT stream into a ring of chunks; iterate to get them in order."""
+    """A thread that reads a COPY OUT stream into a ring of chunks. Iterating yields them in order."""
 
-    def __init__(self, tap: CopyStream) -> None:
-        self._tap = tap
+    def __init__(self, reader: CopyStream) -> None:
+        self._tap = reader
         self._free: queue.SimpleQueue[Any] = queue.SimpleQueue()
         self._full: queue.SimpleQueue[Any] = queue.SimpleQueue()
         for _ in range(_CHUNKS):
@@ -239,11 +239,11 @@ class _Chunks:
             yield item
 
     def give_back(self, chunk: Any) -> None:
-        """Let a chunk be filled again."""
+        """Return a chunk for reuse."""
         self._free.put(chunk)
 
     def close(self) -> None:
-        """Stop the thread, after the chunk it is filling."""
+        """Stop the thread after its current chunk."""
         self._free.put(None)
         self._thread.join()
 
