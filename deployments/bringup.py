@@ -356,16 +356,17 @@ def monitor_url(stack_dir: Path) -> str:
 
 
 def next_steps(stack_dir: Path, stop: str) -> str:
-    """Say what a person does next; `stop` is the command that ends it all."""
+    """List the addresses and the next commands; `stop` is the command that stops everything."""
     programs = Path(sys.executable).parent
     is_active = Path(shutil.which("tiering") or "") == programs / "tiering"
     activate = "" if is_active else f". {shlex.quote(os.path.relpath(programs / 'activate'))} && "
     return f"""\
-every run and schedule: {ui_url(stack_dir)}   (login: PREFECT_API_AUTH_STRING in .env)
-how the stores are:     {monitor_url(stack_dir)}   (the same login)
-next: {activate}tiering install && tiering seed
-      prefect deployment run 'hot-to-warm/market-data' --watch
-stop: {stop}   (data stays)"""
+Prefect UI: {ui_url(stack_dir)}
+Monitor:    {monitor_url(stack_dir)}
+Login:      PREFECT_API_AUTH_STRING in .env, for both
+Next:       {activate}tiering install && tiering seed
+            prefect deployment run 'hot-to-warm/market-data' --watch
+Stop:       {stop} (keeps the data)"""
 
 
 def _hand_over() -> None:

@@ -109,9 +109,9 @@ def test_registered_lake_is_readable_through_another_catalog(
     assert run("load", "bar.csv", "--on-conflict", "replace").returncode == 0
     assert run("run", "merge", "--dataset", "market_bars", "--at", AT).returncode == 0
     assert register() == {"market_bars": "refreshed"}
-    told = {row["table"]: row["metadata"] for row in document(run("lake", "tables", "--json"))["tables"]}
+    printed = {row["table"]: row["metadata"] for row in document(run("lake", "tables", "--json"))["tables"]}
     theirs = SqlCatalog("theirs", **properties).load_table(("lake", "market_bars"))
-    assert theirs.metadata_location == told["market_bars"]
+    assert theirs.metadata_location == printed["market_bars"]
     assert theirs.scan().to_arrow().num_rows > 0
     refused = run("lake", "register", "nobody")
     assert refused.returncode == 2
@@ -287,6 +287,6 @@ def test_sessions_show_and_rebalance(run: Run, redis_url: SecretStr, monkeypatch
 
 def test_preload_predicts_nothing_without_a_read_log(run: Run) -> None:
     assert document(run("preload", "show", "--json")) == {"training": None, "expected": []}
-    told = run("preload", "train", "--at", AT)
-    assert told.returncode == 0
-    assert "not deployed: 0 trading days" in told.stderr
+    printed = run("preload", "train", "--at", AT)
+    assert printed.returncode == 0
+    assert "not deployed: 0 trading days" in printed.stderr

@@ -57,7 +57,8 @@ def test_help_is_complete_and_its_examples_parse(path: str, capsys: pytest.Captu
     assert run([*path.split()[1:], "--help"]) == 0
     text = capsys.readouterr().out
     assert max(map(len, text.splitlines())) <= 80
-    assert "...\n" not in text.partition("\nCommands:\n")[2], "a summary is cut off"
+    for child in getattr(command, "commands", {}).values():
+        assert f"  {child.help.splitlines()[0]}\n" in text, "a summary does not fit one line"
     assert not [parameter.name for parameter in command.params if not parameter.help]
     assert not [page for page in re.findall(r"docs/\S+\.md", command.help) if not (ROOT / page).exists()]
     if is_runnable(command) and path not in ("tiering demo", "tiering wal-fetch"):

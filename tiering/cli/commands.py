@@ -112,7 +112,7 @@ class Commands(Mapping[str, Any]):
         else:
             group.command(name)(command)
         built: Any = get_command(group)
-        _format_examples(built.commands[name])
+        _format_help(built.commands[name])
         return built.commands[name]
 
     def __iter__(self) -> Iterator[str]:
@@ -122,11 +122,12 @@ class Commands(Mapping[str, Any]):
         return len(COMMANDS)
 
 
-def _format_examples(command: Any) -> list[str]:
-    """Keep a command's examples from being rewrapped, and return them. A group adds the first of each subcommand."""
+def _format_help(command: Any) -> list[str]:
+    """Set a command's summary and examples, and return the examples. A group adds the first of each subcommand."""
     description, _, block = command.help.partition("\n\nExamples:\n")
     examples = re.split(r"(?<!\\)\n", textwrap.dedent(block)) if block else []
-    examples += [_format_examples(child)[0] for child in getattr(command, "commands", {}).values()]
+    examples += [_format_help(child)[0] for child in getattr(command, "commands", {}).values()]
+    command.short_help = description.partition("\n")[0]
     command.help = description + EXAMPLES + textwrap.indent("\n".join(examples), "  ")
     return examples
 
@@ -136,12 +137,16 @@ class _Root(TyperGroup):
         super().__init__(**attributes)
         self.commands = Commands()  # type: ignore[assignment]
 
+    def list_commands(self, ctx: Any) -> list[str]:
+        """List the names without importing the commands, so that completion builds only those that match."""
+        return list(COMMANDS)
+
     def format_commands(self, ctx: Any, formatter: Any) -> None:
         """List the commands by task, with all summaries aligned."""
         width = max(map(len, COMMANDS))
         for heading, names in SECTIONS.items():
             with formatter.section(heading):
-                formatter.write_dl([(name.ljust(width), self.commands[name].get_short_help_str(80)) for name in names])
+                formatter.write_dl([(name.ljust(width), self.commands[name].short_help) for name in names])
 
 
 # No rich markup: importing it takes as long as all the rest of `--help`.

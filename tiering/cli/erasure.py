@@ -77,7 +77,7 @@ def _erase(stores: Stores, person: Person, reason: str, now: datetime, except_lo
     if as_json:
         out.emit(certificate, True)
     else:
-        out.print_text(certificate["text"] + f"\nCertificate: {certificate['object']}")
+        out.print_text(certificate["text"] + f"\nCertificate: {certificate['object']}", wrap=True)
     if not certificate["complete"]:
         raise typer.Exit(out.DIFFERENCES)
 

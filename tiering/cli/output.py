@@ -8,7 +8,7 @@ import re
 import shutil
 import sys
 import textwrap
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import fields, is_dataclass
 from datetime import UTC, datetime
@@ -81,9 +81,9 @@ def _as_json(document: Any) -> str:
     return text if text.isascii() else text.encode("utf-8", "backslashreplace").decode()
 
 
-def print_text(text: str) -> None:
-    """Print a result that is text rather than a table on stdout, without wrapping it."""
-    sys.stdout.write(lines(text) + "\n")
+def print_text(text: str, *, wrap: bool = False) -> None:
+    """Print a result that is text rather than a table on stdout. `wrap` applies only on a terminal."""
+    sys.stdout.write((_wrap(lines(text)) if wrap and sys.stdout.isatty() else lines(text)) + "\n")
 
 
 def print_error(error: BaseException, as_json: bool) -> None:
@@ -108,15 +108,14 @@ def exit_on_problems(problems: Collection[object], code: int = FAILED) -> None:
 
 def note(text: str) -> None:
     """Print a message on stderr. Long lines are wrapped only on a terminal, so that logs can be searched."""
-    parts: Iterable[str] = lines(text).split("\n")
-    sys.stderr.write("\n".join(map(_wrap, parts) if sys.stderr.isatty() else parts) + "\n")
+    sys.stderr.write((_wrap(lines(text)) if sys.stderr.isatty() else lines(text)) + "\n")
 
 
-def _wrap(line: str) -> str:
-    """Wrap a line at spaces, but not inside backticks: a command must stay whole to be copied."""
-    joined = re.sub("`[^`]*`", lambda code: code[0].replace(" ", "\0"), line)
-    wrapped = textwrap.fill(joined, _width(), subsequent_indent="  ", break_long_words=False, break_on_hyphens=False)
-    return wrapped.replace("\0", " ")
+def _wrap(text: str) -> str:
+    """Wrap each line at spaces, but not inside backticks: a command must stay whole to be copied."""
+    wrapper = textwrap.TextWrapper(_width(), subsequent_indent="  ", break_long_words=False, break_on_hyphens=False)
+    joined = re.sub("`[^`\n]*`", lambda code: code[0].replace(" ", "\0"), text)
+    return "\n".join(map(wrapper.fill, joined.split("\n"))).replace("\0", " ")
 
 
 def _width() -> int:

@@ -101,8 +101,8 @@ def _tables(report: DrillReport) -> list[out.Table]:
         + (seconds(result.rpo), seconds(result.rpo_objective))
         for result in report.measured
     ]
-    heads = ["component", "result", "RTO (s)", "objective", "RPO (s)", "objective"]
-    tables = [out.Table(drill_report.title_of(report), heads, measured)]
+    heads = ["component", "result", "RTO (s)", "RTO objective", "RPO (s)", "RPO objective"]
+    tables = [out.Table(drill_report.title_of(report), heads, measured, keep_empty=True)]
     phases = [(phase.name, phase.subject, phase.seconds) for phase in report.phases]
     tables.append(out.Table("phases", ["phase", "subject", "seconds"], phases))
     if report.defects:
@@ -113,7 +113,7 @@ def _tables(report: DrillReport) -> list[out.Table]:
 
 def recover(
     to: Annotated[str, typer.Option(help="Recovery target: `latest` or a time with zone.")],
-    into: Annotated[list[str], typer.Option(help="STORE=DESTINATION, once for each store.")],
+    into: Annotated[list[str], typer.Option(metavar="<store=destination>", help="Repeat for each store.")],
     approve: Annotated[str, typer.Option(help="Your name, to allow overwriting data; requires --confirm.")] = "",
     confirm: Annotated[str, typer.Option(help="The confirmation phrase from the plan.")] = "",
     as_json: Json = False,

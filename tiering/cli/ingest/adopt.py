@@ -103,7 +103,7 @@ def follow(
             try:
                 with out.progress("following") as advance:
                     done = follow_once(stores, source, advance)
-                out.emit(done, True) if as_json else out.print_text(str(done))
+                out.emit(done, True) if as_json else out.print_text(str(done), wrap=True)
             except errors.TransientError as exc:
                 if once:
                     raise

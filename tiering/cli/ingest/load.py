@@ -33,11 +33,13 @@ def load(
     ],
     dataset: Annotated[str, typer.Option("--dataset", help="Target; use index_bars for daily bars.")] = "market_bars",
     dry_run: Annotated[bool, typer.Option("--dry-run", help="Only show how the files would be read.")] = False,
-    constants: Annotated[Words, typer.Option("--set", help="COLUMN=VALUE for a column that the file lacks.")] = None,
-    maps: Annotated[
-        Words, typer.Option("--map", help="FILE_COLUMN=COLUMN; append *100 to scale values by 100.")
+    constants: Annotated[
+        Words, typer.Option("--set", metavar="<column=value>", help="A constant for a missing column.")
     ] = None,
-    ignored: Annotated[Words, typer.Option("--ignore", help="A column of the file to skip.")] = None,
+    maps: Annotated[
+        Words, typer.Option("--map", metavar="<from=to>", help="Map a file's column; append *100 to multiply by 100.")
+    ] = None,
+    ignored: Annotated[Words, typer.Option("--ignore", metavar="<column>", help="A column to skip.")] = None,
     source_kind: Annotated[
         str,
         typer.Option("--source-kind", help="The data vendor, if it is not detected: tushare."),
@@ -207,7 +209,7 @@ def _warning(rule: dict[str, Any]) -> str:
 def _show(dataset: str, tables: Sequence[Ready], as_json: bool) -> None:
     """Print a dry run: each column's source, and the first rows."""
     documents: list[dict[str, Any]] = []
-    drawn: list[out.Table] = []
+    output: list[out.Table] = []
     for table in tables:
         found, judged = table.found, table.judged
         columns = found.told_columns()
@@ -225,11 +227,11 @@ def _show(dataset: str, tables: Sequence[Ready], as_json: bool) -> None:
         if len(documents) > FILES_SHOWN:
             continue
         title = f"{found.sheet.name}: {found.sheet.told}, {plural(judged.rows, 'row')}"
-        drawn.append(out.Table(title, ["column", "source", "read as"], columns))
+        output.append(out.Table(title, ["column", "source", "read as"], columns))
         if judged.preview:
             heads = [name.replace("line_number", "line") for name in judged.preview[0]]
-            drawn.append(out.Table("", heads, [[_exact(cell) for cell in row.values()] for row in judged.preview]))
-    out.emit({"dataset": dataset, "dry_run": True, "files": documents}, as_json, *drawn)
+            output.append(out.Table("", heads, [[_exact(cell) for cell in row.values()] for row in judged.preview]))
+    out.emit({"dataset": dataset, "dry_run": True, "files": documents}, as_json, *output)
     if len(documents) > FILES_SHOWN:
         out.note(f"{FILES_SHOWN} of {len(documents)} tables shown; --json shows all.")
 

@@ -21,7 +21,7 @@ lake_app = typer.Typer(
     help="Expose the lake's Iceberg tables to other query engines.\n\nSee docs/guides/reading-the-lake.md.",
     no_args_is_help=True,
 )
-objects_app = typer.Typer(no_args_is_help=True, help="List and restore objects in colder S3 storage classes.")
+objects_app = typer.Typer(no_args_is_help=True, help="List S3 objects and restore them from deep archive.")
 
 _Prefix = Annotated[str, typer.Option("--prefix", help="Only objects whose keys start with this.")]
 _Begin = Annotated[str | None, typer.Option("--from", metavar="<time>", help="Only units that end after this.")]
@@ -110,9 +110,7 @@ def compact(
 def list_objects(
     dataset: OneDataset = None, prefix: _Prefix = "", begin: _Begin = None, end: _End = None, as_json: Json = False
 ) -> None:
-    """List the objects that have left the STANDARD class.
-
-    The list comes from the ledger.
+    """List objects and their storage classes, from the ledger.
 
     Examples:
         tiering objects list --dataset chart_images --from 2024-01-01T00:00Z
