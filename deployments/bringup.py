@@ -139,9 +139,9 @@ def up(stack_dir: Path, project: Path, report: Report = lambda name, news: None,
         for name in STOPPED_FIRST:
             _end(stack, name, report)
     if stack.regions():
-        from tiering.regions.api.embedded import demand_lead
+        from tiering.regions.embedded import require_primary
 
-        demand_lead(stack, project / ".env", report)
+        require_primary(stack, project / ".env", report)
     stack.up(partial(stack.write_env, project / ".env", given=given))
     marks.append(time.monotonic())
     _start_server(stack, report)

@@ -47,7 +47,7 @@ def make_service(name: str, tell: Tell) -> Service:
 
             return Monitor(tell, also=tell_prefect, more={"prefect": look_at_runs})
         case "mirror":
-            from tiering.regions.api.mirror import Mirrors
+            from tiering.regions.mirror import Mirrors
 
             return Mirrors(tell, waits=True)
         case _:

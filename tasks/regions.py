@@ -21,11 +21,12 @@ log = logging.getLogger("tiering")
 @task(name="look at the regions", **PLAN)
 def check_regions() -> Picture | None:
     """Collect the status that `tiering regions` shows."""
-    from tiering.regions.api.status import find_regions, look
+    from tiering.regions.config import find_regions
+    from tiering.regions.status import collect_status
 
     settings = load_settings()
     policy = find_regions(settings)
-    return look(settings, policy) if policy else None
+    return collect_status(settings, policy) if policy else None
 
 
 def show_picture(picture: Picture) -> None:
@@ -47,8 +48,8 @@ def show_picture(picture: Picture) -> None:
 @task(name="plan a failover", **PLAN)
 def plan_switch(to: str | None) -> SwitchPlan | None:
     """Plan a failover to a region, by default the policy's primary."""
-    from tiering.regions.api.failover import open_failover
-    from tiering.regions.api.status import find_regions
+    from tiering.regions.config import find_regions
+    from tiering.regions.failover import open_failover
 
     settings = load_settings()
     policy = find_regions(settings)
@@ -61,8 +62,8 @@ def plan_switch(to: str | None) -> SwitchPlan | None:
 @task(name="let a region take over", task_run_name="let {to} take over", **ONCE)
 def switch(to: str, approved_by: str, confirm: str, is_lossless: bool = False) -> Switch:
     """Run the whole failover in one task, because Prefect's own database may be among those that are fenced."""
-    from tiering.regions.api import failover
-    from tiering.regions.api.status import read_region_policy
+    from tiering.regions import failover
+    from tiering.regions.config import read_region_policy
 
     settings = load_settings()
     log.setLevel(logging.INFO)
@@ -74,7 +75,7 @@ def switch(to: str, approved_by: str, confirm: str, is_lossless: bool = False) -
 @task(name="drill a failover", **ONCE)
 def drill_regions(now: datetime) -> DrillReport | None:
     """Drill a failover to the next region. Defects go into the report."""
-    from tiering.regions.api import drill
+    from tiering.regions import drill
 
     log.setLevel(logging.INFO)
     return drill.drill_regions(load_settings(), now)

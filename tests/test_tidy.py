@@ -98,7 +98,7 @@ EXCEPTIONS = {
         "tiering/lifecycle/tables/merge.py",
         "_overlay",
     ): "replaces rows in its own stage table; both copies still exist",
-    ("destroys", "tiering/regions/drill.py", "discard"): "hands on what it is told",
+    ("destroys", "tiering/regions/drill.py", "discard"): "forwards the call to the wrapped records",
     ("destroys", "tiering/regions/drill.py", "_fail_over"): "its own lease and notes, after the drill",
     ("destroys", "tiering/regions/mirror.py", "_follow_deletions"): "gone at home for its own whole undo window",
     (

@@ -11,14 +11,15 @@ from pathlib import Path
 from deployments.demo.report import Broken
 from tiering.embedded import Stack
 from tiering.embedded.progress import Progress
+from tiering.embedded.regions import RegionStack
 from tiering.errors import HeldError, TieringError
 from tiering.model.regions import RegionPolicy, Role, Switch
 from tiering.policy.parser import parse_policies
 from tiering.policy.regions import parse_regions
 from tiering.recovery.heartbeat import HeartbeatWriter, ledgers_of
-from tiering.regions.api.embedded import demand_lead, open_embedded_region, start_embedded_regions
-from tiering.regions.api.failover import open_candidate, open_failover
-from tiering.regions.api.status import look
+from tiering.regions.embedded import require_primary, start_embedded_regions
+from tiering.regions.failover import open_candidate, open_failover
+from tiering.regions.status import collect_status
 from tiering.settings import Settings, load_settings
 from tiering.stores.mongo.errors import mapped
 from tiering.stores.mongo.server.connection import MongoServer
@@ -113,11 +114,11 @@ def lose_region(place: Path) -> Iterator[str]:
         yield f"{OLD} is killed, every server at once, while an application writes"
         switch = _fail_over(settings, policy)
         seconds = sum(taken for _, taken in switch.seconds)
-        survivor = Orders(open_embedded_region(home, NEW).settings())
+        survivor = Orders(RegionStack(home, NEW).settings())
         yield f"{NEW} takes writes after {seconds:.1f} s"
         yield f"orders that survived: {_count(orders, survivor, switch)}"
         try:
-            demand_lead(home, env)
+            require_primary(home, env)
         except HeldError as refused:
             yield f"{OLD} comes back, and is refused: {refused.cause}"
         else:
@@ -152,7 +153,7 @@ def _await_copies(settings: Settings, policy: RegionPolicy, region: str) -> None
     """Wait until a region has a replica of every store that could take over."""
 
     def waits() -> list[tuple[str, str]]:
-        copies = [copy for copy in look(settings, policy).of(region).copies if copy.store in STORES]
+        copies = [copy for copy in collect_status(settings, policy).of(region).copies if copy.store in STORES]
         return [
             (copy.store, copy.why_not or copy.role) for copy in copies if copy.why_not or copy.role is not Role.COPY
         ]

@@ -14,7 +14,7 @@ from tests.faults.regions.switches import switch_once
 from tests.regions.world import POLICY
 from tiering.embedded.stack import SERVICES
 from tiering.model.regions import Step
-from tiering.regions.api.failover import open_failover, switch
+from tiering.regions.failover import open_failover, switch
 from tiering.regions.stores.redis import RegionRedis
 from tiering.stores.redis.errors import connect_redis
 
@@ -59,7 +59,7 @@ def _lags(pair: Pair, writers: list[Writer], writes: int) -> list[list[float]]:
         closing(connect_redis(pair.settings.redis_url)) as masters,
         closing(RegionRedis(copy.settings().redis_url)) as copies,
     ):
-        copies.learn()
+        copies.refresh()
         of_redis = []
         for number in range(writes):
             stream, sent_at = f"lag:{number}", time.monotonic()

@@ -1,4 +1,4 @@
-"""A sample of the campaign of cuts, and failovers that nobody orders."""
+"""A sample of the network partition campaign, and automatic failover."""
 
 from __future__ import annotations
 
@@ -12,9 +12,9 @@ from tests.faults.regions.pair import execute
 from tests.regions.world import LIFE, POLICY
 from tests.wait import wait_until
 from tiering.model.regions import Step
-from tiering.regions.api.automatic import take_over_if_due
-from tiering.regions.api.failover import open_candidate, open_failover
-from tiering.regions.api.status import look
+from tiering.regions.failover import open_candidate, open_failover
+from tiering.regions.guard import take_over_if_due
+from tiering.regions.status import collect_status
 
 pytestmark = pytest.mark.slow
 
@@ -34,7 +34,7 @@ def test_two_failovers_in_a_row_leave_one_writer_and_count_what_is_lost(campaign
     assert campaign.counts["failovers"] == 2
 
 
-def test_a_copy_whose_commits_would_wait_for_nobody_cannot_take_over(campaign):
+def test_standby_that_requires_a_missing_synchronous_replica_cannot_take_over(campaign):
     pair = campaign.pair
     failover, copy = open_failover(pair.settings, POLICY, pair.follower, print), pair.stacks[pair.follower]
     execute(copy, "ALTER SYSTEM SET synchronous_standby_names = 'gone'", "SELECT pg_reload_conf()")
@@ -44,29 +44,29 @@ def test_a_copy_whose_commits_would_wait_for_nobody_cannot_take_over(campaign):
     wait_until(lambda: not failover.plan().refusals)
 
 
-def test_the_next_region_takes_over_by_itself_unless_it_is_behind(campaign):
+def test_automatic_failover_runs_unless_the_replica_is_behind(campaign):
     pair = campaign.pair
 
-    def failover(lag=DAY, life=LIFE, tell=print):
-        return open_failover(pair.settings, replace(POLICY, lag=lag), pair.follower, tell, life)
+    def failover(lag=DAY, ttl=LIFE, report=print):
+        return open_failover(pair.settings, replace(POLICY, lag=lag), pair.follower, report, ttl)
 
     def die(text):
         if text.startswith(f"{Step.FENCED}:"):
             raise InterruptedError
 
     failover().lease.take(pair.leader, datetime.now(UTC))
-    assert take_over_if_due(pair.settings, failover(life=DAY)) == ""
-    assert look(pair.settings, POLICY).primary == pair.leader
+    assert take_over_if_due(pair.settings, failover(ttl=DAY)) == ""
+    assert collect_status(pair.settings, POLICY).primary == pair.leader
     pair.stacks[pair.leader].kill("postgres")
     assert "was behind" in wait_until(lambda: take_over_if_due(pair.settings, failover(lag=-DAY)))
     with pytest.raises(InterruptedError):
-        take_over_if_due(pair.settings, failover(tell=die))
-    assert look(pair.settings, POLICY).primary == ""
+        take_over_if_due(pair.settings, failover(report=die))
+    assert collect_status(pair.settings, POLICY).primary == ""
     assert take_over_if_due(pair.settings, failover()) == ""
-    assert look(pair.settings, POLICY).primary == pair.follower
+    assert collect_status(pair.settings, POLICY).primary == pair.follower
 
 
-def test_a_clock_that_is_an_hour_behind_does_not_keep_a_region_from_taking_over(campaign):
+def test_clock_skew_does_not_prevent_a_failover(campaign):
     pair = campaign.pair
     pair.turn()
     pair.stacks[pair.leader].kill("postgres")

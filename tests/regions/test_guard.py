@@ -1,4 +1,4 @@
-"""The guard of a region: killed, paused or blind, it leaves no second primary."""
+"""The guard prevents split-brain when it is killed, paused or cut off."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from tests.stores.objects.directory import DirectoryObjects
 from tests.wait import wait_until
 from tiering import errors
 from tiering.embedded import Stack
-from tiering.regions.guard import Ground, Guard, Watcher
+from tiering.regions.guard import Guard, GuardConfig, Watchdog
 from tiering.regions.lease import RegionLease
 from tiering.regions.stores.fence import PostgresFence
 from tiering.regions.stores.witness import PlainRecords
@@ -33,32 +33,32 @@ OPEN, SHUT = "open", "shut"
 
 @dataclass(frozen=True)
 class FileFence:
-    """The plain fence: a file says whether the region may write."""
+    """A reference fence: a file records whether the region may write."""
 
     file: Path
     name: str = "file"
 
-    def shut(self) -> None:
+    def block_writes(self) -> None:
         self.file.write_text(SHUT)
 
-    def lift(self, confirm) -> None:
+    def allow_writes(self, confirm) -> None:
         confirm()
         self.file.write_text(OPEN)
 
 
-def lease_in(directory: Path, life: timedelta = timedelta(seconds=8)) -> RegionLease:
+def lease_in(directory: Path, ttl: timedelta = timedelta(seconds=8)) -> RegionLease:
     places = {name: PlainRecords(DirectoryObjects(directory / name)) for name in (EAST, WEST)}
-    return RegionLease(PlainRecords(DirectoryObjects(directory / "witness")), places, life)
+    return RegionLease(PlainRecords(DirectoryObjects(directory / "witness")), places, ttl)
 
 
-def ground_of(directory: Path, region: str = EAST, fence_after: float = 4.0) -> Ground:
-    def tell(text: str) -> None:
+def config_of(directory: Path, region: str = EAST, fence_after: float = 4.0) -> GuardConfig:
+    def report(text: str) -> None:
         with (directory / f"{region}.log").open("a") as log:
             log.write(text + "\n")
 
     fences = [FileFence(directory / f"{region}.fence")]
     times = {"renew_every": timedelta(seconds=0.2), "fence_after": timedelta(seconds=fence_after)}
-    return Ground(region, region == EAST, lease_in(directory), fences, tell, **times)
+    return GuardConfig(region, region == EAST, lease_in(directory), fences, report, **times)
 
 
 def state(directory: Path, region: str = EAST) -> str:
@@ -67,9 +67,9 @@ def state(directory: Path, region: str = EAST) -> str:
 
 
 def _be_guard(directory: Path) -> None:
-    ground = ground_of(directory)
-    watcher = Watcher(ground)
-    Guard(ground, watcher.say_until).run(threading.Event())
+    config = config_of(directory)
+    watchdog = Watchdog(config)
+    Guard(config, watchdog.set_deadline).run(threading.Event())
 
 
 def start_guard(directory: Path) -> multiprocessing.process.BaseProcess:
@@ -79,20 +79,20 @@ def start_guard(directory: Path) -> multiprocessing.process.BaseProcess:
 
 
 @pytest.mark.slow
-def test_a_guard_that_hangs_or_dies_leaves_no_second_primary(tmp_path: Path) -> None:
+def test_hung_guard_does_not_cause_split_brain(tmp_path: Path) -> None:
     guard, lease = start_guard(tmp_path), lease_in(tmp_path)
     assert guard.pid
     try:
         wait_until(lambda: state(tmp_path) == OPEN)
         os.kill(guard.pid, signal.SIGSTOP)
-        wait_until(lambda: state(tmp_path) == SHUT, "its watcher fences while it hangs")
+        wait_until(lambda: state(tmp_path) == SHUT, "its watchdog fences while it hangs")
         os.kill(guard.pid, signal.SIGCONT)
-        wait_until(lambda: state(tmp_path) == OPEN, "nobody took over: it goes on")
+        wait_until(lambda: state(tmp_path) == OPEN, "no region took over, so it is unfenced")
 
         os.kill(guard.pid, signal.SIGSTOP)
-        first = lease.look()
+        first = lease.current()
         assert first is not None
-        lease.end(first, WEST)
+        lease.revoke(first, WEST)
 
         def takes_over() -> bool:
             try:
@@ -101,9 +101,9 @@ def test_a_guard_that_hangs_or_dies_leaves_no_second_primary(tmp_path: Path) -> 
                 return False
 
         wait_until(takes_over)
-        assert state(tmp_path) == SHUT, "whoever waited for the lease's life finds the other region fenced"
+        assert state(tmp_path) == SHUT, "the old region is fenced before its lease expires"
         os.kill(guard.pid, signal.SIGCONT)
-        wait_until(lambda: f"{WEST} is, since epoch 2" in (tmp_path / f"{EAST}.log").read_text())
+        wait_until(lambda: f"{WEST} holds the lease, epoch 2" in (tmp_path / f"{EAST}.log").read_text())
         assert state(tmp_path) == SHUT
     finally:
         guard.kill()
@@ -111,21 +111,21 @@ def test_a_guard_that_hangs_or_dies_leaves_no_second_primary(tmp_path: Path) -> 
 
 
 def wait_renewed(directory: Path) -> None:
-    """Wait until whoever guards has given all the signs of life anew that are there now."""
+    """Wait until the guard has replaced all current renewals."""
     witness = DirectoryObjects(directory / "witness")
     beats = {stat.key for stat in witness.list() if "beat" in stat.key}
     wait_until(lambda: not beats & {stat.key for stat in witness.list()})
 
 
 @pytest.mark.slow
-def test_a_guard_that_is_killed_is_followed_by_another_or_by_the_fence(tmp_path: Path) -> None:
+def test_region_of_a_killed_guard_is_fenced_unless_another_guard_runs(tmp_path: Path) -> None:
     first = start_guard(tmp_path)
     wait_until(lambda: state(tmp_path) == OPEN)
     second = start_guard(tmp_path)
     wait_until(lambda: (tmp_path / f"{EAST}.log").read_text().count("the primary") == 2)
     first.kill()
     first.join()
-    for _ in range(4):  # one that has just begun lifts the fence three times: another's watcher may still be at it
+    for _ in range(4):  # a new guard unfences three times, because the old watchdog may still be fencing
         wait_renewed(tmp_path)
     (tmp_path / f"{EAST}.fence").write_text("untouched")
     wait_renewed(tmp_path)
@@ -135,11 +135,11 @@ def test_a_guard_that_is_killed_is_followed_by_another_or_by_the_fence(tmp_path:
     wait_until(lambda: state(tmp_path) == SHUT)
 
 
-def test_without_the_witness_it_goes_on_as_long_as_the_others_say_no(tmp_path: Path) -> None:
-    said: list[float] = []
-    ground = ground_of(tmp_path, fence_after=0.0)
-    guard = Guard(ground, said.append)
-    guard.look()
+def test_primary_continues_without_the_witness_while_other_regions_accept_renewals(tmp_path: Path) -> None:
+    deadlines: list[float] = []
+    config = config_of(tmp_path, fence_after=0.0)
+    guard = Guard(config, deadlines.append)
+    guard.check()
     assert (guard.state, state(tmp_path)) == ("primary", OPEN)
 
     def cut(name: str) -> None:
@@ -151,63 +151,63 @@ def test_without_the_witness_it_goes_on_as_long_as_the_others_say_no(tmp_path: P
         (tmp_path / f"{name}-away").rename(tmp_path / name)
 
     cut("witness")
-    guard.look()
+    guard.check()
     assert (guard.state, state(tmp_path)) == ("primary", OPEN)
     cut(WEST)
-    guard.look()
+    guard.check()
     assert (guard.state, state(tmp_path)) == ("fenced", SHUT)
     mend(WEST)
-    guard.look()
+    guard.check()
     assert (guard.state, state(tmp_path)) == ("primary", OPEN)
     mend("witness")
 
-    first = ground.lease.look()
+    first = config.lease.current()
     assert first is not None
-    ground.lease.end(first, WEST)
-    guard.look()
+    config.lease.revoke(first, WEST)
+    guard.check()
     assert (guard.state, state(tmp_path)) == ("not the primary", SHUT)
-    assert ground.lease.take(WEST, NOW).epoch == 2, "it said that it is fenced: nobody waits for the lease's life"
-    late = Guard(ground_of(tmp_path), said.append)
-    late.look()
-    assert late.state == "not the primary", "the old region comes back at night"
+    assert config.lease.take(WEST, NOW).epoch == 2, "confirmed fencing makes waiting for the TTL unnecessary"
+    late = Guard(config_of(tmp_path), deadlines.append)
+    late.check()
+    assert late.state == "not the primary", "a guard that restarts in the old region stays fenced"
 
 
-def test_a_guard_that_was_paused_with_a_good_answer_in_its_hand_lifts_no_fence(tmp_path: Path) -> None:
+def test_guard_paused_after_a_renewal_does_not_unfence(tmp_path: Path) -> None:
     class PausedAfterRenewal(RegionLease):
-        def tell_others(self, tenure) -> None:
-            self.end(tenure, WEST)
-            self.say_fenced(tenure)
+        def publish_epoch(self, tenure) -> None:
+            self.revoke(tenure, WEST)
+            self.confirm_fenced(tenure)
             self.take(WEST, NOW)
 
-    ground = ground_of(tmp_path)
-    lease = PausedAfterRenewal(ground.lease.witness, ground.lease.buckets)
-    guard = Guard(replace(ground, lease=lease), lambda until: None)
-    ground.shut()
-    guard.look()
+    config = config_of(tmp_path)
+    lease = PausedAfterRenewal(config.lease.witness, config.lease.buckets)
+    guard = Guard(replace(config, lease=lease), lambda until: None)
+    config.fence()
+    guard.check()
     assert state(tmp_path) == SHUT
 
 
-def test_the_watcher_is_armed_before_a_fence_is_lifted_and_let_off_after_it_is_laid(tmp_path: Path) -> None:
-    ground, fences = ground_of(tmp_path), []
-    guard = Guard(ground, lambda until: fences.append(state(tmp_path)))
-    ground.shut()
-    guard.look()
+def test_watchdog_is_armed_before_unfencing_and_disarmed_after_fencing(tmp_path: Path) -> None:
+    config, fences = config_of(tmp_path), []
+    guard = Guard(config, lambda until: fences.append(state(tmp_path)))
+    config.fence()
+    guard.check()
     assert state(tmp_path) == OPEN
-    ground.lease.end(ground.lease.look(), WEST)
-    guard.look()
+    config.lease.revoke(config.lease.current(), WEST)
+    guard.check()
     assert set(fences) == {SHUT}
 
 
 @pytest.fixture(scope="module")
 def server() -> Iterator[Stack]:
-    """A PostgreSQL of its own: fencing it would be felt by other tests."""
+    """A dedicated PostgreSQL server, because fencing would affect other tests."""
     directory = Path(tempfile.mkdtemp(prefix="tiering-fence-"))
     with Stack(directory, services={"postgres", "s3"}) as running:
         yield running
     shutil.rmtree(directory, ignore_errors=True)
 
 
-def test_a_fenced_server_takes_no_write_from_old_or_new_sessions(server: Stack) -> None:
+def test_fenced_server_rejects_writes_from_old_and_new_sessions(server: Stack) -> None:
     settings = server.settings()
     url, fence = settings.hot_pg_url.get_secret_value(), PostgresFence("postgresql/main", settings.hot_pg_url)
 
@@ -223,7 +223,7 @@ def test_a_fenced_server_takes_no_write_from_old_or_new_sessions(server: Stack) 
 
     def is_shut() -> bool:
         try:
-            fence.shut()
+            fence.block_writes()
             return True
         except errors.StoreUnavailable:
             return False
@@ -235,12 +235,14 @@ def test_a_fenced_server_takes_no_write_from_old_or_new_sessions(server: Stack) 
         assert not writes()
         with pytest.raises(psycopg2.Error):
             old.commit()
-    fence.shut()
+    fence.block_writes()
     assert not writes()
     with pytest.raises(errors.StoreUnavailable):
-        fence.lift(confirm=fence.shut)  # as if paused after confirming, while the fence is laid anew
+        fence.allow_writes(
+            confirm=fence.block_writes
+        )  # as if paused after confirming, while the server is fenced again
     assert not writes()
-    fence.lift()
+    fence.allow_writes()
     wait_until(writes)
 
     with closing(psycopg2.connect(url)) as person, person.cursor() as cursor:
@@ -248,5 +250,5 @@ def test_a_fenced_server_takes_no_write_from_old_or_new_sessions(server: Stack) 
         cursor.execute("ALTER SYSTEM SET default_transaction_read_only = on")
         cursor.execute("SELECT pg_reload_conf()")
         wait_until(lambda: not writes())
-        fence.lift()
-        assert not writes(), "a person wants it so"
+        fence.allow_writes()
+        assert not writes(), "an administrator's setting is left in place"

@@ -1,4 +1,4 @@
-"""The lease of regions: one primary an epoch, whatever clocks, pauses, lost answers and a lost witness do."""
+"""The region lease: one primary per epoch, despite clock skew, pauses, lost responses and a lost witness."""
 
 from __future__ import annotations
 
@@ -29,14 +29,14 @@ SHORT = timedelta(seconds=2)
 
 @pytest.fixture
 def lease(tmp_path: Path) -> RegionLease:
-    """Three regions and a witness in directories; a life that no busy machine outlasts."""
+    """Three regions and a witness in directories; the TTL is long enough for a busy machine."""
     places = {name: PlainRecords(DirectoryObjects(tmp_path / name)) for name in (EAST, WEST, NORTH)}
     return RegionLease(PlainRecords(DirectoryObjects(tmp_path / "witness")), places, timedelta(hours=1))
 
 
 @pytest.fixture
 def witness(fresh_settings: Settings) -> Iterator[tuple[FaultyProxy, PlainRecords]]:
-    """A witness on a real S3 server, behind a line that can be broken."""
+    """A witness on a real S3 server, behind a fault proxy."""
     proxy = FaultyProxy(fresh_settings.s3_url)
     keys = fresh_settings.s3_access_key, fresh_settings.s3_secret_key
     yield proxy, PlainRecords(S3Objects(proxy.url, fresh_settings.backup_bucket, *keys, timeout_seconds=2))
@@ -44,29 +44,29 @@ def witness(fresh_settings: Settings) -> Iterator[tuple[FaultyProxy, PlainRecord
 
 
 def away(tmp_path: Path) -> Records:
-    """Make records of a bucket that nobody can reach: a file stands where its folder should be."""
+    """Return an unreachable bucket: a file takes the place of its directory."""
     (tmp_path / "away").write_text("")
     return PlainRecords(DirectoryObjects(tmp_path / "away"))
 
 
 def hand_over(lease: RegionLease, tenure: Tenure, to: str) -> Tenure:
-    lease.end(tenure, to)
-    lease.say_fenced(tenure)
+    lease.revoke(tenure, to)
+    lease.confirm_fenced(tenure)
     return lease.take(to, NOW)
 
 
-def test_the_next_region_gets_the_next_number_once_the_last_one_is_fenced(lease: RegionLease) -> None:
-    assert lease.look() is None
+def test_next_epoch_starts_once_the_previous_holder_is_fenced(lease: RegionLease) -> None:
+    assert lease.current() is None
     first = lease.take(EAST, NOW)
     assert (first.epoch, lease.take(EAST, NOW + timedelta(hours=1)).token) == (1, first.token)
-    with pytest.raises(errors.LeaseHeld, match=f"{EAST} is the primary since 2026-12-21 02:00Z, epoch 1"):
+    with pytest.raises(errors.LeaseHeld, match=f"{EAST} has been the primary since 2026-12-21 02:00Z, epoch 1"):
         lease.take(WEST, NOW)
-    lease.end(first, WEST)
+    lease.revoke(first, WEST)
     with pytest.raises(errors.LeaseHeld, match="epoch 1 is over"):
         lease.renew(first)
-    with pytest.raises(errors.LeaseHeld, match="may be for 3[56]"):
+    with pytest.raises(errors.LeaseHeld, match="expiring in 3[56]"):
         lease.take(WEST, NOW)  # a paused holder may still write
-    lease.say_fenced(first)
+    lease.confirm_fenced(first)
     second = lease.take(WEST, NOW)
     assert (second.epoch, second.region) == (2, WEST)
     with pytest.raises(errors.LeaseHeld):
@@ -75,21 +75,21 @@ def test_the_next_region_gets_the_next_number_once_the_last_one_is_fenced(lease:
     third = hand_over(lease, second, EAST)
     assert (third.epoch, third.region, third.token != first.token) == (3, EAST, True)
     with pytest.raises(errors.LeaseHeld):
-        lease.renew(first)  # the same region, woken up with the right of long ago
+        lease.renew(first)  # the same region, resuming with a stale tenure
 
 
-def test_who_is_silent_is_waited_for_by_the_bucket_s_clock_alone(lease: RegionLease) -> None:
-    lease = replace(lease, life=SHORT)
+def test_expiry_is_measured_by_the_bucket_clock(lease: RegionLease) -> None:
+    lease = replace(lease, ttl=SHORT)
     first = lease.take(EAST, NOW + timedelta(hours=1))  # the clocks of the two are an hour apart, both ways
     lease.renew(first)
-    lease.end(first, WEST)
+    lease.revoke(first, WEST)
     with pytest.raises(errors.LeaseHeld):
         lease.take(WEST, NOW - timedelta(hours=1))
-    assert not _is_free(replace(lease, life=timedelta(hours=1)), WEST)
+    assert not _is_free(replace(lease, ttl=timedelta(hours=1)), WEST)
     wait_until(lambda: _is_free(lease, WEST))
-    found = lease.look()
+    found = lease.current()
     assert found is not None
-    assert (found.epoch, found.region, found.is_ended) == (2, WEST, False)
+    assert (found.epoch, found.region, found.is_revoked) == (2, WEST, False)
 
 
 def _is_free(lease: RegionLease, region: str) -> bool:
@@ -100,23 +100,23 @@ def _is_free(lease: RegionLease, region: str) -> bool:
         return False
 
 
-def test_nobody_is_let_in_who_has_not_ended_the_epoch_however_long_it_is_silent(lease: RegionLease) -> None:
-    lease = replace(lease, life=timedelta(0))
+def test_expired_lease_cannot_be_taken_until_it_is_revoked(lease: RegionLease) -> None:
+    lease = replace(lease, ttl=timedelta(0))
     first = lease.take(EAST, NOW)
     assert not _is_free(lease, WEST)
     assert lease.renew(first)
 
 
-def test_of_many_takers_at_once_one_gets_the_epoch(
+def test_one_of_many_concurrent_takers_gets_the_epoch(
     lease: RegionLease, witness: tuple[FaultyProxy, PlainRecords], tmp_path: Path
 ) -> None:
     for attempt, records in enumerate((lease.witness, witness[1])):
         regions = [f"region-{number}" for number in range(8)]
         own = {name: PlainRecords(DirectoryObjects(tmp_path / f"{attempt}/{name}")) for name in (EAST, *regions)}
-        contested = RegionLease(records, own, lease.life)
+        contested = RegionLease(records, own, lease.ttl)
         first = contested.take(EAST, NOW)
-        contested.end(first, EAST)
-        contested.say_fenced(first)
+        contested.revoke(first, EAST)
+        contested.confirm_fenced(first)
         start, won = threading.Barrier(len(regions)), []
 
         def contend(
@@ -134,66 +134,64 @@ def test_of_many_takers_at_once_one_gets_the_epoch(
         for thread in threads:
             thread.join()
         [winner] = won
-        found = contested.look()
+        found = contested.current()
         assert found is not None
         assert (found.epoch, found.region, found.token) == (2, winner.region, winner.token)
 
 
-def test_without_the_witness_the_primary_goes_on_while_every_other_region_says_no(
-    lease: RegionLease, tmp_path: Path
-) -> None:
+def test_renewal_without_the_witness_needs_every_other_region(lease: RegionLease, tmp_path: Path) -> None:
     first = lease.take(EAST, NOW)
     cut = replace(lease, witness=away(tmp_path))
     assert not cut.renew(first)
     with pytest.raises(errors.TieringError):
         cut.take(WEST, NOW)
     with pytest.raises(errors.TieringError):
-        cut.end(first, WEST)
-    assert not cut.renew(first), "who cannot take over has taken nothing away"
+        cut.revoke(first, WEST)
+    assert not cut.renew(first), "a failed takeover does not revoke the lease"
     silent = replace(cut, buckets={**lease.buckets, NORTH: cut.witness})
-    with pytest.raises(errors.StoreUnavailable, match=f"the witness does not answer .*, nor does {NORTH}"):
+    with pytest.raises(errors.StoreUnavailable, match=f"the witness is unreachable .*, and so is {NORTH}"):
         silent.renew(first)
     with pytest.raises(errors.TieringError):
         replace(cut, buckets={EAST: lease.buckets[EAST]}).renew(first)
 
 
-def test_who_sees_the_witness_waits_for_a_primary_that_does_not(lease: RegionLease, tmp_path: Path) -> None:
-    """The line between the primary and the witness is cut, and only that."""
-    lease = replace(lease, life=SHORT)
+def test_successor_waits_for_a_primary_that_is_cut_off_from_the_witness(lease: RegionLease, tmp_path: Path) -> None:
+    """Only the link between the primary and the witness is cut."""
+    lease = replace(lease, ttl=SHORT)
     first = lease.take(EAST, NOW)
     cut = replace(lease, witness=away(tmp_path))
-    wait_until(lambda: (found := lease.look()) and found.silent_for > SHORT)
+    wait_until(lambda: (found := lease.current()) and found.silent_for > SHORT)
     assert not cut.renew(first)
-    lease.end(first, WEST)
-    patient = replace(lease, life=timedelta(hours=1))
-    assert not _is_free(patient, WEST), "its sign of life in the other region counts"
+    lease.revoke(first, WEST)
+    patient = replace(lease, ttl=timedelta(hours=1))
+    assert not _is_free(patient, WEST), "its renewal in the other region counts"
     with pytest.raises(errors.LeaseHeld):
         cut.renew(first)
     wait_until(lambda: _is_free(lease, WEST))
 
 
-def test_a_witness_that_lost_its_records_names_no_second_primary(lease: RegionLease, tmp_path: Path) -> None:
+def test_witness_that_lost_its_records_allows_no_second_primary(lease: RegionLease, tmp_path: Path) -> None:
     first = hand_over(lease, lease.take(EAST, NOW), WEST)
-    lease.tell_others(first)
+    lease.publish_epoch(first)
     emptied = replace(lease, witness=PlainRecords(DirectoryObjects(tmp_path / "new")))
     with pytest.raises(errors.VerificationError, match="no record of epoch 2"):
         emptied.take(EAST, NOW)
     assert not emptied.renew(first)
-    found = emptied.look()
+    found = emptied.current()
     assert found is not None
     assert (found.epoch, found.region, found.token) == (2, WEST, first.token)
     assert emptied.renew(first), "it was written again"
 
 
 @pytest.mark.slow
-def test_lost_answers_and_cut_lines_change_nothing(
+def test_lease_operations_survive_lost_responses_and_outages(
     lease: RegionLease, witness: tuple[FaultyProxy, PlainRecords]
 ) -> None:
     proxy, records = witness
     lease = replace(lease, witness=records)
 
     def insist(*steps: Callable[[], object]) -> None:
-        """Lose the answer to each request in turn, and say it again as a person would."""
+        """Drop the response to each request in turn, and retry as an operator would."""
         for step in steps:
             for number in range(2):
                 with proxy.fault(Fault("down", after_bytes=number * 200, times=1)), suppress(errors.TransientError):
@@ -201,17 +199,17 @@ def test_lost_answers_and_cut_lines_change_nothing(
             step()
 
     insist(lambda: lease.take(EAST, NOW))
-    first = lease.look()
+    first = lease.current()
     assert first is not None
     assert (first.epoch, first.region) == (1, EAST)
-    insist(lambda: lease.renew(first), lambda: lease.end(first, WEST), lambda: lease.say_fenced(first))
+    insist(lambda: lease.renew(first), lambda: lease.revoke(first, WEST), lambda: lease.confirm_fenced(first))
     with proxy.fault(Fault("up")):
         with pytest.raises(errors.TransientError):
             lease.take(WEST, NOW)
         with pytest.raises(errors.TransientError):
-            lease.look()
+            lease.current()
     insist(lambda: lease.take(WEST, NOW))
-    last = lease.look()
+    last = lease.current()
     assert last is not None
     assert (last.epoch, last.region) == (2, WEST)
 
@@ -219,11 +217,11 @@ def test_lost_answers_and_cut_lines_change_nothing(
 def test_a_region_that_is_not_in_the_policy_file_is_refused(lease: RegionLease) -> None:
     with pytest.raises(errors.BadArgument, match=r"no such region\. HINT: The policy file has us-east-1, us-west-2"):
         lease.take("mars", NOW)
-    assert lease.look() is None
+    assert lease.current() is None
 
 
-def test_leases_of_backups_that_an_earlier_version_took_still_count(lease: RegionLease) -> None:
-    """Their names and records, as commit 7ade208 wrote them."""
+def test_backup_lease_of_an_earlier_release_is_respected(lease: RegionLease) -> None:
+    """The keys and records are those that commit 7ade208 wrote."""
     place = "lease/postgresql/main/0000000007/"
     held = b'{"owner": "full backup", "since": "2026-12-21T01:00:00+00:00", "token": "00ff"}'
     lease.witness.put(place + HELD, held)

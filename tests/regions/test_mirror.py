@@ -1,4 +1,4 @@
-"""The mirror of a region's buckets: equal, and proven so; what is deleted by mistake is still there."""
+"""The bucket mirror: copying, comparing, and the undo window for deletions."""
 
 from __future__ import annotations
 
@@ -28,13 +28,13 @@ DAY = timedelta(days=1)
 
 @pytest.fixture
 def pair(fresh_settings: Settings) -> Pair:
-    """Two buckets of other names."""
+    """A source and a target bucket with different names."""
     keys = fresh_settings.s3_access_key, fresh_settings.s3_secret_key
     source, target = (
         S3Objects(fresh_settings.s3_url, name, *keys)
         for name in (fresh_settings.backup_bucket, fresh_settings.lake_bucket)
     )
-    return Pair("backups", "us-west-2", source, target, left_out=("lease/",))
+    return Pair("backups", "us-west-2", source, target, excluded=("lease/",))
 
 
 def put(objects: S3Objects, key: str, data: bytes = b"", locked_until: datetime | None = None) -> None:
@@ -48,7 +48,7 @@ def differences(mirror: Mirror, *, read: bool = False) -> dict[str, str]:
     return {one.key: str(one.kind) for one in found}
 
 
-def test_what_is_at_home_is_there_and_one_flipped_and_one_missing_are_named(pair: Pair) -> None:
+def test_objects_are_copied_and_corrupt_or_missing_ones_are_reported(pair: Pair) -> None:
     keys = [
         "log/a/1",
         "log/a-b/1",
@@ -79,7 +79,7 @@ def test_what_is_at_home_is_there_and_one_flipped_and_one_missing_are_named(pair
     assert is_proven(pair.source, pair.target, "many/009")
 
 
-def test_new_objects_of_a_log_come_without_a_comparison(pair: Pair) -> None:
+def test_appended_objects_are_copied_without_a_full_listing(pair: Pair) -> None:
     put(pair.source, "log/1/0001")
     mirror = Mirror(pair, DAY, None)
     mirror.catch_up()
@@ -91,7 +91,7 @@ def test_new_objects_of_a_log_come_without_a_comparison(pair: Pair) -> None:
 
 
 @pytest.mark.slow
-def test_what_is_deleted_at_home_stays_for_the_window_and_comes_back_if_home_has_it_again(pair: Pair) -> None:
+def test_deletion_waits_for_the_undo_window_and_is_cancelled_by_a_restore(pair: Pair) -> None:
     for key in ("a", "b", "c"):
         put(pair.source, key)
     patient, at_once = Mirror(pair, DAY, None), Mirror(pair, timedelta(0), None)
@@ -100,15 +100,15 @@ def test_what_is_deleted_at_home_stays_for_the_window_and_comes_back_if_home_has
     patient.catch_up()
     Mirror(pair, DAY, None).catch_up()
     assert [stat.key for stat in pair.target.list() if "/" not in stat.key] == ["a", "b", "c"]
-    assert differences(patient) == {}, "it waits for its window, which is no difference"
-    assert len(list(pair.target.list(".tiering-mirror/"))) == 1, "noted once, also by one that began anew"
+    assert differences(patient) == {}, "a pending deletion is not a difference"
+    assert len(list(pair.target.list(".tiering-mirror/"))) == 1, "recorded once, even after a restart"
     put(pair.source, "b")
     wait_until(lambda: at_once.catch_up() or at_once.done.deleted)
     assert [stat.key for stat in pair.target.list()] == ["b", "c"]
 
 
-def test_what_never_came_from_home_is_not_deleted(pair: Pair) -> None:
-    """After a failover and the way back, the other region has objects that are the only ones of their kind."""
+def test_objects_that_were_not_mirrored_are_not_deleted(pair: Pair) -> None:
+    """After a failover and failback, the other region has objects that exist nowhere else."""
     put(pair.source, "a/1", b"one")
     put(pair.target, "b/written-there", b"while it was the primary")
     mirror = Mirror(pair, timedelta(0), None)
@@ -118,7 +118,7 @@ def test_what_never_came_from_home_is_not_deleted(pair: Pair) -> None:
 
 
 @pytest.mark.slow
-def test_an_emptied_region_empties_no_other(pair: Pair) -> None:
+def test_empty_source_does_not_empty_the_target(pair: Pair) -> None:
     put(pair.source, "a")
     mirror = Mirror(pair, timedelta(0), None)
     mirror.catch_up()
@@ -129,7 +129,7 @@ def test_an_emptied_region_empties_no_other(pair: Pair) -> None:
 
 
 @pytest.mark.slow
-def test_locks_travel_and_what_was_written_over_stays_below(pair: Pair) -> None:
+def test_object_locks_are_copied_and_overwritten_versions_are_kept(pair: Pair) -> None:
     source, target = (replace(one, bucket=f"{one.bucket}-locked") for one in (pair.source, pair.target))
     for bucket in (source, target):
         bucket.ensure_bucket(lockable=True)
@@ -141,7 +141,7 @@ def test_locks_travel_and_what_was_written_over_stays_below(pair: Pair) -> None:
     assert target.locked_until("locked") == until
     assert target.locked_until("chart") is None
 
-    def is_newer() -> bool:  # S3 tells whole seconds
+    def is_newer() -> bool:  # S3 timestamps have whole seconds
         source.put_over("chart", b"new")
         mirror.catch_up()
         return len(list(target.versions_of("chart"))) > 1
@@ -152,7 +152,7 @@ def test_locks_travel_and_what_was_written_over_stays_below(pair: Pair) -> None:
 
 
 @pytest.mark.slow
-def test_a_cut_line_costs_time_and_nothing_else(pair: Pair) -> None:
+def test_cut_link_only_delays_the_mirror(pair: Pair) -> None:
     proxy = FaultyProxy(pair.target.endpoint_url)
     try:
         keys = [f"many/{number:03}" for number in range(24)]
@@ -193,7 +193,7 @@ def _stats(keys: Iterator[str]) -> Iterator[ObjectStat]:
     return (ObjectStat(key, 1, "e", ANY_TIME) for key in keys)
 
 
-def test_two_listings_are_joined_whatever_their_order() -> None:
+def test_listings_are_joined_in_any_order() -> None:
     print(f"seed {SEED}")
     choice = random.Random(SEED)
     for _ in range(300):

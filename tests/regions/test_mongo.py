@@ -17,7 +17,7 @@ from tiering.embedded.mongo import Mongo
 from tiering.embedded.processes import Command, is_running, spawn, wait_ready
 from tiering.embedded.regions import RegionStack
 from tiering.model.regions import Role
-from tiering.regions.status import see_mongo
+from tiering.regions.status import inspect_mongo
 from tiering.regions.stores.mongo import RegionMembers
 
 pytestmark = pytest.mark.slow
@@ -53,7 +53,7 @@ def members(stack):
 
 @contextmanager
 def taken(port):
-    """Hold a port and refuse connections: mongod would wait 30 s for a listener that says nothing."""
+    """Hold a port and refuse connections: mongod would wait 30 s for a listener that never responds."""
     with socket.socket() as holder:
         holder.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         holder.bind(("127.0.0.1", port))
@@ -93,7 +93,7 @@ def test_each_region_starts_without_the_other_and_on_another_port(regions):
     east.stop("mongo")
     west.up()
     with members(west) as there:
-        assert see_mongo("mongodb/main", there).role is Role.COPY
+        assert inspect_mongo("mongodb/main", there).role is Role.COPY
     west.down()
     ports = [east.port("mongo"), west.port("mongo"), west.port("line.mongo")]
     with taken(ports[0]), taken(ports[1]), taken(ports[2]):
@@ -118,17 +118,17 @@ def test_a_new_password_reaches_the_secondary(regions):
 def test_up_leaves_a_fence_in_place(regions):
     east, west = regions
     with members(east) as here:
-        here.shut()
+        here.block_writes()
         east.up()
         west.up()
         with pytest.raises(NotPrimaryError):
             write(east, "fenced")
-        here.lift()
-        wait_until(lambda: here.foremost().is_primary, "the election")
+        here.allow_writes()
+        wait_until(lambda: here.most_advanced().is_primary, "the election")
     replicates(east, west, "lifted")
 
 
-def test_a_secondary_that_the_oplog_has_left_behind_is_synced_anew(regions):
+def test_secondary_that_fell_off_the_oplog_is_resynced(regions):
     east, west = regions
     west.stop("mongo")
     with MongoClient(east.mongo.url("trading")) as client:
@@ -159,9 +159,9 @@ def test_regions_of_an_earlier_release_join_fail_over_and_keep_what_was_not_repl
         write(earlier, "of the old copy")
         with MongoClient(earlier.mongo.url("admin")) as client, members(earlier) as there:
             client.tiering_recovery.follower.insert_one({"_id": "current", "state": "promoted"})
-            assert see_mongo("mongodb/main", there).role is Role.PRIMARY
+            assert inspect_mongo("mongodb/main", there).role is Role.PRIMARY
             client.tiering_recovery.follower.update_one({}, {"$set": {"state": "following"}})
-            assert "tiering stack up --regions 2" in see_mongo("mongodb/main", there).problem
+            assert "tiering stack up --regions 2" in inspect_mongo("mongodb/main", there).problem
         follower = spawn(Command("follower", [shutil.which("sleep"), "infinity"], tmp_path / "logs" / "follower.log"))
         earlier.state.record_process("follower", follower)
         with MongoClient(east.mongo.url("trading")) as client:
@@ -178,7 +178,7 @@ def test_regions_of_an_earlier_release_join_fail_over_and_keep_what_was_not_repl
 
         assert_cut_stops_replication(east, west, "lost")
         with members(east) as here, members(west) as there:
-            here.shut()
+            here.block_writes()
             there.take_over()
         west.restart("mongo")
         write(west, "promoted")

@@ -1,4 +1,4 @@
-"""A region whose PostgreSQL is a standby cluster of Patroni: it is Patroni that has to promote it."""
+"""Failover of a Patroni standby cluster, which Patroni itself has to promote."""
 
 from __future__ import annotations
 
@@ -98,10 +98,10 @@ def clusters():
         yield east, start_cluster(until_end, home, "west", etcd, follows=east)
 
 
-def test_what_would_keep_patroni_from_promoting_is_told_beforehand(clusters):
+def test_obstacles_to_promotion_are_reported_in_advance(clusters):
     _, west = clusters
     assert role_of(west.database, west.patroni())[::2] == (Role.COPY, "")
-    assert role_of(west.database, west.patroni("wrong"))[2] == "Patroni: it answers Unauthorized"
+    assert role_of(west.database, west.patroni("wrong"))[2] == "Patroni: it responded Unauthorized"
     assert "TIERING_HOT_PATRONI_URL" in role_of(west.database)[2]
 
 
@@ -109,7 +109,7 @@ def test_one_cluster_is_fenced_and_patroni_promotes_the_other(clusters):
     east, west = clusters
     east.write("CREATE TABLE public.orders AS SELECT 1 AS n")
     wait_until(west.orders, "the order has arrived")
-    PostgresFence("east", east.database.url).shut()
+    PostgresFence("east", east.database.url).block_writes()
     for _ in range(2):
         promote(west.database, west.patroni())
     wait_until(lambda: west.says("primary"), "Patroni agrees")

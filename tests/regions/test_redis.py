@@ -1,4 +1,4 @@
-"""One Redis Cluster in two regions: where copies stay, and whose masters a fence stops."""
+"""One Redis Cluster in two regions: replica migration, and which masters are fenced."""
 
 from __future__ import annotations
 
@@ -29,15 +29,15 @@ def regions(stack_directory):
 
 def role_of(stack):
     with closing(RegionRedis(SecretStr(stack.redis.url))) as nodes:
-        nodes.learn()
+        nodes.refresh()
         return nodes.role()
 
 
-def on_three(stack, ask):
+def on_three(stack, query):
     answers = []
     for number in (1, 2, 3):
         with stack.redis.connect(f"redis-{number}") as node:
-            answers.append(ask(node))
+            answers.append(query(node))
     return answers
 
 
@@ -50,16 +50,16 @@ def test_a_region_that_was_replaced_does_not_fence_its_successor(regions):
     fence = RedisFence("east", SecretStr(east.redis.url), is_shared=True)
     wait_until(lambda: on_three(east, lambda node: str(node.cluster("nodes")).count("slave,nofailover")) == [3] * 3)
     wait_until(lambda: role_of(west) == (Role.COPY, ""))
-    fence.shut()
-    fence.lift()
+    fence.block_writes()
+    fence.allow_writes()
     assert (count_pauses(east), count_pauses(west)) == ([1] * 3, [0] * 3)
     with closing(RegionRedis(SecretStr(west.redis.url))) as nodes:
-        nodes.learn()
-        nodes.take_over(gently=True)
+        nodes.refresh()
+        nodes.take_over(is_planned=True)
     for stack in regions:
         assert on_three(stack, lambda node: node.config_get(STAY[0])) == [dict([STAY])] * 3
-    # As after a failover that could not reach the east: no flag tells the regions apart.
+    # As after a failover that could not reach the east: no flag distinguishes the regions.
     on_three(west, lambda node: node.config_set("cluster-replica-no-failover", "no"))
     wait_until(lambda: not any(on_three(east, lambda node: "nofailover" in str(node.cluster("nodes")))))
-    fence.shut()
+    fence.block_writes()
     assert count_pauses(west) == [0] * 3

@@ -1,4 +1,4 @@
-"""A second region follows the first, says how far it is behind when the line is cut, and catches up."""
+"""Two regions end to end: replication, lag, drills, failover, failback and fencing."""
 
 from __future__ import annotations
 
@@ -25,11 +25,11 @@ from tiering import errors
 from tiering.launch import command_of
 from tiering.model.regions import Role, Step
 from tiering.recovery.plan.report import title_of
-from tiering.regions.api.drill import drill_regions
-from tiering.regions.api.embedded import demand_lead, start_embedded_regions
-from tiering.regions.api.failover import open_candidate, open_failover
-from tiering.regions.api.incumbent import open_incumbent
-from tiering.regions.api.status import lags_of, look
+from tiering.regions.drill import drill_regions
+from tiering.regions.embedded import require_primary, start_embedded_regions
+from tiering.regions.failover import open_candidate, open_failover
+from tiering.regions.status import collect_status, lags_of
+from tiering.regions.switchover import open_incumbent
 from tiering.settings import load_settings
 
 
@@ -39,8 +39,8 @@ def world() -> Iterator[World]:
         yield opened
 
 
-def test_every_store_follows_and_only_follows(world: World) -> None:
-    wait_until(lambda: all(copy.lag == timedelta(0) for copy in world.copies().values()), "every copy is level")
+def test_every_store_replicates_and_is_read_only(world: World) -> None:
+    wait_until(lambda: all(copy.lag == timedelta(0) for copy in world.copies().values()), "every replica has caught up")
     copies = world.copies()
     assert copies.keys() == set(STORES)
     assert {copy.role for copy in copies.values()} == {Role.COPY}
@@ -64,7 +64,7 @@ def test_the_drill_finds_a_planted_defect(world: World, defect: Defect) -> None:
 
 
 @pytest.mark.slow
-def test_the_drill_of_two_sound_regions_passes_and_the_primary_goes_on(world: World) -> None:
+def test_drill_of_healthy_regions_passes_and_leaves_the_primary_running(world: World) -> None:
     with guarded(world):
         report = drill_regions(world.settings, datetime.now(UTC), DRILL_LIFE)
     assert report is not None
@@ -75,7 +75,7 @@ def test_the_drill_of_two_sound_regions_passes_and_the_primary_goes_on(world: Wo
     assert (world.look().primary, {copy.role for copy in world.copies().values()}) == (EAST, {Role.COPY})
 
 
-def test_a_cut_line_is_told_and_nothing_is_missing_afterwards(world: World) -> None:
+def test_cut_link_is_reported_as_lag_and_replication_catches_up(world: World) -> None:
     world.west.line.change(is_cut=True)
     try:
         with MongoClient[dict[str, object]](world.east.mongo.url("admin")) as client:
@@ -84,14 +84,14 @@ def test_a_cut_line_is_told_and_nothing_is_missing_afterwards(world: World) -> N
             users.delete_one({"_id": 1})
             users.insert_one({"_id": 2, "name": "one"})
 
-        def told() -> bool:
+        def is_reported() -> bool:
             problems = "\n".join(world.look().problems)
             return all(f"{WEST}: {store} is " in problems for store in ("postgresql/main", "mongodb/main"))
 
-        wait_until(told, "the lag of both is told")
+        wait_until(is_reported, "the lag of both is reported")
     finally:
         world.west.line.change(is_cut=False)
-    wait_until(lambda: all(copy.lag == timedelta(0) for copy in world.copies().values()), "every copy is level")
+    wait_until(lambda: all(copy.lag == timedelta(0) for copy in world.copies().values()), "every replica has caught up")
     with MongoClient[dict[str, object]](world.west.mongo.url("admin")) as client:
         wait_until(lambda: client["trading"]["users"].find_one({"_id": 2}), "the user has arrived")
         assert client["trading"]["news"].count_documents({}) == 100
@@ -99,16 +99,16 @@ def test_a_cut_line_is_told_and_nothing_is_missing_afterwards(world: World) -> N
 
 
 class Killed(BaseException):
-    """Ends a failover in the middle, as a signal does: nothing of ours catches it."""
+    """Interrupts a failover like a signal: the product does not catch it."""
 
 
-def test_a_region_that_still_writes_is_not_replaced(world: World) -> None:
-    """Its lease was ended, and no guard stops it: then a person has to."""
+def test_region_that_still_accepts_writes_is_not_replaced(world: World) -> None:
+    """Its lease is revoked but it has no guard, so an operator must stop it."""
     one = open_failover(world.settings, POLICY, WEST, print, LIFE)
     one.lease.take(EAST, datetime.now(UTC))
     plan = one.plan()
     assert (plan.old, plan.refusals, plan.is_guarded) == (EAST, (), True)
-    refused = pytest.raises(errors.HeldError, match="still takes writes")
+    refused = pytest.raises(errors.HeldError, match="still accepts writes")
     with open_candidate(world.settings, POLICY, WEST) as candidate, refused:
         one.run(plan, candidate, "Ada", datetime.now(UTC))
     assert {copy.role for copy in world.copies().values()} == {Role.COPY}
@@ -116,16 +116,16 @@ def test_a_region_that_still_writes_is_not_replaced(world: World) -> None:
 
 
 def _cut(world: World) -> None:
-    """Cut the line between the regions, and wait until nothing arrives any more."""
+    """Cut the link between the regions, and wait until replication has stopped."""
     world.west.line.change(is_cut=True)
     cut = timedelta(seconds=1)
     wait_until(lambda: (world.copies()["postgresql/main"].lag or cut) > cut, "nothing arrives any more")
 
 
-def test_a_lost_region_is_replaced_though_the_failover_is_killed_after_every_step(world: World) -> None:
+def test_failover_resumes_after_being_killed_at_every_step(world: World) -> None:
     with world.east.postgres.connect("trading") as connection, connection.cursor() as cursor:
         cursor.execute("CREATE TABLE public.orders AS SELECT 1 AS n")
-    wait_until(lambda: all(copy.lag == timedelta(0) for copy in world.copies().values()), "every copy is level")
+    wait_until(lambda: all(copy.lag == timedelta(0) for copy in world.copies().values()), "every replica has caught up")
     with world.east.postgres.connect("trading") as connection, connection.cursor() as cursor:
         cursor.execute("CREATE TABLE public.fills (n int)")
         cursor.execute("BEGIN; INSERT INTO public.fills SELECT generate_series(1, 3)")
@@ -158,7 +158,7 @@ def test_a_lost_region_is_replaced_though_the_failover_is_killed_after_every_ste
         with suppress(Killed), open_candidate(world.settings, POLICY, WEST) as candidate:
             done = one.run(one.plan(), candidate, f"killed after {last}", datetime.now(UTC))
     assert (done.old, done.to, done.epoch) == (EAST, WEST, 2)
-    assert done.approved_by == "Ada"  # who approved the first time
+    assert done.approved_by == "Ada"  # the first approval counts
     assert all(dict(done.reached)[store] for store in STORES)
 
     world.west.line.change(is_cut=False)
@@ -170,29 +170,29 @@ def test_a_lost_region_is_replaced_though_the_failover_is_killed_after_every_ste
     refused = pytest.raises(DuplicateKeyError)
     with MongoClient[dict[str, object]](world.west.mongo.url("admin")) as client, refused:
         client["trading"]["users"].insert_one({"_id": 3, "name": "one"})
-    tenure = one.lease.look()
+    tenure = one.lease.current()
     assert tenure is not None
-    assert (tenure.region, tenure.epoch, tenure.is_ended) == (WEST, 2, False)
+    assert (tenure.region, tenure.epoch, tenure.is_revoked) == (WEST, 2, False)
 
 
 @pytest.mark.slow
-def test_the_lost_region_comes_back_as_a_copy_and_takes_over_again_without_loss(world: World) -> None:
+def test_lost_region_rejoins_as_a_replica_and_fails_back_without_loss(world: World) -> None:
     env = world.env
     with pytest.raises(errors.HeldError, match="us-west-2 has replaced it"):
-        demand_lead(world.east, env)
+        require_primary(world.east, env)
     start_embedded_regions(world.east, POLICY, env)
     settings = load_settings(env)
     kept = world.east.directory / "postgres.before-epoch-2"
-    told = run_program(command_of("tiering.cli", "regions", "--lost", str(kept), "--json"), env.parent)
-    assert told.returncode == 3, told.stderr
-    lost = [tuple(one.values()) for one in json.loads(told.stdout)["lost"]]
+    result = run_program(command_of("tiering.cli", "regions", "--lost", str(kept), "--json"), env.parent)
+    assert result.returncode == 3, result.stderr
+    lost = [tuple(one.values()) for one in json.loads(result.stdout)["lost"]]
     assert lost == [("trading", "public.fills", 3, 0, 0), ("trading", "public.orders", 7, 0, 1)]
 
     def can_take_over() -> bool:
-        region = look(settings, POLICY).of(EAST)
+        region = collect_status(settings, POLICY).of(EAST)
         return all(copy.role is Role.COPY and not copy.why_not for copy in region.copies if copy.store in STORES)
 
-    wait_until(can_take_over, "the lost region is a copy")
+    wait_until(can_take_over, "the lost region is a replica")
     writers = [Writer(one(world.west)) for one in (Rows, Documents, Keys)]
     for writer in writers:
         writer.await_writes(20)
@@ -208,24 +208,24 @@ def test_the_lost_region_comes_back_as_a_copy_and_takes_over_again_without_loss(
         lost = writer.lost_in(world.east)
         assert not lost, f"{type(writer.store).__name__}: {len(lost)} of {len(writer.journal)} are lost"
     assert done.epoch == 3
-    demand_lead(world.east, env)
+    require_primary(world.east, env)
 
 
 @pytest.mark.slow
-def test_a_guard_fences_the_region_whose_lease_was_ended(world: World) -> None:
+def test_guard_fences_a_region_whose_lease_was_revoked(world: World) -> None:
     """The command, as a service runs it: writes to PostgreSQL and MongoDB are refused, and those to Redis wait."""
     log = world.env.with_name("guard.log")
-    with log.open("w") as told:
-        guard = subprocess.Popen(command_of("tiering.cli", "guard"), cwd=world.env.parent, stderr=told)
+    with log.open("w") as stderr:
+        guard = subprocess.Popen(command_of("tiering.cli", "guard"), cwd=world.env.parent, stderr=stderr)
     lease = open_failover(load_settings(world.env), POLICY, WEST, print).lease
     cache = RedisCluster.from_url(world.east.redis.url, socket_timeout=1, retry=Retry(NoBackoff(), 0))
     try:
-        wait_until(lambda: "is the primary" in log.read_text() or guard.poll() is not None, "the guard to be sure")
+        wait_until(lambda: "is the primary" in log.read_text() or guard.poll() is not None, "the first renewal")
         assert guard.poll() is None, log.read_text()
-        tenure = lease.look()
+        tenure = lease.current()
         assert tenure is not None
-        lease.end(tenure, WEST)
-        wait_until(lambda: getattr(lease.look(WEST), "is_over", False), "the region to say that it is fenced")
+        lease.revoke(tenure, WEST)
+        wait_until(lambda: getattr(lease.current(WEST), "is_over", False), "the region to confirm fencing")
         with world.east.postgres.connect("trading") as connection, connection.cursor() as cursor:
             cursor.execute("SELECT count(*) FROM tiering.heartbeat")
             with pytest.raises(pg_errors.ReadOnlySqlTransaction):

@@ -1,4 +1,4 @@
-"""The sweep destroys nothing whose successor is not in every region: after a failover it would be the only copy."""
+"""The sweep keeps data until its successor is mirrored to every region, because a failover would lose it."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Two regions and a witness on real servers, with a heart that beats in the first: dear, so many tests share one."""
+"""Two regions and a witness on real servers. They are expensive to start, so many tests share them."""
 
 from __future__ import annotations
 
@@ -17,8 +17,8 @@ from tiering.embedded.regions import RegionStack
 from tiering.model.regions import Copy, Picture, RegionPolicy
 from tiering.policy.parser import parse_policies
 from tiering.recovery.heartbeat import HeartbeatWriter, ledgers_of
-from tiering.regions.api.embedded import open_embedded_region, start_embedded_regions
-from tiering.regions.api.status import look
+from tiering.regions.embedded import start_embedded_regions
+from tiering.regions.status import collect_status
 from tiering.settings import Settings, load_settings
 from tiering.stores.opening import open_stores
 
@@ -31,7 +31,7 @@ STORES = ("postgresql/main", "mongodb/main", "redis/main")
 
 @dataclass
 class World:
-    """Two regions and a witness, with a heart that beats in the first."""
+    """Two regions and a witness, with a heartbeat writer in the first."""
 
     east: Stack
     west: RegionStack
@@ -39,7 +39,7 @@ class World:
     env: Path
 
     def look(self) -> Picture:
-        return look(self.settings, POLICY)
+        return collect_status(self.settings, POLICY)
 
     def copies(self) -> dict[str, Copy]:
         return {copy.store: copy for copy in self.look().of(WEST).copies if copy.store in STORES}
@@ -47,7 +47,7 @@ class World:
 
 @contextmanager
 def open_regions() -> Iterator[World]:
-    """Start everything, and end it whatever happens."""
+    """Start the regions, and stop them on exit."""
     directory = Path(tempfile.mkdtemp(prefix="tiering-regions-"))
     try:
         with Stack(directory / "stack") as east:
@@ -62,6 +62,6 @@ def open_regions() -> Iterator[World]:
             settings = load_settings(env)
             policies = parse_policies(RULES, "p.yaml")
             with open_stores(settings, policies) as stores, HeartbeatWriter(ledgers_of(stores)):
-                yield World(east, open_embedded_region(east, WEST), settings, env)
+                yield World(east, RegionStack(east, WEST), settings, env)
     finally:
         shutil.rmtree(directory, ignore_errors=True)

@@ -129,7 +129,7 @@ def _free_epoch(epochs: Epochs, expires_after: timedelta) -> int:
     """Return the number that the next holder takes; close the epoch of one that is dead."""
     epoch, objects = epochs.newest()
     if objects and CLOSED not in objects:
-        signs = epochs.signs(epoch)
+        signs = epochs.state(epoch)
         silent_for = signs.silent_for()
         if silent_for is not None and CLOSED not in signs.objects and silent_for < expires_after:
             holder = epochs.read(epoch, HELD)

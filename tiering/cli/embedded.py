@@ -62,9 +62,9 @@ def up(
             _start_regions(stack, env, external, report)
         else:
             if stack.regions():
-                from tiering.regions.api.embedded import demand_lead
+                from tiering.regions.embedded import require_primary
 
-                demand_lead(stack, env, report)
+                require_primary(stack, env, report)
             stack.up()
             stack.write_env(env)
         back_up_migrated(stack, env, report)
@@ -102,8 +102,8 @@ def status(directory: Directory = DEFAULT_DIRECTORY, as_json: Json = False) -> N
 
 
 def _start_regions(stack: Stack, env: Path, external: Collection[str], report: Report) -> None:
-    from tiering.regions.api.embedded import start_embedded_regions
-    from tiering.regions.api.status import read_region_policy
+    from tiering.regions.config import read_region_policy
+    from tiering.regions.embedded import start_embedded_regions
     from tiering.settings import load_settings
 
     if external:

@@ -76,7 +76,7 @@ def drill(
 
 
 def _drill_regions(now: datetime) -> DrillReport:
-    from tiering.regions.api.drill import drill_regions
+    from tiering.regions.drill import drill_regions
     from tiering.settings import load_settings
 
     if report := drill_regions(load_settings(), now):

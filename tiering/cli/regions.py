@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from pydantic import SecretStr
 
     from tiering.model.regions import Copy, Picture
-    from tiering.regions.api.mirror import Mirrors
+    from tiering.regions.mirror import Mirrors
 
 SHOWN_MAX = 1_000
 
@@ -41,14 +41,15 @@ def regions(
         tiering regions
         tiering regions --lost /srv/old-primary
     """
-    from tiering.regions.api.status import look, read_region_policy
+    from tiering.regions.config import read_region_policy
+    from tiering.regions.status import collect_status
     from tiering.settings import load_settings
 
     settings = load_settings()
     if lost:
         _show_lost(lost, {settings.hot_pg_url, settings.warm_pg_url}, as_json)
         return
-    _show_regions(look(settings, read_region_policy(settings.policies)), as_json)
+    _show_regions(collect_status(settings, read_region_policy(settings.policies)), as_json)
 
 
 def _show_lost(directory: Path, servers: Iterable[SecretStr], as_json: bool) -> None:
@@ -101,8 +102,8 @@ def failback(
 
 
 def _switch(to: str, dry_run: bool, approve: str, confirm: str, as_json: bool) -> None:
-    from tiering.regions.api.failover import open_failover, switch
-    from tiering.regions.api.status import read_region_policy
+    from tiering.regions.config import read_region_policy
+    from tiering.regions.failover import open_failover, switch
     from tiering.regions.plan.failover import without_loss
     from tiering.settings import load_settings
 
@@ -184,7 +185,7 @@ def mirror(
         tiering mirror --once
         tiering mirror --compare --read
     """
-    from tiering.regions.api.mirror import Mirrors
+    from tiering.regions.mirror import Mirrors
 
     if (once and compare) or (read and not compare):
         raise typer.BadParameter("--once cannot be combined with --compare, and --read requires --compare")
@@ -237,7 +238,7 @@ def guard(as_json: Json = False) -> None:
     Examples:
         tiering guard
     """
-    from tiering.regions.api.guard import RegionGuard
+    from tiering.regions.guard import RegionGuard
 
     document = run_in_foreground(RegionGuard(out.note))
     out.emit(document, as_json, out.record("", document))

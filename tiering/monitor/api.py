@@ -34,7 +34,7 @@ from tiering.monitor.stores.silences import list_silences
 from tiering.monitor.web import Server
 from tiering.recovery import notify
 from tiering.recovery.evidence import newest_passed, signers_of
-from tiering.regions.api.status import watch_copies
+from tiering.regions.status import open_lag_collector
 from tiering.service import Service, Tell
 from tiering.settings import Settings, load_settings
 from tiering.stores.mongo.server.connection import MongoServer
@@ -84,7 +84,7 @@ def watch(
         if settings.backup_key is not None:
             found.append(Watched("drills", partial(_look_at_drills, settings), DRILL_LOOKS * every_seconds))
         found += [Watched(name, look, DATA_LOOKS * every_seconds) for name, look in more.items()]
-        if look_at_copies := watch_copies(settings, until_end):
+        if look_at_copies := open_lag_collector(settings, until_end):
             found.append(Watched("regions", look_at_copies, REGION_LOOKS * every_seconds))
         yield found
 

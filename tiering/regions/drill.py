@@ -1,36 +1,53 @@
-"""Drill the failover to another region: the very program that people would run, while the primary goes on untouched.
+"""The failover drill: it runs the real failover code while the primary keeps serving.
 
-First it is looked whether there is something to fail over to: does every copy follow, is every object there, would the
-old region be fenced, does the witness take records. Then `Failover` runs, with the old region taken for silent, with a
-lease of its own below `drill/` in the same buckets, and with clones to promote instead of the copies.
+It first checks that every replica is advancing, that the mirrors have every object, that a guard would fence the
+primary, and that the witness is writable. It then runs `Failover` with the primary treated as unreachable, a separate
+lease under `drill/` in the same buckets, and clones in place of the replicas.
 
-Does not: write to a store of the primary, promote a copy, or repair what it finds.
+It never writes to the primary's stores, promotes a real replica, or repairs a defect.
 """
 
 from __future__ import annotations
 
 import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import AbstractContextManager, suppress
+from contextlib import AbstractContextManager, ExitStack, closing, contextmanager, suppress
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime, timedelta
+from functools import partial
+
+from pydantic import SecretStr
 
 from tiering import errors
+from tiering.backup.sources import database_of
+from tiering.backup.stores.postgres.programs import PgTools, find_programs
+from tiering.backup.stores.postgres.wal import WalServer
+from tiering.embedded.binaries import find_postgres_bin
+from tiering.embedded.scratch.postgres import LocalScratchPostgres
 from tiering.model.recovery import Component, DrillReport, Measured, Phase, Recovery, RegionIncident
 from tiering.model.regions import Copy, Picture, RegionPolicy, Role
+from tiering.model.text import plural
 from tiering.recovery.run import Findings
-from tiering.regions.failover import Candidate, Failover
-from tiering.regions.lease import RegionLease
-from tiering.regions.mirror import Mirror
+from tiering.regions.config import find_regions, load_places
+from tiering.regions.failover import Candidate, Failover, open_failover
+from tiering.regions.lease import TTL, RegionLease
+from tiering.regions.mirror import Mirror, mirrors_of
+from tiering.regions.servers import postgres_servers
+from tiering.regions.status import collect_status, open_probes, poll_regions
+from tiering.settings import RegionSettings, Settings
 from tiering.stores.epochs import Records
 from tiering.stores.ports import ObjectStat
+from tiering.stores.postgres.connection import Postgres
+from tiering.stores.servers.heartbeat import BeatLedger, PostgresBeats
+from tiering.stores.servers.scratch import ScratchServer
 
-PLACE = "drill/"
+PREFIX = "drill/"
 BUCKETS = ("lake", "files", "backups")
 AGAIN_SECONDS = 1.0
 SHOWN = 10
+NOT_CLONED = "a clone of PostgreSQL was promoted; the MongoDB and Redis replicas are advancing and were not promoted"
 FILES = "application_data"
-"""Has a heartbeat a minute: that the newest is there is enough, as its objects are compared one by one."""
+"""It gets one heartbeat a minute. Having the newest is enough, because its objects are also compared one by one."""
 
 COMPONENTS = {
     "postgresql": Component.POSTGRESQL_PRIMARY,
@@ -41,186 +58,197 @@ COMPONENTS = {
 
 
 @dataclass(frozen=True, slots=True)
-class Kit:
-    """What the drill has.
+class _Drill:
+    """The context of one drill.
 
     Attributes:
-        old: the region that is taken for lost.
-        to: the one that would take over.
-        look: takes a picture of all regions.
-        lease: the real one: it is only looked at.
-        mirrors: opens those of the buckets that `to` has.
-        clones: opens what is promoted instead of the copies.
-        not_cloned: which copies are only asked, in words.
+        old: the region that is treated as lost.
+        to: the region that would take over.
+        status: collects the status of all regions.
+        lease: the real lease, which the drill does not change.
     """
 
     policy: RegionPolicy
     old: str
     to: str
-    look: Callable[[], Picture]
+    status: Callable[[], Picture]
     lease: RegionLease
-    mirrors: Callable[[], Sequence[Mirror]]
-    clones: Callable[[], AbstractContextManager[Candidate]]
-    not_cloned: str = ""
 
 
 @dataclass(frozen=True, slots=True)
-class Below:
-    """Records under a name of their own: whoever looks for the real ones does not see them."""
+class _Prefixed:
+    """`Records` under a prefix, which keeps them apart from the real ones."""
 
     records: Records
-    place: str
+    prefix: str
 
     def put(self, name: str, data: bytes) -> object:
-        """See `Records.put`."""
-        return self.records.put(self.place + name, data)
+        return self.records.put(self.prefix + name, data)
 
     def read(self, name: str) -> bytes:
-        """See `Records.read`."""
-        return self.records.read(self.place + name)
+        return self.records.read(self.prefix + name)
 
     def names(self, prefix: str) -> Iterator[ObjectStat]:
-        """See `Records.names`."""
-        for stat in self.records.names(self.place + prefix):
-            yield replace(stat, key=stat.key.removeprefix(self.place))
+        for stat in self.records.names(self.prefix + prefix):
+            yield replace(stat, key=stat.key.removeprefix(self.prefix))
 
     def discard(self, names: Sequence[str]) -> None:
-        """See `Records.discard`."""
-        self.records.discard([self.place + name for name in names])
+        self.records.discard([self.prefix + name for name in names])
 
 
-def run_region_drill(kit: Kit, began_at: datetime) -> DrillReport:
-    """Run one drill to its end; whatever is wrong is in the report."""
+def drill_regions(settings: Settings, now: datetime, ttl: timedelta = TTL) -> DrillReport | None:
+    """Drill a failover from the current primary to the next region; None if no other region has databases.
+
+    Defects go into the report.
+
+    Raises:
+        SettingsError: the witness is not configured.
+    """
+    policy = find_regions(settings)
+    if policy is None:
+        return None
+    old, places = collect_status(settings, policy).primary or policy.primary, load_places(settings, policy)
+    others = (name for name in (*policy.backups, policy.primary) if name != old and name in places)
+    to = next((name for name in others if places[name].hot_pg_url), None)
+    if to is None:
+        return None
+    lease = open_failover(settings, policy, to, _discard_message, ttl).lease
+    with open_probes(settings, policy) as probes:
+        drill = _Drill(policy, old, to, lambda: poll_regions(policy, probes, datetime.now(UTC)), lease)
+        return _run(settings, drill, places[to], now)
+
+
+def _run(settings: Settings, drill: _Drill, region: RegionSettings, began_at: datetime) -> DrillReport:
     run = Findings()
     lags: dict[str, timedelta | None] = {}
-    with run.phase("follow", kit.to):
-        lags = _follow(run, kit)
-    with run.phase("guard", kit.policy.witness, "witness_unwritable"):
-        _look_at_guard(run, kit, began_at)
+    with run.phase("follow", drill.to):
+        lags = _check_replicas(run, drill)
+    with run.phase("guard", drill.policy.witness, "witness_unwritable"):
+        _check_guard(run, drill, began_at)
     mirrors: Sequence[Mirror] = ()
-    with run.phase("buckets", kit.to, "no_mirror"):
-        mirrors = kit.mirrors()
+    with run.phase("buckets", drill.to, "no_mirror"):
+        mirrors = mirrors_of(settings, drill.old, drill.to)
         for name in sorted({*BUCKETS} - {mirror.pair.name for mirror in mirrors}):
-            run.add_defect("no_mirror", f"{kit.to}, {name}", "there is no bucket for it")
+            run.add_defect("no_mirror", f"{drill.to}, {name}", "the bucket does not exist")
     for mirror in mirrors:
-        with run.phase("compare", f"{kit.to}, {mirror.pair.name}"):
-            _compare(run, kit, mirror)
+        with run.phase("compare", f"{drill.to}, {mirror.pair.name}"):
+            _compare(run, drill, mirror)
     took = None
     if run.defects:
-        run.notes.append("the failover was not tried: people would have met these defects first")
+        run.notes.append("the failover was not attempted because of these defects")
     else:
-        with run.phase("fail over", kit.to, "failover_failed"):
-            took = _fail_over(run, kit, began_at)
-    run.notes += [kit.not_cloned] if took and kit.not_cloned else []
-    return _report(run, kit, began_at, lags, took)
+        with run.phase("fail over", drill.to, "failover_failed"):
+            took = _fail_over(run, drill, _clones(settings, region), began_at)
+    run.notes += [NOT_CLONED] if took else []
+    return _report(run, drill, began_at, lags, took)
 
 
-def _follow(run: Findings, kit: Kit) -> dict[str, timedelta | None]:
-    """Demand that every copy gets what the primary writes from now on; say how far behind each was when it did.
+def _check_replicas(run: Findings, drill: _Drill) -> dict[str, timedelta | None]:
+    """Wait until every replica receives a new write of the primary; return the lag of each at that time.
 
-    Only heartbeats are compared, by the primary's clock: a copy that stands still is found when it is too far behind.
+    Only heartbeats are compared, by the primary's clock. A stalled replica is detected when its lag exceeds the limit.
     """
-    picture = kit.look()
-    due = {copy.store: copy.reached for copy in picture.of(kit.old).copies}
+    picture = drill.status()
+    due = {copy.store: copy.reached for copy in picture.of(drill.old).copies}
     lags: dict[str, timedelta | None] = {}
-    if lacking := picture.of(kit.to).why_not:
-        run.add_defect("copy_unfit", kit.to, lacking)
-    for copy in picture.of(kit.to).copies:
+    if lacking := picture.of(drill.to).why_not:
+        run.add_defect("copy_unfit", drill.to, lacking)
+    for copy in picture.of(drill.to).copies:
         if problem := _problem(copy, due.get(copy.store)):
             run.add_defect(*problem)
             lags[copy.store] = None
-    while waiting := [copy for copy in picture.of(kit.to).copies if copy.store not in lags]:
+    while waiting := [copy for copy in picture.of(drill.to).copies if copy.store not in lags]:
         for copy in waiting:
-            if copy.lag is None or copy.lag > kit.policy.lag:
-                text = (
-                    f"it has nothing newer than {copy.reached}" if copy.lag else "the primary's heartbeat has stopped"
-                )
-                run.add_defect("copy_stands_still", f"{kit.to}, {copy.store}", text)
+            if copy.lag is None or copy.lag > drill.policy.lag:
+                text = f"its newest heartbeat is from {copy.reached}" if copy.lag else "the primary's heartbeat stopped"
+                run.add_defect("copy_stands_still", f"{drill.to}, {copy.store}", text)
             elif not _has_followed(copy, due[copy.store]):
                 continue
             lags[copy.store] = copy.lag
-        if len(lags) < len(picture.of(kit.to).copies):
+        if len(lags) < len(picture.of(drill.to).copies):
             time.sleep(AGAIN_SECONDS)
-            picture = kit.look()
+            picture = drill.status()
     return lags
 
 
 def _has_followed(copy: Copy, due: datetime | None) -> bool:
-    """Tell whether a copy got something that the primary has written since it was asked."""
+    """Return whether a replica has received a heartbeat written after the drill started."""
     if copy.reached is None or due is None:
         return False
     return copy.reached > due or (copy.reached == due and copy.store.partition("/")[0] == FILES)
 
 
 def _problem(copy: Copy, due: datetime | None) -> tuple[str, str, str] | None:
-    """Say what makes it needless to wait for a copy, as a defect."""
+    """Return the defect that makes waiting for a replica pointless, if there is one."""
     subject = f"{copy.region}, {copy.store}"
     if copy.role is Role.SILENT:
         return "copy_silent", subject, copy.why_not
     if copy.role is Role.PRIMARY:
-        return "wrong_region", subject, "it takes writes: its address leads to the primary, or both do"
+        return "wrong_region", subject, "it accepts writes: its address is the primary's, or there are two primaries"
     if copy.why_not:
         return "copy_unfit", subject, copy.why_not
-    return None if due else ("copy_unfit", subject, "the primary has no heartbeat in it: run `tiering heartbeat`")
+    return None if due else ("copy_unfit", subject, "the primary store has no heartbeat: run `tiering heartbeat`")
 
 
-def _look_at_guard(run: Findings, kit: Kit, now: datetime) -> None:
-    """Demand that the old region would be fenced, and that the witness takes records."""
-    mark = f"{PLACE}{now:%Y%m%dT%H%M%S%fZ}"
-    kit.lease.witness.put(mark, b"")
-    kit.lease.witness.discard([mark])
-    tenure = kit.lease.look()
+def _check_guard(run: Findings, drill: _Drill, now: datetime) -> None:
+    """Check that the witness is writable, and that a guard would fence the primary."""
+    mark = f"{PREFIX}{now:%Y%m%dT%H%M%S%fZ}"
+    drill.lease.witness.put(mark, b"")
+    drill.lease.witness.discard([mark])
+    tenure = drill.lease.current()
     if tenure is None:
-        run.add_defect("no_guard", kit.old, "no lease was ever taken: nothing stops its writers when it is cut off")
-    elif tenure.region != kit.old or tenure.is_ended or tenure.silent_for > kit.lease.life / 3:
+        run.add_defect("no_guard", drill.old, "it never held the lease, so nothing fences it if it is cut off")
+    elif tenure.region != drill.old or tenure.is_revoked or tenure.silent_for > drill.lease.ttl / 3:
         text = f"the lease of {tenure.region} was renewed {tenure.silent_for.total_seconds():.0f} s ago"
-        run.add_defect("guard_silent", kit.old, f"{text}{', and was ended' if tenure.is_ended else ''}")
+        run.add_defect("guard_silent", drill.old, f"{text}{' and is revoked' if tenure.is_revoked else ''}")
 
 
-def _compare(run: Findings, kit: Kit, mirror: Mirror) -> None:
-    """Demand that every object is there as it is at home."""
+def _compare(run: Findings, drill: _Drill, mirror: Mirror) -> None:
+    """Check that a mirror has every object of its source."""
     pair = mirror.pair
     if (pair.source.endpoint_url, pair.source.bucket) == (pair.target.endpoint_url, pair.target.bucket):
-        run.add_defect("wrong_region", f"{kit.to}, {pair.name}", "its bucket is the primary's")
+        run.add_defect("wrong_region", f"{drill.to}, {pair.name}", "its bucket is the primary's")
         return
     count = 0
-    for found in mirror.compare(datetime.now(UTC) - kit.policy.lag):
+    for found in mirror.compare(datetime.now(UTC) - drill.policy.lag):
         count += found is not None
         if found and count <= SHOWN:
-            run.add_defect(f"object_{found.kind}", f"{kit.to}, {pair.name}", found.key)
+            run.add_defect(f"object_{found.kind}", f"{drill.to}, {pair.name}", found.key)
     if count > SHOWN:
-        run.notes.append(f"{count - SHOWN:,} more objects of {pair.name} are missing or differ")
+        run.notes.append(f"{pair.name}: {plural(count - SHOWN, 'more object')} missing or different")
 
 
-def _fail_over(run: Findings, kit: Kit, now: datetime) -> timedelta:
-    """Run the failover itself; return how long it took, with the wait for the old region's lease."""
-    place = f"{PLACE}{now:%Y%m%dT%H%M%S%fZ}/"
-    witness = Below(kit.lease.witness, place)
-    buckets = {name: Below(records, place) for name, records in kit.lease.buckets.items()}
-    lease = RegionLease(witness, buckets, kit.lease.life)
-    one = Failover(kit.policy, kit.to, lambda _: _without(kit.look(), kit.old), lease, witness, _hear, _hear)
+def _fail_over(run: Findings, drill: _Drill, clones: AbstractContextManager[Candidate], now: datetime) -> timedelta:
+    """Fail over to the clones; return the duration, including the wait for the old lease to expire."""
+    prefix = f"{PREFIX}{now:%Y%m%dT%H%M%S%fZ}/"
+    witness = _Prefixed(drill.lease.witness, prefix)
+    buckets = {name: _Prefixed(records, prefix) for name, records in drill.lease.buckets.items()}
+    lease = RegionLease(witness, buckets, drill.lease.ttl)
+    failover = Failover(
+        drill.policy, drill.to, lambda _: _without(drill.status(), drill.old), lease, _discard_message, _discard_message
+    )
     try:
-        with kit.clones() as candidate:
-            lease.take(kit.old, now)
-            done = one.run(one.plan(), candidate, "a drill", now)
+        with clones as candidate:
+            lease.take(drill.old, now)
+            done = failover.run(failover.plan(), candidate, "a drill", now)
     finally:
         for records in (witness, *buckets.values()):
-            with suppress(errors.TieringError):  # what is left there is in nobody's way
+            with suppress(errors.TieringError):  # leftover records are harmless
                 if left := [stat.key for stat in records.names("")]:
                     records.discard(left)
     run.phases += [Phase("step", str(step), seconds, round(run.elapsed(), 3)) for step, seconds in done.seconds]
     return timedelta(seconds=sum(seconds for _, seconds in done.seconds))
 
 
-def _hear(*words: str) -> None:
-    """Tell nobody: nothing has happened."""
+def _discard_message(*texts: str) -> None:
+    """A drill sends no failover notifications."""
 
 
 def _without(picture: Picture, region: str) -> Picture:
-    """Take a region for silent."""
+    """Mark all stores of a region as unreachable."""
 
     def silent(copy: Copy) -> Copy:
-        return replace(copy, role=Role.SILENT, reached=None, lag=None, why_not="taken for lost")
+        return replace(copy, role=Role.SILENT, reached=None, lag=None, why_not="treated as lost")
 
     regions = [
         replace(one, copies=tuple(map(silent, one.copies))) if one.name == region else one for one in picture.regions
@@ -229,11 +257,17 @@ def _without(picture: Picture, region: str) -> Picture:
 
 
 def _report(
-    run: Findings, kit: Kit, began_at: datetime, lags: dict[str, timedelta | None], took: timedelta | None
+    run: Findings, drill: _Drill, began_at: datetime, lags: dict[str, timedelta | None], took: timedelta | None
 ) -> DrillReport:
     measured = [
         Measured(
-            COMPONENTS[store.partition("/")[0]], took is not None, took, lag, kit.policy.failover, kit.policy.lag, store
+            COMPONENTS[store.partition("/")[0]],
+            took is not None,
+            took,
+            lag,
+            drill.policy.failover,
+            drill.policy.lag,
+            store,
         )
         for store, lag in sorted(lags.items())
     ]
@@ -242,7 +276,7 @@ def _report(
         tier=0,
         incident=RegionIncident.REGION_OUTAGE,
         recovery=Recovery.FULL,
-        scope=f"{kit.to} takes over from {kit.old}",
+        scope=f"{drill.to} takes over from {drill.old}",
         seed=0,
         incident_at=began_at,
         began_at=began_at,
@@ -254,3 +288,29 @@ def _report(
         defects=tuple(run.defects),
         notes=tuple(run.notes),
     )
+
+
+@contextmanager
+def _clones(settings: Settings, region: RegionSettings) -> Iterator[Candidate]:
+    """Clone the region's PostgreSQL standbys. Starting a clone promotes it, with all the WAL that had arrived."""
+    steps: dict[str, Callable[[], None]] = {}
+    ledgers: list[BeatLedger] = []
+    scratch = LocalScratchPostgres(settings.scratch_dir, find_programs)
+    with ExitStack() as until_end:
+        for source, url in postgres_servers(region).items():
+            data, facts = until_end.enter_context(scratch.directory()) / "data", WalServer(url).facts()
+            PgTools(find_postgres_bin()).of_version(int(facts["server_version"]), source).clone(url, data)
+            server = scratch.start(data, str(facts["superuser"]))
+            steps[f"postgresql/{source}"] = partial(_start, f"postgresql/{source}", url, server, until_end, ledgers)
+        yield Candidate(steps, ledgers)
+
+
+def _start(
+    name: str,
+    url: SecretStr,
+    server: AbstractContextManager[ScratchServer],
+    until_end: ExitStack,
+    ledgers: list[BeatLedger],
+) -> None:
+    clone = until_end.enter_context(server).url(database_of(url))
+    ledgers.append(PostgresBeats(name, until_end.enter_context(closing(Postgres(clone, name)))))

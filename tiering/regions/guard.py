@@ -1,13 +1,13 @@
-"""The guard of a region: while it is sure that its region is the primary, writes go on; else it fences it.
+"""The guard: it renews its region's lease, and fences the region when it cannot. This prevents split-brain.
 
-    sure        the lease was renewed within `fence_after`; that is less than the lease's life, by which others wait
-    not ours    another region holds the lease, or ours was ended: fenced at once, and said so
-    unknown     neither the witness nor every other region answers: fenced when `fence_after` is over
+    renewed     within `fence_after`: writes continue. Other regions wait for the lease's TTL, which is longer
+    lost        another region holds the lease, or ours was revoked: fence at once, and confirm that in the witness
+    unknown     the witness and at least one other region are unreachable: fence when `fence_after` has passed
 
-A guard that is killed, or hangs while its servers live, fences too: a second process (`Watcher`) does it when the first
-one has not been sure for that long. Ages are the machine's own, from before each question; no two clocks are compared.
+If the guard is killed or hangs, a second process (`Watchdog`) fences the region at the same deadline. Deadlines use the
+local uptime, read before each renewal; clocks of different machines are never compared.
 
-Does not: promote anything, or take the lease from another region.
+With `decide: automatic`, the guard of the next region also starts the failover (`take_over_if_due`).
 """
 
 from __future__ import annotations
@@ -25,9 +25,20 @@ from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from functools import partial
 
-from tiering.errors import LeaseHeld, TieringError
+from typing_extensions import override
+
+from tiering.backup.stores.postgres.wal import places_of
+from tiering.errors import LeaseHeld, PolicyError, SettingsError, TieringError
+from tiering.model.regions import Decide
+from tiering.regions.config import Regions, read_regions
+from tiering.regions.failover import Failover, open_failover, switch
 from tiering.regions.lease import RegionLease, Tenure
+from tiering.regions.plan.failover import automatic_refusals, choose_successor
+from tiering.regions.servers import mongo_servers, postgres_fence, postgres_servers, redis_fence
 from tiering.regions.stores.fence import Fence
+from tiering.regions.stores.mongo import RegionMembers
+from tiering.service import Service, Tell
+from tiering.settings import RegionSettings, Settings, load_region_settings, load_settings
 
 RENEW_EVERY, FENCE_AFTER = timedelta(seconds=5), timedelta(seconds=30)
 _AGAIN_SECONDS = 1.0
@@ -35,48 +46,47 @@ _UNTIL = struct.Struct("<d")
 
 
 @dataclass(frozen=True)
-class Ground:
-    """What a guard guards.
+class GuardConfig:
+    """What a guard and its watchdog protect.
 
     Attributes:
-        region: its name.
-        is_first: it is the primary where there never was one.
-        lease: of all regions.
-        fences: of the region's stores.
-        tell: told what a person should know.
-        renew_every, fence_after: the latter is well below the lease's life.
+        region: the region's name.
+        is_first: it becomes the primary if no region has ever held the lease.
+        fences: one for each of its stores.
+        report: receives messages for the operator.
+        fence_after: must be well below the lease's TTL.
     """
 
     region: str
     is_first: bool
     lease: RegionLease
     fences: Sequence[Fence]
-    tell: Callable[[str], None]
+    report: Callable[[str], None]
     renew_every: timedelta = RENEW_EVERY
     fence_after: timedelta = FENCE_AFTER
 
-    def shut(self) -> bool:
-        """Fence every store, side by side as one may hang; tell whether all are."""
+    def fence(self) -> bool:
+        """Fence all stores, in parallel because one may hang; return whether all succeeded."""
         problems: list[str] = []
 
-        def shut(fence: Fence) -> None:
+        def block(fence: Fence) -> None:
             try:
-                fence.shut()
+                fence.block_writes()
             except TieringError as exc:
                 problems.append(str(exc))
 
-        threads = [threading.Thread(target=shut, args=(fence,)) for fence in self.fences]
+        threads = [threading.Thread(target=block, args=(fence,)) for fence in self.fences]
         for thread in threads:
             thread.start()
         for thread in threads:
             thread.join()
         for problem in problems:
-            self.tell(f"{self.region}: {problem}")
+            self.report(f"{self.region}: {problem}")
         return not problems
 
 
 def seconds_up() -> float:
-    """Return the machine's age, which goes on while it sleeps."""
+    """Return the machine's uptime, including the time it was suspended."""
     if sys.platform == "linux":
         return time.clock_gettime(time.CLOCK_BOOTTIME)
     return time.clock_gettime(time.CLOCK_MONOTONIC_RAW)  # on macOS this one counts sleep; time.monotonic() does not
@@ -86,159 +96,250 @@ class Guard:
     """Renews the lease, and fences its own region when it cannot.
 
     Args:
-        ground: what it guards.
-        say_until: told until when (`seconds_up`) the region may write; `Watcher.say_until`.
+        config: what it protects.
+        set_deadline: receives the uptime until which the region may write; see `Watchdog.set_deadline`.
     """
 
-    def __init__(self, ground: Ground, say_until: Callable[[float], None]) -> None:
-        self._ground, self._say_until = ground, say_until
-        self._until = seconds_up() + ground.fence_after.total_seconds()
+    def __init__(self, config: GuardConfig, set_deadline: Callable[[float], None]) -> None:
+        self._config, self._set_deadline = config, set_deadline
+        self._until = seconds_up() + config.fence_after.total_seconds()
         self._tenure: Tenure | None = None
-        self._have_others_heard = False
+        self._is_published = False
         self._lifts = 0
         self.state = "beginning"
 
     def run(self, stop: threading.Event) -> None:
-        """Guard until told to end."""
+        """Renew the lease periodically until stopped."""
         while not stop.is_set():
-            self.look()
-            stop.wait(self._ground.renew_every.total_seconds())
+            self.check()
+            stop.wait(self._config.renew_every.total_seconds())
 
-    def look(self) -> None:
-        """Renew the lease, or fence."""
-        began, ground = seconds_up(), self._ground
+    def check(self) -> None:
+        """Renew the lease once, or fence the region."""
+        began, config = seconds_up(), self._config
         try:
             tenure = self._renew()
         except TieringError as exc:
             if seconds_up() >= self._until:
-                self._become("fenced", f"fenced, as nobody says that it is still the primary: {exc}")
-                ground.shut()
+                self._become("fenced", f"fenced because its lease cannot be renewed: {exc}")
+                config.fence()
             else:
                 self.state = "unsure"
             return
-        if tenure and tenure.region == ground.region and not tenure.is_ended:
+        if tenure and tenure.region == config.region and not tenure.is_revoked:
             self._may_write(tenure, began)
             return
-        now = f"{tenure.region} is, since epoch {tenure.epoch}" if tenure else "nobody is yet"
-        if tenure and tenure.is_ended:
-            now = f"epoch {tenure.epoch}, of {tenure.region}, was ended"
-        self._become("not the primary", f"not the primary: {now}; its stores take no writes")
-        if not ground.shut():
+        why = f"{tenure.region} holds the lease, epoch {tenure.epoch}" if tenure else "no region holds the lease yet"
+        if tenure and tenure.is_revoked:
+            why = f"the lease of {tenure.region}, epoch {tenure.epoch}, was revoked"
+        self._become("not the primary", f"not the primary: {why}; its stores reject writes")
+        if not config.fence():
             return
-        self._say_until(math.inf)  # only now: until the fence stands, the watcher lays it if this process hangs
-        if tenure and tenure.region == ground.region:
+        self._set_deadline(math.inf)  # only now: if this process hangs while fencing, the watchdog must finish
+        if tenure and tenure.region == config.region:
             with suppress(TieringError):
-                ground.lease.say_fenced(tenure)
+                config.lease.confirm_fenced(tenure)
 
     def _may_write(self, tenure: Tenure, began: float) -> None:
-        ground = self._ground
-        if self.state != "primary" or seconds_up() > self._until - ground.fence_after.total_seconds() / 10:
-            self._lifts = 3  # the watcher may have fenced, and may still be at it
-        self._sure_since(began)  # before any fence is lifted: the watcher lays it again if this process hangs then
+        config = self._config
+        if self.state != "primary" or seconds_up() > self._until - config.fence_after.total_seconds() / 10:
+            self._lifts = 3  # the watchdog may have fenced the region, or may still be fencing it
+        self._extend_deadline(began)  # before unfencing, so that the watchdog fences again if this process hangs
         if self._lifts:
             self._lifts -= 1
-            for fence in ground.fences:
+            for fence in config.fences:
                 try:
-                    fence.lift(partial(self._confirm, tenure))
+                    fence.allow_writes(partial(self._confirm, tenure))
                 except TieringError as exc:
-                    ground.tell(f"{ground.region}: {exc}")
+                    config.report(f"{config.region}: {exc}")
                     self._lifts += 1
-                    return  # the next look lifts it
+                    return  # retried by the next check
         self._become("primary", "the primary")
 
     def _confirm(self, tenure: Tenure) -> None:
-        """Renew the lease once more: this process may have been paused since, and another region has taken over."""
+        """Renew the lease again: this process may have been paused while another region took over."""
         began = seconds_up()
-        self._ground.lease.renew(tenure)
-        self._sure_since(began)
+        self._config.lease.renew(tenure)
+        self._extend_deadline(began)
 
-    def _sure_since(self, began: float) -> None:
-        self._until = began + self._ground.fence_after.total_seconds()
-        self._say_until(self._until)
+    def _extend_deadline(self, began: float) -> None:
+        self._until = began + self._config.fence_after.total_seconds()
+        self._set_deadline(self._until)
 
     def _renew(self) -> Tenure | None:
-        """Renew what is ours; else say whose it is."""
-        ground = self._ground
+        """Renew the lease if this region holds it; return the current tenure."""
+        config = self._config
         if self._tenure is None:
-            found = ground.lease.look()
-            if found is None and ground.is_first:
-                found = ground.lease.take(ground.region, datetime.now(UTC))
-            if found is None or found.region != ground.region or found.is_ended:
+            found = config.lease.current()
+            if found is None and config.is_first:
+                found = config.lease.take(config.region, datetime.now(UTC))
+            if found is None or found.region != config.region or found.is_revoked:
                 return found
-            self._tenure, self._have_others_heard = found, False
+            self._tenure, self._is_published = found, False
         try:
-            ground.lease.renew(self._tenure)
+            config.lease.renew(self._tenure)
         except LeaseHeld:
             self._tenure = None
-            return ground.lease.look()
-        if not self._have_others_heard:
+            return config.lease.current()
+        if not self._is_published:
             with suppress(TieringError):
-                ground.lease.tell_others(self._tenure)
-                self._have_others_heard = True
+                config.lease.publish_epoch(self._tenure)
+                self._is_published = True
         return self._tenure
 
-    def _become(self, state: str, news: str) -> None:
+    def _become(self, state: str, description: str) -> None:
         if self.state != state:
-            self._ground.tell(f"{self._ground.region} is {news}")
+            self._config.report(f"{self._config.region} is {description}")
         self.state = state
 
 
-class Watcher:
-    """A process of its own that fences when its parent, a guard, was not sure for too long, or is no more.
+class Watchdog:
+    """A child process that fences the region when its guard misses the deadline or exits.
 
-    Make it before there are threads and connections: it is a fork.
+    Create it before any threads and connections, because it forks.
     """
 
-    def __init__(self, ground: Ground) -> None:
-        heard, self._say = os.pipe()
+    def __init__(self, config: GuardConfig) -> None:
+        reader, self._pipe = os.pipe()
         self.pid = os.fork()
         if self.pid == 0:
-            os.close(self._say)
+            os.close(self._pipe)
             try:
-                _watch(ground, heard)
+                _watch(config, reader)
             finally:
                 os._exit(0)
-        os.close(heard)
+        os.close(reader)
 
-    def say_until(self, until: float) -> None:
-        """Say until when the region may write."""
-        os.write(self._say, _UNTIL.pack(until))
+    def set_deadline(self, until: float) -> None:
+        """Set the uptime until which the region may write."""
+        os.write(self._pipe, _UNTIL.pack(until))
 
-    def end(self) -> None:
-        """Leave it alone: it fences when the time is over, unless another guard goes on."""
-        os.close(self._say)
+    def detach(self) -> None:
+        """Leave the watchdog running: it fences at the deadline, unless another guard renews the lease."""
+        os.close(self._pipe)
 
 
-def _watch(ground: Ground, heard: int) -> None:
-    os.setsid()  # what ends the parent's terminal or group does not end this
-    until, has_parent, is_shut = seconds_up() + ground.fence_after.total_seconds(), True, False
+def _watch(config: GuardConfig, reader: int) -> None:
+    os.setsid()  # survive signals to the parent's terminal or process group
+    until, has_parent, is_fenced = seconds_up() + config.fence_after.total_seconds(), True, False
     while has_parent or until < math.inf:
-        left = None if is_shut or until == math.inf else max(0.0, until - seconds_up())
-        if has_parent and select.select([heard], [], [], left)[0]:
-            said = os.read(heard, _UNTIL.size * 512)
-            has_parent = bool(said)
-            if said:
-                until, is_shut = _UNTIL.unpack(said[-_UNTIL.size :])[0], False
+        left = None if is_fenced or until == math.inf else max(0.0, until - seconds_up())
+        if has_parent and select.select([reader], [], [], left)[0]:
+            data = os.read(reader, _UNTIL.size * 512)
+            has_parent = bool(data)
+            if data:
+                until, is_fenced = _UNTIL.unpack(data[-_UNTIL.size :])[0], False
             continue
         if not has_parent:
             time.sleep(left or 0.0)
-            if is_shut or _is_guarded(ground):
+            if is_fenced or _is_guarded(config):
                 return
-        if not is_shut:
-            ground.tell(
-                f"{ground.region}: its guard was not sure for {ground.fence_after.total_seconds():.0f} s: fenced"
+        if not is_fenced:
+            config.report(
+                f"{config.region}: fencing after {config.fence_after.total_seconds():.0f} s without a renewal"
             )
-            is_shut = ground.shut()
-            if not is_shut:
+            is_fenced = config.fence()
+            if not is_fenced:
                 time.sleep(_AGAIN_SECONDS)
 
 
-def _is_guarded(ground: Ground) -> bool:
-    """Tell whether another guard of this region has gone on, or has nothing to guard."""
+def _is_guarded(config: GuardConfig) -> bool:
+    """Return whether another guard of this region is renewing the lease."""
     try:
-        found = ground.lease.look()
+        found = config.lease.current()
     except TieringError:
         return False
     return bool(
-        found and found.region == ground.region and not found.is_ended and found.silent_for < ground.fence_after
+        found and found.region == config.region and not found.is_revoked and found.silent_for < config.fence_after
     )
+
+
+class RegionGuard(Service):
+    """The `tiering guard` service: the guard of this region, its watchdog, and automatic failover.
+
+    Create it before starting any thread, because it forks the watchdog.
+    """
+
+    def __init__(self, report: Tell) -> None:
+        settings = load_settings()
+        regions = read_regions(settings)
+        lease = regions.lease() if regions else None
+        if regions is None or lease is None:
+            hint = "Set regions in the policy file and the witness bucket in .env.<region> (docs/guides/regions.md)."
+            raise PolicyError("guard", "regions", "no witness is configured", hint)
+        own = _own_settings(regions)
+        fences = [postgres_fence(own, source, url) for source, url in postgres_servers(own).items()]
+        fences += [RegionMembers(url, f"mongodb/{source}") for source, url in mongo_servers(own).items()]
+        if own.redis_url:
+            is_shared = any(other.redis_url for name, other in regions.places.items() if name != regions.own)
+            fences.append(redis_fence(own, own.redis_url, is_shared))
+        self._regions = regions
+        self._config = GuardConfig(regions.own, regions.own == regions.policy.primary, lease, fences, report)
+        self._watchdog = Watchdog(self._config)
+        self._guard = Guard(self._config, self._watchdog.set_deadline)
+
+    def run(self, stop: threading.Event) -> None:
+        """Run until stopped. Afterwards the watchdog fences the region, unless another guard starts in time."""
+        settings, policy, config = self._regions.settings, self._regions.policy, self._config
+        if policy.decide is Decide.AUTOMATIC:
+            failover = open_failover(settings, policy, config.region, config.report)
+            threading.Thread(target=_stand_by, args=(settings, failover, stop), name="stand by", daemon=True).start()
+        try:
+            self._guard.run(stop)
+        finally:
+            self._watchdog.detach()
+            if self._guard.state == "primary":
+                seconds = config.fence_after.total_seconds()
+                config.report(f"{config.region} will be fenced in {seconds:.0f} s unless a guard is started again")
+
+    @override
+    def status(self) -> str:
+        return f"{self._config.region}: {self._guard.state}"
+
+    @override
+    def result(self) -> dict[str, object]:
+        return {"region": self._config.region, "state": self._guard.state}
+
+
+def _own_settings(regions: Regions) -> RegionSettings:
+    """Return the servers of this region only: a multi-host URL would fence whichever server is primary.
+
+    Raises:
+        SettingsError: there is no `.env.<this region>`, and a PostgreSQL URL has several hosts.
+    """
+    if own := load_region_settings(regions.settings, regions.own, is_own=False):
+        return own
+    own = regions.places[regions.own]
+    if any(len(places_of(url)) > 1 for url in (own.hot_pg_url, own.warm_pg_url) if url):
+        hint = f"Create .env.{regions.own} with only the servers of this region (docs/guides/regions.md)."
+        raise SettingsError("guard", regions.own, "its PostgreSQL URL has several hosts", hint)
+    return own
+
+
+def _stand_by(settings: Settings, failover: Failover, stop: threading.Event) -> None:
+    """Run automatic failover (`decide: automatic`) until stopped. Each reason that prevents it is logged once."""
+    reported = ""
+    while not stop.wait(RENEW_EVERY.total_seconds()):
+        try:
+            why_not = take_over_if_due(settings, failover)
+        except TieringError as exc:
+            why_not = str(exc)
+        if why_not and why_not != reported:
+            failover.report(f"no automatic failover to {failover.to}: {why_not}")
+        reported = why_not
+
+
+def take_over_if_due(settings: Settings, failover: Failover) -> str:
+    """Fail over if the primary's lease has expired, or resume an automatic failover. Return what prevents it."""
+    approver, tenure = f"the guard of {failover.to}", failover.lease.current(failover.to)
+    if tenure is None:
+        return ""
+    is_next = choose_successor(failover.policy, tenure.region) == failover.to
+    is_begun = failover.begun_by(tenure) == approver
+    if not is_begun and not (is_next and tenure.silent_for >= failover.lease.ttl):
+        return ""
+    silent_since, plan = datetime.now(UTC) - tenure.silent_for, failover.plan()
+    if not is_begun and (reasons := automatic_refusals(failover.policy, plan, silent_since)):
+        return "; ".join(reasons)
+    switch(settings, failover, plan, approver, plan.phrase)
+    return ""

@@ -1,15 +1,14 @@
-"""Which region is the primary: numbered epochs in a witness bucket that lies in no region that could be it.
+"""The lease that decides which region is the primary: numbered epochs in a witness bucket outside those regions.
 
-    taken      the epoch's number is the fencing token: whoever has a lower one writes no more
-    renewed    every few seconds by the region's guard (`regions/guard.py`)
-    ended      by whoever takes over; from then on it cannot be renewed
-    over       ended, and its holder said that it is fenced, or was silent for the lease's life: only now comes the next
+    taken      the epoch number is the fencing token: a region with a lower one must not write
+    renewed    every few seconds, by the region's guard (`guard.py`)
+    revoked    by the region that takes over; it can no longer be renewed
+    over       revoked, and its holder has confirmed fencing or the TTL has passed; only then can the next epoch start
 
-While the witness is away, the primary may go on for as long as every other region's own bucket takes its signs of
-life. So whoever takes over ends the epoch in the witness *and* in its own bucket, and waits for both. A bucket that
-does not answer is a no.
+While the witness is unreachable, the primary may continue as long as the bucket of every other region accepts its
+renewals. A successor therefore revokes the epoch in the witness *and* in its own bucket, and waits for both.
 
-Does not: stop anybody from writing, or promote a store.
+The lease only records the decision; `stores/fence.py` stops the writes.
 """
 
 from __future__ import annotations
@@ -24,70 +23,70 @@ from datetime import datetime, timedelta
 from tiering.errors import BadArgument, LeaseHeld, NotFound, StoreUnavailable, TieringError, VerificationError
 from tiering.stores.epochs import BEAT, CLOSED, HELD, Epochs, Records
 
-LIFE = timedelta(seconds=45)
+TTL = timedelta(seconds=45)
 SUBJECT = "region"
 _FENCED = "fenced"
-_HINT = "`tiering regions` shows who is the primary."
+_HINT = "`tiering regions` shows which region is the primary."
 
 
 @dataclass(frozen=True, slots=True)
 class Tenure:
-    """A region's time as the primary.
+    """One region's term as the primary.
 
     Attributes:
-        epoch: counts them, and is the fencing token.
-        token: tells this tenure from others, whatever the names.
-        is_ended: it cannot be renewed.
-        is_over: the next one may begin.
-        silent_for: since the last sign of life, by the witness's clock.
+        epoch: its sequence number and fencing token.
+        token: a random identifier, unique even among tenures of one region.
+        is_revoked: it can no longer be renewed.
+        is_over: the next tenure may start.
+        silent_for: the time since the last renewal, by the witness's clock.
     """
 
     epoch: int
     region: str
     since: datetime
     token: str
-    is_ended: bool
+    is_revoked: bool
     is_over: bool
     silent_for: timedelta
 
 
 @dataclass(frozen=True)
 class RegionLease:
-    """The lease of all regions.
+    """The lease that all regions compete for.
 
     Attributes:
-        witness: records in the witness bucket.
-        buckets: records in a bucket of each region that could be the primary, by the region's name.
-        life: how long an epoch that was ended outlives the last sign of life; guards fence earlier.
+        witness: the witness bucket.
+        buckets: a bucket of each region that can become the primary, by region name.
+        ttl: how long a revoked epoch stays valid after its last renewal; guards fence earlier.
     """
 
     witness: Records
     buckets: Mapping[str, Records]
-    life: timedelta = LIFE
+    ttl: timedelta = TTL
 
-    def look(self, region: str = "") -> Tenure | None:
-        """Say who is the primary, or was last; None before the first.
+    def current(self, region: str = "") -> Tenure | None:
+        """Return the latest tenure; None if the lease was never taken.
 
         Args:
-            region: that might be the next: signs of life in its bucket count as well.
+            region: the successor; renewals in its bucket count too.
 
         Raises:
-            NotFound: the record of who it is was destroyed.
+            NotFound: the record of the holder was deleted.
         """
         epochs = _epochs(self.witness)
         epoch, objects = epochs.newest()
         if not objects:
             return None
-        signs, record = epochs.signs(epoch), epochs.read(epoch, HELD)
-        silent_for, is_ended = signs.silent_for() or timedelta(0), CLOSED in signs.objects
-        if region and (beside := self._bucket(region).signs(epoch).silent_for()) is not None:
-            silent_for = min(silent_for, beside)
-        is_over = is_ended and (_FENCED in signs.objects or silent_for >= self.life)
+        state, record = epochs.state(epoch), epochs.read(epoch, HELD)
+        silent_for, is_revoked = state.silent_for() or timedelta(0), CLOSED in state.objects
+        if region and (in_region := self._bucket(region).state(epoch).silent_for()) is not None:
+            silent_for = min(silent_for, in_region)
+        is_over = is_revoked and (_FENCED in state.objects or silent_for >= self.ttl)
         since = datetime.fromisoformat(str(record["since"]))
-        return Tenure(epoch, str(record["owner"]), since, str(record["token"]), is_ended, is_over, silent_for)
+        return Tenure(epoch, str(record["owner"]), since, str(record["token"]), is_revoked, is_over, silent_for)
 
     def primary(self) -> str | None:
-        """Name the region that may write; empty while there is none, None before the first."""
+        """Return the region that may write; empty while the lease is revoked, None if it was never taken."""
         epochs = _epochs(self.witness)
         epoch, objects = epochs.newest()
         if not objects:
@@ -95,86 +94,86 @@ class RegionLease:
         return "" if CLOSED in objects else str(epochs.read(epoch, HELD)["owner"])
 
     def take(self, region: str, now: datetime) -> Tenure:
-        """Make a region the primary. Said again, also by somebody else, it changes nothing.
+        """Take the lease for a region. Idempotent, also across processes.
 
         Raises:
-            LeaseHeld: another region is, or may still believe it.
-            VerificationError: the witness has lost its records, and could name two.
+            LeaseHeld: another region holds it, or may still act as if it did.
+            VerificationError: the witness has lost its records, so there could be two primaries.
         """
-        own, last, token = self._bucket(region), self.look(), secrets.token_hex(8)
-        if last and last.region == region and not last.is_ended:
+        own, last, token = self._bucket(region), self.current(), secrets.token_hex(8)
+        if last and last.region == region and not last.is_revoked:
             self.renew(last)
             return last
         if (known := own.newest()[0]) > (last.epoch if last else 0):
-            hint = "Let the guard of the primary run: it writes them again."
+            hint = "Run the primary's guard, which restores the records."
             raise VerificationError("take", SUBJECT, f"the witness has no record of epoch {known}", hint)
         if last:
-            if last.is_ended:
-                own.close(last.epoch, token)  # before looking: from here on it is no place for signs of life
-                last = self.look(region) or last
+            if last.is_revoked:
+                own.close(last.epoch, token)  # before reading, so that no later renewal in this bucket counts
+                last = self.current(region) or last
             if not last.is_over:
-                until = f" and may be for {(self.life - last.silent_for).total_seconds():.0f} s" * last.is_ended
-                cause = f"{last.region} is the primary since {last.since:%Y-%m-%d %H:%M}Z, epoch {last.epoch}{until}"
-                raise own.refusal(cause)
+                until = f", expiring in {(self.ttl - last.silent_for).total_seconds():.0f} s" * last.is_revoked
+                cause = f"{last.region} has been the primary since {last.since:%Y-%m-%d %H:%M}Z, epoch {last.epoch}"
+                raise own.refusal(cause + until)
         epoch = _epochs(self.witness).enter((last.epoch if last else 0) + 1, region, now, token)
-        return Tenure(epoch, region, now, token, is_ended=False, is_over=False, silent_for=timedelta(0))
+        return Tenure(epoch, region, now, token, is_revoked=False, is_over=False, silent_for=timedelta(0))
 
-    def end(self, tenure: Tenure, successor: str) -> None:
-        """Let a tenure not be renewed any more; its region fences itself as soon as it sees that.
+    def revoke(self, tenure: Tenure, successor: str) -> None:
+        """Prevent further renewals of a tenure. Its region fences itself as soon as it notices.
 
         Args:
-            tenure: as `look` gave it.
-            successor: the region that is to be the next. The same one may follow itself.
+            tenure: as returned by `current`.
+            successor: the next primary, which may be the same region.
         """
         own = self._bucket(successor)
-        # The witness first: if that is away, nothing may be taken from the one who goes on without it.
+        # The witness first: if it is unreachable, the primary must keep its renewals in the successor's bucket.
         for epochs in (_epochs(self.witness), own):
             epochs.close(tenure.epoch, secrets.token_hex(8))
 
-    def say_fenced(self, tenure: Tenure) -> None:
-        """Say as the holder of a tenure that was ended that nothing is written any more: nobody need wait."""
+    def confirm_fenced(self, tenure: Tenure) -> None:
+        """Record that the holder of a revoked tenure has stopped writing, so the successor need not wait."""
         _epochs(self.witness).put_own(tenure.epoch, _FENCED, b"{}", "")
 
     def renew(self, tenure: Tenure) -> bool:
-        """Give a sign of life as the primary. What counts is the moment before this was called.
+        """Renew the lease. The renewal counts from the time before this call.
 
         Returns:
-            Whether it was the witness that took it; else the other regions did.
+            True if the witness accepted it, False if all other regions did instead.
 
         Raises:
-            LeaseHeld: the tenure was ended.
-            TieringError: nobody can tell: neither the witness nor every other region answers.
+            LeaseHeld: the tenure was revoked.
+            TieringError: the witness and at least one other region are unreachable.
         """
         try:
             if _renew(_epochs(self.witness), tenure.epoch):
                 return True
-            trouble: TieringError = NotFound("renew", SUBJECT, f"the witness has no record of epoch {tenure.epoch}")
+            error: TieringError = NotFound("renew", SUBJECT, f"the witness has no record of epoch {tenure.epoch}")
         except LeaseHeld:
             raise
         except TieringError as exc:
-            trouble = exc
-        self._ask_others(tenure, trouble)
-        if isinstance(trouble, NotFound):
-            with suppress(TieringError):  # of the others none knows a later epoch: what was lost is written again
+            error = exc
+        self._renew_in_others(tenure, error)
+        if isinstance(error, NotFound):
+            with suppress(TieringError):  # no other region knows a later epoch, so restore the lost record
                 _epochs(self.witness).enter(tenure.epoch, tenure.region, tenure.since, tenure.token)
         return False
 
-    def tell_others(self, tenure: Tenure) -> None:
-        """Write the epoch's number into the other regions' buckets, so that a witness that forgets it is found out.
+    def publish_epoch(self, tenure: Tenure) -> None:
+        """Record the epoch in the other regions' buckets, so that a witness that loses it is detected.
 
         Raises:
-            TieringError: one of them does not answer; say it again later.
+            TieringError: a bucket is unreachable; retry later.
         """
         for region, records in self.buckets.items():
             if region != tenure.region:
                 _epochs(records).put_own(tenure.epoch, HELD, b"{}", "")
 
-    def _ask_others(self, tenure: Tenure, trouble: TieringError) -> None:
+    def _renew_in_others(self, tenure: Tenure, error: TieringError) -> None:
         others = {name: records for name, records in self.buckets.items() if name != tenure.region}
         if not others:
-            raise trouble
+            raise error
 
-        def ask(records: Records) -> TieringError | None:
+        def renew(records: Records) -> TieringError | None:
             try:
                 _renew(_epochs(records), tenure.epoch)
             except TieringError as exc:
@@ -182,13 +181,13 @@ class RegionLease:
             return None
 
         with ThreadPoolExecutor(len(others), "region-lease") as pool:
-            answers = dict(zip(others, pool.map(ask, others.values()), strict=True))
-        for name, answer in answers.items():
-            if isinstance(answer, LeaseHeld):
-                raise answer
-            if answer:
-                cause = f"the witness does not answer ({trouble.cause}), nor does {name} ({answer.cause})"
-                raise StoreUnavailable("renew", SUBJECT, cause, "Look at the lines between the regions.") from answer
+            failures = dict(zip(others, pool.map(renew, others.values()), strict=True))
+        for name, failure in failures.items():
+            if isinstance(failure, LeaseHeld):
+                raise failure
+            if failure:
+                cause = f"the witness is unreachable ({error.cause}), and so is {name} ({failure.cause})"
+                raise StoreUnavailable("renew", SUBJECT, cause, "Check the network between the regions.") from failure
 
     def _bucket(self, region: str) -> Epochs:
         if region not in self.buckets:
@@ -198,7 +197,7 @@ class RegionLease:
 
 
 def _renew(epochs: Epochs, epoch: int) -> bool:
-    """Give a sign of life, then look whether it still counts; False if nobody ever took this epoch here."""
+    """Write a renewal, then check that the epoch is still open. Return False if this bucket has no record of it."""
     epochs.beat(epoch, name := secrets.token_hex(8))
     newest, objects = epochs.newest()
     if newest > epoch or CLOSED in objects:

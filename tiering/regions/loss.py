@@ -1,9 +1,8 @@
-"""Count the rows that a replaced region's PostgreSQL had committed and no other region got, by table.
+"""Count, by table, the rows that a replaced region's PostgreSQL committed but never replicated.
 
-Its data directory is read and never started: what it wrote behind the point where the new primary's history leaves its
-own. A client may not have heard of the last commit: it is counted all the same.
-
-Does not: bring rows back, or know of MongoDB and Redis.
+The old data directory is never started. Its WAL is read from the LSN at which the new primary's timeline forked. The
+last commit counts even if its client never received the confirmation. Rows are only counted, not recovered, and MongoDB
+and Redis are not covered.
 """
 
 from __future__ import annotations
@@ -13,6 +12,7 @@ from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator
 from contextlib import closing
 from pathlib import Path
+from typing import Any
 
 from pydantic import SecretStr
 
@@ -30,32 +30,32 @@ _CHANGE = re.compile(r"(MULTI_INSERT|INSERT|HOT_UPDATE|UPDATE|DELETE)\b")
 _COUNT, _PLACE = re.compile(r"ntuples: (\d+)"), re.compile(r"rel \d+/(\d+)/(\d+)")
 _WITHIN = re.compile(r"subxacts:((?: \d+)+)")
 _SYSTEM_MAX = 16384
-"""Files below it are PostgreSQL's own."""
+"""Lower file node numbers belong to system catalogs."""
 
 _NAME = """SELECT format('%%s.%%s', n.nspname, c.relname), c.relkind = 't' OR n.nspname = 'pg_catalog'
            FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace WHERE pg_relation_filenode(c.oid) = %s"""
 HEARTBEAT = "tiering.heartbeat"
 
 Changes = Counter[tuple[int, int, str]]
-"""(Database, file, what was done) → rows."""
+"""Row counts by database OID, file node and kind of change."""
 
 
 def count_lost(tools: PgTools, old: Path, servers: Iterable[SecretStr]) -> list[Lost]:
-    """Count by table what an old primary's directory has beyond the history of the server that goes on in its place.
+    """Count the changes in an old primary's data directory that its successor does not have.
 
     Args:
         tools: PostgreSQL's programs.
-        old: the data directory; nothing runs on it.
-        servers: one of them is a copy of it that was promoted, or follows one.
+        old: the data directory; no server may be running on it.
+        servers: one of them must be its promoted standby, or a standby of that.
 
     Raises:
-        NotFound: none of them is, or its log does not reach back to where they parted.
-        PermanentError: it is no data directory.
+        NotFound: none of the servers is, or the old WAL does not reach back to the fork.
+        PermanentError: `old` is not a data directory.
     """
-    told = _IDENTIFIER.search(tools.run("pg_controldata", "-D", old, subject=str(old)))
-    new = next((url for url in servers if told and _identify(url).system_id == told[1]), None)
+    system_id = _IDENTIFIER.search(tools.run("pg_controldata", "-D", old, subject=str(old)))
+    new = next((url for url in servers if system_id and _identify(url).system_id == system_id[1]), None)
     if new is None:
-        raise errors.NotFound("count", str(old), "no server of the settings is a copy of it")
+        raise errors.NotFound("count", str(old), "no configured server has its system identifier")
     facts, log = WalServer(new).facts(), old / "pg_wal"
     segment_bytes = int(facts["wal_segment_bytes"])
     segments = [parse_segment_name(file.name, segment_bytes) for file in log.iterdir() if _SEGMENT.fullmatch(file.name)]
@@ -63,14 +63,14 @@ def count_lost(tools: PgTools, old: Path, servers: Iterable[SecretStr]) -> list[
     forked = _forked(new, timeline)
     begins = min(begins for one, begins in segments if one == timeline)
     if begins > forked:
-        raise errors.NotFound("count", str(old), "its log does not reach back to where the other region took over")
+        raise errors.NotFound("count", str(old), "its WAL does not reach back to the failover")
     programs = tools.of_version(int(facts["server_version"]), str(old))
     total = _add_up(programs.records(log, timeline, begins, END - 1, "Heap", "Heap2", "Transaction"), forked)
     return sorted(_named(total, new), key=lambda lost: (lost.database, lost.table))
 
 
 def _add_up(records: Iterable[WalRecord], forked: int) -> Changes:
-    """Count the rows of transactions that were committed behind the fork, also those that they wrote before it."""
+    """Count the rows of the transactions that committed after the fork, including rows written before it."""
     total, open_ones = Changes(), defaultdict[int, Changes](Changes)
     for record in records:
         if record.rmgr == "Transaction":
@@ -91,27 +91,28 @@ def _identify(url: SecretStr) -> ServerPosition:
 
 
 def _forked(new: SecretStr, timeline: int) -> int:
-    """Say where the history of those who go on leaves a timeline."""
+    """Return the LSN at which the new primary's history forks from a timeline."""
     with closing(WalStream(new, "tiering regions")) as stream:
         now = stream.identify().timeline
         path = parse_history(now, stream.history(now) if now > 1 else "")
-    for stretch in path:
-        if stretch.timeline == timeline and stretch.ends != END:
-            return stretch.ends
-    hint = "Name the directory of a primary that another region has replaced."
-    raise errors.NotFound("count", f"timeline {timeline}", f"timeline {now} never left it", hint)
+    for span in path:
+        if span.timeline == timeline and span.ends != END:
+            return span.ends
+    hint = "Pass the data directory of a primary that another region has replaced."
+    raise errors.NotFound("count", f"timeline {timeline}", f"timeline {now} did not fork from it", hint)
 
 
 def _named(total: Changes, new: SecretStr) -> Iterator[Lost]:
-    """Name databases and tables as the new primary does: a copy has the same files."""
+    """Resolve database and table names on the new primary, which has the same OIDs and file nodes."""
     for oid, file in sorted({(oid, file) for oid, file, _ in total if file >= _SYSTEM_MAX}):
-        with closing(Postgres(new, "PostgreSQL")) as server, server.transaction("look", "it", read_only=True) as one:
-            names = fetch(one, "SELECT datname FROM pg_database WHERE oid = %s", (oid,))
-        database, found = names[0][0] if names else "", []
-        if database:
-            url = with_database(new, database)
-            with closing(Postgres(url, database)) as server, server.transaction("look", "it", read_only=True) as one:
-                found = fetch(one, _NAME, (file,))
+        names = _query(new, "PostgreSQL", "SELECT datname FROM pg_database WHERE oid = %s", oid)
+        database = names[0][0] if names else ""
+        found = _query(with_database(new, database), database, _NAME, file) if database else []
         table, is_internal = found[0] if found else ("", False)
         if not is_internal and table != HEARTBEAT:
             yield Lost(database, table, *(total[oid, file, kind] for kind in ("INSERT", "UPDATE", "DELETE")))
+
+
+def _query(url: SecretStr, name: str, statement: str, oid: int) -> list[Any]:
+    with closing(Postgres(url, name)) as server, server.transaction("read", "the catalog", read_only=True) as one:
+        return fetch(one, statement, (oid,))

@@ -1,12 +1,11 @@
-"""The mirror: what a region's buckets hold is copied into another region's, as it is, and kept equal.
+"""The mirror: replicates a region's buckets to other regions, byte for byte.
 
-New objects of folders whose names ascend, such as logs, are found behind a mark, twice a second; everything else by
-comparing both listings, which costs a tenth of the time at most. The mirror's own bucket is all its memory: killed and
-started again, it goes on.
+Twice a second it lists the keys after the last known one in each recently active folder, which finds new WAL and oplog
+objects. Everything else is found by comparing full listings, which takes at most a tenth of the time. All state is in
+the target bucket, so the mirror can be killed and restarted.
 
-What is deleted at home is noted there, and goes after an undo window of the mirror's own, if home still lacks it then.
-
-Does not: need a key; sealed objects stay sealed. Run in a region that is not the primary: `may_run` says so.
+A deletion in the source is recorded in the target, and applied after an undo window if the object is still missing.
+The mirror needs no backup key: encrypted objects stay encrypted.
 """
 
 from __future__ import annotations
@@ -26,8 +25,15 @@ from heapq import nlargest
 from pathlib import Path
 from typing import IO, cast
 
-from tiering.errors import AlreadyExists, NotFound, ObjectLocked, TieringError
+from typing_extensions import override
+
+from tiering.errors import AlreadyExists, NotFound, ObjectLocked, PolicyError, TieringError
+from tiering.model.text import plural
+from tiering.policy.spans import subtract
+from tiering.regions.config import Regions, open_bucket, read_regions
 from tiering.regions.stores.witness import PlainRecords
+from tiering.service import Service, Tell
+from tiering.settings import Settings, load_settings
 from tiering.stores.limits import fetch_bytes, parse_json
 from tiering.stores.objects.inventory import LANES, Both, Difference, compare, has, paired
 from tiering.stores.objects.s3 import S3Objects
@@ -36,9 +42,10 @@ from tiering.stores.ports import ObjectStat
 log = logging.getLogger(__name__)
 
 OWN = ".tiering-mirror/"
-"""Below this the mirror keeps its notes, in its own bucket. It is never copied."""
+"""The prefix of the mirror's deletion records in the target bucket. It is never copied."""
 
-LOOK_SECONDS, REST_SECONDS, REST_TIMES = 0.5, 2.0, 10
+POLL_SECONDS, REST_SECONDS, REST_TIMES = 0.5, 2.0, 10
+RELOAD_SECONDS = 60.0
 _FOLDERS_MAX = 64
 _NOTED_AT_ONCE, _NOTES_PER_WINDOW = 1_000, 100
 _MEMORY_BYTES = 4 << 20
@@ -50,28 +57,28 @@ class Pair:
     """A bucket and its mirror.
 
     Attributes:
-        name: of what it holds: lake, files or backups.
-        region: where the mirror is.
-        left_out: beginnings of keys that are not copied.
+        name: lake, files or backups.
+        region: the target's region.
+        excluded: key prefixes that are not copied.
     """
 
     name: str
     region: str
     source: S3Objects
     target: S3Objects
-    left_out: tuple[str, ...] = ()
+    excluded: tuple[str, ...] = ()
 
     def both(self) -> Iterator[Both]:
-        """List both buckets, side by side."""
+        """List both buckets and pair their objects by key."""
         return paired(self._listed(self.source), self._listed(self.target))
 
     def _listed(self, objects: S3Objects) -> Iterator[ObjectStat]:
-        return (stat for stat in objects.list() if not stat.key.startswith((OWN, *self.left_out)))
+        return (stat for stat in objects.list() if not stat.key.startswith((OWN, *self.excluded)))
 
 
 @dataclass
-class Done:
-    """What a mirror has done since it began. Threads add to it."""
+class Counters:
+    """What a mirror has done since it started. Thread-safe."""
 
     copied: int = 0
     copied_bytes: int = 0
@@ -82,7 +89,7 @@ class Done:
     _lock: threading.Lock = field(default_factory=threading.Lock, repr=False)
 
     def add(self, *, copied_bytes: int | None = None, deleted: int = 0, problem: str = "") -> None:
-        """Count."""
+        """Count a copy, deletions or a failure."""
         with self._lock:
             self.copied += copied_bytes is not None
             self.copied_bytes += copied_bytes or 0
@@ -93,27 +100,27 @@ class Done:
 
 
 class Mirror:
-    """Keeps one pair of buckets equal.
+    """Mirrors one bucket.
 
     Args:
-        pair: the buckets.
-        undo_window: how long the mirror keeps what is deleted at home.
-        scratch_dir: for large objects on their way.
-        may_run: asked before each comparison; False: another region is the primary, and this one copies nothing.
+        pair: the source and the target.
+        undo_window: how long the target keeps an object that was deleted in the source.
+        scratch_dir: where large objects are spooled.
+        may_run: called before each full comparison; False while another region is the primary, so nothing is copied.
     """
 
     def __init__(
         self, pair: Pair, undo_window: timedelta, scratch_dir: Path | None, may_run: Callable[[], bool] = lambda: True
     ) -> None:
-        self.pair, self.done = pair, Done()
+        self.pair, self.done = pair, Counters()
         self._undo_window, self._scratch_dir, self._may_run = undo_window, scratch_dir, may_run
         self._records = PlainRecords(pair.target)
         self._noted: set[int] | None = None
         self._note_at = 0.0
         self._marks: dict[str, ObjectStat] = {}
 
-    def run(self, stop: threading.Event, on_trouble: Callable[[str], None]) -> None:
-        """Follow until told to end."""
+    def run(self, stop: threading.Event, on_error: Callable[[str], None]) -> None:
+        """Mirror continuously until stopped."""
         next_at = 0.0
         while not stop.is_set():
             try:
@@ -127,15 +134,15 @@ class Mirror:
                     next_at = time.monotonic() + max(REST_SECONDS, REST_TIMES * took)
                 self.follow(stop)
             except TieringError as exc:
-                on_trouble(str(exc))
+                on_error(str(exc))
                 stop.wait(REST_SECONDS)
-            stop.wait(LOOK_SECONDS)
+            stop.wait(POLL_SECONDS)
 
     def catch_up(self, stop: threading.Event | None = None) -> None:
-        """Compare the two listings, copy what the mirror lacks, and follow deletions.
+        """Compare the full listings, copy what the target lacks, and apply deletions.
 
         Raises:
-            TieringError: a bucket cannot be listed. A single object's trouble is counted instead; it is tried again.
+            TieringError: a bucket cannot be listed. A failed object is only counted, and retried in the next round.
         """
         gone: list[str] = []
         marks: dict[str, ObjectStat] = {}
@@ -147,12 +154,12 @@ class Mirror:
                 marks[folder] = max(marks.get(folder, here), here, key=lambda stat: stat.key)
                 if len(marks) > _FOLDERS_MAX * 16:
                     marks = _newest(marks)
-            elif there and self._is_news(there.key):
+            elif there and hash(there.key) not in self._load_noted():
                 gone.append(there.key)
         if stop and stop.is_set():
             return
         self._marks = _newest(marks)
-        if count:  # an empty bucket is more likely a wrong or a lost one
+        if count:  # an empty source is more likely misconfigured or lost than emptied on purpose
             if gone and time.monotonic() >= self._note_at:
                 self._note_gone(gone)
                 self._note_at = time.monotonic() + self._undo_window.total_seconds() / _NOTES_PER_WINDOW
@@ -160,19 +167,19 @@ class Mirror:
         self.done.rounds += 1
 
     def follow(self, stop: threading.Event | None = None) -> None:
-        """Copy what is new behind the marks of the folders that grew last."""
+        """Copy the objects that sort after the last known key of each recently active folder."""
         for folder, mark in list(self._marks.items()):
             new = self.pair.source.list(f"{folder}/" if folder else "", after=mark.key)
             for here, _ in self._copying(((stat, None) for stat in new), stop):
-                if here and not here.key.startswith((OWN, *self.pair.left_out)):
+                if here and not here.key.startswith((OWN, *self.pair.excluded)):
                     self._marks[folder] = here
 
     def compare(self, settled_before: datetime, *, read: bool = False) -> Iterator[Difference | None]:
-        """Judge every object: None where it is equal, or waits for its undo window."""
+        """Compare every object; yield None for one that is equal or whose deletion awaits the undo window."""
         return compare(self.pair.source, self.pair.target, self.pair.both(), settled_before, read=read)
 
     def _copying(self, both: Iterable[Both], stop: threading.Event | None) -> Iterator[Both]:
-        """Hand the pairs through, copying on the way what the mirror lacks or has of an older day."""
+        """Yield the pairs, copying in the background what is missing or outdated in the target."""
         free = threading.Semaphore(2 * LANES)
         with ThreadPoolExecutor(LANES, "mirror") as lanes:
             for here, there in both:
@@ -190,25 +197,22 @@ class Mirror:
             ) as file:
                 size = self.pair.source.copy_to(self.pair.target, stat.key, cast(IO[bytes], file), over=over)
             self.done.add(copied_bytes=size)
-        except (AlreadyExists, NotFound) as exc:  # copied before, or deleted meanwhile
+        except (AlreadyExists, NotFound) as exc:  # already copied, or deleted since the listing
             log.debug("not copied: %s", exc)
         except TieringError as exc:
             self.done.add(problem=str(exc))
         finally:
             free.release()
 
-    def _is_news(self, key: str) -> bool:
-        return hash(key) not in self._load_noted()
-
     def _load_noted(self) -> set[int]:
-        """Return what is noted as gone at home: hashes, for there may be many."""
+        """Return the keys whose deletion is recorded, as hashes to save memory."""
         if self._noted is None:
             notes = list(self._records.names(OWN))
             self._noted = {hash(key) for note in notes for key in self._read(note.key)}
         return self._noted
 
     def _note_gone(self, keys: list[str]) -> None:
-        """Note what was deleted at home. What was never copied from there stays: it may be the only one of its kind."""
+        """Record deletions in the source. Objects that the mirror did not copy stay: they may have no other copy."""
 
         def is_gone(key: str) -> bool:
             with suppress(NotFound):
@@ -223,7 +227,7 @@ class Mirror:
             self._load_noted().update(map(hash, some))
 
     def _follow_deletions(self) -> None:
-        """Delete what has been gone at home for the whole undo window; what is locked is noted again."""
+        """Delete what has been missing in the source for the whole undo window. Locked objects are recorded again."""
         over = datetime.now(UTC) - self._undo_window
         for note in [note for note in self._records.names(OWN) if note.modified_at <= over]:
             keys = self._read(note.key)
@@ -241,9 +245,111 @@ class Mirror:
 
 
 def _is_replaced(here: ObjectStat, there: ObjectStat) -> bool:
-    """Tell whether somebody wrote over an object at home after it was copied."""
+    """Return whether an object was overwritten in the source after it was copied."""
     return (here.size, here.etag) != (there.size, there.etag) and here.modified_at > there.modified_at
 
 
 def _newest(marks: dict[str, ObjectStat]) -> dict[str, ObjectStat]:
     return dict(nlargest(_FOLDERS_MAX, marks.items(), key=lambda item: item[1].modified_at))
+
+
+def mirrors_of(settings: Settings, source: str, target: str) -> list[Mirror]:
+    """Open the mirrors of one region's buckets in another region."""
+    regions = read_regions(settings)
+    if regions is None or not {source, target} <= regions.places.keys():
+        return []
+    return _open_mirrors(regions, source, [target])
+
+
+def _open_mirrors(
+    regions: Regions, source: str, targets: Iterable[str], may_run: Callable[[], bool] = lambda: True
+) -> list[Mirror]:
+    """Open a mirror for each bucket that exists in a target region."""
+    now, places, mirrors = datetime.now(UTC), regions.places, []
+    undo_window = now - subtract(now, regions.policies.undo_window)
+    for region in (name for name in targets if name != source and places[name].s3_url):
+        for name, setting in (("lake", "lake_bucket"), ("files", "files_bucket"), ("backups", "backup_bucket")):
+            here, there = (open_bucket(at, getattr(at, setting)) for at in (places[source], places[region]))
+            with suppress(NotFound):
+                there.demand_bucket()
+                pair = Pair(name, region, here, there, ("lease/",) if name == "backups" else ())
+                mirrors.append(Mirror(pair, undo_window, regions.settings.scratch_dir, may_run))
+    return mirrors
+
+
+class Mirrors(Service):
+    """The `tiering mirror` service: mirrors this region's buckets to all others while this region is the primary.
+
+    Args:
+        report: receives error messages.
+        waits: with a single region, wait for another to be configured instead of raising PolicyError.
+    """
+
+    def __init__(self, report: Tell, *, waits: bool = False) -> None:
+        self._report = report
+        self.mirrors = [] if waits else self._open()
+        if not self.mirrors and not waits:
+            hint = "List the regions in the policy file, and their buckets in .env.<region> (docs/guides/regions.md)."
+            raise PolicyError("mirror", "regions", "no other region has a bucket to mirror to", hint)
+
+    @override
+    def run(self, stop: threading.Event) -> None:
+        self.mirrors = self.mirrors or self._open()
+        while not self.mirrors and not stop.wait(RELOAD_SECONDS):
+            self.mirrors = self._open()
+        workers = [threading.Thread(target=mirror.run, args=(stop, self._reporter(mirror))) for mirror in self.mirrors]
+        for worker in workers:
+            worker.start()
+        for worker in workers:
+            worker.join()
+
+    def once(self) -> None:
+        """Bring every mirror up to date once."""
+        for mirror in self.mirrors:
+            mirror.catch_up()
+
+    def compare(self, *, read: bool) -> Iterator[tuple[Pair, Difference | None]]:
+        """Compare every object of every mirror with its source."""
+        for mirror in self.mirrors:
+            for found in mirror.compare(datetime.now(UTC) - self._lag, read=read):
+                yield mirror.pair, found
+
+    @override
+    def status(self) -> str:
+        done = [mirror.done for mirror in self.mirrors]
+        copied, problems = sum(one.copied for one in done), sum(one.failed for one in done)
+        return f"{plural(len(done), 'mirror')}, {plural(copied, 'object')} copied, {plural(problems, 'problem')}"
+
+    @override
+    def result(self) -> dict[str, object]:
+        return {"mirrors": self.rows()}
+
+    def rows(self) -> list[dict[str, object]]:
+        """Return the counters of each mirror."""
+        names = ("copied", "copied_bytes", "deleted", "failed")
+        return [
+            {"region": mirror.pair.region, "holds": mirror.pair.name, "bucket": mirror.pair.target.bucket}
+            | {name: getattr(mirror.done, name) for name in names}
+            | {"problem": mirror.done.problems[-1] if mirror.done.problems else ""}
+            for mirror in self.mirrors
+        ]
+
+    def _open(self) -> list[Mirror]:
+        regions = read_regions(load_settings())
+        if regions is None:
+            return []
+        self._lag, lease = regions.policy.lag, regions.lease()
+        primary = regions.policy.primary
+
+        def is_primary() -> bool:
+            """While the witness is unreachable, its last answer applies."""
+            nonlocal primary
+            with suppress(TieringError):
+                if lease and (holder := lease.primary()) is not None:
+                    primary = holder
+            return primary == regions.own
+
+        return _open_mirrors(regions, regions.own, regions.places, is_primary)
+
+    def _reporter(self, mirror: Mirror) -> Tell:
+        return lambda problem: self._report(f"{mirror.pair.region}, {mirror.pair.name}: {problem}")

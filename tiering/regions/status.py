@@ -1,90 +1,119 @@
-"""Look at every region's stores side by side: what each is, and which heartbeats have reached it.
+"""Collect the replication status: the role and the newest heartbeats of every store in every region.
 
-Does not: judge what it sees (`regions/plan/status.py`).
+`plan/status.py` evaluates what is collected here.
 """
 
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable, Mapping, Sequence
-from contextlib import closing
-from dataclasses import dataclass
-from datetime import datetime
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, closing, contextmanager
+from datetime import UTC, datetime, timedelta
+from functools import partial
 
 from tiering import errors
 from tiering.model.regions import Picture, RegionPolicy, Role
-from tiering.regions.plan.status import Seen, judge_regions
+from tiering.model.watched import Look, Series
+from tiering.policy.regions import parse_regions
+from tiering.regions.config import load_places, open_bucket
+from tiering.regions.plan.status import Observation, evaluate_regions
+from tiering.regions.servers import elasticache_of, mongo_servers, postgres_servers, promoter_of
 from tiering.regions.stores.mongo import RegionMembers, why_not_elected
 from tiering.regions.stores.redis import RegionRedis, RegionRedisBeats
+from tiering.settings import RegionSettings, Settings, read_policies
 from tiering.stores.mongo.documents import Documents
 from tiering.stores.mongo.errors import mapped
 from tiering.stores.mongo.server.connection import RECOVERY, MongoServer
 from tiering.stores.operators.elasticache import ElastiCache
 from tiering.stores.operators.port import Promoter
-from tiering.stores.ports import ObjectStore
 from tiering.stores.postgres.connection import Postgres
 from tiering.stores.postgres.standby import role_of
 from tiering.stores.servers.heartbeat import MongoBeats, ObjectBeats, PostgresBeats
 
 BEATS = 60
-"""A minute of them tells the lag to the second; of an older copy, its last beat does."""
+"""A minute of heartbeats gives the lag to the second. For a replica that is further behind, its last one does."""
 
-ANSWER_SECONDS = 15.0
+TIMEOUT_SECONDS = 15.0
 
-
-@dataclass(frozen=True, slots=True)
-class Place:
-    """A store in a region, and how it is looked at."""
-
-    store: str
-    look: Callable[[], Seen]
+Probes = Mapping[str, Callable[[], Observation]]
+"""For each store of a region, the function that inspects it."""
 
 
-def look_at_regions(policy: RegionPolicy, places: Mapping[str, Sequence[Place]], now: datetime) -> Picture:
-    """Look at all at once, and judge; who does not answer in time is silent, and keeps nobody waiting."""
-    looks = [(region, _Look(place)) for region, there in places.items() for place in there]
-    seen: dict[str, list[Seen]] = {region: [] for region in places}
-    for region, look in looks:
-        seen[region].append(look.result())
-    return judge_regions(policy, seen, now)
+def collect_status(settings: Settings, policy: RegionPolicy, only: Sequence[str] = ()) -> Picture:
+    """Collect the status of all regions, or of those in `only`."""
+    with open_probes(settings, policy) as probes:
+        wanted = {name: there for name, there in probes.items() if not only or name in only}
+        return poll_regions(policy, wanted, datetime.now(UTC))
 
 
-class _Look(threading.Thread):
-    def __init__(self, place: Place) -> None:
-        super().__init__(name=f"look at {place.store}", daemon=True)
-        self._place = place
-        self._found = Seen(place.store, Role.SILENT, problem=f"no answer in {ANSWER_SECONDS:.0f} s")
+@contextmanager
+def open_probes(settings: Settings, policy: RegionPolicy) -> Iterator[dict[str, Probes]]:
+    """Open the probes of every configured region, and close their connections on exit."""
+    with ExitStack() as until_end:
+        yield {
+            name: _probes(region, until_end) if name != policy.witness or region.hot_pg_url else {}
+            for name, region in load_places(settings, policy).items()
+        }
+
+
+def poll_regions(policy: RegionPolicy, probes: Mapping[str, Probes], now: datetime) -> Picture:
+    """Run all probes in parallel and evaluate the results. A store that times out counts as unreachable."""
+    polls = {region: [_Poll(store, probe) for store, probe in there.items()] for region, there in probes.items()}
+    return evaluate_regions(policy, {region: [poll.result() for poll in polls[region]] for region in polls}, now)
+
+
+class _Poll(threading.Thread):
+    def __init__(self, store: str, probe: Callable[[], Observation]) -> None:
+        super().__init__(name=f"inspect {store}", daemon=True)
+        self._probe = probe
+        self._found = Observation(store, Role.SILENT, problem=f"no response in {TIMEOUT_SECONDS:.0f} s")
         self.start()
 
     def run(self) -> None:
         try:
-            self._found = self._place.look()
+            self._found = self._probe()
         except errors.TieringError as exc:
-            self._found = Seen(self._place.store, Role.SILENT, problem=exc.cause)
+            self._found = Observation(self._found.store, Role.SILENT, problem=exc.cause)
 
-    def result(self) -> Seen:
-        self.join(ANSWER_SECONDS)
+    def result(self) -> Observation:
+        self.join(TIMEOUT_SECONDS)
         return self._found
 
 
-def see_postgres(name: str, database: Postgres, promoter: Promoter | None = None) -> Seen:
-    """Look at a PostgreSQL server."""
+def _probes(region: RegionSettings, until_end: ExitStack) -> Probes:
+    probes: dict[str, Callable[[], Observation]] = {}
+    for source, url in postgres_servers(region).items():
+        database = until_end.enter_context(closing(Postgres(url, name := f"postgresql/{source}")))
+        probes[name] = partial(_inspect_postgres, name, database, promoter_of(region, source))
+    for source, url in mongo_servers(region).items():
+        members = until_end.enter_context(closing(RegionMembers(url, name := f"mongodb/{source}")))
+        probes[name] = partial(inspect_mongo, name, members)
+    if region.redis_url is not None:
+        redis = until_end.enter_context(closing(RegionRedis(region.redis_url)))
+        probes["redis/main"] = partial(_inspect_redis, "redis/main", redis, elasticache_of(region))
+    if region.s3_url is not None:
+        files = ObjectBeats("application_data/main", open_bucket(region, region.files_bucket))
+        probes[files.name] = lambda: Observation(files.name, None, files.read(BEATS), files.every)
+    return probes
+
+
+def _inspect_postgres(name: str, database: Postgres, promoter: Promoter | None) -> Observation:
     ledger = PostgresBeats(name, database)
     role, clock, problem = role_of(database, promoter)
-    return Seen(name, role, ledger.read(BEATS), ledger.every, clock, problem)
+    return Observation(name, role, ledger.read(BEATS), ledger.every, clock, problem)
 
 
-def see_mongo(name: str, members: RegionMembers) -> Seen:
+def inspect_mongo(name: str, members: RegionMembers) -> Observation:
     """Inspect the members of a MongoDB replica set that are in one region."""
-    member = members.foremost()
+    member = members.most_advanced()
     if not (member.is_primary or member.hello.get("secondary")):
-        return Seen(name, Role.COPY, problem="it is not a secondary: in initial sync, recovering or removed")
+        return Observation(name, Role.COPY, problem="it is not a secondary: in initial sync, recovering or removed")
     role, problem = (Role.PRIMARY, "") if member.is_primary else (Role.COPY, why_not_elected(member))
     if member.is_primary and not members.has_others(member) and _was_fed_by_follower(member.server):
         role, problem = Role.COPY, "it is an earlier release's copy: run `tiering stack up --regions 2`"
     with closing(Documents(member.url, name)) as documents:
         ledger = MongoBeats(name, documents)
-        return Seen(name, role, ledger.read(BEATS), ledger.every, None, problem)
+        return Observation(name, role, ledger.read(BEATS), ledger.every, None, problem)
 
 
 def _was_fed_by_follower(server: MongoServer) -> bool:
@@ -93,15 +122,32 @@ def _was_fed_by_follower(server: MongoServer) -> bool:
         return server.database(RECOVERY)["follower"].find_one({"state": {"$ne": "promoted"}}, {"_id": 1}) is not None
 
 
-def see_redis(name: str, redis: RegionRedis, group: ElastiCache | None = None) -> Seen:
-    """Look at the nodes of a Redis Cluster that are in one region."""
-    redis.learn()
+def _inspect_redis(name: str, redis: RegionRedis, group: ElastiCache | None) -> Observation:
+    redis.refresh()
     role, problem = (Role.COPY, group.why_not()) if group and group.is_copy() else redis.role()
     ledger = RegionRedisBeats(name, redis)
-    return Seen(name, role, ledger.read(BEATS), ledger.every, None, problem)
+    return Observation(name, role, ledger.read(BEATS), ledger.every, None, problem)
 
 
-def see_objects(name: str, objects: ObjectStore) -> Seen:
-    """Look at a bucket: which of the heartbeats have been copied to it."""
-    ledger = ObjectBeats(name, objects)
-    return Seen(name, None, ledger.read(BEATS), ledger.every)
+def open_lag_collector(settings: Settings, until_end: ExitStack) -> Callable[[], Look] | None:
+    """Open the monitor's collector of replication lag; None if fewer than two regions have stores."""
+    policy = parse_regions(read_policies(settings.policies), str(settings.policies))
+    if policy is None:
+        return None
+    probes = until_end.enter_context(open_probes(settings, policy))
+    if sum(bool(there) for there in probes.values()) < 2:
+        return None
+    known: dict[Series, tuple[timedelta, datetime]] = {}
+    return lambda: lags_of(poll_regions(policy, probes, datetime.now(UTC)), known)
+
+
+def lags_of(picture: Picture, known: dict[Series, tuple[timedelta, datetime]]) -> Look:
+    """Convert a status to lag metrics. `known` keeps each last lag and its time: an unreachable replica's lag grows."""
+    for copy in (copy for region in picture.regions if region.name != picture.primary for copy in region.copies):
+        series = Series("region_lag", f"{copy.region}, {copy.store}")
+        if copy.lag is not None:
+            known[series] = copy.lag, picture.at
+        elif copy.role is Role.SILENT and picture.primary:
+            lag, at = known.setdefault(series, (timedelta(0), picture.at))
+            known[series] = lag + picture.at - at, picture.at
+    return Look({series: lag.total_seconds() for series, (lag, at) in known.items() if at == picture.at})

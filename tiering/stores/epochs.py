@@ -1,15 +1,14 @@
-"""Numbered epochs of write-once objects: of two who want to be the only one, one is refused.
+"""The lease protocol: numbered epochs of write-once objects, which give mutual exclusion through a bucket.
 
-    lease/<subject>/<epoch>/held              who took it
-    lease/<subject>/<epoch>/beat-<name>       a sign of life; the one before is taken away
-    lease/<subject>/<epoch>/knock-<token>     somebody else asks: its time is the bucket's clock
-    lease/<subject>/<epoch>/closed            the epoch is over: closed by its holder or its successor
+    lease/<subject>/<epoch>/held              the holder
+    lease/<subject>/<epoch>/beat-<name>       a renewal; the previous one is deleted
+    lease/<subject>/<epoch>/knock-<token>     a temporary object whose timestamp gives the bucket's current time
+    lease/<subject>/<epoch>/closed            the epoch was closed by its holder or its successor
 
-Every object is written under a new name or not at all, so each question has one winner, and an epoch that was closed is
-never open again. Why the knock: ages are differences between two times of the bucket; nobody's own clock counts.
+Objects are never overwritten, so every race has one winner and a closed epoch never reopens. Ages are differences
+between two timestamps of the bucket, so the clocks of the clients do not matter.
 
-Does not: decide who may take over when. `backup/lease.py` does for a store's backups, `regions/lease.py` for a
-region.
+The rules for taking over a lease are in `backup/lease.py` and `regions/lease.py`.
 """
 
 from __future__ import annotations
@@ -30,7 +29,7 @@ HELD, CLOSED, BEAT, _KNOCK = "held", "closed", "beat-", "knock-"
 
 
 class Records(Protocol):
-    """Small write-once objects: the vault's sealed ones, or plain ones where there is no key."""
+    """Small write-once objects: encrypted in the vault, or unencrypted where there is no key."""
 
     def put(self, name: str, data: bytes) -> object:
         """Store an object.
@@ -43,18 +42,18 @@ class Records(Protocol):
         """Return an object's bytes."""
 
     def names(self, prefix: str) -> Iterator[ObjectStat]:
-        """List what begins with `prefix`."""
+        """List the objects whose names start with `prefix`."""
 
     def discard(self, names: Sequence[str]) -> None:
-        """Destroy objects; those under lock stay."""
+        """Delete objects, except those under Object Lock."""
 
 
 @dataclass(frozen=True, slots=True)
-class Signs:
-    """What an epoch's objects tell.
+class EpochState:
+    """The objects of an epoch at one time.
 
     Attributes:
-        objects: when each was written, by its name within the epoch; knocks are left out.
+        objects: the write time of each, by its name within the epoch; without knocks.
         now: the bucket's clock.
     """
 
@@ -62,12 +61,12 @@ class Signs:
     now: datetime
 
     def silent_for(self) -> timedelta | None:
-        """Say how long ago its holder was surely still sure of it; None if there never was a sign.
+        """Return the time since the lease was last taken or renewed; None if it never was.
 
-        What comes after the closing is none: its holder looks after each, and finds that it is over.
+        A renewal after the closing does not count: the holder checks after each one and finds the epoch closed.
         """
-        heard = [at for name, at in self.objects.items() if name == HELD or name.startswith(BEAT)]
-        return self.now - min(max(heard), self.objects.get(CLOSED, self.now)) if heard else None
+        renewals = [at for name, at in self.objects.items() if name == HELD or name.startswith(BEAT)]
+        return self.now - min(max(renewals), self.objects.get(CLOSED, self.now)) if renewals else None
 
 
 @dataclass(frozen=True)
@@ -75,7 +74,7 @@ class Epochs:
     """The epochs of one subject.
 
     Attributes:
-        hint: what those may do who are refused.
+        hint: the remedy in `LeaseHeld` errors.
     """
 
     records: Records
@@ -83,11 +82,11 @@ class Epochs:
     hint: str
 
     def place(self, epoch: int) -> str:
-        """Return where an epoch's objects are."""
+        """Return the key prefix of an epoch."""
         return f"{LEASES}{self.subject}/{epoch:010d}/"
 
     def newest(self) -> tuple[int, dict[str, datetime]]:
-        """Return the newest epoch and when its objects were written, by name; 0 and nothing if there was none."""
+        """Return the newest epoch and the write times of its objects, by name; (0, {}) if there is none."""
         epochs: dict[int, dict[str, datetime]] = {}
         for stat in self.records.names(f"{LEASES}{self.subject}/"):
             _, epoch, name = stat.key.rsplit("/", 2)
@@ -95,37 +94,37 @@ class Epochs:
         newest = max(epochs, default=0)
         return newest, epochs.get(newest, {})
 
-    def signs(self, epoch: int) -> Signs:
-        """Look at an epoch by the bucket's clock."""
+    def state(self, epoch: int) -> EpochState:
+        """Read an epoch's objects and the bucket's clock."""
         knock = f"{self.place(epoch)}{_KNOCK}{secrets.token_hex(8)}"
         self.records.put(knock, b"")
-        # Listed only now: who asks may have been held up.
+        # List after the knock: if this process is paused in between, the holder appears more recent, never older.
         written = {stat.key: stat.modified_at for stat in self.records.names(self.place(epoch))}
         self.records.discard([knock])
         named = {key.rpartition("/")[2]: at for key, at in written.items()}
-        return Signs({name: at for name, at in named.items() if not name.startswith(_KNOCK)}, written[knock])
+        return EpochState({name: at for name, at in named.items() if not name.startswith(_KNOCK)}, written[knock])
 
     def enter(self, epoch: int, owner: str, since: datetime, token: str) -> int:
-        """Be the holder of an epoch.
+        """Become the holder of an epoch.
 
         Raises:
-            LeaseHeld: somebody else is.
+            LeaseHeld: another process holds it.
         """
         record = json.dumps({"owner": owner, "since": since.isoformat(), "token": token}).encode()
         if not self.put_own(epoch, HELD, record, token):
-            raise self.refusal("somebody else took it in the same moment")
-        # Whoever listed long ago may enter an epoch that was over and swept meanwhile.
+            raise self.refusal("another process took it at the same time")
+        # After a stale listing, this epoch may be one that has since been closed and deleted.
         if self.newest()[0] != epoch:
             self.close(epoch, token)
-            raise self.refusal("somebody else took it meanwhile")
+            raise self.refusal("another process took it in the meantime")
         return epoch
 
     def close(self, epoch: int, token: str) -> bool:
-        """End an epoch; False if somebody else did."""
+        """Close an epoch; return False if another process closed it."""
         return self.put_own(epoch, CLOSED, json.dumps({"token": token}).encode(), token)
 
     def put_own(self, epoch: int, name: str, data: bytes, token: str) -> bool:
-        """Write an object once; True also if a lost answer hid that it was we who wrote it."""
+        """Write an object once; return whether we wrote it, possibly in an attempt whose response was lost."""
         try:
             self.records.put(self.place(epoch) + name, data)
             return True
@@ -139,7 +138,7 @@ class Epochs:
         return record if isinstance(record, dict) else {}
 
     def beat(self, epoch: int, name: str) -> None:
-        """Give a sign of life.
+        """Write a renewal.
 
         Raises:
             AlreadyExists: the name is taken.
@@ -147,17 +146,17 @@ class Epochs:
         self.records.put(f"{self.place(epoch)}{BEAT}{name}", b"")
 
     def forget_beats(self, epoch: int, names: Iterable[str]) -> None:
-        """Take away signs of life that have a newer one behind them."""
+        """Delete renewals that a newer one has superseded."""
         if spent := [f"{self.place(epoch)}{BEAT}{name}" for name in names]:
             self.records.discard(spent)
 
     def refusal(self, cause: str) -> LeaseHeld:
-        """Make the error for who is refused."""
+        """Create the error for a process that cannot have the lease."""
         return LeaseHeld("lease", self.subject, cause, self.hint)
 
 
 def past_epoch_names(records: Records, before: datetime) -> list[str]:
-    """Name the objects of epochs that ended before `before` and have a newer one: nobody needs them."""
+    """List the objects of superseded epochs that ended before `before`; they can be deleted."""
     newest: dict[str, int] = {}
     objects: list[tuple[str, int, ObjectStat]] = []
     for stat in records.names(LEASES):

@@ -23,9 +23,9 @@ from tiering.embedded.ports import choose_port
 from tiering.embedded.processes import Command, bare_environment, spawn, stop
 from tiering.embedded.state import write_private
 from tiering.model.regions import Role
-from tiering.regions.api.incumbent import drain_members
-from tiering.regions.status import see_mongo
+from tiering.regions.status import inspect_mongo
 from tiering.regions.stores.mongo import RegionMembers
+from tiering.regions.switchover import drain_members
 from tiering.stores.mongo.documents import Documents
 from tiering.stores.mongo.server.connection import MongoServer, position_of
 from tiering.stores.mongo.server.entries import Position
@@ -85,7 +85,7 @@ class ReplicaSet:
         """Keep members from carrying out what the primary writes."""
         with ExitStack() as locked:
             for port in ports:
-                member = self.members([port]).foremost()
+                member = self.members([port]).most_advanced()
                 member.command("fsync", lock=True)
                 locked.callback(member.command, "fsyncUnlock")
             yield
@@ -107,16 +107,16 @@ def test_a_region_tells_what_its_own_members_have(regions):
     beat = first_beat("test", datetime(2026, 1, 1, tzinfo=UTC))
     with regions.behind(regions.ports[2:]), closing(Documents(url_of(regions.ports), NAME)) as documents:
         MongoBeats(NAME, documents).append([beat])
-        east, west = see_mongo(NAME, regions.east), see_mongo(NAME, regions.west)
+        east, west = inspect_mongo(NAME, regions.east), inspect_mongo(NAME, regions.west)
     assert (east.role, east.beats, west.role, west.beats, west.problem) == (Role.PRIMARY, [beat], Role.COPY, [], "")
-    wait_until(lambda: see_mongo(NAME, regions.west).beats == [beat])
+    wait_until(lambda: inspect_mongo(NAME, regions.west).beats == [beat])
 
 
 def test_a_missing_right_is_told_before_it_is_needed_and_without_values(regions):
     plain = regions.members(regions.ports[2:], "plain")
-    assert "clusterManager" in see_mongo(NAME, plain).problem
+    assert "clusterManager" in inspect_mongo(NAME, plain).problem
     with pytest.raises(errors.AccessDenied) as refused:
-        plain.foremost().command("replSetFreeze", 4711)
+        plain.most_advanced().command("replSetFreeze", 4711)
     assert refused.value.cause == "not authorized on admin to execute command replSetFreeze"
 
 
@@ -155,11 +155,13 @@ def test_a_backup_has_all_of_its_log_though_its_cursor_stays_with_a_primary_that
         until_end.callback(elected.set)
         taking = pool.submit(backup, catalogue, url_of(regions.ports), "main", datetime.now(UTC), await_election)
         wait_until(dumped.is_set, "the last collection is read")
-        wait_until(lambda: succeeds(regions.members([new]).foremost().server.client.admin.command, "replSetStepUp"))
+        wait_until(
+            lambda: succeeds(regions.members([new]).most_advanced().server.client.admin.command, "replSetStepUp")
+        )
         wait_until(
             lambda: succeeds(regions.client.zulu.command, "insert", "last", documents=[{}], writeConcern={"w": 3})
         )
-        regions.west.foremost().command("replSetSyncFrom", f"127.0.0.1:{new}")
+        regions.west.most_advanced().command("replSetSyncFrom", f"127.0.0.1:{new}")
         with regions.behind([old]):
             regions.client.zulu.command("insert", "last", documents=[{"_id": "the end"}], writeConcern={"w": 2})
             elected.set()
@@ -177,12 +179,12 @@ def test_who_may_not_read_the_log_is_told_the_role_for_it(regions, catalogue):
 
 def test_a_fence_holds_until_it_is_lifted(regions):
     for _ in range(2):
-        regions.east.shut()
+        regions.east.block_writes()
     for port in regions.ports:
         with pytest.raises(errors.PermanentError, match="Election failed"):
-            regions.members([port]).foremost().command("replSetStepUp")
-    regions.east.lift()
-    wait_until(lambda: regions.east.foremost().is_primary)
+            regions.members([port]).most_advanced().command("replSetStepUp")
+    regions.east.allow_writes()
+    wait_until(lambda: regions.east.most_advanced().is_primary)
 
 
 def test_a_switch_and_the_way_back_lose_nothing_that_one_member_acknowledged(regions):
@@ -201,11 +203,11 @@ def test_a_switch_and_the_way_back_lose_nothing_that_one_member_acknowledged(reg
     application.start()
     for old, new in ((regions.east, regions.west), (regions.west, regions.east)):
         await_writes()
-        old.shut()
+        old.block_writes()
         drain_members(old, new)
         for _ in range(2):
             new.take_over()
-        assert (new.foremost().is_primary, old.foremost().is_primary) == (True, False)
+        assert (new.most_advanced().is_primary, old.most_advanced().is_primary) == (True, False)
     await_writes()
     stopping.set()
     application.join()
@@ -216,14 +218,14 @@ def test_the_minority_takes_over_from_a_lost_region_which_comes_back_as_a_copy(r
     regions.client.trading.command("insert", "fills", documents=[{"_id": 1}], writeConcern={"w": 3})
     for port in regions.ports[:2]:
         regions.kill(port)
-    assert see_mongo(NAME, regions.west).role is Role.COPY
+    assert inspect_mongo(NAME, regions.west).role is Role.COPY
     regions.west.take_over()
-    regions.west.foremost().server.collection("trading.fills").insert_one({"_id": 2})
+    regions.west.most_advanced().server.collection("trading.fills").insert_one({"_id": 2})
     for port in regions.ports[:2]:
         regions.start(port)
 
     def fills():
-        return regions.east.foremost().server.collection("trading.fills").distinct("_id")
+        return regions.east.most_advanced().server.collection("trading.fills").distinct("_id")
 
     wait_until(lambda: succeeds(fills) == [1, 2], "the old region follows")
-    assert regions.east.foremost().hello["passive"]
+    assert regions.east.most_advanced().hello["passive"]

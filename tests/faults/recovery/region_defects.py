@@ -13,10 +13,10 @@ from datetime import UTC, datetime, timedelta
 
 from tests.regions.world import EAST, WEST, World
 from tests.wait import wait_until
-from tiering.regions.api.failover import open_failover
-from tiering.regions.api.incumbent import mirrors_of
-from tiering.regions.api.status import read_region_policy
+from tiering.regions.config import read_region_policy
+from tiering.regions.failover import open_failover
 from tiering.regions.lease import RegionLease
+from tiering.regions.mirror import mirrors_of
 
 DRILL_LIFE = timedelta(seconds=12)
 """The lease duration. Bucket timestamps have one-second resolution, and renewals may be late on a busy machine."""
@@ -72,7 +72,7 @@ def nobody_guards(world: World) -> Iterator[None]:
 def lease_not_renewed(world: World) -> Iterator[None]:
     lease = lease_of(world)
     lease.take(EAST, datetime.now(UTC))
-    wait_until(lambda: (found := lease.look()) and found.silent_for > DRILL_LIFE / 3, "the lease is old")
+    wait_until(lambda: (found := lease.current()) and found.silent_for > DRILL_LIFE / 3, "the lease is old")
     yield
 
 

@@ -42,13 +42,12 @@ from tiering.embedded import Stack
 from tiering.embedded.binaries import find_postgres_bin
 from tiering.embedded.processes import find_descendants, spawn
 from tiering.embedded.regions.line import Line
-from tiering.regions.api.embedded import demand_lead
-from tiering.regions.api.failover import open_failover, switch
-from tiering.regions.api.mirror import read_regions
-from tiering.regions.api.status import open_places
-from tiering.regions.guard import Ground, Guard, Watcher
+from tiering.regions.config import read_regions
+from tiering.regions.embedded import require_primary
+from tiering.regions.failover import open_failover, switch
+from tiering.regions.guard import Guard, GuardConfig, Watchdog
 from tiering.regions.loss import count_lost
-from tiering.regions.status import look_at_regions
+from tiering.regions.status import open_probes, poll_regions
 from tiering.regions.stores.fence import PostgresFence
 from tiering.settings import load_settings
 
@@ -62,10 +61,10 @@ def be_guard(env: Path, region: str, ports: dict[str, int], has_looked) -> None:
     for name in ports.keys() - {region}:
         regions.places[name] = regions.places[name].model_copy(update={"s3_url": f"http://127.0.0.1:{ports[name]}"})
     fences = [PostgresFence("postgresql/main", regions.places[region].hot_pg_url)]
-    ground = Ground(region, region == EAST, regions.lease(), fences, lambda _: None, RENEW_EVERY, FENCE_AFTER)
-    guard = Guard(ground, Watcher(ground).say_until)
+    ground = GuardConfig(region, region == EAST, regions.lease(), fences, lambda _: None, RENEW_EVERY, FENCE_AFTER)
+    guard = Guard(ground, Watchdog(ground).set_deadline)
     while guard.state != "primary":
-        guard.look()
+        guard.check()
     has_looked.send(True)
     guard.run(threading.Event())
 
@@ -87,7 +86,7 @@ class Campaign:
         self.pair, self.dice, self.life = pair, random.Random(seed), life
         self.counts = Counter(dict.fromkeys(("doubled", "lost", "misreported"), 0))
         self.context = multiprocessing.get_context("forkserver")
-        self.context.set_forkserver_preload(["tests.faults.regions.pair", "tiering.regions.api.failover", "pytest"])
+        self.context.set_forkserver_preload(["tests.faults.regions.pair", "tiering.regions.failover", "pytest"])
         self.guard: list[int] = []
         # Below the regions: it is stopped with them.
         outside = Stack(pair.stacks[EAST].directory / "regions" / "outside", ()).state
@@ -177,9 +176,9 @@ class Campaign:
     def fail_over(self) -> int:
         """Fail over as an operator who can reach only the replica region and the witness."""
         settings, to = self.pair.settings, self.pair.follower
-        with open_places(settings, POLICY) as places:
+        with open_probes(settings, POLICY) as places:
             failover = open_failover(settings, POLICY, to, lambda _: None, self.life)
-            failover = replace(failover, look=lambda _: look_at_regions(POLICY, {to: places[to]}, datetime.now(UTC)))
+            failover = replace(failover, status=lambda _: poll_regions(POLICY, {to: places[to]}, datetime.now(UTC)))
             plan = failover.plan()
             return switch(settings, failover, plan, "the campaign", plan.phrase).epoch
 
@@ -187,7 +186,7 @@ class Campaign:
         old, new = self.pair.stacks[self.pair.leader], self.pair.stacks[self.pair.follower]
         if self.pair.leader == EAST:
             with pytest.raises(errors.HeldError, match="has replaced it"):
-                demand_lead(old, self.pair.env)
+                require_primary(old, self.pair.env)
         self.kill_guard()
         here.stopping.set()
         self.counts["lost"] += len(there.lost_in(new))

@@ -25,9 +25,9 @@ from tiering.embedded.stack import REGIONS, SERVICES
 from tiering.model.regions import Role
 from tiering.policy.parser import parse_policies
 from tiering.recovery.heartbeat import HeartbeatWriter, ledgers_of
-from tiering.regions.api.embedded import start_embedded_regions
-from tiering.regions.api.status import look
+from tiering.regions.embedded import start_embedded_regions
 from tiering.regions.plan.status import DATABASES
+from tiering.regions.status import collect_status
 from tiering.settings import load_settings
 from tiering.stores.opening import open_stores
 
@@ -69,7 +69,7 @@ class Pair:
         self.line.change(delay_ms=DELAY_MS, is_cut=False)
 
         def can_take_over() -> bool:
-            copies = look(self.settings, POLICY).of(self.follower).copies
+            copies = collect_status(self.settings, POLICY).of(self.follower).copies
             return all(one.role is Role.COPY and one.can_take_over for one in copies if one.store.startswith(DATABASES))
 
         wait_until(can_take_over, f"{self.follower} could take over")

@@ -15,7 +15,7 @@ from tests.faults.regions.pair import Documents, Keys, Pair, Rows, Writer, open_
 from tests.faults.rows import OUT, merge
 from tests.regions.world import POLICY
 from tiering.model.regions import Step
-from tiering.regions.api.failover import open_failover, switch
+from tiering.regions.failover import open_failover, switch
 
 WITHOUT_WRITES = (Step.FENCED, Step.DRAINED, Step.PROMOTED, Step.VERIFIED)
 

@@ -1,4 +1,4 @@
-"""The flows of regions: a person is asked before another region takes over, and an ended run goes on where it was."""
+"""The region flows: a failover needs approval, and an interrupted one resumes."""
 
 from __future__ import annotations
 
@@ -18,8 +18,8 @@ from tiering.model.regions import Step
 from tiering.model.watched import Series
 from tiering.monitor.plan.alerts import judge
 from tiering.monitor.plan.notices import News
-from tiering.regions.api.failover import open_candidate, open_failover
-from tiering.regions.api.status import read_region_policy
+from tiering.regions.config import read_region_policy
+from tiering.regions.failover import open_candidate, open_failover
 from tiering.settings import Settings, load_settings
 
 pytestmark = pytest.mark.slow
@@ -39,7 +39,7 @@ def own(prefect: None, fresh_settings: Settings, monkeypatch: pytest.MonkeyPatch
 
 @pytest.fixture
 def lost(own: Settings, stack: Stack, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Settings:
-    """These stores are the second region's, and nobody answers in the first."""
+    """The same stores as the second region, with the first region unreachable."""
     (tmp_path / "policies.yaml").write_text(f"market_data: 7d/2y/7d/10y\n{REGIONS}\n")
     nobody = "postgresql://nobody@127.0.0.1:1/trading"
     (tmp_path / f".env.{EAST}").write_text(f"TIERING_HOT_PG_URL={nobody}\nTIERING_WARM_PG_URL={nobody}\n")
@@ -53,25 +53,25 @@ def lost(own: Settings, stack: Stack, monkeypatch: pytest.MonkeyPatch, tmp_path:
     return load_settings()
 
 
-def test_one_region_has_nothing_to_do(own: Settings) -> None:
+def test_flows_do_nothing_with_a_single_region(own: Settings) -> None:
     for run in (replication, partial(failover, WEST), failback, region_drill):
         state = run(return_state=True)
         assert (state.is_completed(), state.message) == (True, ALONE)
 
 
-def test_a_person_approves_in_the_plan_s_words_and_nothing_is_done_before(lost: Settings) -> None:
+def test_failover_waits_for_the_confirmation_phrase(lost: Settings) -> None:
     one = open_failover(lost, read_region_policy(lost.policies), WEST, print)
 
     def answer_wrongly(phrase: str) -> str:
-        assert one.lease.look() is None
+        assert one.lease.current() is None
         return "yes"
 
     state = answered(lambda: failover(WEST, return_state=True), answer_wrongly)
     assert state.is_cancelled(), state.message
-    assert one.lease.look() is None
+    assert one.lease.current() is None
     state = answered(lambda: failover(WEST, return_state=True), lambda phrase: phrase)
     assert state.message == f"{WEST} has replaced {EAST}, approved by Ada"
-    assert getattr(one.lease.look(), "region", "") == WEST
+    assert getattr(one.lease.current(), "region", "") == WEST
     state = replication(return_state=True)
     assert state.is_failed()
     assert f"{EAST}: postgresql/main" in (state.message or "")
@@ -79,10 +79,10 @@ def test_a_person_approves_in_the_plan_s_words_and_nothing_is_done_before(lost: 
 
 
 class Killed(BaseException):
-    """Ends a failover in the middle, as a signal does: nothing of ours catches it."""
+    """Interrupts a failover like a signal: the product does not catch it."""
 
 
-def test_a_run_goes_on_where_another_was_killed_and_asks_nobody_again(lost: Settings) -> None:
+def test_killed_failover_resumes_without_a_second_approval(lost: Settings) -> None:
     def die(text: str) -> None:
         if text.startswith(f"{Step.FENCED}:"):
             raise Killed
@@ -93,11 +93,11 @@ def test_a_run_goes_on_where_another_was_killed_and_asks_nobody_again(lost: Sett
         one.run(one.plan(), candidate, "Grace", datetime.now(UTC))
     state = failover(WEST, return_state=True)
     assert state.message == f"{WEST} has replaced {EAST}, approved by Grace"
-    # It is over now: what somebody approved then is no answer to a new question.
+    # That failover is complete, so its approval does not apply to a new one.
     assert answered(lambda: failover(WEST, return_state=True), lambda phrase: "no").is_cancelled()
 
 
-def test_a_copy_that_falls_behind_rings_and_starts_the_flow_that_shows_it(prefect: None) -> None:
+def test_lag_alert_fires_and_starts_the_replication_flow(prefect: None) -> None:
     copy = f"{WEST}, redis/main"
     assert not judge({}, {Series("region_lag", copy): 9.0}, 0.0)
     assert judge({}, {Series("region_lag", copy): 12.0}, 0.0).keys() == {("RegionBehind", copy)}

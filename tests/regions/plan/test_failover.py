@@ -1,4 +1,4 @@
-"""Whether a region may take over: never beside one that writes, never with a copy that is not whole."""
+"""Failover planning: never beside a region that accepts writes, and never to an incomplete replica."""
 
 from __future__ import annotations
 
@@ -23,46 +23,46 @@ def picture(east: Role, why_not: str = "") -> Picture:
     return Picture(NOW, "", (Region("east", home), Region("west", there), Region("north")))
 
 
-def test_a_silent_primary_is_replaced_and_the_loss_is_told() -> None:
+def test_unreachable_primary_is_replaced_and_the_loss_is_reported() -> None:
     plan = plan_failover(POLICY, picture(Role.SILENT), "west", "east", is_guarded=False)
     assert plan.refusals == ()
     assert dict(plan.reached) == {"postgresql/main": NOW, "application_data/main": None}
     assert plan.phrase == "west replaces east"
 
 
-def test_a_primary_that_lives_is_to_hand_over_and_one_that_is_silent_cannot() -> None:
+def test_plan_is_a_switchover_only_if_the_primary_is_reachable() -> None:
     for role, is_planned in ((Role.PRIMARY, True), (Role.COPY, True), (Role.SILENT, False)):
         plan = plan_failover(POLICY, picture(role), "west", "east", is_guarded=False)
         assert (plan.is_planned, plan.refusals) == (is_planned, ())
 
 
-def test_a_region_that_lives_in_part_is_no_planned_switch_and_only_its_guard_makes_room() -> None:
+def test_partly_reachable_primary_is_replaced_only_if_guarded() -> None:
     seen = picture(Role.PRIMARY)
     database, buckets = seen.regions[0].copies
     half = Region("east", (database, replace(buckets, role=Role.SILENT)))
     seen = replace(seen, regions=(half, *seen.regions[1:]))
     plan = plan_failover(POLICY, seen, "west", "east", is_guarded=False)
     assert not plan.is_planned
-    assert "still takes writes" in plan.refusals[0]
+    assert "still accepts writes" in plan.refusals[0]
     assert plan_failover(POLICY, seen, "west", "east", is_guarded=True).refusals == ()
 
 
 @pytest.mark.parametrize(
-    ("to", "why_not", "told"),
+    ("to", "why_not", "expected"),
     [
-        ("south", "", "no region of the policy"),
+        ("south", "", "not a region of the policy"),
         ("east", "", "is the primary"),
-        ("north", "", "write .env.north"),
+        ("north", "", "create .env.north"),
         ("west", "it is being copied", "it is being copied"),
     ],
 )
-def test_what_cannot_take_over_is_refused(to: str, why_not: str, told: str) -> None:
+def test_unfit_region_is_refused(to: str, why_not: str, expected: str) -> None:
     plan = plan_failover(POLICY, picture(Role.SILENT, why_not), to, "east", is_guarded=True)
     assert len(plan.refusals) == 1
-    assert told in plan.refusals[0]
+    assert expected in plan.refusals[0]
 
 
-def test_a_switch_that_is_to_lose_nothing_is_refused_with_what_is_silent() -> None:
+def test_lossless_plan_is_refused_with_the_unreachable_stores() -> None:
     living, lost = (
         plan_failover(POLICY, picture(r), "west", "east", is_guarded=True) for r in (Role.PRIMARY, Role.SILENT)
     )

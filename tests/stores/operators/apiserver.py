@@ -1,4 +1,4 @@
-"""Kubernetes' own API server, without nodes: it keeps resources and checks rights. No operator runs in it."""
+"""A real Kubernetes API server without nodes or operators: it stores resources and checks permissions."""
 
 from __future__ import annotations
 
@@ -21,13 +21,13 @@ from tiering.embedded.processes import give_away
 
 APISERVER, NAMESPACE = shutil.which("kube-apiserver"), "tiering-stores"
 USERS = {"admin": "admin,1,system:masters", "east": "system:serviceaccount:tiering:operators,2", "stranger": "nobody,3"}
-"""By context: the line of the server's token file."""
+"""For each context, its line in the server's token file."""
 
 PLURALS = {"PodMetrics": "pods"}
 
 
 class ApiServer:
-    """As its administrator sees it; `kubeconfig` has a context for each of `USERS`."""
+    """An administrator client; `kubeconfig` has a context for each of `USERS`."""
 
     def __init__(self, client, kubeconfig):
         self.client, self.kubeconfig = client, kubeconfig
@@ -38,7 +38,7 @@ class ApiServer:
         return False
 
     def define(self, api_version, kind):
-        """Let it keep resources of a kind, whatever they have in them."""
+        """Create a custom resource definition that accepts any content."""
         group, version = api_version.split("/")
         schema = {"openAPIV3Schema": {"type": "object", "x-kubernetes-preserve-unknown-fields": True}}
         versions = [{"name": version, "served": True, "storage": True, "schema": schema}]
@@ -49,7 +49,7 @@ class ApiServer:
         wait_until(lambda: self.has(f"/apis/{api_version}/{_plural(kind)}"), f"{kind} is served")
 
     def create(self, document):
-        """Make a resource anew; return its path."""
+        """Create or replace a resource; return its path."""
         folder = f"/apis/{document['apiVersion']}/namespaces/{NAMESPACE}/{_plural(document['kind'])}"
         self.client.delete(path := f"{folder}/{document['metadata']['name']}")
         answer = self.client.post(folder, json=document)

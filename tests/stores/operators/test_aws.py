@@ -1,4 +1,4 @@
-"""Aurora and ElastiCache against moto. Requests that it does not know are held against AWS's own model of its API."""
+"""Aurora and ElastiCache against moto. Requests that moto lacks are validated against AWS's API model."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def aws():
 
 
 def create_cluster(rds, readers=0, group="", **more):
-    """Make a cluster, and unless it is to share one, a parameter group of its name; return its name and ARN."""
+    """Create a cluster, with its own parameter group unless `group` is given; return its name and ARN."""
     name = f"trading{next(_numbers)}"
     if not group:
         family = {"DBParameterGroupFamily": f"{ENGINE}16", "Description": name}
@@ -45,21 +45,21 @@ def create_cluster(rds, readers=0, group="", **more):
     return name, cluster["DBCluster"]["DBClusterArn"]
 
 
-def hold_to_model(client, request):
+def validate_against_model(client, request):
     operation = client.meta.service_model.operation_model(client.meta.method_to_api_mapping[request.operation])
     validate_parameters(request.parameters, operation.input_shape)
     return request.parameters
 
 
 @pytest.mark.slow
-def test_readers_come_in_the_writers_size_and_only_those_go_again(aws):
+def test_readers_copy_the_writer_size_and_only_ours_are_deleted(aws):
     rds = aws.client("rds")
     name, arn = create_cluster(rds, readers=1)
     operator = open_postgres_operator(arn)
     operator.resize(3)
     (added,) = rds.describe_db_instances(DBInstanceIdentifier=f"{name}-tiering-2")["DBInstances"]
     assert added["DBInstanceClass"] == "db.r6g.large"
-    with pytest.raises(errors.HeldError, match="1 of its readers were not added here"):
+    with pytest.raises(errors.HeldError, match="1 reader that tiering did not create"):
         operator.resize(0)
     assert (operator.count(), operator.why_busy()) == (3, "")
     operator.resize(1)
@@ -67,7 +67,7 @@ def test_readers_come_in_the_writers_size_and_only_those_go_again(aws):
     assert {member["DBInstanceIdentifier"] for member in members} == {f"{name}-0", f"{name}-1"}
 
 
-def test_the_newest_minute_of_each_reader_counts(aws):
+def test_reader_cpu_is_that_of_the_latest_minute(aws):
     name, arn = create_cluster(aws.client("rds"), readers=2)
     for number, minutes_ago, percent in ((0, 1, 99), (1, 1, 75), (1, 3, 10), (2, 30, 50)):
         point = {"MetricName": "CPUUtilization", "Timestamp": NOW - timedelta(minutes=minutes_ago), "Value": percent}
@@ -76,7 +76,7 @@ def test_the_newest_minute_of_each_reader_counts(aws):
     assert open_postgres_operator(arn).measure_readers(NOW) == {f"{name}-1": 0.75}
 
 
-def test_a_fence_goes_through_a_parameter_group_that_nobody_shares(aws):
+def test_fencing_requires_a_dedicated_parameter_group(aws):
     rds = aws.client("rds")
     name, arn = create_cluster(rds)
     operator = open_postgres_operator(arn)
@@ -84,24 +84,24 @@ def test_a_fence_goes_through_a_parameter_group_that_nobody_shares(aws):
         operator.set_fenced(is_fenced)
         (parameter,) = rds.describe_db_cluster_parameters(DBClusterParameterGroupName=name)["Parameters"]
         assert (operator.is_fenced(), parameter["ParameterValue"]) == (is_fenced, value)
-    assert "in no global database" in operator.why_not()
+    assert "not in a global database" in operator.why_not()
     create_cluster(rds, group=name)
-    with pytest.raises(errors.Unsupported, match="not its own"):
+    with pytest.raises(errors.Unsupported, match="is shared"):
         operator.set_fenced(True)
     assert not operator.is_fenced()
 
 
-def test_only_a_failover_of_aurora_may_lose_and_it_asks_nothing_of_the_old_region(aws):
+def test_only_an_aurora_failover_allows_data_loss_and_it_skips_the_old_region(aws):
     rds = aws.client("rds")
     rds.create_global_cluster(GlobalClusterIdentifier="world", Engine=ENGINE)
     east, west = (create_cluster(aws.client("rds", at), GlobalClusterIdentifier="world")[1] for at in (EAST, WEST))
     assert open_postgres_operator(west).why_not() == ""
-    assert "has it as the primary" in open_postgres_operator(east).why_not()
+    assert "reports it as the primary" in open_postgres_operator(east).why_not()
     open_postgres_operator(east).promote()
     (database,) = rds.describe_global_clusters()["GlobalClusters"]
     planned, forced = (aurora.plan_promotion(database, west, is_planned) for is_planned in (True, False))
-    assert (planned.region, hold_to_model(rds, planned).get("AllowDataLoss")) == (EAST, None)
-    assert (forced.region, hold_to_model(rds, forced).get("AllowDataLoss")) == ("", True)
+    assert (planned.region, validate_against_model(rds, planned).get("AllowDataLoss")) == (EAST, None)
+    assert (forced.region, validate_against_model(rds, forced).get("AllowDataLoss")) == ("", True)
     under_way = database | {"FailoverState": {"ToDbClusterArn": west}}
     validate_parameters(under_way, rds.meta.service_model.shape_for("GlobalCluster"))
     assert aurora.plan_promotion(under_way, west, is_planned=False) is None
@@ -114,12 +114,16 @@ def test_shards_and_promotion_of_elasticache(aws):
     group = made["ReplicationGroup"]
     operator = open_redis_operator(group["ARN"])
     assert (operator.count(), operator.why_busy(), operator.is_copy()) == (4, "", False)
-    assert "NodeGroupsToRetain" not in hold_to_model(client, elasticache.plan_shards(group, 5))
-    assert hold_to_model(client, elasticache.plan_shards(group, 3))["NodeGroupsToRetain"] == ["0001", "0002", "0003"]
+    assert "NodeGroupsToRetain" not in validate_against_model(client, elasticache.plan_shards(group, 5))
+    assert validate_against_model(client, elasticache.plan_shards(group, 3))["NodeGroupsToRetain"] == [
+        "0001",
+        "0002",
+        "0003",
+    ]
     assert elasticache.plan_promotion(group, WEST) is None
     part = {"GlobalReplicationGroupId": "world", "GlobalReplicationGroupMemberRole": "SECONDARY"}
     copy = group | {"GlobalReplicationGroupInfo": part}
     validate_parameters(copy, client.meta.service_model.shape_for("ReplicationGroup"))
-    assert hold_to_model(client, elasticache.plan_promotion(copy, WEST))["GlobalReplicationGroupId"] == "world"
+    assert validate_against_model(client, elasticache.plan_promotion(copy, WEST))["GlobalReplicationGroupId"] == "world"
     with pytest.raises(errors.NotFound, match="cache2"):
         open_redis_operator(group["ARN"] + "2").count()

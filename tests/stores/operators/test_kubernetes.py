@@ -1,4 +1,4 @@
-"""What is asked of operators in Kubernetes, with the rights of `infra/`. What they would do then, the tests do."""
+"""Requests to Kubernetes operators, with the permissions in `infra/`. The tests play the operators' part."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from tests.wait import wait_until
 from tiering import errors
 from tiering.embedded import Stack
 from tiering.model.scaling import Action
-from tiering.regions.api.operators import postgres_fence, promoter_of
+from tiering.regions.servers import postgres_fence, promoter_of
 from tiering.scaling import api as scaling
 from tiering.scaling.postgres import PostgresStore
 from tiering.scaling.redis import RedisStore
@@ -80,7 +80,7 @@ def settings(servers, tmp_path):
     return Settings(_env_file=None, policies=file, **stores, **names)
 
 
-def test_busy_replicas_bring_one_more_and_no_other_until_it_is_there(api, cluster, settings):
+def test_busy_replicas_add_one_instance_and_wait_until_it_is_ready(api, cluster, settings):
     assert scaling.step(PostgresStore(settings), NOW).decision.reason == "no recent samples"
     for name, role, cpu in (("postgres-1", "primary", "10m"), ("postgres-2", "replica", "900000000n")):
         metadata = {"name": name, "labels": {"cnpg.io/cluster": "postgres", "cnpg.io/instanceRole": role}}
@@ -88,8 +88,8 @@ def test_busy_replicas_bring_one_more_and_no_other_until_it_is_there(api, cluste
     steps = [scaling.step(PostgresStore(settings), NOW + minute * MINUTE) for minute in range(1, 13)]
     assert {step.used for step in steps} == {0.9}
     assert [step.decision.action for step in steps] == [*[Action.STAY] * 4, Action.OUT, *[Action.STAY] * 7]
-    assert "2 instances are ready, and there are to be 3" in steps[-1].decision.reason
-    with pytest.raises(errors.Unsupported, match="there are to be 3"):
+    assert "2 of 3 instances are ready" in steps[-1].decision.reason
+    with pytest.raises(errors.Unsupported, match="2 of 3 instances"):
         scaling.scale_to(PostgresStore(settings), 1, NOW)
     api.patch(cluster, status={"readyInstances": 3})
     assert scaling.scale_to(PostgresStore(settings), 1, NOW) == 2
@@ -101,7 +101,7 @@ def test_busy_replicas_bring_one_more_and_no_other_until_it_is_there(api, cluste
     [({}, {}), ({"redisLeader": 3, "redisFollower": 6}, {"redisLeader": 4, "redisFollower": 8})],
     ids=["by the cluster's size", "by role"],
 )
-def test_a_master_comes_with_as_many_replicas_as_the_others_have(api, settings, before, after):
+def test_new_master_gets_as_many_replicas_as_the_others(api, settings, before, after):
     spec = {"clusterSize": 3, "kubernetesConfig": {"image": "redis"}}
     spec |= {role: {"replicas": pods} for role, pods in before.items()}
     path = api.create(REDIS_CLUSTER | {"metadata": {"name": "redis"}, "spec": spec})
@@ -110,7 +110,7 @@ def test_a_master_comes_with_as_many_replicas_as_the_others_have(api, settings, 
     spec = api.spec(path)
     assert {role: spec[role]["replicas"] for role in ("redisLeader", "redisFollower") if role in spec} == after
     assert spec["clusterSize"] == scaling.step(RedisStore(settings), NOW).nodes == 4
-    with pytest.raises(errors.Unsupported, match="3 masters are ready"):
+    with pytest.raises(errors.Unsupported, match="3 of 4 masters are ready"):
         scaling.scale_to(RedisStore(settings), 5, NOW)
 
 
@@ -124,16 +124,16 @@ def test_a_master_comes_with_as_many_replicas_as_the_others_have(api, settings, 
 )
 def test_a_replica_cluster_is_promoted_in_its_own_notation(api, cluster, following, leading):
     promoter, source = promoter_of(RegionSettings(hot_pg_operator=POSTGRES), "main"), {"source": "west"}
-    assert "is no replica cluster" in promoter.why_not()
+    assert "is not a replica cluster" in promoter.why_not()
     api.patch(cluster, spec={"replica": following | source})
     assert promoter.why_not() == ""
-    assert api.spec(cluster)["replica"] == following | source, "only asked"
+    assert api.spec(cluster)["replica"] == following | source, "the check is a dry run"
     for _ in range(2):
         promoter.promote()
         assert api.spec(cluster)["replica"] == leading | source
 
 
-def test_a_role_that_is_no_superuser_fences_through_the_operator(api, cluster, servers):
+def test_non_superuser_fences_through_the_operator(api, cluster, servers):
     execute(
         servers, "CREATE ROLE app LOGIN PASSWORD 'p'", "CREATE ROLE guard LOGIN PASSWORD 'p' IN ROLE pg_signal_backend"
     )
@@ -142,14 +142,14 @@ def test_a_role_that_is_no_superuser_fences_through_the_operator(api, cluster, s
     before = api.spec(cluster)
     with closing(psycopg2.connect(url % "app")) as application, ThreadPoolExecutor() as pool:
         application.cursor().execute("CREATE TEMP TABLE begun_before ()")
-        shut = pool.submit(fence.shut)
+        shut = pool.submit(fence.block_writes)
         value = wait_until(lambda: api.spec(cluster)["postgresql"]["parameters"].get("default_transaction_read_only"))
-        assert not shut.done(), "asked for is not yet so"
+        assert not shut.done(), "it waits until the setting takes effect"
         execute(servers, f"ALTER SYSTEM SET default_transaction_read_only = '{value}'", "SELECT pg_reload_conf()")
         shut.result()
         with pytest.raises(psycopg2.OperationalError):
             application.commit()
-    fence.lift(lambda: None)
+    fence.allow_writes(lambda: None)
     assert api.spec(cluster) == before
     execute(servers, "ALTER SYSTEM RESET default_transaction_read_only", "SELECT pg_reload_conf()")
 

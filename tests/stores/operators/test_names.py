@@ -18,7 +18,7 @@ CONTEXTS = st.text("az09@:/._-", max_size=20)
 @pytest.mark.slow
 @seed(20)
 @given(LABELS, LABELS, CONTEXTS)
-def test_a_name_is_read_as_it_was_written(place, name, context):
+def test_operator_name_is_parsed(place, name, context):
     inside = parse_operator(f"cnpg:{place}/{name}{'@' * bool(context)}{context}")
     assert (inside.place, inside.name, inside.context) == (place, name, context)
     in_china = parse_operator(f"arn:aws-cn:rds:{place}:123456789012:cluster:{name}")
@@ -26,7 +26,7 @@ def test_a_name_is_read_as_it_was_written(place, name, context):
 
 
 @pytest.mark.parametrize("name", ["postgres", "opstree:a/b", "cnpg:a/..", "arn:aws:rds:us-east-1:123456789012:db:one"])
-def test_a_wrong_name_is_refused_with_the_right_forms(name, tmp_path):
+def test_invalid_name_is_rejected_with_the_valid_forms(name, tmp_path):
     (file := tmp_path / ".env").write_text(f"TIERING_HOT_PG_OPERATOR={name}\nTIERING_REDIS_OPERATOR=\n")
     with pytest.raises(errors.SettingsError, match=r"HOT_PG_OPERATOR .*write cnpg:namespace/name") as caught:
         load_settings(file)

@@ -1,0 +1,1 @@
+"""Decisions about regions, without I/O."""

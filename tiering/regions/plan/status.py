@@ -1,8 +1,8 @@
-"""Judge what was seen of every region's stores: who takes writes, how far the copies are behind, what could take over.
+"""Evaluate the replication status: which region is the primary, each replica's lag, and which regions can take over.
 
-The lag of a copy is the time since the oldest heartbeat that it lacks, by the primary's clock: right on a server that
-is idle, for stores that get a beat a minute, and when clocks differ. Where the primary does not answer, it is the time
-that has passed since the newest beat.
+A replica's lag is the age of the oldest heartbeat that it lacks, by the primary's clock. This is correct for idle
+servers, for stores with one heartbeat a minute, and under clock skew. If the primary is unreachable, the lag is the age
+of the replica's newest heartbeat.
 """
 
 from __future__ import annotations
@@ -15,23 +15,23 @@ from tiering.model.recovery import Beat
 from tiering.model.regions import Copy, Picture, Region, RegionPolicy, Role
 
 STALE = timedelta(seconds=60)
-"""A heartbeat that is older at home says nothing of anybody's lag."""
+"""If the primary's newest heartbeat is older than this, lag cannot be measured."""
 
 EVERY_STORE = ("postgresql", "mongodb", "redis", "application_data")
 DATABASES = ("postgresql", "mongodb", "redis")
 
 
 @dataclass(frozen=True, slots=True)
-class Seen:
-    """What one store of one region said.
+class Observation:
+    """The result of inspecting one store in one region.
 
     Attributes:
         store: `<store>/<source>`.
-        role: of object stores None: they do what their region does.
-        beats: the newest heartbeats in it, oldest first.
-        every: how often it gets one.
-        clock: the time on its server, where that can be asked.
-        problem: why it does not answer, or what keeps it from taking over.
+        role: None for an object store, which has the role of its region.
+        beats: its newest heartbeats, oldest first.
+        every: its heartbeat interval.
+        clock: the server's time, if it reports one.
+        problem: why it is unreachable or cannot be promoted.
     """
 
     store: str
@@ -42,13 +42,13 @@ class Seen:
     problem: str = ""
 
 
-def judge_regions(policy: RegionPolicy, seen: Mapping[str, Sequence[Seen]], now: datetime) -> Picture:
-    """Make one picture of all regions.
+def evaluate_regions(policy: RegionPolicy, seen: Mapping[str, Sequence[Observation]], now: datetime) -> Picture:
+    """Combine the observations of all regions into one status.
 
     Args:
-        policy: which there are, and what lag is too much.
-        seen: by region; one without settings is missing.
-        now: by the clock of whoever looks, for when no primary answers.
+        policy: the regions and the lag limit.
+        seen: observations by region; unconfigured regions are missing.
+        now: the local time, used if no primary is reachable.
     """
     writing = [name for name in policy.names if _takes_writes(seen.get(name, ()))]
     primary = writing[0] if len(writing) == 1 else ""
@@ -58,17 +58,17 @@ def judge_regions(policy: RegionPolicy, seen: Mapping[str, Sequence[Seen]], now:
         Region(name, _copies(name, seen[name], home, clock, name == primary)) for name in policy.names if name in seen
     ]
     regions = [replace(region, why_not=_lacks(region, home)) for region in regions]
-    problems = [*_about_primary(policy, writing), *_about_heart(primary, home, clock)]
+    problems = [*_primary_problems(policy, writing), *_heartbeat_problems(primary, home, clock)]
     for region in regions:
         is_witness_alone = region.name == policy.witness and not region.copies
         if region.name != primary and not is_witness_alone:
-            problems += _about(region, policy)
-    problems += [f"{name}: nobody says where its stores are" for name in policy.names if name not in seen]
+            problems += _replica_problems(region, policy)
+    problems += [f"{name}: its stores are not configured" for name in policy.names if name not in seen]
     return Picture(now, primary, tuple(regions), tuple(problems))
 
 
 def lag_of(copy: Sequence[Beat], home: Sequence[Beat], clock: datetime) -> timedelta | None:
-    """Say how long the oldest heartbeat that a copy lacks has been there; None: one of them has no heartbeat."""
+    """Return the age of the oldest heartbeat that a replica lacks; None if either side has no heartbeat."""
     if not copy or not home:
         return None
     newest = copy[-1]
@@ -80,13 +80,13 @@ def lag_of(copy: Sequence[Beat], home: Sequence[Beat], clock: datetime) -> timed
     return max(timedelta(0), clock - since)
 
 
-def _takes_writes(stores: Sequence[Seen]) -> bool:
+def _takes_writes(stores: Sequence[Observation]) -> bool:
     roles = {one.role for one in stores if one.store.startswith("postgresql")}
     return Role.PRIMARY in roles
 
 
 def _copies(
-    name: str, stores: Sequence[Seen], home: Mapping[str, Seen], clock: datetime, is_primary: bool
+    name: str, stores: Sequence[Observation], home: Mapping[str, Observation], clock: datetime, is_primary: bool
 ) -> tuple[Copy, ...]:
     found = []
     for one in stores:
@@ -95,8 +95,7 @@ def _copies(
         lag, why_not = None, one.problem
         if role is Role.COPY:
             ours = home.get(one.store)
-            is_heard = ours is not None and ours.role is not Role.SILENT and bool(ours.beats)
-            if is_heard and ours is not None:
+            if ours is not None and ours.role is not Role.SILENT and ours.beats:
                 is_stale = clock - ours.beats[-1].at > STALE + ours.every
                 lag = None if is_stale else lag_of(one.beats, ours.beats, clock)
             elif reached is not None:
@@ -106,37 +105,35 @@ def _copies(
     return tuple(found)
 
 
-def _lacks(region: Region, home: Mapping[str, Seen]) -> str:
+def _lacks(region: Region, home: Mapping[str, Observation]) -> str:
     there = {copy.store.partition("/")[0] for copy in region.copies}
     wanted = {store.partition("/")[0] for store in home} or set(EVERY_STORE)
     missing = [store for store in EVERY_STORE if store in wanted and store not in there]
     return f"it has no {', '.join(missing)}" if missing else ""
 
 
-def _about_primary(policy: RegionPolicy, writing: Sequence[str]) -> list[str]:
+def _primary_problems(policy: RegionPolicy, writing: Sequence[str]) -> list[str]:
     if len(writing) > 1:
-        return [f"{' and '.join(writing)} both take writes: stop one of them now"]
+        return [f"{' and '.join(writing)} both accept writes (split-brain): stop one of them now"]
     if not writing:
-        return [f"no region takes writes; {policy.primary} is to"]
+        return [f"no region accepts writes; the policy's primary is {policy.primary}"]
     return []
 
 
-def _about_heart(primary: str, home: Mapping[str, Seen], clock: datetime) -> list[str]:
+def _heartbeat_problems(primary: str, home: Mapping[str, Observation], clock: datetime) -> list[str]:
     beating = [one.beats[-1].at for one in home.values() if one.beats and one.every <= timedelta(seconds=1)]
     if primary and (not beating or clock - max(beating) > STALE):
         since = f" since {max(beating):%Y-%m-%d %H:%M:%S}Z" if beating else ""
-        return [f"{primary}: no heartbeat{since}, so that no lag can be told: run `tiering heartbeat` there"]
+        return [f"{primary}: no heartbeat{since}, so lag cannot be measured: run `tiering heartbeat` there"]
     return []
 
 
-def _about(region: Region, policy: RegionPolicy) -> list[str]:
+def _replica_problems(region: Region, policy: RegionPolicy) -> list[str]:
     problems = [f"{region.name}: {region.why_not}"] if region.why_not else []
     for copy in region.copies:
         if copy.why_not:
             problems.append(f"{region.name}: {copy.store}: {copy.why_not}")
         elif copy.lag is not None and copy.lag > policy.lag:
-            behind = copy.lag.total_seconds()
-            problems.append(
-                f"{region.name}: {copy.store} is {behind:.0f} s behind, {policy.lag.total_seconds():.0f} s at most"
-            )
+            lag, limit = copy.lag.total_seconds(), policy.lag.total_seconds()
+            problems.append(f"{region.name}: {copy.store} is {lag:.0f} s behind; the limit is {limit:.0f} s")
     return problems

@@ -1,0 +1,1 @@
+"""Adapters that inspect, fence and promote the servers of a region."""

@@ -1,6 +1,6 @@
-"""Fence a region's servers: nobody writes to them any more, whoever still believes that they are the primary.
+"""Fencing: stop all writes to a region's servers, even from clients that still treat them as the primary.
 
-Does not: decide when; `regions/guard.py` does. What the fence is laid on stays readable.
+Fenced servers stay readable. The guard (`regions/guard.py`) decides when to fence.
 """
 
 from __future__ import annotations
@@ -12,6 +12,7 @@ from typing import Any, Protocol
 
 import psycopg2
 from pydantic import SecretStr
+from typing_extensions import override
 
 from tiering.errors import StoreUnavailable, TieringError, Unsupported
 from tiering.regions.stores.redis import RegionRedis
@@ -21,52 +22,52 @@ from tiering.stores.redis.errors import connect_redis, redis_mapped
 
 ANSWER_SECONDS, AGAIN_SECONDS = 5, 0.02
 _OURS = "yes"
-"""How we spell `on`: a server that a person made read-only is left so."""
+"""Our spelling of `on`, which distinguishes a fence from a server that an administrator made read-only."""
 
 _LIFTER = "tiering lifts a fence"
 _PAUSE_MS = 60_000
-"""Laid again and again by the guard; a fence that its guard forgot ends by itself, as the cache is no record."""
+"""The guard keeps renewing the pause. Otherwise it expires, which is acceptable because Redis is only a cache."""
 
 OPERATOR_SECONDS = 45
-"""So long an operator is waited for at a time: less than that pause, which the same guard has to lay again."""
+"""The longest wait for an operator: shorter than the Redis pause, which the same guard has to renew."""
 
 
 class Fence(Protocol):
-    """What stops writes to one store. Both may be called at any time, and twice."""
+    """Stops writes to one store. Both methods are idempotent and may be called at any time."""
 
     name: str
 
-    def shut(self) -> None:
-        """Let nobody write. Copies that write nothing anyway are left alone.
+    def block_writes(self) -> None:
+        """Fence the store. Replicas, which accept no writes anyway, are left unchanged.
 
         Raises:
-            TieringError: it is not known to be shut; call again.
+            TieringError: the store may not be fenced; call again.
         """
 
-    def lift(self, confirm: Callable[[], None]) -> None:
-        """Let them write again, if it was we who did not. `confirm` comes last before, and may raise."""
+    def allow_writes(self, confirm: Callable[[], None]) -> None:
+        """Remove our fence, if there is one. `confirm` is called immediately before, and may raise to prevent it."""
 
 
-class PostgresFence:
-    """Makes a server read-only, and ends every session that began before.
+class PostgresFence(Fence):
+    """Makes a server read-only and terminates all older sessions.
 
-    Why ALTER SYSTEM: it survives a restart, and is not copied to standbys, one of which is to become the primary. A
-    session that asks for READ WRITE by name still gets it; neither our clients nor the usual drivers do.
+    ALTER SYSTEM survives a restart and is not replicated to the standbys, one of which will be promoted. A session that
+    explicitly requests READ WRITE can still write; neither our clients nor the usual drivers do that.
 
-    A process that lifts it connects before it confirms, and `shut` ends that session: wherever it is paused,
-    it lifts no fence that was laid since.
+    `allow_writes` connects before it confirms, and `block_writes` terminates that session. A process that is paused at
+    any point therefore cannot remove a later fence.
     """
 
     def __init__(self, name: str, url: SecretStr) -> None:
         self.name, self._url = name, url
 
-    def shut(self) -> None:
-        """See `Fence.shut`."""
+    @override
+    def block_writes(self) -> None:
         with _connected(self.name, self._url) as connection:
             lifting = "SELECT pg_terminate_backend(pid, %s) FROM pg_stat_activity WHERE application_name = %s"
             execute(connection, lifting, (1000 * ANSWER_SECONDS, _LIFTER))
-            [(is_copy, is_shut)] = fetch(connection, _STATE)
-            if is_copy or is_shut:
+            [(is_copy, is_fenced)] = fetch(connection, _STATE)
+            if is_copy or is_fenced:
                 return
             execute(connection, f"ALTER SYSTEM SET default_transaction_read_only = '{_OURS}'")
             execute(connection, "SELECT pg_reload_conf()")
@@ -77,8 +78,8 @@ class PostgresFence:
                    WHERE backend_type = 'client backend' AND pid <> pg_backend_pid()""",
             )
 
-    def lift(self, confirm: Callable[[], None] = lambda: None) -> None:
-        """See `Fence.lift`."""
+    @override
+    def allow_writes(self, confirm: Callable[[], None] = lambda: None) -> None:
         with _connected(self.name, self._url, _LIFTER) as connection:
             if fetch(connection, _IS_OURS):
                 confirm()
@@ -86,14 +87,14 @@ class PostgresFence:
                 execute(connection, "SELECT pg_reload_conf()")
 
 
-class OperatedFence:
-    """The same where ALTER SYSTEM is not to be had: the operator is asked. Superusers' sessions, its own, stay."""
+class OperatedFence(Fence):
+    """Fences through an operator, where ALTER SYSTEM is unavailable. Superuser sessions, such as its own, stay."""
 
     def __init__(self, name: str, url: SecretStr, operator: PostgresOperator) -> None:
         self.name, self._url, self._operator = name, url, operator
 
-    def shut(self) -> None:
-        """See `Fence.shut`."""
+    @override
+    def block_writes(self) -> None:
         with _connected(self.name, self._url) as connection:
             if fetch(connection, "SELECT pg_is_in_recovery()")[0][0]:
                 return
@@ -102,8 +103,8 @@ class OperatedFence:
                 _await_read_only(connection, self.name, OPERATOR_SECONDS)
             execute(connection, _END_OLDER_SESSIONS)
 
-    def lift(self, confirm: Callable[[], None]) -> None:
-        """See `Fence.lift`."""
+    @override
+    def allow_writes(self, confirm: Callable[[], None]) -> None:
         if self._operator.is_fenced():
             confirm()
             self._operator.set_fenced(False)
@@ -128,18 +129,18 @@ def _is_read_only(connection: Any) -> bool:
 
 
 def _await_read_only(connection: Any, name: str, seconds: float) -> None:
-    """Wait until new sessions are read-only, before old ones are ended: else some would come back as they were.
+    """Wait until new sessions are read-only; clients terminated before that could reconnect and write.
 
-    This session hears of it from the process that starts them.
+    The postmaster reloads the setting before it signals this session, so seeing it here is enough.
     """
-    asked_at = time.monotonic()
+    began = time.monotonic()
     while not _is_read_only(connection):
-        if time.monotonic() - asked_at > seconds:
-            raise StoreUnavailable("fence", name, "it still lets sessions write", "It is tried again.")
+        if time.monotonic() - began > seconds:
+            raise StoreUnavailable("fence", name, "sessions can still write", "Fencing will be retried.")
         time.sleep(AGAIN_SECONDS)
 
 
-# Without pg_read_all_stats the begin of another role's session is hidden: then it is ended to be sure.
+# Without pg_read_all_stats, backend_start is null for other roles' sessions; those are terminated to be safe.
 _END_OLDER_SESSIONS = """
 SELECT pg_terminate_backend(pid) FROM pg_stat_activity
 WHERE datname IS NOT NULL AND pid <> pg_backend_pid() AND coalesce(backend_start < pg_conf_load_time(), true)
@@ -152,11 +153,11 @@ _STATE = """SELECT pg_is_in_recovery(), current_setting('default_transaction_rea
                                     AND backend_start < pg_conf_load_time() AND pid <> pg_backend_pid())"""
 
 
-class RedisFence:
-    """Lets the writes of every client wait, on every master that stands in this region.
+class RedisFence(Fence):
+    """Blocks writes with CLIENT PAUSE on every master in this region.
 
-    `is_copy` asks a service whose copies call themselves masters. Where it does not answer, they are fenced.
-    `is_shared`: the cluster has nodes in another region, too.
+    `is_copy` queries a managed service whose replicas report themselves as masters; if it fails, they are fenced.
+    `is_shared`: the cluster also has nodes in another region.
     """
 
     def __init__(
@@ -164,23 +165,23 @@ class RedisFence:
     ) -> None:
         self.name, self._url, self._is_copy, self._is_shared = name, url, is_copy, is_shared
 
-    def shut(self) -> None:
-        """See `Fence.shut`."""
+    @override
+    def block_writes(self) -> None:
         with suppress(TieringError):
             if self._is_copy and self._is_copy():
                 return
-        self._tell_masters("CLIENT", "PAUSE", _PAUSE_MS, "WRITE", only_copied=self._is_shared)
+        self._send_to_masters("CLIENT", "PAUSE", _PAUSE_MS, "WRITE", only_copied=self._is_shared)
 
-    def lift(self, confirm: Callable[[], None] = lambda: None) -> None:
-        """See `Fence.lift`."""
+    @override
+    def allow_writes(self, confirm: Callable[[], None] = lambda: None) -> None:
         confirm()
-        self._tell_masters("CLIENT", "UNPAUSE")
+        self._send_to_masters("CLIENT", "UNPAUSE")
 
-    def _tell_masters(self, *command: object, only_copied: bool = False) -> None:
+    def _send_to_masters(self, *command: object, only_copied: bool = False) -> None:
         with closing(RegionRedis(self._url)) as region:
             try:
-                region.learn()
-                region.tell_masters(*command, only_copied=only_copied)
+                region.refresh()
+                region.send_to_masters(*command, only_copied=only_copied)
                 return
             except Unsupported:
                 pass  # a single server

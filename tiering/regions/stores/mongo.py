@@ -1,7 +1,7 @@
-"""The members of a replica set that stand in one region: which is ahead, keeping them from writes, letting them lead.
+"""The members of a MongoDB replica set in one region: inspect, fence and promote them.
 
-They are the hosts that the region's URL names. Each is asked by itself: left alone, the driver would go to the primary,
-wherever that is.
+They are the hosts in the region's URL. Each gets a direct connection, because the driver would otherwise route to the
+primary in whichever region that is.
 """
 
 from __future__ import annotations
@@ -23,10 +23,10 @@ from tiering.stores.mongo.server.connection import MongoServer, position_of
 from tiering.stores.mongo.server.entries import Position
 
 CONNECT_SECONDS = 2.0
-"""The driver asks a server that refuses connections again for so long, and a failover looks at a lost region thrice."""
+"""The driver retries a refused connection for this long, and a failover inspects the lost region three times."""
 
 ANSWER_SECONDS = 10
-"""A member that hangs must not keep the guard from its lease."""
+"""A member that hangs must not delay the guard's lease renewal."""
 
 ELECTIONS, AGAIN_SECONDS = 120, 0.25
 FENCE_SECONDS = 365 * 86_400
@@ -37,7 +37,7 @@ _NOT_SECONDARY, _NOT_ELECTED = 95, 125
 
 @dataclass(frozen=True, slots=True)
 class Member:
-    """One server, and its answer to `hello`. `url` leads to it alone."""
+    """One member and its response to `hello`. `url` is a direct connection to it."""
 
     url: SecretStr
     server: MongoServer
@@ -45,17 +45,17 @@ class Member:
 
     @property
     def is_primary(self) -> bool:
-        """Tell whether it takes writes."""
+        """Whether it accepts writes."""
         return bool(self.hello.get("isWritablePrimary"))
 
     @property
     def reached(self) -> Position:
-        """Return how far it has carried out the oplog."""
+        """The position of the last oplog entry that it has applied."""
         written = self.hello.get("lastWrite")
         return position_of(written["opTime"]["ts"]) if written else Position(0, 0)
 
     def command(self, name: str, value: object = 1, *, unless: int = 0, **options: Any) -> dict[str, Any]:
-        """Run a command of administrators; `unless` is the code of a refusal that does no harm."""
+        """Run an admin command. The error code `unless` is ignored."""
         with mapped(name, f"{self.server.name} at {self.hello.get('me')}"):
             try:
                 return self.server.client.admin.command(name, value, **options)
@@ -66,52 +66,52 @@ class Member:
 
 
 class RegionMembers:
-    """The servers that a URL names; also their `Fence`. Reaches nothing until asked."""
+    """The members that a URL lists; also implements `Fence`. Connects on first use."""
 
     def __init__(self, url: SecretStr, name: str) -> None:
         self.name, self._url = name, url
         self._servers: dict[SecretStr, MongoServer] = {}
 
     def close(self) -> None:
-        """Close the connections; it may be used again."""
+        """Close the connections; the object stays usable."""
         while self._servers:
             self._servers.popitem()[1].close()
 
-    def foremost(self) -> Member:
-        """Return the primary if it is here, else the member that has most.
+    def most_advanced(self) -> Member:
+        """Return the primary if it is in this region, otherwise the member that is furthest ahead.
 
         Raises:
-            TieringError: none answers.
+            TieringError: no member is reachable.
         """
         return _foremost(self._answering())
 
     def has_others(self, member: Member) -> bool:
-        """Tell whether a member's set goes beyond this region."""
+        """Return whether a member's replica set extends beyond this region."""
         everyone = [*member.hello.get("hosts", ()), *member.hello.get("passives", ())]
         return self._url.get_secret_value().startswith("mongodb:") and len(everyone) > len(direct_urls(self._url))
 
-    def shut(self) -> None:
-        """Let no member here be the primary, until `lift` or its next start. A set that is only here is left alone."""
+    def block_writes(self) -> None:
+        """Step down or freeze every member, until `allow_writes` or its restart. A single-region set is not fenced."""
         members = self._answering()
-        # The primary last: else one beside it would be elected.
+        # The primary goes last, or another member in this region would be elected.
         for member in sorted(filter(self.has_others, members), key=lambda member: member.is_primary):
             if member.is_primary:
                 member.command("replSetStepDown", FENCE_SECONDS, secondaryCatchUpPeriodSecs=0, force=True)
             elif not member.hello.get("passive"):
                 member.command("replSetFreeze", FENCE_SECONDS)
 
-    def lift(self, confirm: Callable[[], None] = lambda: None) -> None:
-        """Let them be elected again. A member that is down forgets its fence, and who has no right laid none."""
+    def allow_writes(self, confirm: Callable[[], None] = lambda: None) -> None:
+        """Make the members electable again. One that is down loses its fence; a user without privileges set none."""
         with suppress(errors.StoreUnavailable, errors.AccessDenied):
             for member in filter(self.has_others, self._answering()):
                 confirm()
                 member.command("replSetFreeze", 0, unless=_NOT_SECONDARY)
 
     def take_over(self) -> None:
-        """Give all votes to the members here, and wait until one is elected. The others must be fenced, or lost.
+        """Give all votes to this region's members and wait for an election. The others must be fenced or lost.
 
         Raises:
-            StoreUnavailable: none was; call again.
+            StoreUnavailable: no member was elected; call again.
         """
         for _ in range(ELECTIONS):
             members = self._answering()
@@ -122,26 +122,26 @@ class RegionMembers:
             voters = [str(member.hello["me"]) for member in members if member.hello.get("secondary")]
             if voters and (after := with_voters(before, voters)) != before:
                 first.command("replSetReconfig", after, force=True)
-            self.lift()
+            self.allow_writes()
             first.command("replSetStepUp", unless=_NOT_ELECTED)
             time.sleep(AGAIN_SECONDS)
-        hint = "`rs.status()` there says why; then run this again."
+        hint = "Check `rs.status()` in that region, then run this again."
         raise errors.StoreUnavailable("promote", self.name, "no member was elected", hint)
 
     def _answering(self) -> list[Member]:
         urls = direct_urls(self._url)
         with ThreadPoolExecutor(len(urls), "members") as pool:
-            asked = [pool.submit(self._ask, url) for url in urls]
-        return [answer.result() for answer in asked if not answer.exception()] or [asked[0].result()]
+            hellos = [pool.submit(self._hello, url) for url in urls]
+        return [hello.result() for hello in hellos if not hello.exception()] or [hellos[0].result()]
 
-    def _ask(self, url: SecretStr) -> Member:
+    def _hello(self, url: SecretStr) -> Member:
         server = self._servers.setdefault(url, MongoServer(url, self.name, CONNECT_SECONDS, ANSWER_SECONDS))
-        with mapped("look at", self.name):
+        with mapped("inspect", self.name):
             return Member(url, server, server.client.admin.command("hello"))
 
 
 def direct_urls(url: SecretStr) -> list[SecretStr]:
-    """Make a URL for each host that one names. One that looks its hosts up in DNS stays as it is."""
+    """Return a direct-connection URL for each host of a URL. A `mongodb+srv` URL is returned unchanged."""
     parts = urlsplit(url.get_secret_value())
     if parts.scheme != "mongodb":
         return [SecretStr(url.get_secret_value())]
@@ -154,7 +154,7 @@ def direct_urls(url: SecretStr) -> list[SecretStr]:
 
 
 def with_voters(config: Mapping[str, Any], voters: Sequence[str]) -> dict[str, Any]:
-    """Change a set's configuration so that only these members vote and are elected. Arbiters must vote, and go."""
+    """Return a configuration in which only `voters` vote and are electable. Arbiters must vote, so they are removed."""
     chosen, follows = {"votes": 1, "priority": 1, "hidden": False}, {"votes": 0, "priority": 0}
     members = [
         member | (chosen if member["host"] in voters[:VOTERS_MAX] else follows)
@@ -165,7 +165,7 @@ def with_voters(config: Mapping[str, Any], voters: Sequence[str]) -> dict[str, A
 
 
 def why_not_elected(member: Member) -> str:
-    """Say what would keep us from making a member the primary; empty if nothing."""
+    """Return why our user cannot promote a member; empty if it can."""
     login = member.command("connectionStatus", showPrivileges=True)["authInfo"]
     actions = {action for right in login.get("authenticatedUserPrivileges", ()) for action in right["actions"]}
     if login["authenticatedUsers"] and not actions >= RIGHTS:

@@ -1,6 +1,6 @@
-"""Small write-once records as plain objects, for a bucket that every region may read: nothing in them is secret.
+"""Small write-once records stored as unencrypted objects, in a bucket that every region can read.
 
-Does not: encrypt. What the vault keeps is for who has its key; a region that takes over may not have it yet.
+They contain no secrets, and a region that takes over may not have the vault's key yet.
 """
 
 from __future__ import annotations
@@ -22,26 +22,26 @@ RECORD_BYTES_MAX = 1 << 20
 _AGAIN = Retrying(
     retry=retry_if_exception_type(CommitConflict), wait=wait_random(0.05, 0.3), stop=stop_after_attempt(5), reraise=True
 )
-"""S3 may ask both of two writers of one name to come again (409)."""
+"""S3 may answer both of two concurrent writers of a key with 409 Conflict."""
 
 
 @dataclass(frozen=True, slots=True)
 class PlainRecords:
-    """Records over any `ObjectStore`. Safe to share between threads."""
+    """`Records` in any `ObjectStore`. Thread-safe."""
 
     objects: ObjectStore
 
     def put(self, name: str, data: bytes) -> None:
-        """Store a record under a new name, all or nothing.
+        """Store a record atomically under a new name.
 
         Raises:
-            AlreadyExists: the name is taken, by other bytes.
+            AlreadyExists: a record with this name and different content exists.
         """
         sha256 = hashlib.sha256(data).hexdigest()
         try:
             _AGAIN(self.objects.put_new, name, io.BytesIO(data), len(data), sha256)
         except AlreadyExists:
-            with suppress(NotFound):  # the answer to our own first try may have been lost
+            with suppress(NotFound):  # our first attempt may have succeeded, with its response lost
                 if self.objects.stat(name).sha256 == sha256:
                     return
             raise
@@ -50,8 +50,8 @@ class PlainRecords:
         """Return a record's bytes.
 
         Raises:
-            NotFound: there is none of that name.
-            CorruptCopy: it is not what was stored, or larger than a record is.
+            NotFound: the record does not exist.
+            CorruptCopy: it fails its checksum or exceeds the size limit.
         """
         return fetch_bytes(self.objects, name, RECORD_BYTES_MAX)
 
@@ -60,6 +60,6 @@ class PlainRecords:
         return self.objects.list(prefix)
 
     def discard(self, names: Sequence[str]) -> None:
-        """Destroy records that nobody needs; those under lock stay."""
+        """Delete records, except those under Object Lock."""
         with suppress(ObjectLocked):
             self.objects.delete(names)

@@ -1,0 +1,1 @@
+"""Kubernetes operators and AWS services that manage database servers. `port.py` has their interfaces."""

@@ -1,4 +1,4 @@
-"""A cluster of Aurora PostgreSQL as a `PostgresOperator`; between regions, as a member of a global database.
+"""An Aurora PostgreSQL cluster as a `PostgresOperator`; across regions, a member of an Aurora Global Database.
 
 Source: the API reference of Amazon RDS, and "Using switchover or failover in Amazon Aurora Global Database".
 """
@@ -10,12 +10,16 @@ from collections.abc import Mapping
 from datetime import datetime, timedelta
 from typing import Any
 
+from typing_extensions import override
+
 from tiering import errors
 from tiering.model.operators import OperatorName, parse_operator
+from tiering.model.text import plural
 from tiering.stores.operators.aws import AwsService, Request
+from tiering.stores.operators.port import PostgresOperator
 
 FENCED = "tiering-fenced"
-"""A tag of the cluster: one that a person made read-only lacks it, and is left so."""
+"""A cluster tag that distinguishes our fence from a cluster that an administrator made read-only."""
 
 MEASURED_WITHIN = timedelta(minutes=5)
 _READ_ONLY = {"ParameterName": "default_transaction_read_only", "ApplyMethod": "immediate"}
@@ -23,8 +27,8 @@ _LAST_TO_BE_PROMOTED = 15
 _SERVING = ("available", "backing-up", "storage-optimization")
 
 
-class Aurora:
-    """One region's cluster. Only readers that were added here are ever deleted: `<cluster>-tiering-<number>`."""
+class Aurora(PostgresOperator):
+    """One region's cluster. It only deletes readers that it created, named `<cluster>-tiering-<number>`."""
 
     streams_log = False
 
@@ -33,56 +37,56 @@ class Aurora:
         self._rds, self._cloudwatch = AwsService("rds", name), AwsService("cloudwatch", name)
 
     def why_not(self) -> str:
-        """See `Promoter.why_not`; it has to be possible to fence it afterwards, too."""
+        """Return why the cluster cannot be promoted, or could not be fenced afterwards."""
         try:
             self._own_parameter_group()
             database = self._global_database()
         except errors.TieringError as exc:
             return f"Aurora: {exc.cause}"
         if _writer_of(database) == self._name.text:
-            return "Aurora has it as the primary: the URL leads to a reader"
+            return "Aurora reports it as the primary: the URL points to a reader"
         return "" if database["Status"] == "available" else f"the global database is {database['Status']}"
 
     def promote(self, *, is_planned: bool = False) -> None:
-        """See `Promoter.promote`; returns when Aurora has this cluster as the writer."""
+        """Promote the cluster, and wait until Aurora reports it as the writer."""
         if request := plan_promotion(self._global_database(), self._name.text, is_planned):
             self._rds.send(request)
 
         def why_not_yet() -> str:
             database = self._global_database()
             is_done = _writer_of(database) == self._name.text
-            return "" if is_done else f"it still follows; the global database is {database['Status']}"
+            return "" if is_done else f"it is still a secondary; the global database is {database['Status']}"
 
         self._rds.wait(why_not_yet)
 
+    @override
     def is_fenced(self) -> bool:
-        """See `PostgresOperator.is_fenced`."""
         return any(tag["Key"] == FENCED for tag in self._cluster().get("TagList", ()))
 
     def set_fenced(self, is_fenced: bool) -> None:
-        """See `PostgresOperator.set_fenced`. The tag comes first and goes last, so that either may be cut off."""
+        """Set or remove the fence. The tag is added first and removed last, so an interruption is harmless."""
         group = self._own_parameter_group()
         if is_fenced:
-            self._rds.ask("add_tags_to_resource", ResourceName=self._name.text, Tags=[{"Key": FENCED, "Value": "yes"}])
+            self._rds.call("add_tags_to_resource", ResourceName=self._name.text, Tags=[{"Key": FENCED, "Value": "yes"}])
         setting = _READ_ONLY | {"ParameterValue": str(int(is_fenced))}
-        self._rds.ask("modify_db_cluster_parameter_group", DBClusterParameterGroupName=group, Parameters=[setting])
+        self._rds.call("modify_db_cluster_parameter_group", DBClusterParameterGroupName=group, Parameters=[setting])
         if not is_fenced:
-            self._rds.ask("remove_tags_from_resource", ResourceName=self._name.text, TagKeys=[FENCED])
+            self._rds.call("remove_tags_from_resource", ResourceName=self._name.text, TagKeys=[FENCED])
 
     def count(self) -> int:
         """Count the readers."""
         return len(self._readers())
 
+    @override
     def why_busy(self) -> str:
-        """See `Resizer.why_busy`."""
         states = {name: instance["DBInstanceStatus"] for name, instance in self._instances().items()}
         return "; ".join(f"{name} is {state}" for name, state in states.items() if state not in _SERVING)
 
     def resize(self, nodes: int) -> None:
-        """See `Resizer.resize`.
+        """Add or delete readers.
 
         Raises:
-            HeldError: readers would have to go that somebody else made; none is deleted.
+            HeldError: readers that were created elsewhere would have to be deleted; none is.
         """
         readers = self._readers()
         if nodes > len(readers):
@@ -90,20 +94,20 @@ class Aurora:
             return
         ours = [name for name in readers if name.startswith(self._ours)]
         if nodes < (others := len(readers) - len(ours)):
-            cause, hint = f"{others} of its readers were not added here", f"Delete them, or set min_nodes to {others}."
-            raise errors.HeldError("scale", self._name.text, cause, hint)
+            cause = f"it has {plural(others, 'reader')} that tiering did not create"
+            raise errors.HeldError("scale", self._name.text, cause, f"Delete them, or set min_nodes to {others}.")
         for name in ours[nodes - others :]:
-            self._rds.ask("delete_db_instance", DBInstanceIdentifier=name)
+            self._rds.call("delete_db_instance", DBInstanceIdentifier=name)
 
     def _add(self, count: int) -> None:
         instances = self._instances()
         if not instances:
-            raise errors.HeldError("scale", self._name.text, "it has no instance to be a model", "Add the first one.")
+            raise errors.HeldError("scale", self._name.text, "it has no instance to copy", "Add the first one.")
         readers = self._readers()
-        model = instances[min(instances, key=readers.__contains__)]  # the writer, where there is one
+        model = instances[min(instances, key=readers.__contains__)]  # the writer, if there is one
         free = (name for number in itertools.count(1) if (name := f"{self._ours}{number}") not in instances)
         for name in itertools.islice(free, count):
-            self._rds.ask(
+            self._rds.call(
                 "create_db_instance",
                 DBInstanceIdentifier=name,
                 PromotionTier=_LAST_TO_BE_PROMOTED,
@@ -113,10 +117,10 @@ class Aurora:
             )
 
     def measure_readers(self, now: datetime) -> dict[str, float]:
-        """See `PostgresOperator.measure_readers`: by the newest minute that CloudWatch has of each."""
+        """Return each reader's CPU utilization in the latest minute that CloudWatch has."""
         shares = {}
         for name in self._readers() or self._instances():
-            minutes = self._cloudwatch.ask(
+            minutes = self._cloudwatch.call(
                 "get_metric_statistics",
                 Namespace="AWS/RDS",
                 MetricName="CPUUtilization",
@@ -131,38 +135,38 @@ class Aurora:
         return shares
 
     def _cluster(self) -> Any:
-        return self._rds.ask("describe_db_clusters", DBClusterIdentifier=self._name.name)["DBClusters"][0]
+        return self._rds.call("describe_db_clusters", DBClusterIdentifier=self._name.name)["DBClusters"][0]
 
     def _readers(self) -> list[str]:
         members = self._cluster()["DBClusterMembers"]
         return sorted(member["DBInstanceIdentifier"] for member in members if not member["IsClusterWriter"])
 
     def _instances(self) -> dict[str, Any]:
-        answer = self._rds.ask(
+        answer = self._rds.call(
             "describe_db_instances", Filters=[{"Name": "db-cluster-id", "Values": [self._name.name]}]
         )
         return {instance["DBInstanceIdentifier"]: instance for instance in answer["DBInstances"]}
 
     def _own_parameter_group(self) -> str:
-        """Name the cluster's parameter group; refuse one through which others would be fenced too."""
+        """Return the cluster's parameter group. A shared one is refused, because it would fence other clusters too."""
         group = str(self._cluster()["DBClusterParameterGroup"])
-        clusters = self._rds.ask("describe_db_clusters")["DBClusters"]
+        clusters = self._rds.call("describe_db_clusters")["DBClusters"]
         if group.startswith("default.") or sum(one["DBClusterParameterGroup"] == group for one in clusters) > 1:
-            cause = f"its parameter group {group} is not its own"
+            cause = f"its parameter group {group} is shared"
             raise errors.Unsupported("fence", self._name.text, cause, "Give the cluster a copy of that group.")
         return group
 
     def _global_database(self) -> Any:
-        for database in self._rds.ask("describe_global_clusters")["GlobalClusters"]:
+        for database in self._rds.call("describe_global_clusters")["GlobalClusters"]:
             if any(member["DBClusterArn"] == self._name.text for member in database["GlobalClusterMembers"]):
                 return database
-        raise errors.NotFound("promote", self._name.text, "it is in no global database", "Add it to one.")
+        raise errors.NotFound("promote", self._name.text, "it is not in a global database", "Add it to one.")
 
 
 def plan_promotion(database: Mapping[str, Any], cluster_arn: str, is_planned: bool) -> Request | None:
-    """Choose what makes a cluster the writer of its global database; None: it is, or is about to be.
+    """Build the request that makes a cluster the writer; None if it already is, or is being promoted.
 
-    A switchover waits until the copy has everything, and is asked of the old region; a failover, of the new one.
+    A switchover waits for replication to catch up and is sent to the old region. A failover is sent to the new one.
     """
     writer = _writer_of(database)
     if cluster_arn in (writer, database.get("FailoverState", {}).get("ToDbClusterArn")):

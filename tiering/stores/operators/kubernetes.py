@@ -1,4 +1,4 @@
-"""One custom resource of a Kubernetes cluster, read and patched by the official client (the extra `operators`)."""
+"""Read and patch a Kubernetes custom resource with the official client (the extra `operators`)."""
 
 from __future__ import annotations
 
@@ -15,19 +15,18 @@ from tiering import errors
 from tiering.model.operators import OperatorName
 
 ANSWER_SECONDS = 10
-_RIGHTS = "infra/kubernetes/stores/rights.yaml has what it needs."
 _REFUSALS: dict[int, tuple[type[errors.TieringError], str]] = {
-    HTTPStatus.UNAUTHORIZED: (errors.AccessDenied, "Check the login of this context in KUBECONFIG."),
-    HTTPStatus.FORBIDDEN: (errors.AccessDenied, _RIGHTS),
+    HTTPStatus.UNAUTHORIZED: (errors.AccessDenied, "Check the credentials of this context in KUBECONFIG."),
+    HTTPStatus.FORBIDDEN: (errors.AccessDenied, "infra/kubernetes/stores/rights.yaml has the required permissions."),
     HTTPStatus.NOT_FOUND: (errors.NotFound, "Check namespace and name in TIERING_*_OPERATOR."),
     HTTPStatus.UNPROCESSABLE_ENTITY: (errors.PermanentError, "Nothing was changed."),
 }
 
 
 class Resource:
-    """A resource by its name and by `group/version/plural`.
+    """A custom resource, identified by its name and `group/version/plural`.
 
-    Without a context it is in the cluster of this pod. kubectl's current context never counts: it may be any cluster.
+    Without a context, the in-cluster configuration is used. kubectl's current context never is: it may be any cluster.
     """
 
     def __init__(self, name: OperatorName, kind: str) -> None:
@@ -41,34 +40,34 @@ class Resource:
             else:
                 config.load_incluster_config(self._login)
         except config.ConfigException as exc:
-            hint = "Outside a pod with a service account, end the name with @ and a context of KUBECONFIG."
+            hint = "Outside a pod with a service account, append @ and a context of KUBECONFIG to the name."
             raise errors.SettingsError("reach", name.text, str(exc), hint) from None
 
     def read(self) -> dict[str, Any]:
-        """Read it whole."""
-        return self._ask("read", client.CustomObjectsApi.get_namespaced_custom_object, *self._path)
+        """Return the whole resource."""
+        return self._call("read", client.CustomObjectsApi.get_namespaced_custom_object, *self._path)
 
     def patch(self, keys: Mapping[str, object], *, dry_run: bool = False) -> None:
-        """Merge keys into it; None removes one. A dry run passes rights, schema and the operator's own checks."""
+        """Apply a merge patch; None removes a key. A dry run checks permissions, schema and admission webhooks."""
         request = client.CustomObjectsApi.patch_namespaced_custom_object
-        self._ask("change", request, *self._path, keys, dry_run="All" if dry_run else None)
+        self._call("change", request, *self._path, keys, dry_run="All" if dry_run else None)
 
-    def measure_pods(self, labels: str, processors: str | int) -> dict[str, float]:
-        """Say what share of so many processors each pod with these labels uses."""
+    def measure_pods(self, labels: str, cpus: str | int) -> dict[str, float]:
+        """Return the CPU usage of each pod with these labels, as a fraction of `cpus`."""
         request, path = client.CustomObjectsApi.list_namespaced_custom_object, ("metrics.k8s.io", "v1beta1")
         try:
-            pods = self._ask("measure", request, *path, self._name.place, "pods", label_selector=labels)["items"]
+            pods = self._call("measure", request, *path, self._name.place, "pods", label_selector=labels)["items"]
         except errors.NotFound:
-            cause, hint = "its cluster measures no pods", "Install metrics-server."
+            cause, hint = "its cluster has no pod metrics", "Install metrics-server."
             raise errors.Unsupported("measure", self._name.text, cause, hint) from None
         return {
             pod["metadata"]["name"]: float(
-                sum(parse_quantity(part["usage"]["cpu"]) for part in pod["containers"]) / parse_quantity(processors)
+                sum(parse_quantity(part["usage"]["cpu"]) for part in pod["containers"]) / parse_quantity(cpus)
             )
             for pod in pods
         }
 
-    def _ask(self, operation: str, request: Callable[..., Any], *arguments: object, **more: object) -> dict[str, Any]:
+    def _call(self, operation: str, request: Callable[..., Any], *arguments: object, **more: object) -> dict[str, Any]:
         try:
             with client.ApiClient(self._login) as connection:
                 api = client.CustomObjectsApi(connection)
@@ -77,7 +76,7 @@ class Resource:
             family, hint = _REFUSALS.get(exc.status, (errors.StoreUnavailable, "Try again."))
             raise family(operation, self._name.text, _message_of(exc), hint) from None
         except HTTPError as exc:
-            cause = f"no answer from {self._login.host} ({type(exc).__name__})"
+            cause = f"no response from {self._login.host} ({type(exc).__name__})"
             raise errors.StoreUnavailable(operation, self._name.text, cause, "Try again.") from None
 
 

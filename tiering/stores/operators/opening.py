@@ -1,4 +1,4 @@
-"""Open the operator that a setting names. Kubernetes' client is imported only for those who need it."""
+"""Open the operator that a setting names. The Kubernetes client is imported only when it is needed."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ def open_postgres_operator(text: str) -> PostgresOperator:
     name = parse_operator(text)
     if name.kind is OperatorKind.AURORA:
         return Aurora(name)
-    _demand_client(name)
+    _require_client(name)
     from tiering.stores.operators.cloudnative_pg import CloudNativePg
 
     return CloudNativePg(name)
@@ -27,13 +27,13 @@ def open_redis_operator(text: str) -> Resizer:
     name = parse_operator(text)
     if name.kind is OperatorKind.ELASTICACHE:
         return ElastiCache(name)
-    _demand_client(name)
+    _require_client(name)
     from tiering.stores.operators.opstree import OpstreeRedis
 
     return OpstreeRedis(name)
 
 
-def _demand_client(name: OperatorName) -> None:
+def _require_client(name: OperatorName) -> None:
     if find_spec("kubernetes") is None:
-        hint = "Install the extra `operators`; build the image with it in EXTRAS."
-        raise errors.SettingsError("reach", name.text, "Kubernetes' client is not installed", hint)
+        hint = "Install the extra `operators`; for the image, add it to EXTRAS."
+        raise errors.SettingsError("reach", name.text, "the Kubernetes client is not installed", hint)

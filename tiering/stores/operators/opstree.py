@@ -1,4 +1,4 @@
-"""A `RedisCluster` of Opstree's operator as a `Resizer`. The operator empties a master before it ends its pod.
+"""A `RedisCluster` of Opstree's operator as a `Resizer`. The operator drains a master before it deletes its pod.
 
 Source: api/rediscluster/v1beta2 of https://github.com/OT-CONTAINER-KIT/redis-operator.
 """
@@ -8,15 +8,18 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
+from typing_extensions import override
+
 from tiering.model.operators import OperatorName
 from tiering.stores.operators.kubernetes import Resource
+from tiering.stores.operators.port import Resizer
 
 KIND = "redis.redis.opstreelabs.in/v1beta2/redisclusters"
 _MASTERS, _REPLICAS = "redisLeader", "redisFollower"
 
 
-class OpstreeRedis:
-    """One cluster; each master keeps the number of replicas that it has."""
+class OpstreeRedis(Resizer):
+    """One cluster. Resizing keeps the number of replicas per master."""
 
     def __init__(self, name: OperatorName) -> None:
         self._cluster = Resource(name, KIND)
@@ -25,16 +28,16 @@ class OpstreeRedis:
         """Count the masters."""
         return _pods(self._cluster.read()["spec"], _MASTERS)
 
+    @override
     def why_busy(self) -> str:
-        """See `Resizer.why_busy`."""
         cluster = self._cluster.read()
         status, wanted = cluster.get("status", {}), _pods(cluster["spec"], _MASTERS)
         if (ready := status.get("readyLeaderReplicas", 0)) != wanted:
-            return f"{ready} masters are ready, and there are to be {wanted}"
-        return "" if status.get("state") == "Ready" else f"its operator says: {status.get('reason')}"
+            return f"{ready} of {wanted} masters are ready"
+        return "" if status.get("state") == "Ready" else f"its operator reports: {status.get('reason')}"
 
+    @override
     def resize(self, nodes: int) -> None:
-        """See `Resizer.resize`."""
         spec = self._cluster.read()["spec"]
         wanted = {_MASTERS: nodes, _REPLICAS: round(nodes * _pods(spec, _REPLICAS) / _pods(spec, _MASTERS))}
         apart = {
@@ -46,5 +49,5 @@ class OpstreeRedis:
 
 
 def _pods(spec: Mapping[str, Any], role: str) -> int:
-    """Count the pods of a role: a number of its own wins over the cluster's size."""
+    """Count the pods of a role; its own `replicas` overrides `clusterSize`."""
     return int(spec.get(role, {}).get("replicas", spec["clusterSize"]))

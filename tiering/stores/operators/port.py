@@ -1,4 +1,4 @@
-"""What is asked of an operator: a program or cloud service that runs servers, and would undo what we did ourselves."""
+"""The interfaces of an operator: a program or cloud service that manages servers and would undo direct changes."""
 
 from __future__ import annotations
 
@@ -7,43 +7,43 @@ from typing import Protocol
 
 
 class Promoter(Protocol):
-    """Lets a region's copy take writes.
+    """Promotes a region's replica.
 
     Attributes:
-        streams_log: the copy is a standby of PostgreSQL, which can be asked how far it is. Else the service copies by
-            its own means, and a planned promotion waits for that.
+        streams_log: the replica is a PostgreSQL standby whose replay position can be queried. Otherwise the service has
+            its own replication, and a planned promotion waits for it.
     """
 
     streams_log: bool
 
     def why_not(self) -> str:
-        """Say what would keep it from promoting; empty if nothing."""
+        """Return why the replica cannot be promoted; empty if it can."""
 
     def promote(self, *, is_planned: bool = False) -> None:
-        """Promote the copy; may be called again. `is_planned`: the old primary lives."""
+        """Promote the replica; idempotent. `is_planned`: the old primary is up."""
 
 
 class Resizer(Protocol):
-    """Keeps a number of nodes: masters of Redis, or replicas of PostgreSQL."""
+    """Maintains a number of nodes: Redis masters or PostgreSQL replicas."""
 
     def count(self) -> int:
-        """Count the nodes that there are to be."""
+        """Return the desired number of nodes."""
 
     def why_busy(self) -> str:
-        """Say why their number should not change now; empty if it may."""
+        """Return why the number should not change now; empty if it may."""
 
     def resize(self, nodes: int) -> None:
-        """Ask for a number of nodes, without waiting for them."""
+        """Request a number of nodes, without waiting for them."""
 
 
 class PostgresOperator(Promoter, Resizer, Protocol):
-    """Runs a PostgreSQL, and owns its configuration."""
+    """Manages a PostgreSQL cluster and owns its configuration."""
 
     def is_fenced(self) -> bool:
-        """Tell whether it was we who made it read-only."""
+        """Return whether our fence, and not an administrator, made the cluster read-only."""
 
     def set_fenced(self, is_fenced: bool) -> None:
-        """Ask for `default_transaction_read_only` on all its servers, or take that back."""
+        """Request `default_transaction_read_only` on all its servers, or remove that setting."""
 
     def measure_readers(self, now: datetime) -> dict[str, float]:
-        """Say what share of its processors each replica uses; the primary, while there is none."""
+        """Return the CPU utilization of each replica, or of the primary if there are no replicas."""

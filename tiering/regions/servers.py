@@ -1,4 +1,4 @@
-"""Say who promotes and fences a region's stores: we, or the operator that its settings name."""
+"""A region's database servers, and what promotes and fences each: this package, or an operator from the settings."""
 
 from __future__ import annotations
 
@@ -7,17 +7,30 @@ from dataclasses import dataclass
 from pydantic import SecretStr
 
 from tiering import errors
+from tiering.backup.sources import servers_of
+from tiering.backup.stores.postgres.wal import places_of as postgres_places
 from tiering.model.operators import OperatorKind, parse_operator
 from tiering.regions.stores.fence import Fence, OperatedFence, PostgresFence, RedisFence
 from tiering.regions.stores.patroni import Patroni
 from tiering.settings import RegionSettings
+from tiering.stores.mongo.server.connection import places_of as mongo_places
 from tiering.stores.operators.elasticache import ElastiCache
 from tiering.stores.operators.opening import open_postgres_operator
 from tiering.stores.operators.port import PostgresOperator, Promoter
 
 
+def postgres_servers(region: RegionSettings) -> dict[str, SecretStr]:
+    """Return the URL of each PostgreSQL server of a region, by source name."""
+    return servers_of(region.hot_pg_url, region.warm_pg_url, postgres_places)
+
+
+def mongo_servers(region: RegionSettings) -> dict[str, SecretStr]:
+    """Return the URL of each MongoDB replica set of a region, by source name."""
+    return servers_of(region.hot_mongo_url, region.warm_mongo_url, mongo_places)
+
+
 def promoter_of(region: RegionSettings, source: str) -> Promoter | None:
-    """Open who has to promote one of a region's PostgreSQL servers; None: it is told itself."""
+    """Open the operator that must promote a PostgreSQL server; None if the server is promoted directly."""
     url = region.warm_patroni_url if source == "warm" else region.hot_patroni_url
     try:
         return Patroni(url, f"postgresql/{source}") if url else _operator_of(region, source)
@@ -27,7 +40,7 @@ def promoter_of(region: RegionSettings, source: str) -> Promoter | None:
 
 @dataclass
 class _OutOfReach:
-    """An operator that this process cannot ask: a reason against promoting, and none against looking at the server."""
+    """An operator that this process is not configured to reach. It prevents promotion, but not status checks."""
 
     error: errors.SettingsError
     streams_log: bool = True
@@ -45,15 +58,15 @@ def postgres_fence(region: RegionSettings, source: str, url: SecretStr) -> Fence
     return OperatedFence(name, url, operator) if operator else PostgresFence(name, url)
 
 
-def redis_fence(region: RegionSettings, url: SecretStr, is_copied: bool = True) -> Fence:
-    """Open the fence of a region's Redis. `is_copied`: another region has one, too."""
+def redis_fence(region: RegionSettings, url: SecretStr, is_shared: bool = True) -> Fence:
+    """Open the fence of a region's Redis. `is_shared`: another region has Redis too."""
     if group := elasticache_of(region):
         return RedisFence("redis/main", url, group.is_copy)
-    return RedisFence("redis/main", url, is_shared=is_copied)
+    return RedisFence("redis/main", url, is_shared=is_shared)
 
 
 def elasticache_of(region: RegionSettings) -> ElastiCache | None:
-    """Open a region's part of a Global Datastore; None: its Redis nodes are members of one cluster with the others."""
+    """Open a region's member of an ElastiCache Global Datastore; None if the regions share one Redis Cluster."""
     name = parse_operator(region.redis_operator) if region.redis_operator else None
     return ElastiCache(name) if name and name.kind is OperatorKind.ELASTICACHE else None
 
@@ -64,6 +77,6 @@ def _operator_of(region: RegionSettings, source: str) -> PostgresOperator | None
         return None
     name = parse_operator(text)
     if name.kind is OperatorKind.CLOUDNATIVE_PG and not name.context:
-        cause = "read in another region, this name would lead to that region's cluster"
-        raise errors.SettingsError("reach", text, cause, "End it with @ and its context in KUBECONFIG.")
+        cause = "without a context, another region would resolve this name to its own cluster"
+        raise errors.SettingsError("reach", text, cause, "Append @ and its context in KUBECONFIG.")
     return open_postgres_operator(text)

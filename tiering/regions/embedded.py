@@ -1,4 +1,4 @@
-"""Further regions of the embedded stack: started as the witness has it, and written down where the settings look."""
+"""Start the embedded stack in several regions, with the roles that the witness has recorded."""
 
 from __future__ import annotations
 
@@ -20,23 +20,23 @@ from tiering.settings import load_settings, read_policies
 from tiering.stores.objects.s3 import S3Objects
 
 
-def _say_nothing(service: str, news: str) -> None:
-    """Report to nobody."""
+def _quiet(service: str, news: str) -> None:
+    """Discard a progress message."""
 
 
-def start_embedded_regions(home: Stack, policy: RegionPolicy, env: Path, report: Report = _say_nothing) -> None:
-    """Start a stack, the first backup region and the witness, and write where each is: `.env` and `.env.<region>`.
+def start_embedded_regions(home: Stack, policy: RegionPolicy, env: Path, report: Report = _quiet) -> None:
+    """Start a stack, the first backup region and the witness; write their addresses to `.env` and `.env.<region>`.
 
-    The region that the witness names takes writes, and the other one follows it. What a region had as the primary, and
-    nobody else ever got, is put aside before it follows.
+    The region that holds the lease starts as the primary, and the other as its replica. The data of a replaced primary
+    may have writes that were never replicated, so it is moved aside first.
     """
-    tenure = ask_witness(home, policy, report)
-    backup = open_embedded_region(home, policy.backups[0], report)
+    tenure = _current_tenure(home, policy, report)
+    backup = RegionStack(home, policy.backups[0], report)
     if tenure is None or tenure.region == policy.primary:
         for service in FOLLOWING:
             home.stop(service)
         home.up()
-        home.set_replicas(0)  # they would go on following it when the other region has taken over
+        home.set_replicas(0)  # local replicas would keep following this server after a failover
         if tenure:
             backup.put_aside(tenure.epoch)
     else:
@@ -55,34 +55,29 @@ def start_embedded_regions(home: Stack, policy: RegionPolicy, env: Path, report:
         witness.write_env(env.with_name(f"{env.name}.{witness.name}"), more)
 
 
-def open_embedded_region(home: Stack, name: str, report: Report = _say_nothing) -> RegionStack:
-    """Open the stack of a region that keeps copies of another one's stores."""
-    return RegionStack(home, name, report)
-
-
-def demand_lead(home: Stack, env: Path, report: Report = _say_nothing) -> None:
-    """Refuse to let a stack take writes that another region has replaced meanwhile.
+def require_primary(home: Stack, env: Path, report: Report = _quiet) -> None:
+    """Check that no other region has replaced a stack, before it is started as the primary.
 
     Raises:
-        HeldError: one has.
+        HeldError: another region holds the lease.
     """
     if not home.regions() or not env.exists():
         return
     file = load_settings(env).policies
     policy = parse_regions(read_policies(file), str(file))
-    if policy is None or (tenure := ask_witness(home, policy, report)) is None or tenure.region == policy.primary:
+    if policy is None or (tenure := _current_tenure(home, policy, report)) is None or tenure.region == policy.primary:
         return
     cause = f"{tenure.region} has replaced it (epoch {tenure.epoch})"
-    hint = "`tiering stack up --regions 2` starts it as a copy; then `tiering failback`."
+    hint = "Start it as a replica with `tiering stack up --regions 2`, then run `tiering failback`."
     raise errors.HeldError("start", policy.primary, cause, hint)
 
 
-def ask_witness(home: Stack, policy: RegionPolicy, report: Report = _say_nothing) -> Tenure | None:
-    """Ask which region takes writes, starting the witness alone; None: there is no witness yet, or nobody ever did."""
+def _current_tenure(home: Stack, policy: RegionPolicy, report: Report) -> Tenure | None:
+    """Start only the witness and read the lease; None if there is no witness or lease yet."""
     if not (home.directory / REGIONS / policy.witness / "stack.json").exists():
         return None
     witness = WitnessStack(home, policy.witness, report)
     witness.up()
     key, secret = witness.s3.credentials
     bucket = S3Objects(witness.s3.url, WITNESS_BUCKET, SecretStr(key), SecretStr(secret), REGION)
-    return RegionLease(PlainRecords(bucket), {}).look()
+    return RegionLease(PlainRecords(bucket), {}).current()

@@ -1,0 +1,111 @@
+"""The configuration of regions: the `regions:` section of the policy file, and each region's `.env.<region>`."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from datetime import timedelta
+from pathlib import Path
+
+from tiering.errors import PolicyError
+from tiering.model import Policies
+from tiering.model.regions import RegionPolicy
+from tiering.policy.parser import parse_policies
+from tiering.policy.regions import parse_regions
+from tiering.regions.lease import TTL, RegionLease
+from tiering.regions.stores.witness import PlainRecords
+from tiering.settings import RegionSettings, Settings, load_region_settings, read_policies
+from tiering.stores.objects.client import TIMEOUT_SECONDS
+from tiering.stores.objects.s3 import S3Objects
+
+SERVICE_TIMEOUT_SECONDS = 3
+"""The timeout of a service's lease requests. They are not retried, because the guard has to fence in time."""
+
+
+@dataclass(frozen=True)
+class Regions:
+    """The configuration of a service that runs in one of several regions.
+
+    Attributes:
+        own: the name of its region.
+        places: the settings of each configured region.
+    """
+
+    settings: Settings
+    policy: RegionPolicy
+    policies: Policies
+    own: str
+    places: dict[str, RegionSettings]
+
+    def lease(self) -> RegionLease | None:
+        """Open the lease with a short timeout; None if the witness is not configured."""
+        return open_lease(self.policy, self.places, TTL, SERVICE_TIMEOUT_SECONDS)
+
+
+def read_regions(settings: Settings) -> Regions | None:
+    """Read the configuration of all regions; None if the policy has no `regions:`.
+
+    Raises:
+        PolicyError: the policy file is invalid, or does not list this region.
+        SettingsError: the file of another region is malformed.
+    """
+    text, file = read_policies(settings.policies), str(settings.policies)
+    policy = parse_regions(text, file)
+    if policy is None:
+        return None
+    own = settings.region or policy.primary
+    if own not in policy.names:
+        hint = f"Set TIERING_REGION to one of {', '.join(policy.names)}."
+        raise PolicyError("read policies", f"{file}: regions", f"{own} is not listed", hint)
+    return Regions(settings, policy, parse_policies(text, file), own, load_places(settings, policy))
+
+
+def read_region_policy(file: Path) -> RegionPolicy:
+    """Read the `regions:` section of a policy file.
+
+    Raises:
+        PolicyError: it is missing or invalid.
+    """
+    policy = parse_regions(read_policies(file), str(file))
+    if policy is None:
+        hint = "Add a `regions:` section (docs/guides/regions.md)."
+        raise PolicyError("read policies", f"{file}: regions", "there is only one region", hint)
+    return policy
+
+
+def find_regions(settings: Settings) -> RegionPolicy | None:
+    """Read the `regions:` section; None unless at least two regions are configured, counting the witness.
+
+    Raises:
+        PolicyError: it is invalid.
+    """
+    policy = parse_regions(read_policies(settings.policies), str(settings.policies))
+    return policy if policy and len(load_places(settings, policy)) > 1 else None
+
+
+def load_places(settings: Settings, policy: RegionPolicy) -> dict[str, RegionSettings]:
+    """Load the settings of every configured region, in the policy's order."""
+    own = settings.region or policy.primary
+    found = {name: load_region_settings(settings, name, is_own=name == own) for name in policy.names}
+    return {name: place for name, place in found.items() if place is not None}
+
+
+def open_lease(
+    policy: RegionPolicy, places: Mapping[str, RegionSettings], ttl: timedelta, timeout_seconds: int = TIMEOUT_SECONDS
+) -> RegionLease | None:
+    """Open the lease; None if the witness is not configured."""
+    witness = places.get(policy.witness)
+    if witness is None or not witness.s3_url:
+        return None
+    buckets = {
+        name: PlainRecords(open_bucket(place, place.backup_bucket, timeout_seconds))
+        for name, place in places.items()
+        if place.hot_pg_url and place.s3_url
+    }
+    return RegionLease(PlainRecords(open_bucket(witness, witness.witness_bucket, timeout_seconds)), buckets, ttl)
+
+
+def open_bucket(region: RegionSettings, bucket: str, timeout_seconds: int = TIMEOUT_SECONDS) -> S3Objects:
+    """Open a bucket of a region."""
+    keys = region.s3_access_key, region.s3_secret_key, region.s3_region
+    return S3Objects(region.s3_url or "", bucket, *keys, timeout_seconds=timeout_seconds)
