@@ -13,7 +13,7 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, TypeVar
 
-from tiering.embedded.progress import LOOK_SECONDS, WORK_SECONDS_MAX, Progress
+from tiering.embedded.progress import POLL_SECONDS, WORK_SECONDS_MAX, Progress
 
 T = TypeVar("T")
 LOOP_SECONDS = 0.01
@@ -47,7 +47,7 @@ async def eventually(test: Callable[[], object]) -> None:
 async def finish(work: Awaitable[T]) -> T:
     """Await something, and fail with a message if it hangs."""
     task, progress = asyncio.ensure_future(work), _progress()
-    while not (await asyncio.wait([task], timeout=LOOK_SECONDS))[0]:
+    while not (await asyncio.wait([task], timeout=POLL_SECONDS))[0]:
         # Poll from another thread: the polling thread's CPU time is not counted as progress, but the loop's is.
         if cause := await asyncio.to_thread(progress.stalled):
             task.cancel()
@@ -65,7 +65,7 @@ def run_program(
         progress = Progress(lambda: [program.pid])
         while True:
             try:
-                out, err = program.communicate(timeout=LOOK_SECONDS)
+                out, err = program.communicate(timeout=POLL_SECONDS)
             except subprocess.TimeoutExpired:
                 if cause := progress.stalled():
                     program.kill()

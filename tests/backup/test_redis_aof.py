@@ -151,5 +151,5 @@ def test_a_cut_file_does_not_start_and_fails_the_proof(single: SecretStr, catalo
         (folder / name).write_bytes(b"".join(catalogue.vault.fetch(stored) for stored in objects))
     last = folder / part.files[-1][0]
     last.write_bytes(last.read_bytes()[:-1])
-    with pytest.raises(StackError, match="it ended"), scratch_redis([folder], []):
+    with pytest.raises(StackError, match="the process exited"), scratch_redis([folder], []):
         pass

@@ -22,7 +22,7 @@ from tiering.embedded.processes import (
     stop,
     wait_ready,
 )
-from tiering.embedded.progress import LOOK_SECONDS, Progress
+from tiering.embedded.progress import POLL_SECONDS, Progress
 
 COMPUTE = "while True: pass"
 SLEEP = "import time; time.sleep(3600)"
@@ -54,7 +54,7 @@ def _cause(progress: Progress, seconds: float) -> str:
 
 def test_a_process_that_hangs_is_given_up(processes: list[subprocess.Popen[bytes]], tmp_path: Path) -> None:
     processes.append(_spawn(SLEEP, tmp_path))
-    assert "nothing has moved" in _cause(Progress(lambda: [processes[0].pid], idle_seconds_max=2), 600)
+    assert "no progress for 2 s" in _cause(Progress(lambda: [processes[0].pid], idle_seconds_max=2), 600)
 
 
 @pytest.mark.slow
@@ -72,12 +72,12 @@ def test_one_that_works_for_ever_is_given_up_by_its_own_seconds(
 ) -> None:
     processes.append(_spawn(COMPUTE, tmp_path))
     progress = Progress(lambda: [processes[0].pid], work_seconds_max=1.5)
-    assert "processor time" in _cause(progress, 600)
+    assert "CPU seconds" in _cause(progress, 600)
 
 
 def test_signs_are_enough_where_no_process_works(processes: list[subprocess.Popen[bytes]], tmp_path: Path) -> None:
     processes.append(_spawn(SLEEP, tmp_path))
-    progress = Progress(lambda: [processes[0].pid], signs=lambda: int(time.monotonic()), idle_seconds_max=2)
+    progress = Progress(lambda: [processes[0].pid], markers=lambda: int(time.monotonic()), idle_seconds_max=2)
     assert _cause(progress, 6) == ""
 
 
@@ -108,9 +108,9 @@ def test_a_machine_that_was_paused_is_no_reason_to_give_up(
         assert waits.poll() is None
         time.sleep(0.05)
     waits.send_signal(signal.SIGSTOP)
-    time.sleep(5 + 3 * LOOK_SECONDS)  # longer than nothing may move; no condition can be asked of a stopped process
+    time.sleep(5 + 3 * POLL_SECONDS)  # longer than nothing may move; no condition can be asked of a stopped process
     waits.send_signal(signal.SIGCONT)
-    time.sleep(LOOK_SECONDS)  # it looks again before the work is done
+    time.sleep(POLL_SECONDS)  # it looks again before the work is done
     (tmp_path / "ready").touch()
     _, errors = waits.communicate()
     assert (waits.returncode, errors) == (0, b"")
@@ -120,7 +120,7 @@ def test_a_server_that_ends_is_an_error_at_once_with_the_end_of_its_log(tmp_path
     log = tmp_path / "log"
     script = "import sys; sys.exit('the port is taken')"
     process = spawn(Command("server", [sys.executable, "-c", script], log, inherited_environment(), tmp_path))
-    with pytest.raises(StackError, match="it ended(.|\n)*the port is taken"):
+    with pytest.raises(StackError, match="the process exited(.|\n)*the port is taken"):
         wait_ready("server", process, log, lambda: False)
 
 

@@ -28,7 +28,7 @@ from tests.faults.coverage import RareCalls
 from tests.faults.recovery.mongo_wire import mongo_through_wire
 from tests.faults.wire import through_wire, wire_s3
 from tiering import errors
-from tiering.embedded.progress import LOOK_SECONDS, Progress
+from tiering.embedded.progress import POLL_SECONDS, Progress
 from tiering.lifecycle import install
 from tiering.lifecycle import moves as lifecycle
 from tiering.lifecycle.sweep import sweep
@@ -256,7 +256,7 @@ def wait(child: Child, kill_after: float | None = None) -> Outcome:
     progress = Progress(lambda: [child.pid], idle_seconds_max=IDLE_SECONDS_MAX)
     kill_at: float | None = None
     while True:
-        pause = LOOK_SECONDS if kill_at is None else max(0.0, min(LOOK_SECONDS, kill_at - time.monotonic()))
+        pause = POLL_SECONDS if kill_at is None else max(0.0, min(POLL_SECONDS, kill_at - time.monotonic()))
         cause = progress.stalled()
         if cause or not pause:
             with suppress(ProcessLookupError):

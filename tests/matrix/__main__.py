@@ -22,7 +22,7 @@ from tests.matrix.servers import SERVERS, Server, places_of
 from tests.wait import IDLE_SECONDS_MAX
 from tiering import errors
 from tiering.backup.stores.postgres.programs import major_of
-from tiering.embedded.progress import LOOK_SECONDS, Progress
+from tiering.embedded.progress import POLL_SECONDS, Progress
 
 ROOT = Path(__file__).parents[2]
 OUT = ROOT / "build" / "matrix.json"
@@ -70,7 +70,7 @@ def wait_for(child: ForkProcess) -> str:
     for end in (child.terminate, child.kill):
         progress = Progress(lambda: [child.pid or 0], idle_seconds_max=IDLE_SECONDS_MAX)
         while child.is_alive():
-            child.join(LOOK_SECONDS)
+            child.join(POLL_SECONDS)
             if cause := progress.stalled():
                 trouble = trouble or f"no end, and {cause}"
                 end()

@@ -63,7 +63,7 @@ def taken(port):
 
 def assert_cut_stops_replication(primary, secondary, name):
     """Write while the link is cut. Only the secondary's own heartbeats fail: they show that the cut has taken hold."""
-    secondary.line.change(is_cut=True)
+    secondary.link.change(is_cut=True)
     with secondary.mongo.connect_as_member() as client:
         wait_until(lambda: not all(one["health"] for one in client.admin.command("replSetGetStatus")["members"]))
     write(primary, name)
@@ -82,7 +82,7 @@ def test_the_primary_takes_majority_writes_and_restarts_while_the_link_is_cut(re
     west.restart("mongo")
     write(east, "restarted")
     assert "restarted" not in orders(west.mongo)
-    west.line.change(is_cut=False)
+    west.link.change(is_cut=False)
     wait_until(lambda: orders(west.mongo) == orders(east.mongo) != set(), "the secondary to catch up")
 
 
@@ -185,7 +185,7 @@ def test_regions_of_an_earlier_release_join_fail_over_and_keep_what_was_not_repl
         with MongoClient(west.mongo.url("trading")) as client, pytest.raises(DuplicateKeyError):
             client.trading.users.insert_one({"name": "one"})
 
-        west.lead()
+        west.become_primary()
         west.up()
         back = RegionStack(west, "east", directory=east.directory)
         back.stop("mongo")

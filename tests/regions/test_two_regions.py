@@ -76,7 +76,7 @@ def test_drill_of_healthy_regions_passes_and_leaves_the_primary_running(world: W
 
 
 def test_cut_link_is_reported_as_lag_and_replication_catches_up(world: World) -> None:
-    world.west.line.change(is_cut=True)
+    world.west.link.change(is_cut=True)
     try:
         with MongoClient[dict[str, object]](world.east.mongo.url("admin")) as client:
             users = client["trading"]["users"]
@@ -90,7 +90,7 @@ def test_cut_link_is_reported_as_lag_and_replication_catches_up(world: World) ->
 
         wait_until(is_reported, "the lag of both is reported")
     finally:
-        world.west.line.change(is_cut=False)
+        world.west.link.change(is_cut=False)
     wait_until(lambda: all(copy.lag == timedelta(0) for copy in world.copies().values()), "every replica has caught up")
     with MongoClient[dict[str, object]](world.west.mongo.url("admin")) as client:
         wait_until(lambda: client["trading"]["users"].find_one({"_id": 2}), "the user has arrived")
@@ -117,7 +117,7 @@ def test_region_that_still_accepts_writes_is_not_replaced(world: World) -> None:
 
 def _cut(world: World) -> None:
     """Cut the link between the regions, and wait until replication has stopped."""
-    world.west.line.change(is_cut=True)
+    world.west.link.change(is_cut=True)
     cut = timedelta(seconds=1)
     wait_until(lambda: (world.copies()["postgresql/main"].lag or cut) > cut, "nothing arrives any more")
 
@@ -161,7 +161,7 @@ def test_failover_resumes_after_being_killed_at_every_step(world: World) -> None
     assert done.approved_by == "Ada"  # the first approval counts
     assert all(dict(done.reached)[store] for store in STORES)
 
-    world.west.line.change(is_cut=False)
+    world.west.link.change(is_cut=False)
     wait_until(lambda: world.look().primary == WEST, "the other region is seen as the primary")
     with world.west.postgres.connect("trading") as connection, connection.cursor() as cursor:
         cursor.execute("INSERT INTO public.orders VALUES (2)")

@@ -1,4 +1,8 @@
-"""The embedded stack: real servers, all their state in one directory, no root and no Docker needed."""
+"""The embedded stack: PostgreSQL, Redis, MongoDB and S3 servers in one directory, without root or Docker.
+
+Read `stack` first. Each server has a module that implements `service.Service`. `install/` downloads the programs,
+`scratch/` starts temporary servers for restores, and `regions/` simulates several regions on one machine.
+"""
 
 from tiering.embedded.stack import SERVICES, Stack, find_given_services
 

@@ -32,7 +32,7 @@ SUITABLE = {
     "mongod": [("MongoDB", MONGODB_VERSION_MIN)],
     "weed": [("SeaweedFS", 0)],
 }
-"""Program → the products and lowest major versions that will do, the best first."""
+"""For each program, the acceptable products and their lowest major versions, the best first."""
 
 DEBIAN_POSTGRES = Path("/usr/lib/postgresql")
 """Debian and Ubuntu keep each major version in `<this>/<N>/bin`, which is not on PATH."""

@@ -1,4 +1,4 @@
-"""Certificates by which servers of the stack know each other. They sign themselves, and are trusted by nobody else."""
+"""Self-signed certificates with which the stack's servers authenticate each other."""
 
 from __future__ import annotations
 
@@ -10,12 +10,12 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import NameOID
 
-# Whatever the clock of the machine says: what ends it is a new key, not a date.
+# Valid whatever the machine's clock shows: a certificate is retired by rotating its key.
 VALID = (datetime(2000, 1, 1, tzinfo=UTC), datetime(2999, 12, 31, tzinfo=UTC))
 
 
 def make_certificate(name: str) -> tuple[str, str]:
-    """Draw a key and certify it for this machine; return certificate and key as PEM."""
+    """Generate a certificate for localhost; return it and its private key as PEM."""
     key = ec.generate_private_key(ec.SECP256R1())
     subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, name)])
     hosts = x509.SubjectAlternativeName([x509.DNSName("localhost"), x509.IPAddress(ip_address("127.0.0.1"))])

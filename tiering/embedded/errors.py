@@ -1,4 +1,4 @@
-"""What can go wrong with the embedded stack, as the project's errors."""
+"""The errors of the embedded stack."""
 
 from __future__ import annotations
 
@@ -13,10 +13,23 @@ class StackError(PermanentError):
     """A server of the embedded stack could not be installed, started or stopped."""
 
 
+class Unavailable(StackError):
+    """The locked servers cannot be obtained for this machine; programs from PATH may be used instead."""
+
+
+class NotOnMirror(Unavailable):
+    """The channel responds, but does not have a locked file."""
+
+
 def read_log_tail(log: Path) -> str:
-    """Read the last lines of a server's log: the reason why it died is nearly always there."""
+    """Return the last lines of a server's log, which usually show why it exited."""
     try:
         lines = log.read_text(errors="replace").splitlines()
     except FileNotFoundError:
         return "(no log)"
     return "\n".join(lines[-LOG_TAIL_LINES:])
+
+
+def start_failure(name: str, cause: str, log: Path) -> StackError:
+    """Build the error for a server that did not start, with the end of its log."""
+    return StackError("start", name, f"{cause}. The end of its log:\n{read_log_tail(log)}")

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import secrets
-import socket
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
@@ -12,6 +11,7 @@ from typing import Any
 from pymongo import MongoClient
 from pymongo.errors import OperationFailure, PyMongoError
 
+from tiering.embedded.ports import is_port_open
 from tiering.embedded.processes import Command, bare_environment
 from tiering.embedded.programs import program_path
 from tiering.embedded.state import State, write_private
@@ -24,7 +24,7 @@ CACHE_GB = 1
 """A limit, not an allocation. With 0.25, one write of three 15 MB documents was rolled back to free the cache."""
 
 PARAMETERS = {
-    # The stack logs in with the key file, so not even a server without users lets anybody else in.
+    # The stack authenticates with the key file, so even a server without users needs no localhost exception.
     "enableLocalhostAuthBypass": "false",
     "diagnosticDataCollectionEnabled": "false",
     # By default a stopping server gives its clients 15 s to find another member.
@@ -37,11 +37,11 @@ Client = MongoClient[dict[str, Any]]
 
 
 class Mongo:
-    """A `mongod` that initiates a replica set of its own.
+    """A `mongod` that initiates its own replica set.
 
     Args:
-        state: of the stack that it belongs to.
-        name: of its process, its port, its log and its directory. The password is the secret "mongo" in any case.
+        state: the state of its stack.
+        name: the name of its process, port, log and directory. The password is always the secret "mongo".
     """
 
     def __init__(self, state: State, name: str = "mongo") -> None:
@@ -54,7 +54,7 @@ class Mongo:
         return self._url(self._state.secret("mongo"), database)
 
     def _url(self, password: str, database: str) -> str:
-        # Without directConnection a driver would leave for the primary's address in the replica set configuration,
+        # Without directConnection a driver would switch to the primary's address in the replica set configuration,
         # which with two regions is a port of the link between them.
         return f"mongodb://{USER}:{password}@{self.host}/{database}?authSource=admin&directConnection=true"
 
@@ -74,7 +74,7 @@ class Mongo:
         return secrets.token_hex(32)
 
     def commands(self) -> Sequence[Command]:
-        """Start `mongod`; the key file turns authentication on."""
+        """Return the command that starts `mongod`; the key file enables authentication."""
         arguments: list[str | Path] = [program_path(self._state, "mongo"), "--quiet"]
         arguments += ["--bind_ip", "127.0.0.1", "--nounixsocket"]
         arguments += ["--port", str(self._state.port(self.name)), "--dbpath", self._directory / "data"]
@@ -87,32 +87,31 @@ class Mongo:
         return [Command(self.name, arguments, log, bare_environment(self._state.directory), self._directory)]
 
     def is_listening(self) -> bool:
-        """Check the port. The driver would wait half a second after a refused connection."""
-        with socket.socket() as probe:
-            return probe.connect_ex(("127.0.0.1", self._state.port(self.name))) == 0
+        """Check the port directly: the driver would wait half a second after a refused connection."""
+        return is_port_open(self._state.port(self.name))
 
     def is_ready(self) -> bool:
-        """Check that the server serves, after bringing it one step closer to that."""
+        """Run the next setup step, if any, and return whether the server accepts requests."""
         if self.is_listening():
             with contextlib.suppress(PyMongoError), self.connect_as_member() as client:
                 return self._advance(client, client.admin.command("hello"))
         return False
 
-    def adopt(self, tell_clients: Callable[[], None]) -> None:
-        """Change the user's password. Who is connected stays so."""
+    def apply_password(self, notify_clients: Callable[[], None]) -> None:
+        """Change the user's password. Open connections are not affected."""
         with MongoClient[dict[str, Any]](self._working_url() or self.url("admin")) as client:
             client.admin.command("ping")
-            tell_clients()
+            notify_clients()
             client.admin.command("updateUser", USER, pwd=self._state.secret("mongo"))
 
     def _working_url(self) -> str | None:
-        """Find the password that the server takes: while it is being changed, that may be the former."""
+        """Return a URL whose password the server accepts; during a rotation, that may be the former one."""
         former = self._state.former_secret("mongo")
         urls = [self.url("admin"), *([] if former is None else [self._url(former, "admin")])]
-        return next((url for url in urls if _answers(url)), None)
+        return next((url for url in urls if _can_log_in(url)), None)
 
-    def settle(self) -> None:
-        """Nothing: databases and collections come into being when written to."""
+    def provision(self) -> None:
+        """Do nothing: MongoDB creates databases and collections on the first write."""
 
     def connect_as_member(self) -> Client:
         """Log in as replica set members do, with the key file: that works before there is a user."""
@@ -120,7 +119,7 @@ class Mongo:
         return _connect(f"mongodb://__system:{key}@{self.host}/?authSource=local&authMechanism=SCRAM-SHA-256")
 
     def _advance(self, client: Client, hello: dict[str, Any]) -> bool:
-        """Configure the set, get elected, create the user: whichever is next. Return whether all is done."""
+        """Run the next step: configure the set, call an election, or create the user. Return whether all are done."""
         if hello["isWritablePrimary"]:
             self._create_user(client)
             return self._working_url() is not None
@@ -156,7 +155,7 @@ def read_config(client: Client) -> dict[str, Any] | None:
 
 
 def voter_at(config: dict[str, Any], host: str) -> dict[str, Any]:
-    """Return the one voting member of a configuration, moved to another address."""
+    """Return the only voting member of a configuration, with another address."""
     return {**next(member for member in config["members"] if member["votes"]), "host": host}
 
 
@@ -184,8 +183,8 @@ def _connect(url: str) -> Client:
     return MongoClient(url, directConnection=True, serverSelectionTimeoutMS=300, connectTimeoutMS=1000)
 
 
-def _answers(url: str) -> bool:
-    """Tell whether the server is there, and takes the URL's login: the driver logs in before any command."""
+def _can_log_in(url: str) -> bool:
+    """Return whether the server responds and accepts the URL's login; the driver authenticates before any command."""
     with contextlib.suppress(PyMongoError), _connect(url) as client:
         client.admin.command("ping")
         return True

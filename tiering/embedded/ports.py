@@ -1,7 +1,7 @@
 """Choose free TCP ports on loopback, and claim them until their servers listen.
 
 A claim is a UDP socket bound to the same port number. No server of the stack uses UDP, only one socket of any user
-can have the address, and the kernel releases it when the process ends. Nothing is sent or read through it.
+can have the address, and the kernel releases it when the process exits. No data passes through it.
 """
 
 from __future__ import annotations
@@ -36,13 +36,19 @@ def keep_port(port: int) -> bool:
 def is_port_free(port: int) -> bool:
     """Return whether a server could listen on the port now."""
     with socket.socket() as sock:
-        # As servers do: otherwise a port stays "taken" for a minute after its server ended.
+        # Servers set this too; without it, a port stays unavailable for a minute after its server has exited.
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         try:
             sock.bind(("127.0.0.1", port))
         except OSError:
             return False
         return True
+
+
+def is_port_open(port: int) -> bool:
+    """Return whether a server accepts connections on the port."""
+    with socket.socket() as probe:
+        return probe.connect_ex(("127.0.0.1", port)) == 0
 
 
 def _claim(port: int) -> bool:

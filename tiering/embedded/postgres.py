@@ -1,4 +1,4 @@
-"""PostgreSQL 18 of the stack: initdb, one configuration file, databases and extensions."""
+"""The stack's PostgreSQL: initdb, one configuration file, databases and extensions."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import contextlib
 import shutil
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
+from typing import Any
 
 import psycopg2
 from psycopg2 import sql
@@ -18,10 +19,10 @@ from tiering.embedded.state import State, write_private
 
 USER = "tiering"
 PREFECT = "prefect"
-"""Prefect's database, and the role that owns it: its server does not know the password of the data."""
+"""Prefect's database and the role that owns it. The Prefect server does not get the password for the data."""
 
 REPLICAS = "tiering.replicas"
-"""A setting of our own; who reads it is stores/postgres/standby.py."""
+"""A custom setting that lists the replicas; stores/postgres/standby.py reads it."""
 
 DATABASES = ("trading", "trading_warm", PREFECT)
 EXTENSIONS = ("pg_trgm", "btree_gist")
@@ -56,8 +57,8 @@ log_line_prefix = '%m [%p] %a '
 log_lock_waits = on
 """
 
-# Tables, sequences and types that stand in the database already: the first release made them as the data's own role.
-GIVE_ALL = """\
+# The first release created Prefect's tables, sequences and types under the role `tiering`.
+REASSIGN_TO_PREFECT = """\
 DO $$ DECLARE command text; BEGIN
   FOR command IN
     SELECT format('ALTER TABLE %s OWNER TO prefect', oid::regclass) FROM pg_class
@@ -69,11 +70,11 @@ END $$"""
 
 
 class Postgres:
-    """A PostgreSQL server. Its programs refuse to run as root, so for root they run as `nobody`.
+    """A PostgreSQL server. Its programs refuse to run as root, so root runs them as `nobody`.
 
     Args:
-        state: of the stack that it belongs to.
-        name: of its process, its port, its log and the directory of its data.
+        state: the state of its stack.
+        name: the name of its process, port, log and data directory.
     """
 
     def __init__(self, state: State, name: str = "postgres") -> None:
@@ -91,41 +92,44 @@ class Postgres:
         return self._url(USER, self._state.secret("postgres"), database)
 
     def prefect_url(self) -> str:
-        """Build the URL of Prefect's own database, as its own role."""
+        """Build the URL of Prefect's database, with Prefect's role."""
         return self._url(PREFECT, self._state.secret("postgres.prefect"), PREFECT)
 
     def _url(self, user: str, password: str, database: str) -> str:
         return f"postgresql://{user}:{password}@127.0.0.1:{self._state.port(self.name)}/{database}"
 
     def prepare(self) -> None:
-        """Create the database cluster once, rewrite its configuration, clear what a crash left."""
+        """Create the database cluster if it is missing, rewrite its configuration, and clean up after a crash."""
         if not self._data.exists():
-            self._initdb()
-        self._configure()
+            self._create()
+        (self._data / "stack.conf").write_text(self._configuration())
         self._clear_stale_lock()
 
-    def _configure(self) -> None:
+    def _configuration(self) -> str:
         long = len(str(self._data)) > SOCKET_DIRECTORY_LENGTH_MAX
         sockets = "" if long else str(self._data).replace("'", "''")
-        configuration = CONFIGURATION.format(port=self._state.port(self.name), sockets=sockets)
-        (self._data / "stack.conf").write_text(configuration)
+        return CONFIGURATION.format(port=self._state.port(self.name), sockets=sockets)
 
     def commands(self) -> Sequence[Command]:
-        """Start the postmaster."""
+        """Return the command that starts the postmaster."""
         return [self._command(self.name, [self.bin / "postgres", "-D", self._data])]
 
     def is_ready(self) -> bool:
-        """Log in and ask; a server still in recovery refuses."""
+        """Return whether the server accepts connections and has finished recovery."""
         try:
-            with self.connect("postgres", seconds=3) as connection, connection.cursor() as cursor:
-                cursor.execute("SELECT NOT pg_is_in_recovery()")
-                return bool(cursor.fetchall()[0][0])
+            return not self.is_in_recovery(seconds=3)
         except psycopg2.OperationalError:
             return False
 
-    def settle(self) -> None:
-        """Create extensions (in template1, so that every database made later has them) and databases."""
-        self._create_extensions("template1")
+    def is_in_recovery(self, seconds: int = 30) -> bool:
+        """Return whether the server is replaying WAL, as a standby or after a crash; `seconds` limits the login."""
+        return bool(self.query("SELECT pg_is_in_recovery()", seconds=seconds)[0][0])
+
+    def provision(self) -> None:
+        """Create the extensions (in template1, so that every new database has them), the databases and the roles."""
+        with self.connect("template1") as connection, connection.cursor() as cursor:
+            for name in EXTENSIONS:
+                cursor.execute(sql.SQL("CREATE EXTENSION IF NOT EXISTS {}").format(sql.Identifier(name)))
         with self.connect("postgres") as connection, connection.cursor() as cursor:
             cursor.execute("SELECT datname FROM pg_database")
             present = {name for (name,) in cursor.fetchall()}
@@ -139,20 +143,26 @@ class Postgres:
             _set_password(connection, PREFECT, self._state.secret("postgres.prefect"))
             cursor.execute(sql.SQL("ALTER DATABASE {} OWNER TO {}").format(role, role))
         with self.connect(PREFECT) as connection, connection.cursor() as cursor:
-            cursor.execute(GIVE_ALL)
+            cursor.execute(REASSIGN_TO_PREFECT)
 
-    def adopt(self, tell_clients: Callable[[], None]) -> None:
-        """Change the password of the data's role. Who is connected stays so."""
+    def apply_password(self, notify_clients: Callable[[], None]) -> None:
+        """Change the password of the role that owns the data. Open connections are not affected."""
         with self.connect("postgres") as connection:
-            _set_password(connection, USER, self._state.secret("postgres"), tell_clients)
+            _set_password(connection, USER, self._state.secret("postgres"), notify_clients)
 
-    def blames_leftovers(self) -> bool:
-        """Say whether the server ended only because children of its killed predecessor had not gone yet."""
+    def found_old_shared_memory(self) -> bool:
+        """Return whether startup failed only because backends of a killed postmaster had not exited yet."""
         return "pre-existing shared memory block" in read_log_tail(self._log)
+
+    def query(self, statement: str, *parameters: object, seconds: int = 30) -> list[tuple[Any, ...]]:
+        """Run a query on a new connection to the database `postgres`, and return its rows."""
+        with self.connect("postgres", seconds) as connection, connection.cursor() as cursor:
+            cursor.execute(statement, parameters)
+            return cursor.fetchall()
 
     @contextlib.contextmanager
     def connect(self, database: str, seconds: int = 30) -> Iterator[psycopg2.extensions.connection]:
-        """Open a connection in autocommit, and close it after use."""
+        """Open an autocommit connection for the block. During a rotation, the former password is tried too."""
         try:
             connection = psycopg2.connect(self.url(database), connect_timeout=seconds)
         except psycopg2.OperationalError as exc:
@@ -166,24 +176,16 @@ class Postgres:
         finally:
             connection.close()
 
-    def _initdb(self) -> None:
-        """Build the cluster beside its place and move it there: a crash half way leaves nothing half made."""
+    def _create(self) -> None:
+        """Run initdb in a temporary directory and rename it, so that a crash leaves no partial cluster."""
         new = self._data.with_name("postgres.new")
         shutil.rmtree(new, ignore_errors=True)
         new.mkdir(mode=0o700)
         password = self._data.with_name("postgres.pw")
         write_private(password, self._state.secret("postgres"))
         give_away([new, password])
-        options: list[str | Path] = [
-            "--username",
-            USER,
-            "--pwfile",
-            password,
-            "--auth",
-            "scram-sha-256",
-            "--encoding",
-            "UTF8",
-        ]
+        options: list[str | Path] = ["--username", USER, "--pwfile", password, "--auth", "scram-sha-256"]
+        options += ["--encoding", "UTF8"]
         options += ["--locale-provider", "builtin", "--builtin-locale", "C.UTF-8", "--locale", "C", "--data-checksums"]
         try:
             run_tool(self._command("initdb", [self.bin / "initdb", "-D", new, *options]))
@@ -193,32 +195,26 @@ class Postgres:
             file.write("include 'stack.conf'\n")
         new.rename(self._data)
 
-    def name_replicas(self, ports: Mapping[str, int]) -> None:
-        """Tell readers, through a setting of the server, which replicas there are."""
+    def publish_replicas(self, ports: Mapping[str, int]) -> None:
+        """List the replicas in a server setting, where readers discover them."""
         file = self._data / "stack.conf"
         kept = [line for line in file.read_text().splitlines() if not line.startswith(REPLICAS)]
         listed = " ".join(f"{name}:{port}" for name, port in ports.items())
         text = "\n".join([*kept, *([f"{REPLICAS} = '{listed}'"] if listed else [])]) + "\n"
         if text != file.read_text():
             file.write_text(text)
-            with self.connect("postgres") as connection, connection.cursor() as cursor:
-                cursor.execute("SELECT pg_reload_conf()")
-
-    def _create_extensions(self, database: str) -> None:
-        with self.connect(database) as connection, connection.cursor() as cursor:
-            for name in EXTENSIONS:
-                cursor.execute(sql.SQL("CREATE EXTENSION IF NOT EXISTS {}").format(sql.Identifier(name)))
+            self.query("SELECT pg_reload_conf()")
 
     def _clear_stale_lock(self) -> None:
-        """Remove postmaster.pid when its pid now belongs to another program: PostgreSQL would believe it."""
+        """Remove postmaster.pid if another program now has its pid; PostgreSQL would refuse to start."""
         lock = self._data / "postmaster.pid"
         with contextlib.suppress(FileNotFoundError, ValueError):
             # A server in single-user mode writes its pid negated.
             if not may_serve(abs(int(lock.read_text().partition("\n")[0])), self._data):
                 lock.unlink()
 
-    def _command(self, name: str, arguments: Sequence[str | Path]) -> Command:
-        environment = bare_environment(self._state.directory)
+    def _command(self, name: str, arguments: Sequence[str | Path], **variables: str) -> Command:
+        environment = bare_environment(self._state.directory) | variables
         return Command(name, arguments, self._log, environment, self._state.directory, unprivileged=True)
 
 

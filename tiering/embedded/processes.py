@@ -1,4 +1,4 @@
-"""Start, recognise and end server processes. A process is its pid and its start: pids are used again."""
+"""Start, identify and stop server processes. Pids are reused, so a process is identified by pid and start time."""
 
 from __future__ import annotations
 
@@ -17,23 +17,23 @@ from typing import Any
 
 import psutil
 
-from tiering.embedded.errors import StackError, read_log_tail
-from tiering.embedded.progress import Progress, list_family, read_stat
+from tiering.embedded.errors import StackError, start_failure
+from tiering.embedded.progress import Progress, list_process_tree, read_stat
 
 NOBODY = 65534
 _GATE = ("/bin/sh", "-c", 'read -r line && exec "$@" </dev/null', "sh")
-"""Becomes the program, with the same pid, when it reads a line; exits when its input is closed without one."""
+"""Executes the program, under the same pid, when it reads a line; exits if its input is closed first."""
 
-# Children of this very process: they stay zombies, and would look alive, until polled.
+# Our own children remain zombies, and would appear to be alive, until they are polled.
 _children: dict[int, subprocess.Popen[bytes]] = {}
 
 _limiting = threading.Lock()
-"""Limits are of the whole process, and servers are started from several threads."""
+"""Resource limits apply to the whole process, and servers are started from several threads."""
 
 
 @dataclass(frozen=True)
 class Process:
-    """The identity of a process: `started` (see `read_start`) tells it from a later one with the same pid."""
+    """The identity of a process: `started` (see `read_start`) distinguishes it from a later one with the same pid."""
 
     pid: int
     started: str
@@ -41,7 +41,7 @@ class Process:
 
 @dataclass(frozen=True)
 class Command:
-    """What to run and how: arguments never carry a secret, since everybody can read them with ps."""
+    """A program to run. The arguments must not contain secrets, because `ps` shows them to all users."""
 
     name: str
     arguments: Sequence[str | Path]
@@ -52,37 +52,35 @@ class Command:
 
 
 def inherited_environment() -> dict[str, str]:
-    """Copy the environment for a child. The one place here that reads it; nothing is looked up in the copy.
+    """Copy this process's environment for a child.
 
-    Why: what a user sets (TIERING_*, proxies, locale) must reach the flows, which are children of the Prefect worker.
+    The user's variables (TIERING_*, proxies, locale) must reach the flow runs, which inherit the Prefect worker's.
     """
     return dict(os.environ)
 
 
 def bare_environment(home: Path) -> dict[str, str]:
-    """Build a server's environment from nothing, so that no PGHOST or AWS_PROFILE of the user reaches it."""
+    """Build a minimal environment for a server, so that the user's PGHOST or AWS_PROFILE cannot affect it."""
     # PostgreSQL on macOS needs a valid locale to start, and C.UTF-8 exists there only since version 15.
     locale = "en_US.UTF-8" if sys.platform == "darwin" else "C.UTF-8"
     return {"PATH": os.defpath, "HOME": str(home), "LC_ALL": locale, "TZ": "UTC"}
 
 
 def spawn(command: Command, record: Callable[[Process], None] | None = None) -> Process:
-    """Start a server in a session of its own (the terminal's Ctrl-C must not reach it), output into its log.
+    """Start a server in a new session, out of reach of the terminal's Ctrl-C, and append its output to its log.
 
     With `record`, the program runs only after that call has returned. If we are killed before, it does not run at all,
     so no server holds a data directory without being recorded.
     """
-    arguments, identity = _drop_root(command) if command.unprivileged else (list(command.arguments), {})
-    with command.log.open("ab") as log, _no_cores():
+    arguments, options = _popen_arguments(command)
+    with command.log.open("ab") as log, _no_core_dumps():
         child = subprocess.Popen(
-            [*(_GATE if record else ()), *(str(argument) for argument in arguments)],
+            [*(_GATE if record else ()), *arguments],
             stdin=subprocess.PIPE if record else subprocess.DEVNULL,
             stdout=log,
             stderr=log,
-            env=dict(command.environment),
-            cwd=command.directory,
             start_new_session=True,
-            **identity,
+            **options,
         )
     _children[child.pid] = child
     process = Process(child.pid, read_start(child.pid) or "ended at once")
@@ -94,10 +92,10 @@ def spawn(command: Command, record: Callable[[Process], None] | None = None) -> 
 
 
 @contextlib.contextmanager
-def _no_cores() -> Iterator[None]:
-    """Let what is started meanwhile write no memory to a file when it falls: passwords are in there.
+def _no_core_dumps() -> Iterator[None]:
+    """Disable core dumps, which would contain passwords, for the processes that are started in the block.
 
-    To Linux a limit of one byte says so for files and for programs that collect cores; a limit of none, only for files.
+    On Linux, a limit of one byte also disables dumps that are piped to a program; a limit of zero does not.
     """
     with _limiting:
         soft, hard = resource.getrlimit(resource.RLIMIT_CORE)
@@ -109,22 +107,13 @@ def _no_cores() -> Iterator[None]:
 
 
 def run_tool(command: Command) -> str:
-    """Run a short helper program to its end; return what it printed.
+    """Run a short-lived program and return its standard output.
 
     Raises:
-        StackError: it failed; its output is in the message.
+        StackError: it failed; the message includes its output.
     """
-    arguments, identity = _drop_root(command) if command.unprivileged else (list(command.arguments), {})
-    done = subprocess.run(
-        [str(argument) for argument in arguments],
-        stdin=subprocess.DEVNULL,
-        capture_output=True,
-        text=True,
-        env=dict(command.environment),
-        cwd=command.directory,
-        check=False,
-        **identity,
-    )
+    arguments, options = _popen_arguments(command)
+    done = subprocess.run(arguments, stdin=subprocess.DEVNULL, capture_output=True, text=True, check=False, **options)
     if done.returncode != 0:
         raise StackError("run", command.name, (done.stderr or done.stdout).strip() or f"exit code {done.returncode}")
     return str(done.stdout)
@@ -140,7 +129,7 @@ def read_start(pid: int) -> str | None:
         del _children[pid]
         return None
     started, is_zombie = _inspect_linux(pid) if sys.platform == "linux" else inspect_portably(pid)
-    # A killed process is a zombie while its other threads still close its sockets; of a child, poll() knows the end.
+    # A killed process is a zombie while its other threads still close its sockets; for a child, poll() is exact.
     return None if is_zombie and child is None else started
 
 
@@ -168,47 +157,49 @@ def inspect_portably(pid: int) -> tuple[str | None, bool]:
 
 
 def is_running(process: Process | None) -> bool:
-    """Say whether this very process lives: the pid exists and began when ours did."""
+    """Return whether the process is alive: its pid exists and has the recorded start time."""
     return process is not None and read_start(process.pid) == process.started
 
 
 def wait_ready(name: str, process: Process, log: Path, is_ready: Callable[[], bool]) -> None:
-    """Ask again and again until a server serves.
+    """Poll until a server is ready.
 
     Raises:
-        StackError: it ended, or nothing moves any more; the end of its log is in the message.
+        StackError: it exited or stalled; the message includes the end of its log.
     """
     progress = Progress(lambda: [process.pid])
     while not is_ready():
-        if cause := progress.stalled() if is_running(process) else "it ended":
-            raise StackError("start", name, f"{cause}. Its log says:\n{read_log_tail(log)}")
+        if cause := progress.stalled() if is_running(process) else "the process exited":
+            raise start_failure(name, cause, log)
         progress.pause()
 
 
 def wait_ended(process: Process, grace_seconds: float) -> bool:
-    """Wait until the process has ended; False when it stands still for so long, or works twice as long at its end."""
+    """Wait for a process to exit; return False if it is idle for `grace_seconds` or uses twice that in CPU time."""
     progress = Progress(lambda: [process.pid], idle_seconds_max=grace_seconds, work_seconds_max=2 * grace_seconds)
-    while is_running(process):
-        if progress.stalled():
-            return False
-        progress.pause()
-    return True
+    return not progress.wait(lambda: not is_running(process))
 
 
 def stop(process: Process, how: signal.Signals, grace_seconds: float) -> None:
-    """End a process: ask, wait, then force it."""
+    """Send a process a signal, and kill it if it does not exit within the grace period."""
     for number, seconds in ((how, grace_seconds), (signal.SIGKILL, 10.0)):
         if is_running(process):
-            with contextlib.suppress(ProcessLookupError):
-                os.kill(process.pid, number)
+            send_signal(process, number)
         if wait_ended(process, seconds):
             return
-    raise StackError("stop", f"pid {process.pid}", "still there after SIGKILL", "Look at it with ps; is it in state D?")
+    hint = "Check with ps whether it is in uninterruptible sleep (state D)."
+    raise StackError("stop", f"pid {process.pid}", "it is still running after SIGKILL", hint)
+
+
+def send_signal(process: Process, number: signal.Signals) -> None:
+    """Send a signal to a process, unless it has exited."""
+    with contextlib.suppress(ProcessLookupError):
+        os.kill(process.pid, number)
 
 
 def is_listening(process: Process, port: int) -> bool:
-    """Tell whether it is this process, or a child of it, that listens on a TCP port, and not a stranger."""
-    for member in list_family(process.pid):
+    """Return whether this process or one of its descendants listens on a TCP port."""
+    for member in list_process_tree(process.pid):
         with contextlib.suppress(psutil.Error):
             sockets = member.net_connections("tcp4")
             if any(one.status == psutil.CONN_LISTEN and one.laddr.port == port for one in sockets):
@@ -242,44 +233,42 @@ def may_serve(pid: int, data: Path) -> bool:
 
 
 def find_descendants(pid: int) -> list[Process]:
-    """Find children, their children and so on: what SIGKILL of the parent alone would leave behind."""
-    descendants = [child.pid for child in list_family(pid)[1:]]
+    """List the descendants of a process, which would survive a SIGKILL of that process alone."""
+    descendants = [child.pid for child in list_process_tree(pid)[1:]]
     return [Process(child, started) for child in descendants if (started := read_start(child)) is not None]
 
 
-def _drop_root(command: Command) -> tuple[list[str | Path], dict[str, Any]]:
-    """Make root run a command as `nobody`; anybody else runs it as himself.
+def _popen_arguments(command: Command) -> tuple[list[str], dict[str, Any]]:
+    """Return the arguments and the options for `subprocess`. Root runs an unprivileged command as `nobody`.
 
-    Why two ways: below a directory closed to others (root's home is), `nobody` could not even reach the program;
-    setpriv then lends him the right to pass closed directories, and nothing else of root.
+    Below a private directory, such as root's home, `nobody` cannot reach the program. setpriv then grants it
+    CAP_DAC_OVERRIDE and no other capability.
     """
-    if os.geteuid() != 0:
-        return list(command.arguments), {}
-    identity = {"user": NOBODY, "group": NOBODY, "extra_groups": []}
-    needed = [Path(command.arguments[0]), *([command.directory] if command.directory else [])]
+    arguments = [str(argument) for argument in command.arguments]
+    options: dict[str, Any] = {"env": dict(command.environment), "cwd": command.directory}
+    if not command.unprivileged or os.geteuid() != 0:
+        return arguments, options
+    needed = [Path(arguments[0]), *([command.directory] if command.directory else [])]
     if all(is_open_to_all(path) for path in needed):
-        return list(command.arguments), identity
+        return arguments, options | {"user": NOBODY, "group": NOBODY, "extra_groups": []}
     setpriv = shutil.which("setpriv", path=os.defpath)
     if setpriv is None:
-        raise StackError(
-            "start",
-            command.name,
-            f"as root it must run as nobody, who cannot enter {needed[0].parent}",
-            "Install setpriv (util-linux), run as a normal user, or clone the project where everybody can read.",
-        )
-    lend = [f"--reuid={NOBODY}", f"--regid={NOBODY}", "--clear-groups"]
-    # PostgreSQL's programs look for each other with access(2), which forgets lent rights but for this bit.
-    lend += ["--inh-caps=+dac_override", "--ambient-caps=+dac_override", "--securebits=+no_setuid_fixup"]
-    return [setpriv, *lend, "--", *command.arguments], {}
+        cause = f"root must run it as the user nobody, who cannot access {needed[0].parent}"
+        hint = "Install setpriv (util-linux), run as a normal user, or move the project to a world-readable directory."
+        raise StackError("start", command.name, cause, hint)
+    flags = [f"--reuid={NOBODY}", f"--regid={NOBODY}", "--clear-groups"]
+    # PostgreSQL's programs find each other with access(2), which ignores capabilities unless this securebit is set.
+    flags += ["--inh-caps=+dac_override", "--ambient-caps=+dac_override", "--securebits=+no_setuid_fixup"]
+    return [setpriv, *flags, "--", *arguments], options
 
 
 def is_open_to_all(path: Path) -> bool:
-    """Say whether every directory above the path lets everybody through."""
+    """Return whether all users may traverse every directory above the path."""
     return all(parent.stat().st_mode & 0o001 for parent in path.resolve().parents)
 
 
 def give_away(paths: Iterable[Path]) -> None:
-    """Hand files to the user that unprivileged servers run as (needed, and possible, only for root)."""
+    """Make `nobody`, who runs the unprivileged servers, the owner of the files. Does nothing unless we are root."""
     if os.geteuid() == 0:
         for path in paths:
             os.chown(path, NOBODY, NOBODY)

@@ -1,8 +1,8 @@
 """Choose the server program of each data directory, and record it in stack.json.
 
-A directory stays with the kind of program that wrote it. The locked servers follow the lock as long as they can open
-the data; a program from PATH is taken only for new data, where the locked servers cannot be had or
-TIERING_SERVERS_PREFER_PATH asks for it.
+A directory stays with the kind of program that wrote it. The locked servers are upgraded with the lock as long as
+they can open the data. A program from PATH is used only for new data, if the locked servers are unavailable or
+TIERING_SERVERS_PREFER_PATH is set.
 """
 
 from __future__ import annotations
@@ -13,8 +13,8 @@ from collections.abc import Callable
 from pathlib import Path
 
 from tiering.embedded import binaries
-from tiering.embedded.errors import StackError
-from tiering.embedded.install import Unavailable, find_installed, install
+from tiering.embedded.errors import StackError, Unavailable
+from tiering.embedded.install import find_installed, install
 from tiering.embedded.install.conda import pip_command
 from tiering.embedded.state import Origin, Program, State
 from tiering.embedded.writers import detect_writer
@@ -36,11 +36,11 @@ def choose_program(
     """Choose the program that runs a service from now on. Changes nothing in the stack.
 
     Args:
-        state: of the stack.
+        state: the state of the stack.
         service: one of EXECUTABLES.
         report: receives the progress of a download.
         may_download: install the locked servers if they are needed and missing.
-        home: of the primary region, whose programs a new replica region takes.
+        home: the state of the primary region, whose programs a new replica region uses.
 
     Raises:
         StackError: no available program can open the data.
@@ -49,7 +49,7 @@ def choose_program(
     if writer is None and home is not None:
         writer = home.program(service)
     if writer and writer.origin is Origin.PATH and os.access(writer.path, os.X_OK):
-        return _demand_compatible(state, service, writer, _describe(Path(writer.path), Origin.PATH))
+        return _require_compatible(state, service, writer, _describe(Path(writer.path), Origin.PATH))
     is_path_preferred = writer is None and service != "s3" and load_server_settings().servers_prefer_path
     if is_path_preferred and (preferred := binaries.find_on_system(EXECUTABLES[service])):
         return _describe(preferred, Origin.PATH)
@@ -71,7 +71,7 @@ def choose_program(
     earlier = found or (writer.path if os.access(writer.path, os.X_OK) else None)
     if earlier:
         chosen = _describe(Path(earlier), Origin.PATH if found else writer.origin)
-    return _demand_compatible(state, service, writer, chosen)
+    return _require_compatible(state, service, writer, chosen)
 
 
 def can_open(program: Program, writer: Program) -> bool:
@@ -120,7 +120,7 @@ def _describe(path: Path, origin: Origin) -> Program:
     return Program(*binaries.read_version(path), str(path.absolute()), origin)
 
 
-def _demand_compatible(state: State, service: str, writer: Program, chosen: Program) -> Program:
+def _require_compatible(state: State, service: str, writer: Program, chosen: Program) -> Program:
     if can_open(chosen, writer):
         return chosen
     cause = f"its data was written by {writer}, and {chosen} at {chosen.path} cannot open it"

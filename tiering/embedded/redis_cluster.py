@@ -1,6 +1,6 @@
-"""The Redis Cluster of the stack: three masters or more with a replica each, as a cache (LRU) that survives restarts.
+"""The stack's Redis Cluster: a persistent LRU cache with three or more masters, each with one replica.
 
-Does not: share out slots among masters that were added (scaling/redis.py).
+Added masters have no slots until the package `scaling` assigns them some.
 """
 
 from __future__ import annotations
@@ -12,6 +12,7 @@ import time
 from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
+from typing import Any
 
 from redis import Redis
 from redis.backoff import NoBackoff
@@ -28,13 +29,13 @@ from tiering.stores.redis.topology import Node, cluster_nodes
 
 MASTERS = 3
 NODES = 2 * MASTERS
-AGAIN_SECONDS = 4.0
-"""Longer than the node timeout, after which an introduction that was not answered is forgotten."""
+MEET_AGAIN_SECONDS = 4.0
+"""Longer than the node timeout, after which Redis abandons an unanswered CLUSTER MEET."""
 
 QUIET_SECONDS, QUIET_SECONDS_MAX = 1.0, 30.0
-"""A node that goes away is not asked for so long; one that somebody goes on asking ends all the same."""
+"""A node is removed once it has had no requests for the first period, and at the latest after the second."""
 
-# The password stands in a file of mode 0600, not on the command line.
+# The password is in a file of mode 0600, not on the command line.
 CONFIGURATION = """\
 bind 127.0.0.1
 port {port}
@@ -58,14 +59,14 @@ daemonize no
 
 
 PASSIVE = "cluster-replica-no-failover yes\ncluster-allow-reads-when-down yes\ncluster-migration-barrier 99\n"
-"""Never elected, readable when all masters are lost, and each stays with its own master."""
+"""A passive node is never promoted automatically, serves reads when all masters are down, and keeps its master."""
 
 
 class RedisCluster:
-    """Redis-server processes that form one cluster; nodes 1 to 3 begin as masters, 4 to 6 as their replicas.
+    """The redis-server processes of one cluster. Nodes 1 to 3 start as masters, and 4 to 6 as their replicas.
 
-    Of those that were added, 7 begins as a master and 8 as its replica, and so on. `is_passive`: another region has the
-    masters, and none of these takes over by itself.
+    Added nodes come in pairs: 7 starts as a master and 8 as its replica, and so on. With `is_passive`, another region
+    has the masters, and these nodes do not fail over automatically.
     """
 
     name = "redis"
@@ -75,22 +76,22 @@ class RedisCluster:
 
     @property
     def pairs(self) -> int:
-        """How many masters there are to be, each with a replica."""
+        """The configured number of master-replica pairs."""
         file = self._state.directory / "redis" / "pairs"
         return int(file.read_text()) if file.exists() else MASTERS
 
     def set_pairs(self, count: int) -> None:
-        """Have another number of pairs: at the next `settle` those that are new join, and the others are forgotten."""
+        """Configure the number of pairs. The next `provision` adds the new nodes and forgets the removed ones."""
         write_private(self._state.directory / "redis" / "pairs", f"{count}\n")
 
     def newest(self, pairs: int) -> list[str]:
-        """Name the nodes of the pairs that were added last."""
+        """Return the nodes of the most recently added pairs."""
         return self._nodes[-2 * pairs :]
 
-    def part(self, pairs: int) -> tuple[int, ...]:
-        """Prepare the pairs that were added last for going away; return their ports.
+    def prepare_removal(self, pairs: int) -> tuple[int, ...]:
+        """Disable replica migration on the most recently added pairs, and return their ports.
 
-        Once they have no slots, these nodes would else follow other masters, and copy all that those have.
+        Once they have no slots, these nodes would otherwise become replicas of other masters and run a full sync.
         """
         name = "cluster-allow-replica-migration"
         for node in self.newest(pairs):
@@ -99,22 +100,18 @@ class RedisCluster:
                     connection.config_set(name, "no")
         return tuple(self._state.port(node) for node in self.newest(pairs))
 
-    def wait_unasked(self, pairs: int) -> None:
-        """Wait until nobody asks the pairs that were added last for keys, which others have by now.
+    def wait_drained(self, pairs: int) -> None:
+        """Wait until clients no longer send requests to the most recently added pairs, which have no slots.
 
-        Whoever asks is told so, and learns from it: what is under way when a node ends would fail.
+        Clients update their slot maps on MOVED replies. A request that is in flight when a node stops would fail.
         """
         began = quiet_since = time.monotonic()
         before: list[object] = []
         while (now := time.monotonic()) - quiet_since < QUIET_SECONDS and now - began < QUIET_SECONDS_MAX:
-            asked = [self._redirections(node) for node in self.newest(pairs)]
-            if asked != before:
-                before, quiet_since = asked, now
+            counts = [self._info(node, "errorstats").get("errorstat_MOVED") for node in self.newest(pairs)]
+            if counts != before:
+                before, quiet_since = counts, now
             time.sleep(QUIET_SECONDS / 10)
-
-    def _redirections(self, node: str) -> object:
-        with self.connect(node) as connection:
-            return connection.info("errorstats").get("errorstat_MOVED")
 
     @property
     def _nodes(self) -> list[str]:
@@ -131,23 +128,20 @@ class RedisCluster:
         return f"redis://:{self._state.secret('redis')}@127.0.0.1:{self._state.port(self._nodes[0])}/0"
 
     def connect(self, node: str) -> Redis:
-        """Open a plain connection to one node, e.g. "redis-2"; nothing is sent twice, as not all may be."""
-        client, former = self._connect(node, self._state.secret("redis")), self._state.former_secret("redis")
-        if former is not None:  # it is being changed
+        """Connect to one node, such as "redis-2". During a rotation, the former password is tried too."""
+        port = self._state.port(node)
+        client, former = connect_node(port, self._state.secret("redis")), self._state.former_secret("redis")
+        if former is not None:
             try:
                 client.ping()
             except AuthenticationError:
-                return self._connect(node, former)
+                return connect_node(port, former)
         return client
 
-    def _connect(self, node: str, password: str) -> Redis:
-        port, once = self._state.port(node), Retry(NoBackoff(), 0)
-        return Redis(port=port, password=password, socket_timeout=10, retry=once, decode_responses=True)
-
     def prepare(self) -> None:
-        """Write every node's configuration; with new ports, bring the nodes' own memory of each other in line."""
+        """Write every node's configuration, and update the ports in nodes.conf if they have changed."""
         self._write_configurations()
-        self._forget_old_ports()
+        self._update_known_ports()
 
     def _write_configurations(self) -> None:
         for node in self._nodes:
@@ -158,7 +152,7 @@ class RedisCluster:
             write_private(directory / "redis.conf", text + PASSIVE * self.is_passive)
 
     def commands(self) -> Sequence[Command]:
-        """Start six servers."""
+        """Return the commands that start the nodes."""
         server, environment = program_path(self._state, "redis"), bare_environment(self._state.directory)
         logs = self._state.directory / "logs"
         return [
@@ -167,13 +161,13 @@ class RedisCluster:
         ]
 
     def is_ready(self) -> bool:
-        """Ask every node, not only one."""
+        """Return whether every node responds to PING."""
         try:
             return all(self._call(node, "PING") for node in self._nodes)
         except RedisError:
             return False
 
-    def adopt(self, tell_clients: Callable[[], None]) -> None:
+    def apply_password(self, notify_clients: Callable[[], None]) -> None:
         """Change the password of every node; both are valid while clients are notified. Connections stay open."""
         self._write_configurations()
         password, nodes = self._state.secret("redis"), [self.connect(node) for node in self._nodes]
@@ -181,16 +175,16 @@ class RedisCluster:
             node.execute_command("ACL", "SETUSER", "default", f">{password}")  # type: ignore[no-untyped-call]
         for node in nodes:
             node.config_set("masterauth", password)
-        tell_clients()
+        notify_clients()
         for node in nodes:
             node.config_set("requirepass", password)
             node.close()
 
-    def settle(self) -> None:
-        """Form the cluster the first time; always wait until every node says that it works.
+    def provision(self) -> None:
+        """Create the cluster if necessary, apply changes of membership, and wait until every node is healthy.
 
         Raises:
-            StackError: the nodes did not agree in time.
+            StackError: the nodes did not converge.
         """
         formed = self._state.directory / "redis" / "formed"
         if not formed.exists():
@@ -199,15 +193,15 @@ class RedisCluster:
         if len(self._nodes) > NODES:
             self._join()
         self._forget_removed()
-        self._wait("join", self._is_settled)
+        self._wait("join", self._is_healthy)
 
     def _form(self) -> None:
-        """Make one cluster of six nodes, whatever a crash in here left of it (a cache: nothing to lose)."""
+        """Create a cluster of six nodes. They are reset first, in case an earlier attempt crashed; it is a cache."""
         first = self._nodes[:NODES]
         for number, node in enumerate(first, start=1):
             self._call(node, "FLUSHALL")
             self._call(node, "CLUSTER", "RESET", "HARD")
-            # An epoch of its own for each saves the seconds in which masters sort out a collision.
+            # Distinct epochs save the seconds that masters need to resolve an epoch collision.
             self._call(node, "CLUSTER", "SET-CONFIG-EPOCH", number)
         self._introduce(first[1:])
         self._wait_all_know(first)
@@ -218,15 +212,15 @@ class RedisCluster:
             self._call(replica, "CLUSTER", "REPLICATE", str(self._call(node, "CLUSTER", "MYID")))
 
     def _join(self) -> None:
-        """Take those in that were added and do not belong to it yet."""
-        self._introduce([node for node in self._nodes[NODES:] if int(self._info(node)["cluster_known_nodes"]) == 1])
+        """Add the new pairs to the cluster."""
+        self._introduce([node for node in self._nodes[NODES:] if self._known_count(node) == 1])
         self._wait_all_know(self._nodes)
         for master, replica in zip(self._nodes[NODES::2], self._nodes[NODES + 1 :: 2], strict=True):
-            # One that took over from the other is a master, too, and the other then a replica.
-            if all(self._role(node) == "master" for node in (master, replica)):
+            # After a failover the roles in a pair are swapped; only two masters need setting up.
+            if all(self._info(node, "replication")["role"] == "master" for node in (master, replica)):
                 self._call(replica, "CLUSTER", "REPLICATE", str(self._call(master, "CLUSTER", "MYID")))
-        # Who takes a replica for a master without slots would have it given some.
-        self._wait("follow", lambda node: self._masters_seen(node) <= self.pairs)
+        # A replica that a node still sees as an empty master could be assigned slots.
+        self._wait("replicate", lambda node: self._masters_seen(node) <= self.pairs)
 
     def _known_nodes(self, node: str) -> list[Node]:
         with self.connect(node) as connection:
@@ -236,7 +230,7 @@ class RedisCluster:
         return sum("master" in peer.flags and "fail" not in peer.flags for peer in self._known_nodes(node))
 
     def _forget_removed(self) -> None:
-        """Have every node forget those that were taken away; while one knows them, it would tell the others again."""
+        """Send CLUSTER FORGET for the removed nodes to every node; one that still knew them would gossip them back."""
         numbers = itertools.count(2 * self.pairs + 1)
         removed = list(itertools.takewhile(lambda node: self._state.known_port(node), (f"redis-{n}" for n in numbers)))
         ports = {self._state.known_port(node) for node in removed}
@@ -249,32 +243,26 @@ class RedisCluster:
         self._state.drop_ports(*(f"{node}{kind}" for node in removed for kind in ("", ".bus")))
 
     def _wait_all_know(self, nodes: Sequence[str]) -> None:
-        """Wait until each has heard of all the others."""
-        self._wait(
-            "meet",
-            lambda node: int(self._info(node)["cluster_known_nodes"]) >= len(nodes),
-            partial(self._introduce, nodes[1:]),
-            nodes,
-        )
+        """Wait until each of the nodes knows all the others."""
+        meet_again = partial(self._introduce, nodes[1:])
+        self._wait("meet", lambda node: self._known_count(node) >= len(nodes), meet_again, nodes)
 
     def _introduce(self, nodes: Sequence[str]) -> None:
-        """Tell the first node of others; may be done again."""
+        """Send the first node a CLUSTER MEET for each of these nodes. Idempotent."""
         for node in nodes:
             port, bus = self._state.port(node), self._state.port(f"{node}.bus")
             self._call(self._nodes[0], "CLUSTER", "MEET", "127.0.0.1", port, bus)
 
-    def _is_settled(self, node: str) -> bool:
-        info = self._info(node)
+    def _is_healthy(self, node: str) -> bool:
         with self.connect(node) as connection:
-            role = connection.info("replication")
-        linked = role["role"] == "master" or role["master_link_status"] == "up"
+            info = cluster_info(connection)
         whole = info["cluster_state"] == "ok" and int(info["cluster_slots_ok"]) == SLOTS
         masters = int(info["cluster_size"]) >= MASTERS and int(info["cluster_known_nodes"]) >= len(self._nodes)
-        return linked and whole and masters
+        return whole and masters and self._is_master_or_linked(node)
 
-    def _role(self, node: str) -> str:
-        with self.connect(node) as connection:
-            return str(connection.info("replication")["role"])
+    def _is_master_or_linked(self, node: str) -> bool:
+        replication = self._info(node, "replication")
+        return bool(replication["role"] == "master" or replication["master_link_status"] == "up")
 
     def _wait(
         self,
@@ -283,12 +271,12 @@ class RedisCluster:
         again: Callable[[], None] = lambda: None,
         nodes: Sequence[str] | None = None,
     ) -> None:
-        """Wait until the test is true of every node; do `again` now and then what Redis forgets when it is held up."""
-        progress = Progress(self._pids)
+        """Wait until `test` holds for every node. `again` periodically repeats commands that Redis may abandon."""
+        progress = Progress(partial(self._state.pids, self._nodes))
         done_at = time.monotonic()
         while True:
             try:
-                if time.monotonic() - done_at > AGAIN_SECONDS:
+                if time.monotonic() - done_at > MEET_AGAIN_SECONDS:
                     again()
                     done_at = time.monotonic()
                 waiting = [node for node in nodes or self._nodes if not test(node)]
@@ -297,21 +285,23 @@ class RedisCluster:
             if not waiting:
                 return
             if cause := progress.stalled():
-                raise StackError(what, "redis", f"{cause}, and these are not there yet: {waiting}")
+                raise StackError(what, "redis", f"{cause}, still waiting for {', '.join(waiting)}")
             progress.pause()
 
-    def _pids(self) -> list[int]:
-        return [process.pid for process in map(self._state.process, self._nodes) if process is not None]
+    def _known_count(self, node: str) -> int:
+        with self.connect(node) as connection:
+            return int(cluster_info(connection)["cluster_known_nodes"])
 
-    def _info(self, node: str) -> dict[str, str]:
-        return dict(line.split(":", 1) for line in str(self._call(node, "CLUSTER", "INFO")).split())
+    def _info(self, node: str, section: str) -> dict[str, Any]:
+        with self.connect(node) as connection:
+            return dict(connection.info(section))
 
     def _call(self, node: str, *words: str | int) -> object:
         with self.connect(node) as connection:
             return connection.execute_command(*words)
 
-    def _forget_old_ports(self) -> None:
-        """Put today's ports where the nodes remember each other by earlier ones."""
+    def _update_known_ports(self) -> None:
+        """Replace the nodes' earlier ports with the current ones in every nodes.conf."""
         files = {node: self._directory(node) / "nodes.conf" for node in self._nodes}
         memory = {node: file.read_text() for node, file in files.items() if file.exists()}
         changed = {}
@@ -325,3 +315,16 @@ class RedisCluster:
 
     def _directory(self, node: str) -> Path:
         return self._state.directory / "redis" / node
+
+
+def connect_node(port: int, password: str, timeout: float = 10) -> Redis:
+    """Create a client for a local node. It never retries, because cluster commands are not all idempotent."""
+    return Redis(
+        port=port, password=password, socket_timeout=timeout, retry=Retry(NoBackoff(), 0), decode_responses=True
+    )
+
+
+def cluster_info(client: Redis) -> dict[str, str]:
+    """Return the fields of CLUSTER INFO."""
+    reply = client.execute_command("CLUSTER", "INFO")  # type: ignore[no-untyped-call]
+    return dict(line.split(":", 1) for line in str(reply).split())

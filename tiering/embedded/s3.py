@@ -1,4 +1,4 @@
-"""SeaweedFS of the stack: an S3 server in one process."""
+"""The stack's S3 server: SeaweedFS, with all its components in one process."""
 
 from __future__ import annotations
 
@@ -21,17 +21,17 @@ LAKE = "tiering-lake"
 BUCKETS = (LAKE, "tiering-backup", "tiering-files")
 REGION = "us-east-1"
 PROBE = "stack-probe"
-# Every part of SeaweedFS listens somewhere; left alone it takes the well-known ports.
+# Every component of SeaweedFS listens on ports, by default on well-known ones.
 PARTS = ("master", "volume", "filer", "s3", "admin")
 CERTIFICATE, KEY = "parts.pem", "parts.key"
 
 
 class S3:
-    """The S3 server. Credentials reach it by its environment, buckets are made over the wire."""
+    """The S3 server. It reads its credentials from its environment; buckets are created through the API."""
 
     name = "s3"
     parts = "s3.parts"
-    """What its parts know each other by, among the secrets."""
+    """The name of the secret with which the components authenticate each other."""
 
     port_names = tuple(f"s3.{part}{kind}" for part in PARTS for kind in ("", ".grpc"))
 
@@ -50,15 +50,15 @@ class S3:
         return "tiering", self._state.secret("s3")
 
     def client(self, attempts: int = 2) -> Any:
-        """Return a boto3 client; threads may share it. With one attempt it is a probe, and fails fast.
+        """Return a thread-safe boto3 client. With one attempt it has a short timeout, for probes.
 
-        Why two attempts: the server ends idle connections, also one that is just being used again. Not for slowness:
-        a bucket that was made in vain, as far as the client knows, cannot be made again.
+        The second attempt is for idle connections, which the server may close just as they are reused. The read
+        timeout is long instead of relying on retries, because creating a bucket is not idempotent.
         """
         return _client(self.url, *self.credentials, os.getpid(), attempts)
 
     def prepare(self) -> None:
-        """Create the directories, and what the server's parts know each other by."""
+        """Create the directories, and the secret and certificate with which the components authenticate each other."""
         (self._data / "sockets").mkdir(parents=True, exist_ok=True)
         is_changing = self._state.former_secret(self.name) is not None
         if is_changing:
@@ -70,32 +70,25 @@ class S3:
             write_private(self._data / KEY, key)
 
     def commands(self) -> Sequence[Command]:
-        """Start everything but what we do not use; its telemetry would call out, so it is off."""
+        """Return the command that starts SeaweedFS, without telemetry and without the components that are not used."""
         access_key, secret_key = self.credentials
         ports = [f"-{part}.port={self._state.port(f's3.{part}')}" for part in PARTS]
         ports += [f"-{part}.port.grpc={self._state.port(f's3.{part}.grpc')}" for part in PARTS]
         off = ["-webdav=false", "-admin.ui=false", "-master.telemetry=false", "-s3.port.iceberg=0", "-s3.port.lance=0"]
         environment = bare_environment(self._state.directory)
-        environment |= {"AWS_ACCESS_KEY_ID": access_key, "AWS_SECRET_ACCESS_KEY": secret_key, **self._closed()}
-        # Else in /tmp, for ever; and one that root left there stops everybody else's server.
+        environment |= {"AWS_ACCESS_KEY_ID": access_key, "AWS_SECRET_ACCESS_KEY": secret_key, **self._security()}
+        # By default the sockets are left in /tmp, where one that root owns keeps other users' servers from starting.
         sockets = [f"-{part}.localSocket=sockets/{part}.sock" for part in ("filer", "s3")]
-        # Every bucket claims several volumes of its own; they cost nothing until written, so let there be many.
-        size = ["-volume.max=5000"]
-        arguments: list[str | Path] = [
-            program_path(self._state, "s3"),
-            "-logtostderr",
-            "mini",
-            f"-dir={self._data}",
-            "-ip=127.0.0.1",
-            "-ip.bind=127.0.0.1",
-        ]
-        log = self._state.directory / "logs" / "s3.log"
-        return [Command("s3", [*arguments, *ports, *off, *sockets, *size], log, environment, self._data)]
+        arguments: list[str | Path] = [program_path(self._state, "s3"), "-logtostderr", "mini", f"-dir={self._data}"]
+        arguments += ["-ip=127.0.0.1", "-ip.bind=127.0.0.1", *ports, *off, *sockets]
+        # Every bucket allocates several volumes, which take no space until they are written.
+        arguments += ["-volume.max=5000"]
+        return [Command("s3", arguments, self._state.directory / "logs" / "s3.log", environment, self._data)]
 
-    def _closed(self) -> dict[str, str]:
-        """Let the parts answer each other only: behind S3 they would give, take and delete anything without a key.
+    def _security(self) -> dict[str, str]:
+        """Require JWTs and mutual TLS between the components; their ports otherwise give full access without a key.
 
-        Source: `weed scaffold -config=security`; each variable is a key of that file.
+        Each variable is a key of the file that `weed scaffold -config=security` prints.
         """
         tokens = ("JWT_SIGNING_KEY", "JWT_SIGNING_READ_KEY", "JWT_FILER_SIGNING_KEY", "JWT_FILER_SIGNING_READ_KEY")
         certified = [*(f"GRPC_{part}" for part in (*PARTS, "worker", "client")), "HTTPS_master"]
@@ -105,13 +98,13 @@ class S3:
         values |= {"GRPC_CA": CERTIFICATE, "HTTPS_master_CA": CERTIFICATE}
         return {f"WEED_{name.upper()}": value for name, value in values.items()}
 
-    def adopt(self, tell_clients: Callable[[], None]) -> None:
-        """Nothing: it reads its keys when it starts, so that `Stack` starts it anew."""
+    def apply_password(self, notify_clients: Callable[[], None]) -> None:
+        """Do nothing: the server reads its keys only at startup, so `Stack` restarts it."""
 
     def is_ready(self) -> bool:
-        """Read an object back, from before this start where there is one.
+        """Return whether an object can be read; after a restart, one that was written before it.
 
-        Why: names are served before the volumes have reported; reads then fail for a moment (seen after SIGKILL).
+        Listings work before the volumes have registered, and reads fail until then (seen after SIGKILL).
         """
         client = self.client(attempts=1)
         try:
@@ -124,22 +117,22 @@ class S3:
         except (BotoCoreError, ClientError):
             return False
 
-    def settle(self) -> None:
-        """Create the buckets that are not there; the lake's with object lock, which a bucket can only be born with."""
+    def provision(self) -> None:
+        """Create the missing buckets; the lake's with object lock, which can be enabled only at creation."""
         client = self.client()
         present = {bucket["Name"] for bucket in client.list_buckets()["Buckets"]}
         for name in BUCKETS:
             if name not in present:
                 client.create_bucket(Bucket=name, ObjectLockEnabledForBucket=name == LAKE)
-        # Applications overwrite files; a change of class must not hide what they wrote at the same instant. Backups are
-        # never overwritten; who tries all the same, past the vault, takes nothing away.
+        # Applications overwrite files, and a change of storage class must not hide a concurrent write. Backups are
+        # never overwritten, and versioning keeps them if a client that bypasses the vault does so.
         for name in BUCKETS[1:]:
             client.put_bucket_versioning(Bucket=name, VersioningConfiguration={"Status": "Enabled"})
 
 
 @functools.lru_cache(maxsize=8)
 def _client(url: str, access_key: str, secret_key: str, process: int, attempts: int) -> Any:
-    """Build a client once per process: to read its description of S3 takes longer than most calls."""
+    """Build a client once per process: loading boto3's S3 model takes longer than most requests."""
     return boto3.client(
         "s3",
         endpoint_url=url,

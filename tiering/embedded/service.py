@@ -1,4 +1,4 @@
-"""What every service of the stack looks like to `Stack`."""
+"""The interface between `Stack` and the services that it runs."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from tiering.embedded.processes import Command
 
 
 class Service(Protocol):
-    """One service: one process or several. All methods may be called again at any time; what is done stays done."""
+    """A service of one or more processes. All methods are idempotent."""
 
     @property
     def name(self) -> str:
@@ -20,16 +20,16 @@ class Service(Protocol):
         """The names under which its ports are recorded."""
 
     def prepare(self) -> None:
-        """Create directories and write configuration. The service is not running."""
+        """Create directories and write the configuration, before the service starts."""
 
     def commands(self) -> Sequence[Command]:
-        """Say what to start, one command per process."""
+        """Return one command for each process."""
 
     def is_ready(self) -> bool:
-        """Ask every server whether it serves; False (never an exception) while it does not."""
+        """Return whether every server accepts requests. A server that does not is no error."""
 
-    def adopt(self, tell_clients: Callable[[], None]) -> None:
-        """Let running servers ask for today's password instead of the former; `tell_clients` a moment before."""
+    def apply_password(self, notify_clients: Callable[[], None]) -> None:
+        """Switch the running servers to the new password; call `notify_clients` just before the old one is refused."""
 
-    def settle(self) -> None:
-        """Create databases, buckets, cluster membership. The service is ready."""
+    def provision(self) -> None:
+        """Create databases, buckets or cluster membership, once the service is ready."""

@@ -1,4 +1,4 @@
-"""The stack: its services started in parallel, recognised when already up, stopped, killed and restarted one by one."""
+"""The stack: starts its services in parallel, finds those that already run, and stops, kills or restarts them."""
 
 from __future__ import annotations
 
@@ -6,15 +6,14 @@ import contextlib
 import os
 import signal
 import time
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
-from types import TracebackType
 from typing import Any
 
 from tiering.embedded.binaries import find_secantus
-from tiering.embedded.errors import StackError, read_log_tail
+from tiering.embedded.errors import StackError, start_failure
 from tiering.embedded.install import check_cpu
 from tiering.embedded.migration.secantus import is_unfinished, migrate, needs_migration
 from tiering.embedded.mongo import Mongo
@@ -26,6 +25,7 @@ from tiering.embedded.processes import (
     find_descendants,
     inherited_environment,
     is_running,
+    send_signal,
     spawn,
     stop,
     wait_ended,
@@ -41,7 +41,7 @@ from tiering.settings import Settings, read_text
 
 STOP_SECONDS_MAX = 20.0
 SERVICES = ("postgres", "redis", "mongo", "s3")
-# A service is the user's own, and not started here, when the environment says where it is.
+# A service is external, and is not started here, if the environment has its URL.
 GIVEN_BY = {
     "postgres": ("TIERING_HOT_PG_URL", "TIERING_WARM_PG_URL"),
     "redis": ("TIERING_REDIS_URL",),
@@ -50,29 +50,29 @@ GIVEN_BY = {
 }
 BACKUP_KEY = "TIERING_BACKUP_KEY"
 REGIONS = "regions"
-"""The directory of further regions: each has a stack of its own in there (tiering/embedded/regions/)."""
-# What they hold can be read there past every password. PostgreSQL closes its own directory.
+"""The directory of the other regions, each of which has its own stack there (see `regions/`)."""
+# Their files can be read without any password. PostgreSQL restricts its own directory.
 PRIVATE = ("logs", "redis", "mongo", "s3", "prefect")
 Report = Callable[[str, str], None]
 
 
 def find_given_services() -> set[str]:
-    """Return the services that the user brings, by environment variables that hold their URLs."""
+    """Return the external services: those whose URLs are set in the environment."""
     present = inherited_environment().keys()
     return {service for service, variables in GIVEN_BY.items() if present & set(variables)}
 
 
-def _say_nothing(service: str, news: str) -> None:
-    """Report to nobody."""
+def ignore_report(service: str, message: str) -> None:
+    """Discard a progress message."""
 
 
 class Stack:
-    """Real servers with all their state in one directory; as a context manager, up inside and down after.
+    """Servers that keep all their state in one directory. As a context manager, it starts and stops them.
 
     Args:
-        directory: where ports, passwords, data and logs live; made when missing, kept by `down`.
+        directory: holds ports, passwords, data and logs. It is created if missing, and `down` keeps it.
         services: which of SERVICES to run; default: all.
-        report: called with (service, news) as things happen, from several threads.
+        report: receives (service, message) for each step, from several threads.
         may_download: let `up` install the server programs if they are missing.
     """
 
@@ -80,14 +80,14 @@ class Stack:
         self,
         directory: Path,
         services: Collection[str] = SERVICES,
-        report: Report = _say_nothing,
+        report: Report = ignore_report,
         *,
         may_download: bool = True,
     ) -> None:
         if unknown := set(services) - set(SERVICES):
             raise StackError("start", ", ".join(sorted(unknown)), "no such service", f"Known: {', '.join(SERVICES)}.")
         self.directory = directory.resolve()
-        self._open_directory()
+        self._create_directories()
         self.state = State(self.directory)
         self._report, self._may_download = report, may_download
         self.postgres = Postgres(self.state)
@@ -101,47 +101,39 @@ class Stack:
     def __enter__(self) -> Stack:
         try:
             self.up()
-        except BaseException:  # nobody else will stop the servers that did come up
+        except BaseException:  # __exit__ will not be called
             self.down()
             raise
         return self
 
-    def __exit__(
-        self, kind: type[BaseException] | None, exc: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    def __exit__(self, *exc_info: object) -> None:
         self.down()
 
     def up(self, tell_clients: Callable[[], None] = lambda: None) -> None:
-        """Start what does not run yet, and clear the leftovers of a crash.
+        """Start the servers that are not running, and clean up after a crash.
 
         Missing programs are installed first. A running server is restarted only if its program has changed.
-
-        All or nothing: interrupted, or when one does not come up, it stops those that it started.
+        On failure or interruption, the servers that this process has started are stopped again.
 
         Args:
-            tell_clients: writes passwords where programs read them; called if a change of one was cut off.
+            tell_clients: writes the passwords to where clients read them; called to finish an interrupted rotation.
 
         Raises:
-            StackError: a server did not come up; the end of its log is in the message.
+            StackError: a server did not start; the message includes the end of its log.
         """
-        try:
-            with self.state.locked(), ThreadPoolExecutor(len(self._services)) as pool:
-                # MongoDB first: if its migration fails, no new program has written to any directory.
-                for name, program in sorted(self.changed_programs().items(), key=lambda item: item[0] != "mongo"):
-                    self._switch_program(name, program)
-                for started in [pool.submit(self._start, service, tell_clients) for service in self._services.values()]:
-                    started.result()
-                self._start_replicas()
-        except BaseException:
-            with contextlib.suppress(StackError, OSError, ValueError):  # the disk is full, say: the first error counts
-                self.undo()
-            raise
+        with self._undone_on_error(), self.state.locked(), ThreadPoolExecutor(len(self._services)) as pool:
+            # MongoDB first: if its migration fails, no new program has written to any directory.
+            for name, program in sorted(self.changed_programs().items(), key=lambda item: item[0] != "mongo"):
+                self._switch_program(name, program)
+            for started in [pool.submit(self._start, service, tell_clients) for service in self._services.values()]:
+                started.result()
+            self._start_replicas()
 
     def changed_programs(self) -> dict[str, Program]:
         """Install what is missing; return the services that `up` will run on another program than the recorded one.
 
         Raises:
-            StackError: a program cannot be had, or cannot open its data. Nothing in the stack has been changed.
+            StackError: a program is unavailable, or cannot open its data. Nothing in the stack has been changed.
         """
         chosen = {name: self._choose(name, self._may_download) for name in self._services if name in EXECUTABLES}
         if "mongo" in chosen and chosen["mongo"].origin is Origin.CONDA:
@@ -155,30 +147,30 @@ class Stack:
         }
 
     def down(self) -> None:
-        """Stop every recorded process of the directory and its regions, whatever services this object was made with."""
+        """Stop every recorded process of the stack and its regions, including services outside `services`."""
         for region in self.regions():
             region.down()
         with self.state.locked():
             self._stop(self.state.processes())
 
     def regions(self) -> list[Stack]:
-        """Open the regions beside this stack that were ever up: to look at them and to stop them."""
+        """Return the other regions that have ever been started, for inspecting and stopping them."""
         places = sorted((self.directory / REGIONS).glob("*/stack.json"))
         return [Stack(place.parent, (), self._report) for place in places]
 
     def undo(self) -> None:
-        """Stop the processes that this very process started, and no others."""
+        """Stop only the servers that the current process has started."""
         if self.started_here():
             with self.state.locked():
                 self._stop(self.started_here())
 
     def started_here(self) -> dict[str, Process]:
-        """Return those of the recorded processes that live and are children of this one."""
+        """Return the recorded processes that are live descendants of the current process."""
         mine = set(find_descendants(os.getpid()))
         return {name: process for name, process in self.state.processes().items() if process in mine}
 
     def status(self) -> dict[str, Process | None]:
-        """Return every server's process; None for one that should run and does not."""
+        """Return the process of each server, or None for a server that should be running and is not."""
         replicas = self.replicas.wanted() if "postgres" in self._services else []
         names = {command.name for one in (*self._services.values(), *replicas) for command in one.commands()}
         recorded = self.state.processes()
@@ -186,32 +178,30 @@ class Stack:
         return dict.fromkeys(sorted(names)) | dict(sorted(alive.items()))
 
     def port(self, server: str) -> int | None:
-        """Return the port a server (a name from `status`) listens on; None when it has none, as a worker."""
+        """Return the port of a server, by its name in `status`; None if it has none, like the worker."""
         return self.state.known_port({"s3": "s3.s3"}.get(server, server))
 
     def pids(self, service: str) -> list[int]:
-        """Return the pids of a service's (or one server's) living processes."""
+        """Return the pids of the live processes of a service, or of one of its servers."""
         return [process.pid for process in self._find(service).values() if is_running(process)]
 
     def kill(self, service: str) -> None:
-        """SIGKILL a service, or one server of it ("redis-2"), with all its children: as a power cut would."""
+        """Simulate a crash: SIGKILL a service, or one of its servers ("redis-2"), and all its descendants."""
         for name, process in self._find(service).items():
-            with contextlib.suppress(ProcessLookupError):
-                os.kill(process.pid, signal.SIGSTOP)  # else a child that it forks meanwhile would outlive it
-            everybody = [process, *find_descendants(process.pid)]
-            for victim in everybody:
-                with contextlib.suppress(ProcessLookupError):
-                    os.kill(victim.pid, signal.SIGKILL)
-            for victim in everybody:
+            send_signal(process, signal.SIGSTOP)  # otherwise a child that it forks meanwhile would survive
+            victims = [process, *find_descendants(process.pid)]
+            for victim in victims:
+                send_signal(victim, signal.SIGKILL)
+            for victim in victims:
                 wait_ended(victim, STOP_SECONDS_MAX)
             self.state.record_process(name, None)
 
     def stop(self, service: str) -> None:
-        """Stop a service, or one server of it, in good order."""
+        """Shut down a service, or one of its servers, cleanly."""
         self._stop(self._find(service))
 
     def restart(self, service: str) -> None:
-        """Start a stopped or killed service again; one still running is first stopped in good order."""
+        """Start a stopped or killed service; a running one is shut down cleanly first."""
         with self.state.locked():
             self._stop(self._find(service))
             if (name := service.split("-")[0]) in self._services:
@@ -220,25 +210,25 @@ class Stack:
                 self._start_replicas()
 
     def add_redis(self, pairs: int = 1) -> None:
-        """Add masters with a replica each to the Redis Cluster, without slots yet; cut off, `up` ends what it began."""
+        """Add master-replica pairs without slots to the Redis Cluster. If this is interrupted, `up` completes it."""
         with self.state.locked():
             self.redis.set_pairs(self.redis.pairs + pairs)
             self._start(self.redis)
 
     def remove_redis(self, pairs: int = 1) -> None:
-        """Take the masters with their replicas away that were added last. They must have no slots any more."""
+        """Remove the most recently added master-replica pairs, which must no longer own slots."""
         with self.state.locked():
-            self.redis.wait_unasked(pairs)
+            self.redis.wait_drained(pairs)
             for node in reversed(self.redis.newest(pairs)):
                 self.kill(node)
             self.redis.set_pairs(self.redis.pairs - pairs)
-            self.redis.settle()
+            self.redis.provision()
 
     def set_replicas(self, count: int) -> None:
-        """Have so many replicas of PostgreSQL, which is up; cut off, `up` ends what it began.
+        """Set the number of replicas of the running PostgreSQL. If this is interrupted, `up` completes it.
 
         Raises:
-            StackError: one did not start. Then there are as many as before.
+            StackError: a replica did not start. The previous number is restored.
         """
         with self.state.locked():
             before = self.replicas.count
@@ -247,16 +237,16 @@ class Stack:
                 self._start_replicas()
             except (StackError, OSError):
                 self.replicas.set_count(min(before, count))
-                with contextlib.suppress(StackError, OSError):  # the first error counts
+                with contextlib.suppress(StackError, OSError):  # report the first error
                     self._start_replicas()
                 raise
 
     def change_secret(self, service: str, tell_clients: Callable[[], None]) -> None:
-        """Change a service's password while it runs; called again after it was cut off, it carries on.
+        """Rotate the password of a running service. After an interruption, another call resumes the rotation.
 
         Args:
-            service: its name.
-            tell_clients: writes the new one where programs read it; called a moment before the old one is refused.
+            service: one of SERVICES.
+            tell_clients: writes the new password to where clients read it; called just before the old one is refused.
         """
         self.state.change_secret(service)
         with self.state.locked():
@@ -268,28 +258,27 @@ class Stack:
         """Build the library's settings for these servers.
 
         Args:
-            two_databases: keep warm tables, ledger and catalog in a database of their own.
+            two_databases: keep the warm tables, the ledger and the catalog in a separate database.
         """
         values: dict[str, Any] = {name.lower(): value for name, value in self._values(two_databases).items()}
         return Settings(_env_file=None, **values)  # type: ignore[call-arg]
 
     def write_env(self, file: Path, more: Mapping[str, str] | None = None, given: Collection[str] = ()) -> None:
-        """Write the settings (of the services of this object) as TIERING_* lines, readable by the owner only.
+        """Write the settings of this object's services as TIERING_* lines to a file that only its owner can read.
 
         Args:
-            file: usually `.env`; its other lines stay.
-            more: further variables to set.
-            given: services that the user brings: their URLs are the user's to set, in the file or elsewhere.
+            file: usually `.env`; its other lines are kept.
+            more: additional variables.
+            given: external services, whose URLs the user sets in the file or elsewhere.
         """
-        ours = {f"TIERING_{name}": value for name, value in self._values(two_databases=False).items()} | dict(
-            more or {}
-        )
+        ours = {f"TIERING_{name}": value for name, value in self._values(two_databases=False).items()}
+        ours.update(more or {})
         ours = {name: value for name, value in ours.items() if not any(name in GIVEN_BY[g] for g in given)}
         is_changing = self.state.former_secret("backup") is not None
         kept = read_text(file).splitlines() if file.exists() else []
         is_set = any(line.partition("=")[0].strip() == BACKUP_KEY and line.partition("=")[2].strip() for line in kept)
         if is_set and not is_changing:
-            # Somebody may have turned the key over: without the older ones behind it, older backups are lost.
+            # The user may have rotated the key in the file; overwriting that list would make backups undecryptable.
             ours.pop(BACKUP_KEY, None)
         kept = [line for line in kept if line.partition("=")[0].strip() not in ours]
         lines = [*kept, *(env_line(name, value) for name, value in ours.items())]
@@ -312,8 +301,17 @@ class Stack:
         values["BACKUP_KEY"] = self.state.key("backup")
         return values
 
-    def _open_directory(self) -> None:
-        """Make the directories: private, but for root passable, since `nobody` keeps his database in it."""
+    @contextlib.contextmanager
+    def _undone_on_error(self) -> Iterator[None]:
+        try:
+            yield
+        except BaseException:
+            with contextlib.suppress(StackError, OSError, ValueError):  # e.g. a full disk: report the first error
+                self.undo()
+            raise
+
+    def _create_directories(self) -> None:
+        """Create private directories. Root's stack is traversable, because PostgreSQL runs in it as `nobody`."""
         self.directory.mkdir(parents=True, exist_ok=True)
         if self.directory.stat().st_uid == os.geteuid():
             self.directory.chmod(0o711 if os.geteuid() == 0 else 0o700)
@@ -338,14 +336,14 @@ class Stack:
         if service == "mongo":
             migrate(self.state, partial(self._report, service))
 
-    def _start(self, service: Service, tell_clients: Callable[[], None] = lambda: None) -> None:
+    def _start(self, service: Service, notify_clients: Callable[[], None] = lambda: None) -> None:
         began = time.monotonic()
         if service.name in EXECUTABLES and not self._is_recorded(service.name):  # started without `up`
             self._switch_program(service.name, self._choose(service.name, may_download=False))
         is_changing = self.state.former_secret(service.name) is not None
-        if is_changing and service is self.s3:  # it reads its keys when it starts
+        if is_changing and service is self.s3:  # it reads its keys only at startup
             self._stop(self._find(service.name))
-            tell_clients()
+            notify_clients()
         missing = [cmd for cmd in service.commands() if not is_running(self.state.process(cmd.name))]
         if missing:
             self._report(service.name, "starting")
@@ -356,29 +354,29 @@ class Stack:
             self._spawn(command for command in service.commands() if command.name in names)
         self._wait_ready(service)
         if is_changing:
-            service.adopt(tell_clients)
+            service.apply_password(notify_clients)
             self.state.forget_former(service.name)
-        service.settle()
+        service.provision()
         self._report(service.name, f"up in {time.monotonic() - began:.1f} s" if missing else "already up")
 
     def _start_replicas(self) -> None:
-        """Start the replicas of PostgreSQL that there are to be, and clear away what is left of others."""
+        """Start the configured PostgreSQL replicas, and remove any others."""
         if "postgres" not in self._services:
             return
         unwanted = self.replicas.unwanted()
         if unwanted:
-            self.postgres.name_replicas(self.replicas.ports())  # nobody begins to read from one that ends
+            self.postgres.publish_replicas(self.replicas.ports())  # so that no new reads go to the unwanted ones
         for replica in unwanted:
-            self._end_replica(replica)
+            self._remove_replica(replica)
         for replica in self.replicas.wanted():
             if replica.is_lost():
-                self._end_replica(replica)
+                self._remove_replica(replica)
             if found := replica.find_process():
                 self.state.record_process(replica.name, found)
             self._start(replica)
-        self.postgres.name_replicas(self.replicas.ports())
+        self.postgres.publish_replicas(self.replicas.ports())
 
-    def _end_replica(self, replica: Replica) -> None:
+    def _remove_replica(self, replica: Replica) -> None:
         if found := replica.find_process():
             self.state.record_process(replica.name, found)
         self._stop(self._find(replica.name))
@@ -391,20 +389,19 @@ class Stack:
             spawn(command, partial(self.state.record_process, command.name))
 
     def _wait_ready(self, service: Service) -> None:
-        """Probe until the service serves; a process that ends meanwhile is an error, told with its log."""
+        """Poll until the service is ready; raise with the end of the log if a process exits or stalls."""
         names = [command.name for command in service.commands()]
-        progress = Progress(lambda: [process.pid for process in map(self.state.process, names) if process])
+        progress = Progress(partial(self.state.pids, names))
         while not service.is_ready():
             cause = progress.stalled()
             for command in service.commands():
                 if not is_running(self.state.process(command.name)):
-                    if isinstance(service, Postgres) and service.blames_leftovers() and not cause:
+                    if isinstance(service, Postgres) and service.found_old_shared_memory() and not cause:
                         self._spawn([command])
                         continue
-                    raise StackError("start", command.name, f"it ended. Its log says:\n{read_log_tail(command.log)}")
+                    raise start_failure(command.name, "the process exited", command.log)
             if cause:
-                tail = read_log_tail(service.commands()[0].log)
-                raise StackError("start", service.name, f"{cause}. Its log says:\n{tail}")
+                raise start_failure(service.name, cause, service.commands()[0].log)
             progress.pause()
 
     def _find(self, service: str) -> dict[str, Process]:
@@ -412,10 +409,10 @@ class Stack:
         return {name: process for name, process in recorded.items() if name == service or name.split("-")[0] == service}
 
     def _stop(self, processes: dict[str, Process]) -> None:
-        """Stop processes side by side, each with the signal that its program takes for a fast orderly end."""
+        """Stop processes in parallel, each with its program's signal for a fast, clean shutdown."""
 
         def end(name: str, process: Process) -> None:
-            # PostgreSQL takes SIGTERM as "wait for every client to leave", SIGINT as "orderly, now".
+            # To PostgreSQL, SIGINT means a fast shutdown; on SIGTERM it waits for all clients to disconnect.
             how = signal.SIGINT if name.split("-")[0] in ("postgres", "replica") else signal.SIGTERM
             self._report(name, "stopping")
             stop(process, how, STOP_SECONDS_MAX)

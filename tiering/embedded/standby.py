@@ -1,21 +1,20 @@
-"""A standby of a PostgreSQL server: copied from it once, follows its log, and can be promoted."""
+"""A PostgreSQL hot standby: created by pg_basebackup, fed by streaming replication, and promotable."""
 
 from __future__ import annotations
 
 import secrets
 import shutil
 from collections.abc import Callable
-from dataclasses import replace
 from pathlib import Path
 
 import psycopg2
 from typing_extensions import override
 
 from tiering.embedded.postgres import USER, Postgres
-from tiering.embedded.processes import Command, give_away, run_tool
+from tiering.embedded.processes import give_away, run_tool
 from tiering.embedded.state import State, write_private
 
-FOLLOWING = """
+CONFIGURATION = """
 hot_standby = on
 hot_standby_feedback = on
 wal_receiver_status_interval = 1s
@@ -23,20 +22,19 @@ primary_conninfo = 'host=127.0.0.1 port={port} user={user} passfile=''{passfile}
 primary_slot_name = '{slot}'
 """
 
-END_SECONDS_MAX = 30
-"""How long the primary may take to end a connection."""
+TERMINATE_MILLISECONDS_MAX = 30_000
 
 
 class Standby(Postgres):
-    """Follows another server until it is promoted; from then on an ordinary one.
+    """Replicates a primary until it is promoted, and then behaves as `Postgres`.
 
     Args:
-        state: of its own stack.
-        primary: the server that it follows.
-        port: says where that is reached from here.
-        label: under which the primary knows it.
-        slot: that keeps the primary's log for it.
-        name: as of `Postgres`.
+        state: the state of its own stack.
+        primary: the server that it replicates.
+        port: returns the port at which it reaches the primary.
+        label: its application_name on the primary.
+        slot: the replication slot that retains WAL for it.
+        name: as for `Postgres`.
     """
 
     def __init__(
@@ -45,26 +43,19 @@ class Standby(Postgres):
         super().__init__(state, name)
         self._primary, self._primary_port, self._label, self.slot = primary, port, label, slot
         self._passfile = state.directory / "postgres.pass"
+        self._backup_label = f"{slot}_copy"  # the application_name of pg_basebackup
 
     @override
     def prepare(self) -> None:
-        """Copy the primary once; write the configuration; clear what a crash left."""
         self._write_password()
-        if not self._data.exists():
-            self._copy()
-        self._configure()
-        self._clear_stale_lock()
+        super().prepare()
 
     @override
-    def _configure(self) -> None:
-        super()._configure()
+    def _configuration(self) -> str:
         passfile = str(self._passfile).replace("'", "''''")
-        with (self._data / "stack.conf").open("a") as file:
-            file.write(
-                FOLLOWING.format(
-                    port=self._primary_port(), user=USER, passfile=passfile, name=self._label, slot=self.slot
-                )
-            )
+        return super()._configuration() + CONFIGURATION.format(
+            port=self._primary_port(), user=USER, passfile=passfile, name=self._label, slot=self.slot
+        )
 
     def _write_password(self) -> None:
         password = self._state.secret("postgres").replace("\\", "\\\\").replace(":", "\\:")
@@ -73,79 +64,61 @@ class Standby(Postgres):
 
     @override
     def is_ready(self) -> bool:
-        """Log in and ask; a standby answers as soon as what it has is consistent."""
+        """Return whether it accepts connections, which it does once it has reached a consistent state."""
         try:
-            with self.connect("postgres", seconds=3) as connection, connection.cursor() as cursor:
-                cursor.execute("SELECT true")
-                return bool(cursor.fetchall()[0][0])
+            return bool(self.query("SELECT true", seconds=3))
         except psycopg2.OperationalError:
             return False
 
     @override
-    def settle(self) -> None:
-        """Nothing while it follows: all of it comes from the primary."""
-        if not self._is_following():
-            super().settle()
+    def provision(self) -> None:
+        """Do nothing before promotion: databases and roles are replicated."""
+        if not self.is_in_recovery():
+            super().provision()
 
     @override
-    def adopt(self, tell_clients: Callable[[], None]) -> None:
-        """Nothing while it follows: the password comes from the primary as well."""
-        if not self._is_following():
-            super().adopt(tell_clients)
+    def apply_password(self, notify_clients: Callable[[], None]) -> None:
+        """Do nothing before promotion: the password is replicated."""
+        if not self.is_in_recovery():
+            super().apply_password(notify_clients)
 
-    def has_led(self) -> bool:
-        """Tell whether the data that is here took writes of its own since it was copied."""
+    def was_primary(self) -> bool:
+        """Return whether the data directory has been a primary's, and so may have diverged."""
         return self._data.exists() and not (self._data / "standby.signal").exists()
 
     def drop_slot(self) -> None:
-        """Let the primary forget this one: it keeps its log for it no longer. Who still copies for it is cut off."""
-        with self._primary.connect("postgres") as connection, connection.cursor() as cursor:
-            cursor.execute(
-                """SELECT pg_terminate_backend(pid, %s) FROM pg_stat_replication WHERE application_name = %s
-                UNION ALL SELECT pg_terminate_backend(active_pid, %s) FROM pg_replication_slots
-                WHERE slot_name = %s AND active_pid IS NOT NULL""",
-                (1000 * END_SECONDS_MAX, self._copier, 1000 * END_SECONDS_MAX, self.slot),
-            )
-            cursor.execute(
-                "SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots WHERE slot_name = %s",
-                (self.slot,),
-            )
+        """Drop the replication slot, after terminating its WAL sender and any running pg_basebackup."""
+        terminate = f"""
+            SELECT pg_terminate_backend(pid, {TERMINATE_MILLISECONDS_MAX}) FROM (
+                SELECT pid FROM pg_stat_replication WHERE application_name = %s
+                UNION ALL SELECT active_pid FROM pg_replication_slots WHERE slot_name = %s AND active_pid IS NOT NULL
+            ) AS senders"""  # noqa: S608 - a constant
+        self._primary.query(terminate, self._backup_label, self.slot)
+        drop = "SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots WHERE slot_name = %s"
+        self._primary.query(drop, self.slot)
 
-    def _is_following(self) -> bool:
-        with self.connect("postgres") as connection, connection.cursor() as cursor:
-            cursor.execute("SELECT pg_is_in_recovery()")
-            return bool(cursor.fetchall()[0][0])
+    @override
+    def _create(self) -> None:
+        """Take a base backup into a temporary directory and rename it. The slot retains WAL from the backup's start.
 
-    @property
-    def _copier(self) -> str:
-        return f"{self.slot}_copy"
-
-    def _copy(self) -> None:
-        """Copy beside its place and move it there; the slot keeps the log from the copy's beginning on.
-
-        The program outlives who started it and was killed. So it is cut off first, and each has a place of its own:
-        one that is cut off clears its place away a moment later.
+        pg_basebackup survives if its caller is killed, so an earlier one is disconnected first. Each attempt has its
+        own directory, because a disconnected pg_basebackup deletes its directory shortly afterwards.
         """
         self.drop_slot()
-        with self._primary.connect("postgres") as connection, connection.cursor() as cursor:
-            cursor.execute("SELECT pg_create_physical_replication_slot(%s, true)", (self.slot,))
-        self._clear_copies()
+        self._primary.query("SELECT pg_create_physical_replication_slot(%s, true)", self.slot)
+        self._remove_partial_backups()
         new = self._data.with_name(f"{self.name}.{secrets.token_hex(4)}.new")
         new.mkdir(mode=0o700)
         give_away([new])
-        where: list[str | Path] = ["-h", "127.0.0.1", "-p", str(self._primary_port()), "-U", USER, "-w"]
-        how = ["-X", "stream", "-c", "fast", "-S", self.slot]
-        command = self._command("pg_basebackup", [self.bin / "pg_basebackup", *where, "-D", new, *how])
-        more = {"PGPASSFILE": str(self._passfile), "PGAPPNAME": self._copier}
-        run_tool(_with_environment(command, more))
+        arguments: list[str | Path] = [self.bin / "pg_basebackup", "-h", "127.0.0.1", "-p", str(self._primary_port())]
+        arguments += ["-U", USER, "-w", "-D", new, "-X", "stream", "-c", "fast", "-S", self.slot]
+        run_tool(
+            self._command("pg_basebackup", arguments, PGPASSFILE=str(self._passfile), PGAPPNAME=self._backup_label)
+        )
         (new / "standby.signal").touch()
         give_away([new / "standby.signal"])
         new.rename(self._data)
 
-    def _clear_copies(self) -> None:
-        for left in self._data.parent.glob(f"{self.name}.*new"):
-            shutil.rmtree(left, ignore_errors=True)
-
-
-def _with_environment(command: Command, more: dict[str, str]) -> Command:
-    return replace(command, environment={**command.environment, **more})
+    def _remove_partial_backups(self) -> None:
+        for partial in self._data.parent.glob(f"{self.name}.*new"):
+            shutil.rmtree(partial, ignore_errors=True)

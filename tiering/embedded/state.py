@@ -1,4 +1,4 @@
-"""The record of one stack: ports, passwords, programs and processes. One JSON file, readable by its owner only."""
+"""A stack's ports, passwords, programs and processes, kept in stack.json, which only its owner can read."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import os
 import re
 import secrets
 import threading
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from dataclasses import asdict, dataclass
 from datetime import UTC, datetime
 from enum import StrEnum
@@ -32,7 +32,7 @@ class Origin(StrEnum):
 
 @dataclass(frozen=True)
 class Program:
-    """The server program that writes a data directory. Of an unrecorded one, `version` and `path` may be empty."""
+    """The server program that writes a data directory. `version` and `path` may be empty if it was not recorded."""
 
     product: str
     version: tuple[int, ...]
@@ -44,156 +44,146 @@ class Program:
 
 
 class State:
-    """Ports and passwords, chosen once and kept; processes, as last seen. Safe to use from several threads."""
+    """Thread-safe access to stack.json. Ports and passwords are chosen on first use and then kept."""
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
         self._file = directory / "stack.json"
-        self._guard = threading.RLock()
+        self._mutex = threading.RLock()
 
     @contextlib.contextmanager
     def locked(self, name: str = "lock") -> Iterator[None]:
-        """Hold the stack against another `up` or `down`; the lock goes away with the process that holds it."""
+        """Exclude a concurrent `up` or `down` with a file lock, which is released if the process dies."""
         with (self.directory / name).open("w") as file:
             fcntl.flock(file, fcntl.LOCK_EX)
             yield
 
     def port(self, name: str, preferred: int | None = None) -> int:
-        """Return the port of a server, choosing a free one the first time: the preferred one when it is free."""
-        with self._guard:
-            record = self._read()
-            if name not in record["ports"]:
-                record["ports"][name] = choose_port(set(record["ports"].values()), preferred)
-                self._write(record)
-            return int(record["ports"][name])
+        """Return a server's port. The first call chooses a free one, the preferred one if possible."""
+        with self._editing("ports") as ports:
+            if name not in ports:
+                ports[name] = choose_port(set(ports.values()), preferred)
+            return int(ports[name])
 
     def known_port(self, name: str) -> int | None:
-        """Return the port of a server when one was chosen already."""
-        with self._guard:
-            port: int | None = self._read()["ports"].get(name)
-            return port
+        """Return a server's port, or None if none has been chosen."""
+        return self._read("ports").get(name)
 
     def drop_ports(self, *names: str) -> None:
-        """Forget ports that another program has taken; the next call of `port` chooses new ones."""
-        with self._guard:
-            record = self._read()
-            for name in names:
-                record["ports"].pop(name, None)
-            self._write(record)
+        """Forget ports, so that the next call of `port` chooses new ones."""
+        self._drop("ports", *names)
 
     def secret(self, name: str) -> str:
-        """Return a password, drawing it the first time."""
-        with self._guard:
-            record = self._read()
-            if name not in record["secrets"]:
-                record["secrets"][name] = secrets.token_urlsafe(18)
-                self._write(record)
-            return str(record["secrets"][name])
-
-    def take_secrets(self, other: State) -> None:
-        """Have the passwords of another stack, whose servers these are copies of; a new one replaces the former."""
-        with other._guard:
-            theirs = other._read()["secrets"]
-        for name, value in theirs.items():
-            with self._guard:
-                record = self._read()
-                known = record["secrets"].setdefault(name, value)
-                self._write(record)
-            if known != value:
-                self.change_secret(name, value)
+        """Return a password; the first call generates it."""
+        with self._editing("secrets") as known:
+            return str(known.setdefault(name, secrets.token_urlsafe(18)))
 
     def key(self, name: str) -> str:
-        """Return 32 bytes in base64, drawing them the first time."""
-        with self._guard:
-            record = self._read()
-            if name not in record["secrets"]:
-                record["secrets"][name] = base64.b64encode(secrets.token_bytes(32)).decode()
-                self._write(record)
-            return str(record["secrets"][name])
+        """Return a 32-byte key in base64; the first call generates it."""
+        with self._editing("secrets") as known:
+            return str(known.setdefault(name, generate_key()))
+
+    def take_secrets(self, other: State) -> None:
+        """Use the passwords of the stack that this one replicates. One that differs starts a rotation."""
+        for name, value in other._read("secrets").items():
+            with self._editing("secrets") as known:
+                is_same = known.setdefault(name, value) == value
+            if not is_same:
+                self.change_secret(name, value)
 
     def change_secret(self, name: str, value: str = "") -> None:
-        """Draw another password, or take the given one. The former stays known until `forget_former`.
+        """Start a rotation to the given or a generated password. The former one is kept until `forget_former`.
 
-        Called again before that, it changes nothing: a change that was cut off is carried on, not begun anew.
+        Until then, further calls change nothing, so an interrupted rotation resumes with the same password.
         """
-        with self._guard:
-            record = self._read()
+        with self._mutex:
+            record = self._load()
             former = record.setdefault("former", {})
             if name not in former:
                 former[name] = record["secrets"].get(name, "")
                 record["secrets"][name] = value or secrets.token_urlsafe(18)
                 record.setdefault("changed", {})[name] = datetime.now(UTC).isoformat(timespec="seconds")
-                self._write(record)
+                self._save(record)
 
     def former_secret(self, name: str) -> str | None:
-        """Return what a server may still ask for, while a password is being changed."""
-        with self._guard:
-            former: str | None = self._read().get("former", {}).get(name)
-            return former
+        """Return the password that a server may still require during a rotation; None outside of one."""
+        return self._read("former").get(name)
 
     def forget_former(self, *names: str) -> None:
-        """Note that servers and clients have the new passwords."""
-        with self._guard:
-            record = self._read()
-            if any(name in record.get("former", {}) for name in names):
-                record["former"] = {name: old for name, old in record["former"].items() if name not in names}
-                self._write(record)
+        """Record that servers and clients have the new passwords."""
+        self._drop("former", *names)
 
     def changed_at(self, name: str) -> str | None:
-        """Say when a password was last changed; None: it is the first."""
-        with self._guard:
-            at: str | None = self._read().get("changed", {}).get(name)
-            return at
+        """Return when a password was last rotated; None if it never was."""
+        return self._read("changed").get(name)
 
     def program(self, service: str) -> Program | None:
         """Return the program that writes a service's directory; None if it has not been recorded yet."""
-        with self._guard:
-            found = self._read().get("programs", {}).get(service)
-        if found is None:
+        if (found := self._read("programs").get(service)) is None:
             return None
         return Program(found["product"], tuple(found["version"]), found["path"], Origin(found["origin"]))
 
     def record_program(self, service: str, program: Program) -> None:
         """Record the program that writes a service's directory from now on."""
-        with self._guard:
-            record = self._read()
-            record.setdefault("programs", {})[service] = asdict(program)
-            self._write(record)
+        with self._editing("programs") as programs:
+            programs[service] = asdict(program)
 
     def process(self, name: str) -> Process | None:
-        """Return the process last started under this name; it may have ended since."""
-        with self._guard:
-            found = self._read()["processes"].get(name)
-            return Process(**found) if found else None
+        """Return the process last started under this name; it may have exited since."""
+        return self.processes().get(name)
 
     def processes(self) -> dict[str, Process]:
         """Return every recorded process by name."""
-        with self._guard:
-            return {name: Process(**found) for name, found in self._read()["processes"].items()}
+        return {name: Process(**found) for name, found in self._read("processes").items()}
+
+    def pids(self, names: Collection[str]) -> list[int]:
+        """Return the pids that are recorded under these names."""
+        return [process.pid for name, process in self.processes().items() if name in names]
 
     def record_process(self, name: str, process: Process | None) -> None:
-        """Remember (or, with None, forget) the process of a name."""
-        with self._guard:
-            record = self._read()
+        """Record a process under a name; None removes the record."""
+        with self._editing("processes") as processes:
             if process is None:
-                record["processes"].pop(name, None)
+                processes.pop(name, None)
             else:
-                record["processes"][name] = {"pid": process.pid, "started": process.started}
-            self._write(record)
+                processes[name] = asdict(process)
 
-    def _read(self) -> dict[str, Any]:
+    def _read(self, section: str) -> dict[str, Any]:
+        return dict(self._load().get(section, {}))
+
+    def _drop(self, section: str, *names: str) -> None:
+        with self._editing(section) as entries:
+            for name in names:
+                entries.pop(name, None)
+
+    @contextlib.contextmanager
+    def _editing(self, section: str) -> Iterator[dict[str, Any]]:
+        """Yield a copy of one section, and save it if the block has changed it."""
+        with self._mutex:
+            record = self._load()
+            entries = dict(record.get(section, {}))
+            yield entries
+            if entries != record.get(section, {}):
+                self._save(record | {section: entries})
+
+    def _load(self) -> dict[str, Any]:
+        """Read the file. Readers need no lock, because it is replaced atomically."""
         try:
-            record: dict[str, Any] = json.loads(self._file.read_text())
+            return dict(json.loads(self._file.read_text()))
         except FileNotFoundError:
             return {"ports": {}, "secrets": {}, "processes": {}}
-        return record
 
-    def _write(self, record: dict[str, Any]) -> None:
+    def _save(self, record: dict[str, Any]) -> None:
         write_private(self._file, json.dumps(record, indent=1) + "\n")
 
 
+def generate_key() -> str:
+    """Generate a random 32-byte key, in base64."""
+    return base64.b64encode(secrets.token_bytes(32)).decode()
+
+
 def write_private(path: Path, text: str) -> None:
-    """Replace a file in one step, readable by its owner only from its first byte on."""
+    """Replace a file atomically. The new file is never readable by other users."""
     new = path.with_name(f"{path.name}.new")
     new.unlink(missing_ok=True)
     with open(new, "w", opener=lambda name, flags: os.open(name, flags | os.O_EXCL, 0o600)) as file:
@@ -204,17 +194,17 @@ def write_private(path: Path, text: str) -> None:
 
 
 def env_line(name: str, value: str) -> str:
-    """Write a line of `.env` that a shell (`set -a; . ./.env`) and python-dotenv read as the same value.
+    """Format a line of `.env` so that a shell (`set -a; . ./.env`) and python-dotenv read the same value.
 
     Raises:
-        StackError: no way of quoting reads the same in both.
+        StackError: no quoting gives the same value in both.
     """
     if re.fullmatch(r"[\w@%+=:,./-]*", value, re.ASCII):
         return f"{name}={value}"
-    # Between single quotes the one undoes backslashes before quotes and backslashes, and puts variables in.
+    # Unlike a shell, python-dotenv processes escapes and expands ${…} between single quotes.
     if not re.search(r"'|\\\\|\\$|\$\{|\n", value):
         return f"{name}='{value}'"
     if not re.search(r"[$`\n]", value):
         return f'{name}="' + re.sub(r'(["\\])', r"\\\1", value) + '"'
-    cause = "its value has a quote beside a dollar sign, which shells and readers of .env take differently"
-    raise StackError("write", name, cause, "Give the project's folder a plainer name.")
+    cause = "its value combines quotes or backslashes with a dollar sign, which shells and dotenv parse differently"
+    raise StackError("write", name, cause, "Move the project to a directory without such characters in its path.")

@@ -14,7 +14,7 @@ LARGE_DISK_OFFSET_BYTES = 5
 
 
 def detect_writer(stack: Path, service: str) -> Program | None:
-    """Describe the program that wrote a service's directory; None if there is no data that binds us to one."""
+    """Identify the program that wrote a service's directory; None if there is no data that requires one."""
     detect = {"postgres": _postgres, "redis": _redis, "mongo": _mongo, "s3": _s3}[service]
     return detect(stack / service)
 

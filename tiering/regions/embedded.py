@@ -9,7 +9,7 @@ from pydantic import SecretStr
 from tiering import errors
 from tiering.embedded import Stack
 from tiering.embedded.regions import RegionStack, WitnessStack
-from tiering.embedded.regions.stack import FOLLOWING, WITNESS_BUCKET
+from tiering.embedded.regions.stack import REPLICA_ONLY, WITNESS_BUCKET
 from tiering.embedded.s3 import REGION
 from tiering.embedded.stack import REGIONS, Report
 from tiering.model.regions import RegionPolicy
@@ -33,14 +33,14 @@ def start_embedded_regions(home: Stack, policy: RegionPolicy, env: Path, report:
     tenure = _current_tenure(home, policy, report)
     backup = RegionStack(home, policy.backups[0], report)
     if tenure is None or tenure.region == policy.primary:
-        for service in FOLLOWING:
+        for service in REPLICA_ONLY:
             home.stop(service)
         home.up()
         home.set_replicas(0)  # local replicas would keep following this server after a failover
         if tenure:
             backup.put_aside(tenure.epoch)
     else:
-        backup.lead()
+        backup.become_primary()
         backup.up()
         home = RegionStack(backup, policy.primary, report, home.directory)
         home.put_aside(tenure.epoch)

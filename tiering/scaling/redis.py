@@ -92,7 +92,7 @@ class EmbeddedMasters(Nodes):
             self._stack.add_redis(added)
             balance_slots(self._url)
         else:
-            balance_slots(self._url, drain_ports=self._stack.redis.part(-added))
+            balance_slots(self._url, drain_ports=self._stack.redis.prepare_removal(-added))
             self._stack.remove_redis(-added)
 
     @override

@@ -41,7 +41,7 @@ from tiering.backup.stores.postgres.programs import PgTools
 from tiering.embedded import Stack
 from tiering.embedded.binaries import find_postgres_bin
 from tiering.embedded.processes import find_descendants, spawn
-from tiering.embedded.regions.line import Line
+from tiering.embedded.regions.link import Link
 from tiering.regions.config import read_regions
 from tiering.regions.embedded import require_primary
 from tiering.regions.failover import open_failover, switch
@@ -91,7 +91,7 @@ class Campaign:
         # Below the regions: it is stopped with them.
         outside = Stack(pair.stacks[EAST].directory / "regions" / "outside", ()).state
         buckets = {name: urlsplit(place.s3_url).port for name, place in read_regions(pair.settings).places.items()}
-        self.way_out = Line(outside, {name: lambda port=port: port for name, port in buckets.items()})
+        self.way_out = Link(outside, {name: lambda port=port: port for name, port in buckets.items()})
         self.way_out.prepare()
         outside.record_process("line", spawn(self.way_out.commands()[0]))
         wait_until(self.way_out.is_ready)

@@ -3,8 +3,8 @@
 Only `install` and `download_to` use the network. Importing this package imports neither httpx nor py-rattler.
 """
 
+from tiering.embedded.errors import Unavailable
 from tiering.embedded.install.cache import find_installed
-from tiering.embedded.install.errors import Unavailable
 from tiering.embedded.install.installer import NOTICE, PROGRESS, download_to, install, verify
 from tiering.embedded.install.machine import check_cpu
 

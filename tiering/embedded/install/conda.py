@@ -15,8 +15,7 @@ from importlib import metadata
 from pathlib import Path
 from typing import Any
 
-from tiering.embedded.errors import StackError
-from tiering.embedded.install.errors import Unavailable
+from tiering.embedded.errors import StackError, Unavailable
 from tiering.embedded.install.lock import OPTIONAL_SPECS, SPECS, Lock
 from tiering.settings import ServerSettings
 

@@ -12,9 +12,8 @@ from pathlib import Path
 
 import httpx
 
-from tiering.embedded.errors import StackError
+from tiering.embedded.errors import NotOnMirror, StackError, Unavailable
 from tiering.embedded.install.conda import OTHER_SOURCE
-from tiering.embedded.install.errors import NotOnMirror, Unavailable
 from tiering.embedded.install.lock import Package
 
 CONNECTIONS = 4
@@ -31,7 +30,9 @@ def is_intact(package: Package, file: Path) -> bool:
         return hashlib.file_digest(opened, "sha256").hexdigest() == package.sha256
 
 
-def download(packages: Sequence[Package], url: str, folder: Path, timeout: float, say: Callable[[str], None]) -> None:
+def download(
+    packages: Sequence[Package], url: str, folder: Path, timeout: float, report: Callable[[str], None]
+) -> None:
     """Download packages from the channel at `url`. The first failure stops the others; partial files are kept.
 
     Raises:
@@ -45,7 +46,7 @@ def download(packages: Sequence[Package], url: str, folder: Path, timeout: float
         cause = f"the proxy or certificate settings cannot be used ({type(exc).__name__})"
         raise Unavailable("download", "servers", cause, "Check HTTPS_PROXY, ALL_PROXY and SSL_CERT_FILE.") from None
     with client, ThreadPoolExecutor(CONNECTIONS) as pool:
-        transfer = _Transfer(client, httpx.URL(url), folder, _Meter(sum(package.size for package in packages), say))
+        transfer = _Transfer(client, httpx.URL(url), folder, _Meter(sum(package.size for package in packages), report))
         try:
             largest_first = sorted(packages, key=lambda package: -package.size)
             for future in as_completed([pool.submit(transfer.fetch, package) for package in largest_first]):
@@ -57,8 +58,8 @@ def download(packages: Sequence[Package], url: str, folder: Path, timeout: float
 class _Meter:
     """Reports the progress of all downloads: as a bar on a terminal, and in a few plain lines elsewhere."""
 
-    def __init__(self, total_bytes: int, say: Callable[[str], None]) -> None:
-        self._total_bytes, self._say = total_bytes, say
+    def __init__(self, total_bytes: int, report: Callable[[str], None]) -> None:
+        self._total_bytes, self._report = total_bytes, report
         self._is_terminal = sys.stderr is not None and sys.stderr.isatty()
         self._steps, self._reported = BAR_WIDTH if self._is_terminal else 5, 0
         self._sizes: dict[str, int] = {}
@@ -71,7 +72,7 @@ class _Meter:
             if (step := done * self._steps // self._total_bytes) > self._reported:
                 self._reported = step
                 bar = f"[{'#' * step:-<{BAR_WIDTH}}] " if self._is_terminal else ""
-                self._say(f"{bar}downloaded {done / 1e6:.0f} of {self._total_bytes / 1e6:.0f} MB")
+                self._report(f"{bar}downloaded {done / 1e6:.0f} of {self._total_bytes / 1e6:.0f} MB")
 
 
 class _Transfer:

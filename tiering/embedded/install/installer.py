@@ -11,9 +11,8 @@ from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
-from tiering.embedded.errors import StackError
+from tiering.embedded.errors import NotOnMirror, StackError, Unavailable
 from tiering.embedded.install import cache, conda, machine
-from tiering.embedded.install.errors import NotOnMirror, Unavailable
 from tiering.embedded.install.lock import Lock, current_platform, find_lock, read_lock
 from tiering.settings import ServerSettings, load_server_settings
 

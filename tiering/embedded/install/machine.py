@@ -8,8 +8,7 @@ import re
 import shutil
 from pathlib import Path
 
-from tiering.embedded.errors import StackError
-from tiering.embedded.install.errors import Unavailable
+from tiering.embedded.errors import StackError, Unavailable
 from tiering.embedded.install.lock import Lock, current_platform
 
 PREFIX_BYTES_MAX = 200
@@ -50,7 +49,7 @@ def check_system(lock: Lock) -> None:
     found = ""
     with contextlib.suppress(OSError, ValueError):
         found = os.confstr("CS_GNU_LIBC_VERSION") or ""
-    if _numbers(found) < _numbers(lock.glibc):
+    if _version_parts(found) < _version_parts(lock.glibc):
         cause = f"they need glibc {lock.glibc} or later, and this system has {found or 'another C library'}"
         raise Unavailable("install", "servers", cause, OWN_SERVERS)
 
@@ -80,5 +79,5 @@ def check_space(directory: Path, needed_bytes: int) -> None:
         raise StackError("install", "servers", cause, "Free some space, or set TIERING_SERVERS_DIR to another disk.")
 
 
-def _numbers(version: str) -> list[int]:
+def _version_parts(version: str) -> list[int]:
     return [int(number) for number in re.findall(r"\d+", version)]

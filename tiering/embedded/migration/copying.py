@@ -15,6 +15,7 @@ from pydantic import SecretStr
 from tiering.embedded.errors import StackError
 from tiering.embedded.mongo import USER
 from tiering.errors import TieringError
+from tiering.model.text import plural
 from tiering.stores.bson import edit
 from tiering.stores.mongo.errors import mapped
 from tiering.stores.mongo.server import dump
@@ -42,7 +43,8 @@ def copy_and_compare(source_url: SecretStr, target_url: SecretStr, report: Calla
             raise
         except TieringError as exc:
             raise StackError("migrate", exc.subject, f"{exc.operation}: {exc.cause}", HINT) from exc
-    return f"{documents:,} documents in {len(shapes)} collections with {sum(len(s.indexes) for s in shapes)} indexes"
+    indexes = plural(sum(len(shape.indexes) for shape in shapes), "index", "indexes")
+    return f"{plural(documents, 'document')} in {plural(len(shapes), 'collection')} with {indexes}"
 
 
 def _copy_collection(source: MongoServer, target: MongoServer, shape: Shape, report: Callable[[str], None]) -> int:

@@ -1,4 +1,4 @@
-"""Further regions on one machine: copies of the stack behind a line that can be slowed and cut, and a witness."""
+"""Several regions on one machine: replicas of the stack behind a link that can be delayed and cut, and a witness."""
 
 from tiering.embedded.regions.stack import RegionStack, WitnessStack
 

@@ -1,6 +1,6 @@
 """The MongoDB of a second region: a member of the primary region's replica set, with priority 0 and no vote.
 
-Without a vote it does not count towards the majority, so the primary takes writes whatever happens to it or to the
+Without a vote it does not count towards the majority, so the primary accepts writes whatever happens to it or to the
 link. The configuration names the primary by a port of the link, so the oplog is fetched over the link.
 """
 
@@ -17,7 +17,7 @@ from pymongo.errors import PyMongoError
 from typing_extensions import override
 
 from tiering.embedded.mongo import Client, Mongo, is_outside_set, read_config, voter_at
-from tiering.embedded.regions.line import Line
+from tiering.embedded.regions.link import Link
 from tiering.embedded.state import State
 
 SETTINGS = {
@@ -35,14 +35,14 @@ class MongoMember(Mongo):
     """A secondary that is filled by initial sync. Once promoted, it behaves as `Mongo`.
 
     Args:
-        state: of its own region.
+        state: the state of its own region.
         primary: the server whose replica set it joins.
-        line: the link to that server.
+        link: the link to that server.
     """
 
-    def __init__(self, state: State, primary: Mongo, line: Line) -> None:
+    def __init__(self, state: State, primary: Mongo, link: Link) -> None:
         super().__init__(state)
-        self._primary, self._line = primary, line
+        self._primary, self._link = primary, link
 
     def is_foreign(self) -> bool:
         """Check whether the directory holds data of another replica set: members of one set share their key."""
@@ -66,11 +66,11 @@ class MongoMember(Mongo):
         return self._directory.rename(next(path for path in paths if not path.exists()))
 
     @override
-    def adopt(self, tell_clients: Callable[[], None]) -> None:
+    def apply_password(self, notify_clients: Callable[[], None]) -> None:
         """Do nothing on a secondary: the password is replicated."""
         with self.connect_as_member() as client:
             if client.admin.command("hello")["isWritablePrimary"]:
-                super().adopt(tell_clients)
+                super().apply_password(notify_clients)
 
     @override
     def _choose_key(self) -> str:
@@ -85,7 +85,7 @@ class MongoMember(Mongo):
             return bool(hello.get("secondary"))
         if "setName" not in hello and not is_outside_set(client):
             return False  # it is loading its configuration, and may turn out to have been promoted
-        is_current = self._join() == hello.get("setVersion") or self._line.is_cut
+        is_current = self._join() == hello.get("setVersion") or self._link.is_cut
         return is_current and (bool(hello.get("secondary")) or self.is_stale())
 
     def _join(self) -> int | None:
@@ -94,7 +94,7 @@ class MongoMember(Mongo):
             config = read_config(client)
             if config is None:
                 return None
-            primary = voter_at(config, f"127.0.0.1:{self._line.port('mongo')}")
+            primary = voter_at(config, f"127.0.0.1:{self._link.port('mongo')}")
             members = [primary, {"_id": 1 - primary["_id"], "host": self.host, "votes": 0, "priority": 0}]
             if _addresses(members) == _addresses(config["members"]):
                 return int(config["version"])

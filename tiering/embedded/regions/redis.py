@@ -1,6 +1,6 @@
-"""Third copies of the stack's Redis masters: members of its cluster that never take over by themselves.
+"""A second region's replicas of the Redis masters: members of the same cluster that never fail over automatically.
 
-Members of one cluster reach each other directly, by the addresses that they tell: the line is not between them.
+Cluster nodes connect to each other at their announced addresses, so their traffic bypasses the link.
 """
 
 from __future__ import annotations
@@ -11,18 +11,17 @@ from tiering.embedded.redis_cluster import MASTERS, RedisCluster
 from tiering.embedded.state import State
 
 
-class RedisCopies(RedisCluster):
-    """One copy of each master of another region's cluster.
+class RedisReplicas(RedisCluster):
+    """One replica for each master of another region's cluster.
 
     Args:
-        state: of their own region.
-        home: the cluster that they belong to.
-        home_state: of its region.
+        state: the state of their own region.
+        home_state: the state of the region that has the masters.
     """
 
-    def __init__(self, state: State, home: RedisCluster, home_state: State) -> None:
+    def __init__(self, state: State, home_state: State) -> None:
         super().__init__(state, is_passive=True)
-        self._home, self._home_state = home, home_state
+        self._home_state = home_state
 
     @property
     @override
@@ -31,9 +30,9 @@ class RedisCopies(RedisCluster):
 
     @override
     def _form(self) -> None:
-        """Join the cluster, and follow a master each; whatever a crash in here left is cleared."""
+        """Join the cluster and replicate one master each. The nodes are reset first, in case an attempt crashed."""
         for node in self._nodes:
-            if self.connect(node).info("replication")["role"] == "master":
+            if self._info(node, "replication")["role"] == "master":
                 self._call(node, "FLUSHALL")
             self._call(node, "CLUSTER", "RESET", "HARD")
         self._meet_home()
@@ -47,11 +46,10 @@ class RedisCopies(RedisCluster):
             self._call(node, "CLUSTER", "MEET", "127.0.0.1", port, bus)
 
     @override
-    def _is_settled(self, node: str) -> bool:
-        role = self.connect(node).info("replication")
-        return bool(role["role"] == "master" or role["master_link_status"] == "up")
+    def _is_healthy(self, node: str) -> bool:
+        return self._is_master_or_linked(node)
 
     def _masters(self, node: str) -> list[str]:
-        """List the masters with slots that a node knows of and hears, by their names."""
+        """Return the IDs of the masters that own slots and that a node is connected to."""
         peers = self._known_nodes(node)
         return [peer.node_id for peer in peers if "master" in peer.flags and peer.slots and peer.is_connected]

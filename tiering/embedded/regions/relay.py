@@ -1,7 +1,7 @@
-"""The line between two regions, as a program of its own: `relay.py FILE`. It needs nothing but Python.
+"""A TCP proxy that simulates the link between two regions: `relay.py FILE`. Uses only the standard library.
 
-The file says which ports lead where, how long a byte takes, and whether the line is cut: then it neither passes
-anything on nor hangs up, as a broken cable does. It is read again whenever it changes.
+The control file, which is reloaded when it changes, has the routes, the latency, and whether the link is cut. A cut
+link neither forwards data nor closes connections, like a broken cable.
 
 A MongoDB primary is known to its replica set by a port of the link. On such a port only connections of other members
 are delayed and cut. The primary also connects to it, to find itself in the configuration, and so do drivers that
@@ -18,36 +18,36 @@ import time
 from functools import partial
 from typing import Any
 
-LOOK_SECONDS = 0.05
+POLL_SECONDS = 0.05
 MEMBER_HANDSHAKE = b"internalClient"
 """A field of the first message that one replica set member sends to another."""
 
 
 class Relay:
-    """Passes bytes on between pairs of ports on loopback."""
+    """Forwards traffic between pairs of loopback ports."""
 
     def __init__(self, file: str) -> None:
         self._file, self._seen = file, 0
         self._delay_seconds = 0.0
-        self._whole = asyncio.Event()
+        self._connected = asyncio.Event()
         self._servers: dict[int, Any] = {}
         self._targets: dict[int, int] = {}
         self._mongo_ports: list[int] = []
 
     async def run(self) -> None:
-        """Listen, and follow the file."""
+        """Serve, and reload the control file whenever it changes."""
         while True:
             if (changed := os.stat(self._file).st_mtime_ns) != self._seen:
                 self._seen = changed
                 with open(self._file) as file:
-                    await self._obey(json.load(file))
-            await asyncio.sleep(LOOK_SECONDS)
+                    await self._configure(json.load(file))
+            await asyncio.sleep(POLL_SECONDS)
 
-    async def _obey(self, words: dict[str, Any]) -> None:
-        self._delay_seconds = words["delay_ms"] / 1000
-        (self._whole.clear if words["is_cut"] else self._whole.set)()
-        self._mongo_ports = words.get("mongo_ports", [])
-        for port, target in words["ports"]:
+    async def _configure(self, control: dict[str, Any]) -> None:
+        self._delay_seconds = control["delay_ms"] / 1000
+        (self._connected.clear if control["is_cut"] else self._connected.set)()
+        self._mongo_ports = control.get("mongo_ports", [])
+        for port, target in control["ports"]:
             self._targets[port] = target
             if port not in self._servers:
                 self._servers[port] = await asyncio.start_server(partial(self._serve, port=port), "127.0.0.1", port)
@@ -57,26 +57,26 @@ class Relay:
             first = await _read_mongo_message(reader) if port in self._mongo_ports else b""
             is_remote = not first or MEMBER_HANDSHAKE in first
             if is_remote:
-                await self._whole.wait()
+                await self._connected.wait()
             back, forth = await asyncio.open_connection("127.0.0.1", self._targets[port])
         except (OSError, EOFError):
             writer.close()
             return
         forth.write(first)
-        directions = self._pass(reader, forth, is_remote), self._pass(back, writer, is_remote)
+        directions = self._forward(reader, forth, is_remote), self._forward(back, writer, is_remote)
         await asyncio.gather(*directions, return_exceptions=True)
 
-    async def _pass(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, is_remote: bool) -> None:
-        """Deliver each piece when it is due, in order; an end is delivered as well."""
-        under_way: asyncio.Queue[tuple[float, bytes]] = asyncio.Queue(64)
+    async def _forward(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, is_remote: bool) -> None:
+        """Forward each chunk, and finally the EOF, in order and after the delay."""
+        in_flight: asyncio.Queue[tuple[float, bytes]] = asyncio.Queue(64)
 
         async def deliver() -> None:
             while True:
-                due, data = await under_way.get()
+                due, data = await in_flight.get()
                 if is_remote:
                     if (pause := due - time.monotonic()) > 0:
                         await asyncio.sleep(pause)
-                    await self._whole.wait()
+                    await self._connected.wait()
                 if not data:
                     writer.close()
                     return
@@ -86,15 +86,15 @@ class Relay:
         delivery = asyncio.create_task(deliver())
         try:
             while data := await reader.read(1 << 16):
-                await under_way.put((time.monotonic() + self._delay_seconds, data))
+                await in_flight.put((time.monotonic() + self._delay_seconds, data))
         except OSError:
-            pass  # the other side is gone: that is its end
-        await under_way.put((time.monotonic() + self._delay_seconds, b""))
+            pass  # a reset connection is forwarded as EOF
+        await in_flight.put((time.monotonic() + self._delay_seconds, b""))
         await delivery
 
 
 async def _read_mongo_message(reader: asyncio.StreamReader) -> bytes:
-    """Read one message of MongoDB's wire protocol, which begins with its length; of a long one, the first 64 KiB."""
+    """Read one length-prefixed message of MongoDB's wire protocol, or the first 64 KiB of a longer one."""
     length = await reader.readexactly(4)
     return length + await reader.readexactly(min(max(int.from_bytes(length, "little") - 4, 0), 1 << 16))
 

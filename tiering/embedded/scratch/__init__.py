@@ -1,1 +1,1 @@
-"""Servers that live as long as a restore is looked at."""
+"""Scratch servers: temporary, isolated servers for test restores, drills and point-in-time recovery."""

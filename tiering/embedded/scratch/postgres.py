@@ -1,4 +1,4 @@
-"""A PostgreSQL server on a restored directory, apart from everything: for proofs, drills and a look at the past."""
+"""An isolated PostgreSQL server on a restored data directory, for test restores, drills and PITR."""
 
 from __future__ import annotations
 
@@ -6,15 +6,15 @@ import contextlib
 import os
 import re
 import secrets
-import shutil
 import signal
-import tempfile
 from collections.abc import Callable, Iterator
 from pathlib import Path
+from typing import Any
 
 import psycopg2
 from psycopg2 import sql
 from pydantic import SecretStr
+from typing_extensions import override
 
 from tiering.embedded.binaries import find_postgres_bin
 from tiering.embedded.ports import choose_port
@@ -25,28 +25,29 @@ from tiering.embedded.processes import (
     find_descendants,
     give_away,
     is_running,
+    send_signal,
     spawn,
     stop,
     wait_ended,
 )
 from tiering.embedded.progress import Progress
+from tiering.embedded.scratch.servers import scratch_directory
 from tiering.embedded.state import write_private
 from tiering.errors import SettingsError, VerificationError
-from tiering.stores.servers.scratch import ScratchServer
+from tiering.stores.servers.scratch import ScratchPostgres, ScratchServer
 
 STOP_SECONDS_MAX = 60.0
-RECOVER_SECONDS_MAX = 3600.0
-"""Of processor time."""
+RECOVER_CPU_SECONDS_MAX = 3600.0
 
 _REFUSAL = re.compile("the database system is (starting up|not (yet )?accepting)|[Hh]ot standby mode is disabled")
 _NO_LIBRARY = re.compile('FATAL: could not (access file|load library) "')
-# Nobody but us: the private directory is closed, and over TCP the password is one drawn for this server.
+# The socket is in a private directory, and TCP connections need a password that is generated for this server.
 HBA = "local all all trust\nhost all all 127.0.0.1/32 scram-sha-256\n"
 SETTINGS = {
     "listen_addresses": "127.0.0.1",
     "shared_buffers": "64MB",
     "max_connections": "40",
-    "max_locks_per_transaction": "1024",  # few connections share them, and one may look at every unit
+    "max_locks_per_transaction": "1024",  # there are few connections, and one query may read every unit
     "huge_pages": "off",
     "fsync": "off",  # a scratch server is thrown away
     "autovacuum": "off",
@@ -55,7 +56,7 @@ SETTINGS = {
     "primary_conninfo": "",
     "primary_slot_name": "",
     "synchronous_standby_names": "",
-    "max_worker_processes": "0",  # no job of an extension runs on a copy
+    "max_worker_processes": "0",  # extensions must not run their jobs on restored data
     "max_logical_replication_workers": "0",
     "logging_collector": "off",
     "log_min_messages": "log",
@@ -63,17 +64,15 @@ SETTINGS = {
     "log_line_prefix": "%m [%p] ",
     "external_pid_file": "",
 }
-
-
 SETTINGS_OF_17 = {"summarize_wal": "off"}
 
 
-class LocalScratchPostgres:
-    """Starts scratch servers with programs of their own version. Implements `stores.scratch.ScratchPostgres`.
+class LocalScratchPostgres(ScratchPostgres):
+    """Starts scratch servers on this machine, with the programs of the data's major version.
 
     Args:
-        parent: below which private directories are made; default: the system's place for temporary files.
-        find_programs: of a major version, those given first; None: there are none.
+        parent: where the private directories are created; default: the system's temporary directory.
+        find_programs: given a major version and the default `bin` directory, returns the one to use, or None.
     """
 
     def __init__(
@@ -85,42 +84,36 @@ class LocalScratchPostgres:
         self.bin = find_postgres_bin()
         self._find_programs = find_programs
 
+    @override
     @contextlib.contextmanager
     def directory(self) -> Iterator[Path]:
-        """See `ScratchPostgres.directory`."""
-        directory = Path(tempfile.mkdtemp(prefix="tpg-", dir=self._parent))
-        give_away([directory])
-        try:
+        with scratch_directory(self._parent, "tpg-") as directory:
+            give_away([directory])
             yield directory
-        finally:
-            shutil.rmtree(directory, ignore_errors=True)
 
+    @override
     @contextlib.contextmanager
     def start(self, directory: Path, superuser: str) -> Iterator[ScratchServer]:
-        """See `ScratchPostgres.start`."""
-        private = Path(tempfile.mkdtemp(prefix="tpg-", dir=self._parent))
-        try:
-            port = choose_port(set())
-            process, log = self._spawn(directory, private, port)
+        with scratch_directory(self._parent, "tpg-") as private:
+            server = ScratchServer(directory, choose_port(set()), superuser, SecretStr(secrets.token_urlsafe(18)))
+            process, log = self._spawn(directory, private, server.port)
             try:
-                password = SecretStr(secrets.token_urlsafe(18))
-                self._await_recovery(process, log, private, port, superuser, password)
-                yield ScratchServer(directory, port, superuser, password)
+                _await_recovery(server, process, log, private)
+                yield server
             finally:
-                end(process)
-        finally:
-            shutil.rmtree(private, ignore_errors=True)
+                _shut_down(process)
 
     def _spawn(self, directory: Path, private: Path, port: int) -> tuple[Process, Path]:
         hba, log = private / "pg_hba.conf", private / "log"
         write_private(hba, HBA)
         log.touch(mode=0o600)
-        give_away([private, hba, *_everything(directory)])
+        if os.geteuid() == 0:  # other users need not list the files
+            give_away([private, hba, directory, *directory.rglob("*")])
         major = int((directory / "PG_VERSION").read_text())
         programs = self._find_programs(major, self.bin)
         if programs is None:
             hint = f"Install PostgreSQL {major} on this machine."
-            raise SettingsError("start", str(directory), f"there are no programs of PostgreSQL {major} here", hint)
+            raise SettingsError("start", str(directory), f"PostgreSQL {major} is not installed", hint)
         settings = SETTINGS | (SETTINGS_OF_17 if major >= 17 else {})
         settings |= {"port": str(port), "hba_file": str(hba), "unix_socket_directories": str(private)}
         arguments: list[str | Path] = [programs / "postgres", "-D", directory]
@@ -129,70 +122,53 @@ class LocalScratchPostgres:
         environment = bare_environment(private)
         return spawn(Command("scratch", arguments, log, environment, directory, unprivileged=True)), log
 
-    def _await_recovery(
-        self, process: Process, log: Path, private: Path, port: int, superuser: str, password: SecretStr
-    ) -> None:
-        progress = Progress(lambda: [process.pid], work_seconds_max=RECOVER_SECONDS_MAX)
-        while not _is_promoted(private, port, superuser, password):
-            if not is_running(process):
-                words = _last_words(log)
-                if _NO_LIBRARY.search(words):  # this machine's fault, and not the backup's
-                    hint = "Install what the server has in shared_preload_libraries on this machine, too."
-                    raise SettingsError("start", "restored PostgreSQL", words, hint)
-                hint = "Nothing was opened on it; read its words."
-                raise VerificationError("start", "restored PostgreSQL", words, hint)
-            if cause := progress.stalled():
-                raise VerificationError("start", "restored PostgreSQL", f"{cause}: {_last_words(log)}")
-            progress.pause()
+
+def _await_recovery(server: ScratchServer, process: Process, log: Path, private: Path) -> None:
+    progress = Progress(lambda: [process.pid], work_seconds_max=RECOVER_CPU_SECONDS_MAX)
+    while not _is_promoted(server, private):
+        if not is_running(process):
+            errors = _summarize_log(log)
+            if _NO_LIBRARY.search(errors):  # a problem of this machine, not of the backup
+                hint = "Install the libraries in the server's shared_preload_libraries on this machine too."
+                raise SettingsError("start", "restored PostgreSQL", errors, hint)
+            hint = "The server exited before it accepted connections; its log lines show why."
+            raise VerificationError("start", "restored PostgreSQL", errors, hint)
+        if cause := progress.stalled():
+            raise VerificationError("start", "restored PostgreSQL", f"{cause}: {_summarize_log(log)}")
+        progress.pause()
 
 
-def end(process: Process) -> None:
-    """Stop a server in good order, and whatever is left of it by force."""
+def _shut_down(process: Process) -> None:
+    """Stop a server cleanly, and kill any of its processes that remain."""
     if not is_running(process):
         return
-    everybody = find_descendants(process.pid)
+    children = find_descendants(process.pid)
     stop(process, signal.SIGINT, STOP_SECONDS_MAX)
-    for left in everybody:
-        if not wait_ended(left, 5.0):
-            with contextlib.suppress(ProcessLookupError):
-                os.kill(left.pid, signal.SIGKILL)
+    for child in children:
+        if not wait_ended(child, 5.0):
+            send_signal(child, signal.SIGKILL)
 
 
-def _is_promoted(private: Path, port: int, superuser: str, password: SecretStr) -> bool:
-    """Ask over the private socket, and set the password once the server takes writes."""
+def _is_promoted(server: ScratchServer, private: Path) -> bool:
+    """Check over the private socket whether recovery has ended; if it has, set the superuser's password."""
+    login: dict[str, Any] = {"host": str(private), "port": server.port, "user": server.user, "dbname": "template1"}
     try:
-        connection = psycopg2.connect(
-            host=str(private),
-            port=port,
-            user=superuser,
-            dbname="template1",
-            connect_timeout=5,
-            application_name="proof",
-        )
+        connection = psycopg2.connect(**login, connect_timeout=5, application_name="proof")
     except psycopg2.OperationalError:
         return False
-    try:
-        connection.autocommit = True
-        with connection.cursor() as cursor:
-            cursor.execute("SELECT pg_is_in_recovery()")
-            if cursor.fetchall()[0][0]:
-                return False
-            cursor.execute("SET password_encryption = 'scram-sha-256'")
-            statement = sql.SQL("ALTER ROLE {} PASSWORD {} VALID UNTIL 'infinity'")
-            cursor.execute(statement.format(sql.Identifier(superuser), sql.Literal(password.get_secret_value())))
-        return True
-    finally:
-        connection.close()
+    connection.autocommit = True
+    with contextlib.closing(connection), connection.cursor() as cursor:
+        cursor.execute("SELECT pg_is_in_recovery()")
+        if cursor.fetchall()[0][0]:
+            return False
+        cursor.execute("SET password_encryption = 'scram-sha-256'")
+        statement = sql.SQL("ALTER ROLE {} PASSWORD {} VALID UNTIL 'infinity'")
+        cursor.execute(statement.format(sql.Identifier(server.user), sql.Literal(server.password.get_secret_value())))
+    return True
 
 
-def _everything(directory: Path) -> Iterator[Path]:
-    if os.geteuid() == 0:
-        yield directory
-        yield from directory.rglob("*")
-
-
-def _last_words(log: Path) -> str:
-    """Pick what matters out of a log: not that it refused us while it recovered."""
+def _summarize_log(log: Path) -> str:
+    """Return the log's last fatal errors, or else its last lines, ignoring connections refused during recovery."""
     lines = [line for line in log.read_text(errors="replace").splitlines() if not _REFUSAL.search(line)]
-    grave = [line for line in lines if "FATAL" in line or "PANIC" in line]
-    return "; ".join(" ".join(line.split()) for line in (grave or lines)[-4:]) or "it said nothing"
+    fatal = [line for line in lines if "FATAL" in line or "PANIC" in line]
+    return "; ".join(" ".join(line.split()) for line in (fatal or lines)[-4:]) or "its log is empty"

@@ -1,4 +1,4 @@
-"""Redis masters that load snapshots or append-only files: isolated, without replicas, ended whatever happens."""
+"""Isolated Redis masters, without replicas, that load RDB snapshots or append-only files (AOF)."""
 
 from __future__ import annotations
 
@@ -6,7 +6,6 @@ import math
 import secrets
 import shutil
 import signal
-import tempfile
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
@@ -14,21 +13,20 @@ from pathlib import Path
 
 from pydantic import SecretStr
 from redis import Redis
-from redis.backoff import NoBackoff
 from redis.exceptions import RedisError
-from redis.retry import Retry
 
 from tiering.embedded.binaries import find_redis_server
 from tiering.embedded.errors import StackError
 from tiering.embedded.ports import choose_port
 from tiering.embedded.processes import Command, Process, bare_environment, spawn, stop, wait_ready
 from tiering.embedded.progress import Progress
-from tiering.embedded.redis_cluster import AGAIN_SECONDS
+from tiering.embedded.redis_cluster import MEET_AGAIN_SECONDS, cluster_info, connect_node
+from tiering.embedded.scratch.servers import scratch_directory
 from tiering.embedded.state import write_private
 from tiering.model.hash_slots import SLOTS
 from tiering.stores.redis.topology import own_node
 
-# `appendonly no`: with it on, a server takes an empty AOF for the truth and does not look at its snapshot.
+# A snapshot needs `appendonly no`: otherwise the server starts from an empty AOF and ignores the snapshot.
 CONFIGURATION = """\
 bind 127.0.0.1
 port {port}
@@ -40,46 +38,40 @@ maxmemory 0
 cluster-node-timeout 2000
 daemonize no
 """
-# A set that was cut must not start: what is missing at its end would go unnoticed.
-OF_AOF = """\
+# A truncated AOF must not load, or the missing writes would go unnoticed.
+AOF_CONFIGURATION = """\
 appenddirname aof
 appendfilename "{name}"
 aof-load-truncated no
 auto-aof-rewrite-percentage 0
 """
-OF_A_CLUSTER = "cluster-enabled yes\ncluster-port {bus}\ncluster-config-file nodes.conf\n"
+CLUSTER_CONFIGURATION = "cluster-enabled yes\ncluster-port {bus}\ncluster-config-file nodes.conf\n"
 
 
 @contextmanager
 def scratch_redis(
     snapshots: Sequence[Path], slots: Sequence[Sequence[tuple[int, int]]], parent: Path | None = None
 ) -> Iterator[list[SecretStr]]:
-    """Start a master on each snapshot, serving its slots; yield their URLs in the same order.
+    """Start a master on a copy of each snapshot; yield their URLs in the same order, and stop them afterwards.
 
-    Without slots it is one server that is no cluster. A master keeps the slots that it claims for keys of its
-    snapshot beyond those given: who checks sees them.
-
-    The RDB files are copied; `slots` has inclusive ranges per master, or nothing.
+    `slots` has each master's inclusive slot ranges. If it is empty, the server runs standalone. A master also keeps
+    any other slots that it claims for keys in its snapshot, so that verification can detect them.
 
     Raises:
-        StackError: a server ends, e.g. because its snapshot is damaged, or the masters do not agree.
+        StackError: a server exits, e.g. because its snapshot is damaged, or the masters do not form a cluster.
     """
-    directory = Path(tempfile.mkdtemp(prefix="tiering-scratch-redis-", dir=parent))
-    password = secrets.token_urlsafe(18)
-    try:
-        with ExitStack() as running:
-            nodes: list[tuple[Redis, Process, Path]] = []
-            ports: set[int] = set()
-            for number, snapshot in enumerate(snapshots):
-                nodes.append(_start(running, directory / f"master-{number}", snapshot, password, ports, bool(slots)))
-            for node in nodes:
-                _wait_loaded(*node)
-            clients = [client for client, _, _ in nodes]
-            if slots:
-                _form(clients, [process for _, process, _ in nodes], slots)
-            yield [_url(client, password) for client in clients]
-    finally:
-        shutil.rmtree(directory, ignore_errors=True)
+    password, ports = secrets.token_urlsafe(18), set[int]()
+    with scratch_directory(parent, "tiering-scratch-redis-") as directory, ExitStack() as running:
+        nodes = [
+            _start(running, directory / f"master-{number}", snapshot, password, ports, bool(slots))
+            for number, snapshot in enumerate(snapshots)
+        ]
+        for node in nodes:
+            _wait_loaded(*node)
+        clients = [client for client, _, _ in nodes]
+        if slots:
+            _form(clients, [process for _, process, _ in nodes], slots)
+        yield [SecretStr(f"redis://:{password}@127.0.0.1:{_port(client)}/0") for client in clients]
 
 
 def _start(
@@ -91,25 +83,21 @@ def _start(
     bus = choose_port(ports | {port})
     ports |= {port, bus}
     text = CONFIGURATION.format(port=port, directory=home, password=password, appendonly="yes" if appended else "no")
-    write_private(home / "redis.conf", text + appended + (OF_A_CLUSTER.format(bus=bus) if is_cluster else ""))
+    write_private(home / "redis.conf", text + appended + (CLUSTER_CONFIGURATION.format(bus=bus) if is_cluster else ""))
     log = home / "log"
-    command = Command(home.name, [find_redis_server(), home / "redis.conf"], log, bare_environment(home))
-    process = spawn(command)
+    process = spawn(Command(home.name, [find_redis_server(), home / "redis.conf"], log, bare_environment(home)))
     running.callback(stop, process, signal.SIGTERM, 10.0)
-    once = Retry(NoBackoff(), 0)  # a server that is held up has slots given to it already when it is told again
-    client = Redis(port=port, password=password, socket_timeout=30, retry=once, decode_responses=True)
-    running.callback(client.close)
-    return client, process, log
+    return running.enter_context(connect_node(port, password, timeout=30)), process, log
 
 
 def _place(snapshot: Path, home: Path) -> str:
-    """Put what is to be loaded where the server looks; return what its configuration needs for it."""
+    """Copy an RDB file or an AOF directory to the server's directory; return the configuration that it needs."""
     if snapshot.is_file():
         shutil.copyfile(snapshot, home / "dump.rdb")
         return ""
     shutil.copytree(snapshot, home / "aof")
     name = next((home / "aof").glob("*.manifest")).name.removesuffix(".manifest")
-    return OF_AOF.format(name=name)
+    return AOF_CONFIGURATION.format(name=name)
 
 
 def _wait_loaded(client: Redis, process: Process, log: Path) -> None:
@@ -123,7 +111,7 @@ def _wait_loaded(client: Redis, process: Process, log: Path) -> None:
 
 
 def _form(clients: Sequence[Redis], processes: Sequence[Process], slots: Sequence[Sequence[tuple[int, int]]]) -> None:
-    """Give each master what it does not claim yet, then make them one cluster."""
+    """Assign each master the slots that it does not claim yet, and join the masters into one cluster."""
     for number, (client, ranges) in enumerate(zip(clients, slots, strict=True), start=1):
         claimed = {slot for begin, end in own_node(client).slots for slot in range(begin, end + 1)}
         _call(client, "CLUSTER SET-CONFIG-EPOCH", number)
@@ -131,10 +119,11 @@ def _form(clients: Sequence[Redis], processes: Sequence[Process], slots: Sequenc
         if missing:
             _call(client, "CLUSTER ADDSLOTS", *missing)
     progress, introduced_at = Progress(lambda: [process.pid for process in processes]), -math.inf
-    while not all(_is_settled(client, len(clients), slots) for client in clients):
-        if time.monotonic() - introduced_at > AGAIN_SECONDS:
+    bus = str(clients[0].config_get("cluster-port")["cluster-port"])
+    while not all(_is_formed(client, slots) for client in clients):
+        if time.monotonic() - introduced_at > MEET_AGAIN_SECONDS:
             for client in clients[1:]:
-                _call(client, "CLUSTER MEET", "127.0.0.1", *_ports(clients[0]))
+                _call(client, "CLUSTER MEET", "127.0.0.1", _port(clients[0]), bus)
             introduced_at = time.monotonic()
         if cause := progress.stalled():
             raise StackError("form", "scratch Redis", f"{cause}, and the masters do not agree on the slots")
@@ -145,24 +134,12 @@ def _call(client: Redis, *words: str | int) -> object:
     return client.execute_command(*words)  # type: ignore[no-untyped-call]
 
 
-def _ports(client: Redis) -> tuple[int, int]:
-    """Return a node's port and its port on the cluster's bus."""
-    bus = client.config_get("cluster-port")["cluster-port"]
-    return int(client.connection_pool.connection_kwargs["port"]), int(str(bus))
+def _port(client: Redis) -> int:
+    return int(client.connection_pool.connection_kwargs["port"])
 
 
-def _is_settled(client: Redis, nodes: int, slots: Sequence[Sequence[tuple[int, int]]]) -> bool:
-    """With all slots given the cluster is whole and well; with fewer it cannot be, and is not waited for."""
-    given = sum(end - begin + 1 for ranges in slots for begin, end in ranges)
-    info = _info(client)
-    return int(info["cluster_known_nodes"]) == nodes and (given != SLOTS or info["cluster_state"] == "ok")
-
-
-def _info(client: Redis) -> dict[str, str]:
-    client.set_response_callback("CLUSTER INFO", str)
-    fields = (line.partition(":") for line in str(_call(client, "CLUSTER INFO")).split())
-    return {name: value for name, _, value in fields}
-
-
-def _url(client: Redis, password: str) -> SecretStr:
-    return SecretStr(f"redis://:{password}@127.0.0.1:{client.connection_pool.connection_kwargs['port']}/0")
+def _is_formed(client: Redis, slots: Sequence[Sequence[tuple[int, int]]]) -> bool:
+    """Return whether a node knows all the others and, if every slot is assigned, reports the state `ok`."""
+    assigned = sum(end - begin + 1 for ranges in slots for begin, end in ranges)
+    info = cluster_info(client)
+    return int(info["cluster_known_nodes"]) == len(slots) and (assigned != SLOTS or info["cluster_state"] == "ok")

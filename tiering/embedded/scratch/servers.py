@@ -1,4 +1,4 @@
-"""Empty servers for restores: MongoDB and S3 in a private directory, ended and removed whatever happens."""
+"""Empty MongoDB and S3 servers to restore into. They are always stopped and removed when the block exits."""
 
 from __future__ import annotations
 
@@ -14,16 +14,26 @@ from tiering.embedded.stack import Stack
 
 
 @contextmanager
+def scratch_directory(parent: Path | None, prefix: str) -> Iterator[Path]:
+    """Create a private directory for the block. Unlike TemporaryDirectory, no forked child removes it on exit."""
+    directory = Path(tempfile.mkdtemp(prefix=prefix, dir=parent))
+    try:
+        yield directory
+    finally:
+        shutil.rmtree(directory, ignore_errors=True)
+
+
+@contextmanager
 def scratch_mongo(parent: Path | None = None) -> Iterator[SecretStr]:
-    """Start an empty MongoDB; yield its URL, that of no database."""
-    with _scratch(parent, "mongo") as stack:
+    """Start an empty MongoDB; yield its URL, without a database name."""
+    with scratch_directory(parent, "tiering-scratch-") as place, Stack(place, {"mongo"}, may_download=False) as stack:
         yield SecretStr(stack.mongo.url(""))
 
 
 @contextmanager
 def scratch_s3(parent: Path | None = None) -> Iterator[Stack]:
-    """Start an empty object store; yields the stack, whose `s3` has URL, credentials and a client."""
-    with _scratch(parent, "s3") as stack:
+    """Start an empty object store; yield the stack, whose `s3` has the URL, the credentials and a client."""
+    with scratch_directory(parent, "tiering-scratch-") as place, Stack(place, {"s3"}, may_download=False) as stack:
         yield stack
 
 
@@ -33,13 +43,3 @@ def scratch_objects(parent: Path | None = None) -> Iterator[tuple[str, SecretStr
     with scratch_s3(parent) as stack:
         access, secret = stack.s3.credentials
         yield stack.s3.url, SecretStr(access), SecretStr(secret)
-
-
-@contextmanager
-def _scratch(parent: Path | None, service: str) -> Iterator[Stack]:
-    directory = Path(tempfile.mkdtemp(prefix="tiering-scratch-", dir=parent))
-    try:
-        with Stack(directory, services={service}, may_download=False) as stack:
-            yield stack
-    finally:
-        shutil.rmtree(directory, ignore_errors=True)
