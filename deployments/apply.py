@@ -1,14 +1,12 @@
-"""Make the Prefect server agree with this project: `python -m deployments.apply PROJECT [--reconcile]`. Idempotent.
+"""Configure the Prefect server for this project: `python -m deployments.apply PROJECT [--reconcile]`. Idempotent.
 
-Runs with the stack's Prefect settings in its environment. `prefect deploy --all` by hand does the deployment part.
+Applies the work pool, concurrency limits, automations and deployments. Prefect's settings come from the environment.
 """
 
 from __future__ import annotations
 
 import argparse
 import asyncio
-import importlib
-import importlib.util
 import os
 import shlex
 import subprocess
@@ -34,26 +32,27 @@ from prefect.exceptions import ObjectNotFound
 from prefect.states import Crashed
 from prefect.workers.process import ProcessWorker
 
-from deployments.definitions import Entry, apply_deployments, find_definitions, is_plain, policy_file, read_all
+from deployments.definitions import Entry, apply_deployments, find_definitions, is_plain, read_all
+from tiering.context import load_policies
+from tiering.errors import SettingsError
 from tiering.launch import PROJECT, command_of
 from tiering.model.scaling import Scaled
 from tiering.policy.scaling import parse_scaling
-from tiering.settings import read_policies
+from tiering.settings import find_policies, load_settings, read_policies
 
 POOL = "local"
 SCALER = "flows.scaling.autoscale"
 SCALED = {"redis": Scaled.REDIS, "postgresql": Scaled.POSTGRESQL}
-"""A deployment of that flow → what it scales."""
+"""The store that each deployment of that flow scales."""
 
 UNFINISHED = [StateType.RUNNING, StateType.PENDING, StateType.CANCELLING]
 
 
 async def apply_pool(client: PrefectClient, project: Path) -> None:
-    """Create the process pool, or bring it up to date.
+    """Create or update the process work pool.
 
-    Why a command: our engine ends with its worker; and Prefect then skips a Python process that only looks for the
-    working directory, which saves two seconds of every flow run's start. It stands in the configuration, not among the
-    variables: no run brings a command of its own.
+    With our command, a run dies with its worker, and Prefect skips a Python process that only resolves the working
+    directory, which saves two seconds per run. The command is not a job variable, so a run cannot override it.
     """
     template = ProcessWorker.get_default_base_job_template()
     properties = template["variables"]["properties"]
@@ -68,9 +67,9 @@ async def apply_pool(client: PrefectClient, project: Path) -> None:
 
 
 async def reconcile(client: PrefectClient) -> int:
-    """Mark as Crashed what a worker left behind that is no more, with its subflows; return how many.
+    """Mark the pool's unfinished flow runs and their subflows as Crashed; return how many there were.
 
-    Only called while no worker of the pool runs: whatever says that it runs there does not.
+    Call it only while the pool has no worker, so that none of these runs can still be alive.
     """
     unfinished = FlowRunFilter(state=FlowRunFilterState(type=FlowRunFilterStateType(any_=UNFINISHED)))
     pool = WorkPoolFilter(name=WorkPoolFilterName(any_=[POOL]))
@@ -78,7 +77,7 @@ async def reconcile(client: PrefectClient) -> int:
     count = 0
     while todo:
         for run in todo:
-            message = "Its worker ended before it did; found at start-up."
+            message = "The worker exited before the run finished; detected at startup."
             await client.set_flow_run_state(run.id, Crashed(message=message), force=True)
         count += len(todo)
         parents = FlowRunFilterParentFlowRunId(any_=[run.id for run in todo])
@@ -88,11 +87,11 @@ async def reconcile(client: PrefectClient) -> int:
 
 
 async def prune_schedules(client: PrefectClient, deployments: list[Entry]) -> None:
-    """Delete schedules that prefect.yaml no longer has: deploying leaves those with a slug on the server.
+    """Delete the schedules that are no longer in prefect.yaml; deploying keeps those that have a slug.
 
-    The others stay as they are, so that one paused in the UI stays paused.
+    The other schedules are not touched, so one that was paused in the UI stays paused.
     """
-    # By entrypoint too: deployments of several flows share a name, and other projects may use the server.
+    # The entrypoint is part of the key: deployments of several flows share a name, and the server may be shared.
     wanted = {
         (entry["entrypoint"], entry["name"]): {one.get("slug") for one in entry.get("schedules") or []}
         for entry in deployments
@@ -105,7 +104,7 @@ async def prune_schedules(client: PrefectClient, deployments: list[Entry]) -> No
 
 
 def schedule_by_policy(entries: list[Entry], policies: Path) -> list[Entry]:
-    """Give the flow a schedule for what scales by itself by the policy file; else it runs when it is told to."""
+    """Add a schedule to the autoscaling deployment of each store for which the policy file enables autoscaling."""
     wanted = parse_scaling(read_policies(policies), str(policies))
 
     def schedule(entry: Entry) -> Entry:
@@ -118,7 +117,7 @@ def schedule_by_policy(entries: list[Entry], policies: Path) -> list[Entry]:
 
 
 async def apply_automations(client: PrefectClient, file: Path) -> None:
-    """Create the file's automations, or bring those of the same name up to date."""
+    """Create the file's automations, or update those of the same name."""
     document = yaml.safe_load(file.read_text()) or []
     for entry in document["automations"] if isinstance(document, dict) else document:
         automation = AutomationCore.model_validate(entry)
@@ -129,34 +128,40 @@ async def apply_automations(client: PrefectClient, file: Path) -> None:
             await client.create_automation(automation)
 
 
-async def apply_limits(client: PrefectClient) -> None:
-    """Let `deployments/limits.py`, where there is one, set concurrency limits: `limits() -> dict[str, int]`."""
-    if importlib.util.find_spec("deployments.limits") is None:
-        return
-    limits: dict[str, int] = importlib.import_module("deployments.limits").limits()
-    for name, limit in limits.items():
-        await client.upsert_global_concurrency_limit_by_name(name, limit)
+def policy_file() -> Path:
+    """Return the policy file that the flows will read, or the project's own if no servers are configured."""
+    try:
+        return load_settings().policies
+    except SettingsError:
+        return find_policies()
+
+
+def limits() -> dict[str, int]:
+    """Return the global concurrency limits: one flow run per dataset. Correctness rests on the ledger's lease."""
+    datasets = load_policies(policy_file()).datasets
+    return {f"tiering-{dataset.name}": 1 for dataset in datasets if dataset.state == "moves"}
 
 
 async def apply_all(project: Path, document: Entry, with_reconcile: bool) -> list[str] | None:
-    """Do everything; return the deployments that were changed, or None where only Prefect's command can deploy."""
+    """Apply everything; return the changed deployments, or None if they need `prefect deploy`."""
     entries = schedule_by_policy(document.get("deployments") or [], policy_file())
     async with get_client() as client:
         await apply_pool(client, project)
         if with_reconcile:
             print(f"flow runs left by a dead worker: {await reconcile(client)}", file=sys.stderr)
         await prune_schedules(client, entries)
-        await apply_limits(client)
+        for name, limit in limits().items():
+            await client.upsert_global_concurrency_limit_by_name(name, limit)
         own = project / "deployments" / "automations.yaml"
         await apply_automations(client, own if own.exists() else Path(PROJECT, "deployments", "automations.yaml"))
         return await apply_deployments(client, entries, project) if is_plain(document) else None
 
 
 def main() -> int:
-    """Apply everything, and say on the last line how many deployments changed."""
+    """Apply everything, and print the number of changed deployments as the last line."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("project", type=Path)
-    parser.add_argument("--reconcile", action="store_true", help="no worker runs: mark its unfinished runs as Crashed")
+    parser.add_argument("--reconcile", action="store_true", help="mark unfinished runs as Crashed; stop workers first")
     options = parser.parse_args()
     project = options.project.resolve()
     os.chdir(project)

@@ -1,10 +1,10 @@
-# Applied by `make up` (deployments/apply.py), again and again; matched by name.
-# A notification is each site's own: add an action of type send-notification, or an automation on the same trigger.
+# Applied by `tiering up` (deployments/apply.py); automations are matched by name.
+# To get notifications, add a send-notification action, or another automation with the same trigger.
 automations:
-  # Flow runs beat every 30 s (PREFECT_FLOWS_HEARTBEAT_FREQUENCY). One that has beaten and then neither beats nor ends
-  # has lost its process: kill -9, power, network. Three beats may be missed, since a run that ends slowly beats late.
+  # Flow runs send a heartbeat every 30 s (PREFECT_FLOWS_HEARTBEAT_FREQUENCY). If it stops before the run has finished,
+  # the process is lost: kill -9, power or network failure. Three may be missed, because a slow shutdown delays them.
   - name: crash-runs-without-heartbeat
-    description: Marks a flow run as Crashed when its heartbeat stays away for 90 s, so that none is Running for ever.
+    description: Marks a flow run as Crashed after 90 s without a heartbeat, so that none stays Running forever.
     enabled: true
     trigger:
       type: event
@@ -15,7 +15,7 @@ automations:
       expect: &life
         - prefect.flow-run.heartbeat
         - prefect.flow-run.Completed
-        # Our flows' own name of a completed state.
+        # Our flows' custom names for the Completed state.
         - prefect.flow-run.Quarantined
         - prefect.flow-run.Waiting for restores
         - prefect.flow-run.Failed
@@ -27,11 +27,11 @@ automations:
     actions:
       - type: change-flow-run-state
         state: CRASHED
-        message: No heartbeat for 90 s. The next scheduled run goes on from the ledger; nothing is lost.
-  # One that dies before its first beat is missed by the rule above. A beat names flow and deployment, but no work pool: so
-  # the flows are listed. Other people's runs may have no heart, and be well.
+        message: No heartbeat for 90 s. The next scheduled run resumes from the ledger; nothing is lost.
+  # The rule above misses a run that dies before its first heartbeat. Heartbeat events name the flow and deployment but
+  # not the work pool, so our flows are listed: other projects' runs may be healthy without sending heartbeats.
   - name: crash-runs-that-never-beat
-    description: Marks a flow run as Crashed that began 90 s ago and has not given one heartbeat.
+    description: Marks a flow run as Crashed if it has sent no heartbeat 90 s after it started.
     enabled: true
     trigger:
       type: event
@@ -53,11 +53,11 @@ automations:
     actions:
       - type: change-flow-run-state
         state: CRASHED
-        message: No heartbeat since it began. The next scheduled run goes on from the ledger; nothing is lost.
-  # A worker takes a run, which is Pending or Submitting then, and starts its process: seconds. If the worker dies in
-  # between, nobody would ever start it; `make up` looks for such runs, but a container or another machine does not.
+        message: No heartbeat since the run started. The next scheduled run resumes from the ledger; nothing is lost.
+  # A run is Pending or Submitting for the few seconds in which a worker starts its process. If the worker dies then,
+  # the run would never start. `tiering up` detects such runs, but a container or another machine does not.
   - name: start-abandoned-runs-again
-    description: Schedules a flow run anew that has been Pending for 5 minutes, since its worker died before it began.
+    description: Reschedules a flow run that has been Pending for 5 minutes, because its worker died before starting it.
     enabled: true
     trigger:
       type: event
@@ -66,7 +66,7 @@ automations:
       match_related: {prefect.resource.role: work-pool, prefect.resource.name: local}
       for_each: [prefect.resource.id]
       after: [prefect.flow-run.Pending, prefect.flow-run.Submitting]
-      expect: # the first two begin the five minutes anew
+      expect: # the first two restart the five minutes
         - prefect.flow-run.Pending
         - prefect.flow-run.Submitting
         - prefect.flow-run.Running
@@ -83,4 +83,4 @@ automations:
     actions:
       - type: change-flow-run-state
         state: SCHEDULED
-        message: Nobody started it for 5 minutes. Its worker died; another one takes it.
+        message: Not started for 5 minutes. Its worker has died; another worker will pick it up.

@@ -1,4 +1,4 @@
-"""Bring servers, Prefect server, deployments and worker up, or down: what `tiering up` and `down` do."""
+"""`tiering up` and `tiering down`: the stack, the Prefect server, the deployments, the fork server and the worker."""
 
 from __future__ import annotations
 
@@ -10,16 +10,15 @@ import shutil
 import signal
 import sys
 import time
-import urllib.error
 import urllib.request
-from collections.abc import Callable, Collection
+from collections.abc import Collection, Iterable
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
 import certifi
 
-from deployments.pause import lift
+from deployments.pause import resume
 from tiering import launch
 from tiering.backup.migration import back_up_migrated
 from tiering.embedded import SERVICES, Stack, find_given_services
@@ -35,29 +34,25 @@ from tiering.embedded.processes import (
     stop,
     wait_ready,
 )
+from tiering.embedded.stack import Report, ignore_report
 from tiering.embedded.state import write_private
 
 PROJECT = Path(launch.PROJECT)
-"""What comes along: prefect.yaml, policies, automations."""
-SERVER, WORKER = "prefect-server", "prefect-worker"
-RESIDENT, MONITOR = "resident", "monitor"
-# What flow runs have too (prefect.yaml) and what imported modules read once.
-OF_RUNS = {"PREFECT_LOGGING_EXTRA_LOGGERS": "tiering", "ARROW_DEFAULT_MEMORY_POOL": "system"}
-# Services of the resident process → the servers that they work on. Where one of these is the user's own, it is his to
-# run: it keeps a replication slot there, writes tables, and would put backups of our empty servers beside his.
-GUARDS = {
+"""The directory of the shipped prefect.yaml, policies and automations."""
+SERVER, WORKER, FORK_SERVER, MONITOR = "prefect-server", "prefect-worker", "resident", "monitor"
+# Flow runs get these from prefect.yaml, but modules read them once, when the fork server imports them.
+PRELOAD_VARIABLES = {"PREFECT_LOGGING_EXTRA_LOGGERS": "tiering", "ARROW_DEFAULT_MEMORY_POOL": "system"}
+# The background services and the servers that each uses. If one of those is external, the user runs the service:
+# it would hold a replication slot there, write tables, or store backups of our empty servers beside the user's.
+BACKGROUND_SERVICES = {
     "postgresql-log": {"postgres", "s3"},
     "mongodb-log": {"mongo", "s3"},
     "heartbeat": set(SERVICES),
     "log-gaps": set(),
     "monitor": set(),
-    "mirror": set(),  # it waits until the policy file names regions
+    "mirror": set(),  # idle until the policy file defines regions
 }
-LEFT_TO_USERS = {
-    "postgresql-log": "stream postgresql",
-    "mongodb-log": "stream mongodb",
-    "heartbeat": "heartbeat",
-}
+MANUAL_COMMANDS = {"postgresql-log": "stream postgresql", "mongodb-log": "stream mongodb", "heartbeat": "heartbeat"}
 SECRETS = {
     "postgres": ("TIERING_HOT_PG_URL", "TIERING_WARM_PG_URL"),
     "redis": ("TIERING_REDIS_URL",),
@@ -66,18 +61,18 @@ SECRETS = {
     "backup": ("TIERING_BACKUP_KEY",),
     "prefect": ("PREFECT_API_AUTH_STRING",),
 }
-"""What can be changed → the variables in which programs find it."""
+"""The secrets that can be rotated, and the variables that contain them."""
 
-OF_SERVER = ("prefect", "postgres.prefect")
-"""What Prefect's server reads when it starts: its login, and the password of its database."""
+SERVER_SECRETS = ("prefect", "postgres.prefect")
+"""The Prefect server's login and database password, which it reads at startup."""
 
-# Before there was a resident process, guards had their own.
-STOPPED_FIRST = (WORKER, RESIDENT, *GUARDS, SERVER)
+# In the first release, each background service had its own process.
+STOP_ORDER = (WORKER, FORK_SERVER, *BACKGROUND_SERVICES, SERVER)
 UI_PORT, MONITOR_PORT = 4200, 9464
 HOST = "127.0.0.1"
 STOP_SECONDS_MAX = 15.0
 
-# Nothing calls out: neither the server's telemetry nor the client's, nor the UI's advertisements.
+# No outbound requests: disables server and client telemetry, and promotions in the UI.
 QUIET = {
     "PREFECT_SERVER_ANALYTICS_ENABLED": "false",
     "DO_NOT_TRACK": "1",
@@ -93,24 +88,24 @@ SERVER_TUNING = {
     "PREFECT_SERVER_SERVICES_EVENT_PERSISTER_READ_BATCH_SIZE": "100",
     "PREFECT_SERVER_SERVICES_TRIGGERS_READ_BATCH_SIZE": "100",
     "PREFECT_SERVER_SERVICES_DB_VACUUM_ENABLED": "events,flow_runs",
-    # A busy machine's database takes longer than the 5 and 10 seconds after which its clients are told of a failure.
+    # On a busy machine, the database exceeds the default timeouts of 5 and 10 seconds.
     "PREFECT_SERVER_DATABASE_CONNECTION_TIMEOUT": "30",
     "PREFECT_SERVER_DATABASE_TIMEOUT": "60",
-    # It lists all time zones for every schedule it reads: from a package at once, from the system's files in 7 ms.
+    # Prefect lists all time zones for each schedule that it reads: instantly from tzdata, in 7 ms from system files.
     "PYTHONTZPATH": "",
 }
-# What `prefect …` typed by hand needs too; it stands in .env, which Prefect reads.
+# Written to .env, so that `prefect` commands in the project use them too.
 CLIENT_TUNING = {
     "PREFECT_WORKER_QUERY_SECONDS": "1",
     "PREFECT_FLOWS_HEARTBEAT_FREQUENCY": "30",
-    # Each client asks for a token first, which this server does not have: its login does what that is for.
+    # Clients would first request a CSRF token, which this server does not issue: it requires a login instead.
     "PREFECT_CLIENT_CSRF_SUPPORT_ENABLED": "false",
 }
 
 
 @dataclass(frozen=True)
 class Timings:
-    """How long the parts of a bring-up took, in seconds."""
+    """The duration of each phase of `up`, in seconds."""
 
     stack_s: float
     server_s: float
@@ -118,26 +113,19 @@ class Timings:
     worker_s: float
 
 
-Report = Callable[[str, str], None]
+def up(stack_dir: Path, project: Path, report: Report = ignore_report, *, guarded: bool = True) -> Timings:
+    """Start whatever is not running, apply the deployments, and write `.env` in the project.
 
-
-def up(stack_dir: Path, project: Path, report: Report = lambda name, news: None, *, guarded: bool = True) -> Timings:
-    """Start what is not running, deploy, and write `.env` in the project.
-
-    Flows run from `project`, the directory with prefect.yaml. `guarded`: archive the logs of what runs here, and let
-    the heartbeat beat.
+    Flows run in `project`, the directory with prefect.yaml. With `guarded`, the background services start too.
 
     Raises:
-        StackError: something did not come up; the end of its log is in the message.
+        StackError: a process did not start; the message includes the end of its log.
     """
     marks = [time.monotonic()]
-    # Prefect's database is the stack's PostgreSQL even when the data lives in the user's own.
     given = find_given_services()
-    services = [name for name in SERVICES if name == "postgres" or name not in given]
-    stack = Stack(stack_dir, services=services, report=report)
-    if stack.changed_programs():  # their clients may be of the previous release, too
-        for name in STOPPED_FIRST:
-            _end(stack, name, report)
+    stack = Stack(stack_dir, own_services(given), report)
+    if stack.changed_programs():  # their clients may be from the previous release too
+        _stop(stack, STOP_ORDER, report)
     if stack.regions():
         from tiering.regions.embedded import require_primary
 
@@ -148,60 +136,62 @@ def up(stack_dir: Path, project: Path, report: Report = lambda name, news: None,
     stack.write_env(project / ".env", more=client_environment(stack), given=given)
     back_up_migrated(stack, project / ".env", report)
     marks.append(time.monotonic())
-    guards = [name for name, servers in GUARDS.items() if guarded and not servers & set(given)]
-    _start_resident(stack, project, guards, report)  # it imports while the rest is applied
+    services = [name for name, servers in BACKGROUND_SERVICES.items() if guarded and not servers & given]
+    _start_fork_server(stack, project, services, report)  # it preloads while the deployments are applied
     _apply(stack, project, report)
     marks.append(time.monotonic())
-    _start_worker(stack, project, report, has_monitor="monitor" in guards)
-    lift(client_environment(stack))
+    _start_worker(stack, project, report, has_monitor=MONITOR in services)
+    resume(client_environment(stack))
     marks.append(time.monotonic())
     return Timings(*(round(end - begin, 1) for begin, end in zip(marks, marks[1:], strict=False)))
 
 
-def down(stack_dir: Path, report: Report = lambda name, news: None) -> None:
-    """Stop worker (with the flow runs in its care), resident process, server and databases. Data stays."""
+def down(stack_dir: Path, report: Report = ignore_report) -> None:
+    """Stop the worker and its flow runs, the fork server, the Prefect server and the databases. Data is kept."""
     stack = Stack(stack_dir, report=report)
-    for name in STOPPED_FIRST:
-        _end(stack, name, report)
+    _stop(stack, STOP_ORDER, report)
     stack.down()
 
 
 def undo(stack_dir: Path, report: Report) -> None:
-    """Stop what this process started, as `down` does; what was up before, or belongs to another `up`, stays."""
+    """Like `down`, but stop only what this process has started."""
     stack = Stack(stack_dir, report=report)
-    for name in STOPPED_FIRST:
-        if name in stack.started_here():
-            _end(stack, name, report)
+    _stop(stack, [name for name in STOP_ORDER if name in stack.started_here()], report)
     stack.undo()
 
 
+def own_services(given: Collection[str]) -> list[str]:
+    """Return the services that the stack runs. PostgreSQL is always one of them, because Prefect needs a database."""
+    return [name for name in SERVICES if name == "postgres" or name not in given]
+
+
 def has_old_login(stack: Stack) -> bool:
-    """Say whether Prefect's server was started with a login, or a password for its database, that was changed since."""
-    return any(stack.state.former_secret(name) is not None for name in OF_SERVER)
+    """Return whether the Prefect server's login or database password has been rotated since it started."""
+    return any(stack.state.former_secret(name) is not None for name in SERVER_SECRETS)
 
 
 def client_environment(stack: Stack) -> dict[str, str]:
-    """Build the variables that any Prefect client of this stack needs, login included."""
+    """Build the variables that a Prefect client of this stack needs, including the login."""
     return {
         "PREFECT_API_URL": f"http://{HOST}:{_server_port(stack)}/api",
         "PREFECT_API_AUTH_STRING": _login(stack),
         "PREFECT_HOME": str(stack.directory / "prefect"),
         **QUIET,
         **CLIENT_TUNING,
-        **trust_little(stack.directory / "prefect"),
+        **minimal_ca_bundle(stack.directory / "prefect"),
     }
 
 
 def _login(stack: Stack) -> str:
-    """Name what Prefect's API and UI ask for: whoever gets in can run commands as this user."""
+    """Return the login of Prefect's API and UI. Anyone who has it can run commands as this user."""
     return f"prefect:{stack.state.secret('prefect')}"
 
 
-def trust_little(directory: Path) -> dict[str, str]:
-    """Spare Prefect's clients of a server on loopback all certificate authorities but one.
+def minimal_ca_bundle(directory: Path) -> dict[str, str]:
+    """Write a CA bundle with one certificate, and return the variable that makes Prefect's clients use it.
 
-    Why: each client reads them all, 25 ms for a hundred and fifty, though its server speaks plain HTTP; a flow run
-    makes twenty clients, and `prefect deploy --all` four for every deployment.
+    Each client parses the bundle although the local server uses plain HTTP, and a flow run creates twenty clients.
+    The full bundle adds half to the CPU time of a short run (decision 30).
     """
     authority = directory / "authority.pem"
     if not authority.exists():
@@ -212,7 +202,7 @@ def trust_little(directory: Path) -> dict[str, str]:
 
 
 def _child_environment(stack: Stack) -> dict[str, str]:
-    """Build the environment of what we start: the user's, Prefect's settings, our programs first."""
+    """Build a child's environment: the user's variables, Prefect's settings, and our programs first on PATH."""
     environment = inherited_environment() | client_environment(stack)
     programs = [str(Path(sys.executable).parent), environment.get("PATH", os.defpath)]
     return environment | {"PATH": os.pathsep.join(programs)}
@@ -230,44 +220,40 @@ def _monitor_port(stack: Stack, *, is_new: bool = False) -> int:
 
 def _start_server(stack: Stack, report: Report) -> None:
     if has_old_login(stack):
-        for name in (WORKER, RESIDENT, SERVER):
-            _end(stack, name, report)
+        _stop(stack, (WORKER, FORK_SERVER, SERVER), report)
     was_up = is_running(stack.state.process(SERVER))
     if not was_up:
         wanted = stack.state.known_port(SERVER) or UI_PORT
         if not keep_port(_server_port(stack)):
             stack.state.drop_ports(SERVER)
         if (port := _server_port(stack)) != wanted:
-            report(SERVER, f"another program has port {wanted}: taking {port}, which .env names for `prefect`")
-        _end_leftovers(stack)
+            report(SERVER, f"another program has port {wanted}: using {port}, which `prefect` reads from .env")
+        # A worker that outlived its server would continue runs that are about to be marked as Crashed.
+        _stop(stack, [WORKER], ignore_report)
         url = stack.postgres.prefect_url().replace("postgresql://", "postgresql+asyncpg://", 1)
-        # Its UI, which it else writes into its installation: that may be read-only, and is not ours to change.
-        ui = stack.directory / "prefect" / "ui"
         environment = {
             "PREFECT_SERVER_DATABASE_CONNECTION_URL": url,
-            "PREFECT_UI_STATIC_DIRECTORY": str(ui),
+            # By default the server writes the UI's files into its installation, which may be read-only.
+            "PREFECT_UI_STATIC_DIRECTORY": str(stack.directory / "prefect" / "ui"),
             "PREFECT_SERVER_API_AUTH_STRING": _login(stack),
-            # Its own UI under both names of this machine; no other page that a browser has open.
+            # Allow only its own UI, under both names of this machine.
             "PREFECT_SERVER_API_CORS_ALLOWED_ORIGINS": f"http://{HOST}:{port},http://localhost:{port}",
         }
         arguments = ["server", "start", "--host", HOST, "--port", str(port)]
         report(SERVER, "starting")
         _spawn(stack, SERVER, ["prefect", *arguments], stack.directory, environment | SERVER_TUNING)
     _wait_healthy(stack)
-    stack.state.forget_former(*OF_SERVER)
+    stack.state.forget_former(*SERVER_SECRETS)
     report(SERVER, f"{'already up' if was_up else 'up'}, UI on http://{HOST}:{_server_port(stack)}")
 
 
 def _apply(stack: Stack, project: Path, report: Report) -> None:
-    """Create pool, deployments, automations and limits, in a process that has this stack's Prefect settings."""
+    """Run `deployments.apply` in a process that has this stack's Prefect settings."""
     report("deployments", "applying")
-    mine = not is_running(stack.state.process(WORKER))
-    arguments = [str(project), *(["--reconcile"] if mine else [])]
-    environment = _child_environment(stack)
-    log = stack.directory / "logs" / "deployments.log"
-    command = launch.command_of("deployments.apply", *arguments)
-    told = run_tool(Command("deployments", command, log, environment, project))
-    report("deployments", told.strip().splitlines()[-1])
+    options = [] if is_running(stack.state.process(WORKER)) else ["--reconcile"]
+    command = launch.command_of("deployments.apply", str(project), *options)
+    output = run_tool(Command("deployments", command, _log(stack, "deployments"), _child_environment(stack), project))
+    report("deployments", output.strip().splitlines()[-1])
 
 
 def _start_worker(stack: Stack, project: Path, report: Report, *, has_monitor: bool) -> None:
@@ -276,39 +262,39 @@ def _start_worker(stack: Stack, project: Path, report: Report, *, has_monitor: b
         return
     report(WORKER, "starting")
     options = ["--pool", "local", "--type", "process", "--limit", str(os.cpu_count() or 1)]
-    of_monitor = {"TIERING_MONITOR_URL": monitor_url(stack.directory), "TIERING_MONITOR_LOGIN": _login(stack)}
-    _spawn(
-        stack, WORKER, ["deployments.engine", "worker", "start", *options], project, of_monitor if has_monitor else {}
-    )
+    monitor = {"TIERING_MONITOR_URL": monitor_url(stack.directory), "TIERING_MONITOR_LOGIN": _login(stack)}
+    _spawn(stack, WORKER, ["deployments.engine", "worker", "start", *options], project, monitor if has_monitor else {})
     report(WORKER, "up")
 
 
-def _start_resident(stack: Stack, project: Path, services: Collection[str], report: Report) -> None:
-    """Start the process that flow runs are forks of, with the services that guard what runs here."""
-    for name, command in LEFT_TO_USERS.items():
+def _start_fork_server(stack: Stack, project: Path, services: Collection[str], report: Report) -> None:
+    for name, command in MANUAL_COMMANDS.items():
         if services and name not in services:
-            report(name, f"left to you, as a server is yours: `tiering {command}`")
-    if is_running(stack.state.process(RESIDENT)):
-        report(RESIDENT, "already up")
+            report(name, f"not started, because it would use an external server: run `tiering {command}`")
+    if is_running(stack.state.process(FORK_SERVER)):
+        report(FORK_SERVER, "already up")
         return
     home, logs = stack.directory / "prefect", stack.directory / "logs"
     arguments = ["deployments.resident", *services, "--home", str(home), "--logs", str(logs)]
     environment = {
-        **OF_RUNS,
-        "MALLOC_ARENA_MAX": "2",  # its threads are many and idle: more heaps for them would only hold memory
+        **PRELOAD_VARIABLES,
+        "MALLOC_ARENA_MAX": "2",  # it has many idle threads, whose own arenas would only retain memory
         "TIERING_MONITOR_LISTEN": f"{HOST}:{_monitor_port(stack, is_new=True)}",
         "TIERING_MONITOR_LOGIN": _login(stack),
         "TIERING_MONITOR_FILE": str(stack.directory / "monitor.npz"),
     }
-    _spawn(stack, RESIDENT, arguments, project, environment)
-    report(RESIDENT, f"up, with {', '.join(services) or 'no services'}")
+    _spawn(stack, FORK_SERVER, arguments, project, environment)
+    report(FORK_SERVER, f"up, with {', '.join(services) or 'no services'}")
+
+
+def _log(stack: Stack, name: str) -> Path:
+    return stack.directory / "logs" / f"{name}.log"
 
 
 def _spawn(stack: Stack, name: str, module: list[str], directory: Path, environment: dict[str, str]) -> None:
-    # Popen in a session of its own, never `sh &`: under that SIGINT is ignored and Prefect then swallows SIGTERM.
-    log = stack.directory / "logs" / f"{name}.log"
-    everything = _child_environment(stack) | environment
-    process = spawn(Command(name, launch.command_of(*module), log, everything, directory))
+    # Not through `sh &`: that sets SIGINT to be ignored, and Prefect then ignores SIGTERM too.
+    variables = _child_environment(stack) | environment
+    process = spawn(Command(name, launch.command_of(*module), _log(stack, name), variables, directory))
     stack.state.record_process(name, process)
 
 
@@ -318,73 +304,74 @@ def _wait_healthy(stack: Stack) -> None:
 
     def is_healthy() -> bool:
         url = f"http://{HOST}:{port}/api/health"
-        with contextlib.suppress(urllib.error.URLError, OSError), urllib.request.urlopen(url, timeout=10) as answer:
-            # The port was free when we chose it; a stranger who took it since would answer just as well.
-            return bool(answer.status == 200) and is_listening(server, port)
+        with contextlib.suppress(OSError), urllib.request.urlopen(url, timeout=10) as response:
+            # Another program may have taken the port since it was chosen, and could respond too.
+            return bool(response.status == 200) and is_listening(server, port)
         return False
 
-    wait_ready(SERVER, server, stack.directory / "logs" / f"{SERVER}.log", is_healthy)
+    wait_ready(SERVER, server, _log(stack, SERVER), is_healthy)
 
 
-def _end_leftovers(stack: Stack) -> None:
-    """Stop a worker that outlived its server: it would go on with runs that the new server calls crashed."""
-    _end(stack, WORKER, lambda name, news: None)
-
-
-def _end(stack: Stack, name: str, report: Report) -> None:
-    process = stack.state.process(name)
-    if process is None:
-        return
-    if is_running(process):
-        report(name, "stopping")
-        children = find_descendants(process.pid)
-        stop(process, signal.SIGTERM, STOP_SECONDS_MAX)
-        for child in children:
-            stop(child, signal.SIGTERM, 2.0)
-    stack.state.record_process(name, None)
-    report(name, "stopped")
+def _stop(stack: Stack, names: Iterable[str], report: Report) -> None:
+    """Stop the recorded processes of these names, in order, each with its descendants."""
+    for name in names:
+        if (process := stack.state.process(name)) is None:
+            continue
+        if is_running(process):
+            report(name, "stopping")
+            children = find_descendants(process.pid)
+            stop(process, signal.SIGTERM, STOP_SECONDS_MAX)
+            for child in children:
+                stop(child, signal.SIGTERM, 2.0)
+        stack.state.record_process(name, None)
+        report(name, "stopped")
 
 
 def ui_url(stack_dir: Path) -> str:
-    """Name the address of Prefect's UI."""
+    """Return the URL of the Prefect UI."""
     return f"http://{HOST}:{_server_port(Stack(stack_dir))}"
 
 
 def monitor_url(stack_dir: Path) -> str:
-    """Name the address of the page that shows how everything is."""
+    """Return the URL of the monitor's web page."""
     return f"http://{HOST}:{_monitor_port(Stack(stack_dir))}"
 
 
-def next_steps(stack_dir: Path, stop: str) -> str:
-    """List the addresses and the next commands; `stop` is the command that stops everything."""
+def activate_command() -> str:
+    """Return the shell command that activates our virtual environment; empty if it is already active."""
     programs = Path(sys.executable).parent
     is_active = Path(shutil.which("tiering") or "") == programs / "tiering"
-    activate = "" if is_active else f". {shlex.quote(os.path.relpath(programs / 'activate'))} && "
+    return "" if is_active else f". {shlex.quote(os.path.relpath(programs / 'activate'))}"
+
+
+def next_steps(stack_dir: Path, stop: str) -> str:
+    """Return the text that `tiering up` prints at the end; `stop` is the command that stops everything."""
+    activate = activate_command()
     return f"""\
 Prefect UI: {ui_url(stack_dir)}
 Monitor:    {monitor_url(stack_dir)}
 Login:      PREFECT_API_AUTH_STRING in .env, for both
-Next:       {activate}tiering install && tiering seed
+Next:       {activate and f"{activate} && "}tiering install && tiering seed
             prefect deployment run 'hot-to-warm/market-data' --watch
 Stop:       {stop} (keeps the data)"""
 
 
-def _hand_over() -> None:
-    """Do as `python -m deployments.bringup` did when it was the only way: in the project, wherever one is."""
-    from tiering.cli.main import main
+def main() -> None:
+    """Run `tiering up`, `down` or `status` in the project's directory, as the first release's entry point did."""
+    from tiering.cli.main import main as run_command
 
     parser = argparse.ArgumentParser(
         prog="python -m deployments.bringup",
         description="`tiering up`, `tiering down` and `tiering status`, in the project's directory.",
     )
     parser.add_argument("verb", choices=["up", "down", "status"])
-    parser.add_argument("--dir", type=Path, help="where the servers keep everything")
+    parser.add_argument("--dir", type=Path, help="the directory of the servers' data and logs")
     options = parser.parse_args()
     directory = options.dir.absolute() if options.dir else Path(".stack")
     if not launch.IS_INSTALLED:
         os.chdir(PROJECT)
-    main([options.verb, "--dir", str(directory)])
+    run_command([options.verb, "--dir", str(directory)])
 
 
 if __name__ == "__main__":
-    _hand_over()
+    main()

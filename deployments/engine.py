@@ -1,14 +1,12 @@
-"""Run one flow run, and end with the worker that started it: `python -m deployments.engine`, the pool's command.
+"""The work pool's command, `python -m deployments.engine`: runs one flow run, which dies with its worker.
 
-With arguments it runs Prefect's command with them instead: the worker itself, which is the same imports again.
+With arguments, it runs Prefect's CLI instead. The worker is started this way, because it needs the same imports.
 
-A flow run spends three quarters of its processor time on imports. So the run goes to the resident process
-(`deployments/preloaded.py`), which has imported everything and forks; this one hands over its environment, directory
-and streams, passes signals on, and ends as the run ends. Where no resident process answers, the run starts here, as
-`python -m prefect.engine` would, and a line on stderr says so once. Without the fork server (`has_fork_server`) every
-run starts here.
+A flow run spends three quarters of its CPU time on imports. This launcher therefore sends its environment, directory
+and streams to the fork server (`forks`), forwards signals, and exits as the run does. If the fork server is disabled
+or does not respond, the run executes here, as with `python -m prefect.engine`; in the latter case with one warning.
 
-Imports the standard library only, and little of it: it is started for every run.
+It starts for every run, so it imports only a little of the standard library.
 """
 
 from __future__ import annotations
@@ -27,33 +25,34 @@ from typing import NoReturn
 from tiering.launch import command_of
 
 SOCKET = "engine.sock"
-HELLO = b"\x01"
-"""The resident process takes the run. Anything else, an end included, means that the run has to start here."""
+ACCEPTED = b"\x01"
+"""The fork server's reply if it takes the run. After any other reply, or a disconnect, the run executes here."""
 SILENCE_SECONDS_MAX = 60.0
 PARENT_POLL_SECONDS = 0.2
-SLOW = (
-    "No resident process answers, so every flow run imports everything anew, for seconds of processor time. "
-    "`make up` starts one."
+SLOW_START = (
+    "The fork server is not responding, so each flow run repeats its imports, which takes several CPU seconds. "
+    "`make up` starts the fork server."
 )
 
 
 def main() -> None:
-    """Hand the run over, or carry it out here."""
-    home = os.environ.get("PREFECT_HOME", "")
+    """Pass the run to the fork server, or execute it here."""
+    home, arguments = os.environ.get("PREFECT_HOME", ""), sys.argv[1:]
     if has_fork_server():
         with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as connection:
-            if home and connect(connection, home) and hand_over(connection, sys.argv[1:]):
-                end_as(follow(connection, is_run=not sys.argv[1:]))
-        if not sys.argv[1:]:
-            say_once(home)
-    if sys.argv[1:]:
-        run_prefect(sys.argv[1:])
+            if home and connect(connection, home) and submit(connection, arguments):
+                exit_like(wait_for_exit(connection, is_run=not arguments))
+        if not arguments:
+            warn_once(home)
+    if arguments:
+        command = command_of("prefect", *arguments)
+        os.execv(command[0], command)
     watch_parent(os.getppid(), signal.SIGKILL)
     run_flow(os.environ["PREFECT__FLOW_RUN_ID"])
 
 
 def has_fork_server() -> bool:
-    """Return whether flow runs may be forks of the resident process: Linux with pidfds, unless it is turned off.
+    """Return whether flow runs may be forked: on Linux with pidfds, unless TIERING_FORK_SERVER disables it.
 
     Raises:
         SystemExit: TIERING_FORK_SERVER is not a boolean.
@@ -71,13 +70,13 @@ def has_fork_server() -> bool:
 
 
 def connect(connection: socket.socket, directory: str) -> bool:
-    """Connect to the socket in a directory, however long its path is; False: nobody listens."""
+    """Connect to the fork server's socket in a directory; return False if nothing listens there."""
     try:
         folder = os.open(directory, os.O_PATH | os.O_DIRECTORY)
     except OSError:
         return False
     try:
-        # An address holds 107 characters; by way of the open folder it is always short.
+        # A socket address is limited to 107 characters; the path through the descriptor is always short enough.
         connection.connect(f"/proc/self/fd/{folder}/{SOCKET}")
     except OSError:
         return False
@@ -86,31 +85,30 @@ def connect(connection: socket.socket, directory: str) -> bool:
     return True
 
 
-def hand_over(connection: socket.socket, arguments: list[str]) -> bool:
-    """Send what the run needs; tell whether it was taken."""
-    wanted = {"environment": dict(os.environ), "directory": os.getcwd(), "arguments": arguments}
-    message = json.dumps(wanted).encode()
+def submit(connection: socket.socket, arguments: list[str]) -> bool:
+    """Send the request for a run; return whether it was accepted."""
+    message = json.dumps({"environment": dict(os.environ), "directory": os.getcwd(), "arguments": arguments}).encode()
     try:
         socket.send_fds(connection, [len(message).to_bytes(4, "little")], [0, 1, 2])
         connection.sendall(message)
-        return wait_for(connection) and connection.recv(1) == HELLO
+        return wait_for_reply(connection) and connection.recv(1) == ACCEPTED
     except OSError:
         return False
 
 
-def wait_for(connection: socket.socket) -> bool:
-    """Wait for an answer while the resident process works (it may still be importing); False: it hangs."""
+def wait_for_reply(connection: socket.socket) -> bool:
+    """Wait for as long as the fork server uses CPU, since it may still be importing; return False if it hangs."""
     peer = int.from_bytes(connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 4), "little")
     worked = -1
     while not select.select([connection], [], [], SILENCE_SECONDS_MAX)[0]:
-        if (now := processor_ticks(peer)) == worked:
+        if (now := cpu_ticks(peer)) == worked:
             return False
         worked = now
     return True
 
 
-def processor_ticks(pid: int) -> int:
-    """Read how long a process has worked; -1 when it is no more."""
+def cpu_ticks(pid: int) -> int:
+    """Return the CPU time of a process in clock ticks, or -1 if it has exited."""
     try:
         with open(f"/proc/{pid}/stat") as file:
             fields = file.read().rpartition(")")[2].split()
@@ -119,11 +117,11 @@ def processor_ticks(pid: int) -> int:
     return int(fields[11]) + int(fields[12])
 
 
-def follow(connection: socket.socket, is_run: bool) -> int:
-    """Pass signals on until the run has ended; return its exit code, negative for a signal.
+def wait_for_exit(connection: socket.socket, is_run: bool) -> int:
+    """Forward signals until the run exits; return its exit code, negative for a signal.
 
-    A run ends at once when its worker is gone: the resident process sees this connection end. Prefect starts the runs
-    of a dead worker again elsewhere. The worker itself outlives who started it.
+    If the worker dies, the launcher of a run exits at once, and the keeper then kills the run, because Prefect
+    reschedules a dead worker's runs elsewhere. The launcher of the worker itself outlives its parent.
     """
     for number in (signal.SIGTERM, signal.SIGINT):
         signal.signal(number, lambda got, _: connection.send(bytes([got])))
@@ -132,45 +130,39 @@ def follow(connection: socket.socket, is_run: bool) -> int:
     worker = os.pidfd_open(os.getppid()) if is_run else -1
     if is_run:
         ready.register(worker, select.POLLIN)
-        # The worker reads what the run writes: a pipe without a reader tells of its end also before the line above.
+        # The worker reads our stdout: a broken pipe reveals its death even if that happened before pidfd_open.
         ready.register(1, 0)
     while True:
         for source, event in ready.poll():
             if source == connection.fileno():
-                told = connection.recv(4)
-                return int.from_bytes(told, "little", signed=True) if len(told) == 4 else 1
+                reply = connection.recv(4)
+                return int.from_bytes(reply, "little", signed=True) if len(reply) == 4 else 1
             if source == worker or event & select.POLLERR:
                 os._exit(1)
-            ready.unregister(source)  # closed on purpose, or no pipe
+            ready.unregister(source)  # stdout was closed on purpose, or is not a pipe
 
 
-def end_as(code: int) -> NoReturn:
-    """End as the run did, by the same signal if it was one: Prefect explains exit codes to people."""
+def exit_like(code: int) -> NoReturn:
+    """Exit with a child's exit code, or die by the same signal, so that Prefect reports the right cause."""
     if code < 0:
         signal.signal(-code, signal.SIG_DFL) if -code not in (signal.SIGKILL, signal.SIGSTOP) else None
         os.kill(os.getpid(), -code)
     os._exit(code if code >= 0 else 128 - code)
 
 
-def say_once(home: str) -> None:
-    """Say that runs start slowly, once for each worker."""
+def warn_once(home: str) -> None:
+    """Warn, once for each worker, that runs start slowly."""
     worker = str(os.getppid())
     with contextlib.suppress(OSError), open(os.path.join(home, "slow-start"), "a+") as mark:
         mark.seek(0)
         if mark.read() != worker:
             mark.truncate(0)
             mark.write(worker)
-            print(SLOW, file=sys.stderr, flush=True)
-
-
-def run_prefect(arguments: list[str]) -> NoReturn:
-    """Become Prefect's command."""
-    command = command_of("prefect", *arguments)
-    os.execv(command[0], command)
+            print(SLOW_START, file=sys.stderr, flush=True)
 
 
 def watch_parent(parent: int, how: signal.Signals) -> None:
-    """Send this process a signal when its parent has ended. A thread polls for it, which works on every system."""
+    """Send this process a signal when its parent exits. A thread polls for that, which works on every system."""
     import threading
 
     def poll() -> None:
@@ -185,9 +177,9 @@ def run_flow(run: str) -> None:
     """Run Prefect's engine in this process, unless a later run of the same schedule is due as well."""
     from uuid import UUID
 
-    from deployments.lateness import is_needless
+    from deployments.lateness import skip_if_superseded
 
-    if not is_needless(UUID(run)):
+    if not skip_if_superseded(UUID(run)):
         sys.argv = ["prefect.engine"]
         sys.modules.pop("prefect.engine", None)
         runpy.run_module("prefect.engine", run_name="__main__", alter_sys=True)

@@ -1,6 +1,6 @@
-"""Tell Prefect of alerts, so that its automations can act on them: start a flow, call somebody.
+"""Publish alerts as Prefect events, so that automations can start a flow or send a notification.
 
-Of regions the flow `replication` is started here: its table shows what the alert is about.
+A change of a replication lag alert also starts the flow `replication`, whose table shows the details.
 """
 
 from __future__ import annotations
@@ -15,8 +15,8 @@ from tiering.monitor.plan.notices import News
 REPLICATION = "replication/all"
 
 
-def tell_prefect(news: News, standings: Standings) -> None:
-    """Emit `tiering.alert.firing` for each that rings, and `tiering.alert.resolved` for each that is over."""
+def emit_alert_events(news: News, standings: Standings) -> None:
+    """Emit `tiering.alert.firing` for each alert that has fired, and `tiering.alert.resolved` for each resolved one."""
     for event, keys in (("tiering.alert.firing", news.ringing), ("tiering.alert.resolved", news.over)):
         for name, of in keys:
             resource = {

@@ -1,4 +1,4 @@
-"""Watch over the stored logs: are they whole, and do they keep up? A change starts the flow `log-gaps`, which tells."""
+"""Check the WAL and oplog archives for gaps and lag. A change starts the flow `log-gaps`, which reports it."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import threading
 from datetime import UTC, datetime
 
 from prefect.deployments import run_deployment
+from typing_extensions import override
 
 from flows.backup import LATE
 from tiering.backup import api as kit
@@ -17,14 +18,14 @@ DEPLOYMENT = "log-gaps/all"
 
 
 class GapWatch(Service):
-    """Looks once a minute."""
+    """Checks the archives once a minute."""
 
-    def __init__(self, tell: Tell) -> None:
-        self._tell = tell
+    def __init__(self, log: Tell) -> None:
+        self._log = log
         self._known: frozenset[tuple[str, str]] = frozenset()
 
+    @override
     def run(self, stop: threading.Event) -> None:
-        """Look until told to end."""
         while not stop.wait(EVERY_SECONDS):
             try:
                 gaps = kit.log_problems(*kit.opened(), datetime.now(UTC), LATE)
@@ -33,12 +34,12 @@ class GapWatch(Service):
                     run_deployment(DEPLOYMENT, timeout=0, as_subflow=False)
                 self._known = found
             except TieringError as exc:
-                self._tell(f"the logs could not be looked after: {exc}")
+                self._log(f"the archives could not be checked: {exc}")
 
+    @override
     def status(self) -> str:
-        """Say what was found last."""
         return ", ".join(f"{store}/{source}" for store, source in sorted(self._known)) or "no gap"
 
+    @override
     def result(self) -> dict[str, object]:
-        """Say what was found last."""
         return {"gaps": sorted(self._known)}

@@ -1,6 +1,6 @@
-"""After a pause, of a schedule's late runs only the newest has something to do: the others are marked as Skipped.
+"""Late flow runs: after downtime, only the newest late run of a schedule executes; the others are marked as Skipped.
 
-Every flow of this project works on what is due at its own instant, so a later run does all that an earlier one would.
+Every flow of this project processes whatever is due when it runs, so a later run does the work of the earlier ones.
 """
 
 from __future__ import annotations
@@ -28,8 +28,8 @@ from tiering.model.watched import Look, Series
 LATE = timedelta(seconds=60)
 
 
-def is_needless(run_id: UUID, now: datetime | None = None) -> bool:
-    """Tell whether a run that is about to begin can be left out; if so, it is marked, as are the others like it."""
+def skip_if_superseded(run_id: UUID, now: datetime | None = None) -> bool:
+    """Mark all but the newest of a schedule's late runs as Skipped; return whether this run is one of them."""
     now = now or datetime.now(UTC)
     with get_client(sync_client=True) as client:
         run = client.read_flow_run(run_id)
@@ -44,27 +44,25 @@ def is_needless(run_id: UUID, now: datetime | None = None) -> bool:
         return newest is not run
 
 
-def look_at_runs() -> Look:
-    """Count the runs that Prefect calls late, for the monitor.
+def count_late_runs() -> Look:
+    """Count the flow runs in the state Late, for the monitor.
 
     Raises:
-        StoreUnavailable: its server does not answer.
+        StoreUnavailable: the Prefect server does not respond.
     """
     late = FlowRunFilter(state=FlowRunFilterState(name=FlowRunFilterStateName(any_=["Late"])))
     try:
         with get_client(sync_client=True) as client:
             return Look({Series("late_runs"): float(client.count_flow_runs(flow_run_filter=late))})
     except httpx.HTTPError as exc:
-        raise StoreUnavailable("look at", "Prefect's server", str(exc) or type(exc).__name__) from exc
+        raise StoreUnavailable("poll", "the Prefect server", str(exc) or type(exc).__name__) from exc
 
 
 def _due(client: SyncPrefectClient, run: FlowRun, now: datetime) -> list[FlowRun]:
-    """List runs of the same schedule that wait, though their time has come."""
+    """List the runs of the same schedule that are due but have not started."""
     found = client.read_flow_runs(
         flow_run_filter=FlowRunFilter(
-            deployment_id=FlowRunFilterDeploymentId(
-                any_=[run.deployment_id]  # type: ignore[list-item]
-            ),
+            deployment_id=FlowRunFilterDeploymentId(any_=[run.deployment_id]),  # type: ignore[list-item]
             state=FlowRunFilterState(type=FlowRunFilterStateType(any_=[StateType.SCHEDULED])),
             expected_start_time=FlowRunFilterExpectedStartTime(before_=now),  # type: ignore[arg-type]
         ),

@@ -1,4 +1,4 @@
-"""Give memory back that a process had for a moment: by its imports, by a full backup."""
+"""Reduce the resident memory of long-lived processes after imports or a full backup (decision 30)."""
 
 from __future__ import annotations
 
@@ -6,42 +6,40 @@ import ctypes
 import re
 import sys
 import threading
+import time
 from collections.abc import Iterator
 from pathlib import Path
 
-EVERY_SECONDS = 60.0
+INTERVAL_SECONDS = 60.0
 MADV_DONTNEED = 4
 MAPPING = re.compile(r"(?P<begin>[0-9a-f]+)-(?P<end>[0-9a-f]+) (?P<rights>\S{4}) \S+ \S+ \d+ *(?P<file>.*)")
 
 
-def give_back() -> None:
-    """Return free heap to the system, and drop the pages of libraries: what is used comes back from its file.
-
-    Does nothing on systems other than Linux.
-    """
+def release_memory() -> None:
+    """Trim the heap and unmap the pages of shared libraries, which are faulted back in on use. Linux only."""
     if sys.platform != "linux":
         return
     libc = ctypes.CDLL(None)
     if hasattr(libc, "malloc_trim"):  # glibc only
         libc.malloc_trim(0)
     libc.madvise.argtypes = (ctypes.c_void_p, ctypes.c_size_t, ctypes.c_int)
-    for begin, end in unchanged_libraries(Path("/proc/self/smaps").read_text(encoding="utf-8")):
+    for begin, end in clean_file_mappings(Path("/proc/self/smaps").read_text(encoding="utf-8")):
         libc.madvise(begin, end - begin, MADV_DONTNEED)
 
 
-def give_back_often() -> None:
-    """Do it once a minute from now on."""
+def release_memory_periodically() -> None:
+    """Start a thread that releases memory once a minute."""
 
     def work() -> None:
-        while not pause.wait(EVERY_SECONDS):
-            give_back()
+        while True:
+            time.sleep(INTERVAL_SECONDS)
+            release_memory()
 
-    pause = threading.Event()
-    threading.Thread(target=work, name="give back memory", daemon=True).start()
+    threading.Thread(target=work, name="release memory", daemon=True).start()
 
 
-def unchanged_libraries(smaps: str) -> Iterator[tuple[int, int]]:
-    """List where files are mapped to be read or run, except where the process has written: that would be lost."""
+def clean_file_mappings(smaps: str) -> Iterator[tuple[int, int]]:
+    """Yield the address ranges of read-only file mappings, except those with modified pages, which would be lost."""
     begin = end = 0
     for line in smaps.splitlines():
         if mapping := MAPPING.match(line):

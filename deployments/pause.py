@@ -1,6 +1,6 @@
-"""Let the flow runs of the pool end, and no other begin, while something is changed that they could not follow.
+"""Drain the work pool during a change that running flows would not survive, such as a new Prefect login.
 
-Runs that are due meanwhile begin afterwards. A pause that was cut off is lifted by the next `tiering up`.
+Runs that become due meanwhile start afterwards. If the change is interrupted, the next `tiering up` resumes the pool.
 """
 
 from __future__ import annotations
@@ -16,56 +16,56 @@ from typing import Any
 
 POOL = "/work_pools/local"
 UNFINISHED = ("RUNNING", "PENDING", "CANCELLING")
-LOOK_SECONDS = 1.0
+POLL_SECONDS = 1.0
 
 
 @contextmanager
 def paused(
-    environment: Callable[[], Mapping[str, str]], say: Callable[[str], None], check: Callable[[], None]
+    environment: Callable[[], Mapping[str, str]], report: Callable[[str], None], check: Callable[[], None]
 ) -> Iterator[None]:
-    """Wait until no flow run is under way; carry out the body; let them begin again.
+    """Pause the pool and wait for its flow runs to finish; resume it after the block.
 
-    `environment` returns what a Prefect client needs, which the body may change. `check` is called while waiting, and
-    may raise to give up.
+    `environment` returns a Prefect client's variables, which the block may change. `check` is called while waiting,
+    and may raise to abort.
     """
     before = environment()
-    if not _ask(before, "GET", POOL)["is_paused"]:  # else somebody wants it so
-        _mark(before).touch()
-        _ask(before, "PATCH", POOL, {"is_paused": True})
+    if not _request(before, "GET", POOL)["is_paused"]:  # a pool that a user has paused stays paused
+        _marker(before).touch()
+        _request(before, "PATCH", POOL, {"is_paused": True})
     try:
-        told: list[str] = []
-        while names := _under_way(before):
-            if names != told:
-                say(f"waiting for flow runs to end: {', '.join(names)}")
-            told = names
+        reported: list[str] = []
+        while names := _unfinished_runs(before):
+            if names != reported:
+                report(f"waiting for flow runs to finish: {', '.join(names)}")
+            reported = names
             check()
-            time.sleep(LOOK_SECONDS)
+            time.sleep(POLL_SECONDS)
         yield
     finally:
-        with suppress(OSError):  # the server did not come up: the next start lifts it
-            lift(environment())
+        with suppress(OSError):  # the server did not restart: the next `up` resumes the pool
+            resume(environment())
 
 
-def lift(environment: Mapping[str, str]) -> None:
-    """Let runs begin again, if it was we who held them up."""
-    if _mark(environment).exists():
-        _ask(environment, "PATCH", POOL, {"is_paused": False})
-        _mark(environment).unlink()
+def resume(environment: Mapping[str, str]) -> None:
+    """Resume the pool if `paused` has paused it."""
+    if _marker(environment).exists():
+        _request(environment, "PATCH", POOL, {"is_paused": False})
+        _marker(environment).unlink()
 
 
-def _under_way(environment: Mapping[str, str]) -> list[str]:
-    asked = {"flow_runs": {"state": {"type": {"any_": UNFINISHED}}}, "work_pools": {"name": {"any_": ["local"]}}}
-    return sorted(run["name"] for run in _ask(environment, "POST", "/flow_runs/filter", asked))
+def _unfinished_runs(environment: Mapping[str, str]) -> list[str]:
+    filters = {"flow_runs": {"state": {"type": {"any_": UNFINISHED}}}, "work_pools": {"name": {"any_": ["local"]}}}
+    return sorted(run["name"] for run in _request(environment, "POST", "/flow_runs/filter", filters))
 
 
-def _mark(environment: Mapping[str, str]) -> Path:
+def _marker(environment: Mapping[str, str]) -> Path:
     return Path(environment["PREFECT_HOME"], "paused")
 
 
-def _ask(environment: Mapping[str, str], method: str, path: str, body: object = None) -> Any:
+def _request(environment: Mapping[str, str], method: str, path: str, body: object = None) -> Any:
     login = b64encode(environment["PREFECT_API_AUTH_STRING"].encode()).decode()
-    head = {"Content-Type": "application/json", "Authorization": f"Basic {login}"}
+    headers = {"Content-Type": "application/json", "Authorization": f"Basic {login}"}
     data = None if body is None else json.dumps(body).encode()
-    request = urllib.request.Request(environment["PREFECT_API_URL"] + path, data, head, method=method)
-    with urllib.request.urlopen(request, timeout=60) as answer:
-        return json.loads(answer.read() or "null")
+    request = urllib.request.Request(environment["PREFECT_API_URL"] + path, data, headers, method=method)
+    with urllib.request.urlopen(request, timeout=60) as response:
+        return json.loads(response.read() or "null")

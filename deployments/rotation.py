@@ -1,18 +1,16 @@
-"""Change the stack's secrets while it runs: what `tiering secrets change` does.
+"""Rotate the secrets of a running stack: `tiering secrets change`.
 
-A change has steps that must not be separated: `.env` and the server get the new password one after the other, and S3
-and Prefect are stopped and started again. So a worker process in a session of its own does the work. If the command is
-killed, the worker completes the secret in hand and stops; if the worker is killed, the command starts another one.
-If both die, as in a power failure, stack.json holds both passwords, and the next `up` completes the change.
+A rotation has steps that must not be separated: `.env` and the server get the new password one after the other, and S3
+and Prefect are restarted. A worker process in its own session therefore does the work. If the command is killed, the
+worker completes the current secret and stops; if the worker is killed, the command starts another one. If both die, as
+in a power failure, stack.json holds both passwords, and the next `up` completes the rotation.
 """
 
 from __future__ import annotations
 
-import base64
 import contextlib
 import json
 import os
-import secrets
 import select
 import subprocess
 import sys
@@ -24,6 +22,8 @@ from deployments import bringup
 from deployments.pause import paused
 from tiering.embedded import SERVICES, Stack, find_given_services
 from tiering.embedded.errors import StackError, read_log_tail
+from tiering.embedded.stack import Report
+from tiering.embedded.state import generate_key
 from tiering.errors import TieringError
 from tiering.launch import command_of
 from tiering.settings import load_recovery_settings
@@ -36,11 +36,11 @@ class _Abandoned(Exception):
     """The command that started this worker has ended."""
 
 
-def change_secrets(names: Collection[str], stack_dir: Path, project: Path, report: bringup.Report) -> None:
-    """Change some of `bringup.SECRETS`; `project` is the directory with `.env`.
+def change_secrets(names: Collection[str], stack_dir: Path, project: Path, report: Report) -> None:
+    """Rotate some of `bringup.SECRETS`; `project` is the directory with `.env`.
 
     Raises:
-        StackError: a server did not come up again, or the worker ended abnormally.
+        StackError: a server did not restart, or the worker exited abnormally.
     """
     left, log = list(names), stack_dir / "logs" / "secrets.log"
     for _ in range(WORKERS_MAX):
@@ -52,20 +52,20 @@ def change_secrets(names: Collection[str], stack_dir: Path, project: Path, repor
             for message in map(json.loads, worker.stdout or ()):
                 if "error" in message:
                     raise StackError(*message["error"])
-                report(message["name"], message["news"])
-                if message["news"] == CHANGED:
+                report(message["name"], message["text"])
+                if message["text"] == CHANGED:
                     left.remove(message["name"])
         if worker.returncode == 0:
             return
         if worker.returncode > 0:
             break
-    cause = f"the worker ended with {worker.returncode}. Its log says:\n{read_log_tail(log)}"
+    cause = f"the worker exited with {worker.returncode}. The end of its log:\n{read_log_tail(log)}"
     raise StackError("change", ", ".join(left), cause, "Run the command again; it continues the change.")
 
 
 def _change(names: Collection[str], stack_dir: Path, project: Path) -> None:
     given = find_given_services()
-    stack = Stack(stack_dir, services=[name for name in SERVICES if name == "postgres" or name not in given])
+    stack = Stack(stack_dir, bringup.own_services(given))
     has_prefect = stack.state.process(bringup.SERVER) is not None
     environment = partial(bringup.client_environment, stack)
 
@@ -73,8 +73,8 @@ def _change(names: Collection[str], stack_dir: Path, project: Path) -> None:
         stack.write_env(project / ".env", environment() if has_prefect else {}, given)
 
     with stack.state.locked("secrets.lock"), contextlib.ExitStack() as until_end:
-        stack.up(notify_clients)  # completes a change that was cut off
-        # Flow runs cannot follow a new login of Prefect: those under way end first.
+        stack.up(notify_clients)  # completes an interrupted rotation
+        # Running flows cannot switch to a new Prefect login, so they finish first.
         if "prefect" in names and has_prefect and not bringup.has_old_login(stack):
             until_end.enter_context(paused(environment, partial(_report, "prefect"), _stop_if_abandoned))
         for name in names:
@@ -83,12 +83,11 @@ def _change(names: Collection[str], stack_dir: Path, project: Path) -> None:
                 stack.change_secret(name, notify_clients)
             elif name == "backup":
                 older = load_recovery_settings(project / ".env").backup_key.get_secret_value()
-                newest = base64.b64encode(secrets.token_bytes(32)).decode()
-                stack.state.change_secret(name, f"{newest},{older}")
+                stack.state.change_secret(name, f"{generate_key()},{older}")
                 notify_clients()
                 stack.state.forget_former(name)
             else:
-                for part in bringup.OF_SERVER:
+                for part in bringup.SERVER_SECRETS:
                     stack.state.change_secret(part)
                 if has_prefect:
                     bringup.up(stack_dir, project, _report)
@@ -101,8 +100,8 @@ def _stop_if_abandoned() -> None:
         raise _Abandoned
 
 
-def _report(name: str, news: str) -> None:
-    _send({"name": name, "news": news})
+def _report(name: str, text: str) -> None:
+    _send({"name": name, "text": text})
 
 
 def _send(message: dict[str, object]) -> None:

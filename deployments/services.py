@@ -1,111 +1,102 @@
-"""The services of ours that are always there, as threads of one process: what each of them imports is paid for once.
+"""The background services: WAL and oplog archiving, the heartbeat, the archive gap check, the monitor, the mirror.
 
-Archiving of the logs, the heartbeat, the watch over gaps, the monitor, the mirror. A service that ends is started
-again, and tells why in a log of its own, or on stderr where there is no directory of logs.
+They run as threads of one process, and so share their imports. A service that stops is restarted, and the cause is
+written to its log.
 """
 
 from __future__ import annotations
 
 import signal
-import sys
 import threading
 import time
 import traceback
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
-from deployments.memory import give_back_often
+from deployments.memory import release_memory_periodically
+from deployments.restart import DELAY_SECONDS, keep_running, log_to_stderr
 from tiering.errors import TieringError
 from tiering.model.text import lines
 from tiering.service import Service, Tell
 
 NAMES = ("postgresql-log", "mongodb-log", "heartbeat", "log-gaps", "monitor", "mirror")
-AGAIN_SECONDS, AGAIN_SECONDS_MAX = 2.0, 300.0
-"""Pause before a service that ended is started again; doubled each time, until it has lived for the longest pause."""
-LEAVE_SECONDS_MAX = 12.0
+RESTART_DELAYS = (DELAY_SECONDS, 300.0)
+STOP_SECONDS_MAX = 12.0
 
 
-def make_service(name: str, tell: Tell) -> Service:
-    """Make a service ready."""
+def make_service(name: str, log: Tell) -> Service:
+    """Create the service of this name, importing only what it needs."""
     match name:
         case "postgresql-log":
             from tiering.backup.postgres.service import PostgresLog
 
-            return PostgresLog(tell)
+            return PostgresLog(log)
         case "mongodb-log":
             from tiering.backup.mongo.service import MongoLog
 
-            return MongoLog(tell)
+            return MongoLog(log)
         case "heartbeat":
             from tiering.recovery.heartbeat_service import Heartbeat
 
-            return Heartbeat(tell)
+            return Heartbeat(log)
         case "monitor":
-            from deployments.events import tell_prefect
-            from deployments.lateness import look_at_runs
+            from deployments.events import emit_alert_events
+            from deployments.lateness import count_late_runs
             from tiering.monitor.api import Monitor
 
-            return Monitor(tell, also=tell_prefect, more={"prefect": look_at_runs})
+            return Monitor(log, also=emit_alert_events, more={"prefect": count_late_runs})
         case "mirror":
             from tiering.regions.mirror import Mirrors
 
-            return Mirrors(tell, waits=True)
+            return Mirrors(log, waits=True)
         case _:
             from deployments.gaps import GapWatch
 
-            return GapWatch(tell)
+            return GapWatch(log)
 
 
 def run_services(names: Sequence[str], logs: Path | None) -> int:
-    """Run them until SIGTERM; who does not end in time is left where it is."""
+    """Run services until SIGTERM or SIGINT. A service that does not stop in time is abandoned."""
     stop = threading.Event()
     for number in (signal.SIGTERM, signal.SIGINT):
         signal.signal(number, lambda *_: stop.set())
     threads = [
-        threading.Thread(
-            target=keep_running, args=(name, make_service, logs and logs / f"{name}.log", stop), daemon=True
-        )
+        threading.Thread(target=supervise, args=(name, make_service, logs and logs / f"{name}.log", stop), daemon=True)
         for name in names
     ]
     for thread in threads:
         thread.start()
-    give_back_often()
+    release_memory_periodically()
     stop.wait()
-    deadline = time.monotonic() + LEAVE_SECONDS_MAX
+    deadline = time.monotonic() + STOP_SECONDS_MAX
     for thread in threads:
         thread.join(max(0.0, deadline - time.monotonic()))
     return 0
 
 
-def keep_running(
+def supervise(
     name: str,
     make: Callable[[str, Tell], Service],
-    log: Path | None,
+    file: Path | None,
     stop: threading.Event,
-    again_seconds: float = AGAIN_SECONDS,
+    delays: tuple[float, float] = RESTART_DELAYS,
 ) -> None:
-    """Start a service again whenever it ends, until told to stop."""
+    """Keep one service running until `stop` is set. It logs to `file`, or to stderr if that is None."""
 
-    def tell(text: str) -> None:
-        if log is None:
-            print(f"{time.strftime('%F %T')} {name}: {lines(text)}", file=sys.stderr, flush=True)
+    def log(text: str) -> None:
+        if file is None:
+            log_to_stderr(f"{name}: {lines(text)}")
             return
-        with log.open("a", encoding="utf-8") as file:
-            file.write(f"{time.strftime('%F %T')} {lines(text)}\n")
+        with file.open("a", encoding="utf-8") as opened:
+            opened.write(f"{time.strftime('%F %T')} {lines(text)}\n")
 
-    pause = again_seconds
-    while not stop.is_set():
-        began = time.monotonic()
+    def run_once() -> str:
         try:
-            make(name, tell).run(stop)
-            cause = "it ended by itself"
+            make(name, log).run(stop)
         except TieringError as exc:
-            cause = str(exc)
-        except Exception:  # a fault of ours: the other services go on, and this one gets another chance
-            cause = traceback.format_exc()
-        if stop.is_set():
-            return
-        lived = time.monotonic() - began
-        pause = again_seconds if lived >= AGAIN_SECONDS_MAX else min(pause * 2, AGAIN_SECONDS_MAX)
-        tell(f"{cause}; again in {pause:.0f} s")
-        stop.wait(pause)
+            return str(exc)
+        except Exception:  # a bug in one service must not stop the others
+            return traceback.format_exc()
+        return "the service stopped"
+
+    keep_running(run_once, stop.wait, log, delays)

@@ -1,67 +1,65 @@
-"""A worker, and the resident process that its flow runs are forks of, as one program: what a container runs.
+"""A container's entry point: `python -m deployments.worker OPTION …` runs a Prefect worker and its fork server.
 
-`python -m deployments.worker OPTION …`, with the options of `prefect worker start`. It ends when the worker does, with
-the same exit code. A resident process that ends is started again; until it answers, runs start by themselves.
-Without the fork server there is no resident process here.
+It takes the options of `prefect worker start`, and exits with the worker's exit code. If the fork server exits, it is
+restarted; until then, flow runs start as plain processes. If the fork server is disabled, only the worker runs.
 """
 
 from __future__ import annotations
 
+import functools
 import os
 import signal
 import sys
 import time
 from pathlib import Path
-from typing import NoReturn
 
-from deployments.engine import SOCKET, end_as, has_fork_server
+from deployments.engine import SOCKET, exit_like, has_fork_server
+from deployments.restart import keep_running
 from tiering.launch import command_of
 
-AGAIN_SECONDS = 2.0
-HEARD = {signal.SIGTERM, signal.SIGINT, signal.SIGCHLD}
+HANDLED = {signal.SIGTERM, signal.SIGINT, signal.SIGCHLD}
 
 
-def start(*command: str) -> int:
-    """Start a module of ours, which hears all signals; return its process."""
-    words = command_of(*command)
-    return os.posix_spawn(words[0], words, os.environ, setsigmask=())
+def spawn(*module: str) -> int:
+    """Start one of our modules with no signals blocked; return its pid."""
+    command = command_of(*module)
+    return os.posix_spawn(command[0], command, os.environ, setsigmask=())
 
 
-def start_resident(home: Path) -> int:
-    """Start the resident process, and wait until it can be asked: a worker that comes sooner imports everything too."""
-    (home / SOCKET).unlink(missing_ok=True)
-    process = start("deployments.resident", "--home", str(home))
-    while not (home / SOCKET).exists() and not os.waitid(os.P_PID, process, os.WEXITED | os.WNOHANG | os.WNOWAIT):
-        time.sleep(0.02)
-    return process
-
-
-def end(process: int) -> None:
-    """Let a process end in order."""
-    os.kill(process, signal.SIGTERM)
-    os.waitpid(process, 0)
-
-
-def main() -> NoReturn:
-    """Keep both until the worker ends. As a container's first process this one also buries whom nobody waits for."""
-    # Taken one by one below: a container's first process is deaf to what it has no answer for.
-    signal.pthread_sigmask(signal.SIG_BLOCK, HEARD)
+def start_fork_server() -> int:
+    """Start the fork server and wait for its socket; a worker that started earlier would import everything itself."""
     home = Path(os.environ["PREFECT_HOME"])
-    resident = start_resident(home) if has_fork_server() else None
-    worker = start("deployments.engine", "worker", "start", "--type", "process", *sys.argv[1:])
+    (home / SOCKET).unlink(missing_ok=True)
+    pid = spawn("deployments.resident", "--home", str(home))
+    while not (home / SOCKET).exists() and not os.waitid(os.P_PID, pid, os.WEXITED | os.WNOHANG | os.WNOWAIT):
+        time.sleep(0.02)
+    return pid
+
+
+@functools.cache
+def start_worker_once() -> int:
+    """Start the Prefect worker on the first call; return its pid."""
+    return spawn("deployments.engine", "worker", "start", "--type", "process", *sys.argv[1:])
+
+
+def supervise() -> str:
+    """Forward signals to the worker and reap children, orphans included, until the fork server or the worker exits."""
+    fork_server = start_fork_server() if has_fork_server() else None
+    worker = start_worker_once()
     while True:
-        if (heard := signal.sigwait(HEARD)) != signal.SIGCHLD:
-            os.kill(worker, heard)
-            continue
-        while (ended := os.waitpid(-1, os.WNOHANG))[0]:
-            if ended[0] == worker:
-                if resident is not None:
-                    end(resident)
-                end_as(os.waitstatus_to_exitcode(ended[1]))
-            if ended[0] == resident:
-                time.sleep(AGAIN_SECONDS)
-                resident = start_resident(home)
+        pid, status = os.waitpid(-1, os.WNOHANG)
+        if pid == fork_server:
+            return f"the fork server exited with {os.waitstatus_to_exitcode(status)}"
+        if pid == worker:
+            if fork_server is not None:
+                os.kill(fork_server, signal.SIGTERM)
+                os.waitpid(fork_server, 0)
+            exit_like(os.waitstatus_to_exitcode(status))
+        if not pid and (number := signal.sigwait(HANDLED)) != signal.SIGCHLD:
+            os.kill(worker, number)
 
 
 if __name__ == "__main__":
-    main()
+    # Blocked and then taken with sigwait, because PID 1 of a container ignores signals that have no handler.
+    signal.pthread_sigmask(signal.SIG_BLOCK, HANDLED)
+    keep_running(supervise, time.sleep)

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from prefect.events.worker import EventsWorker
 from prefect.logging.handlers import APILogWorker
 
-from deployments.bringup import QUIET, SERVER_TUNING, trust_little
+from deployments.bringup import QUIET, SERVER_TUNING, minimal_ca_bundle
 from tiering.embedded import Stack
 from tiering.embedded.ports import choose_port
 from tiering.embedded.processes import Command, inherited_environment, spawn, stop, wait_ready
@@ -33,7 +33,7 @@ def serve(stack: Stack) -> Iterator[Server]:
     port = choose_port(set())
     home = stack.directory / "prefect-test"
     client = {"PREFECT_API_URL": f"http://127.0.0.1:{port}/api", "PREFECT_HOME": str(home), **QUIET}
-    client |= trust_little(home)
+    client |= minimal_ca_bundle(home)
     url = stack.postgres.url("prefect").replace("postgresql://", "postgresql+asyncpg://", 1)
     server = {"PREFECT_SERVER_DATABASE_CONNECTION_URL": url, **SERVER_TUNING}
     arguments = [sys.executable, "-m", "prefect", "server", "start", "--host", "127.0.0.1", "--port", str(port)]

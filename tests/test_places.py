@@ -60,13 +60,13 @@ def test_user_packages_named_flows_or_tasks_coexist_with_ours(tmp_path: Path) ->
     (tmp_path / "secrets.py").write_text("raise RuntimeError('not the one of Python')")
     (tmp_path / "look.py").write_text(
         "import importlib, secrets\n"
-        "names = 'flows.lifecycle', 'tasks.options', 'deployments.limits', 'flows.own'\n"
+        "names = 'flows.lifecycle', 'tasks.options', 'deployments.pause', 'flows.own'\n"
         "print(*(importlib.util.find_spec(name).origin for name in names), sep='\\n')\n"
     )
     variables = os.environ | {"PYTHONPATH": str(theirs)}
     done = subprocess.run(command_of("look"), cwd=tmp_path, env=variables, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stderr
-    ours = [f"{PROJECT}/{name}.py" for name in ("flows/lifecycle", "tasks/options", "deployments/limits")]
+    ours = [f"{PROJECT}/{name}.py" for name in ("flows/lifecycle", "tasks/options", "deployments/pause")]
     assert done.stdout.splitlines() == [*ours, str(theirs / "flows" / "own.py")]
 
 

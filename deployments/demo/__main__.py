@@ -7,6 +7,8 @@ runs a point-in-time recovery and a drill. The last line is `demo: OK`, or `demo
 from __future__ import annotations
 
 import argparse
+import os
+import resource
 import sys
 import time
 from contextlib import suppress
@@ -17,7 +19,7 @@ from deployments import interrupts
 
 def main() -> int:
     """Run the demo; return the exit code."""
-    interrupts.take_charge()
+    interrupts.install_handlers()
     began = time.monotonic()
     parser = argparse.ArgumentParser(prog="python -m deployments.demo", description=__doc__)
     parser.add_argument(
@@ -43,9 +45,20 @@ def main() -> int:
     if options.stop and not failure:
         return 0
     with suppress(OSError):  # stdout may be closed
-        print(f"\nTotal: {interrupts.say_cost(began)}")
+        print(f"\nTotal: {_describe_cost(began)}")
         print(f"demo: FAILED {failure}" if failure else "demo: OK", flush=True)
     return 1 if failure else 0
+
+
+def _describe_cost(began: float) -> str:
+    """Describe the time elapsed since `began`, and the CPU seconds of this process and its exited descendants."""
+    with suppress(ChildProcessError):
+        while os.waitpid(-1, os.WNOHANG)[0]:  # a child's CPU time counts only once it has been reaped
+            pass
+    used = [resource.getrusage(who) for who in (resource.RUSAGE_SELF, resource.RUSAGE_CHILDREN)]
+    user, system = sum(one.ru_utime for one in used), sum(one.ru_stime for one in used)
+    cpu = f"{user + system:.0f} CPU seconds in all processes ({user:.0f} user, {system:.0f} system)"
+    return f"{time.monotonic() - began:.0f} s elapsed; {cpu}"
 
 
 def _read_instant(text: str) -> datetime:

@@ -76,7 +76,7 @@ def query_all(stores: Stores) -> list[Bar]:
     return [Bar(**row) for row in query(stores, select(INDEX)).to_pylist()]
 
 
-def demand_equal(found: Iterable[Bar], source: Sequence[Bar], what: str) -> None:
+def require_equal(found: Iterable[Bar], source: Sequence[Bar], what: str) -> None:
     """Check that every bar of the source is there exactly once, with the same digits, and that no other is."""
     bars = sorted(found)
     if len(bars) != len(source):

@@ -14,18 +14,19 @@ from tiering.erasure.plan import ErasureRefused, Person
 from tiering.lifecycle import moves as lifecycle
 from tiering.lifecycle.documents import places
 from tiering.model import StorageClass, Tier, Unit
+from tiering.model.text import plural
 from tiering.query.api import query
 from tiering.stores.bson.encode import encode_documents
 from tiering.stores.opening import Stores
 
 
-def spoil_news(stores: Stores, unit: Unit) -> None:
-    """Insert an article whose sentiment is off the scale."""
+def insert_invalid_news(stores: Stores, unit: Unit) -> None:
+    """Insert an article whose sentiment is out of range."""
     _insert(stores, unit, {"title": "评分错误", "sentiment_score": 7.5, "source": "demo"}, b"bad")
 
 
 def insert_late_news(stores: Stores, unit: Unit) -> None:
-    """Insert an article for a day that is in the lake already, as an application would: into the hot collection."""
+    """Insert an article for a day that is already in the lake into the hot collection, as an application would."""
     article = {"title": "迟到的消息", "symbol": "S00000", "sentiment_score": 0.5, "source": "late"}
     _insert(stores, unit, article, b"late")
 
@@ -35,11 +36,11 @@ def _insert(stores: Stores, unit: Unit, document: dict[str, Any], name: bytes) -
     identity = name.ljust(12, b".")
     made = {"_id": identity, place.time_field: unit.begin + timedelta(hours=9)} | document
     if place.documents.insert_missing(place.collection, encode_documents([made])) != 1:
-        raise Broken(f"the document {name.decode()} was there already")
+        raise Broken(f"the document {name.decode()} already exists")
 
 
-def ask_cold_news(stores: Stores) -> str:
-    """Run one SQL query over documents that are Parquet in the lake now."""
+def query_cold_news(stores: Stores) -> str:
+    """Run one SQL query over the documents that are now Parquet files in the lake."""
     cold = [record for record in stores.ledger.units(NEWS) if record.tier is Tier.COLD]
     begin, end = cold[0].unit.begin, cold[-1].unit.end
     answer = query(
@@ -49,22 +50,22 @@ def ask_cold_news(stores: Stores) -> str:
     )
     (row,) = answer.to_pylist()
     if row["n"] != sum(record.row_count for record in cold):
-        raise Broken(f"{row['n']} articles came back of {sum(record.row_count for record in cold)} in the lake")
+        raise Broken(f"the query returned {row['n']} of {sum(record.row_count for record in cold)} cold articles")
     return f"{row['n']} articles from Parquet, about {row['symbols']} symbols, mean sentiment {row['mean']}"
 
 
-def demand_lock(stores: Stores) -> str:
-    """The audit log's objects in the lake are under object lock until the end of their retention."""
+def require_lock(stores: Stores) -> str:
+    """Check that the audit log's objects in the lake are under object lock."""
     cold = [record for record in stores.ledger.units(AUDIT) if record.tier is Tier.COLD]
     until = [stores.objects.locked_until(stores.key(record.location)) for record in cold]
     if not until or None in until:
-        raise Broken(f"of {len(cold)} objects of the audit log some are under no lock")
+        raise Broken(f"not all {len(cold)} objects of the audit log are under object lock")
     last = max(filter(None, until))
-    return f"{len(cold)} objects of the audit log, under lock until {last:%Y-%m-%d}: nobody can delete them"
+    return f"audit log: {plural(len(cold), 'object')} under object lock until {last:%Y-%m-%d}"
 
 
-def demand_classes(stores: Stores, expected: Counter[StorageClass]) -> str:
-    """The object store itself says that every chart is in the storage class that its unit's age asks for."""
+def require_classes(stores: Stores, expected: Counter[StorageClass]) -> str:
+    """Check with the object store that every chart is in the storage class for its unit's age."""
     dataset = lifecycle.dataset_named(stores, CHARTS)
     wanted: Counter[StorageClass] = Counter()
     homes, _ = lifecycle.survey(stores, dataset)
@@ -72,14 +73,12 @@ def demand_classes(stores: Stores, expected: Counter[StorageClass]) -> str:
         wanted[home.storage_class] += home.row_count if home.tier is not Tier.EXPIRED else 0
     found = Counter(StorageClass(stat.storage_class) for stat in stores.files.list(dataset.prefix))
     if not found == +wanted == expected:
-        raise Broken(
-            f"charts are in {dict(found)}, the ledger says {dict(wanted)}, their ages ask for {dict(expected)}"
-        )
+        raise Broken(f"charts are in {dict(found)}; by the ledger in {dict(wanted)}; by age in {dict(expected)}")
     return ", ".join(f"{count} {name}" for name, count in sorted(found.items()))
 
 
 def show_tiers(stores: Stores) -> None:
-    """Print per data class its units by tier, and the rows that left the hot tier."""
+    """Print each data class's units by tier, and the rows that have left the hot tier."""
     lines = []
     for policy in stores.policies.classes:
         homes = [home for d in stores.policies.of_class(policy.name) for home in lifecycle.survey(stores, d)[0]]
@@ -90,30 +89,31 @@ def show_tiers(stores: Stores) -> None:
 
 
 def erase_person(stores: Stores, expected: Expected, now: datetime) -> tuple[str, str]:
-    """Ask for one user's erasure: refused while a lock is in the way; then all that is not locked.
+    """Erase one user: first expect a refusal because of an object lock, then erase everything that is not locked.
 
     Returns:
-        What was in the way, and what was certified.
+        A description of the refusal, and one of the certificate.
     """
-    person, reason = Person(expected.person), "demo: asked for it"
+    person, reason = Person(expected.person), "demo: the user's request"
     try:
         erase.erase(stores, person, reason, "demo", now)
     except ErasureRefused as exc:
         dates = [o.until for o in exc.obstacles if o.until]
         rows = sum(o.row_count for o in exc.obstacles)
-        refused = f"refused: {rows} rows of the audit log are locked; possible from {max(dates):%Y-%m-%d}"
+        refused = f"refused: object lock on {plural(rows, 'row')} of the audit log until {max(dates):%Y-%m-%d}"
     else:
-        raise Broken("an erasure went through an object lock")
+        raise Broken("the erasure was not refused despite an object lock")
     certificate = erase.erase(stores, person, reason, "demo", now, except_locked=True)
-    demand_gone(stores, expected.person)
+    require_gone(stores, expected.person)
     places = {place["dataset"] for place in certificate["places"]}
     if places != expected.places:
         raise Broken(f"the erased user was found in {', '.join(sorted(places))}, not in {sorted(expected.places)}")
-    return refused, f"certificate {certificate['object'].rpartition('/')[2]}, {len(certificate['places'])} places"
+    name = certificate["object"].rpartition("/")[2]
+    return refused, f"certificate {name}, {plural(len(certificate['places']), 'location')}"
 
 
-def demand_gone(stores: Stores, person: str) -> None:
-    """The person is in no dataset any more, but for the locked rows of the audit log."""
+def require_gone(stores: Stores, person: str) -> None:
+    """Check that the person is in no dataset any more, except for the locked rows of the audit log."""
     subjects = [d for d in stores.policies.datasets if d.state == "moves" and d.subject and not d.lock]
     for dataset in subjects:
         answer = query(

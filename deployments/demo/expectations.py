@@ -1,7 +1,7 @@
-"""What the full demo seeds, and what must therefore become of it: all from seed, date and policies.
+"""What the full demo seeds and the results that it expects, derived from the seed, the date and the policies.
 
-Ages are evaluated here by the policy alone, not by the planner that the demo checks.
-Does not: read a clock, or reach a store; tests/deployments/test_demo.py goes through every day of years with it.
+Ages are evaluated from the policy alone, independently of the planner that the demo checks. The module reads no clock
+and no store, so tests/deployments/test_demo.py can run it for every day of several years.
 """
 
 from __future__ import annotations
@@ -23,9 +23,9 @@ from tiering.policy.spans import subtract
 
 SEED = 2026
 SYMBOLS, DAYS = 20, 4
-# Runs of a wave go side by side, as schedules do; a wave waits for the one before it.
 MARKET = "market-data"
 OTHERS = ("news-data", "social-data", "analysis-results", "user-data", "audit-logs")
+# The runs of a wave are concurrent, like scheduled runs; each wave waits for the previous one.
 WAVES = (
     [("hot-to-warm", name) for name in (MARKET, *OTHERS)],
     [("compress", MARKET), *(("warm-to-cold", name) for name in OTHERS)],
@@ -36,26 +36,26 @@ RELEASED = (
     [("hot-to-warm", MARKET), ("hot-to-warm", "news-data")],
     [("compress", MARKET), ("expire", MARKET)],
 )
-"""What runs once the late rows are there, the spoiled units released and the hold lifted."""
+"""The waves that run after the late rows are inserted, the quarantine is released and the hold is lifted."""
 
 BARS, NEWS, POSTS, AUDIT, CHARTS = "market_bars", "news", "social_posts", "audit_log", "chart_images"
 
 
 class Impossible(Broken):
-    """The seeded history has nothing that the demo's story could use: a fault of its seeds."""
+    """The seeded history has no unit or user that a scene needs."""
 
 
 @dataclass(frozen=True, slots=True)
 class Expected:
-    """The story's units and person, and what the demo demands of them.
+    """The units and the user that the scenes use, and the expected results.
 
     Attributes:
-        bad_bars, bad_news: to be spoiled: on their way to the warm tier, and to stay there.
-        held: past its retention, and not the only one.
-        late: units that late rows come for: compressed and warm, cold; and a cold one of news.
-        person: who is to be erased: is in posts, and under the audit log's object lock.
-        places: the datasets that the person is in.
-        charts: how many charts are in which storage class in the end.
+        bad_bars, bad_news: units that get an invalid row; both are due for the warm tier and no further.
+        held: one of several units that are past their retention.
+        late: units that get late rows: compressed warm bars, cold bars and cold news.
+        person: the user to erase, who has posts and rows under the audit log's object lock.
+        places: the datasets that contain this user.
+        charts: the final number of charts in each storage class.
     """
 
     bad_bars: Unit
@@ -68,15 +68,15 @@ class Expected:
 
 
 def scale_of(data_class: str) -> Scale:
-    """Say how much history a class gets; of classes but market data one unit per range will do."""
+    """Return how much history a class gets; except for market data, one unit per age range is enough."""
     return Scale(SYMBOLS, DAYS if data_class == "market_data" else 1, None, SEED)
 
 
 def expect(policies: Policies, now: datetime) -> Expected:
-    """Foresee the demo of an instant.
+    """Compute the expectations for a demo that runs at `now`.
 
     Raises:
-        Impossible: the policies leave no unit, or nobody, for a part of the story.
+        Impossible: with these policies, a scene has no suitable unit or user.
     """
     bars, news = (_homes(policies, name, now) for name in (BARS, NEWS))
     expired = _some(bars, Tier.EXPIRED, 2)
@@ -94,7 +94,7 @@ def expect(policies: Policies, now: datetime) -> Expected:
 
 
 def home_of(dataset: Dataset, unit: Unit, now: datetime) -> Tier:
-    """Say where a unit belongs by its age."""
+    """Return the tier that a unit belongs in by its age."""
     policy = dataset.policy
     ages = ((Tier.EXPIRED, policy.retention), (Tier.COLD, policy.warm_to_cold), (Tier.WARM, policy.hot_to_warm))
     return next((tier for tier, age in ages if age and unit.end <= subtract(now, age)), Tier.HOT)
@@ -123,7 +123,7 @@ def _some(homes: dict[Unit, Tier], tier: Tier, count: int) -> list[Unit]:
 
 
 def _choose_person(policies: Policies, now: datetime) -> tuple[str, frozenset[str]]:
-    """Choose who is in the most datasets, of those with a post that is kept and a row of the audit log under lock."""
+    """Of the users with an unexpired post and a locked audit log row, choose the one who is in the most datasets."""
     found: dict[str, set[str]] = {}
     locked: set[str] = set()
     for dataset in policies.datasets:
@@ -148,7 +148,7 @@ def _choose_person(policies: Policies, now: datetime) -> tuple[str, frozenset[st
 
 @lru_cache(maxsize=4096)
 def _people(dataset: Dataset, unit: Unit, now: datetime) -> frozenset[str]:
-    """List who is in a seeded unit; of one that is over, `now` is its end: then it is made only once."""
+    """Return the users in a seeded unit. For a past unit, `now` is its end, so the cached result is reused."""
     scale = scale_of(dataset.policy.name)
     if dataset.form is Form.TABLE:
         make = users.audit_log if dataset.name == AUDIT else users.activity

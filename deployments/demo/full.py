@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from datetime import UTC, datetime, timedelta
 from decimal import Decimal
 from typing import Any
@@ -12,6 +12,8 @@ from deployments.demo.expectations import DAYS, RELEASED, SEED, SYMBOLS, WAVES, 
 from deployments.demo.report import Report
 from deployments.demo.runs import Demo
 from deployments.demo.terminal import say, step
+from tiering.lifecycle import moves as lifecycle
+from tiering.model.text import plural
 
 LATE_ROWS = 25
 
@@ -29,15 +31,15 @@ def play(demo: Demo) -> None:
     _run(demo, report, [("sweep", "all")], later)
 
     step("Query the index bars and compare them with the source files")
-    data.demand_cold(demo.stores, bars.INDEX, max(bar.day for bar in source))
-    bars.demand_equal(bars.query_all(demo.stores), source, "the query result")
+    data.require_cold(demo.stores, bars.INDEX, max(bar.day for bar in source))
+    bars.require_equal(bars.query_all(demo.stores), source, "the query result")
     say(f"{len(source):,} bars from the cold tier, equal to the source to the last digit")
     step("Compare every row and document that has not expired with the inventory")
-    kept, expired = data.demand_nothing_lost(demo.stores, before, with_late)
+    kept, expired = data.require_nothing_lost(demo.stores, before, with_late)
     say(f"{kept:,} present, each once and unchanged; {expired:,} expired by policy; 0 lost")
     _check_classes(demo, expected, later)
     step("fsck --deep: check the ledger against PostgreSQL, MongoDB, Iceberg and the bucket")
-    say(data.demand_sound(demo.stores, later))
+    say(data.require_sound(demo.stores, later))
     _recover(demo)
     _scale_and_fail_over(demo)
     step("Summary of the moves")
@@ -47,7 +49,8 @@ def play(demo: Demo) -> None:
 def _load(demo: Demo) -> list[bars.Bar]:
     step(f"Seed history of all classes: {SYMBOLS} symbols, {DAYS} days per age range, seed {SEED}")
     data.install(demo.stores, demo.now)
-    _say_all(f"{one.dataset}: {one.rows:,} rows in {one.units} units" for one in data.seed(demo.stores, demo.now))
+    for seeded in data.seed(demo.stores, demo.now):
+        say(f"{seeded.dataset}: {plural(seeded.rows, 'row')} in {plural(seeded.units, 'unit')}")
     step("Load the daily bars of the S&P 500 and the NASDAQ, 1999 to 2018")
     source, one = bars.read(bars.SP500, bars.NASDAQ), Decimal(1)
     bars.load(demo.stores, bars.INDEX, source, demo.place)
@@ -61,17 +64,17 @@ def _move(demo: Demo, expected: Expected, report: Report) -> tuple[data.Inventor
     """Run every transition, with bad units, a hold and late rows; return the inventory without and with these rows."""
     stores, bad, bad_news, held = demo.stores, expected.bad_bars, expected.bad_news, expected.held
     step("Add faults: a low above its high, a sentiment of 7.5, a legal hold past the retention")
-    data.spoil(stores, bad)
-    classes.spoil_news(stores, bad_news)
-    data.hold(stores, held, "demo: case 12/2026")
+    data.corrupt_bar(stores, bad)
+    classes.insert_invalid_news(stores, bad_news)
+    stores.ledger.place_hold(held.dataset, held.begin, "demo: case 12/2026", "demo")
     say(f"invalid: {bad.name}, {bad_news.name}; held: {held.name}")
     before = data.take_inventory(stores)
     say(f"inventory: {before.rows:,} rows and documents in {len(before.groups):,} hours")
 
     for wave in WAVES:
         _run(demo, report, wave, demo.now)
-    data.demand_quarantined(stores, {bad: "low", bad_news: "sentiment"})
-    data.demand_held(stores, held, demo.now)
+    data.require_quarantined(stores, {bad: "low", bad_news: "sentiment"})
+    data.require_held(stores, held, demo.now)
     say(f"{bad.name} and {bad_news.name} are in quarantine, the other units moved; {held.name} is held")
 
     step(f"Insert {LATE_ROWS} late rows and a late document; release the quarantine and the hold")
@@ -80,46 +83,46 @@ def _move(demo: Demo, expected: Expected, report: Report) -> tuple[data.Inventor
     classes.insert_late_news(stores, late_news)
     names = ", ".join(unit.name for unit in expected.late)
     say(f"late rows for {names}")
-    data.release(stores, bad, "demo: the low is as the exchange sent it")
-    data.release(stores, bad_news, "demo: this source uses another scale")
+    lifecycle.release(stores, bad, "demo", "demo: the low is as the exchange sent it")
+    lifecycle.release(stores, bad_news, "demo", "demo: this source uses another scale")
     with_late = data.take_inventory(stores)
-    data.lift(stores, held)
+    stores.ledger.lift_hold(held.dataset, held.begin, "demo: case closed", "demo")
     for wave in RELEASED:
         _run(demo, report, wave, demo.now)
-    data.demand_merged(stores, expected.late)
-    data.demand_settled(stores, demo.now)
+    data.require_merged(stores, expected.late)
+    data.require_settled(stores, demo.now)
     say(f"{names} are now generation 2; no move is due")
     return before, with_late
 
 
 def _check_classes(demo: Demo, expected: Expected, later: datetime) -> None:
     step("Query cold documents; read object locks and storage classes from the object store")
-    say(classes.ask_cold_news(demo.stores))
-    say(classes.demand_lock(demo.stores))
-    say("charts: " + classes.demand_classes(demo.stores, expected.charts))
+    say(classes.query_cold_news(demo.stores))
+    say(classes.require_lock(demo.stores))
+    say("charts: " + classes.require_classes(demo.stores, expected.charts))
     classes.show_tiers(demo.stores)
     step(f"Erase {expected.person} from every tier")
-    _say_all(classes.erase_person(demo.stores, expected, later))
+    say(*classes.erase_person(demo.stores, expected, later))
 
 
 def _recover(demo: Demo) -> None:
-    """Back up, run a PITR and a drill: by the servers' clocks, whatever `demo.now` is."""
-    with recovery.guarded(demo.stores, demo.settings, with_oplog=True) as guard:
+    """Back up, run a PITR and a drill. These use the servers' clocks, not `demo.now`."""
+    with recovery.archiving(demo.stores, demo.settings, with_oplog=True) as archive:
         step("Back up PostgreSQL, MongoDB and Redis, encrypted; archive the WAL and the oplog")
-        _say_all(recovery.back_up(guard))
+        recovery.back_up(archive)
         step("Point-in-time recovery (PITR): corrupt a row, restore to before that, repair the row")
-        _say_all(recovery.corrupt_and_restore(guard))
+        recovery.corrupt_and_restore(archive)
         step("Disaster recovery drill: rebuild PostgreSQL and Redis from the backup bucket alone")
-        guard.await_archived()
+        archive.await_archived()
         demo.run({"dr-drill/tier-1": {"at": datetime.now(UTC).isoformat()}})
-        recovery.show_drill(guard.catalogue, demo.settings)
+        recovery.show_drill(archive.catalogue, demo.settings)
 
 
 def _scale_and_fail_over(demo: Demo) -> None:
     step("Add a Redis master and remove it again, while sessions are written")
-    _say_all(masters.scale_redis(demo.settings))
+    masters.scale_redis(demo.settings)
     step("Lose a region: fail over to another one, and bring the old one back as a replica")
-    _say_all(regions.lose_region(demo.place / "regions"))
+    regions.lose_region(demo.place / "regions")
 
 
 def _run(demo: Demo, report: Report, wave: Sequence[tuple[str, str]], at: datetime) -> None:
@@ -131,16 +134,11 @@ def _run(demo: Demo, report: Report, wave: Sequence[tuple[str, str]], at: dateti
     mark = data.database_time(demo.stores)
     ended = demo.run(wanted)
     receipts = data.receipts_since(demo.stores, mark)
-    report.note(receipts)
+    report.add_moves(receipts)
     if receipts:  # a sweep moves nothing
-        say(f"{len(receipts)} units, {sum(receipt.row_count for receipt in receipts):,} rows")
+        say(f"{plural(len(receipts), 'unit')}, {plural(sum(receipt.row_count for receipt in receipts), 'row')}")
     for run in ended:
         flow = run.deployment.partition("/")[0]
-        report.note_run(flow, run.wall_s, run.start_s)
+        report.add_run(flow, run.wall_s, run.start_s)
         if flow == "sweep":
-            report.note_sweep(*data.swept_since(demo.stores, mark), run.wall_s - run.start_s)
-
-
-def _say_all(lines: Iterable[str]) -> None:
-    for line in lines:
-        say(line)
+            report.add_sweep(*data.swept_since(demo.stores, mark), run.wall_s - run.start_s)

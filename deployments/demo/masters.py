@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import itertools
 import threading
-from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from datetime import UTC, datetime
 
 from deployments.demo.report import Broken
+from deployments.demo.terminal import say
 from tiering.access import SESSION, SyncAccess, open_sync_access
 from tiering.context import load_policies
+from tiering.model.text import plural
 from tiering.scaling import api as scaling
 from tiering.scaling.redis import RedisStore
 from tiering.settings import Settings
@@ -19,7 +20,7 @@ USERS = 300
 
 
 class Sessions:
-    """An application: it changes one user's session after the other, and reads each before it does."""
+    """An application that reads and then updates one user's session after another."""
 
     def __init__(self, access: SyncAccess) -> None:
         self._access = access
@@ -27,7 +28,7 @@ class Sessions:
         self.written: dict[str, int] = {}
 
     def work(self) -> None:
-        """Work until told to stop. Whatever is refused, or comes back as another than was written, ends it at once."""
+        """Work until `stopping` is set. A failed call or a wrong value raises at once."""
         for number in itertools.count():
             user = f"demo-{number % USERS}"
             self.check(user)
@@ -37,14 +38,14 @@ class Sessions:
                 return
 
     def check(self, user: str) -> None:
-        """Demand that a session is as it was written last."""
+        """Check that a session has the value that was last written."""
         found = self._access.get(SESSION.key(user))
         if found != self.written.get(user):
-            raise Broken(f"the session of {user} was {self.written.get(user)}, and is {found}")
+            raise Broken(f"the session of {user} is {found}, expected {self.written.get(user)}")
 
 
-def scale_redis(settings: Settings) -> Iterator[str]:
-    """Add a master and remove it; yield a line for each."""
+def scale_redis(settings: Settings) -> None:
+    """Add a master and remove it again, and print a line for each step."""
     policies = load_policies(settings.policies)
     with open_sync_access(settings, policies=policies) as access, ThreadPoolExecutor(1, "sessions") as pool:
         sessions = Sessions(access)
@@ -54,10 +55,10 @@ def scale_redis(settings: Settings) -> Iterator[str]:
             for wanted in (masters + 1, masters):
                 scaling.scale_to(RedisStore(settings), wanted, datetime.now(UTC))
                 written = max(sessions.written.values(), default=0)
-                yield f"{wanted} masters share the keys; sessions were written {written:,} times so far"
+                say(f"{wanted} masters share the keys; {plural(written, 'session write')} so far")
         finally:
             sessions.stopping.set()
         work.result()
         for user in sessions.written:
             sessions.check(user)
-        yield "every session has its last written value, and no call failed"
+        say("every session has its last written value, and no call failed")

@@ -11,6 +11,7 @@ from typing import Any
 
 from deployments.demo import terminal
 from deployments.demo.report import Broken
+from deployments.demo.terminal import say
 from tiering.backup.api import backups_of
 from tiering.backup.catalogue import Catalogue
 from tiering.backup.mongo import oplog
@@ -51,16 +52,16 @@ def show_drill(catalogue: Catalogue, settings: Settings) -> list[dict[str, Any]]
     if not found or not all(document["passed"] for _, document in found):
         raise Broken("the backup bucket has no signed report of a drill that passed")
     measured: list[dict[str, Any]] = found[-1][1]["measured"]
-    terminal.say(f"Recovery points restored and verified: {', '.join(one['pick'] for one in found[-1][1]['points'])}.")
+    say(f"Recovery points restored and verified: {', '.join(one['pick'] for one in found[-1][1]['points'])}.")
     keys = ("rto", "rto_objective", "rpo", "rpo_objective")
     rows = ([one["component"], *(f"{one[key]:.0f} s" for key in keys)] for one in measured)
     terminal.table(("component", "RTO", "objective", "RPO", "objective"), rows)
-    terminal.say("The report's signature is valid. The RTO includes the policy's time for detecting an outage.")
+    say("The report's signature is valid. The RTO includes the policy's time for detecting an outage.")
     return measured
 
 
 @dataclass
-class Guarded:
+class Archiving:
     """A platform with WAL archiving and the heartbeat running."""
 
     stores: Stores
@@ -71,30 +72,25 @@ class Guarded:
 
     def await_archived(self) -> None:
         """Wait until the backup bucket has the WAL up to a commit that is later than this call."""
-        self.beat_on(2)
+        self.await_heartbeats(2)
         with self.stores.hot.transaction("read", "WAL position", read_only=True) as connection:
             flushed = lsn_number(fetch(connection, "SELECT pg_current_wal_flush_lsn()::text")[0][0])
         progress = Progress(list, lambda: self.receiver.progress.stored)
-        while self.receiver.progress.stored < flushed:
-            if cause := progress.stalled():
-                raise Broken(f"WAL archiving is stuck, {cause}: {self.receiver.progress}")
-            progress.pause()
+        if cause := progress.wait(lambda: self.receiver.progress.stored >= flushed):
+            raise Broken(f"WAL archiving has stalled, {cause}: {self.receiver.progress}")
 
-    def beat_on(self, count: int) -> None:
-        """Wait for so many heartbeats more in every store."""
+    def await_heartbeats(self, count: int) -> None:
+        """Wait until every store has acknowledged this many further heartbeats."""
         due = (self.heart.last.seq if self.heart.last else 0) + count
         lanes = [lane for lane in self.heart.lanes if lane.ledger.every.total_seconds() <= 1]
-        # Its own attempts are no progress: only what the stores acknowledged is.
         progress = Progress(list, lambda: [lane.acknowledged for lane in lanes])
-        while not all(lane.acknowledged and lane.acknowledged.seq >= due for lane in lanes):
-            if cause := progress.stalled():
-                problems = "; ".join(lane.problem for lane in self.heart.lanes)
-                raise Broken(f"the heartbeat stands still, {cause}: {problems}")
-            progress.pause()
+        if cause := progress.wait(lambda: all(lane.acknowledged and lane.acknowledged.seq >= due for lane in lanes)):
+            problems = "; ".join(lane.problem for lane in self.heart.lanes)
+            raise Broken(f"the heartbeat has stalled, {cause}: {problems}")
 
 
 @contextmanager
-def guarded(stores: Stores, settings: Settings, *, with_oplog: bool) -> Iterator[Guarded]:
+def archiving(stores: Stores, settings: Settings, *, with_oplog: bool) -> Iterator[Archiving]:
     """Run the heartbeat and the archivers in this process, as `tiering heartbeat` and `tiering stream` do."""
     catalogue = Catalogue(vault_of(settings))
     site = site_of(settings, read_policies(settings.policies))
@@ -110,7 +106,7 @@ def guarded(stores: Stores, settings: Settings, *, with_oplog: bool) -> Iterator
         for thread in threads:
             thread.start()
         try:
-            yield Guarded(stores, settings, catalogue, heart, receiver)
+            yield Archiving(stores, settings, catalogue, heart, receiver)
         finally:
             stop.set()
             for thread in threads:
@@ -120,14 +116,14 @@ def guarded(stores: Stores, settings: Settings, *, with_oplog: bool) -> Iterator
 # -- the full demo --------------------------------------------------------------------------------------------------
 
 
-def back_up(guard: Guarded) -> Iterator[str]:
-    """Take a full backup of every store; yield a line for each."""
-    settings = guard.settings
+def back_up(archive: Archiving) -> None:
+    """Take a full backup of every store, and print a line for each."""
+    settings = archive.settings
     assert settings.hot_mongo_url is not None
     assert settings.redis_url is not None
-    yield _describe(backup_postgres.backup(guard.catalogue, settings.hot_pg_url, "main", BackupKind.FULL, _now()))
-    yield _describe(backup_mongo.backup(guard.catalogue, settings.hot_mongo_url, "main", _now()))
-    yield _describe(backup_redis.backup(guard.catalogue, settings.redis_url, "main", _now()))
+    say(_describe(backup_postgres.backup(archive.catalogue, settings.hot_pg_url, "main", BackupKind.FULL, _now())))
+    say(_describe(backup_mongo.backup(archive.catalogue, settings.hot_mongo_url, "main", _now())))
+    say(_describe(backup_redis.backup(archive.catalogue, settings.redis_url, "main", _now())))
 
 
 def _now() -> datetime:
@@ -140,22 +136,22 @@ def _describe(backup: Backup) -> str:
     return f"{backup.store}: {backup.backup_id}: {sizes}, {seconds:.1f} s"
 
 
-def corrupt_and_restore(guard: Guarded) -> Iterator[str]:
+def corrupt_and_restore(archive: Archiving) -> None:
     """Corrupt a row, restore to the time before that on a temporary server, and repair the row from there."""
-    hot = guard.stores.hot
-    guard.beat_on(2)
+    hot = archive.stores.hot
+    archive.await_heartbeats(2)
     with hot.transaction("read", "positions", read_only=True) as connection:
         before = fetch(connection, POSITIONS)[0]
         moment = fetch(connection, "SELECT clock_timestamp()")[0][0]
-    guard.beat_on(1)
+    archive.await_heartbeats(1)
     with hot.transaction("corrupt", "positions") as connection:
         statement = """UPDATE hot.positions SET quantity = -99999 WHERE (user_id, symbol) =
                        (SELECT user_id, symbol FROM hot.positions ORDER BY 1, 2 LIMIT 1) RETURNING user_id, symbol"""
         user, symbol = fetch(connection, statement)[0]
-    yield f"{user}'s position in {symbol} is now -99999"
-    guard.await_archived()
+    say(f"{user}'s position in {symbol} is now -99999")
+    archive.await_archived()
     with (
-        restored(guard.catalogue, guard.settings, moment) as database,
+        restored(archive.catalogue, archive.settings, moment) as database,
         database.transaction("read", "positions", read_only=True) as connection,
     ):
         past = fetch(connection, POSITIONS)[0]
@@ -163,11 +159,11 @@ def corrupt_and_restore(guard: Guarded) -> Iterator[str]:
         row = fetch_one(connection, statement, (user, symbol))
     if past != before or row is None:
         raise Broken(f"the positions restored to {moment} differ from those of that time")
-    yield f"restored to {moment:%H:%M:%S.%f} UTC on a temporary server: {past[1]} positions, all as they were"
+    say(f"restored to {moment:%H:%M:%S.%f} UTC on a temporary server: {past[1]} positions, all as they were")
     with hot.transaction("repair", "positions") as connection:
         repair = "UPDATE hot.positions SET quantity = %s WHERE (user_id, symbol) = (%s, %s)"
         execute(connection, repair, (row[0], user, symbol))
         after = fetch(connection, POSITIONS)[0]
     if after != before:
-        raise Broken("the repaired positions are not those of before")
-    yield f"the row is {row[0]} again, copied from there"
+        raise Broken("the repaired positions differ from the original ones")
+    say(f"the row is {row[0]} again, copied from the restored server")

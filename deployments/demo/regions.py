@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from contextlib import closing, suppress
 from datetime import UTC, datetime
 from pathlib import Path
 
 from deployments.demo.report import Broken
+from deployments.demo.terminal import say
 from tiering.embedded import Stack
 from tiering.embedded.progress import Progress
 from tiering.embedded.regions import RegionStack
@@ -31,13 +32,13 @@ OLD, NEW = "us-east-1", "us-west-2"
 POLICIES = f"market_data: 7d/2y/7d/10y\nregions: {{primary: {OLD}, backups: [{NEW}], witness: eu-west-1}}\n"
 ORDERS = "trading.orders"
 TAKEN_MIN = 200
-"""So many orders are taken before the region dies, and some more."""
+"""The minimum number of orders that are written before the region is killed."""
 
 STORES = POSTGRESQL, MONGODB, REDIS = "postgresql/main", "mongodb/main", "redis/main"
 
 
 class Orders:
-    """Orders of an application, by their numbers, in every store of a region."""
+    """An application that writes numbered orders to every store of a region."""
 
     def __init__(self, settings: Settings) -> None:
         assert settings.hot_mongo_url is not None
@@ -54,7 +55,7 @@ class Orders:
             one.close()
 
     def take(self) -> None:
-        """Write one order after the other into every store, until one answers no more."""
+        """Write one order after another to every store, until a write fails."""
         with suppress(TieringError), closing(self):
             with self._database.transaction("create", "orders") as connection:
                 execute(connection, "CREATE TABLE public.orders (n int)")
@@ -72,8 +73,8 @@ class Orders:
             self._cache.set(f"order:{number}", number)
         self.taken[REDIS][number] = datetime.now(UTC)
 
-    def lacks(self, others: Orders) -> dict[str, set[int]]:
-        """Say which orders that others had taken are not here, by store."""
+    def missing_from(self, others: Orders) -> dict[str, set[int]]:
+        """Return, by store, the orders that another region has acknowledged and that are missing here."""
         with closing(self):
             with self._database.transaction("read", "orders", read_only=True) as connection:
                 rows = {number for (number,) in fetch(connection, "SELECT n FROM public.orders")}
@@ -85,7 +86,7 @@ class Orders:
         return {store: taken.keys() - there[store] for store, taken in others.taken.items()}
 
 
-def lose_region(place: Path) -> Iterator[str]:
+def lose_region(place: Path) -> None:
     """Start two regions and a witness, kill one under writes, let the other take over, and bring the old one back."""
     place.mkdir(parents=True)
     env, file = place / ".env", place / "policies.yaml"
@@ -96,7 +97,7 @@ def lose_region(place: Path) -> Iterator[str]:
         home.write_env(env, {"TIERING_REGIONS_DIR": str(place), "TIERING_POLICIES": str(file)})
         start_embedded_regions(home, policy, env)
         settings = load_settings(env)
-        yield f"{OLD} takes writes, {NEW} has a replica of every store, {policy.witness} is the witness"
+        say(f"{OLD} is the primary, {NEW} has a replica of every store, {policy.witness} is the witness")
         orders = Orders(settings)
         application = threading.Thread(target=orders.take, daemon=True)
         with (
@@ -104,28 +105,27 @@ def lose_region(place: Path) -> Iterator[str]:
             HeartbeatWriter(ledgers_of(stores)),
         ):
             application.start()
-            _wait(
-                lambda: len(orders.taken[REDIS]) > TAKEN_MIN, lambda: len(orders.taken[POSTGRESQL]), "orders are taken"
-            )
-            _await_copies(settings, policy, NEW)
+            taken = orders.taken
+            _wait(lambda: len(taken[REDIS]) > TAKEN_MIN, lambda: len(taken[POSTGRESQL]), "orders are written")
+            _await_replicas(settings, policy, NEW)
             for service in ("postgres", "redis", "mongo", "s3"):
                 home.kill(service)
             application.join()
-        yield f"{OLD} is killed, every server at once, while an application writes"
+        say(f"{OLD} is killed, every server at once, while an application writes")
         switch = _fail_over(settings, policy)
         seconds = sum(taken for _, taken in switch.seconds)
         survivor = Orders(RegionStack(home, NEW).settings())
-        yield f"{NEW} takes writes after {seconds:.1f} s"
-        yield f"orders that survived: {_count(orders, survivor, switch)}"
+        say(f"{NEW} takes writes after {seconds:.1f} s")
+        say(f"orders that survived: {_count(orders, survivor, switch)}")
         try:
             require_primary(home, env)
         except HeldError as refused:
-            yield f"{OLD} comes back, and is refused: {refused.cause}"
+            say(f"{OLD} comes back, and is refused: {refused.cause}")
         else:
             raise Broken(f"{OLD} came back as a second primary")
         start_embedded_regions(home, policy, env)
-        _await_copies(load_settings(env), policy, OLD)
-        yield f"restarted as a replica, {OLD} has everything that {NEW} has, and could take over again"
+        _await_replicas(load_settings(env), policy, OLD)
+        say(f"restarted as a replica, {OLD} has everything that {NEW} has, and could take over again")
 
 
 def _fail_over(settings: Settings, policy: RegionPolicy) -> Switch:
@@ -138,18 +138,18 @@ def _fail_over(settings: Settings, policy: RegionPolicy) -> Switch:
 
 
 def _count(orders: Orders, survivor: Orders, switch: Switch) -> str:
-    """Say how many orders are there; whatever a store had until the moment that the failover names has to be."""
-    told = []
+    """Count the surviving orders, and check that none is missing from before the point that the failover reported."""
+    counts = []
     reached = dict(switch.reached)
-    for store, lost in survivor.lacks(orders).items():
+    for store, lost in survivor.missing_from(orders).items():
         taken, until = orders.taken[store], reached[store]
         if until is None or any(taken[number] <= until for number in lost):
             raise Broken(f"{store} lacks orders from before {until}, the point that the failover reported")
-        told.append(f"{store} {len(taken) - len(lost)} of {len(taken)}")
-    return ", ".join(told)
+        counts.append(f"{store} {len(taken) - len(lost)} of {len(taken)}")
+    return ", ".join(counts)
 
 
-def _await_copies(settings: Settings, policy: RegionPolicy, region: str) -> None:
+def _await_replicas(settings: Settings, policy: RegionPolicy, region: str) -> None:
     """Wait until a region has a replica of every store that could take over."""
 
     def waits() -> list[tuple[str, str]]:
@@ -161,9 +161,6 @@ def _await_copies(settings: Settings, policy: RegionPolicy, region: str) -> None
     _wait(lambda: not waits(), waits, f"{region} can take over")
 
 
-def _wait(is_done: Callable[[], bool], moves: Callable[[], object], what: str) -> None:
-    progress = Progress(list, lambda: [moves()])
-    while not is_done():
-        if cause := progress.stalled():
-            raise Broken(f"gave up waiting until {what}: {cause}")
-        progress.pause()
+def _wait(is_done: Callable[[], bool], markers: Callable[[], object], what: str) -> None:
+    if cause := Progress(list, lambda: [markers()]).wait(is_done):
+        raise Broken(f"gave up waiting until {what}: {cause}")

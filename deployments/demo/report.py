@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 
@@ -9,14 +10,16 @@ from deployments.demo import terminal
 from tiering.model import Receipt
 from tiering.model.text import format_bytes
 
+COLUMNS = ("transition", "units", "rows", "before", "after", "ratio", "data s", "checks", "runs", "start s", "run s")
+
 
 class Broken(Exception):
     """A check failed, or the demo cannot continue."""
 
 
 @dataclass
-class Line:
-    """The sums of one transition over all its runs."""
+class Totals:
+    """The sums over all runs of one transition."""
 
     units: int = 0
     rows: int = 0
@@ -31,47 +34,34 @@ class Line:
 
 @dataclass
 class Report:
-    """Collects receipts by transition, and the runs' own times by flow."""
+    """Sums up receipts by transition, and run times by flow."""
 
-    lines: dict[str, Line] = field(default_factory=dict)
+    totals: defaultdict[str, Totals] = field(default_factory=lambda: defaultdict(Totals))
 
-    def note_run(self, flow: str, wall_s: float, start_s: float) -> None:
-        """Add one run: how long it took from submit to end, and from submit to its first line."""
-        line = self.lines.setdefault(flow, Line())
-        line.runs, line.wall_s, line.start_s = line.runs + 1, line.wall_s + wall_s, line.start_s + start_s
+    def add_run(self, flow: str, wall_s: float, start_s: float) -> None:
+        """Add one run, with the seconds from its submission to its end and to its start."""
+        total = self.totals[flow]
+        total.runs, total.wall_s, total.start_s = total.runs + 1, total.wall_s + wall_s, total.start_s + start_s
 
-    def note(self, receipts: Sequence[Receipt]) -> None:
-        """Add what runs moved."""
+    def add_moves(self, receipts: Sequence[Receipt]) -> None:
+        """Add committed moves."""
         for receipt in receipts:
-            line = self.lines.setdefault(str(receipt.transition), Line())
-            line.units += 1
-            line.rows += receipt.row_count
-            line.bytes_before += receipt.bytes_before
-            line.bytes_after += receipt.bytes_after
-            line.data_s += receipt.seconds
-            line.checkpoints += receipt.checkpoints_passed
+            total = self.totals[str(receipt.transition)]
+            total.units += 1
+            total.rows += receipt.row_count
+            total.bytes_before += receipt.bytes_before
+            total.bytes_after += receipt.bytes_after
+            total.data_s += receipt.seconds
+            total.checkpoints += receipt.checkpoints_passed
 
-    def note_sweep(self, copies: int, size_bytes: int, data_s: float) -> None:
-        """Add what the sweep destroyed."""
-        line = self.lines.setdefault("sweep", Line())
-        line.units, line.bytes_before, line.data_s = line.units + copies, line.bytes_before + size_bytes, data_s
+    def add_sweep(self, copies: int, size_bytes: int, data_s: float) -> None:
+        """Add the copies that the sweep destroyed."""
+        total = self.totals["sweep"]
+        total.units, total.bytes_before, total.data_s = total.units + copies, total.bytes_before + size_bytes, data_s
 
     def show(self) -> None:
         """Print the table."""
-        head = (
-            "transition",
-            "units",
-            "rows",
-            "before",
-            "after",
-            "ratio",
-            "data s",
-            "checks",
-            "runs",
-            "start s",
-            "run s",
-        )
-        terminal.table(head, ((name, *_cells(name, line)) for name, line in self.lines.items()))
+        terminal.table(COLUMNS, ((name, *_cells(name, total)) for name, total in self.totals.items()))
         terminal.say(
             "data s: time in the stores, summed over workers. checks: checkpoints passed. start s: mean time from "
             "submitting a run to its start. run s: from submitting to the end, summed over runs. Merges run inside "
@@ -79,7 +69,7 @@ class Report:
         )
 
 
-def _cells(name: str, line: Line) -> tuple[object, ...]:
+def _cells(name: str, line: Totals) -> tuple[object, ...]:
     # A merge's "before" counts only the late rows, so its ratio would mean nothing.
     has_ratio = line.bytes_before and line.bytes_after and name != "merge"
     ratio = f"{line.bytes_after / line.bytes_before:.2f}" if has_ratio else "-"

@@ -1,4 +1,4 @@
-"""The running platform as the scenes use it: open stores, and deployments that are run and waited for."""
+"""The running platform as the scenes use it: the open stores, and running deployments to completion."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ ENDED = ["COMPLETED", "FAILED", "CANCELLED", "CRASHED"]
 
 @dataclass(frozen=True)
 class Ended:
-    """A run that completed: seconds from submit to end, and from submit to its first line."""
+    """A completed run, with the seconds from its submission to its end and to its start."""
 
     deployment: str
     wall_s: float
@@ -61,7 +61,7 @@ class Demo:
         """Run deployments concurrently and wait for all; `wanted` has the parameters of each `flow/deployment`.
 
         Raises:
-            Broken: a run did not complete, the worker ended, or there is no progress.
+            Broken: a run did not complete, the worker exited, or there is no progress.
         """
         from prefect.deployments import run_deployment
 
@@ -71,23 +71,23 @@ class Demo:
             submitted: Any = run_deployment(name, parameters=dict(parameters), timeout=0, as_subflow=False)
             names[submitted.id] = name
 
-        def signs() -> object:
+        def markers() -> object:
             return self._count_ended("task_runs", names.keys()), data.read_progress(self.stores)
 
-        progress = Progress(lambda: _pids(self.stack), signs, IDLE_SECONDS_MAX, WORK_SECONDS_MAX)
+        progress = Progress(lambda: _pids(self.stack), markers, IDLE_SECONDS_MAX, WORK_SECONDS_MAX)
         ended: dict[UUID, Ended] = {}
         while waiting := names.keys() - ended.keys():
             if self._count_ended("flow_runs", waiting):
                 for flow_run in waiting:
                     if (found := self.prefect.read_flow_run(flow_run)).state.is_final():
-                        run = ended[flow_run] = _account_for(names[flow_run], found)
+                        run = ended[flow_run] = _summarize(names[flow_run], found)
                         terminal.progress(run.deployment, run.state)
                 continue
             has_worker = is_running(self.stack.state.process(bringup.WORKER))
-            if cause := progress.stalled() if has_worker else "its worker ended":
+            if cause := progress.stalled() if has_worker else "the worker exited":
                 log = read_log_tail(self.stack.directory / "logs" / f"{bringup.WORKER}.log")
                 still = ", ".join(sorted(names[flow_run] for flow_run in waiting))
-                raise Broken(f"{still} did not end: {cause}. The worker's log says: {log}")
+                raise Broken(f"{still} did not finish: {cause}. The end of the worker's log: {log}")
             time.sleep(POLL_SECONDS)
         return list(ended.values())
 
@@ -116,8 +116,8 @@ def open_demo(stack: Stack, place: Path, now: datetime) -> Iterator[Demo]:
         yield Demo(place, stack, settings, stores, client, now)
 
 
-def _account_for(name: str, flow_run: Any) -> Ended:
-    """Say how long a run took and waited.
+def _summarize(name: str, flow_run: Any) -> Ended:
+    """Compute how long a finished run took and how long it waited.
 
     Raises:
         Broken: it did not complete.

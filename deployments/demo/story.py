@@ -1,10 +1,9 @@
-"""What both demos share: starting the platform in `build/demo`, and stopping it whatever happens."""
+"""What both demos share: starting the platform in `build/demo`, and stopping it however the demo ends."""
 
 from __future__ import annotations
 
 import errno
 import os
-import shlex
 import shutil
 import signal
 import sys
@@ -19,6 +18,7 @@ from deployments.demo.report import Broken
 from deployments.demo.terminal import out, progress, say, step
 from tiering.embedded import Stack, find_given_services
 from tiering.embedded.processes import is_running, stop
+from tiering.embedded.stack import Report, ignore_report
 from tiering.errors import TieringError
 
 PLACE = Path("build") / "demo"
@@ -26,7 +26,7 @@ SPACE_BYTES, FULL_BYTES = 3_000_000_000, 50_000_000
 
 
 def play(at: datetime | None, *, full: bool, keep: bool) -> str:
-    """Run the demo, then stop everything unless told to keep it; return why it failed, or an empty string.
+    """Run the demo, then stop everything unless `keep` is set; return why it failed, or an empty string.
 
     An interrupt stops everything even with `keep`.
     """
@@ -34,20 +34,20 @@ def play(at: datetime | None, *, full: bool, keep: bool) -> str:
     try:
         _play(place, at, full=full)
         if keep:
-            _hand_over(place)
+            _complete_platform(place)
         failure, is_kept = "", keep
     except (Broken, TieringError) as exc:
         failure, is_kept = " ".join(str(exc).split()), keep
     except OSError as exc:
         failure = f"{type(exc).__name__}: {exc}"
         if exc.errno in (errno.EACCES, errno.EPERM, errno.EROFS):
-            failure = f"cannot write {exc.filename or place}: run the demo in a directory of your own"
+            failure = f"cannot write {exc.filename or place}: run the demo in a writable directory"
     except Exception as exc:  # a bug: the last line names it, and the traceback says where
         out.print_exception()
         failure, is_kept = f"{type(exc).__name__}: {exc}", keep
     finally:
         if failure and place.exists() and shutil.disk_usage(place).free < FULL_BYTES:
-            # Whatever failed first could not even log why.
+            # On a full disk, the first failure may not even have been logged.
             failure = f"the disk of {place} is full: free {SPACE_BYTES / 1e9:.0f} GB, or run the demo elsewhere"
         if is_kept and _has_worker(place):
             _show_kept(place, has_monitor=not failure)
@@ -69,8 +69,8 @@ def stop_kept() -> str:
 
 def _play(place: Path, at: datetime | None, *, full: bool) -> None:
     if given := find_given_services():
-        # It damages and deletes rows: never on servers that hold somebody's data.
-        raise Broken(f"the environment names servers of your own ({', '.join(sorted(given))}): unset TIERING_*_URL")
+        # The demo corrupts and deletes rows, so it must never run on servers with real data.
+        raise Broken(f"the environment names external servers ({', '.join(sorted(given))}): unset TIERING_*_URL")
     step("Start PostgreSQL, Redis, MongoDB, S3 and Prefect")
     from deployments.demo import bars, runs, tour
 
@@ -97,7 +97,7 @@ def _bring_up(place: Path, deployments: Collection[str] | None) -> Stack:
     _copy_project(place, deployments)
     stack = Stack(place / "stack")
     for name in (bringup.SERVER, bringup.MONITOR):
-        stack.state.port(name)  # any free port: the usual ones are for `make up`, which may be running or starting
+        stack.state.port(name)  # any free port: `make up` may be using the default ones
     # The scenes start WAL archiving and the heartbeat when they need them.
     bringup.up(stack.directory, place, progress, guarded=False)
     stack = Stack(stack.directory)
@@ -119,30 +119,30 @@ def _copy_project(place: Path, names: Collection[str] | None) -> None:
     (place / "prefect.yaml").write_text(yaml.safe_dump(project, sort_keys=False), encoding="utf-8")
 
 
-def _hand_over(place: Path) -> None:
+def _complete_platform(place: Path) -> None:
     """Start the rest of what `tiering up` runs: all deployments and schedules, archiving, heartbeat and monitor."""
     step("Add the other deployments, all schedules, continuous archiving and the monitor")
     shutil.copy(bringup.PROJECT / "prefect.yaml", place)
-    if resident := Stack(place / "stack").state.process(bringup.RESIDENT):
-        stop(resident, signal.SIGTERM, bringup.STOP_SECONDS_MAX)  # it was started without these services
-    bringup.up(place / "stack", place, lambda name, news: None if "already up" in news else progress(name, news))
+    if fork_server := Stack(place / "stack").state.process(bringup.FORK_SERVER):
+        stop(fork_server, signal.SIGTERM, bringup.STOP_SECONDS_MAX)  # it was started without these services
+    bringup.up(place / "stack", place, lambda name, text: None if "already up" in text else progress(name, text))
 
 
 def _has_worker(place: Path) -> bool:
-    """Say whether the platform came up: its worker starts last."""
+    """Return whether the platform has started: its worker starts last."""
     return (place / "stack").exists() and is_running(Stack(place / "stack").state.process(bringup.WORKER))
 
 
 def _show_kept(place: Path, *, has_monitor: bool) -> None:
     """Print the addresses and the login, and how to query and to stop."""
-    directory, programs = place / "stack", Path(sys.executable).parent
+    directory = place / "stack"
     lines = {"Prefect UI": bringup.ui_url(directory)}
     if has_monitor:
         lines["Monitor"] = bringup.monitor_url(directory)
     lines["Login"] = bringup.client_environment(Stack(directory))["PREFECT_API_AUTH_STRING"]
     lines["Databases"] = f"their URLs are in {PLACE / '.env'}"
-    if Path(shutil.which("tiering") or "") != programs / "tiering":
-        lines["Commands"] = f". {shlex.quote(os.path.relpath(programs / 'activate'))}"
+    if activate := bringup.activate_command():
+        lines["Commands"] = activate
     lines["Query"] = f'(cd {PLACE} && tiering query "SELECT count(*), max(close) FROM index_bars")'
     lines["Stop"] = "tiering demo --stop"
     lines["Remove"] = f"rm -rf {PLACE}"
@@ -151,8 +151,8 @@ def _show_kept(place: Path, *, has_monitor: bool) -> None:
         out.print(f"   {name + ':':<12}{text}", soft_wrap=True)  # never wrapped, so that it can be copied
 
 
-def _down(place: Path, report: bringup.Report = lambda name, news: None) -> None:
-    """Stop the demo's servers, and those that a killed region scene left."""
+def _down(place: Path, report: Report = ignore_report) -> None:
+    """Stop the demo's servers, including any that a killed failover scene has left."""
     if (regions := place / "regions").exists():
         Stack(regions / "stack").down()
     bringup.down(place / "stack", report)
@@ -164,14 +164,14 @@ def _stop(place: Path, *, keep_data: bool) -> None:
         return
     try:
         out.print("\nStopping all servers (--keep leaves them running, with the Prefect UI)", style="bold")
-    except (OSError, SystemExit):  # the terminal is closed, or `| head` has seen enough
+    except (OSError, SystemExit):  # the terminal or the pipe is closed
         sys.stdout = open(os.devnull, "w")  # noqa: SIM115 - until the end of the process
     try:
         _down(place)
     except (TieringError, OSError, ValueError) as exc:  # e.g. no disk space to record that a server has stopped
         say(str(exc))
     finally:
-        interrupts.end_children()
+        interrupts.stop_children()
     if keep_data:
         say(f"Data and logs are kept in {place}")
     else:

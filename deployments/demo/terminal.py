@@ -22,14 +22,14 @@ def step(title: str) -> None:
     _wrap(f"{next(_numbers)}. {title}", "", "bold")
 
 
-def say(text: str) -> None:
-    """Print a result of the current step."""
-    _wrap(text, INDENT, "")
+def say(*lines: str) -> None:
+    """Print results of the current step."""
+    _wrap("\n".join(lines), INDENT, "")
 
 
-def progress(name: str, news: str) -> None:
-    """Print what a server, an installation or a flow run is doing; a `bringup.Report`."""
-    _wrap(f"{name}: {news}", INDENT, "dim")
+def progress(name: str, text: str) -> None:
+    """Print what a server, an installation or a flow run is doing; a `Report` callback of the stack."""
+    _wrap(f"{name}: {text}", INDENT, "dim")
 
 
 def table(head: Sequence[str], rows: Iterable[Sequence[object]]) -> None:

@@ -35,7 +35,7 @@ DEPLOYMENTS = (
     "backup/redis-full",
     "dr-drill/tier-1",
 )
-"""Only these are deployed for it: all the others would take a tenth of its time."""
+"""Only these are deployed; deploying the others would take a tenth of the demo's time."""
 
 
 def play(demo: Demo) -> None:
@@ -47,10 +47,10 @@ def play(demo: Demo) -> None:
     source = bars.read(bars.SP500)
     _move(demo, source)
     _query(demo, source)
-    with recovery.guarded(demo.stores, demo.settings, with_oplog=False) as guard:
-        _back_up(demo, guard)
-        _restore(demo, guard, source[-WRITTEN:])
-        _drill(demo, guard, source[-WRITTEN:])
+    with recovery.archiving(demo.stores, demo.settings, with_oplog=False) as archive:
+        _back_up(demo, archive)
+        _restore(demo, archive, source[-WRITTEN:])
+        _drill(demo, archive, source[-WRITTEN:])
 
 
 def _move(demo: Demo, source: Sequence[Bar]) -> None:
@@ -58,20 +58,20 @@ def _move(demo: Demo, source: Sequence[Bar]) -> None:
     data.install(demo.stores, demo.now)
     bars.load(demo.stores, INDEX, source, demo.place)
     say(f"{len(source):,} bars from {source[0].day} to {source[-1].day}. Source: {bars.CREDIT}.")
-    _demand_tiers(demo, source, hot_from=0, warm_from=0)
+    _require_tiers(demo, source, hot_from=0, warm_from=0)
 
     parameters = {"dataset": INDEX, "at": demo.now.isoformat()}
     step("Hot -> warm: move the years that ended more than 7 days before the newest bar")
     demo.run({"hot-to-warm/market-data": parameters})
-    _demand_tiers(demo, source, HOT_FROM, warm_from=0)
+    _require_tiers(demo, source, HOT_FROM, warm_from=0)
 
     step("Warm -> cold: export the years older than 2 years to the lake (Parquet and Iceberg on S3)")
     demo.run({"warm-to-cold/market-data": parameters})
-    _demand_tiers(demo, source, HOT_FROM, WARM_FROM)
-    say(f"fsck --deep: {data.demand_sound(demo.stores, demo.now)}.")
+    _require_tiers(demo, source, HOT_FROM, WARM_FROM)
+    say(f"fsck --deep: {data.require_sound(demo.stores, demo.now)}.")
 
 
-def _demand_tiers(demo: Demo, source: Sequence[Bar], hot_from: int, warm_from: int) -> None:
+def _require_tiers(demo: Demo, source: Sequence[Bar], hot_from: int, warm_from: int) -> None:
     """Check that each year is in the tier of its age, with as many bars as the source has; print where they are."""
     counts = Counter(bar.day.year for bar in source)
     expected = {
@@ -82,7 +82,7 @@ def _demand_tiers(demo: Demo, source: Sequence[Bar], hot_from: int, warm_from: i
     for year, tier in expected.items():
         if year not in found or found[year].tier is not tier:
             raise Broken(f"the bars of {year} are not in the {tier} tier")
-        if tier is not Tier.HOT and found[year].row_count != counts[year]:  # of a hot unit there is only an estimate
+        if tier is not Tier.HOT and found[year].row_count != counts[year]:  # a hot unit's count is an estimate
             raise Broken(f"the {tier} tier has {found[year].row_count} of the {counts[year]} bars of {year}")
     parts = []
     for tier in (Tier.HOT, Tier.WARM, Tier.COLD):
@@ -96,26 +96,25 @@ def _query(demo: Demo, source: Sequence[Bar]) -> None:
     step("Read all three tiers with one SQL query")
     say(bars.select(INDEX).partition(" WHERE")[0])
     found = sorted(bars.query_all(demo.stores))
-    bars.demand_equal(found, source, "the query result")
+    bars.require_equal(found, source, "the query result")
     tiers = (Tier.COLD, Tier.WARM, Tier.HOT)
     firsts = [next(bar for bar in found if bar.day.year >= year) for year in (0, WARM_FROM, HOT_FROM)]
     terminal.table(["tier", *Bar._fields], ([tier, *_shown(bar)] for tier, bar in zip(tiers, firsts, strict=True)))
     say(f"{len(found):,} rows, each equal to the source file to the last digit (shown: the first of each tier).")
 
 
-def _back_up(demo: Demo, guard: recovery.Guarded) -> None:
+def _back_up(demo: Demo, archive: recovery.Archiving) -> None:
     step("Back up PostgreSQL and Redis to S3, encrypted; verify each backup by a test restore")
     demo.run({"backup/postgresql-full": {}, "backup/redis-full": {}})
     for store in (StoreName.POSTGRESQL, StoreName.REDIS):
-        proven = [entry.backup for entry in guard.catalogue.entries(store) if entry.state is BackupState.PROVEN]
+        proven = [entry.backup for entry in archive.catalogue.entries(store) if entry.state is BackupState.PROVEN]
         if not proven:
             raise Broken(f"the backup catalogue has no verified backup of {store}")
-        say(
-            f"{store}: {format_bytes(proven[-1].size_bytes)}, stored as {format_bytes(proven[-1].stored_bytes)}, PROVEN"
-        )
+        newest = proven[-1]
+        say(f"{store}: {format_bytes(newest.size_bytes)}, stored as {format_bytes(newest.stored_bytes)}, PROVEN")
 
 
-def _restore(demo: Demo, guard: recovery.Guarded, written: Sequence[Bar]) -> None:
+def _restore(demo: Demo, archive: recovery.Archiving, written: Sequence[Bar]) -> None:
     step("Point-in-time recovery (PITR): undo a DELETE")
     hot = demo.stores.hot
     bars.load(demo.stores, LIVE, written, demo.place)
@@ -123,25 +122,25 @@ def _restore(demo: Demo, guard: recovery.Guarded, written: Sequence[Bar]) -> Non
     say(f"Wrote {len(written)} bars to {LIVE} after the backup. The time is {target.astimezone(UTC):%T.%f} UTC.")
     with hot.transaction("delete from", LIVE) as connection:
         deleted = execute(connection, f"DELETE FROM hot.{LIVE}")
-    bars.demand_equal(_read_live(hot), [], "the table after the DELETE")
+    bars.require_equal(_read_live(hot), [], "the table after the DELETE")
     say(f"DELETE FROM hot.{LIVE}: {deleted} rows deleted, none left.")
 
     say("Restoring the backup on a temporary server, and replaying the archived WAL up to that time:")
-    guard.await_archived()
-    with recovery.restored(guard.catalogue, demo.settings, target) as past:
+    archive.await_archived()
+    with recovery.restored(archive.catalogue, demo.settings, target) as past:
         found = _read_live(past)
-    bars.demand_equal(found, written, "the restored table")
+    bars.require_equal(found, written, "the restored table")
     terminal.table(Bar._fields, map(_shown, found))
     bars.load(demo.stores, LIVE, found, demo.place)
-    bars.demand_equal(_read_live(hot), written, "the repaired table")
+    bars.require_equal(_read_live(hot), written, "the repaired table")
     say(f"All {len(found)} equal the source file. They are copied back to the primary.")
 
 
-def _drill(demo: Demo, guard: recovery.Guarded, written: Sequence[Bar]) -> None:
+def _drill(demo: Demo, archive: recovery.Archiving, written: Sequence[Bar]) -> None:
     step("Disaster recovery drill: rebuild PostgreSQL and Redis from the backup bucket alone")
-    guard.await_archived()
+    archive.await_archived()
     demo.run({"dr-drill/tier-1": {"at": datetime.now(UTC).isoformat(), "quick": True}})
-    measured = recovery.show_drill(guard.catalogue, demo.settings)
+    measured = recovery.show_drill(archive.catalogue, demo.settings)
     answer = f"{len(written)} bars of {bars.SP500}, the last at {written[-1].close}"
     if not any(answer in one["text"] for one in measured):
         raise Broken(f"the drill's restored server did not return {answer}: {[one['text'] for one in measured]}")

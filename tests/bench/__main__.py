@@ -16,7 +16,6 @@ from pathlib import Path
 from rich.console import Console
 from rich.table import Table
 
-from deployments.interrupts import run_in_charge
 from tests.bench import access, backup, drill, loading, mirror, monitor, regions, scaling, warming
 from tests.bench.flow import commands, units, weekend
 from tests.bench.flow import runs as flow
@@ -24,6 +23,7 @@ from tests.bench.growth import documents as hourly
 from tests.bench.growth import history, lake, many, persons, platform, queries, upkeep
 from tests.bench.moves import compression, documents, erase, export, fidelity, metadata, plan, stream
 from tests.bench.rows import Group, Row
+from tests.interrupts import run_in_charge
 from tests.runner.groups import (
     CPU_SECONDS_MAX,
     FULL,

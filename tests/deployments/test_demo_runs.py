@@ -87,7 +87,7 @@ def test_the_full_demo_passes_and_leaves_nothing(tmp_path: Path) -> None:
 def test_a_missing_doubled_or_changed_bar_fails_the_comparison() -> None:
     source = bars.read(bars.SP500)
     first, *others = source
-    bars.demand_equal(reversed(source), source, "the result")
+    bars.require_equal(reversed(source), source, "the result")
     for wrong in ([], [first, first], [others[0]], [first._replace(close=first.close + Decimal("1e-8"))]):
         with pytest.raises(Broken, match="the result has"):
-            bars.demand_equal([*wrong, *others], source, "the result")
+            bars.require_equal([*wrong, *others], source, "the result")

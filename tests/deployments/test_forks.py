@@ -11,7 +11,7 @@ from tests.wait import run_program
 
 pytestmark = pytest.mark.slow
 
-RESIDENT = "from deployments.preloaded import import_everything; assert import_everything()"
+RESIDENT = "from deployments.forks import preload; assert preload()"
 CHECKPOINT = """
 from tiering.lifecycle.checkpoints import Metric, check_metrics
 assert check_metrics("unit", "COPIED", [Metric("size", 1, 0, 9, "there is a size")]).passed

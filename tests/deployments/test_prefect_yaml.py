@@ -24,7 +24,7 @@ from prefect.events.schemas.automations import AutomationCore
 from prefect.server.schemas.schedules import CronSchedule
 from pydantic import BaseModel
 
-from deployments.limits import limits
+from deployments.apply import limits
 from tests.cli.test_commands import environment
 from tiering.access.plan.calendars import ZONES
 from tiering.access.plan.warming import HOURS, Mode

@@ -6,8 +6,8 @@ import threading
 
 import pytest
 
-from deployments.memory import unchanged_libraries
-from deployments.services import NAMES, keep_running, make_service
+from deployments.memory import clean_file_mappings
+from deployments.services import NAMES, make_service, supervise
 from tests.wait import wait_until
 from tiering.errors import StoreUnavailable
 from tiering.service import Service
@@ -44,14 +44,14 @@ class Failing:
 
 def test_a_service_that_fails_is_started_again_and_tells_why(tmp_path):
     begun, stop, log = [], threading.Event(), tmp_path / "it.log"
-    arguments = ("it", lambda name, tell: Failing(begun), log, stop, 0.01)
-    thread = threading.Thread(target=keep_running, args=arguments, daemon=True)
+    arguments = ("it", lambda name, tell: Failing(begun), log, stop, (0.01, 1.0))
+    thread = threading.Thread(target=supervise, args=arguments, daemon=True)
     thread.start()
     wait_until(lambda: len(begun) == 3, "the service to be started a third time")
     stop.set()
     thread.join()
     told = log.read_text()
-    assert "the server went away; again in" in told
+    assert "the server went away; restarting in" in told
     assert "ZeroDivisionError" in told
     assert len(begun) == 3
 
@@ -69,21 +69,21 @@ def test_without_a_directory_of_logs_a_service_tells_on_stderr(capsys):
         tell = given
         return Ending()
 
-    keep_running("heartbeat", make, None, threading.Event())
+    supervise("heartbeat", make, None, threading.Event())
     assert capsys.readouterr().err.splitlines()[0].endswith(" heartbeat: one")
 
 
 def test_only_what_a_file_still_holds_is_given_back():
-    assert [begin for begin, _ in unchanged_libraries(SMAPS)] == [0x7F0000000000, 0x7F0000008000]
+    assert [begin for begin, _ in clean_file_mappings(SMAPS)] == [0x7F0000000000, 0x7F0000008000]
 
 
 @pytest.mark.slow
 def test_a_process_goes_on_after_it_gave_memory_back():
     program = """if True:
         import pyarrow, pyarrow.compute as pc, sqlite3, ssl
-        from deployments.memory import give_back
+        from deployments.memory import release_memory
         before = pc.sum(pyarrow.array(range(100_000))).as_py()
-        give_back()
+        release_memory()
         print(before == pc.sum(pyarrow.array(range(100_000))).as_py(), bool(ssl.create_default_context()))
     """
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True)

@@ -15,9 +15,9 @@ import time
 from dataclasses import replace
 from pathlib import Path
 
-from deployments.interrupts import run_in_charge
 from tests.faults.campaign import ROUND_KILLS, Campaign, Tally
 from tests.faults.grounds import GROUNDS, warm_up
+from tests.interrupts import run_in_charge
 from tests.logins import make_logins_cheap
 from tiering.embedded import Stack
 

@@ -18,11 +18,11 @@ from datetime import datetime, timedelta
 from pathlib import Path
 from typing import Any
 
-from deployments.interrupts import run_in_charge
 from tests.faults.rows import OUT, merge
 from tests.faults.verdict import Verdict
 from tests.ingest.platform.adoption import Adoption, open_adoption, quiet
 from tests.ingest.platform.platform_database import HOURS, LATE, identity
+from tests.interrupts import run_in_charge
 from tests.lifecycle.world import POLICIES
 from tiering.embedded import Stack
 from tiering.ingest.platform import api

@@ -14,8 +14,8 @@ from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
-from deployments.interrupts import run_in_charge
 from tests.faults.rows import OUT, merge
+from tests.interrupts import run_in_charge
 from tests.runner.groups import CPU_SECONDS_MAX, FULL, FULL_CPU_SECONDS_MAX, SMALL, Result, Run, describe_cost, say
 
 KILLS = 1000

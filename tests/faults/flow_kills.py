@@ -31,9 +31,9 @@ from prefect.settings import PREFECT_API_AUTH_STRING, PREFECT_API_URL, temporary
 
 from deployments import apply, bringup
 from deployments.demo import data as history
-from deployments.interrupts import run_in_charge
 from tests.bench.flow.runs import Api, install_history
 from tests.faults.rows import OUT, merge
+from tests.interrupts import run_in_charge
 from tests.wait import wait_until
 from tiering.embedded import Stack
 from tiering.embedded.processes import Process, find_descendants, is_running, read_start
@@ -202,7 +202,7 @@ class Campaign(Killing):
 
     def forks(self) -> dict[int, int]:
         """Find all forks of the stack's resident process, also of one that is no more; with their parents."""
-        resident = self.stack.state.process(bringup.RESIDENT)
+        resident = self.stack.state.process(bringup.FORK_SERVER)
         found = {}
         for entry in Path("/proc").glob("[0-9]*"):
             with contextlib.suppress(OSError):
@@ -217,7 +217,7 @@ class Campaign(Killing):
         return self.random.choice(spared) if spared else super().choose()
 
     def find(self, victim: str) -> int | None:
-        resident = self.stack.state.process(bringup.RESIDENT)
+        resident = self.stack.state.process(bringup.FORK_SERVER)
         forks = {pid: parent for pid, parent in self.forks().items() if pid not in self.worker}
         choices = {
             WORKER: list(self.worker),
@@ -231,7 +231,7 @@ class Campaign(Killing):
 
     def restart(self, victim: str) -> None:
         if victim == RESIDENT:
-            bringup._start_resident(self.stack, self.project, (), self.say)
+            bringup._start_fork_server(self.stack, self.project, (), self.say)
         if victim == WORKER:
             try:
                 wait_until(lambda: not self.forks())

@@ -10,11 +10,11 @@ import sys
 import tempfile
 from pathlib import Path
 
-from deployments.interrupts import run_in_charge
 from tests.faults.campaign import Campaign
 from tests.faults.grounds import warm_up
 from tests.faults.rows import OUT, merge
 from tests.faults.tables.followers import GROUND
+from tests.interrupts import run_in_charge
 from tiering.embedded import Stack
 
 ROUND_KILLS = 40

@@ -20,8 +20,8 @@ from pathlib import Path
 
 from pydantic import SecretStr
 
-from deployments.interrupts import run_in_charge
 from tests.faults.rows import OUT, merge
+from tests.interrupts import run_in_charge
 from tiering.embedded import Stack
 from tiering.regions.mirror import OWN, Mirror, Pair
 from tiering.stores.objects.inventory import Kind

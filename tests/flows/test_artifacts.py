@@ -16,7 +16,7 @@ from prefect.client.orchestration import get_client
 from prefect.exceptions import FlowPauseTimeout
 from prefect.runtime import flow_run
 
-from deployments.events import tell_prefect
+from deployments.events import emit_alert_events
 from flows.lifecycle import hot_to_warm
 from tasks import artifacts, backup, drill, report, restores
 from tests.flows.test_restores import events
@@ -150,12 +150,12 @@ def test_events_carry_text_unchanged() -> None:
     assert {one["resource"]["prefect.resource.id"] for one in told} >= {f"tiering.object.s3://files/{t}" for t in SHORT}
 
 
-@covers("deployments/events.py:tell_prefect")
+@covers("deployments/events.py:emit_alert_events")
 def test_alert_that_fires_and_resolves_emits_events(prefect: None) -> None:
     values = {Series("silence", text): 400.0 for text in TEXTS.values() if len(text) < 500}
     standings = judge({}, values, 0.0)
-    tell_prefect(News(tuple(standings)), standings)
-    tell_prefect(News(over=(("StoreSilent", "redis"),)), {})
+    emit_alert_events(News(tuple(standings)), standings)
+    emit_alert_events(News(over=(("StoreSilent", "redis"),)), {})
 
     def found() -> list[dict[str, str]]:
         wanted = {"filter": {"event": {"prefix": ["tiering.alert."]}}, "limit": 50}

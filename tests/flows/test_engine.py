@@ -23,10 +23,10 @@ from prefect.client.orchestration import SyncPrefectClient
 from prefect.client.schemas.objects import StateType
 from prefect.states import Cancelling, Crashed
 
-from deployments.bringup import OF_RUNS
-from deployments.engine import SLOW, SOCKET, connect, has_fork_server
-from deployments.lateness import is_needless
-from deployments.preloaded import listen
+from deployments.bringup import PRELOAD_VARIABLES
+from deployments.engine import SLOW_START, SOCKET, connect, has_fork_server
+from deployments.forks import listen
+from deployments.lateness import skip_if_superseded
 from tests.flows.test_worker import applied, client, resting, state_type
 from tests.flows.world import PROJECT, environment
 from tests.lifecycle.world import NOW, World, days_ago
@@ -105,7 +105,7 @@ class Servants:
 def servants(
     applied: dict[str, str], resting: None, client: SyncPrefectClient, fresh_settings: Settings, tmp_path: Path
 ) -> Servants:
-    variables = applied | environment(fresh_settings) | OF_RUNS
+    variables = applied | environment(fresh_settings) | PRELOAD_VARIABLES
     return Servants(variables, tmp_path, client)
 
 
@@ -138,7 +138,7 @@ def starts_by_itself(servants: Servants) -> None:
     """Without a resident process runs begin as Prefect begins them, and the worker's log says so once."""
     for _ in range(2):
         assert servants.wait(servants.submit(dry_run=True), *ENDS) is StateType.COMPLETED
-    assert servants.log.count(SLOW.split(",")[0]) == 1
+    assert servants.log.count(SLOW_START.split(",")[0]) == 1
 
 
 def ends_when_cancelled(servants: Servants, resident: Process) -> None:
@@ -175,7 +175,7 @@ def test_a_container_s_program_is_both(world: World, servants: Servants) -> None
         family = find_descendants(program.pid)
         os.kill(program.pid, signal.SIGTERM)
         wait_until(lambda: not any(map(is_running, [program, *family])), "the end of all")
-    assert SLOW.split(",")[0] not in servants.log
+    assert SLOW_START.split(",")[0] not in servants.log
 
 
 def answers(home: str) -> bool:
@@ -210,7 +210,7 @@ def test_without_the_fork_server_runs_are_plain_processes(world: World, servants
             wait_until(lambda: not is_running(plain), "the run to end with its worker")
         servants.client.set_flow_run_state(run, Crashed(), force=True)
     (home / SOCKET).unlink()
-    assert SLOW.split(",")[0] not in servants.log
+    assert SLOW_START.split(",")[0] not in servants.log
 
 
 def test_without_the_fork_server_the_services_still_run(world: World, fresh_settings: Settings, tmp_path: Path) -> None:
@@ -278,8 +278,8 @@ def test_of_late_runs_only_the_newest_is_carried_out(
     last = datetime.fromisoformat(runs[2]["expected_start_time"])
     now = last + timedelta(minutes=5)  # as if the machine had slept until then
     first, second, third, *later = [UUID(run["id"]) for run in runs]
-    assert is_needless(first, now)
-    assert not is_needless(third, now)
+    assert skip_if_superseded(first, now)
+    assert not skip_if_superseded(third, now)
     names = {run: json.loads(client.read_flow_run(run).model_dump_json())["state"]["name"] for run in (first, second)}
     assert set(names.values()) == {"Skipped"}
     assert client.read_flow_run(third).state_type is StateType.SCHEDULED

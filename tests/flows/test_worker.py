@@ -22,7 +22,7 @@ from prefect.events import emit_event
 from prefect.events.schemas.automations import AutomationCore
 from prefect.states import Completed, Late, Pending, Running
 
-from deployments.lateness import look_at_runs
+from deployments.lateness import count_late_runs
 from tests.deployments.test_prefect_yaml import DEPLOYMENTS as ENTRIES
 from tests.deployments.test_prefect_yaml import flow_of
 from tests.flows.world import PROJECT, environment, refuse_unit, states
@@ -240,6 +240,6 @@ def state_type(client: SyncPrefectClient, run: Any) -> StateType | None:
 
 
 def test_late_runs_are_counted_for_the_monitor(client: SyncPrefectClient) -> None:
-    before = look_at_runs().values[Series("late_runs")]
+    before = count_late_runs().values[Series("late_runs")]
     client.create_flow_run(flow_of(ENTRIES[0]), state=Late())
-    assert look_at_runs().values == {Series("late_runs"): before + 1}
+    assert count_late_runs().values == {Series("late_runs"): before + 1}

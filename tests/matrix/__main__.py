@@ -17,7 +17,7 @@ import traceback
 from multiprocessing.context import ForkProcess
 from pathlib import Path
 
-from deployments.interrupts import run_in_charge
+from tests.interrupts import run_in_charge
 from tests.matrix.servers import SERVERS, Server, places_of
 from tests.wait import IDLE_SECONDS_MAX
 from tiering import errors

@@ -1,7 +1,7 @@
 """Run the groups of `make bench` or the campaigns of `make faults` one after the other, each in its own process.
 
 A group that fails, crashes or hangs is recorded, and the next one starts. Results are saved after each group, so an
-interrupted run resumes. The caller runs under `deployments.interrupts.run_in_charge`, which makes it the parent of
+interrupted run resumes. The caller runs under `tests.interrupts.run_in_charge`, which makes it the parent of
 every server that a group leaves behind, and must have no other child processes.
 """
 
@@ -21,7 +21,7 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any, TextIO
 
-from deployments.interrupts import end_children
+from deployments.interrupts import stop_children
 from tiering.embedded.processes import find_descendants
 from tiering.embedded.progress import Progress
 
@@ -151,7 +151,7 @@ def _stop(child: subprocess.Popen[bytes]) -> None:
         with suppress(subprocess.TimeoutExpired):
             child.wait(STOP_SECONDS_MAX)
     while find_descendants(os.getpid()):
-        end_children()
+        stop_children()
     _reap(child)
 
 

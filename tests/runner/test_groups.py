@@ -21,7 +21,7 @@ RUNNER = """
 import json, sys
 from dataclasses import asdict
 from pathlib import Path
-from deployments.interrupts import run_in_charge
+from tests.interrupts import run_in_charge
 from tests.runner.groups import Run
 
 here, options = Path(sys.argv[1]), json.loads(sys.argv[2])

@@ -26,7 +26,7 @@ from prometheus_client import generate_latest
 from prometheus_client.parser import text_string_to_metric_families
 from pydantic import SecretStr
 
-from deployments.services import keep_running
+from deployments.services import supervise
 from tests.recovery.test_notify import http_receiver, mail_receiver
 from tests.stores.objects.directory import DirectoryObjects
 from tests.text.difficult import HALF, NUL, TEXTS, acting, covers, demand_harmless, squeezed
@@ -187,7 +187,7 @@ def test_log_record_stays_on_one_line(text: str) -> None:
 
 
 @each
-@covers("deployments/services.py:tell")
+@covers("deployments/services.py:log")
 def test_service_log_is_escaped(text: str, tmp_path: Path) -> None:
     stop = threading.Event()
 
@@ -195,7 +195,7 @@ def test_service_log_is_escaped(text: str, tmp_path: Path) -> None:
         stop.set()
         return Talker(text, tell)
 
-    keep_running("talker", make, tmp_path / "log", stop)
+    supervise("talker", make, tmp_path / "log", stop)
     written = (tmp_path / "log").read_text(encoding="utf-8")
     assert lines(text) in written
     assert not acting(written)

@@ -51,7 +51,7 @@ def _start_compiling(stack: Any, report: Report) -> Any:
 def _all_or_nothing(directory: Path, report: Report) -> Iterator[Any]:
     """Yield the bringup module. If the body fails or is interrupted, stop the processes that it started."""
     interrupts = _deployments("interrupts")
-    interrupts.take_charge()
+    interrupts.install_handlers()
     bringup = _deployments("bringup")
     try:
         yield bringup
@@ -61,7 +61,7 @@ def _all_or_nothing(directory: Path, report: Report) -> Iterator[Any]:
         if directory.exists():
             with suppress(errors.TieringError, OSError, ValueError):  # e.g. no disk space to record the stop
                 bringup.undo(directory, report)
-        interrupts.end_children()
+        interrupts.stop_children()
         if is_full and isinstance(exc, Exception):  # whichever server failed first could not log the cause
             hint = f"Free {SPACE_BYTES / 1e9:.0f} GB, or use another disk."
             raise errors.StoreFull("start servers in", str(directory.resolve()), "the disk is full", hint) from exc

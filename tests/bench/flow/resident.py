@@ -32,7 +32,7 @@ def measure(ground: Ground, stack: Stack, api: Api, dry_run: Callable[[], object
     idle_seconds = ground.size(5, 90)
     ground.say(f"{idle_seconds} seconds without a run")
     wait_until(lambda: not api.post("/flow_runs/filter", flow_runs=BUSY), "runs to end")
-    resident, worker = (stack.state.process(name) for name in (bringup.RESIDENT, bringup.WORKER))
+    resident, worker = (stack.state.process(name) for name in (bringup.FORK_SERVER, bringup.WORKER))
     assert resident is not None, "the stack is up"
     assert worker is not None, "the stack is up"
     before, _ = measure_work([resident.pid, worker.pid])

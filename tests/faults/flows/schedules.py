@@ -39,9 +39,9 @@ from redis.exceptions import RedisError
 
 from deployments import bringup
 from deployments.demo import data as history
-from deployments.interrupts import run_in_charge
 from tests.bench.flow.runs import Api, install_history
 from tests.faults.rows import OUT, merge
+from tests.interrupts import run_in_charge
 from tests.wait import wait_until
 from tiering import errors
 from tiering.backup import api as backup_kit

@@ -31,9 +31,9 @@ from urllib.parse import urlsplit
 import psycopg2
 import pytest
 
-from deployments.interrupts import run_in_charge
 from tests.faults.regions.pair import Pair, Rows, Writer, execute, open_pair
 from tests.faults.rows import OUT, merge
+from tests.interrupts import run_in_charge
 from tests.regions.world import EAST, POLICY
 from tests.wait import wait_until
 from tiering import errors

@@ -10,9 +10,9 @@ import sys
 from pathlib import Path
 from statistics import median
 
-from deployments.interrupts import run_in_charge
 from tests.faults.regions.pair import Documents, Keys, Pair, Rows, Writer, open_pair
 from tests.faults.rows import OUT, merge
+from tests.interrupts import run_in_charge
 from tests.regions.world import POLICY
 from tiering.model.regions import Step
 from tiering.regions.failover import open_failover, switch

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 from prefect.client.orchestration import get_client
 
-from deployments.events import tell_prefect
+from deployments.events import emit_alert_events
 from flows.regions import ALONE, failback, failover, region_drill, replication
 from tests.flows.world import answered, artifact, environment
 from tiering.embedded import Stack
@@ -105,7 +105,7 @@ def test_lag_alert_fires_and_starts_the_replication_flow(prefect: None) -> None:
     assert standings.keys() == {("RegionBehind", copy), ("RegionFarBehind", copy)}
     assert all(one.is_ringing for one in standings.values())
     deployment = str(replication.to_deployment("all").apply())
-    tell_prefect(News(tuple(standings)), standings)
+    emit_alert_events(News(tuple(standings)), standings)
     with get_client(sync_client=True) as client:
         body = {"deployments": {"id": {"any_": [deployment]}}}
         assert len(client.request("POST", "/flow_runs/filter", json=body).json()) == 1

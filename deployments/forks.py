@@ -1,9 +1,9 @@
-"""Import once what flow runs need, then fork a process for each run that `deployments/engine.py` hands over.
+"""The fork server's side of a flow run: preload the modules, and fork a process for each request of `engine`.
 
-    worker ── engine.py ══ socket ══ keeper ── run            keeper and run are forks of the resident process
+    worker ── engine.py ══ socket ══ keeper ── run            keeper and run are forks of the fork server
 
-The *keeper* of a run waits for it, passes signals on to it, and ends it when engine.py is gone, because that is gone
-when its worker is. It needs nothing of the resident process any more: that may end or begin anew while runs go on.
+A run's *keeper* waits for it and forwards signals to it. It kills the run when engine.py disconnects, which happens
+when the worker dies. Keepers do not depend on the fork server, so it can exit or restart while runs continue.
 Linux only: see `engine.has_fork_server`.
 """
 
@@ -26,15 +26,15 @@ import sys
 import threading
 from collections.abc import Callable, Mapping
 from pathlib import Path
-from typing import Any, NoReturn
+from typing import Any
 
-from deployments.engine import HELLO, SOCKET, run_flow
-from deployments.memory import give_back, give_back_often
+from deployments.engine import ACCEPTED, SOCKET, run_flow
+from deployments.memory import release_memory, release_memory_periodically
 from tiering.launch import PLACES, PROJECT
 
 log = logging.getLogger(__name__)
 
-NEEDED = (
+PRELOADED = (
     *("prefect.engine", "prefect.flow_engine", "prefect.task_engine", "prefect.flow_runs", "prefect._internal.metrics"),
     *("prefect.runner", "prefect.deployments.steps.pull", "prefect.utilities.visualization"),
     "anyio._backends._asyncio",
@@ -45,14 +45,14 @@ NEEDED = (
 )
 PR_SET_PDEATHSIG = 1
 BACKLOG = 128
-WANTED_BYTES_MAX = 16 << 20
+REQUEST_BYTES_MAX = 16 << 20
 
 
 def listen(directory: Path) -> socket.socket:
-    """Take the place at which `engine.connect` asks; only this user can reach it.
+    """Create the socket that `engine.connect` connects to, accessible to this user only.
 
     Raises:
-        OSError: the directory is missing, or not ours.
+        OSError: the directory is missing or not writable.
     """
     listener = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
     folder = os.open(directory, os.O_PATH | os.O_DIRECTORY)
@@ -69,11 +69,11 @@ def listen(directory: Path) -> socket.socket:
     return listener
 
 
-def sources_seen() -> dict[str, int]:
-    """Read when each module of the project was last written: a change makes the imported code old."""
+def read_source_times() -> dict[str, int]:
+    """Return the modification time of each of the project's modules, to detect that the imported code is stale."""
     found = {}
-    for room, place in PLACES.items():
-        for folder, _, names in os.walk(os.path.join(place, room)):
+    for package, place in PLACES.items():
+        for folder, _, names in os.walk(os.path.join(place, package)):
             for name in names:
                 if name.endswith(".py"):
                     path = os.path.join(folder, name)
@@ -82,97 +82,85 @@ def sources_seen() -> dict[str, int]:
     return found
 
 
-def import_everything() -> bool:
-    """Import what runs need, and put its objects where the collector never touches them: forks share their memory.
+def preload() -> bool:
+    """Import what flow runs need, and freeze the heap so that garbage collection does not copy shared pages.
 
     Returns:
-        False where it cannot be imported; each run then tells by itself what is wrong with the code.
+        False if an import failed. Each run then starts as a plain process and reports the error itself.
     """
     try:
-        for name in NEEDED:
+        for name in PRELOADED:
             importlib.import_module(name)
         for file in sorted(Path(PROJECT, "flows").glob("[a-z]*.py")):
             importlib.import_module(f"flows.{file.stem}")
         importlib.import_module("tiering.lifecycle.checkpoints").prepare()
-    except Exception:  # somebody's unfinished edit, most likely
-        log.exception("the code cannot be imported: runs start by themselves until it changes")
+    except Exception:  # most likely an unfinished edit
+        log.exception("the code cannot be imported: flow runs start as plain processes until it changes")
         return False
     gc.collect()
     gc.freeze()
-    give_back()
+    release_memory()
     return True
 
 
-def take_run(listener: socket.socket, can_fork: bool) -> None:
-    """Accept one question, and fork the keeper of its run; where that is impossible, the run starts by itself."""
+def accept_run(listener: socket.socket, can_fork: bool) -> None:
+    """Accept one request and fork its keeper. If it is declined, the run starts as a plain process."""
     connection, _ = listener.accept()
     with connection:
         _, user, _ = struct.unpack("3i", connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))
-        if can_fork and user == os.getuid() and os.fork() == 0:
-            listener.close()
-            end_fork_after(lambda: keep(connection))
+        if can_fork and user == os.getuid():
+            fork(lambda: _keep(connection), closing=listener)
 
 
-def keep(connection: socket.socket) -> int:
-    """Be a run's keeper, from the question to the exit code."""
-    signal.set_wakeup_fd(-1)
-    signal.signal(signal.SIGCHLD, signal.SIG_DFL)
+def _keep(connection: socket.socket) -> int:
+    """Run as the keeper: read the request, fork the run, and send back its exit code."""
     for number in (signal.SIGTERM, signal.SIGINT):
-        signal.signal(number, signal.SIG_IGN)  # whoever ends the resident process does not mean its runs
-    wanted, streams = receive(connection)
-    if wanted["directory"] != os.getcwd():
-        return 0  # code of the same name may be another there: that run starts by itself
-    connection.sendall(HELLO)
+        signal.signal(number, signal.SIG_IGN)  # stopping the fork server must not stop its runs
+    request, streams = _receive(connection)
+    if request["directory"] != os.getcwd():
+        return 0  # the same module names may refer to other code there, so the run is declined
+    connection.sendall(ACCEPTED)
     keeper = os.getpid()
-    run = os.fork()
-    if run == 0:
-        connection.close()
-        end_fork_after(lambda: carry_out(keeper, wanted, streams))
+    run = fork(lambda: _run(keeper, request, streams), closing=connection)
     for stream in streams:
         os.close(stream)
-    code = watch(connection, run)
+    code = _wait(connection, run)
     with contextlib.suppress(OSError):
         connection.sendall(code.to_bytes(4, "little", signed=True))
     return 0
 
 
-def receive(connection: socket.socket) -> tuple[dict[str, Any], list[int]]:
-    """Read environment, directory and arguments of a run, and its three streams."""
+def _receive(connection: socket.socket) -> tuple[dict[str, Any], list[int]]:
+    """Read a run's environment, directory and arguments, and the descriptors of its three standard streams."""
     head, streams, _, _ = socket.recv_fds(connection, 4, 3)
     size = int.from_bytes(head, "little")
-    if len(head) != 4 or len(streams) != 3 or size > WANTED_BYTES_MAX:
-        raise ValueError("not a question of engine.py")
+    if len(head) != 4 or len(streams) != 3 or size > REQUEST_BYTES_MAX:
+        raise ValueError("not a request of engine.py")
     parts = bytearray()
     while len(parts) < size and (part := connection.recv(size - len(parts))):
         parts += part
     return json.loads(parts), streams
 
 
-def watch(connection: socket.socket, run: int) -> int:
-    """Wait for the run, and pass signals on to it; end it when nobody is there who asked for it.
-
-    Returns:
-        Its exit code, negative for a signal.
-    """
-    ended = os.pidfd_open(run)
-    while True:
-        ready, _, _ = select.select([connection.fileno(), ended], [], [])
-        if ended in ready:
-            return os.waitstatus_to_exitcode(os.waitpid(run, 0)[1])
+def _wait(connection: socket.socket, run: int) -> int:
+    """Forward signals to the run, or kill it on a disconnect; return its exit code, negative for a signal."""
+    pidfd = os.pidfd_open(run)
+    while pidfd not in select.select([connection.fileno(), pidfd], [], [])[0]:
         try:
             numbers = connection.recv(16)
         except OSError:
             numbers = b""
         for number in numbers or bytes([signal.SIGKILL]):
-            signal.pidfd_send_signal(ended, number)
+            signal.pidfd_send_signal(pidfd, number)
         if not numbers:
-            return os.waitstatus_to_exitcode(os.waitpid(run, 0)[1])
+            break
+    return os.waitstatus_to_exitcode(os.waitpid(run, 0)[1])
 
 
-def carry_out(keeper: int, wanted: Mapping[str, Any], streams: list[int]) -> int:
-    """Become the run: its streams, its environment, then Prefect's engine or command. Ends with the keeper."""
-    environment: Mapping[str, str] = wanted["environment"]
-    end_with_parent(keeper, signal.SIGKILL)
+def _run(keeper: int, request: Mapping[str, Any], streams: list[int]) -> int:
+    """Take over the request's streams and environment, and run Prefect's engine or CLI. Dies with the keeper."""
+    environment: Mapping[str, str] = request["environment"]
+    exit_with_parent(keeper, signal.SIGKILL)
     signal.signal(signal.SIGTERM, signal.SIG_DFL)
     signal.signal(signal.SIGINT, signal.default_int_handler)
     for target, stream in enumerate(streams):
@@ -184,13 +172,13 @@ def carry_out(keeper: int, wanted: Mapping[str, Any], streams: list[int]) -> int
     import prefect.context
     from prefect.logging.configuration import setup_logging
 
-    with contextlib.chdir("/"):  # Prefect's settings came in the environment; each of its parts would read .env anew
+    with contextlib.chdir("/"):  # the settings are in the environment, and each section would parse .env again
         prefect.context.refresh_global_settings_context()
-        if has_other_logging:  # a tenth of a short run's processor time
+        if has_other_logging:  # takes a tenth of a short run's CPU time
             setup_logging()
-    if wanted["arguments"]:
-        give_back_often()  # the worker lives for months
-        sys.argv = ["prefect", *wanted["arguments"]]
+    if request["arguments"]:
+        release_memory_periodically()  # the worker runs for months
+        sys.argv = ["prefect", *request["arguments"]]
         sys.modules.pop("prefect.engine", None)
         runpy.run_module("prefect", run_name="__main__", alter_sys=True)
     else:
@@ -202,24 +190,30 @@ def _logging_of(environment: Mapping[str, str]) -> dict[str, str]:
     return {name: value for name, value in environment.items() if name.startswith("PREFECT_LOGGING_")}
 
 
-def end_with_parent(parent: int, how: signal.Signals) -> None:
-    """Let the kernel send a signal when the parent ends; where it has ended already, end now."""
+def exit_with_parent(parent: int, how: signal.Signals) -> None:
+    """Have the kernel send a signal when the parent exits; exit now if it already has."""
     ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, how)
     if os.getppid() != parent:
         raise SystemExit(1)
 
 
-def end_fork_after(body: Callable[[], int]) -> NoReturn:
-    """Carry something out in a fork, and end it there: what its parent has on the stack must not go on here too."""
+def fork(body: Callable[[], int], closing: socket.socket | None = None) -> int:
+    """Run `body` in a child process and return its pid. The child closes `closing`, and never returns to the caller."""
+    if pid := os.fork():
+        return pid
     code = 1
     try:
+        signal.set_wakeup_fd(-1)
+        signal.signal(signal.SIGCHLD, signal.SIG_DFL)
+        if closing is not None:
+            closing.close()
         code = body()
     except SystemExit as exc:
         code = exc.code if isinstance(exc.code, int) else int(exc.code is not None)
     except BaseException:
         log.exception("a forked process failed")
     finally:
-        # Not the interpreter's own end: it would take every object apart, and so copy the memory that is shared.
+        # A normal interpreter shutdown would deallocate every object, and so copy all shared pages.
         with contextlib.suppress(Exception):
             threading._shutdown()  # type: ignore[attr-defined]
             atexit._run_exitfuncs()
