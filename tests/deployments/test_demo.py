@@ -1,6 +1,6 @@
-"""The demo's story works on any date: the planner, tried on what is seeded, does what the demo then demands.
+"""The full demo works on any date: on the seeded units, the planner produces what the demo expects.
 
-A sample of the days of three years, with those on which calendars are odd; `test_demo_days.py` has them all.
+Tests a sample of the days of three years, and the calendar's edge cases; `test_demo_days.py` covers all days.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from tiering.policy.parser import parse_policies
 
 FIRST = datetime(2026, 12, 18, tzinfo=UTC)
 DAYS = 3 * 365 + 1
-"""Of which 29 February 2028 is one."""
+"""Includes 29 February 2028."""
 
 TIMES = (time(0, 0), time(0, 1), time(12, 0), time(14, 29), time(14, 30), time(23, 59))
 """Both ends of the day, its middle, and a trading session's first minute with the one before it."""
@@ -60,7 +60,7 @@ def odd_days() -> list[datetime]:
 
 
 class Story:
-    """The demo's units on paper: where each is, wave after wave, as the real planner says."""
+    """A simulation of the demo's units: where the real planner puts each one, wave after wave."""
 
     def __init__(self, now: datetime) -> None:
         self.now, self.expected = now, expect(policies(), now)
@@ -76,26 +76,26 @@ class Story:
         return scale_of(dataset.policy.name)
 
     def change(self, unit: Unit, /, **changed: object) -> None:
-        """Do something to one unit."""
+        """Change fields of one unit."""
         self.homes[unit.dataset] = [
             replace(home, **changed) if home.unit.begin == unit.begin else home for home in self.homes[unit.dataset]
         ]
 
     def find(self, unit: Unit) -> Residence:
-        """Where a unit is now."""
+        """Return a unit's current state."""
         return next(home for home in self.homes[unit.dataset] if home.unit.begin == unit.begin)
 
     def plan(self, dataset: Dataset, transitions: tuple[Transition, ...] = tuple(Transition)) -> tuple[Move, ...]:
-        """What the planner would move; it is asked again where something has changed since."""
+        """Return the planner's moves; they are cached until the dataset's units change."""
         homes = self.homes[dataset.name]
-        asked, moves = self._planned.get(dataset.name, (None, ()))
-        if asked is not homes:
+        planned_for, moves = self._planned.get(dataset.name, (None, ()))
+        if planned_for is not homes:
             moves = plan_moves(dataset, homes, self._newest[dataset.name], self.now).moves
             self._planned[dataset.name] = homes, moves
         return tuple(move for move in moves if move.transition in transitions)
 
     def run(self, flow: str, name: str) -> None:
-        """Run a deployment on paper; the spoiled units end in quarantine."""
+        """Simulate a deployment; the invalid units end in quarantine."""
         for dataset in self.datasets:
             if name not in ("all", dataset.policy.name.replace("_", "-")):
                 continue
@@ -108,7 +108,7 @@ class Story:
     spoiled: tuple[Unit, ...] = ()
 
     def _newest_row(self, dataset: Dataset) -> datetime:
-        """Say of when the newest seeded row is: ages count back from there, not from now."""
+        """Return the time of the newest seeded row, from which ages are counted."""
         if dataset.name in ("market_bars", "technical_indicators"):
             first = datetime.combine(trading_days(dataset, self.now, 1)[-1], SESSION_BEGIN, UTC)
             step = timedelta(minutes=1 if dataset.name == "market_bars" else 60)
@@ -122,7 +122,7 @@ class Story:
 
 
 def _moved(dataset: Dataset, home: Residence, move: Move, newest: datetime) -> dict[str, object]:
-    """Say what a move makes of a unit."""
+    """Return the fields of a unit that a move changes."""
     if move.transition is Transition.ARCHIVE:
         step = next_storage(dataset, home, newest)
         assert step is not None
@@ -138,7 +138,7 @@ def _moved(dataset: Dataset, home: Residence, move: Move, newest: datetime) -> d
 
 
 def check_story(now: datetime) -> None:
-    """Play the whole story at an instant, and demand what the demo demands."""
+    """Simulate the whole demo at an instant, and check its expectations."""
     story = Story(now)
     expected = story.expected
     story.spoiled = (expected.bad_bars, expected.bad_news)
@@ -185,19 +185,19 @@ def check_story(now: datetime) -> None:
     assert {"social_posts", "user_activity", "audit_log", "positions"} <= expected.places
 
 
-def test_the_story_works_on_odd_days() -> None:
+def test_demo_works_on_calendar_edge_cases() -> None:
     dice = Random(SEED)
     for day in odd_days():
         check_story(dice.choice(instants(day)))
 
 
-def test_the_story_works_on_any_day() -> None:
+def test_demo_works_on_random_days() -> None:
     dice = Random(SEED)
     for _ in range(10):
         check_story(dice.choice(instants(FIRST + timedelta(days=dice.randrange(DAYS)))))
 
 
-def test_policies_that_leave_no_unit_for_the_story_are_named() -> None:
+def test_policies_without_a_suitable_unit_are_reported() -> None:
     whole = policies()
     bars = whole.dataset(BARS)
     assert bars is not None

@@ -1,6 +1,6 @@
-"""`python -m tests.deployments.test_demo_days DAYS SEED`: the demo's story on so many different days of three years.
+"""`python -m tests.deployments.test_demo_days DAYS SEED`: simulate the full demo on DAYS days out of three years.
 
-Each is played at one of the times of day that may matter. `make faults` plays all; a test a fifth, drawn anew.
+Each day uses one of the critical times of day. `make faults` runs all days, and the test a random fifth.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ pytestmark = pytest.mark.slow
 
 
 def play(days: int, seed: int) -> None:
-    """Play the story on so many different days."""
+    """Simulate the demo on this many different days."""
     dice = Random(seed)
     for number in sorted(dice.sample(range(DAYS), days)):
         now = dice.choice(instants(FIRST + timedelta(days=number)))
@@ -29,7 +29,7 @@ def play(days: int, seed: int) -> None:
             raise
 
 
-def test_the_story_works_every_day() -> None:
+def test_demo_works_on_a_fifth_of_all_days() -> None:
     seed = choose_seed()
     play(DAYS // 5, seed)
 

@@ -47,7 +47,7 @@ def answers(url: str, login: str) -> bool:
 
 
 @pytest.mark.slow
-def test_a_kept_demo_can_be_used_and_stopped_as_it_says(tmp_path: Path) -> None:
+def test_kept_demo_works_with_its_printed_instructions(tmp_path: Path) -> None:
     try:
         output = tiering(tmp_path, "demo", "--keep")
         assert output.endswith("demo: OK\n")

@@ -1,4 +1,4 @@
-"""prefect.yaml, automations and limits say what they seem to say: Prefect itself ignores what it does not know."""
+"""Validate prefect.yaml, the automations and the limits: Prefect itself silently ignores unknown keys."""
 
 from __future__ import annotations
 
@@ -79,7 +79,7 @@ def test_its_parameters_fit_the_flow(entry: dict[str, Any]) -> None:
 
 
 @each_deployment
-def test_it_says_what_it_does_and_one_run_waits_for_another(entry: dict[str, Any]) -> None:
+def test_deployment_has_a_description_and_queues_its_runs(entry: dict[str, Any]) -> None:
     assert entry["description"]
     assert entry["tags"]
     assert entry["concurrency_limit"] == {"limit": 1, "collision_strategy": "ENQUEUE"}
@@ -106,7 +106,7 @@ def test_names_and_slugs_are_used_once() -> None:
 
 
 def stages(datasets: Iterable[Dataset]) -> set[str]:
-    """The flows that a class's datasets need: those of the stages that any of their policies has."""
+    """Return the flows that a class's datasets need: one for each stage in any of their policies."""
     found = {"expire"}
     for dataset in datasets:
         policy = dataset.policy
@@ -115,7 +115,7 @@ def stages(datasets: Iterable[Dataset]) -> set[str]:
     return found
 
 
-def test_each_data_class_has_every_flow_of_its_life_and_no_other() -> None:
+def test_each_data_class_has_exactly_its_lifecycle_flows() -> None:
     policies = parse_policies((PROJECT / "deployments/policies.yaml").read_text(), "policies.yaml")
     served: dict[str, set[str]] = {}
     for entry in DEPLOYMENTS:
@@ -139,7 +139,7 @@ def cron_of(schedule: BackupSchedule) -> set[str]:
     return {f"{at} {'*' if len(hours[at]) == 24 else ','.join(hours[at])} * * *" for at in minutes}
 
 
-def test_backups_are_taken_when_the_owners_strategy_says() -> None:
+def test_backup_schedules_match_the_strategy() -> None:
     strategy = parse_strategy((PROJECT / "deployments/policies.yaml").read_text(), "policies.yaml")
     promised = {
         (str(one.store), str(schedule.kind)): cron_of(schedule) for one in strategy.stores for schedule in one.schedules
@@ -150,12 +150,12 @@ def test_backups_are_taken_when_the_owners_strategy_says() -> None:
         if flow_of(entry).name == "backup" and not entry["parameters"]["if_changed"]
     }
     assert taken == promised
-    looked = {entry["parameters"]["store"] for entry in DEPLOYMENTS if entry["parameters"].get("if_changed")}
-    assert looked == {one.store for one in strategy.stores for schedule in one.schedules if schedule.on_change}
+    on_change = {entry["parameters"]["store"] for entry in DEPLOYMENTS if entry["parameters"].get("if_changed")}
+    assert on_change == {one.store for one in strategy.stores for schedule in one.schedules if schedule.on_change}
     assert {"backup-retention", "log-gaps"} <= {flow_of(entry).name for entry in DEPLOYMENTS}
 
 
-def test_the_cache_is_warmed_by_each_exchanges_own_clock() -> None:
+def test_cache_is_warmed_in_each_exchanges_time_zone() -> None:
     found = {}
     for entry in DEPLOYMENTS:
         if flow_of(entry).name == "warm-cache":
@@ -166,7 +166,7 @@ def test_the_cache_is_warmed_by_each_exchanges_own_clock() -> None:
     hours = {mode: f"{hour.minute} {hour.hour} * * 1-5" for mode, hour in HOURS.items()}
     assert found.pop(("predicted", "CN")) == ("*/10 8-16 * * 1-5", ZONES["CN"])
     assert found == {(mode, market): (cron, ZONES[market]) for mode, cron in hours.items() for market in ZONES}
-    # The clocks of New York change on Sunday, 14 March 2027: 08:00 there is 13:00 in UTC before, 12:00 after.
+    # New York's daylight saving time starts on 14 March 2027: 08:00 there is 13:00 UTC before, and 12:00 after.
     clock = CronSchedule(cron=hours[Mode.PRE_MARKET], timezone="America/New_York")
     coming = asyncio.run(clock.get_dates(n=2, start=datetime(2027, 3, 12, tzinfo=UTC)))
     assert [at.astimezone(UTC) for at in coming] == [
@@ -175,7 +175,7 @@ def test_the_cache_is_warmed_by_each_exchanges_own_clock() -> None:
     ]
 
 
-def test_automations_hear_of_every_state_in_which_a_run_is_not_lost() -> None:
+def test_automations_expect_every_state_of_a_live_run() -> None:
     found = {}
     for entry in yaml.safe_load((PROJECT / "deployments/automations.yaml").read_text())["automations"]:
         assert not unknown_keys(entry, AutomationCore)
@@ -192,7 +192,7 @@ def test_automations_hear_of_every_state_in_which_a_run_is_not_lost() -> None:
     assert found == {"start-abandoned-runs-again": waits | {"Running", "Cancelling", "Cancelled", "Crashed", "Failed"}}
 
 
-def test_a_run_of_any_flow_of_ours_that_never_beats_is_noticed() -> None:
+def test_missing_heartbeat_automation_lists_every_flow() -> None:
     document = yaml.safe_load((PROJECT / "deployments/automations.yaml").read_text())
     (entry,) = (one for one in document["automations"] if one["name"] == "crash-runs-that-never-beat")
     flows = entry["trigger"]["match_related"][1]["prefect.resource.name"]

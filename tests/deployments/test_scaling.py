@@ -1,4 +1,4 @@
-"""The flow that scales runs by itself only where the policy file wants it."""
+"""The autoscaling flow is scheduled only if the policy file enables it."""
 
 from pathlib import Path
 
@@ -9,7 +9,7 @@ from deployments.apply import SCALED, SCALER, schedule_by_policy
 PROJECT = Path(__file__).parents[2]
 
 
-def test_it_is_scheduled_by_the_policy_file(tmp_path: Path) -> None:
+def test_autoscaling_is_scheduled_by_the_policy_file(tmp_path: Path) -> None:
     entries = yaml.safe_load((PROJECT / "prefect.yaml").read_text())["deployments"]
     places = {entry["name"]: place for place, entry in enumerate(entries) if entry["entrypoint"] == SCALER}
     assert places.keys() == SCALED.keys()

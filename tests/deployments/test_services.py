@@ -1,4 +1,4 @@
-"""The services of the resident process: one that fails is started again alone."""
+"""The background services: one that fails is restarted without affecting the others."""
 
 import subprocess
 import sys
@@ -28,7 +28,7 @@ Anonymous:             0 kB
 
 
 class Failing:
-    """A service that fails twice, each time another way, and then works."""
+    """A service that fails twice, in different ways, and then works."""
 
     def __init__(self, begun):
         self.begun = begun
@@ -42,43 +42,43 @@ class Failing:
         stop.wait()
 
 
-def test_a_service_that_fails_is_started_again_and_tells_why(tmp_path):
+def test_failed_service_is_restarted_and_logs_the_cause(tmp_path):
     begun, stop, log = [], threading.Event(), tmp_path / "it.log"
-    arguments = ("it", lambda name, tell: Failing(begun), log, stop, (0.01, 1.0))
+    arguments = ("it", lambda name, log: Failing(begun), log, stop, (0.01, 1.0))
     thread = threading.Thread(target=supervise, args=arguments, daemon=True)
     thread.start()
     wait_until(lambda: len(begun) == 3, "the service to be started a third time")
     stop.set()
     thread.join()
-    told = log.read_text()
-    assert "the server went away; restarting in" in told
-    assert "ZeroDivisionError" in told
+    logged = log.read_text()
+    assert "the server went away; restarting in" in logged
+    assert "ZeroDivisionError" in logged
     assert len(begun) == 3
 
 
-def test_without_a_directory_of_logs_a_service_tells_on_stderr(capsys):
+def test_service_logs_to_stderr_without_a_log_directory(capsys):
     class Ending:
         def run(self, stop):
             stop.set()
-            tell("one\ntwo")
+            log("one\ntwo")
 
-    tell = None
+    log = None
 
     def make(name, given):
-        nonlocal tell
-        tell = given
+        nonlocal log
+        log = given
         return Ending()
 
     supervise("heartbeat", make, None, threading.Event())
     assert capsys.readouterr().err.splitlines()[0].endswith(" heartbeat: one")
 
 
-def test_only_what_a_file_still_holds_is_given_back():
+def test_only_clean_file_mappings_are_released():
     assert [begin for begin, _ in clean_file_mappings(SMAPS)] == [0x7F0000000000, 0x7F0000008000]
 
 
 @pytest.mark.slow
-def test_a_process_goes_on_after_it_gave_memory_back():
+def test_process_works_after_releasing_memory():
     program = """if True:
         import pyarrow, pyarrow.compute as pc, sqlite3, ssl
         from deployments.memory import release_memory
@@ -91,7 +91,7 @@ def test_a_process_goes_on_after_it_gave_memory_back():
 
 
 @pytest.mark.parametrize("name", NAMES)
-def test_each_service_can_be_made(name, monkeypatch, tmp_path):
+def test_each_service_can_be_created(name, monkeypatch, tmp_path):
     monkeypatch.chdir(tmp_path)
     for variable, value in {
         "HOT_PG_URL": "postgresql://nobody@127.0.0.1:1/none",

@@ -1,4 +1,4 @@
-"""Where the passwords and keys of a stack stand: looks through every place that lasts or that others see."""
+"""Search for a stack's passwords and keys in every place that persists or that other users can see."""
 
 from __future__ import annotations
 
@@ -18,19 +18,19 @@ OWN_SECRETS = {
     "s3": ("s3", "s3.parts"),
     "prefect-server": ("postgres.prefect", "prefect"),
 }
-"""Server → what its environment may have. Who runs flows has all of them: flows reach every store."""
+"""The secrets that each server's environment may contain. Processes that run flows need all of them."""
 
 ANSWERS = ("flow_runs", "task_runs", "deployments", "artifacts", "logs", "work_pools", "block_documents", "variables")
 
 
 def secrets_of(state: State) -> dict[str, str]:
-    """Read all that was drawn, with those from before the last change."""
+    """Return all secrets of a stack, including the former ones of a rotation."""
     record = json.loads((state.directory / "stack.json").read_text())
     return record["secrets"] | {f"former {name}": value for name, value in record.get("former", {}).items() if value}
 
 
 def leaks(stack: Stack, secrets: dict[str, str]) -> Iterator[str]:
-    """Name every place that has a secret and should not."""
+    """Yield every place that contains a secret and must not."""
     for place, content, allowed in _places(stack):
         for name, secret in secrets.items():
             if secret.encode() in content and name not in allowed:
@@ -54,7 +54,7 @@ def _places(stack: Stack) -> Iterator[tuple[str, bytes, tuple[str, ...]]]:
 
 
 def cores(stack: Stack) -> Iterator[str]:
-    """Name every process that would write its memory to a file when it falls."""
+    """Yield every process that would dump core if it crashed."""
     for name, process in stack.state.processes().items():
         for pid in (process.pid, *(child.pid for child in find_descendants(process.pid))):
             for line in _read(Path(f"/proc/{pid}/limits")).decode().splitlines():
@@ -65,5 +65,5 @@ def cores(stack: Stack) -> Iterator[str]:
 def _read(path: Path) -> bytes:
     try:
         return path.read_bytes()
-    except OSError:  # the process has ended
+    except OSError:  # the process has exited
         return b""

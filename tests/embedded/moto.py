@@ -1,6 +1,6 @@
-"""moto as an S3 server: what SeaweedFS does not have, which is archived objects that must be restored first.
+"""moto as an S3 server, for what SeaweedFS lacks: archived objects that must be restored before they can be read.
 
-For tests only, and no part of a stack: it keeps everything in memory and believes whatever keys it is shown.
+For tests only, and not part of a stack: it keeps everything in memory and accepts any credentials.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ ACCESS_KEY, SECRET_KEY = "tiering", "any-will-do"
 
 
 class Moto:
-    """One moto server on a free port; up while the `with` block runs."""
+    """One moto server on a free port, running for the duration of the `with` block."""
 
     def __init__(self) -> None:
         self._directory = tempfile.TemporaryDirectory(prefix="tiering-moto-")
@@ -39,7 +39,7 @@ class Moto:
                 self._start()
                 return self
             except StackError:
-                # Somebody may have taken the port between our look and its start.
+                # Another program may have taken the port since we checked it.
                 if attempt == ATTEMPTS:
                     self._directory.cleanup()
                     raise
@@ -49,12 +49,12 @@ class Moto:
         stop(self._process, signal.SIGTERM, STOP_SECONDS)
         self._directory.cleanup()
 
-    def restore_in_steps(self, looks: int) -> None:
-        """Make restores take time: an object shows as in progress until it was looked at so often.
+    def restore_in_steps(self, polls: int) -> None:
+        """Make restores take time: an object is reported as in progress until it has been polled this many times.
 
-        moto begins counting with the object's first look: look at it so often before its restore is asked for.
+        moto counts from the object's first request, so poll it that many times before requesting the restore.
         """
-        body = f'{{"model_name": "s3::keyrestore", "transition": {{"progression": "manual", "times": {looks}}}}}'
+        body = f'{{"model_name": "s3::keyrestore", "transition": {{"progression": "manual", "times": {polls}}}}}'
         self._post("/moto-api/state-manager/set-transition", body)
 
     def _post(self, path: str, body: str) -> None:

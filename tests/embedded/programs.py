@@ -1,4 +1,4 @@
-"""What users have running: it read `.env` once, and goes on using every store, over old and new connections."""
+"""Simulated applications: they read `.env` once and keep using every store, over old and new connections."""
 
 from __future__ import annotations
 
@@ -20,15 +20,15 @@ from tiering.stores.postgres.connection import Postgres, fetch
 
 
 class Programs:
-    """Counts what each store did, and keeps what failed for another reason than a server that is away a moment."""
+    """Counts the operations on each store, and records failures other than a briefly unavailable server."""
 
     def __init__(self) -> None:
         self.done: Counter[str] = Counter()
         self.failed: list[BaseException] = []
         self.stop = threading.Event()
 
-    def demand_progress(self) -> None:
-        """Demand that every store is still used, twice from now on, and that nothing has failed."""
+    def require_progress(self) -> None:
+        """Wait for two more operations on every store, and check that nothing has failed."""
         before = self.done.copy()
         wait_until(lambda: self.failed or all(self.done[name] > before[name] + 1 for name in before), "all stores")
         assert not self.failed, self.failed
@@ -63,13 +63,13 @@ def running_programs(env_file: Path) -> Iterator[Programs]:
     keys = settings.s3_access_key, settings.s3_secret_key
     files = S3Objects(settings.s3_url, settings.files_bucket, *keys, settings.s3_region)
 
-    def ask(database: Postgres) -> None:
-        with database.transaction("ask", "it") as connection:
+    def query(database: Postgres) -> None:
+        with database.transaction("query", "it") as connection:
             assert fetch(connection, "SELECT 1") == [(1,)]
 
     def ask_newly_opened() -> None:
         with closing(Postgres(settings.hot_pg_url, "hot")) as database:
-            ask(database)
+            query(database)
 
     def ping_newly_opened() -> None:
         assert settings.hot_mongo_url
@@ -77,7 +77,7 @@ def running_programs(env_file: Path) -> Iterator[Programs]:
             opened.collections()
 
     work: dict[str, Callable[[], object]] = {
-        "PostgreSQL": lambda: ask(hot),
+        "PostgreSQL": lambda: query(hot),
         "PostgreSQL, newly opened": ask_newly_opened,
         "MongoDB": documents.collections,
         "MongoDB, newly opened": ping_newly_opened,

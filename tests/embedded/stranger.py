@@ -1,4 +1,4 @@
-"""What another user of the machine finds who has no key: every file, socket and port of a stack, tried one by one."""
+"""What another local user without credentials can access: tries every file, socket and port of a stack."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ def ports_of(stack: Stack) -> list[int]:
 
 
 def as_stranger(find: Callable[[], Iterator[str]]) -> list[str]:
-    """Carry something out as another user, where this process may become one; return what it yields."""
+    """Run a function as another user, if this process may switch users; return what it yields."""
     reading, writing = os.pipe()
     if (child := os.fork()) == 0:
         answer = ["the stranger fell: see stderr"]
@@ -75,7 +75,7 @@ def as_stranger(find: Callable[[], Iterator[str]]) -> list[str]:
 
 
 def open_files(paths: list[Path]) -> Iterator[str]:
-    """Name the files that can be read, directories that can be listed, and sockets that can be connected to."""
+    """Yield the files that can be read, directories that can be listed, and sockets that accept connections."""
     for path in paths:
         with contextlib.suppress(OSError):
             if path.is_socket():
@@ -89,9 +89,9 @@ def open_files(paths: list[Path]) -> Iterator[str]:
 
 
 def open_ports(ports: list[int]) -> Iterator[str]:
-    """Name every request that was answered with something: by HTTP, and by the drivers without a password.
+    """Yield every request that succeeded without a password, over HTTP or through a driver.
 
-    All ports at once: some answer what they do not understand by silence, and meanwhile a whole platform works on.
+    The ports are tried concurrently, because some never respond to a protocol that they do not speak.
     """
     with ThreadPoolExecutor(len(ports)) as pool:
         yield from chain.from_iterable(pool.map(lambda port: list(_answers(port)), ports))
@@ -100,12 +100,12 @@ def open_ports(ports: list[int]) -> Iterator[str]:
 def _answers(port: int) -> Iterator[str]:
     for request in (*PREFECT, *SEAWEED):
         method, path = request.split()
-        asked = urllib.request.Request(f"http://127.0.0.1:{port}{path}", method=method)
+        request = urllib.request.Request(f"http://127.0.0.1:{port}{path}", method=method)
         if method in ("POST", "PUT"):
-            asked.data, asked.headers = b"{}", {"Content-type": "application/json"}
-        with contextlib.suppress(OSError, urllib.error.HTTPError, ValueError, EOFError), _open(asked) as answer:
+            request.data, request.headers = b"{}", {"Content-type": "application/json"}
+        with contextlib.suppress(OSError, urllib.error.HTTPError, ValueError, EOFError), _open(request) as answer:
             page = answer.read(200)
-            # The shell of Prefect's UI, which asks for the login; and the one sentence that mongod answers HTTP with.
+            # Harmless: the login page of Prefect's UI, and mongod's fixed response to HTTP.
             if b"<!DOCTYPE html>" not in page and page != MONGOD_NOTICE:
                 yield f"{port}: {request}: {answer.status} {page!r}"
     with contextlib.suppress(psycopg2.Error):

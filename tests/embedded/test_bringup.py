@@ -1,4 +1,4 @@
-"""Prefect on the stack, for real: schedules are scheduled, a run runs, a killed worker leaves nothing running."""
+"""Prefect on the stack: schedules create runs, runs execute, and a killed worker leaves nothing running."""
 
 from __future__ import annotations
 
@@ -69,7 +69,7 @@ LIMIT_SECONDS = 120.0
 
 @pytest.fixture(scope="module")
 def project() -> Iterator[Path]:
-    """A small project of its own, brought up with everything."""
+    """A small project for which the whole platform is running."""
     directory = Path(tempfile.mkdtemp(prefix="tiering-up-"))
     (directory / "marking.py").write_text(FLOW)
     (directory / "prefect.yaml").write_text(PREFECT_YAML)
@@ -85,25 +85,25 @@ def project() -> Iterator[Path]:
         shutil.rmtree(directory, ignore_errors=True)
 
 
-def _ask(project: Path, path: str, method: str = "POST", **body: object) -> Any:
+def _request(project: Path, path: str, method: str = "POST", **body: object) -> Any:
     return Api.of(Stack(project / ".stack")).ask(method, path, body)
 
 
 def _run(project: Path, *more: str) -> subprocess.CompletedProcess[str]:
     arguments = ["deployment", "run", "leave-mark/every-hour", *more]
-    # In the project's directory, so that Prefect finds the server by the .env that bring-up wrote.
+    # In the project's directory, so that Prefect finds the server through the .env that `up` wrote.
     return subprocess.run(
         [sys.executable, "-m", "prefect", *arguments], cwd=project, capture_output=True, text=True, check=False
     )
 
 
 def test_a_cron_deployment_gets_scheduled_runs(project: Path) -> None:
-    # A health check stays green while schedules are dead: so ask for the runs.
+    # The health check passes even if the scheduler is dead, so query the runs.
     states = {"state": {"type": {"any_": ["SCHEDULED"]}}}
-    assert len(wait_until(lambda: _ask(project, "/flow_runs/filter", flow_runs=states), "scheduled runs")) >= 1
+    assert len(wait_until(lambda: _request(project, "/flow_runs/filter", flow_runs=states), "scheduled runs")) >= 1
 
 
-def test_a_killed_worker_takes_its_runs_along_and_the_next_start_says_so(project: Path, tmp_path: Path) -> None:
+def test_runs_die_with_their_worker_and_the_next_up_marks_them_crashed(project: Path, tmp_path: Path) -> None:
     stack = Stack(project / ".stack")
     mark = tmp_path / "mark"
     assert _run(project, "--param", f"file={mark}", "--param", "seconds=600").returncode == 0
@@ -117,19 +117,19 @@ def test_a_killed_worker_takes_its_runs_along_and_the_next_start_says_so(project
     bringup.up(project / ".stack", project)
 
     # At a full hour there is a scheduled run as well.
-    ours = [run for run in _ask(project, "/flow_runs/filter") if run["parameters"].get("file") == str(mark)]
+    ours = [run for run in _request(project, "/flow_runs/filter") if run["parameters"].get("file") == str(mark)]
     assert [run["state_type"] for run in ours] == ["CRASHED"]
 
 
-def test_applied_again_a_paused_schedule_stays_paused_and_one_gone_from_the_yaml_is_gone(project: Path) -> None:
+def test_reapplying_keeps_paused_schedules_and_prunes_removed_ones(project: Path) -> None:
     def schedules() -> dict[str, Any]:
-        (deployment,) = _ask(project, "/deployments/filter")
+        (deployment,) = _request(project, "/deployments/filter")
         return {one["slug"]: one for one in deployment["schedules"]}
 
     before = schedules()
     assert {slug: one["active"] for slug, one in before.items()} == {"hourly": True, "nightly": True}
     path = f"/deployments/{before['hourly']['deployment_id']}/schedules/{before['hourly']['id']}"
-    _ask(project, path, "PATCH", active=False)
+    _request(project, path, "PATCH", active=False)
     (project / "prefect.yaml").write_text("".join(PREFECT_YAML.splitlines(keepends=True)[:-1]))
     bringup.up(project / ".stack", project)
     after = schedules()
@@ -138,7 +138,7 @@ def test_applied_again_a_paused_schedule_stays_paused_and_one_gone_from_the_yaml
     }
 
 
-def test_every_change_is_in_the_bucket_from_the_first_minute_on(project: Path) -> None:
+def test_up_starts_backups_archiving_and_the_heartbeat(project: Path) -> None:
     settings = Settings(_env_file=project / ".env")  # type: ignore[call-arg]
     recovery = RecoverySettings(_env_file=project / ".env")  # type: ignore[call-arg]
     assert settings.hot_mongo_url is not None
@@ -154,7 +154,7 @@ def test_every_change_is_in_the_bucket_from_the_first_minute_on(project: Path) -
     beats.database.close()
 
 
-def test_the_first_way_to_call_it_shows_the_same(project: Path) -> None:
+def test_old_entry_point_still_shows_status(project: Path) -> None:
     command = [sys.executable, "-m", "deployments.bringup", "--dir", ".stack", "status"]
     environment = os.environ | {"PYTHONPATH": str(bringup.PROJECT)}
     shown = subprocess.run(command, cwd=project, env=environment, capture_output=True, text=True, check=True).stdout
@@ -164,14 +164,14 @@ def test_the_first_way_to_call_it_shows_the_same(project: Path) -> None:
 
 
 def test_the_ui_is_served_from_the_stack_and_not_from_the_installation(project: Path) -> None:
-    asked = urllib.request.Request(bringup.ui_url(project / ".stack") + "/dashboard", headers={"Accept": "text/html"})
-    with urllib.request.urlopen(asked, timeout=20) as answer:
+    request = urllib.request.Request(bringup.ui_url(project / ".stack") + "/dashboard", headers={"Accept": "text/html"})
+    with urllib.request.urlopen(request, timeout=20) as answer:
         page = answer.read().decode()
     served = [file for file in (project / ".stack" / "prefect" / "ui").rglob("index.html") if file.read_text() == page]
     assert served
 
 
-def test_what_runs_calls_nobody_outside(project: Path) -> None:
+def test_telemetry_is_disabled(project: Path) -> None:
     text = (project / ".env").read_text()
     for line in textwrap.dedent("""\
         PREFECT_SERVER_ANALYTICS_ENABLED=false
@@ -181,8 +181,8 @@ def test_what_runs_calls_nobody_outside(project: Path) -> None:
     assert "telemetry" not in log.lower()
 
 
-def test_a_stranger_finds_every_door_closed(project: Path) -> None:
-    """Another user of the machine, who has no key, and the pages that a browser has open."""
+def test_other_users_have_no_access(project: Path) -> None:
+    """Neither another local user without credentials nor a foreign web page gets access."""
     stack = Stack(project / ".stack")
     ports = ports_of(stack)
     assert {stack.port("postgres"), stack.port("mongo"), stack.port("s3"), stack.port(bringup.SERVER)} <= {*ports}
@@ -196,18 +196,18 @@ def test_a_stranger_finds_every_door_closed(project: Path) -> None:
         assert not [name for name in answer.headers if name.lower().startswith("access-control-allow-origin")]
 
 
-def test_a_run_brings_no_command_of_its_own(project: Path, tmp_path: Path) -> None:
-    (deployment,) = _ask(project, "/deployments/filter")
+def test_run_cannot_override_the_pool_command(project: Path, tmp_path: Path) -> None:
+    (deployment,) = _request(project, "/deployments/filter")
     variables = {"command": f"touch {tmp_path}/replaced"}
     parameters = {"file": str(tmp_path / "mark"), "seconds": 0}
     path = f"/deployments/{deployment['id']}/create_flow_run"
-    run = _ask(project, path, job_variables=variables, parameters=parameters)["id"]
-    wait_until(lambda: _ask(project, f"/flow_runs/{run}", "GET")["state"]["type"] == "COMPLETED", "the run to end")
+    run = _request(project, path, job_variables=variables, parameters=parameters)["id"]
+    wait_until(lambda: _request(project, f"/flow_runs/{run}", "GET")["state"]["type"] == "COMPLETED", "the run to end")
     assert [file.name for file in tmp_path.iterdir()] == ["mark"]
 
 
-def test_every_secret_is_changed_under_programs_that_go_on(project: Path, tmp_path: Path) -> None:
-    """The change is killed somewhere and called again; who has only the old ones is refused everywhere."""
+def test_all_secrets_rotate_while_applications_keep_working(project: Path, tmp_path: Path) -> None:
+    """The rotation is killed at a random point and repeated; afterwards every store refuses the old secrets."""
     seed = choose_seed()
     command = [sys.executable, "-m", "tiering.cli"]
     subprocess.run([*command, "install"], cwd=project, capture_output=True, check=True)
@@ -223,11 +223,13 @@ def test_every_secret_is_changed_under_programs_that_go_on(project: Path, tmp_pa
             for _ in range(random.Random(seed).randrange(8)):
                 killed.stderr.readline()
             killed.kill()
-        programs.demand_progress()
+        programs.require_progress()
         again = subprocess.run(change, cwd=project, capture_output=True, text=True, check=False)
         assert again.returncode == 0, again.stderr
-        programs.demand_progress()
-    ran = [run for run in _ask(project, "/flow_runs/filter") if run["parameters"].get("file") == str(tmp_path / "mark")]
+        programs.require_progress()
+    ran = [
+        run for run in _request(project, "/flow_runs/filter") if run["parameters"].get("file") == str(tmp_path / "mark")
+    ]
     assert [run["state_type"] for run in ran] == ["COMPLETED"]
 
     settings = Settings(_env_file=old_file)  # type: ignore[call-arg]
@@ -243,7 +245,7 @@ def test_every_secret_is_changed_under_programs_that_go_on(project: Path, tmp_pa
         replace(Api.of(stack), login=former.login).get("/admin/settings")
     before, after = (RecoverySettings(_env_file=file) for file in (old_file, project / ".env"))  # type: ignore[call-arg]
     assert after.backup_key.get_secret_value().endswith(f",{before.backup_key.get_secret_value()}"), (
-        "backups open still"
+        "old backups can still be decrypted"
     )
     assert list(leaks(stack, old_secrets | secrets_of(stack.state))) == []
     assert list(cores(stack)) == []

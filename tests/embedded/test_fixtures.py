@@ -18,10 +18,10 @@ def test_a_fresh_database_has_no_tables_of_another_test(stack: Stack, fresh_sett
     stack.s3.client().put_object(Bucket=fresh_settings.lake_bucket, Key="a", Body=b"x", IfNoneMatch="*")
 
 
-def test_two_databases_are_two(fresh_two_database_settings: Settings) -> None:
+def test_two_database_fixture_has_distinct_databases(fresh_two_database_settings: Settings) -> None:
     assert not fresh_two_database_settings.is_one_database
 
 
-def test_one_database_is_one(settings: Settings, two_database_settings: Settings) -> None:
+def test_default_fixture_uses_one_database(settings: Settings, two_database_settings: Settings) -> None:
     assert settings.is_one_database
     assert not two_database_settings.is_one_database

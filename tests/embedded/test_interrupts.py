@@ -1,4 +1,4 @@
-"""Ctrl-C and SIGTERM as people send them: what has started servers ends in order, and none of them is left."""
+"""On Ctrl-C or SIGTERM, a command that has started servers shuts down cleanly and leaves none running."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ PROJECT = Path(__file__).resolve().parents[2]
 
 
 def left_in(directory: Path) -> list[str]:
-    """List the processes that work in a directory, or were started for something in it."""
+    """List the processes whose working directory or command line is in a directory."""
     found = []
     for entry in Path("/proc").glob("[0-9]*"):
         with suppress(OSError):
@@ -35,7 +35,7 @@ def left_in(directory: Path) -> list[str]:
 
 
 def lines_until(program: subprocess.Popen[str], words: str) -> Iterator[str]:
-    """Read what it says up to a line with these words."""
+    """Yield the program's output up to a line that contains these words."""
     assert program.stdout
     for line in program.stdout:
         yield line
@@ -44,7 +44,7 @@ def lines_until(program: subprocess.Popen[str], words: str) -> Iterator[str]:
 
 
 def start(directory: Path, module: str, *more: str) -> subprocess.Popen[str]:
-    """Start a module as a terminal does: in a process group of its own, which gets the signals."""
+    """Start a module as a terminal does: in its own process group, which receives the signals."""
     environment = os.environ | {"PYTHONPATH": str(PROJECT), "PYTHONUNBUFFERED": "1", "TMPDIR": str(directory)}
     return subprocess.Popen(
         [sys.executable, "-m", module, *more],
@@ -58,7 +58,7 @@ def start(directory: Path, module: str, *more: str) -> subprocess.Popen[str]:
 
 
 def one_of(places: str) -> str:
-    """Draw the place of this time: servers are stopped alike at all of them, and to come there takes seconds."""
+    """Choose one point to interrupt at: the shutdown is the same at all of them, and reaching one takes seconds."""
     words = random.Random(choose_seed()).choice(places.split("|"))
     print(f"at {words}")
     return words
@@ -80,7 +80,7 @@ def test_ctrl_c_pressed_twice_ends_the_demo_and_leaves_no_server(tmp_path: Path,
 
 
 @pytest.mark.parametrize("places", ["redis-1.log", "prefect-server: up|resident: up"])
-def test_ctrl_c_while_the_platform_comes_up_leaves_nothing_of_it(tmp_path: Path, places: str) -> None:
+def test_ctrl_c_during_up_leaves_no_process(tmp_path: Path, places: str) -> None:
     words = one_of(places)
     port = Stack(tmp_path / ".stack").state.port("prefect-server")
     with socket.create_server(("127.0.0.1", port)), start(tmp_path, "tiering.cli", "up") as up:
@@ -96,11 +96,11 @@ def test_ctrl_c_while_the_platform_comes_up_leaves_nothing_of_it(tmp_path: Path,
     assert left_in(tmp_path) == []
 
 
-def test_nobody_listening_is_no_reason_to_leave_servers(tmp_path: Path) -> None:
+def test_closed_stdout_leaves_no_server(tmp_path: Path) -> None:
     with start(tmp_path, "deployments.demo") as demo:
         list(lines_until(demo, "starting"))
         assert demo.stdout
-        demo.stdout.close()  # as `| head` does, and a terminal that is closed
+        demo.stdout.close()  # like `| head` or a closed terminal
     assert demo.returncode == 1
     assert left_in(tmp_path) == []
 

@@ -1,4 +1,4 @@
-"""A MongoDB directory that SecantusDB wrote is migrated by `up`, wherever that is killed. The oracle is the input."""
+"""`up` migrates a SecantusDB directory to MongoDB, wherever it is killed. The result is compared with the input."""
 
 from __future__ import annotations
 
@@ -161,7 +161,7 @@ def test_without_the_old_wheel_the_error_names_the_command(stack, tmp_path):
 
 @pytest.mark.slow
 def test_a_killed_migration_loses_nothing(original, stack):
-    """Each kill comes shortly after a step has begun; every other one takes the servers along, as a power failure."""
+    """Each kill comes shortly after a step begins; every other one also kills the servers, like a power failure."""
     chance, directory = random.Random(choose_seed()), stack.directory
     steps = [
         lambda: (directory / NEW / "data").exists(),

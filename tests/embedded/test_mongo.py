@@ -1,4 +1,4 @@
-"""The stack's mongod: its first start, a changed port, and what of the user's environment reaches it."""
+"""The stack's mongod: its first start, a changed port, and its isolation from the user's environment."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def test_glibc_tunables_do_not_reach_mongod_and_a_taken_port_is_replaced(tmp_pat
             assert client.trading.notes.count_documents({}) == 2
 
 
-def test_a_new_server_under_another_name_lets_nobody_in_before_it_has_its_user(tmp_path):
+def test_new_server_refuses_access_before_its_user_exists(tmp_path):
     stack = Stack(tmp_path, ())
     mongo = Mongo(stack.state, "mongo.new")
     mongo.prepare()

@@ -85,14 +85,14 @@ def test_only_the_owner_of_a_listening_socket_is_listening(child) -> None:
 
 
 @pytest.mark.slow
-def test_the_work_of_the_calling_thread_is_not_counted() -> None:
+def test_cpu_time_of_calling_thread_is_not_counted() -> None:
     code = f"from {__name__} import measure_threads; measure_threads()"
     done = run_program([sys.executable, "-c", code], PROJECT)
     assert done.returncode == 0, done.stderr
 
 
 def measure_threads() -> None:
-    """Run in a process of its own, which has no servers below it."""
+    """Run in a separate process, which has no servers as descendants."""
 
     def work() -> None:
         until = time.thread_time() + 0.3
@@ -123,7 +123,7 @@ def test_a_server_started_without_its_directory_as_an_argument_is_recognised(chi
     assert not may_serve(child.pid, tmp_path.parent)
 
 
-def test_the_lock_file_of_a_live_postgres_stays_and_a_stale_one_goes(stack: Stack, child, tmp_path: Path) -> None:
+def test_only_a_stale_postmaster_pid_file_is_removed(stack: Stack, child, tmp_path: Path) -> None:
     data = stack.directory / "postgres"
     assert find_server(data) == stack.state.process("postgres")
     stack.postgres._clear_stale_lock()

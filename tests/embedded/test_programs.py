@@ -44,7 +44,7 @@ def offline(stack, tmp_path, monkeypatch):
     return programs
 
 
-def test_the_programs_are_recorded_and_strays_do_not_replace_them(stack, strays):
+def test_recorded_programs_are_not_replaced_by_those_on_path(stack, strays):
     recorded = {name: stack.state.program(name) for name in ("postgres", "mongo", "s3")}
     assert [(one.product, one.origin) for one in recorded.values()] == [
         ("PostgreSQL", Origin.CONDA),
@@ -83,7 +83,7 @@ def test_offline_a_new_stack_runs_on_path_and_stays_there(offline, tmp_path, mon
     assert new.changed_programs() == {}
 
 
-def test_offline_an_existing_stack_is_refused_rather_than_given_to_a_stray(offline, strays, tmp_path):
+def test_offline_an_existing_stack_does_not_fall_back_to_path(offline, strays, tmp_path):
     old = Stack(tmp_path / "old", {"redis"})
     old.state.record_program("redis", Program("Redis", (8, 8, 0), "/gone/redis-server", Origin.CONDA))
     with pytest.raises(StackError, match="TIERING_SERVERS_MIRROR"):

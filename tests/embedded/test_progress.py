@@ -1,4 +1,4 @@
-"""Waiting ends by what real processes do: one that works or leaves signs is waited for, one that hangs is not."""
+"""Stall detection on real processes: one that uses CPU or changes a marker is waited for, a hung one is not."""
 
 from __future__ import annotations
 
@@ -45,37 +45,33 @@ def processes() -> Iterator[list[subprocess.Popen[bytes]]]:
 
 
 def _cause(progress: Progress, seconds: float) -> str:
-    """Wait for nothing, as long as the progress lets us, but no longer than so many seconds."""
+    """Wait until a stall is reported, or for at most `seconds`; return the cause."""
     ends_at = time.monotonic() + seconds
     while not (cause := progress.stalled()) and time.monotonic() < ends_at:
         progress.pause()
     return cause
 
 
-def test_a_process_that_hangs_is_given_up(processes: list[subprocess.Popen[bytes]], tmp_path: Path) -> None:
+def test_hung_process_is_reported_as_stalled(processes: list[subprocess.Popen[bytes]], tmp_path: Path) -> None:
     processes.append(_spawn(SLEEP, tmp_path))
     assert "no progress for 2 s" in _cause(Progress(lambda: [processes[0].pid], idle_seconds_max=2), 600)
 
 
 @pytest.mark.slow
-def test_a_child_that_works_counts_though_nothing_is_to_be_seen(
-    processes: list[subprocess.Popen[bytes]], tmp_path: Path
-) -> None:
+def test_cpu_use_of_a_child_counts_as_progress(processes: list[subprocess.Popen[bytes]], tmp_path: Path) -> None:
     parent = f"import subprocess, sys; subprocess.run([sys.executable, '-c', {COMPUTE + ' # child'!r}])"
     processes.append(_spawn(parent, tmp_path))
     assert _cause(Progress(lambda: [processes[0].pid], idle_seconds_max=2), 8) == ""
 
 
 @pytest.mark.slow
-def test_one_that_works_for_ever_is_given_up_by_its_own_seconds(
-    processes: list[subprocess.Popen[bytes]], tmp_path: Path
-) -> None:
+def test_busy_loop_hits_the_cpu_limit(processes: list[subprocess.Popen[bytes]], tmp_path: Path) -> None:
     processes.append(_spawn(COMPUTE, tmp_path))
     progress = Progress(lambda: [processes[0].pid], work_seconds_max=1.5)
     assert "CPU seconds" in _cause(progress, 600)
 
 
-def test_signs_are_enough_where_no_process_works(processes: list[subprocess.Popen[bytes]], tmp_path: Path) -> None:
+def test_changing_marker_counts_as_progress(processes: list[subprocess.Popen[bytes]], tmp_path: Path) -> None:
     processes.append(_spawn(SLEEP, tmp_path))
     progress = Progress(lambda: [processes[0].pid], markers=lambda: int(time.monotonic()), idle_seconds_max=2)
     assert _cause(progress, 6) == ""
@@ -96,9 +92,7 @@ while not Path("ready").exists():
 
 
 @pytest.mark.slow
-def test_a_machine_that_was_paused_is_no_reason_to_give_up(
-    processes: list[subprocess.Popen[bytes]], tmp_path: Path
-) -> None:
+def test_suspend_does_not_count_as_a_stall(processes: list[subprocess.Popen[bytes]], tmp_path: Path) -> None:
     processes.append(_spawn(SLEEP, tmp_path))
     environment = inherited_environment() | {"PYTHONPATH": os.pathsep.join(filter(None, sys.path))}
     arguments = [sys.executable, "-c", PAUSED, str(processes[0].pid)]
@@ -108,15 +102,15 @@ def test_a_machine_that_was_paused_is_no_reason_to_give_up(
         assert waits.poll() is None
         time.sleep(0.05)
     waits.send_signal(signal.SIGSTOP)
-    time.sleep(5 + 3 * POLL_SECONDS)  # longer than nothing may move; no condition can be asked of a stopped process
+    time.sleep(5 + 3 * POLL_SECONDS)  # longer than the idle limit; a stopped process offers no condition to wait for
     waits.send_signal(signal.SIGCONT)
-    time.sleep(POLL_SECONDS)  # it looks again before the work is done
+    time.sleep(POLL_SECONDS)  # it polls once more before the work is done
     (tmp_path / "ready").touch()
     _, errors = waits.communicate()
     assert (waits.returncode, errors) == (0, b"")
 
 
-def test_a_server_that_ends_is_an_error_at_once_with_the_end_of_its_log(tmp_path: Path) -> None:
+def test_server_exit_fails_at_once_with_its_log(tmp_path: Path) -> None:
     log = tmp_path / "log"
     script = "import sys; sys.exit('the port is taken')"
     process = spawn(Command("server", [sys.executable, "-c", script], log, inherited_environment(), tmp_path))
@@ -124,7 +118,7 @@ def test_a_server_that_ends_is_an_error_at_once_with_the_end_of_its_log(tmp_path
         wait_ready("server", process, log, lambda: False)
 
 
-def test_what_ignores_a_request_to_end_is_forced(tmp_path: Path) -> None:
+def test_process_that_ignores_sigterm_is_killed(tmp_path: Path) -> None:
     log, script = tmp_path / "log", "import signal; signal.signal(15, signal.SIG_IGN); print(1, flush=True); "
     command = Command("deaf", [sys.executable, "-c", script + SLEEP], log, inherited_environment(), tmp_path)
     process = spawn(command)

@@ -1,6 +1,6 @@
-"""Replicas of the stack's PostgreSQL come and go while it takes writes, and whatever was cut off is ended later.
+"""PostgreSQL replicas are added and removed under write load, and an interrupted change is completed later.
 
-One server for this file, its own: it is stopped and started.
+This file has its own server, because the tests stop and start it.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ def none_left(running: Stack) -> Iterator[None]:
     running.set_replicas(0)
 
 
-def ask(server: Postgres, statement: str) -> list[Any]:
+def query(server: Postgres, statement: str) -> list[Any]:
     with server.connect("trading") as connection, connection.cursor() as cursor:
         cursor.execute(statement)
         return [value for (value,) in cursor.fetchall()]
@@ -46,77 +46,77 @@ def ask(server: Postgres, statement: str) -> list[Any]:
 
 @contextmanager
 def writing(stack: Stack) -> Iterator[list[int]]:
-    """Write one row after another meanwhile; yield those that were acknowledged."""
-    told = ask(stack.postgres, NUMBERS)
+    """Insert rows continuously during the block; yield the list of acknowledged ones."""
+    acknowledged = query(stack.postgres, NUMBERS)
     until, problems = threading.Event(), list[Exception]()
 
     def write() -> None:
         try:
             with stack.postgres.connect("trading") as connection, connection.cursor() as cursor:
                 while not until.is_set():
-                    number = len(told)
+                    number = len(acknowledged)
                     cursor.execute("INSERT INTO written VALUES (%s)", (number,))
-                    told.append(number)
+                    acknowledged.append(number)
         except psycopg2.Error as exc:
             problems.append(exc)
 
     writer = threading.Thread(target=write)
     writer.start()
     try:
-        yield told
+        yield acknowledged
     finally:
         until.set()
         writer.join()
     assert not problems
 
 
-def test_they_come_and_go_under_writes(running: Stack) -> None:
-    with writing(running) as told:
-        before = len(told)
+def test_replicas_are_added_and_removed_under_write_load(running: Stack) -> None:
+    with writing(running) as acknowledged:
+        before = len(acknowledged)
         running.set_replicas(2)
         assert running.replicas.are_settled()
-        assert ask(running.postgres, SLOTS) == ["tiering_replica_1", "tiering_replica_2"]
+        assert query(running.postgres, SLOTS) == ["tiering_replica_1", "tiering_replica_2"]
         assert None not in running.status().values()
         first, second = running.replicas.wanted()
         running.set_replicas(1)
-        assert ask(running.postgres, SLOTS) == ["tiering_replica_1"], "else the log would fill the disk"
+        assert query(running.postgres, SLOTS) == ["tiering_replica_1"], "a leftover slot would fill the disk with WAL"
         assert find_server(running.directory / second.name) is None
         assert not list(running.directory.glob("replica-2*"))
-        assert len(told) > before, "writes went on"
-    assert ask(running.postgres, NUMBERS) == told
-    wait_until(lambda: ask(first, NUMBERS) == told, "the other one has all of it")
+        assert len(acknowledged) > before, "writes went on"
+    assert query(running.postgres, NUMBERS) == acknowledged
+    wait_until(lambda: query(first, NUMBERS) == acknowledged, "the other one has all of it")
     with pytest.raises(psycopg2.errors.ReadOnlySqlTransaction):
-        ask(first, "INSERT INTO written VALUES (-1) RETURNING number")
+        query(first, "INSERT INTO written VALUES (-1) RETURNING number")
 
 
 @pytest.mark.slow
-def test_they_come_back_with_the_stack_and_go_with_it(running: Stack) -> None:
+def test_replicas_stop_and_restart_with_the_stack(running: Stack) -> None:
     running.set_replicas(1)
     (replica,) = running.replicas.wanted()
     running.down()
     assert find_server(running.directory / replica.name) is None
     running.up()
-    with writing(running) as told:
+    with writing(running) as acknowledged:
         running.kill("replica-1")
         assert running.status()["replica-1"] is None
         assert not running.replicas.are_settled()
     running.up()
-    wait_until(lambda: ask(replica, NUMBERS) == told)
+    wait_until(lambda: query(replica, NUMBERS) == acknowledged)
     running.change_secret("postgres", lambda: None)
     running.restart("replica-1")
     assert running.replicas.are_settled(), "it knows the new password"
 
 
 @pytest.mark.slow
-def test_a_replica_without_its_slot_is_copied_anew(running: Stack) -> None:
+def test_replica_without_its_slot_is_rebuilt(running: Stack) -> None:
     running.set_replicas(1)
     (replica,) = running.replicas.wanted()
     running.stop("replica-1")
     replica.drop_slot()
-    with writing(running) as told:
+    with writing(running) as acknowledged:
         running.up()
-    assert ask(running.postgres, SLOTS) == [replica.slot]
-    wait_until(lambda: ask(replica, NUMBERS) == told)
+    assert query(running.postgres, SLOTS) == [replica.slot]
+    wait_until(lambda: query(replica, NUMBERS) == acknowledged)
 
 
 def _change(line: Any, directory: Path, count: int) -> None:
@@ -126,7 +126,7 @@ def _change(line: Any, directory: Path, count: int) -> None:
 
 
 def _slots(stack: Stack) -> int:
-    return len(ask(stack.postgres, SLOTS))
+    return len(query(stack.postgres, SLOTS))
 
 
 ADDED: dict[str, Callable[[Stack], object]] = {
@@ -144,23 +144,23 @@ REMOVED: dict[str, Callable[[Stack], object]] = {
 
 @pytest.mark.slow
 @pytest.mark.parametrize("moment", ADDED)
-def test_killed_while_one_comes(running: Stack, moment: str) -> None:
+def test_kill_while_adding_a_replica(running: Stack, moment: str) -> None:
     child = Child(_change, running.directory, 1)
     assert child.hear() == GO
     wait_until(lambda: ADDED[moment](running))
     child.kill()
-    with writing(running) as told:
+    with writing(running) as acknowledged:
         running.up()
     assert running.replicas.are_settled()
     assert _slots(running) == 1
     (replica,) = running.replicas.wanted()
-    wait_until(lambda: ask(replica, NUMBERS) == told)
+    wait_until(lambda: query(replica, NUMBERS) == acknowledged)
     assert not list(running.directory.glob("replica-1.*"))
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("moment", REMOVED)
-def test_killed_while_one_goes(running: Stack, moment: str) -> None:
+def test_kill_while_removing_a_replica(running: Stack, moment: str) -> None:
     running.set_replicas(1)
     server = running.state.process("replica-1")
     child = Child(_change, running.directory, 0)

@@ -1,4 +1,4 @@
-"""`tiering secrets change`, killed at each step: `.env` works with every store, and nobody has to run it again."""
+"""`tiering secrets change` is killed at each step: the rotation completes, and `.env` works with every store."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def running():
 
 
 def start_change(stack, env, service, step):
-    """Start the command, and return the moment that a step has been taken. No sleep: steps are milliseconds apart."""
+    """Start the command, and return as soon as a step is done. It busy-waits: steps are milliseconds apart."""
     before, text = stack.state.secret(service), env.read_text()
     words = [sys.executable, "-m", "tiering.cli", "secrets", "change", service]
     command = subprocess.Popen(words, cwd=env.parent, stderr=subprocess.DEVNULL, start_new_session=True)
@@ -52,7 +52,7 @@ def assert_changed(running, service, before):
     with stack.state.locked("secrets.lock"):
         assert before not in env.read_text()
         assert stack.state.secret(service) in env.read_text()
-    programs.demand_progress()
+    programs.require_progress()
 
 
 @pytest.mark.parametrize(

@@ -1,4 +1,4 @@
-"""The embedded stack on real servers: up twice, killed, moved ports, not root, no secret to be seen."""
+"""The embedded stack on real servers: repeated starts, crashes, changed ports, non-root users, private secrets."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ PROJECT = Path(__file__).resolve().parents[2]
 
 @pytest.fixture(scope="module")
 def full() -> Iterator[Stack]:
-    """All services, ours to kill."""
+    """A private stack with all services, which the tests may kill."""
     directory = Path(tempfile.mkdtemp(prefix="tiering-stack-"))
     stack = Stack(directory)
     try:
@@ -55,7 +55,7 @@ def _redis(stack: Stack) -> RedisCluster:
     return RedisCluster.from_url(stack.redis.url, decode_responses=True)
 
 
-def test_up_again_starts_nothing(full: Stack) -> None:
+def test_up_is_idempotent(full: Stack) -> None:
     before = _all_pids(full)
     Stack(full.directory).up()
     assert _all_pids(full) == before
@@ -85,7 +85,7 @@ def test_redis_survives_the_loss_of_a_master(full: Stack) -> None:
     cluster.close()
 
 
-def test_s3_refuses_to_write_a_name_twice(full: Stack) -> None:
+def test_s3_conditional_write_refuses_an_existing_key(full: Stack) -> None:
     settings = full.settings()
     client = boto3.client(
         "s3",
@@ -100,7 +100,7 @@ def test_s3_refuses_to_write_a_name_twice(full: Stack) -> None:
     assert caught.value.response["ResponseMetadata"]["HTTPStatusCode"] == 412
 
 
-def test_mongo_answers_as_a_replica_set_and_only_to_those_it_knows(full: Stack) -> None:
+def test_mongo_is_a_replica_set_and_requires_authentication(full: Stack) -> None:
     with _mongo(full) as client:
         assert client.admin.command("hello")["setName"]
     stranger = MongoClient[dict[str, Any]]("127.0.0.1", full.port("mongo"), serverSelectionTimeoutMS=2000)
@@ -108,7 +108,7 @@ def test_mongo_answers_as_a_replica_set_and_only_to_those_it_knows(full: Stack) 
         stranger.trading.anything.find_one()
 
 
-def test_what_was_acknowledged_survives_sigkill_of_everything(full: Stack) -> None:
+def test_acknowledged_writes_survive_sigkill_of_all_servers(full: Stack) -> None:
     with full.postgres.connect("trading") as connection, connection.cursor() as cursor:
         cursor.execute("CREATE TABLE kept AS SELECT generate_series(1, 1000) AS n")
     with _mongo(full) as client:
@@ -147,14 +147,14 @@ def test_a_port_taken_meanwhile_is_replaced(full: Stack) -> None:
     assert full.s3.is_ready()
 
 
-def test_no_secret_stands_on_a_command_line(full: Stack) -> None:
+def test_no_secret_appears_on_a_command_line(full: Stack) -> None:
     secrets = [full.state.secret(name) for name in ("postgres", "redis", "mongo", "s3")]
     lines = [Path(f"/proc/{pid}/cmdline").read_bytes() for pid in _all_pids(full).values()]
     assert lines
     assert not [line for line in lines if any(secret.encode() in line for secret in secrets)]
 
 
-def test_the_record_and_the_env_file_are_private(full: Stack, tmp_path: Path) -> None:
+def test_state_and_env_files_are_private(full: Stack, tmp_path: Path) -> None:
     (tmp_path / ".env").write_text("MINE=1\nTIERING_S3_URL=http://before:1\n")
     full.write_env(tmp_path / ".env")
     text = (tmp_path / ".env").read_text()
@@ -164,7 +164,7 @@ def test_the_record_and_the_env_file_are_private(full: Stack, tmp_path: Path) ->
         assert file.stat().st_mode & 0o777 == 0o600
 
 
-def test_the_backup_key_is_drawn_once_and_a_turned_over_one_stays(full: Stack, tmp_path: Path) -> None:
+def test_backup_key_is_generated_once_and_a_rotated_one_is_kept(full: Stack, tmp_path: Path) -> None:
     full.write_env(tmp_path / ".env")
     key = full.state.key("backup")
     assert len(base64.b64decode(key)) == 32
@@ -175,14 +175,14 @@ def test_the_backup_key_is_drawn_once_and_a_turned_over_one_stays(full: Stack, t
     assert full.s3.client().get_bucket_versioning(Bucket="tiering-backup")["Status"] == "Enabled"
 
 
-def test_a_pid_used_again_is_not_taken_for_our_server() -> None:
+def test_reused_pid_is_not_mistaken_for_our_server() -> None:
     mine = os.getpid()
     assert is_running(Process(mine, str(read_start(mine))))
     assert not is_running(Process(mine, "another boot/1"))
 
 
 @pytest.mark.slow
-def test_a_server_that_dies_says_why(tmp_path_factory: pytest.TempPathFactory) -> None:
+def test_start_failure_includes_the_server_log(tmp_path_factory: pytest.TempPathFactory) -> None:
     directory = Path(tempfile.mkdtemp(prefix="tiering-stack-"))
     stack = Stack(directory, services={"postgres"})
     stack.up()
@@ -196,7 +196,7 @@ def test_a_server_that_dies_says_why(tmp_path_factory: pytest.TempPathFactory) -
 
 
 @pytest.mark.slow
-def test_a_server_that_dies_takes_its_neighbours_along(tmp_path: Path) -> None:
+def test_start_failure_stops_the_other_servers(tmp_path: Path) -> None:
     stack = Stack(tmp_path, services={"mongo", "s3"})
     (tmp_path / "s3").rmdir()
     (tmp_path / "s3").write_text("a file where its directory goes")
@@ -222,7 +222,7 @@ def test_a_normal_user_can_run_it() -> None:
         with Stack(Path(sys.argv[1])) as stack:
             print(len([1 for process in stack.status().values() if process]))
     """)
-    # The interpreter may lie below root's closed home: lend the way to it.
+    # The interpreter may be under root's private home directory: grant the capability to traverse it.
     lend = ["setpriv", "--inh-caps=+dac_override", "--ambient-caps=+dac_override", "--reuid", str(NOBODY)]
     lend += ["--securebits=+no_setuid_fixup", "--clear-groups", "--"]
     servers = find_postgres_bin()
@@ -244,7 +244,7 @@ def test_a_normal_user_can_run_it() -> None:
 
 @pytest.mark.slow
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root hands PostgreSQL to another user")
-def test_root_can_keep_it_below_a_closed_directory() -> None:
+def test_root_can_run_it_under_a_private_directory() -> None:
     closed = Path(tempfile.mkdtemp(prefix="tiering-closed-"))  # 0700, as root's home is
     with Stack(closed / "stack", services={"postgres"}) as stack, stack.postgres.connect("trading") as connection:
         assert connection.info.dbname == "trading"
@@ -253,8 +253,8 @@ def test_root_can_keep_it_below_a_closed_directory() -> None:
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root hands PostgreSQL to another user")
-def test_a_program_below_a_closed_directory_sees_what_is_beside_it(tmp_path: Path) -> None:
-    # As initdb looks for postgres: by access(2), which takes no account of lent rights by itself.
+def test_program_under_a_private_directory_can_access_its_siblings(tmp_path: Path) -> None:
+    # initdb finds postgres with access(2), which ignores capabilities by default.
     closed = tmp_path / "closed"
     closed.mkdir(mode=0o700)
     program = Path(shutil.copy(shutil.which("env") or "", closed))
@@ -264,7 +264,7 @@ def test_a_program_below_a_closed_directory_sees_what_is_beside_it(tmp_path: Pat
     assert seen.split() == [str(NOBODY), "True"]
 
 
-def test_the_url_of_two_databases_differ(full: Stack) -> None:
+def test_hot_and_warm_urls_differ_with_two_databases(full: Stack) -> None:
     urls = full.settings(two_databases=True)
     for url, name in ((urls.hot_pg_url, "trading"), (urls.warm_pg_url, "trading_warm")):
         connection = psycopg2.connect(url.get_secret_value())

@@ -1,8 +1,8 @@
 """TimescaleDB for tests: PostgreSQL 17 with TimescaleDB in WebAssembly, from npm, behind a socket.
 
-No wheel carries TimescaleDB. This build runs its SQL path anywhere node does: hypertables, columnstore, frozen,
-attached and detached chunks, COPY out. Its limits: one connection at a time, one session for ever (a transaction
-or a SET outlives the connection), no COPY in, no TLS. Never a place for data: memory only.
+No wheel contains TimescaleDB. This build runs wherever node does, and supports hypertables, the columnstore, frozen,
+attached and detached chunks, and COPY TO. Its limits: one connection at a time, one permanent session (a transaction
+or a SET outlives the connection), no COPY FROM, no TLS, and no persistence.
 """
 
 from __future__ import annotations
@@ -46,12 +46,12 @@ process.on('SIGTERM', () => process.exit(0))
 
 
 def find_missing_program() -> str | None:
-    """Return the name of a program that is needed and not on PATH, None when all are there."""
+    """Return the name of a required program that is not on PATH; None if all are present."""
     return next((name for name in ("node", "npm") if shutil.which(name) is None), None)
 
 
 class Timescale:
-    """The server, up inside the `with` block. Its directory keeps the installed packages for the next time."""
+    """The server, running for the duration of the `with` block. Its directory caches the installed packages."""
 
     def __init__(self, directory: Path) -> None:
         self._directory = directory
@@ -61,7 +61,7 @@ class Timescale:
 
     @property
     def url(self) -> str:
-        """The URL of its one database. Ask for one connection at a time."""
+        """The URL of its only database. Open one connection at a time."""
         options = "sslmode=disable&gssencmode=disable"
         return f"postgresql://postgres:postgres@127.0.0.1:{self._port}/postgres?{options}"
 
@@ -87,7 +87,7 @@ class Timescale:
             stop(self._process, signal.SIGTERM, 5.0)
 
     def _install(self) -> None:
-        """Install the packages by the ordinary npm client, once per directory."""
+        """Install the packages with npm, once per directory."""
         self._directory.mkdir(parents=True, exist_ok=True)
         (self._directory / "server.mjs").write_text(PROGRAM)
         wanted = json.dumps({"private": True, "dependencies": PACKAGES}, indent=1)
@@ -95,7 +95,7 @@ class Timescale:
         if marker.exists() and marker.read_text() == wanted:
             return
         (self._directory / "package.json").write_text(wanted)
-        # legacy-peer-deps: the socket server asks for the plain build's exact version, ours is a pre-release of it
+        # legacy-peer-deps: the socket server requires the plain build's exact version, and ours is a pre-release
         flags = [
             "--prefer-offline",
             "--no-audit",

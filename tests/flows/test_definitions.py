@@ -1,4 +1,4 @@
-"""What `make up` applies is what Prefect's own command makes of prefect.yaml, and nothing is applied twice."""
+"""`deployments.apply` gives the same result as `prefect deploy --all`, and applies nothing twice."""
 
 from __future__ import annotations
 
@@ -17,8 +17,8 @@ from tiering.launch import command_of
 pytestmark = pytest.mark.slow
 
 NAME = "hot-to-warm/market-data"
-# What is drawn anew for every deployment, or follows from what else happens on the server.
-ITS_OWN = {"id", "created", "updated", "flow_id", "deployment_id", "labels", "last_polled", "status"}
+# Fields that are generated for each deployment, or that depend on other activity on the server.
+VOLATILE = {"id", "created", "updated", "flow_id", "deployment_id", "labels", "last_polled", "status"}
 
 
 @pytest.fixture
@@ -39,42 +39,40 @@ def run(variables: dict[str, str], *command: str) -> str:
 
 def plain(value: Any) -> Any:
     if isinstance(value, dict):
-        return {key: plain(item) for key, item in value.items() if key not in ITS_OWN}
+        return {key: plain(item) for key, item in value.items() if key not in VOLATILE}
     return [plain(item) for item in value] if isinstance(value, list) else value
 
 
-def look(client: SyncPrefectClient) -> dict[str, Any]:
-    """Read every deployment whole, by flow and name."""
+def read_deployments(client: SyncPrefectClient) -> dict[str, Any]:
+    """Read all fields of every deployment, keyed by flow and name."""
     flows = {flow["id"]: flow["name"] for flow in client.request("POST", "/flows/filter", json={}).json()}
     found = client.request("POST", "/deployments/filter", json={}).json()
     for one in found:
         one["global_concurrency_limit"].pop("name")  # it holds the deployment's id
-        one["schedules"].sort(key=lambda schedule: schedule["slug"])  # the server has no order for those made at once
+        one["schedules"].sort(key=lambda schedule: schedule["slug"])  # those created together have no defined order
     return {f"{flows[one['flow_id']]}/{one['name']}": plain(one) for one in found}
 
 
-def test_the_server_has_what_prefects_own_command_makes(
-    prefect_environment: dict[str, str], client: SyncPrefectClient
-) -> None:
+def test_apply_matches_prefect_deploy(prefect_environment: dict[str, str], client: SyncPrefectClient) -> None:
     for one in client.request("POST", "/deployments/filter", json={}).json():
         client.request("DELETE", f"/deployments/{one['id']}")
     every = len(DEPLOYMENTS)
     assert run(prefect_environment, "deployments.apply", str(PROJECT)) == f"{every} of {every} changed"
-    ours = look(client)
+    ours = read_deployments(client)
     assert len(ours) == every
     run(prefect_environment, "prefect", "--no-prompt", "deploy", "--all")
-    assert look(client) == ours
+    assert read_deployments(client) == ours
     assert run(prefect_environment, "deployments.apply", str(PROJECT)) == f"0 of {every} changed"
 
-    # What a person changes on the server is set right again, one deployment alone; what he pauses stays paused.
+    # A manual change on the server is reverted, in that deployment only; a paused schedule stays paused.
     there = client.request("GET", f"/deployments/name/{NAME}").json()
     (schedule,) = there["schedules"]
     path = f"/deployments/{there['id']}"
     client.request("PATCH", f"{path}/schedules/{schedule['id']}", json={"active": False})
     assert run(prefect_environment, "deployments.apply", str(PROJECT)) == f"0 of {every} changed"
     client.request("PATCH", path, json={"parameters": there["parameters"] | {"dry_run": True}, "tags": []})
-    assert look(client) != ours
+    assert read_deployments(client) != ours
     assert run(prefect_environment, "deployments.apply", str(PROJECT)) == f"1 of {every} changed"
     ours[NAME]["schedules"][0]["active"] = False
-    assert look(client) == ours
+    assert read_deployments(client) == ours
     client.request("PATCH", f"{path}/schedules/{schedule['id']}", json={"active": True})

@@ -1,4 +1,4 @@
-"""Flow runs as forks of the resident process: as a worker starts them, and as they end, whoever dies."""
+"""Flow runs as forks of the fork server: how a worker starts them, and how they end when any process dies."""
 
 from __future__ import annotations
 
@@ -56,8 +56,8 @@ def launched(project: Path, *module: str) -> list[str | Path]:
 
 
 @dataclass
-class Servants:
-    """A worker and, for most tests, a resident process; with the log that the worker writes."""
+class Processes:
+    """A worker, its log and, for most tests, a fork server."""
 
     variables: dict[str, str]
     directory: Path
@@ -80,7 +80,7 @@ class Servants:
     def worker(self) -> Any:
         return self.start("worker", "prefect", "worker", "start", "--pool", "local", "--type", "process")
 
-    def resident(self, project: Path = PROJECT) -> Any:
+    def fork_server(self, project: Path = PROJECT) -> Any:
         home = self.variables["PREFECT_HOME"]
         return self.start(
             "resident", "deployments.resident", "--home", home, "--logs", str(self.directory), project=project
@@ -102,16 +102,16 @@ class Servants:
 
 
 @pytest.fixture
-def servants(
+def processes(
     applied: dict[str, str], resting: None, client: SyncPrefectClient, fresh_settings: Settings, tmp_path: Path
-) -> Servants:
+) -> Processes:
     variables = applied | environment(fresh_settings) | PRELOAD_VARIABLES
-    return Servants(variables, tmp_path, client)
+    return Processes(variables, tmp_path, client)
 
 
 @contextmanager
-def held_up(world: World) -> Iterator[None]:
-    """Let a run that works on market bars wait in PostgreSQL until the end of the body."""
+def blocked(world: World) -> Iterator[None]:
+    """Block any run on market bars with a table lock, for the duration of the `with` block."""
     with world.stores.hot.transaction("hold up", "bars") as connection, connection.cursor() as cursor:
         cursor.execute("LOCK TABLE hot.market_bars IN ACCESS EXCLUSIVE MODE")
         yield
@@ -121,61 +121,61 @@ def forks_of(process: Process) -> list[Process]:
     return [found for found in find_descendants(process.pid) if is_running(found)]
 
 
-def test_a_worker_and_its_runs(world: World, servants: Servants) -> None:
-    """One story, since each process in it takes seconds to start."""
+def test_runs_complete_cancel_and_crash_without_leaving_processes(world: World, processes: Processes) -> None:
+    """Several scenarios in one test, because each process takes seconds to start."""
     world.insert_day(days_ago(30))
-    with servants.worker() as worker:
-        starts_by_itself(servants)
-        with servants.resident() as resident:
-            assert servants.wait(servants.submit(), *ENDS) is StateType.COMPLETED
-            with held_up(world):
-                ends_when_cancelled(servants, resident)
+    with processes.worker() as worker:
+        starts_without_fork_server(processes)
+        with processes.fork_server() as fork_server:
+            assert processes.wait(processes.submit(), *ENDS) is StateType.COMPLETED
+            with blocked(world):
+                ends_when_cancelled(processes, fork_server)
                 for victim in ("run", "keeper", "worker"):
-                    leaves_nothing(servants, resident, worker, victim)
+                    leaves_nothing(processes, fork_server, worker, victim)
 
 
-def starts_by_itself(servants: Servants) -> None:
-    """Without a resident process runs begin as Prefect begins them, and the worker's log says so once."""
+def starts_without_fork_server(processes: Processes) -> None:
+    """Without a fork server, runs start as plain processes, and the worker's log has one warning."""
     for _ in range(2):
-        assert servants.wait(servants.submit(dry_run=True), *ENDS) is StateType.COMPLETED
-    assert servants.log.count(SLOW_START.split(",")[0]) == 1
+        assert processes.wait(processes.submit(dry_run=True), *ENDS) is StateType.COMPLETED
+    assert processes.log.count(SLOW_START.split(",")[0]) == 1
 
 
-def ends_when_cancelled(servants: Servants, resident: Process) -> None:
-    run = servants.submit()
-    servants.wait(run, StateType.RUNNING)
-    assert len(forks_of(resident)) == 2, "a keeper and its run"
-    servants.client.set_flow_run_state(run, Cancelling())
-    servants.wait(run, StateType.CANCELLED)
-    wait_until(lambda: not forks_of(resident), "the end of the cancelled run's process")
+def ends_when_cancelled(processes: Processes, fork_server: Process) -> None:
+    run = processes.submit()
+    processes.wait(run, StateType.RUNNING)
+    assert len(forks_of(fork_server)) == 2, "a keeper and its run"
+    processes.client.set_flow_run_state(run, Cancelling())
+    processes.wait(run, StateType.CANCELLED)
+    wait_until(lambda: not forks_of(fork_server), "the end of the cancelled run's process")
 
 
-def leaves_nothing(servants: Servants, resident: Process, worker: Process, victim: str) -> None:
-    """Whoever is killed: no process of the run goes on, and while its worker lives it is marked as Crashed."""
-    run = servants.submit()
-    servants.wait(run, StateType.RUNNING)
-    keeper, child = forks_of(resident)
+def leaves_nothing(processes: Processes, fork_server: Process, worker: Process, victim: str) -> None:
+    """Whichever process is killed, none of the run's processes survives, and a live worker marks it as Crashed."""
+    run = processes.submit()
+    processes.wait(run, StateType.RUNNING)
+    keeper, child = forks_of(fork_server)
     os.kill({"worker": worker, "run": child, "keeper": keeper}[victim].pid, signal.SIGKILL)
-    wait_until(lambda: not forks_of(resident), "the end of both processes")
+    wait_until(lambda: not forks_of(fork_server), "the end of both processes")
     if victim == "worker":  # marked by the missing heartbeat, or at the next `make up`
-        servants.client.set_flow_run_state(run, Crashed(), force=True)
-    servants.wait(run, StateType.CRASHED)
+        processes.client.set_flow_run_state(run, Crashed(), force=True)
+    processes.wait(run, StateType.CRASHED)
 
 
-def test_a_container_s_program_is_both(world: World, servants: Servants) -> None:
-    """It moves a unit, outlives its resident process, and leaves nothing when it is told to end."""
+def test_container_entry_point_supervises_worker_and_fork_server(world: World, processes: Processes) -> None:
+    """It moves a unit, restarts a killed fork server, and leaves no process behind after SIGTERM."""
     world.insert_day(days_ago(30))
-    with servants.start("worker", "deployments.worker", "--pool", "local") as program:
-        assert servants.wait(servants.submit(), *ENDS) is StateType.COMPLETED
-        first = resident_of(program)
+    with processes.start("worker", "deployments.worker", "--pool", "local") as program:
+        assert processes.wait(processes.submit(), *ENDS) is StateType.COMPLETED
+        first = fork_server_of(program)
         os.kill(first, signal.SIGKILL)
         wait_until(lambda: not psutil.pid_exists(first), "its end")
-        wait_until(lambda: answers(servants.variables["PREFECT_HOME"]), "another resident process")
-        assert servants.wait(servants.submit(dry_run=True), *ENDS) is StateType.COMPLETED
+        wait_until(lambda: answers(processes.variables["PREFECT_HOME"]), "another fork server")
+        assert processes.wait(processes.submit(dry_run=True), *ENDS) is StateType.COMPLETED
         family = find_descendants(program.pid)
         os.kill(program.pid, signal.SIGTERM)
         wait_until(lambda: not any(map(is_running, [program, *family])), "the end of all")
-    assert SLOW_START.split(",")[0] not in servants.log
+    assert SLOW_START.split(",")[0] not in processes.log
 
 
 def answers(home: str) -> bool:
@@ -183,89 +183,87 @@ def answers(home: str) -> bool:
         return connect(connection, home)
 
 
-def resident_of(program: Process) -> int:
-    """Name the process, 0 while there is none. Its forks come later in the tree, but may have lower pids."""
+def fork_server_of(program: Process) -> int:
+    """Return the fork server's pid, or 0. Its forks come later in the process tree, but may have lower pids."""
     commands = {one.pid: psutil.Process(one.pid).cmdline() for one in forks_of(program)}
     return next((pid for pid, words in commands.items() if "deployments.resident" in words), 0)
 
 
-def test_without_the_fork_server_runs_are_plain_processes(world: World, servants: Servants) -> None:
-    """A run completes without asking the fork server's socket, and a run ends with its worker."""
+def test_without_the_fork_server_runs_are_plain_processes(world: World, processes: Processes) -> None:
+    """A run completes without connecting to the fork server's socket, and a run dies with its worker."""
     world.insert_day(days_ago(30))
-    home = Path(servants.variables["PREFECT_HOME"])
-    servants.variables["TIERING_FORK_SERVER"] = "false"
-    with listen(home) as unasked, servants.start("worker", "deployments.worker", "--pool", "local") as program:
-        with held_up(world):
-            run = servants.submit()
-            servants.wait(run, StateType.RUNNING)
-            assert not resident_of(program)
+    home = Path(processes.variables["PREFECT_HOME"])
+    processes.variables["TIERING_FORK_SERVER"] = "false"
+    with listen(home) as unasked, processes.start("worker", "deployments.worker", "--pool", "local") as program:
+        with blocked(world):
+            run = processes.submit()
+            processes.wait(run, StateType.RUNNING)
+            assert not fork_server_of(program)
             assert not select.select([unasked], [], [], 0)[0]
-        assert servants.wait(run, *ENDS) is StateType.COMPLETED
+        assert processes.wait(run, *ENDS) is StateType.COMPLETED
         wait_until(lambda: len(forks_of(program)) == 1, "the end of the run's process")
-        with held_up(world):
-            run = servants.submit()
-            servants.wait(run, StateType.RUNNING)
+        with blocked(world):
+            run = processes.submit()
+            processes.wait(run, StateType.RUNNING)
             worker, plain = forks_of(program)
             os.kill(worker.pid, signal.SIGKILL)
             wait_until(lambda: not is_running(plain), "the run to end with its worker")
-        servants.client.set_flow_run_state(run, Crashed(), force=True)
+        processes.client.set_flow_run_state(run, Crashed(), force=True)
     (home / SOCKET).unlink()
-    assert SLOW_START.split(",")[0] not in servants.log
+    assert SLOW_START.split(",")[0] not in processes.log
 
 
 def test_without_the_fork_server_the_services_still_run(world: World, fresh_settings: Settings, tmp_path: Path) -> None:
-    """They are started again when they die, and end with the resident process."""
+    """They are restarted when they die, and exit with their supervisor."""
     variables = inherited_environment() | environment(fresh_settings) | {"TIERING_FORK_SERVER": "false"}
     arguments = launched(PROJECT, "deployments.resident", "heartbeat", "--home", str(tmp_path))
     log = tmp_path / "resident.log"
-    resident = spawn(Command("resident", arguments, log, variables, tmp_path))
+    fork_server = spawn(Command("resident", arguments, log, variables, tmp_path))
     try:
-        (first,) = wait_until(lambda: forks_of(resident), "the process of the services")
+        (first,) = wait_until(lambda: forks_of(fork_server), "the process of the services")
         os.kill(first.pid, signal.SIGKILL)
         wait_until(lambda: "heartbeat: beating into" in log.read_text(), "the heartbeat")
-        (second,) = forks_of(resident)
-        assert f"--services-of={resident.pid}" in psutil.Process(second.pid).cmdline()
+        (second,) = forks_of(fork_server)
+        assert f"--services-of={fork_server.pid}" in psutil.Process(second.pid).cmdline()
         assert not (tmp_path / SOCKET).exists()
-        os.kill(resident.pid, signal.SIGKILL)
-        wait_until(lambda: not is_running(second), "the services to end with the resident process")
+        os.kill(fork_server.pid, signal.SIGKILL)
+        wait_until(lambda: not is_running(second), "the services to exit with their supervisor")
     finally:
-        stop(resident, signal.SIGTERM, 15.0)
+        stop(fork_server, signal.SIGTERM, 15.0)
 
 
-def test_a_fork_server_setting_that_is_no_boolean_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_non_boolean_fork_server_setting_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("TIERING_FORK_SERVER", "flase")
     with pytest.raises(SystemExit, match="TIERING_FORK_SERVER='flase'.*true or false"):
         has_fork_server()
 
 
-def test_changed_code_is_run_and_broken_code_is_told(
-    applied: dict[str, str], world: World, servants: Servants, tmp_path: Path
+def test_changed_code_is_reloaded_and_broken_code_is_reported(
+    applied: dict[str, str], world: World, processes: Processes, tmp_path: Path
 ) -> None:
-    """The process begins anew where its code changed, without losing the question; what it cannot import it leaves."""
+    """After a code change the fork server restarts without losing the request; a run reports an import error."""
     project = tmp_path / "project"
-    for room in ("tiering", "tasks", "flows", "deployments"):
-        shutil.copytree(PROJECT / room, project / room)  # with what is compiled: it would be compiled again
-    with servants.resident(project):
-        assert ask(servants, project) == 0
+    for package in ("tiering", "tasks", "flows", "deployments"):
+        shutil.copytree(PROJECT / package, project / package)  # including the caches, to avoid recompiling
+    with processes.fork_server(project):
+        assert run_dry(processes, project) == 0
         flow = project / "flows" / "lifecycle.py"
         flow.write_text(flow.read_text() + "\nraise ImportError\n")
-        assert ask(servants, project) == 1
+        assert run_dry(processes, project) == 1
 
 
-def ask(servants: Servants, project: Path) -> int:
+def run_dry(processes: Processes, project: Path) -> int:
     """Run a dry run as the worker would start it; return the exit code of the pool's command."""
-    run = servants.submit(dry_run=True)
-    variables = servants.variables | {"PREFECT__FLOW_RUN_ID": str(run)}
+    run = processes.submit(dry_run=True)
+    variables = processes.variables | {"PREFECT__FLOW_RUN_ID": str(run)}
     command = Command(
-        "run", launched(project, "deployments.engine"), servants.directory / "run.log", variables, project
+        "run", launched(project, "deployments.engine"), processes.directory / "run.log", variables, project
     )
     process = spawn(command)
     return os.waitstatus_to_exitcode(os.waitpid(process.pid, 0)[1])
 
 
-def test_of_late_runs_only_the_newest_is_carried_out(
-    applied: dict[str, str], client: SyncPrefectClient, stack: Stack
-) -> None:
+def test_only_the_newest_late_run_executes(applied: dict[str, str], client: SyncPrefectClient, stack: Stack) -> None:
     deployment = client.request("GET", "/deployments/name/hot-to-warm/social-data").json()["id"]
     body = {"flow_runs": {"deployment_id": {"any_": [deployment]}, "state": {"type": {"any_": ["SCHEDULED"]}}}}
 

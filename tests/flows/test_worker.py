@@ -1,4 +1,4 @@
-"""The deployments as operators meet them: applied to a server, run by a worker, watched from the command line."""
+"""The deployments as operators use them: applied to a server, run by a worker, watched from the command line."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ def applied(prefect_environment: dict[str, str]) -> dict[str, str]:
 
 @pytest.fixture
 def resting(applied: dict[str, str], client: SyncPrefectClient) -> Iterator[None]:
-    """Let no schedule start a run: the worker of a test has other things to do."""
+    """Pause all schedules, so that scheduled runs do not occupy the test's worker."""
     found = [one["id"] for one in client.request("POST", "/deployments/filter", json={}).json() if one["schedules"]]
     for deployment in found:
         client.request("POST", f"/deployments/{deployment}/pause_deployment")
@@ -93,7 +93,7 @@ def test_each_deployment_gets_scheduled_runs(applied: dict[str, str], client: Sy
     missing = {deployment["id"] for deployment in found if deployment["schedules"]}
 
     def scheduled() -> bool:
-        # Asked for each: runs of all, also of other tests, are more than the server returns at once.
+        # One query per deployment: all runs together, with those of other tests, exceed the server's page size.
         missing.difference_update([one for one in missing if count_runs(client, one, StateType.SCHEDULED)])
         return not missing
 
@@ -107,7 +107,7 @@ def count_runs(client: SyncPrefectClient, deployment: str, state: StateType) -> 
     return int(client.request("POST", "/flow_runs/count", json=body).json())
 
 
-def test_a_run_by_hand_tells_by_its_exit_code(
+def test_manual_run_reports_its_result_by_exit_code(
     world: World, watch: Callable[..., subprocess.CompletedProcess[str]], client: SyncPrefectClient
 ) -> None:
     for days in (30, 800, 0):
@@ -138,7 +138,7 @@ def runs_named(client: SyncPrefectClient, name: str) -> list[FlowRun]:
 
 @contextmanager
 def automated(client: SyncPrefectClient, name: str, seconds: int) -> Iterator[None]:
-    """Let an automation of ours react sooner than it does for people."""
+    """Shorten the time window of one of our automations."""
     document = yaml.safe_load((PROJECT / "deployments" / "automations.yaml").read_text())
     (entry,) = (one for one in document["automations"] if one["name"] == name)
     entry["name"] += f"-{uuid4()}"
@@ -152,7 +152,7 @@ def automated(client: SyncPrefectClient, name: str, seconds: int) -> Iterator[No
 
 
 def wait_for_state(client: SyncPrefectClient, run: Any, wanted: StateType, begin: Callable[[Any], object]) -> None:
-    """Begin what the automation reacts to, and again from time to time: the server may not have heard of it before."""
+    """Trigger an automation repeatedly until the run has the wanted state: the server may not have loaded it yet."""
     began_at = 0.0
 
     def is_so() -> bool:
@@ -178,8 +178,8 @@ def test_a_run_without_heartbeat_is_crashed_and_a_finished_one_is_not(client: Sy
         assert state_type(client, done) is StateType.COMPLETED
 
 
-def test_a_run_that_died_as_it_began_is_scheduled_anew_or_crashed(resting: None, client: SyncPrefectClient) -> None:
-    """By when its worker died; one that goes on as it should is left alone."""
+def test_run_that_dies_at_startup_is_rescheduled_or_crashed(resting: None, client: SyncPrefectClient) -> None:
+    """The outcome depends on when its worker died; a healthy run is not affected."""
     deployment = client.read_deployment_by_name("hot-to-warm/market-data")
     lost, well, *silent = (client.create_flow_run_from_deployment(deployment.id).id for _ in range(4))
 
@@ -197,7 +197,7 @@ def test_a_run_that_died_as_it_began_is_scheduled_anew_or_crashed(resting: None,
         {"prefect.resource.id": f"prefect.deployment.{deployment.id}", "prefect.resource.role": "deployment"},
     ]
     with automated(client, "crash-runs-that-never-beat", 10), beating(well, of):
-        for run in silent:  # with the second one the server surely knows of the automation
+        for run in silent:  # by the second one, the server has certainly loaded the automation
             set_state(Running)(well)
             wait_for_state(client, run, StateType.CRASHED, set_state(Running))
         assert state_type(client, well) is StateType.RUNNING
@@ -211,14 +211,14 @@ def beat(run: Any, related: list[dict[str, str]] | None = None) -> None:
 
 @contextmanager
 def beating(run: Any, related: list[dict[str, str]]) -> Iterator[None]:
-    """Let a run beat as a living one does, again and again: one beat alone may reach the server before the start."""
+    """Send heartbeats for a run repeatedly: a single one could reach the server before the run's start."""
     ended = threading.Event()
 
     def go_on() -> None:
         while not ended.wait(1):
             beat(run, related)
 
-    heart = threading.Thread(target=copy_context().run, args=[go_on])  # which server it is stands there
+    heart = threading.Thread(target=copy_context().run, args=[go_on])  # the context has the server's settings
     heart.start()
     try:
         yield

@@ -1,4 +1,4 @@
-"""Programs that judge files for containers, without Docker or a cluster. Tests of one that is missing are skipped."""
+"""Linters for the container files that need neither Docker nor a cluster. Tests of a missing linter are skipped."""
 
 from __future__ import annotations
 
@@ -18,11 +18,11 @@ PACKAGES = {
     "kubernetes-validate": "kubernetes-validate",
     "promtool": "Debian's prometheus",
 }
-"""Program → the package that brings it; all but the last are in the extra `test`."""
+"""The package that provides each program; all but the last are in the extra `test`."""
 
 
 def run(program: str, *arguments: str | Path) -> subprocess.CompletedProcess[str]:
-    """Run a checker beside this Python, or on PATH."""
+    """Run a linter from this Python environment or from PATH."""
     places = [str(Path(sys.executable).parent), os.environ.get("PATH", os.defpath)]
     found = shutil.which(program, path=os.pathsep.join(places))
     if found is None:

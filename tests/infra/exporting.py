@@ -1,6 +1,6 @@
-"""Let Prefect's own worker make the Job of a flow run: `exporting.py < pool.json`, where `prefect-kubernetes` is.
+"""Have Prefect's Kubernetes worker build the Job of a flow run: `exporting.py < pool.json`. Needs prefect-kubernetes.
 
-Prints what it sends to a cluster. That one is played by a small server, which takes the Job and answers with it.
+Prints what the worker sends to the cluster, which is simulated by a small server that echoes the Job.
 """
 
 from __future__ import annotations
@@ -50,7 +50,7 @@ def describe_access(port: int) -> KubernetesClusterConfig:
 async def export(pool: dict[str, Any], job_variables: dict[str, Any], port: int) -> None:
     flow = Flow(id=uuid4(), name="warm-to-cold")
     run = FlowRun(id=uuid4(), name="dapper-heron", flow_id=flow.id)
-    client = PrefectClient("http://127.0.0.1:9/api")  # nothing is asked of it
+    client = PrefectClient("http://127.0.0.1:9/api")  # receives no request
     job = await KubernetesWorkerJobConfiguration.from_template_and_values(pool, job_variables, client=client)
     job.prepare_for_flow_run(run, flow=flow)
     job.cluster_config = describe_access(port)

@@ -1,10 +1,10 @@
-"""The first steps in containers, as docs/guides/deployment.md has them for stores and a Prefect server of one's own.
+"""The container steps of docs/guides/deployment.md, with external stores and an external Prefect server.
 
-`make image` builds the image from infra/Dockerfile and runs it by infra/compose.yaml: as uid 10001, without any rights,
-on a read-only root. Needs root, and no Docker: Debian's packages `podman runc catatonit debootstrap`, and PyPI's
-`podman-compose`. Where the image that the Dockerfile begins with is not at hand, one is made of Debian's packages; that
-has another Python 3.11, and proves nothing about the one that a registry has.
-Not among the tests that `make test` collects: it takes many minutes.
+`make image` builds the image from infra/Dockerfile and runs it with infra/compose.yaml: as uid 10001, without
+capabilities, on a read-only root. It needs root but not Docker: Debian's packages `podman runc catatonit debootstrap`,
+and PyPI's `podman-compose`. If the Dockerfile's base image is unavailable, one is built from Debian's packages; it has
+a different Python 3.11, so the published base image is then not tested.
+`make test` does not collect this file, because it takes many minutes.
 """
 
 from __future__ import annotations
@@ -42,11 +42,11 @@ PROGRAMS = ("podman", "runc", "catatonit", "debootstrap", "podman-compose")
 BASE = "localhost/python-of-debian"
 OF_DEBIAN = "python3,python3-venv,python-is-python3,ca-certificates,netbase,tzdata"
 NAME = "tiering-first-run"
-"""Of the project and the image's version: what runs here already is left alone."""
+"""The Compose project and the image tag, chosen so that existing containers are not affected."""
 KILLS = 100
 RUN, WORKER, CONTAINER = "run", "worker", "container"
 OF_WORKER = 5
-"""Processes that are always there: the program that keeps the others, the resident one, and the worker's three."""
+"""The permanent processes: the supervisor, the fork server, and the worker's three."""
 
 PIP_CONFIGURATION = Path("/etc/pip.conf")
 AUTHORITIES = Path("/etc/ssl/certs/ca-certificates.crt")
@@ -61,7 +61,7 @@ pytestmark = [
 
 @pytest.fixture(scope="module")
 def place() -> Iterator[Path]:
-    """A directory for servers and settings; not pytest's own, which PostgreSQL's user cannot enter."""
+    """A directory for servers and settings. PostgreSQL's user cannot enter pytest's temporary directory."""
     directory = Path(tempfile.mkdtemp(prefix="tiering-containers-"))
     yield directory
     shutil.rmtree(directory, ignore_errors=True)
@@ -69,7 +69,7 @@ def place() -> Iterator[Path]:
 
 @pytest.fixture(scope="module")
 def variables(place: Path) -> dict[str, str]:
-    """What Podman has to know where neither systemd runs nor limits may be raised."""
+    """Podman's settings for a machine without systemd on which resource limits cannot be raised."""
     configuration = place / "containers.conf"
     configuration.write_text(
         '[containers]\ndefault_ulimits = ["nofile=4096:4096", "nproc=4096:4096"]\nlog_driver = "k8s-file"\n'
@@ -80,13 +80,13 @@ def variables(place: Path) -> dict[str, str]:
 
 
 def run(command: str, variables: dict[str, str]) -> str:
-    """Run a line as a person would type it, beside the project's files."""
+    """Run a shell command in the project's directory."""
     print(f"$ {command}", flush=True)
     return answer_of(command, variables)
 
 
 def answer_of(command: str, variables: dict[str, str]) -> str:
-    """Run a line, which has to succeed; return what it printed."""
+    """Run a shell command that must succeed; return its output."""
     done = subprocess.run(["bash", "-c", command], cwd=PROJECT, env=variables, capture_output=True, text=True)
     assert done.returncode == 0, f"{command}\n{done.stdout}\n{done.stderr}"
     return done.stdout
@@ -94,7 +94,7 @@ def answer_of(command: str, variables: dict[str, str]) -> str:
 
 @pytest.fixture(scope="module")
 def base(place: Path, variables: dict[str, str]) -> str:
-    """Name the image that ours begins with: the Dockerfile's own if it is at hand, else one of Debian's packages."""
+    """Return the base image: the Dockerfile's own if it is available, else one built from Debian's packages."""
     named = re.search(r"^ARG PYTHON=(\S+)", (INFRA / "Dockerfile").read_text(), re.MULTILINE)
     assert named
     for image in (f"docker.io/library/{named[1]}", BASE):
@@ -109,12 +109,12 @@ def base(place: Path, variables: dict[str, str]) -> str:
 
 @dataclass(frozen=True)
 class Running:
-    """Worker and services in containers, beside servers that run here.
+    """The worker and the services in containers, with servers that run on the host.
 
     Attributes:
-        compose: the command that the page calls so.
-        api: of the Prefect server.
-        settings: that lead to the stores.
+        compose: the command that the guide calls `compose`.
+        api: the Prefect server's API.
+        settings: the settings for the stores.
     """
 
     compose: str
@@ -124,8 +124,8 @@ class Running:
 
 @pytest.fixture(scope="module")
 def running(place: Path, variables: dict[str, str], base: str) -> Iterator[Running]:
-    """Build the image, start servers for it, then install and start what the page says for stores of one's own."""
-    # A mirror of PyPI that only this machine's configuration names is wanted inside too.
+    """Build the image, start the servers, and follow the guide's steps for external stores."""
+    # A PyPI mirror that is configured on the host is needed in the build too.
     mounts = [file for file in (AUTHORITIES, PIP_CONFIGURATION) if file.exists()]
     options = " ".join(f"--volume {file}:{file}:ro" for file in mounts)
     options += f" --build-arg PYTHON={base} -f infra/Dockerfile -t tiering:{NAME}"
@@ -148,7 +148,7 @@ def running(place: Path, variables: dict[str, str], base: str) -> Iterator[Runni
 
 
 def test_a_unit_moves_inside_the_image(running: Running, variables: dict[str, str]) -> None:
-    """The page's own commands. The root cannot be written, and nothing is compiled."""
+    """Runs the guide's own commands, on a read-only root and without compiling anything."""
     inside = f"{running.compose} exec -T"
     first = [re.sub(r"\s{3,}#.*", "", line) for line in re.findall(r"^compose exec .+", PAGE, re.MULTILINE)]
     assert len(first) == 3
@@ -156,24 +156,24 @@ def test_a_unit_moves_inside_the_image(running: Running, variables: dict[str, st
     assert "Completed" in told[1]
     assert "warm" in told[2]
     look = "id -u; touch /app/new 2>/dev/null || touch /opt/tiering/new 2>/dev/null || echo closed"
-    # What is compiled anew is kept where the user can write.
+    # Anything that had to be compiled would be cached in the user's writable directory.
     look += "; find /tmp -name '*.nb[ic]'"
     assert run(f"{inside} worker sh -c {shlex.quote(look)}", variables).split() == ["10001", "closed"]
 
 
 class ContainerKilling(Killing):
-    """A worker in a container. A process of a run is killed, or one of the worker's own, or all at once."""
+    """Kills processes of a containerized worker: one of a run, one of the worker, or all at once."""
 
     weights: ClassVar = {RUN: 17, WORKER: 2, CONTAINER: 1}
     at_once = len(DEPLOYMENTS)
-    """All: one that lost its worker before it began waits until it is scheduled anew."""
+    """All of them, because a run that loses its worker before it starts must wait to be rescheduled."""
 
     def __init__(self, running: Running, variables: dict[str, str], seed: int) -> None:
         super().__init__(seed)
         self.api, self.variables = running.api, variables
 
     def first_process(self) -> int:
-        """Return the pid, here outside, of the container's first process; 0 while it is not running."""
+        """Return the host pid of the container's PID 1; 0 while it is not running."""
         look = f"podman inspect --format '{{{{.State.Pid}}}}' {NAME}_worker_1"
         return int(answer_of(look, self.variables))
 
@@ -187,12 +187,12 @@ class ContainerKilling(Killing):
         return self.random.choice(found).pid if found else None
 
     def restart(self, victim: str) -> None:
-        """The engine does it, as the compose file asks for."""
+        """The container engine restarts it, by the compose file's restart policy."""
         wait_until(self.first_process, "the container to run again")
 
 
 def hurry(api: Api) -> None:
-    """Let a run that lost its worker before it began be scheduled anew after half a minute, not after five."""
+    """Reschedule a run that lost its worker before it started after 30 seconds instead of five minutes."""
     (found,) = (one for one in api.post("/automations/filter") if one["name"] == "start-abandoned-runs-again")
     found["trigger"]["within"] = 30
     kept = {name: found[name] for name in ("name", "description", "enabled", "trigger", "actions")}

@@ -28,7 +28,7 @@ STORES = {
 }
 OURS = sorted(name for name, service in SERVICES.items() if service["image"].startswith("tiering:"))
 OF_THE_IMAGE = {"policies", "scratch_dir", "journal_dir", "app_data_dir"}
-"""Settings that are paths: inside a container they are the image's."""
+"""Settings that are paths, which the image defines for its containers."""
 FAULTS = {
     "a misspelt key": ("depends_on:", "depend_on:"),
     "a value of another kind": ("init: true", "init: [1]"),
@@ -41,13 +41,13 @@ def check(file: Path) -> int:
 
 
 @pytest.mark.slow
-def test_the_checker_finds_nothing() -> None:
+def test_linter_passes() -> None:
     assert check(COMPOSE) == 0
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("fault", FAULTS)
-def test_the_checker_finds_a_planted_fault(fault: str, tmp_path: Path) -> None:
+def test_linter_finds_an_injected_fault(fault: str, tmp_path: Path) -> None:
     assert check(planted(COMPOSE, *FAULTS[fault], tmp_path)) != 0
 
 
@@ -71,7 +71,7 @@ def test_our_containers_get_every_setting_and_can_write_nowhere_else(name: str) 
     assert [volume for volume in service["volumes"] if not volume.endswith(":ro")] == ["/tmp"]
 
 
-def test_the_written_env_has_what_servers_and_programs_want(tmp_path: Path) -> None:
+def test_generated_env_has_all_required_variables(tmp_path: Path) -> None:
     file = tmp_path / ".env"
     command = [sys.executable, INFRA / "make_env.py", "--file", file]
     said = subprocess.run(command, capture_output=True, text=True, check=True).stdout
@@ -79,7 +79,7 @@ def test_the_written_env_has_what_servers_and_programs_want(tmp_path: Path) -> N
     lines = dict(line.split("=", 1) for line in file.read_text().splitlines())
     assert not [name for name, value in lines.items() if value in said]
     assert set(re.findall(r"\$\{(\w+):\?", COMPOSE.read_text())) <= lines.keys()
-    # No character that Compose, a shell or kubectl would read in another way.
+    # No character that Compose, a shell and kubectl would parse differently.
     assert all(re.fullmatch(r"[\w@%+=:,./?-]+", value) for value in lines.values())
     settings = load_settings(file)
     assert settings.is_one_database

@@ -1,4 +1,4 @@
-"""The recipe of the image: its checker, what it may take along, and what it installs."""
+"""The Dockerfile: its lint result, its build context, and what it installs."""
 
 from __future__ import annotations
 
@@ -20,17 +20,17 @@ FAULTS = {
 }
 
 
-def test_the_checker_finds_nothing() -> None:
+def test_linter_passes() -> None:
     done = run("hadolint", INFRA / "Dockerfile")
     assert done.returncode == 0, done.stdout + done.stderr
 
 
 @pytest.mark.parametrize("fault", FAULTS)
-def test_the_checker_finds_a_planted_fault(fault: str, tmp_path: Path) -> None:
+def test_linter_finds_an_injected_fault(fault: str, tmp_path: Path) -> None:
     assert run("hadolint", planted(INFRA / "Dockerfile", *FAULTS[fault], tmp_path)).returncode != 0
 
 
-def test_only_what_is_named_comes_along() -> None:
+def test_build_context_is_an_allowlist() -> None:
     """A secret or data beside the code must not get into the image, whatever its name."""
     lines = [line for line in (ROOT / ".dockerignore").read_text().splitlines() if not line.startswith("#")]
     assert lines[0] == "*"
@@ -42,7 +42,7 @@ def test_only_what_is_named_comes_along() -> None:
     assert all(any(path == one or path.startswith(f"{one}/") for one in taken) for path in wanted)
 
 
-def test_the_requirements_are_the_project_s() -> None:
+def test_requirements_match_the_project() -> None:
     command = [sys.executable, INFRA / "requirements.py", "embedded"]
     done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=True)
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]

@@ -1,4 +1,4 @@
-"""The manifests: kustomize builds them, their schemas allow them, and their pods keep the namespace's rules."""
+"""The manifests build with kustomize, match their schemas, and satisfy the namespace's pod security level."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from tests.infra.checkers import INFRA, planted, run
 ROOT = INFRA.parent
 MANIFESTS = INFRA / "kubernetes"
 OPERATORS = {"Cluster", "Database", "MongoDBCommunity"}
-"""Kinds of operators, whose schemas no checker has."""
+"""The operators' custom resources, for which no linter has schemas."""
 COMPONENTS = ("prefect", "monitoring", "exports", "regions", "operators")
 FAULTS = {
     "kustomization.yaml": ("resources: [base]", "resources: [bass]"),
@@ -54,7 +54,7 @@ FAULTS = {
 
 
 def copied(directory: Path) -> Path:
-    """Copy what kustomize reads, with each component taken by the one line that names them."""
+    """Copy the manifests, and enable all components in the copy."""
     for folder in ("kubernetes", "prometheus", "grafana"):
         shutil.copytree(INFRA / folder, directory / folder)
     copy = directory / "kubernetes"
@@ -63,7 +63,7 @@ def copied(directory: Path) -> Path:
 
 
 def check(folder: Path, directory: Path) -> tuple[bool, str]:
-    """Build a folder and hold it against the schemas; return whether all is well, and what was said."""
+    """Build a folder and validate it against the schemas; return whether it passed, and the output."""
     built = run("kubectl", "kustomize", folder)
     if built.returncode:
         return False, built.stderr
@@ -75,21 +75,21 @@ def check(folder: Path, directory: Path) -> tuple[bool, str]:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("folder", [".", "base", "stores"])
-def test_the_checkers_find_nothing(folder: str, tmp_path: Path) -> None:
+def test_linters_pass(folder: str, tmp_path: Path) -> None:
     is_well, said = check(MANIFESTS / folder, tmp_path)
     assert is_well, said
     assert set(re.findall(r"schema for kind (\w+)", said)) == (OPERATORS if folder == "stores" else set())
 
 
 @pytest.mark.slow
-def test_the_checkers_find_nothing_in_the_components(tmp_path: Path) -> None:
+def test_linters_pass_on_the_components(tmp_path: Path) -> None:
     is_well, said = check(copied(tmp_path), tmp_path)
     assert is_well, said
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", FAULTS)
-def test_the_checkers_find_a_planted_fault(name: str, tmp_path: Path) -> None:
+def test_linters_find_an_injected_fault(name: str, tmp_path: Path) -> None:
     copy = copied(tmp_path)
     planted(copy / name, *FAULTS[name], (copy / name).parent)
     assert not check(copy / "stores" if name.startswith("stores") else copy, tmp_path)[0]
@@ -109,12 +109,12 @@ def built(tmp_path: Path) -> list[dict[str, Any]]:
 
 
 def hold_to_rules(pod: dict[str, Any]) -> None:
-    """Want what the level `restricted` asks for, and a root that cannot be written."""
+    """Check the pod security level `restricted`, and that the root file system is read-only."""
     assert pod["securityContext"]["runAsNonRoot"]
     assert pod["securityContext"]["seccompProfile"] == {"type": "RuntimeDefault"}
     for container in pod["containers"]:
         rules = container["securityContext"]
-        assert rules.get("runAsUser") or pod["securityContext"]["runAsUser"]  # an image's name proves nothing
+        assert rules.get("runAsUser") or pod["securityContext"]["runAsUser"]  # the image's default is not enough
         assert rules["capabilities"] == {"drop": ["ALL"]}
         assert rules["readOnlyRootFilesystem"]
         assert not rules["allowPrivilegeEscalation"]
@@ -133,7 +133,7 @@ def test_every_pod_is_allowed_in_a_restricted_namespace(built: list[dict[str, An
 
 @pytest.fixture(scope="module")
 def packages(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """Install the extra `kubernetes` beside this environment: in it, every Prefect process would import it."""
+    """Install the extra `kubernetes` outside this environment, where every Prefect process would import it."""
     pytest.importorskip("uv")
     place = tmp_path_factory.mktemp("packages")
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
@@ -144,10 +144,8 @@ def packages(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 @pytest.mark.slow
-def test_a_long_export_becomes_a_job_that_a_cluster_takes(
-    built: list[dict[str, Any]], packages: Path, tmp_path: Path
-) -> None:
-    """Prefect's own worker makes it, with the environment that the worker's pod gives it."""
+def test_long_export_becomes_a_valid_job(built: list[dict[str, Any]], packages: Path, tmp_path: Path) -> None:
+    """Prefect's own worker builds the Job, in the environment of the worker's pod."""
     (template,) = (one for one in built if one["kind"] == "PodTemplate")
     (worker,) = (one for one in built if one["kind"] == "Deployment" and one["metadata"]["name"] == "exports")
     (container,) = worker["spec"]["template"]["spec"]["containers"]
@@ -171,7 +169,7 @@ def test_a_long_export_becomes_a_job_that_a_cluster_takes(
     assert place == "/apis/batch/v1/namespaces/tiering/jobs"
     pod = job["spec"]["template"]["spec"]
     assert [pod.pop(name) for name in ("parallelism", "completions")] == [1, 1]  # see `describe_pool`
-    job["metadata"]["name"] = job["metadata"].pop("generateName") + "x1"  # the cluster draws it
+    job["metadata"]["name"] = job["metadata"].pop("generateName") + "x1"  # the cluster would generate it
     (tmp_path / "job.yaml").write_text(yaml.safe_dump(job))
     checked = run("kubernetes-validate", "--strict", tmp_path / "job.yaml")
     assert checked.returncode == 0, checked.stdout + checked.stderr
@@ -183,8 +181,8 @@ def test_a_long_export_becomes_a_job_that_a_cluster_takes(
 
 
 @pytest.mark.slow
-def test_what_manifests_name_is_there(built: list[dict[str, Any]]) -> None:
-    """Keys of files and ports by name: no schema knows them, and a pod would wait for them for ever."""
+def test_references_in_manifests_resolve(built: list[dict[str, Any]]) -> None:
+    """No schema checks references to file keys and named ports, and a pod would wait for them forever."""
     files = {one["metadata"]["name"]: one["data"].keys() for one in built if one["kind"] == "ConfigMap"}
     pods = [one["spec"]["template"] for one in built if one["kind"] == "Deployment"]
     mounted = [volume["configMap"] for pod in pods for volume in pod["spec"]["volumes"] if "configMap" in volume]
@@ -211,11 +209,11 @@ def test_what_manifests_name_is_there(built: list[dict[str, Any]]) -> None:
     assert wanted <= ports
 
 
-def test_no_secret_stands_in_a_manifest() -> None:
+def test_manifests_contain_no_secret() -> None:
     assert not [one["metadata"]["name"] for one in documents("base", *COMPONENTS, "stores") if one["kind"] == "Secret"]
 
 
-def test_the_written_env_names_the_services_and_the_secrets_that_pods_want(tmp_path: Path) -> None:
+def test_generated_env_has_the_services_and_secrets_that_pods_need(tmp_path: Path) -> None:
     file = tmp_path / ".env"
     subprocess.run([sys.executable, INFRA / "make_env.py", "--kubernetes", "--file", file], check=True)
     text = file.read_text()

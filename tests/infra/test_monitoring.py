@@ -1,4 +1,4 @@
-"""Prometheus asks our monitor, and Grafana finds Prometheus and our dashboard: with Compose, and in a cluster."""
+"""Prometheus scrapes the monitor, and Grafana finds Prometheus and the dashboard, in Compose and in Kubernetes."""
 
 from __future__ import annotations
 
@@ -33,25 +33,25 @@ def check(file: Path) -> tuple[bool, str]:
 
 
 def copied(directory: Path) -> None:
-    """Put beside a copy what the file names."""
+    """Copy the files that the configuration refers to."""
     (directory / "alerts.yaml").write_text((INFRA / "prometheus" / "alerts.yaml").read_text())
 
 
 @pytest.mark.slow
-def test_the_checker_finds_nothing() -> None:
+def test_linter_passes() -> None:
     is_well, said = check(PROMETHEUS)
     assert is_well, said
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("fault", FAULTS)
-def test_the_checker_finds_a_planted_fault(fault: str, tmp_path: Path) -> None:
+def test_linter_finds_an_injected_fault(fault: str, tmp_path: Path) -> None:
     copied(tmp_path)
     assert not check(planted(PROMETHEUS, *FAULTS[fault], tmp_path))[0]
 
 
 @pytest.mark.slow
-def test_a_planted_fault_in_the_rules_is_found(tmp_path: Path) -> None:
+def test_linter_finds_an_injected_fault_in_the_rules(tmp_path: Path) -> None:
     assert run("promtool", "check", "rules", RULES).returncode == 0
     assert run("promtool", "check", "rules", planted(RULES, "expr: ", "expr: sum(", tmp_path)).returncode
 
@@ -64,7 +64,7 @@ def leaves(value: Any, path: str = "") -> set[str]:
 
 
 def unknown_to_grafana(file: Path) -> set[str]:
-    """Read a dashboard into Grafana's own types and write it again; name what that drops."""
+    """Round-trip a dashboard through Grafana's own types; return the keys that are dropped."""
     register_default_plugins()
     document = json.loads(file.read_text())
     return leaves(document) - leaves(json.loads(JSONEncoder().encode(Dashboard.from_json(document))))
@@ -93,7 +93,7 @@ def only(file: Path, key: str) -> dict[str, Any]:
     return dict(found)
 
 
-def test_each_finds_the_next() -> None:
+def test_grafana_prometheus_and_monitor_are_connected() -> None:
     ((place,),) = (one["files"] for one in only(PROMETHEUS, "scrape_configs")["file_sd_configs"])
     (asked,) = yaml.safe_load((PROMETHEUS.parent / place).read_text())
     assert asked["targets"] == [Settings.model_fields["monitor_listen"].default]
@@ -104,8 +104,8 @@ def test_each_finds_the_next() -> None:
     assert f"./grafana/tiering.json:{folder}/tiering.json:ro" in SERVICES["grafana"]["volumes"]
 
 
-def test_a_cluster_has_the_same() -> None:
-    """Versions, start and places of the files are those of the compose file."""
+def test_kubernetes_monitoring_matches_compose() -> None:
+    """Versions, arguments and file paths equal those in the compose file."""
     (servers,) = (one for one in documents("monitoring") if "replicas" in one.get("spec", {}))
     containers = servers["spec"]["template"]["spec"]["containers"]
     assert {container["name"] for container in containers} == {"prometheus", "grafana"}

@@ -1,7 +1,7 @@
 """Run the steps of docs/getting-started/installed.md, verbatim, with the installed package: `make installed`.
 
 A wheel is built and installed into a new environment; the page's commands then run in an empty directory beside a
-package `flows` that is not ours. Not among the tests that `make test` collects: it brings a whole platform up.
+foreign package `flows`. `make test` does not collect this file, because it starts a whole platform.
 """
 
 from __future__ import annotations
@@ -23,14 +23,14 @@ PAGE = PROJECT / "docs/getting-started/installed.md"
 
 
 def steps() -> list[str]:
-    """Read the page's commands, without their remarks."""
+    """Read the page's commands, without their comments."""
     block = PAGE.read_text(encoding="utf-8").split("```sh\n")[1].split("```")[0]
     return [re.sub(r"\s{3,}#.*", "", line) for line in block.splitlines()]
 
 
 @pytest.fixture
 def place() -> Iterator[Path]:
-    """An empty directory but for a package of the user's; not pytest's own, which PostgreSQL's user cannot enter."""
+    """A directory with only a user's package. PostgreSQL's user cannot enter pytest's temporary directory."""
     directory = Path(tempfile.mkdtemp(prefix="tiering user's "))
     (directory / "flows").mkdir()
     (directory / "flows" / "__init__.py").write_text("raise RuntimeError('the package flows of the user')")
@@ -39,7 +39,7 @@ def place() -> Iterator[Path]:
 
 
 def run(command: str, place: Path) -> str:
-    """Run a line as a person would type it, in the environment that the first line made."""
+    """Run a shell command in the virtual environment that the first command created."""
     print(f"$ {command}", flush=True)
     variables = {name: value for name, value in os.environ.items() if not name.startswith(("TIERING_", "PREFECT_"))}
     variables |= {name: value for name, value in os.environ.items() if name.startswith("TIERING_SERVERS_")}
@@ -59,7 +59,7 @@ def test_the_first_steps_of_the_page(place: Path) -> None:
     written = re.search(r"file:///\S+\.whl", install)
     assert written, install
     run(make.replace("python3", shlex.quote(sys.executable), 1), place)
-    # uv does in seconds, from its cache, what takes pip minutes.
+    # From its cache, uv installs in seconds what takes pip minutes.
     uv = f"{shlex.quote(sys.executable)} -m uv pip install -q --python env/bin/python"
     run(install.replace("pip install", uv).replace(written[0], wheel.as_uri()), place)
     installed = {path for path in (place / "env").rglob("*") if "__pycache__" not in path.parts}

@@ -90,7 +90,7 @@ def test_cut_and_stalled_downloads_are_resumed(mirror, monkeypatch):
     assert set(mirror.offsets(mirror.postgres)) == {0, 12_000}
 
 
-def test_a_mirror_that_stays_silent(mirror, monkeypatch):
+def test_unresponsive_mirror_times_out(mirror, monkeypatch):
     monkeypatch.setenv("TIERING_SERVERS_TIMEOUT_SECONDS", "1")
     mirror.faults = {mirror.mongo: ["silence"] * 9}
     assert_refused(Unavailable, "sent nothing for 1 s", "again")
@@ -134,7 +134,7 @@ def test_an_incomplete_installation_is_completed_without_network(mirror, lost):
     assert mirror.requests == []
 
 
-def test_first_starts_at_once_download_once(mirror):
+def test_concurrent_first_starts_download_once(mirror):
     mirror.faults = {mirror.mongo: ["stall"]}
     waiting = threading.Semaphore(0)
     with subprocess.Popen([*COMMAND, "--json"], stdout=subprocess.PIPE) as first, ThreadPoolExecutor(2) as pool:
