@@ -166,7 +166,7 @@ def test_load_and_query_keep_digits(run: Run, tmp_path: Path) -> None:
     assert document(run("load", "again.csv", "--dataset", "market_bars", "--json"))["unchanged"] == 1
     file.write_text("symbol,timeframe,ts,close\nA,1d,2024-06-19,lots\n")
     done = run("load", str(file), *constants, "--json")
-    assert (done.returncode, document(done)["error"]["cause"][:23]) == (1, "1 bad rows: line 2: clo")
+    assert (done.returncode, document(done)["error"]["cause"][:22]) == (1, "1 bad row: line 2: clo")
 
 
 def test_a_quarantined_unit_exits_with_3_and_is_released(run: Run, tmp_path: Path) -> None:

@@ -47,13 +47,13 @@ def test_files_of_several_sources_at_once(run: Run, folder: Path) -> None:  # no
     other = folder / "own.csv"
     other.write_text("symbol,market,timeframe,ts,close,source\n600999,CN,1d,2024-01-02,1,akshare\n")
     done = run("load", str(polygon), str(other), "--set", "market=US", "--set", "timeframe=1d")
-    assert (done.returncode, "there twice: market" in done.stderr) == (1, True)
+    assert (done.returncode, "duplicate columns: market, timeframe" in done.stderr) == (1, True)
     done = run("load", *chinese[:1], str(other), *CN, "--ignore", "market", "--ignore", "timeframe")
     assert done.returncode == 2  # the first has no such column
     other.write_text(f"{other.read_text()}A,US,1d,2024-01-05,1,x\n")
     (folder / "new.csv").write_text("symbol,market,timeframe,ts,close,source\nNEW,US,1d,2024-01-05,1,x\n")
     done = run("load", str(folder / "new.csv"), str(other))
-    assert (done.returncode, "line 2: the hot tier has another row" in done.stderr) == (1, True)
+    assert (done.returncode, "line 2: conflicts with a row in the hot tier" in done.stderr) == (1, True)
     assert "1 of 2 files were loaded before this one" in done.stderr
     assert {row[1] for row in rows_of(run)} == {"600999", "ACME", "NEW"}
 
@@ -76,7 +76,7 @@ def test_ambiguous_input_is_rejected_naming_the_option(run: Run, tmp_path: Path)
     file.write_text("symbol,market,timeframe,ts,close,source\nA,US,1d,01/02/2024,1,x\n")
     done = run("load", str(file))
     assert done.returncode == 1
-    assert "01/02/2024 is 2024-02-01 (day/month/year) or 2024-01-02 (month/day/year)" in done.stderr
+    assert "01/02/2024 could be 2024-02-01 (day/month/year) or 2024-01-02 (month/day/year)" in done.stderr
     assert "--date-order dmy" in done.stderr
     assert run("load", str(file), "--date-order", "mdy").returncode == 0
     assert [row[2] for row in rows_of(run)] == ["2024-01-02T00:00:00Z"]
@@ -90,7 +90,7 @@ def test_dry_run_shows_the_column_mapping_and_writes_nothing(run: Run, folder: P
     (file,) = shown["files"]
     columns = {one["column"]: (one["from"], one["read_as"]) for one in file["columns"]}
     assert columns["ts"][0] == "日期"
-    assert columns["volume"] == ("成交量", "times 100, as its prices tell")
+    assert columns["volume"] == ("成交量", "multiplied by 100, inferred from the prices")
     assert columns["market"] == ("--set", "CN")
     assert file["first_rows"][0]["volume"] == "1234500"
     assert "振幅" in file["left_out"]

@@ -19,7 +19,7 @@ from tests.stores.objects.contract_objects import fetched
 from tests.stores.objects.test_classes import made, on_seaweed, write
 from tests.text.difficult import TEXTS, covers
 from tiering.ingest.files.api import load_file
-from tiering.ingest.files.plan.names import BLANKS
+from tiering.ingest.files.plan.names import SPACES
 from tiering.model import Transition
 from tiering.query.api import query
 from tiering.settings import Settings
@@ -38,7 +38,7 @@ def world(fresh_settings: Settings) -> Iterator[World]:
 
 @covers("tiering/ingest/files/feed.py:_as_csv", "tiering/stores/parquet/file.py:_write")
 def test_every_tier_returns_text_unchanged(world: World, tmp_path: Path) -> None:
-    texts = [text[:SYMBOL_MAX].strip(BLANKS) for text in TEXTS.values()]  # loading strips surrounding spaces
+    texts = [text[:SYMBOL_MAX].strip(SPACES) for text in TEXTS.values()]  # loading strips surrounding spaces
     old = days_ago(1500).isoformat()
     with (tmp_path / "bars.csv").open("w", encoding="utf-8", newline="") as file:
         file.write(HEADER)

@@ -18,8 +18,8 @@ from tests.ingest.files.understanding import TARGET, read
 from tiering import errors
 from tiering.ingest.files.api import prepare
 from tiering.ingest.files.formats import find_files
-from tiering.ingest.files.plan.columns import Wishes
-from tiering.ingest.files.plan.values import Spelling
+from tiering.ingest.files.plan.columns import ColumnOptions
+from tiering.ingest.files.plan.values import Notation
 
 HEADER = "symbol,market,timeframe,ts,close,source\n"
 ROW = "A,US,1d,2024-01-05,10.32,x\n"
@@ -42,7 +42,7 @@ def test_bytes_that_two_encodings_share_are_not_guessed(tmp_path: Path) -> None:
     for encoding in ("cp949", "cp1251", "cp1252"):
         name = {"cp949": "삼성전자", "cp1251": "Газпром", "cp1252": "Société"}[encoding]
         path.write_text(HEADER + ROW.replace("A,", f"{name},"), encoding=encoding)
-        with pytest.raises(errors.SchemaMismatch, match="neither UTF-8 nor surely GB18030.*--encoding"):
+        with pytest.raises(errors.SchemaMismatch, match="neither UTF-8 nor recognisably GB18030.*--encoding"):
             read(path)
 
 
@@ -62,8 +62,8 @@ def test_a_file_is_sent_as_it_is_only_where_postgresql_reads_it_alike(
 ) -> None:
     path = tmp_path / "bars.csv"
     path.write_text(content)
-    (ready,) = prepare(path, TARGET, Wishes({}), Spelling())
-    stream = ready.found.sheet.plain(ready.found.layout.skipped) if ready.judged.is_plain else None
+    (ready,) = prepare(path, TARGET, ColumnOptions({}), Notation())
+    stream = ready.reader.sheet.plain(ready.reader.layout.skipped) if ready.summary.is_plain else None
     assert (stream is not None) == is_sent
     if stream:
         with stream:
@@ -97,17 +97,17 @@ def test_nanoseconds_and_zones_of_parquet(tmp_path: Path) -> None:
 
 
 BROKEN = {
-    "zeros.csv": (b"\0" * 5000, "zeros alone"),
-    "picture.csv": (b"\x89PNG\r\n\x1a\n\0\0\0\rIHDR" + bytes(range(256)) * 9, "neither text nor"),
+    "zeros.csv": (b"\0" * 5000, "only zero bytes"),
+    "picture.csv": (b"\x89PNG\r\n\x1a\n\0\0\0\rIHDR" + bytes(range(256)) * 9, "unsupported binary format"),
     "page.csv": (b"<!DOCTYPE html><html><table>", "web page"),
-    "cut.csv.gz": (gzip.compress((HEADER + ROW * 900).encode(), mtime=0)[:-40], "ends too early"),
-    "cut.parquet": ((SAMPLES / "ACME.parquet").read_bytes()[:2000], "ends too early"),
-    "cut.xlsx": ((SAMPLES / "own.xlsx").read_bytes()[:2000], "ends too early"),
-    "cut.csv": ((HEADER + ROW + "A,US,1d").encode(), "line 3: 3 fields instead of 6"),
-    "cut.jsonl": (b'{"symbol": "A"}\n{"symbol": ', "line 2: no JSON"),
-    "half.json": (b'[{"symbol": "A"},\n', "line 2: the file ends too early"),
-    "deep.json": (b'{"a":' * 100_000, "lists in lists|no JSON"),
-    "wide.csv": (b"," * 2_000_000, "longer than a megabyte"),
+    "cut.csv.gz": (gzip.compress((HEADER + ROW * 900).encode(), mtime=0)[:-40], "is truncated"),
+    "cut.parquet": ((SAMPLES / "ACME.parquet").read_bytes()[:2000], "is truncated"),
+    "cut.xlsx": ((SAMPLES / "own.xlsx").read_bytes()[:2000], "is truncated"),
+    "cut.csv": ((HEADER + ROW + "A,US,1d").encode(), "line 3: expected 6 fields, found 3"),
+    "cut.jsonl": (b'{"symbol": "A"}\n{"symbol": ', "line 2: invalid JSON"),
+    "half.json": (b'[{"symbol": "A"},\n', "line 2: the file is truncated"),
+    "deep.json": (b'{"a":' * 100_000, "nested too deeply|invalid JSON"),
+    "wide.csv": (b"," * 2_000_000, "longer than 1 MB"),
     "columns.csv": (b"a" + b",a" * 5000 + b"\n", "5,001 columns"),
     "coming.crdownload": (HEADER.encode(), "still being downloaded"),
 }
@@ -128,7 +128,7 @@ def test_a_workbook_with_a_cell_far_away_is_refused_before_it_fills_the_memory(t
             text = own.read(part)
             cell = b'<row r="1048576"><c r="XFD1048576"><v>1</v></c></row></sheetData>'
             made.writestr(part.filename, text.replace(b"</sheetData>", cell))
-    with pytest.raises(errors.SchemaMismatch, match="room for 17,179,869,184 cells.*as CSV"):
+    with pytest.raises(errors.SchemaMismatch, match="spans 17,179,869,184 cells.*as CSV"):
         read(far)
 
 
@@ -172,5 +172,5 @@ def test_blank_rows_are_none_and_remarks_end_a_table(tmp_path: Path) -> None:
     )
     assert closes(path) == ["10.32", "10.32"]
     path.write_text(HEADER + ROW + "Source: somebody\n" + ROW)
-    with pytest.raises(errors.SchemaMismatch, match="line 3 is a remark, and rows follow in line 4"):
+    with pytest.raises(errors.SchemaMismatch, match="line 3 is a comment, but more rows follow from line 4"):
         read(path)

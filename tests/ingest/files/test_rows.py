@@ -16,8 +16,8 @@ from tests.lifecycle.world import World, days_ago, open_world
 from tests.older_postgres import older_postgres
 from tiering import errors
 from tiering.ingest.files.api import load, load_file, prepare, target_of
-from tiering.ingest.files.plan.columns import Wishes
-from tiering.ingest.files.plan.values import Spelling
+from tiering.ingest.files.plan.columns import ColumnOptions
+from tiering.ingest.files.plan.values import Notation
 from tiering.settings import Settings
 
 HEADER = "symbol,market,timeframe,ts,open,high,low,close,volume,amount,source\n"
@@ -53,15 +53,18 @@ def test_no_digit_is_rounded_away_on_postgresql_15(fresh_settings: Settings, tmp
     path = write(tmp_path, HEADER + GOOD.replace("0.12345678", "0.123456789"))
     with older_postgres(15) as url:
         older = fresh_settings.model_copy(update=dict.fromkeys(("hot_pg_url", "warm_pg_url"), SecretStr(url("bars"))))
-        with open_world(older) as world, pytest.raises(errors.TieringError, match="open would be rounded"):
+        with (
+            open_world(older) as world,
+            pytest.raises(errors.TieringError, match="open '0.123456789' would be rounded"),
+        ):
             load_file(world.stores, path, "market_bars")
 
 
 def test_partitions_are_told_of_while_they_are_made(world: World, tmp_path: Path) -> None:
     path, told = write(tmp_path, HEADER + GOOD.replace("06-19", "01-02") + GOOD.replace("06-19", "01-03")), []
-    ready = prepare(path, target_of(world.stores, "market_bars"), Wishes({}), Spelling())
+    ready = prepare(path, target_of(world.stores, "market_bars"), ColumnOptions({}), Notation())
     for _ in range(2):
-        load(world.stores, ready, say=told.append)
+        load(world.stores, ready, on_partition=told.append)
     assert told == ["partition 1 of 2", "partition 2 of 2"]
 
 
@@ -103,13 +106,14 @@ def test_parquet_decimals_floats_and_times_keep_their_values(world: World, tmp_p
     ("body", "cause"),
     [
         (GOOD + GOOD, "line 3: same key as line 2"),
-        (GOOD + GOOD.replace("0.12345678", "0.123456789"), "line 3: open would be rounded .*0.123456789"),
-        (GOOD.replace("9999999999999999.99", "lots"), "line 2: amount is no .*'lots'"),
-        (GOOD.replace("2024-06-19T00:00:00Z", "2024-13-19"), "line 2: ts is no timestamp"),
+        (GOOD + GOOD.replace("0.12345678", "0.123456789"), "line 3: open '0.123456789' would be rounded"),
+        (GOOD.replace("9999999999999999.99", "lots"), "line 2: amount 'lots' is not a valid numeric"),
+        (GOOD.replace("2024-06-19T00:00:00Z", "2024-13-19"), "line 2: ts '2024-13-19' is not a valid timestamp"),
+        (GOOD.replace("0.12345678", "12345678901"), "line 2: open '12345678901' is not a valid numeric"),
         (GOOD.replace("A,US", ",US"), "line 2: symbol is empty"),
-        (GOOD + "A,US\n", "line 3: 2 fields instead of 11"),
-        (GOOD.replace(",5,", ",5.5,"), "line 2: volume is no bigint"),
-        (GOOD.replace("0.12345678", "Infinity"), "line 2: open is no numeric"),
+        (GOOD + "A,US\n", "line 3: expected 11 fields, found 2"),
+        (GOOD.replace(",5,", ",5.5,"), "line 2: volume '5.5' is not a valid bigint"),
+        (GOOD.replace("0.12345678", "Infinity"), "line 2: open 'Infinity' is not a valid numeric"),
     ],
 )
 def test_bad_rows_are_named_and_nothing_is_loaded(world: World, tmp_path: Path, body: str, cause: str) -> None:
@@ -123,9 +127,9 @@ def test_bad_rows_are_named_and_nothing_is_loaded(world: World, tmp_path: Path, 
     ("text", "cause"),
     [
         ("", "the file is empty"),
-        ("symbol,price\nA,1\n", "unknown: price"),
-        ("symbol,market,timeframe,ts\n", "missing: source"),
-        ("symbol,SYMBOL,market,timeframe,ts,source\n", "unknown|twice"),
+        ("symbol,price\nA,1\n", "unknown column: price"),
+        ("symbol,market,timeframe,ts\n", "missing column: source"),
+        ("symbol,SYMBOL,market,timeframe,ts,source\n", "unknown|duplicate"),
     ],
 )
 def test_a_header_that_does_not_fit_is_refused(world: World, tmp_path: Path, text: str, cause: str) -> None:
@@ -149,7 +153,7 @@ def test_files_that_are_not_what_they_say_are_refused(world: World, tmp_path: Pa
 def test_a_row_of_another_value_is_refused_skipped_or_replaced(world: World, tmp_path: Path) -> None:
     load_file(world.stores, write(tmp_path, HEADER + GOOD), "market_bars")
     other = write(tmp_path, HEADER + GOOD.replace(",5,", ",6,"))
-    with pytest.raises(errors.SchemaMismatch, match="line 2: the hot tier has another row"):
+    with pytest.raises(errors.SchemaMismatch, match="line 2: conflicts with a row in the hot tier"):
         load_file(world.stores, other, "market_bars")
     assert load_file(world.stores, other, "market_bars", on_conflict="skip").skipped == 1
     assert world.rows()[0][8] == 5

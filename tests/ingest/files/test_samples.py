@@ -11,8 +11,8 @@ import pytest
 from tests.ingest.files.understanding import PRICES, TARGET, read
 from tiering import errors
 from tiering.ingest.files.api import prepare, prepare_all
-from tiering.ingest.files.plan.columns import Wishes
-from tiering.ingest.files.plan.values import Spelling, spelling_given
+from tiering.ingest.files.plan.columns import ColumnOptions
+from tiering.ingest.files.plan.values import Notation, parse_notation
 
 SAMPLES = Path(__file__).parent / "samples"
 
@@ -96,14 +96,14 @@ def test_a_column_of_remarks_is_left_out_and_one_of_figures_is_asked_about(tmp_p
     for remark in ("checked on day 2", "除权"):
         assert read(with_column(remark), *US, "source=x") == read(SAMPLES / "ACME.csv", *US, "source=x")
     for figure in ("-1.5", "USD 3", "09:30", ""):
-        with pytest.raises(errors.SchemaMismatch, match="columns unknown: Mine"):
+        with pytest.raises(errors.SchemaMismatch, match="unknown column: Mine"):
             read(with_column(figure), *US, "source=x")
 
 
 def test_a_sheet_of_notes_is_left_out_by_name() -> None:
     demand("with_notes.xlsx", (*CN, "source=x"), DAYS)
-    (table,) = prepare(SAMPLES / "with_notes.xlsx", TARGET, Wishes(CN_SOURCE), Spelling())
-    assert table.found.sheet.notes == ("Read me",)
+    (table,) = prepare(SAMPLES / "with_notes.xlsx", TARGET, ColumnOptions(CN_SOURCE), Notation())
+    assert table.reader.sheet.notes == ("Read me",)
 
 
 def test_magnitudes_behind_numbers() -> None:
@@ -140,18 +140,18 @@ def test_bars_of_minutes_and_hours() -> None:
 def test_parts_of_a_coin_fit_no_whole_number_unless_rounding_is_asked_for() -> None:
 
     for name, begin in (("ABCUSDT-1h-2024-12.csv", HOURS[0] - timedelta(days=1)), ("ABCUSDT-1h-2025-01.csv", HOURS[0])):
-        with pytest.raises(errors.SchemaMismatch, match="volume is no bigint: '1234.50000000', not whole.*--round"):
+        with pytest.raises(errors.SchemaMismatch, match="volume '1234.50000000' is not a valid bigint.*whole.*--round"):
             read(SAMPLES / name, *CRYPTO)
-        rows = read(SAMPLES / name, *CRYPTO, spelling=spelling_given("", "", None, True))
+        rows = read(SAMPLES / name, *CRYPTO, notation=parse_notation("", "", None, True))
         assert [(row["ts"], row["volume"]) for row in rows][0] == (begin, 1235)
         assert rows[0]["amount"] == Decimal("12740123.45")
 
 
 def test_adjusted_prices_below_zero_are_told(tmp_path: Path) -> None:
 
-    (table,) = prepare(SAMPLES / "qfq.csv", TARGET, Wishes({}), Spelling())
-    assert table.judged.rows == 12
-    assert table.judged.held == {"open, high, low and close are above zero and finite": (6, [2, 4, 6, 8, 10])}
+    (table,) = prepare(SAMPLES / "qfq.csv", TARGET, ColumnOptions({}), Notation())
+    assert table.summary.rows == 12
+    assert table.summary.violations == {"open, high, low and close are above zero and finite": (6, [2, 4, 6, 8, 10])}
 
 
 FIRST = (Decimal("10.11"), Decimal("10.45"), Decimal("10.02"), Decimal("10.32"))
@@ -216,10 +216,10 @@ def test_minutes_of_other_sources(tmp_path: Path) -> None:
 def test_lots_or_shares_is_asked_where_nothing_tells(tmp_path: Path) -> None:
     path = tmp_path / "600999.csv"
     path.write_text("日期,开盘,收盘,最高,最低,成交量\n2024-01-02,10.11,10.32,10.45,10.02,12345\n")
-    with pytest.raises(errors.SchemaMismatch, match=r"成交量 may be in shares or in lots.*成交量=volume\*100"):
+    with pytest.raises(errors.SchemaMismatch, match=r"成交量 could be in shares or in lots.*成交量=volume\*100"):
         read(path, *CN, "source=x")
-    (tables,) = prepare_all([path], TARGET, Wishes(CN_SOURCE, {"成交量": "volume*100"}), Spelling())
-    assert tables[0].judged.preview[0]["volume"] == "1234500"
+    (tables,) = prepare_all([path], TARGET, ColumnOptions(CN_SOURCE, {"成交量": "volume*100"}), Notation())
+    assert tables[0].summary.preview[0]["volume"] == "1234500"
 
 
 def test_lots_are_those_of_market_cn_alone(tmp_path: Path) -> None:
@@ -228,8 +228,8 @@ def test_lots_are_those_of_market_cn_alone(tmp_path: Path) -> None:
     path.write_text(f"{head}\n2024-01-05,300,301,302,299,1000,300500,0,0,0,0\n")
     (row,) = read(path, "market=HK", "symbol=700", "timeframe=1d")
     assert (row["symbol"], row["volume"]) == ("00700", 1000)
-    with pytest.raises(errors.SchemaMismatch, match="missing: market"):
+    with pytest.raises(errors.SchemaMismatch, match="missing column: market"):
         read(path, "symbol=700", "timeframe=1d")
     path.write_text("ts_code,trade_date,open,high,low,close,vol,amount\n00700.HK,20240105,1,1,1,1,5,5\n")
-    with pytest.raises(errors.SchemaMismatch, match=r"symbol.*00700\.HK.*no code of six digits"):
+    with pytest.raises(errors.SchemaMismatch, match=r"symbol.*00700\.HK.*expected a six-digit code"):
         read(path, "timeframe=1d")

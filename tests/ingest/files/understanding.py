@@ -8,9 +8,9 @@ from pathlib import Path
 from typing import Any
 
 from tiering.ingest.files.api import prepare_all
-from tiering.ingest.files.plan.columns import Wishes
-from tiering.ingest.files.plan.values import Problems, Spelling, spelling_given
-from tiering.ingest.files.plan.zones import zone_given
+from tiering.ingest.files.plan.columns import ColumnOptions
+from tiering.ingest.files.plan.values import Notation, Problems, parse_notation
+from tiering.ingest.files.plan.zones import require_zone
 from tiering.ingest.files.reading import Target
 from tiering.policy.suites import SUITES
 
@@ -30,15 +30,15 @@ TARGET = Target(
 )
 
 
-def read(path: Path, *options: str, zone: str = "", spelling: Spelling | None = None) -> list[dict[str, Any]]:
+def read(path: Path, *options: str, zone: str = "", notation: Notation | None = None) -> list[dict[str, Any]]:
     """Return the rows of a file; options are those of --set."""
-    wishes = Wishes(dict(option.split("=", 1) for option in options))  # type: ignore[misc]
-    said = spelling or spelling_given("", "", zone_given(zone) if zone else None, False)
-    (tables,) = prepare_all([path], TARGET, wishes, said)
+    column_options = ColumnOptions(dict(option.split("=", 1) for option in options))  # type: ignore[misc]
+    said = notation or parse_notation("", "", require_zone(zone) if zone else None, False)
+    (tables,) = prepare_all([path], TARGET, column_options, said)
     return [
         {name: typed(name, text) for name, text in row.items() if name != "line_number"}
         for table in tables
-        for batch in table.found.batches(Problems())
+        for batch in table.reader.batches(Problems())
         for row in batch.to_pylist()
     ]
 

@@ -18,7 +18,7 @@ from tiering.context import opened, select_datasets
 from tiering.model.text import plural
 
 if TYPE_CHECKING:
-    from tiering.ingest.files.api import Ready
+    from tiering.ingest.files.api import Prepared
 
 Words = list[str] | None
 FILES_SHOWN = 20
@@ -72,9 +72,9 @@ def load(
     """
     from tiering.ingest.files import api
     from tiering.ingest.files.formats import codec_named, find_files
-    from tiering.ingest.files.plan.columns import Wishes
-    from tiering.ingest.files.plan.values import spelling_given
-    from tiering.ingest.files.plan.zones import zone_given
+    from tiering.ingest.files.plan.columns import ColumnOptions
+    from tiering.ingest.files.plan.values import parse_notation
+    from tiering.ingest.files.plan.zones import require_zone
     from tiering.ingest.platform.detect import collections_in
 
     limit_heaps()
@@ -92,14 +92,14 @@ def load(
             )
         _load_documents(documents, wanted, on_conflict, dry_run=dry_run, as_json=as_json)
         return
-    wishes = Wishes(_pairs(constants, "--set"), _pairs(maps, "--map"), ignored or (), source_kind)
-    spelling = spelling_given(decimal, date_order, zone_given(zone) if is_zone_given else None, is_rounded)
+    options = ColumnOptions(_pairs(constants, "--set"), _pairs(maps, "--map"), ignored or (), source_kind)
+    notation = parse_notation(decimal, date_order, require_zone(zone) if is_zone_given else None, is_rounded)
     codec = codec_named(encoding)
     with opened() as stores:
         select_datasets(stores.policies, dataset)
         target = api.target_of(stores, dataset)
         with out.progress("reading") as advance:
-            ready = api.prepare_all(paths, target, wishes, spelling, encoding=codec, progress=advance)
+            ready = api.prepare_all(paths, target, options, notation, encoding=codec, progress=advance)
         every = [table for tables in ready for table in tables]
         _print_remarks(every)
         if dry_run:
@@ -109,7 +109,7 @@ def load(
             out.note(f"the rows span {units:,} partitions of {dataset}; daily bars load faster into index_bars")
         total = api.Loaded(dataset)
         files: list[dict[str, Any]] = []
-        with out.progress("loading", sum(table.judged.rows for table in every)) as advance:
+        with out.progress("loading", sum(table.summary.rows for table in every)) as advance:
             for path, tables in zip(paths, ready, strict=True):
                 try:
                     loaded = api.load(
@@ -171,15 +171,15 @@ def _abbreviate(names: Sequence[str]) -> str:
     return ", ".join(names[:FILES_SHOWN]) + more
 
 
-def _print_remarks(tables: Sequence[Ready]) -> None:
+def _print_remarks(tables: Sequence[Prepared]) -> None:
     """Print what may surprise the user, each remark once for all files that it applies to."""
     files_of: dict[str, list[str]] = {}
     for table in tables:
-        found = table.found
+        found = table.reader
         left_out = found.matched.left_out
         remarks = [f"columns skipped: {_abbreviate(left_out)}"] if left_out else []
         remarks += [f"sheets without a table skipped: {_abbreviate(found.sheet.notes)}"] if found.sheet.notes else []
-        remarks += [f"{column}: {read}" for column, read in found.told.items()]
+        remarks += [f"{column}: {read}" for column, read in found.inferred.items()]
         remarks += [_warning(rule) for rule in _violations([table])]
         for remark in remarks:
             files_of.setdefault(remark, []).append(found.sheet.name)
@@ -189,12 +189,12 @@ def _print_remarks(tables: Sequence[Ready]) -> None:
         out.note(f"and {plural(len(files_of) - FILES_SHOWN, 'more remark')}; --dry-run --json shows all.")
 
 
-def _violations(tables: Sequence[Ready]) -> list[dict[str, Any]]:
+def _violations(tables: Sequence[Prepared]) -> list[dict[str, Any]]:
     """List the checkpoint rules that the rows violate."""
     return [
-        {"file": table.found.sheet.name, "rule": rule, "rows": count, "lines": lines}
+        {"file": table.reader.sheet.name, "rule": rule, "rows": count, "lines": lines}
         for table in tables
-        for rule, (count, lines) in table.judged.held.items()
+        for rule, (count, lines) in table.summary.violations.items()
     ]
 
 
@@ -206,31 +206,31 @@ def _warning(rule: dict[str, Any]) -> str:
     )
 
 
-def _show(dataset: str, tables: Sequence[Ready], as_json: bool) -> None:
+def _show(dataset: str, tables: Sequence[Prepared], as_json: bool) -> None:
     """Print a dry run: each column's source, and the first rows."""
     documents: list[dict[str, Any]] = []
     output: list[out.Table] = []
     for table in tables:
-        found, judged = table.found, table.judged
-        columns = found.told_columns()
+        found, summary = table.reader, table.summary
+        columns = found.describe_columns()
         documents.append(
             {
                 "file": found.sheet.name,
-                "format": found.sheet.told,
-                "rows": judged.rows,
+                "format": found.sheet.format_name,
+                "rows": summary.rows,
                 "columns": [{"column": name, "from": taken, "read_as": read} for name, taken, read in columns],
                 "left_out": found.matched.left_out,
-                "first_rows": judged.preview,
+                "first_rows": summary.preview,
                 "held": _violations([table]),
             }
         )
         if len(documents) > FILES_SHOWN:
             continue
-        title = f"{found.sheet.name}: {found.sheet.told}, {plural(judged.rows, 'row')}"
+        title = f"{found.sheet.name}: {found.sheet.format_name}, {plural(summary.rows, 'row')}"
         output.append(out.Table(title, ["column", "source", "read as"], columns))
-        if judged.preview:
-            heads = [name.replace("line_number", "line") for name in judged.preview[0]]
-            output.append(out.Table("", heads, [[_exact(cell) for cell in row.values()] for row in judged.preview]))
+        if summary.preview:
+            heads = [name.replace("line_number", "line") for name in summary.preview[0]]
+            output.append(out.Table("", heads, [[_exact(cell) for cell in row.values()] for row in summary.preview]))
     out.emit({"dataset": dataset, "dry_run": True, "files": documents}, as_json, *output)
     if len(documents) > FILES_SHOWN:
         out.note(f"{FILES_SHOWN} of {len(documents)} tables shown; --json shows all.")

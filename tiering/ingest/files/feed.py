@@ -1,4 +1,4 @@
-"""Send rows to PostgreSQL by COPY: they are read in one thread while the server works on the last ones."""
+"""Stream rows to PostgreSQL with COPY. A background thread parses the next batch while the server loads the last."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from pyarrow import csv
 
 from tiering import errors
 from tiering.ingest.files.plan.values import Problems
-from tiering.ingest.files.reading import Understood
+from tiering.ingest.files.reading import TableReader
 from tiering.stores.postgres.connection import execute, mapped, names
 
 READ_BYTES = 1 << 20
@@ -23,65 +23,64 @@ Progress = Callable[[int], None]
 
 
 def silent(_rows: int) -> None:
-    """Tell nobody."""
+    """Discard a progress report."""
 
 
 def copy_in(
-    connection: Connection, table: Any, found: Understood, columns: Sequence[str], progress: Progress = silent
+    connection: Connection, table: Any, reader: TableReader, columns: Sequence[str], progress: Progress = silent
 ) -> int:
-    """Copy a file's rows into a table; return how many."""
+    """Copy a file's parsed rows into a table, and return their number."""
+    return _copy(connection, table, columns, _Feed(_as_csv(reader, columns, progress)))
+
+
+def try_copy_in(
+    connection: Connection, subject: str, table: Any, reader: TableReader, columns: Sequence[str], progress: Progress
+) -> int | None:
+    """Like `copy_in`, but on an invalid value or a duplicate key, undo the copy and return None."""
+    return _try_copy(connection, subject, table, columns, _Feed(_as_csv(reader, columns, progress)))
+
+
+def try_copy_raw(
+    connection: Connection, subject: str, table: Any, reader: TableReader, stream: BinaryIO, rows: int
+) -> int | None:
+    """Like `try_copy_in`, but send the file's own bytes. Also undo the copy unless it loads exactly `rows` rows."""
+    columns = [one.column for one in sorted(reader.matched.inputs, key=lambda one: one.positions)]
+    with stream:
+        return _try_copy(connection, subject, table, columns, stream, rows)
+
+
+def _try_copy(
+    connection: Connection, subject: str, table: Any, columns: Sequence[str], source: Any, expected: int | None = None
+) -> int | None:
+    execute(connection, "SAVEPOINT before_copy")
+    try:
+        with mapped("load", subject):
+            rows = _copy(connection, table, columns, source)
+        if expected in (None, rows):
+            return rows
+    except errors.PermanentError as exc:
+        if type(exc) is not errors.PermanentError:  # subclasses, such as StoreFull, are not caused by the rows
+            raise
+    execute(connection, "ROLLBACK TO SAVEPOINT before_copy")
+    return None
+
+
+def _copy(connection: Connection, table: Any, columns: Sequence[str], source: Any) -> int:
     statement = sql.SQL("COPY {} ({}) FROM STDIN (FORMAT csv)").format(table, names(columns))
     with connection.cursor() as cursor:
-        feed: Any = _Feed(_as_csv(found, columns, progress))
-        cursor.copy_expert(statement, feed, READ_BYTES)
+        cursor.copy_expert(statement, source, READ_BYTES)
         return int(cursor.rowcount)
 
 
-def copied_as_it_is(
-    connection: Connection, subject: str, table: Any, found: Understood, stream: BinaryIO, rows: int
-) -> int | None:
-    """Copy a file's own text, which has so many rows; None as `copied_in` has it."""
-    by_position = sorted(found.matched.inputs, key=lambda one: one.positions)
-    columns = names([one.column for one in by_position])
-    statement = sql.SQL("COPY {} ({}) FROM STDIN (FORMAT csv)").format(table, columns)
-    execute(connection, "SAVEPOINT as_it_was")
-    with stream, connection.cursor() as cursor:
-        try:
-            with mapped("load", subject):
-                cursor.copy_expert(statement, stream, READ_BYTES)
-            if cursor.rowcount == rows:
-                return rows
-        except errors.PermanentError as exc:
-            if type(exc) is not errors.PermanentError:
-                raise
-    execute(connection, "ROLLBACK TO SAVEPOINT as_it_was")
-    return None
-
-
-def copied_in(
-    connection: Connection, subject: str, table: Any, found: Understood, columns: Sequence[str], progress: Progress
-) -> int | None:
-    """Copy as `copy_in` does; None, and the transaction as it was, where a value does not fit or a key is taken."""
-    execute(connection, "SAVEPOINT untouched")
-    try:
-        with mapped("load", subject):
-            return copy_in(connection, table, found, columns, progress)
-    except errors.PermanentError as exc:
-        if type(exc) is not errors.PermanentError:
-            raise
-    execute(connection, "ROLLBACK TO SAVEPOINT untouched")
-    return None
-
-
 class _Feed:
-    """A file to read from for the driver: pieces are made by a thread, while the server works on the last."""
+    """A file-like object for the driver, which prefetches one chunk in a thread."""
 
     def __init__(self, pieces: Iterator[bytes]) -> None:
         self._pieces = _ahead(pieces)
         self._piece = memoryview(b"")
 
     def read(self, size: int) -> bytes:
-        """Return up to `size` bytes, none at the end."""
+        """Return up to `size` bytes; empty at the end."""
         if not self._piece:
             self._piece = memoryview(next(self._pieces, b""))
         taken, self._piece = self._piece[:size], self._piece[size:]
@@ -96,8 +95,8 @@ def _ahead(pieces: Iterator[bytes]) -> Iterator[bytes]:
             yield piece
 
 
-def _as_csv(found: Understood, columns: Sequence[str], progress: Progress) -> Iterator[bytes]:
-    for batch in found.batches(Problems()):
+def _as_csv(reader: TableReader, columns: Sequence[str], progress: Progress) -> Iterator[bytes]:
+    for batch in reader.batches(Problems()):
         buffer = pa.BufferOutputStream()
         csv.write_csv(batch.select(columns), buffer, csv.WriteOptions(include_header=False, quoting_style="needed"))
         yield buffer.getvalue().to_pybytes()

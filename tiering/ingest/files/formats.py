@@ -1,4 +1,4 @@
-"""Open files as people save them: a file says by its first bytes what it is, whatever its name."""
+"""Find input files, and detect their format and compression from their first bytes."""
 
 from __future__ import annotations
 
@@ -12,12 +12,13 @@ from typing import Any
 import pyarrow as pa
 
 from tiering import errors
+from tiering.ingest.files.json_text import json_sheet
+from tiering.ingest.files.parquet import parquet_sheet
 from tiering.ingest.files.sheet import HINT, Sheet, mapped
 from tiering.ingest.files.text import HEAD_BYTES, encoding_of, text_sheet
-from tiering.ingest.files.typed import json_sheet, parquet_sheet
 from tiering.ingest.files.workbook import workbook_sheets
 
-_PACKED = {b"\x1f\x8b": "gzip", b"BZh": "bz2", b"\x28\xb5\x2f\xfd": "zstd"}
+_COMPRESSION = {b"\x1f\x8b": "gzip", b"BZh": "bz2", b"\x28\xb5\x2f\xfd": "zstd"}
 _WORKBOOKS = ("xl/workbook.xml", "xl/workbook.bin", "content.xml")
 KNOWN = frozenset(
     (
@@ -25,22 +26,22 @@ KNOWN = frozenset(
         *(".xlsx", ".xlsm", ".xls", ".gz", ".bz2", ".zst", ".zip"),
     )
 )
-"""Endings of names that are taken from a folder; a file that is named itself may have any."""
+"""The extensions that are loaded from a directory. A file that is named explicitly may have any extension."""
 
-SWOLLEN_TIMES, SWOLLEN_BYTES = 200, 256 << 20
-"""What unpacks to more than both is refused: it would keep a machine busy for hours."""
+EXPANSION_MAX, EXPANDED_BYTES_MAX = 200, 256 << 20
+"""A file that decompresses beyond both limits is rejected as a decompression bomb; loading it would take hours."""
 
 UNFINISHED = (".part", ".partial", ".crdownload", ".download")
 
 
 def find_files(names: Sequence[str]) -> tuple[list[Path], list[Path]]:
-    """Find the files that are named: by themselves, by a pattern, or by a folder that they are in or below.
+    """Expand file names, glob patterns and directories (recursively).
 
     Returns:
-        The files in the order of their names, and those of folders that are no tables by theirs.
+        The files to load, sorted per argument, and the files in directories that were skipped for their extension.
 
     Raises:
-        BadArgument: nothing is there, or no file that can be read twice.
+        BadArgument: an argument matches nothing, or something that cannot be read twice, such as a pipe.
     """
     files: dict[Path, None] = {}
     others = []
@@ -53,63 +54,61 @@ def find_files(names: Sequence[str]) -> tuple[list[Path], list[Path]]:
         else:
             found = [path] if path.exists() else [Path(one) for one in sorted(glob(name, recursive=True))]
         if not found:
-            hint = "Check the path; a pattern is written like 'bars/*.csv'."
-            raise errors.BadArgument("find files", name, "nothing to load is there", hint)
+            hint = "Check the path. Write a pattern like 'bars/*.csv'."
+            raise errors.BadArgument("find files", name, "found nothing to load", hint)
         if bad := [one for one in found if not one.is_file()]:
-            hint = "Save it into a file first: it is read twice, so that nothing is half loaded."
-            raise errors.BadArgument("find files", str(bad[0]), "it is no ordinary file", hint)
+            hint = "Save the data to a file first. Input is read twice: once to validate it, and once to load it."
+            raise errors.BadArgument("find files", str(bad[0]), "not a regular file", hint)
         files |= dict.fromkeys(found)
     return list(files), others
 
 
 def codec_named(name: str) -> str:
-    """Return an encoding's own name, empty for none.
-
-    Raises:
-        BadArgument: no such encoding of text.
-    """
+    """Return the canonical name of an encoding, or "" for "". Raises BadArgument if it is unknown."""
     try:
         b"".decode(name or "utf-8")
         return codecs.lookup(name).name if name else ""
     except LookupError:
-        hint = "Names are those of Python: gb18030, big5, cp1252, utf-16."
-        raise errors.BadArgument("read --encoding", repr(name), "no such encoding", hint) from None
+        hint = "Use a Python codec name, such as gb18030, big5, cp1252 or utf-16."
+        raise errors.BadArgument("read --encoding", repr(name), "unknown encoding", hint) from None
 
 
 def open_sheets(path: Path, encoding: str = "") -> list[Sheet]:
-    """List the tables of a file; `encoding` is that of text which does not tell its own.
+    """List the tables in a file. The encoding of text is detected unless `encoding` is given.
 
     Raises:
-        NotFound: no such file.
-        SchemaMismatch: no format that is known, or not whole.
+        NotFound: the file does not exist.
+        SchemaMismatch: the format is unknown, or the file is truncated.
     """
     with mapped(path):
         with path.open("rb") as file:
             start = file.read(8)
         if path.suffix.lower() in UNFINISHED:
-            raise errors.SchemaMismatch("load", path.name, "it is still being downloaded", "Wait until it is whole.")
+            raise errors.SchemaMismatch("load", path.name, "it is still being downloaded", "Wait until it is complete.")
         if start.startswith(b"PAR1") or path.suffix.lower() in (".parquet", ".pq"):
             return [parquet_sheet(path)]
         if start.startswith(b"PK\x03\x04"):
             return _zipped(path, encoding)
         if start.startswith(b"\xd0\xcf\x11\xe0"):
             return workbook_sheets(path)
-        return [_text(path, path.name, lambda: open_unpacked(path), encoding)]
+        return [_text(path, path.name, lambda: open_decompressed(path), encoding)]
 
 
-def open_unpacked(path: Path) -> Any:
-    """Open a file that is text, packed or not."""
+def open_decompressed(path: Path) -> Any:
+    """Open a text file, and decompress it if necessary."""
     stream = pa.OSFile(str(path), "rb")
     start = stream.read(8)
     stream.seek(0)
-    packing = next((name for mark, name in _PACKED.items() if start.startswith(mark)), None)
-    if packing is None:
+    compression = next((name for mark, name in _COMPRESSION.items() if start.startswith(mark)), None)
+    if compression is None:
         return stream
-    return pa.PythonFile(_Unpacked(pa.CompressedInputStream(stream, packing), path.name, path.stat().st_size), "r")
+    return pa.PythonFile(
+        _Decompressed(pa.CompressedInputStream(stream, compression), path.name, path.stat().st_size), "r"
+    )
 
 
-class _Unpacked:
-    """A packed file as it is read, until it turns out to be next to nothing, repeated."""
+class _Decompressed:
+    """A decompressing stream that fails once it exceeds the expansion limits."""
 
     def __init__(self, stream: Any, name: str, size_bytes: int) -> None:
         self._stream, self._name, self._size_bytes, self._read_bytes = stream, name, size_bytes, 0
@@ -119,14 +118,14 @@ class _Unpacked:
         """Return up to `size` bytes."""
         piece: bytes = self._stream.read(size)
         self._read_bytes += len(piece)
-        _refuse_swollen(self._name, self._size_bytes, self._read_bytes)
+        _refuse_bomb(self._name, self._size_bytes, self._read_bytes)
         return piece
 
 
-def _refuse_swollen(name: str, packed_bytes: int, unpacked_bytes: int) -> None:
-    if unpacked_bytes > max(SWOLLEN_BYTES, packed_bytes * SWOLLEN_TIMES):
-        cause = f"it unpacks to more than {SWOLLEN_TIMES} times its size"
-        raise errors.SchemaMismatch("load", name, cause, "No file of prices does; if it is one, unpack it first.")
+def _refuse_bomb(name: str, compressed_bytes: int, decompressed_bytes: int) -> None:
+    if decompressed_bytes > max(EXPANDED_BYTES_MAX, compressed_bytes * EXPANSION_MAX):
+        cause = f"it decompresses to more than {EXPANSION_MAX} times its size"
+        raise errors.SchemaMismatch("load", name, cause, "If it really contains market data, decompress it first.")
 
 
 def _zipped(path: Path, encoding: str) -> list[Sheet]:
@@ -139,7 +138,7 @@ def _zipped(path: Path, encoding: str) -> list[Sheet]:
         raise errors.SchemaMismatch("load", path.name, "the file is empty", HINT)
 
     for part in parts:
-        _refuse_swollen(f"{path.name}: {part.filename}", part.compress_size, part.file_size)
+        _refuse_bomb(f"{path.name}: {part.filename}", part.compress_size, part.file_size)
 
     def opener(member: str) -> Callable[[], Any]:
         return lambda: pa.PythonFile(zipfile.ZipFile(path).open(member), "r")

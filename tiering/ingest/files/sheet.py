@@ -1,4 +1,4 @@
-"""What every format is read into: rows of text with the line that each stands in."""
+"""The common form of all file formats, batches of text with line numbers, and the errors that they share."""
 
 from __future__ import annotations
 
@@ -15,13 +15,15 @@ from typing import Any, BinaryIO
 import pyarrow as pa
 
 from tiering import errors
+from tiering.model.text import plural
 
-ROWS_AT_ONCE = 20_000
+BATCH_ROWS = 20_000
 HEAD_ROWS = 200
-HINT = "Give a table with a header: CSV, JSON Lines, Parquet or Excel; nothing was loaded."
+HINT = "Expected a table with a header, as CSV, JSON Lines, Parquet or Excel; nothing was loaded."
+TRUNCATED_HINT = "Download or copy it again; nothing was loaded."
 
 Batch = tuple[Any, Any]
-"""Lines of the rows, and the rows: text columns named by their positions, `0`, `1` …"""
+"""An array of line numbers, and a record batch of text columns named by position: `0`, `1` …"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -29,17 +31,17 @@ class Sheet:
     """One table of a file.
 
     Attributes:
-        name: for people: the file, and its part where it has several.
-        told: what it was read as: `text parted by tabs, GB18030`.
-        separator: of its fields; empty where the format has none.
-        batches: reads the rows behind the first so many, each of so many columns.
-        plain: opens the file itself behind the first so many rows; None where PostgreSQL would read it otherwise.
-        notes: other sheets of its workbook that hold no table, and are left out.
+        name: the file name for messages, plus the member or worksheet if there are several.
+        told: the detected format, such as `tab-separated text, GB18030`.
+        separator: the field delimiter; empty if the format has none.
+        batches: reads the rows, given the number of rows to skip and the number of columns.
+        plain: opens the raw file after the skipped rows; returns None if PostgreSQL would parse it differently.
+        notes: other worksheets of the workbook that were skipped because they contain no table.
     """
 
     name: str
     path: Path
-    told: str
+    format_name: str
     separator: str
     head: tuple[tuple[str, ...], ...]
     batches: Callable[[int, int], Iterator[Batch]]
@@ -49,7 +51,7 @@ class Sheet:
 
 @contextmanager
 def mapped(path: Path) -> Iterator[None]:
-    """Turn what files, formats and encodings raise into the errors of this project."""
+    """Map I/O, format and encoding exceptions to `tiering.errors`."""
     try:
         yield
     except FileNotFoundError as exc:
@@ -57,17 +59,28 @@ def mapped(path: Path) -> Iterator[None]:
     except (zipfile.BadZipFile, EOFError, UnicodeError, csv.Error, pa.ArrowException, OSError) as exc:
         cause = " ".join(str(exc).split())
         if re.search(r"truncated|end-of-stream|ended before|magic bytes|not a zip|unexpected end|footer", cause, re.I):
-            hint = "Is it whole? Download or copy it again; nothing was loaded."
-            raise errors.SchemaMismatch("load", path.name, f"the file ends too early: {cause}", hint) from exc
+            raise errors.SchemaMismatch("load", path.name, f"the file is truncated: {cause}", TRUNCATED_HINT) from exc
         if isinstance(exc, OSError) and exc.errno is not None:
-            raise errors.PermanentError("load", str(path), exc.strerror or cause, "Can the file be read?") from exc
+            raise errors.PermanentError("load", str(path), exc.strerror or cause, "Check that it is readable.") from exc
         raise errors.SchemaMismatch("load", path.name, cause, HINT) from exc
 
 
+def bad_rows(subject: str, shown: Sequence[tuple[int, str]], total: int, remedy: str = "") -> errors.SchemaMismatch:
+    """Create the error that lists the line and problem of the first of `total` bad rows."""
+    listed = abbreviate([f"line {line}: {problem}" for line, problem in shown], total)
+    hint = f"{remedy or 'Correct these lines'}; nothing was loaded."
+    return errors.SchemaMismatch("load", subject, f"{plural(total, 'bad row')}: {listed}", hint)
+
+
+def abbreviate(shown: Sequence[str], total: int) -> str:
+    """Join the first of `total` items, and count the rest."""
+    return "; ".join(shown) + (f"; and {total - len(shown):,} more" if total > len(shown) else "")
+
+
 def batches_of(rows: Iterable[tuple[int, Sequence[str | None]]], width: int) -> Iterator[Batch]:
-    """Gather rows, each with its line, into batches of `width` text columns; an empty text is none."""
+    """Group numbered rows into batches of `width` text columns. Empty strings become NULL."""
     left = iter(rows)
-    while some := list(islice(left, ROWS_AT_ONCE)):
+    while some := list(islice(left, BATCH_ROWS)):
         padded = [[*(cell or None for cell in row[:width]), *[None] * (width - len(row))] for _, row in some]
         arrays = [pa.array(column, pa.string()) for column in zip(*padded, strict=True)]
         yield (

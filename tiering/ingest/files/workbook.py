@@ -1,14 +1,15 @@
-"""Read workbooks of spreadsheets: .xlsx and .xls.
+"""Read Excel workbooks (.xlsx and .xls).
 
-A sheet is held in memory whole, cells between far apart ones too: how many it has is counted before it is opened.
+A worksheet is held in memory as a dense grid, including its empty cells, so the cells are counted before it is opened.
 """
 
 from __future__ import annotations
 
 import re
 import zipfile
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from datetime import date, datetime, time, timedelta
+from functools import partial
 from itertools import islice
 from pathlib import Path
 from typing import Any
@@ -18,36 +19,32 @@ from tiering.ingest.files.plan.columns import is_figure
 from tiering.ingest.files.sheet import HEAD_ROWS, HINT, Batch, Sheet, batches_of
 
 CELLS_MAX = 3_000_000
-"""In all sheets of a workbook: a quarter of a million bars, in 400 MB."""
+"""The limit for all worksheets together: about 250,000 bars, which take 400 MB."""
 
-UNPACKED_BYTES_MAX = 512 << 20
-OLD_BYTES_MAX = 128 << 20
+DECOMPRESSED_BYTES_MAX = 512 << 20
+XLS_BYTES_MAX = 128 << 20
 PIECE_BYTES = 1 << 20
 
 _CELL = re.compile(rb"""\br=["']([A-Z]{1,3})([0-9]{1,7})["']""")
 
 
 def refuse_huge(path: Path) -> None:
-    """Count the cells of an .xlsx, those that are not there among them.
-
-    Raises:
-        SchemaMismatch: more than fit in memory, or parts that unpack to more than they say.
-    """
+    """Raise SchemaMismatch if an .xlsx file decompresses to too many bytes or spans too many cells."""
     hint = "Save the sheet as CSV, which has no limit."
     cells = 0
     with zipfile.ZipFile(path) as archive:
-        if sum(part.file_size for part in archive.infolist()) > UNPACKED_BYTES_MAX:
-            raise errors.SchemaMismatch("load", path.name, "a workbook that unpacks to more than 512 MB", hint)
+        if sum(part.file_size for part in archive.infolist()) > DECOMPRESSED_BYTES_MAX:
+            raise errors.SchemaMismatch("load", path.name, "the workbook decompresses to more than 512 MB", hint)
         for part in archive.infolist():
-            with archive.open(part) as stream:  # reading all of it proves its size
+            with archive.open(part) as stream:  # reading to the end verifies the declared size
                 cells += _cells(stream)
     if cells > CELLS_MAX:
-        cause = f"a workbook with room for {cells:,} cells, of {CELLS_MAX:,} at most"
+        cause = f"the workbook spans {cells:,} cells, and the limit is {CELLS_MAX:,}"
         raise errors.SchemaMismatch("load", path.name, cause, hint)
 
 
 def _cells(stream: Any) -> int:
-    """Count a sheet's cells, or multiply its last row by its last column, whichever is more."""
+    """Return a worksheet's cell count or the area up to its last row and column, whichever is larger."""
     count, last_row, last_column, rest = 0, 0, 0, b""
     while piece := stream.read(PIECE_BYTES):
         text = rest + piece
@@ -56,12 +53,12 @@ def _cells(stream: Any) -> int:
             columns, rows = zip(*found, strict=True)
             last_row = max(last_row, *map(int, rows))
             last_column = max(last_column, *map(_number, set(columns)))
-        rest = text[-50:]  # what may go on in the next piece
+        rest = text[-50:]  # a tag may continue in the next chunk
     return max(count, last_row * last_column)
 
 
 def _number(column: bytes) -> int:
-    """Count columns as spreadsheets name them: A is 1, AA is 27."""
+    """Convert a column label to its number: A is 1, AA is 27."""
     number = 0
     for letter in column:
         number = number * 26 + letter - 64
@@ -69,49 +66,48 @@ def _number(column: bytes) -> int:
 
 
 def workbook_sheets(path: Path) -> list[Sheet]:
-    """List the sheets of a workbook that have rows; beside tables, those without two figures in any row are notes.
+    """List the non-empty worksheets. If some are tables, skip narrower ones that have no row with two numbers.
 
     Raises:
-        SchemaMismatch: damaged, or locked by a password.
+        SchemaMismatch: the workbook is too large, corrupt or password-protected.
     """
     import python_calamine as calamine
 
     if zipfile.is_zipfile(path):
         refuse_huge(path)
-    elif path.stat().st_size > OLD_BYTES_MAX:
-        raise errors.SchemaMismatch("load", path.name, "an .xls of more than 128 MB", "Save the sheet as CSV.")
+    elif path.stat().st_size > XLS_BYTES_MAX:
+        raise errors.SchemaMismatch("load", path.name, "the .xls file is larger than 128 MB", "Save the sheet as CSV.")
     try:
         with calamine.CalamineWorkbook.from_path(str(path)) as book:
             first = {name: [*map(_texts, _rows(book, name, HEAD_ROWS))] for name in book.sheet_names}
     except (calamine.CalamineError, OSError) as exc:
-        hint = "Is it whole, and without a password? Save it as CSV otherwise."
-        raise errors.SchemaMismatch("load", path.name, f"no workbook that can be read: {exc}", hint) from exc
+        hint = "Check that it is complete and not password-protected, or save it as CSV."
+        raise errors.SchemaMismatch("load", path.name, f"cannot read the workbook: {exc}", hint) from exc
     heads = {name: tuple(map(tuple, rows)) for name, rows in first.items() if rows}
 
     if not heads:
         raise errors.SchemaMismatch("load", path.name, "the file is empty", HINT)
 
-    def reader(name: str) -> Callable[[int, int], Iterator[Batch]]:
-        def batches(skipped: int, width: int) -> Iterator[Batch]:
-            with calamine.CalamineWorkbook.from_path(str(path)) as book:
-                rows = enumerate(_rows(book, name, None), 1)
-                yield from batches_of(((line, _texts(row)) for line, row in islice(rows, skipped, None)), width)
-
-        return batches
+    def batches(name: str, skipped: int, width: int) -> Iterator[Batch]:
+        with calamine.CalamineWorkbook.from_path(str(path)) as book:
+            rows = enumerate(_rows(book, name, None), 1)
+            yield from batches_of(((line, _texts(row)) for line, row in islice(rows, skipped, None)), width)
 
     titles = {name: path.name if len(heads) == 1 else f"{path.name}: {name}" for name in heads}
     tables = [name for name, head in heads.items() if any(sum(map(is_figure, row)) > 1 for row in head)] or list(heads)
     width = min(max(map(len, heads[name])) for name in tables)
-    # One that is as wide as a table may be one whose values are words.
+    # A worksheet as wide as a table may be a table of text values, so keep it.
     notes = tuple(name for name, head in heads.items() if name not in tables and max(map(len, head)) < width)
     kept = [name for name in heads if name not in notes]
-    return [Sheet(titles[name], path, "workbook", "", heads[name], reader(name), notes=notes) for name in kept]
+    return [
+        Sheet(titles[name], path, "workbook", "", heads[name], partial(batches, name), notes=notes) for name in kept
+    ]
 
 
 def _rows(book: Any, name: str, count: int | None) -> Iterator[list[Any]]:
     sheet = book.get_sheet_by_name(name)
     first, _ = sheet.start or (0, 0)
-    yield from islice(([[]] * first), count)  # empty rows above count as lines
+    yield from islice(([[]] * first), count)  # leading empty rows count as lines
     yield from islice(sheet.iter_rows(), count)
 
 
@@ -120,7 +116,7 @@ def _texts(row: list[Any]) -> list[str]:
 
 
 def _cell(value: Any) -> str:
-    """Write a cell as its spreadsheet shows it at full length."""
+    """Convert a cell to text as the spreadsheet displays it at full precision."""
     if isinstance(value, float):
         return str(int(value)) if value.is_integer() and abs(value) < 1e15 else repr(value)
     if isinstance(value, datetime):

@@ -12,7 +12,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from tiering import errors
-from tiering.ingest.files.formats import open_unpacked
+from tiering.ingest.files.formats import open_decompressed
 from tiering.ingest.files.sheet import mapped
 from tiering.ingest.platform.plan.routes import BARS, BECOMES
 
@@ -45,7 +45,7 @@ def collections_in(paths: Sequence[Path], dataset: str, kind: str) -> dict[Path,
 
 def _collection_in(path: Path, dataset: str, kind: str) -> str:
     start = b""
-    with suppress(errors.TieringError), mapped(path), open_unpacked(path) as stream:
+    with suppress(errors.TieringError), mapped(path), open_decompressed(path) as stream:
         start = bytes(stream.read(HEAD_BYTES)).removeprefix(BOM_UTF8).lstrip()
     if start[:1] not in (b"{", b"["):
         return ""

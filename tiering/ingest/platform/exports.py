@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any
 
 from tiering import errors
-from tiering.ingest.files.formats import open_unpacked
+from tiering.ingest.files.formats import open_decompressed
 from tiering.ingest.files.json_text import JsonText
 from tiering.ingest.files.sheet import mapped
 from tiering.ingest.platform.detect import MANY
@@ -44,7 +44,7 @@ def read_documents(stores: Stores, files: Mapping[Path, str], dataset: str, prog
         closing(Exported(Path(private))) as exported,
     ):
         for path, collection in files.items():
-            with mapped(path), open_unpacked(path) as stream:
+            with mapped(path), open_decompressed(path) as stream:
                 _read(JsonText(stream, path.name, "utf-8", json.JSONDecoder()), collection, chosen, exported, progress)
         if not exported.collections():
             present = f", only {', '.join(exported.left_out)}" if exported.left_out else ""

@@ -14,8 +14,8 @@ import pytest
 from tests.seeds import choose_seed
 from tiering import errors
 from tiering.ingest.files.plan import dates, names, numbers
-from tiering.ingest.files.plan.values import Problems, Spelling, read_numbers
-from tiering.ingest.files.plan.zones import parse_zone, zone_given
+from tiering.ingest.files.plan.values import Notation, Problems, read_numbers
+from tiering.ingest.files.plan.zones import parse_zone, require_zone
 
 ROUNDS = 300
 
@@ -52,7 +52,7 @@ def test_days_of_daily_bars_are_read_back(form: str, chance: random.Random) -> N
         if len(days) < 8:
             continue  # too few may leave it open
         order = evidence.choose({"1d"})
-        assert [dates.parse_moment(text, order).local.date() for text in texts] == days, texts
+        assert [dates.parse_timestamp(text, order).local.date() for text in texts] == days, texts
 
 
 def test_an_order_is_never_guessed_from_one_day(chance: random.Random) -> None:
@@ -61,9 +61,9 @@ def test_an_order_is_never_guessed_from_one_day(chance: random.Random) -> None:
         evidence = dates.Evidence()
         evidence.add([f"{day:02}/{month:02}/2024"])
         if day == month:
-            assert dates.parse_moment(f"{day}/{month}/2024", evidence.choose({"1d"})).local.month == month
+            assert dates.parse_timestamp(f"{day}/{month}/2024", evidence.choose({"1d"})).local.month == month
             continue
-        with pytest.raises(names.Unclear, match=r"day/month/year.* or .*month/day/year"):
+        with pytest.raises(names.ParseError, match=r"day/month/year.* or .*month/day/year"):
             evidence.choose({"1d"})
 
 
@@ -78,11 +78,11 @@ def test_instants_with_any_offset_are_read_back(chance: random.Random) -> None:
         )
         clock = chance.choice(["%Y-%m-%d %H:%M:%S", "%Y/%m/%d %H:%M:%S", "%d %b %Y %I:%M:%S %p ", "%Y-%m-%dT%H:%M:%S"])
         text = f"{local:{clock}}{offset}"
-        read = dates.parse_moment(text)
+        read = dates.parse_timestamp(text)
         assert read.local.replace(tzinfo=read.zone) == instant, text
         seconds = int(instant.timestamp())
         for count in (seconds, seconds * 1000, seconds * 10**6, seconds * 10**9):
-            assert dates.parse_moment(str(count)).local.replace(tzinfo=UTC) == instant
+            assert dates.parse_timestamp(str(count)).local.replace(tzinfo=UTC) == instant
 
 
 def test_numbers_are_read_back_with_every_digit(chance: random.Random) -> None:
@@ -115,7 +115,7 @@ def test_numbers_as_people_write_them(text: str, number: str | None) -> None:
 
 @pytest.mark.parametrize("text", ["1.2.3", "12,34.5", "lots", "1e999999999", "0x10", "1 2x", "+-1", "1,23"])
 def test_what_is_no_number_is_refused(text: str) -> None:
-    with pytest.raises(names.Unclear):
+    with pytest.raises(names.ParseError):
         numbers.parse_number(text, ".")
 
 
@@ -129,9 +129,9 @@ def test_the_decimal_sign_is_found_or_asked_for() -> None:
     assert choose("1.234", "10,5") == ","
     assert choose("1.234.567") == ","
     for unclear in (("1,234",), ("1,5", "1.5")):
-        with pytest.raises(names.Unclear):
+        with pytest.raises(names.ParseError):
             choose(*unclear)
-    with pytest.raises(names.Unclear, match=r"1\.234 is 1234 or 1\.234"):
+    with pytest.raises(names.ParseError, match=r"1\.234 could be 1234 or 1\.234"):
         choose("1.234", separator=";")
 
 
@@ -139,7 +139,7 @@ def test_floats_of_32_bits_get_their_own_digits_back(chance: random.Random) -> N
     for _ in range(ROUNDS):
         prices = [f"{chance.randrange(100, 10**7) / 100:.2f}" for _ in range(5)] + ["10.11"]
         texts = pa.array([repr(float(np.float32(price))) for price in prices] + ["nan", None])
-        read = read_numbers(texts, pa.array(range(8)), "close", "numeric(18,8)", Spelling("."), 1, Problems())
+        read = read_numbers(texts, pa.array(range(8)), "close", "numeric(18,8)", Notation("."), 1, Problems())
         assert [text and Decimal(text) for text in read.to_pylist()] == [*map(Decimal, prices), None, None]
 
 
@@ -151,7 +151,7 @@ def test_zones_as_people_write_them() -> None:
         assert zone.utcoffset(noon) == timedelta(hours=8), text
     for text in ("CST", "IST", "Asia", "Asia/Beijing", "UTC+99", "../etc/passwd"):
         with pytest.raises(errors.BadArgument):
-            zone_given(text)
+            require_zone(text)
 
 
 @pytest.mark.parametrize(
@@ -175,5 +175,5 @@ def test_a_symbol_has_one_form_in_its_market(market: str, text: str, symbol: str
 
 @pytest.mark.parametrize("text", ["12345678", "600,999", "-"])
 def test_digits_that_are_no_code_are_refused(text: str) -> None:
-    with pytest.raises(names.Unclear):
+    with pytest.raises(names.ParseError):
         names.symbol_of(text, "CN")

@@ -1,7 +1,7 @@
-"""Times as files write them: tell which spelling a column has, and read it. What can be read in two ways is not read.
+"""Detect the date format of a column and parse its timestamps. Ambiguous values are rejected, never guessed.
 
-A column's values decide together: 13/01/2024 says that the day comes first in 02/01/2024 too, and so do the steps
-between daily bars. Does not: know today's date.
+The format is inferred from the whole column: 13/01/2024 shows that the day also comes first in 02/01/2024, and so can
+the intervals between daily bars. The result never depends on today's date.
 """
 
 from __future__ import annotations
@@ -13,16 +13,16 @@ from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta, tzinfo
 from itertools import pairwise
 
-from tiering.ingest.files.plan.names import Unclear
-from tiering.ingest.files.plan.zones import AMBIGUOUS, parse_zone, readings_of
+from tiering.ingest.files.plan.names import ParseError
+from tiering.ingest.files.plan.zones import AMBIGUOUS, explain_ambiguity, parse_zone
 
 ORDERS = {"dmy": "day/month/year", "mdy": "month/day/year", "ymd": "year/month/day"}
 STEPS = {"d": (1, 4), "w": (5, 10), "mo": (27, 33), "q": (85, 95), "y": (350, 380)}
-"""Length of a bar → how many days the next one is later, at least and at most, weekends and holidays counted."""
+"""Timeframe → the minimum and maximum days between consecutive bars, allowing for weekends and holidays."""
 
 MONTHS = ("jan", "feb", "mar", "apr", "may", "jun", "jul", "aug", "sep", "oct", "nov", "dec")
-AS_POSTGRESQL_HAS_IT = re.compile(r"[+-]?infinity|epoch|now|today|yesterday|tomorrow|.*\d BC|\d{5,6}-\d\d-\d\d.*", re.I)
-"""What only PostgreSQL reads, and in one way."""
+POSTGRESQL_ONLY = re.compile(r"[+-]?infinity|epoch|now|today|yesterday|tomorrow|.*\d BC|\d{5,6}-\d\d-\d\d.*", re.I)
+"""Unambiguous values that only PostgreSQL can parse. They are passed through."""
 
 _WEEKDAY = re.compile(
     r"^(?:mon|tues?|wed(?:nes)?|thu(?:rs)?|fri|sat(?:ur)?|sun)(?:day)?\b[,. ]*"
@@ -30,7 +30,7 @@ _WEEKDAY = re.compile(
     re.I,
 )
 _YEAR_FIRST = re.compile(r"(\d{4})(?:([-/.])(\d{1,2})\2(\d{1,2})|年\s*(\d{1,2})月\s*(\d{1,2})[日号]?)")
-_OPEN = re.compile(r"(\d{1,2})([-/.])(\d{1,2})\2(\d{4}|\d{2})(?!\d)")
+_AMBIGUOUS_DATE = re.compile(r"(\d{1,2})([-/.])(\d{1,2})\2(\d{4}|\d{2})(?!\d)")
 _DAY_MONTH = re.compile(r"(\d{1,2})(?:st|nd|rd|th)?[-/. ]*([a-z]{3,9})\.?[-/, ]*(\d{4}|\d{2})(?!\d|:)", re.I)
 _MONTH_DAY = re.compile(r"([a-z]{3,9})\.?[-/ ]*(\d{1,2})(?:st|nd|rd|th)?[-/, ]+(\d{4})(?!\d|:)", re.I)
 _COMPACT = re.compile(r"((?:19|20)\d\d)(\d\d)(\d\d)(?:[T ]?(\d\d)(\d\d)(?:(\d\d)(\d{3})?)?)?(?!\d|:)")
@@ -42,18 +42,18 @@ _TIME = re.compile(
 _NUMBER = re.compile(r"(\d+)(?:\.(\d+))?")
 _EXCEL_DAYS = (25569, 73050)
 _EPOCHS = {10: 1, 13: 1_000, 16: 1_000_000, 19: 1_000_000_000, 9: 1, 12: 1_000, 15: 1_000_000, 18: 1_000_000_000}
-"""Digits of a count since 1970 → its parts in a second: 10 digits are the seconds from 2001 on, 9 those before."""
+"""Digits of a Unix timestamp → its ticks per second. Seconds have 10 digits from 2001 on, and 9 before."""
 
 
 @dataclass(frozen=True, slots=True)
-class Moment:
-    """A time as it was written.
+class Timestamp:
+    """A parsed timestamp, before any time zone conversion.
 
     Attributes:
-        local: date and hour as they stand there.
-        zone: as it stands there; None: the text says none.
-        has_time: False: it is a date.
-        fraction: digits of a second beyond microseconds, kept for PostgreSQL to judge.
+        local: the date and time as written.
+        zone: the zone as written; None if there is none.
+        has_time: False for a date.
+        fraction: digits beyond microseconds, which are passed on to PostgreSQL.
     """
 
     local: datetime
@@ -62,54 +62,53 @@ class Moment:
     fraction: str = ""
 
 
-def plain_text(text: str) -> str:
-    """Write full-width digits and signs as usual ones, and take blanks and a text sign of spreadsheets off."""
+def normalise_text(text: str) -> str:
+    """Normalise full-width characters, and strip whitespace and the apostrophe that marks text in spreadsheets."""
     return unicodedata.normalize("NFKC", text).strip().strip("'\ufeff").strip()
 
 
-def parse_moment(text: str, order: str = "", zone: tzinfo | None = None) -> Moment:
-    """Read a time; `order` says how numbers stand in dates that leave it open, `zone` what an open abbreviation means.
+def parse_timestamp(text: str, order: str = "", zone: tzinfo | None = None) -> Timestamp:
+    """Parse a timestamp. `order` resolves an ambiguous date, and `zone` an ambiguous zone abbreviation.
 
     Raises:
-        Unclear: it is no time, or more than one.
+        Unclear: the text is invalid or ambiguous.
     """
-    text = plain_text(text)
-    if _NUMBER.fullmatch(text) and (counted := _counted(text)):
+    text = normalise_text(text)
+    if _NUMBER.fullmatch(text) and (counted := _from_number(text)):
         return counted
-    text = re.sub(r"^(\d+)\.0+$", r"\1", text)  # 20240105.0: pandas, where a date is missing
+    text = re.sub(r"^(\d+)\.0+$", r"\1", text)  # pandas writes 20240105.0 if the column has a missing date
     text = _WEEKDAY.sub("", text, count=1).strip()
     day, end, rest = _day(text, order)
     if rest is not None:
-        return Moment(day + rest, None, has_time=True)
+        return Timestamp(day + rest, None, has_time=True)
     if not text[end:].strip():
-        return Moment(day)
+        return Timestamp(day)
     found = _TIME.match(text, end)
     if found is None:
-        raise Unclear("no time")
+        raise ParseError
     since, fraction = _clock(found)
     named = text[found.end() :].strip()
-    return Moment(day + since, _zone(named, zone) if named else None, has_time=True, fraction=fraction)
+    return Timestamp(day + since, _zone(named, zone) if named else None, has_time=True, fraction=fraction)
 
 
-def _counted(text: str) -> Moment | None:
-    """Read a number alone: since 1970, as spreadsheets count days, or None: its digits may still be a date."""
+def _from_number(text: str) -> Timestamp | None:
+    """Parse a Unix timestamp or a spreadsheet's serial date. Return None for digits that may be a compact date."""
     digits, _, part = text.partition(".")
     if len(digits) == 5 and _EXCEL_DAYS[0] <= int(digits) < _EXCEL_DAYS[1]:
         seconds = round(float(f"0.{part or 0}") * 86_400)
-        return Moment(datetime(1899, 12, 30) + timedelta(days=int(digits), seconds=seconds), None, bool(seconds))
+        return Timestamp(datetime(1899, 12, 30) + timedelta(days=int(digits), seconds=seconds), None, bool(seconds))
     if part.strip("0"):
         if len(digits) in (9, 10):
-            return Moment(
-                datetime(1970, 1, 1) + timedelta(seconds=int(digits), microseconds=int(f"{part:0<6}"[:6])), UTC, True
-            )
-        raise Unclear("no time")
+            since = timedelta(seconds=int(digits), microseconds=int(f"{part:0<6}"[:6]))
+            return Timestamp(datetime(1970, 1, 1) + since, UTC, has_time=True)
+        raise ParseError
     if _is_compact(digits) or len(digits) not in _EPOCHS:
         return None
     seconds, rest = divmod(int(digits), _EPOCHS[len(digits)])
     microseconds, lost = divmod(rest * 1_000_000, _EPOCHS[len(digits)])
     if lost:
-        raise Unclear("finer than a microsecond")
-    return Moment(datetime(1970, 1, 1) + timedelta(seconds=seconds, microseconds=microseconds), UTC, has_time=True)
+        raise ParseError("more precise than a microsecond")
+    return Timestamp(datetime(1970, 1, 1) + timedelta(seconds=seconds, microseconds=microseconds), UTC, has_time=True)
 
 
 def _is_compact(digits: str) -> bool:
@@ -118,7 +117,7 @@ def _is_compact(digits: str) -> bool:
 
 
 def _day(text: str, order: str) -> tuple[datetime, int, timedelta | None]:
-    """Read the date that a text begins with: its midnight, where it ends, and the time where that is part of it."""
+    """Parse the date at the start of a text. Return its midnight, its end position, and the time in a compact form."""
     if found := _YEAR_FIRST.match(text):
         return _date(found[1], found[3] or found[5], found[4] or found[6]), found.end(), None
     if found := _COMPACT.match(text):
@@ -126,19 +125,19 @@ def _day(text: str, order: str) -> tuple[datetime, int, timedelta | None]:
         if found[4]:
             rest = _since(int(found[4]), int(found[5]), int(found[6] or 0)) + timedelta(milliseconds=int(found[7] or 0))
             if text[found.end() :].strip(" 0"):
-                raise Unclear("no time")
+                raise ParseError
         return _date(found[1], found[2], found[3]), found.end(), rest
     for pattern, (y, m, d) in ((_DAY_MONTH, (3, 2, 1)), (_MONTH_DAY, (3, 1, 2))):
         if (found := pattern.match(text)) and found[m][:3].lower() in MONTHS:
             return _date(found[y], str(MONTHS.index(found[m][:3].lower()) + 1), found[d]), found.end(), None
-    if found := _OPEN.match(text):
+    if found := _AMBIGUOUS_DATE.match(text):
         if not order:
-            raise Unclear("day and month are open")
+            raise ParseError("the order of day and month is ambiguous")
         parts = dict(zip(order, (found[1], found[3], found[4]), strict=True))
         if len(parts["d"]) > 2:
-            raise Unclear("no date in that order")
+            raise ParseError(f"expected {ORDERS[order]}")
         return _date(parts["y"], parts["m"], parts["d"]), found.end(), None
-    raise Unclear("no time")
+    raise ParseError
 
 
 def _date(year: str, month: str, day: str) -> datetime:
@@ -146,12 +145,12 @@ def _date(year: str, month: str, day: str) -> datetime:
     try:
         return datetime(full, int(month), int(day))
     except ValueError:
-        raise Unclear("no such day") from None
+        raise ParseError("day or month out of range") from None
 
 
 def _since(hour: int, minute: int, second: int) -> timedelta:
     if minute > 59 or second > 60 or hour > 24 or (hour == 24 and (minute or second)):
-        raise Unclear("no such time")
+        raise ParseError("time of day out of range")
     return timedelta(hours=hour, minutes=minute, seconds=second)
 
 
@@ -160,7 +159,7 @@ def _clock(found: re.Match[str]) -> tuple[timedelta, str]:
     if half or found[1]:
         is_later = half == "p" or found[1] == "下午"
         if hour > 12 or (half and not hour):
-            raise Unclear("no such time")
+            raise ParseError("time of day out of range")
         hour = hour % 12 + 12 * is_later
     digits = found[5] or ""
     since = _since(hour, int(found[3] or found[6] or 0), int(found[4] or found[7] or 0))
@@ -171,93 +170,90 @@ def _zone(text: str, otherwise: tzinfo | None) -> tzinfo:
     name = text.strip("[]() ")
     if name.upper() in AMBIGUOUS:
         if otherwise is None:
-            raise Unclear(*readings_of(name))
+            raise ParseError(*explain_ambiguity(name))
         return otherwise
     if (zone := parse_zone(name)) is None or name[:1].isdigit():
-        raise Unclear("no time")
+        raise ParseError
     return zone
 
 
-# -- which order ------------------------------------------------------------------------------------------------
+# -- inferring the date order -----------------------------------------------------------------------------------
 
 
 @dataclass(slots=True)
 class Evidence:
-    """What a column's dates say about the order of day, month and year; fed value by value.
+    """Accumulates evidence for the order of day, month and year in a column.
 
     Attributes:
-        open_texts: dates that leave it open, by themselves.
-        orders: those that every date so far allows.
+        open_texts: the dates whose format alone does not show the order.
+        orders: the orders that are consistent with every date so far.
     """
 
-    open_texts: set[str] = field(default_factory=set)
+    ambiguous: set[str] = field(default_factory=set)
     orders: tuple[str, ...] = tuple(ORDERS)
 
     def add(self, texts: Iterable[str | None]) -> None:
-        """Take note of values."""
-        cleaned = (_WEEKDAY.sub("", plain_text(text), count=1).strip() for text in texts if text)
-        new = {found[0] for text in cleaned if (found := _OPEN.match(text))} - self.open_texts
-        self.open_texts |= new
+        """Add values of the column."""
+        cleaned = (_WEEKDAY.sub("", normalise_text(text), count=1).strip() for text in texts if text)
+        new = {found[0] for text in cleaned if (found := _AMBIGUOUS_DATE.match(text))} - self.ambiguous
+        self.ambiguous |= new
         self.orders = tuple(order for order in self.orders if all(_reads(text, order) for text in new))
 
     @property
-    def is_open(self) -> bool:
-        """Whether more values could still decide."""
-        return bool(self.open_texts) and len(self.orders) > 1
+    def is_ambiguous(self) -> bool:
+        """Whether several orders remain possible."""
+        return bool(self.ambiguous) and len(self.orders) > 1
 
     def choose(self, timeframes: Collection[str]) -> str:
-        """Choose the order, by the steps between bars of these lengths where the dates alone leave it open.
-
-        Returns:
-            A key of `ORDERS`; empty where no date needs one.
+        """Choose a key of `ORDERS`, or "" if no date needs one. Ties are broken by the intervals between the bars.
 
         Raises:
-            Unclear: more than one is possible, or none.
+            Unclear: no order fits, or more than one.
         """
-        if not self.open_texts:
+        if not self.ambiguous:
             return ""
         if not self.orders:
-            raise Unclear("its dates have no order in common: some have the day first, others the month")
+            raise ParseError("inconsistent dates: some have the day first, others the month")
         if len(self.orders) == 1:
             return self.orders[0]
         if len(lengths := {step_of(timeframe) for timeframe in timeframes}) == 1 and (length := lengths.pop()):
-            days = {order: sorted({parse_moment(t, order).local for t in self.open_texts}) for order in self.orders}
+            days = {order: sorted({parse_timestamp(t, order).local for t in self.ambiguous}) for order in self.orders}
             near = {order: _share_near(days[order], length) for order in self.orders}
             best = max(near, key=lambda order: near[order])
             if near[best] > 0.5 and all(share < 0.25 for order, share in near.items() if order != best):
                 return best
-        read = {text: {order: parse_moment(text, order).local for order in self.orders} for text in self.open_texts}
+        read = {text: {order: parse_timestamp(text, order).local for order in self.orders} for text in self.ambiguous}
         doubtful = sorted(text for text, days in read.items() if len(set(days.values())) > 1)
         if not doubtful:
             return self.orders[0]  # 06/06/2024
         first = doubtful[0]
         readings = [f"{day:%Y-%m-%d} ({ORDERS[order]})" for order, day in read[first].items()]
-        raise Unclear(f"{first} is {' or '.join(readings)}")
+        raise ParseError(f"{first} could be {' or '.join(readings)}")
 
 
 def _reads(text: str, order: str) -> bool:
     if order == "mdy" and "." in text:
-        return False  # nobody writes the month first with dots
+        return False  # dates with dots never have the month first
     try:
-        parse_moment(text, order)
-    except Unclear:
+        parse_timestamp(text, order)
+    except ParseError:
         return False
     return True
 
 
 def step_of(timeframe: str) -> str:
-    """Name the step between days that have bars of this length: a key of `STEPS`, or empty for what is no length."""
+    """Return the key of `STEPS` for a timeframe ("d" if it is intraday), or "" if it is not a timeframe."""
     found = re.fullmatch(r"\d*(s|m|min|h|d|w|mo|q|y)", timeframe)
     return "" if found is None else found[1] if found[1] in STEPS else "d"
 
 
 def is_of_whole_days(timeframe: str) -> bool:
-    """Tell whether a bar of this length has a date and no hour."""
+    """Return whether the bars of a timeframe have a date but no time of day."""
     return re.fullmatch(r"\d*(d|w|mo|q|y)", timeframe) is not None
 
 
 def _share_near(days: list[datetime], length: str) -> float:
-    """Say how many neighbours are as far apart as bars of this length; 0.3 for too few days to tell."""
+    """Return the fraction of intervals that fit the timeframe; an inconclusive 0.3 if there are too few."""
     low, high = STEPS[length]
     gaps = [(later - day).days for day, later in pairwise(days)]
     return sum(low <= gap <= high for gap in gaps) / len(gaps) if len(gaps) > 1 else 0.3

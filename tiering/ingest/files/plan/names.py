@@ -1,4 +1,4 @@
-"""Symbols, markets and lengths of bars in one form, whoever wrote them: reads by `600999` and `CN` find them."""
+"""Normalise symbols, markets and timeframes, so that `600999` and `CN` find the rows of every vendor."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ TIMEFRAMES = {
     **{f"{n}{unit}": f"{n}m" for n in (1, 5, 15, 30) for unit in ("min", "mins", "minute", "minutes", "t", "分钟")},
     **dict.fromkeys(("60min", "60m", "60分钟", "1hour", "hourly", "1h"), "1h"),
 }
-"""Lower-case text → the form that the platform reads by. What is not here stays as it is."""
+"""Lower-case name → the platform's canonical timeframe. Other names are left unchanged."""
 
 MARKETS = {
     **dict.fromkeys(("cn", "a股", "沪深", "中国", "china"), "CN"),
@@ -28,44 +28,44 @@ _CODED = re.compile(
 
 _FULL_WIDTH = re.compile("[\uff10-\uff19\uff21-\uff3a\uff41-\uff5a\uff0e]+")
 _USUAL = {code: code - 0xFEE0 for code in range(0xFF01, 0xFF5F)}
-BLANKS = " \t\xa0\u3000\ufeff"
+SPACES = " \t\xa0\u3000\ufeff"
 
 
-class Unclear(ValueError):
-    """A text that can be read in two ways, or in none; it says which, and `remedy` what decides."""
+class ParseError(ValueError):
+    """A value is invalid or ambiguous. The message adds any detail, and `remedy` names the option that resolves it."""
 
-    def __init__(self, cause: str, remedy: str = "") -> None:
+    def __init__(self, cause: str = "", remedy: str = "") -> None:
         super().__init__(cause)
         self.remedy = remedy
 
 
-def plain_name(text: str) -> str:
-    """Write full-width letters and digits as usual ones, and take blanks and a spreadsheet's sign of text off."""
-    name = re.sub(r"^'(?=\w+$)", "", text.strip(BLANKS))
+def normalise_name(text: str) -> str:
+    """Normalise a full-width name, and strip whitespace and the apostrophe that marks text in spreadsheets."""
+    name = re.sub(r"^'(?=\w+$)", "", text.strip(SPACES))
     return name.translate(_USUAL) if _FULL_WIDTH.fullmatch(name) else name
 
 
 def timeframe_of(text: str) -> str:
-    """Write a bar's length as `1d`, `1w`, `5m`."""
-    name = plain_name(text)
+    """Normalise a timeframe to a form such as `1d`, `1w` or `5m`."""
+    name = normalise_name(text)
     return name if name == "1M" else TIMEFRAMES.get(name.lower(), name)
 
 
 def market_of(text: str) -> str:
-    """Write a market as `CN`, `HK`, `US`."""
-    name = plain_name(text)
+    """Normalise a market to `CN`, `HK` or `US`; other markets are kept."""
+    name = normalise_name(text)
     return MARKETS.get(name.lower(), name)
 
 
 def symbol_of(text: str, market: str) -> str:
-    """Write a symbol as its market does: six digits in CN, five in HK, capitals in US.
+    """Normalise a symbol for its market: six digits in CN, five in HK, upper case in US.
 
-    An index of Shanghai keeps its exchange, `000001.SH`: the digits alone are a share of Shenzhen.
+    A Shanghai index keeps its suffix, as in `000001.SH`, because the digits alone denote a Shenzhen stock.
 
     Raises:
-        Unclear: digits that are no code.
+        Unclear: a numeric symbol is not a valid code.
     """
-    name = plain_name(text)
+    name = normalise_name(text)
     if market == "CN":
         return _chinese(name)
     if market == "HK" and (found := re.fullmatch(r"(?:hk\.?)?(\d{1,5})(?:\.hk)?", name, re.IGNORECASE)):
@@ -77,11 +77,11 @@ def symbol_of(text: str, market: str) -> str:
 
 
 def _chinese(name: str) -> str:
-    name = re.sub(r"\.0$", "", name)  # a spreadsheet's or pandas' number
+    name = re.sub(r"\.0$", "", name)  # saved as a number by a spreadsheet or pandas
     found = _CODE.fullmatch(name)
     if found is None:
         if re.fullmatch(r"[\W\d]+(\.[a-z]{1,4})?", name, re.IGNORECASE):
-            raise Unclear("no code of six digits")  # 00700.HK is one of another market
+            raise ParseError("expected a six-digit code")  # such as 00700.HK, which belongs to another market
         return name
     code, exchange = found[2].zfill(6), (found[1] or found[3] or "").lower()
     is_index = _EXCHANGES.get(exchange, exchange) == "sh" and code.startswith("000")
@@ -89,6 +89,6 @@ def _chinese(name: str) -> str:
 
 
 def coded_name(text: str) -> str | None:
-    """Find a Chinese code at the beginning of a title or a file's name: `SH#600999.txt`, `600999 招商证券 日线`."""
-    found = _CODED.match(name := plain_name(text))
+    """Find a Chinese stock code at the start of a title or file name: `SH#600999.txt`, `600999 招商证券 日线`."""
+    found = _CODED.match(name := normalise_name(text))
     return found[0] if found and not name[found.end() : found.end() + 1].isalnum() else None

@@ -1,7 +1,6 @@
-"""Numbers as files write them: `1,234.5`, `1.234,5`, `1234500.0`, `1.2345E+06`, `1.23M`, `12.3万`, `(1.86)`, `--`.
+"""Parse numbers in common notations: `1,234.5`, `1.234,5`, `1.2345E+06`, `1.23M`, `12.3万`, `(1.86)`, `--`.
 
-Which of comma and point is the decimal sign is decided for a whole file, by the values that leave no choice.
-Does not: round. A digit that a column cannot hold is PostgreSQL's to refuse.
+The decimal separator is inferred once per file, from its unambiguous values. Parsing never rounds.
 """
 
 from __future__ import annotations
@@ -13,40 +12,40 @@ from dataclasses import dataclass, field
 from decimal import ROUND_HALF_UP, Decimal, localcontext
 from struct import pack, unpack
 
-from tiering.ingest.files.plan.names import Unclear
+from tiering.ingest.files.plan.names import ParseError
 
 MISSING = frozenset(
     ("", "-", "--", "---", "—", "nan", "na", "n/a", "#n/a", "null", "none", "nil", "\\n", "<na>", "nat", "停牌")
 )
-"""Lower-case texts that spreadsheets, pandas, R and databases write for a value that is not there."""
+"""How spreadsheets, pandas, R and databases write a missing value, in lower case."""
 
 MAGNITUDES = {"k": 3, "m": 6, "b": 9, "t": 12, "千": 3, "万": 4, "百万": 6, "亿": 8, "万亿": 12}
-DECIMAL_SIGNS = {"point": ".", "comma": ","}
+DECIMAL_SEPARATORS = {"point": ".", "comma": ","}
 
 _SHAPE = re.compile(r"([+-]?)(\d[\d.,]*|[.,]\d+)(?:e([+-]?\d+))?(\D{0,2})", re.IGNORECASE)
 _PLAIN = re.compile(r"-?\d+(?:\.\d+)?", re.ASCII)
-_BLANKS = re.compile(r"[\s'’_]")
+_SPACES = re.compile(r"[\s'’_]")
 _GROUPED = re.compile(r"\d{1,3}(?:([.,])\d{3})(?:\1\d{3})*|\d{1,2}(?:,\d{2})+,\d{3}")
 
 
 @dataclass(slots=True)
 class Evidence:
-    """What a file's numbers say about their decimal sign; fed value by value.
+    """Accumulates evidence for a file's decimal separator.
 
     Attributes:
-        signs: decimal signs that a value leaves no choice about, with such a value.
-        open_texts: a few like `1,234` or, where the comma may be decimal, `1.234`.
+        signs: separator → a value that requires it.
+        open_texts: separator → an ambiguous value, such as `1,234` or `1.234`.
     """
 
     signs: dict[str, str] = field(default_factory=dict)
-    open_texts: dict[str, str] = field(default_factory=dict)
+    ambiguous: dict[str, str] = field(default_factory=dict)
 
     def add(self, texts: Iterable[str | None]) -> None:
-        """Take note of values."""
+        """Add values of the file."""
         for text in texts:
             if not text or text.isdigit():
                 continue
-            digits = _BLANKS.sub("", unicodedata.normalize("NFKC", text)).strip("¥$€£+-()%")
+            digits = _SPACES.sub("", unicodedata.normalize("NFKC", text)).strip("¥$€£+-()%")
             points, commas = digits.count("."), digits.count(",")
             if points and commas:
                 self.signs.setdefault(max(".,", key=digits.rfind), text)
@@ -55,62 +54,59 @@ class Evidence:
             elif points + commas == 1 and _SHAPE.fullmatch(digits):
                 sign = "." if points else ","
                 if re.fullmatch(r"[1-9]\d{0,2}[.,]\d{3}", digits):
-                    self.open_texts.setdefault(sign, text)
+                    self.ambiguous.setdefault(sign, text)
                 else:
                     self.signs.setdefault(sign, text)
 
     def choose(self, separator: str) -> str:
-        """Choose the decimal sign, for fields parted by `separator`.
+        """Return `.` or `,` for a file whose field delimiter is `separator`, or "" if no number contains either.
 
         Raises:
-            Unclear: both are possible, or both were found.
-
-        Returns:
-            `.` or `,`; empty where no number has had either.
+            Unclear: both are possible, or both are used.
         """
         if len(self.signs) == 2:
-            raise Unclear(f"{self.signs['.']} has a decimal point, and {self.signs[',']} a decimal comma")
+            raise ParseError(f"{self.signs['.']} has a decimal point, but {self.signs[',']} has a decimal comma")
         if self.signs:
             return next(iter(self.signs))
-        doubtful = self.open_texts.get(",") or (self.open_texts.get(".") if separator == ";" else None)
+        doubtful = self.ambiguous.get(",") or (self.ambiguous.get(".") if separator == ";" else None)
         if doubtful is None:
-            return "." if self.open_texts else ""
+            return "." if self.ambiguous else ""
         digits = re.sub(r"[.,]", "", doubtful)
-        raise Unclear(f"{doubtful} is {digits} or {re.sub(r'[.,]', '.', doubtful)}")
+        raise ParseError(f"{doubtful} could be {digits} or {re.sub(r'[.,]', '.', doubtful)}")
 
 
 def parse_number(text: str, decimal: str = ".") -> str | None:
-    """Write a number as PostgreSQL reads it, with every digit that it has; None for a missing one.
+    """Rewrite a number in PostgreSQL's input syntax, keeping every digit. Return None for a missing value.
 
-    Without a decimal sign a text has to tell by itself: `1,234` does not.
+    If `decimal` is empty, the text must be unambiguous by itself, which `1,234` is not.
 
     Raises:
-        Unclear: it is no number, or one that only fits another decimal sign.
+        Unclear: the text is not a number, or uses the other decimal separator.
     """
     if _PLAIN.fullmatch(text) and decimal != ",":
         return text
     if not decimal:
         (alone := Evidence()).add([text])
         decimal = alone.choose(",") or "."
-    plain = _BLANKS.sub("", unicodedata.normalize("NFKC", text)).replace("−", "-")
+    plain = _SPACES.sub("", unicodedata.normalize("NFKC", text)).replace("−", "-")
     if plain.lower() in MISSING:
         return None
     is_negative = plain.startswith("(") and plain.endswith(")")
     found = _SHAPE.fullmatch(plain.strip("()").lstrip("¥$€£"))
     if found is None:
-        raise Unclear("no number")
+        raise ParseError
     sign, digits, exponent, magnitude = found.groups()
     grouping = "," if decimal == "." else "."
     whole, _, part = digits.partition(decimal)
     if grouping in part or decimal in part or (grouping in whole and not _GROUPED.fullmatch(whole)):
-        raise Unclear(f"no number with a decimal {'point' if decimal == '.' else 'comma'}")
+        raise ParseError(f"expected a decimal {'point' if decimal == '.' else 'comma'}")
     value = f"{whole.replace(grouping, '') or '0'}{'.' if part else ''}{part}"
     if exponent or magnitude:
         if magnitude and magnitude.lower() not in MAGNITUDES:
-            raise Unclear("no number")
+            raise ParseError
         shift = int(exponent or 0) + MAGNITUDES.get(magnitude.lower(), 0)
         if abs(shift) > 400:
-            raise Unclear("no number")
+            raise ParseError("exponent out of range")
         value = f"{Decimal(value).scaleb(shift):f}"
     return f"-{value}" if is_negative or sign == "-" else value
 
@@ -122,15 +118,15 @@ def multiplied(number: str, factor: int) -> str:
 
 
 def rounded(number: str, scale: int) -> str:
-    """Round to `scale` decimals, a half away from zero, as PostgreSQL does."""
+    """Round to `scale` decimal places, half away from zero like PostgreSQL."""
     with localcontext(prec=500):
         return f"{Decimal(number).quantize(Decimal(1).scaleb(-scale), ROUND_HALF_UP):f}"
 
 
 def fitted(number: str, scale: int) -> str:
-    """Take off what says nothing, so that a number fits `scale` decimals: zeros, and the noise of 32-bit floats.
+    """Try to fit a number into `scale` decimal places without loss, by removing trailing zeros and float32 noise.
 
-    `10.109999656677246` is the 32-bit float of 10.11 with all the digits that 64 bits give it.
+    For example, `10.109999656677246` is the float32 value 10.11 printed as a float64.
     """
     _, _, part = number.partition(".")
     if len(part) <= scale:
@@ -145,7 +141,7 @@ def fitted(number: str, scale: int) -> str:
         return short
     if narrow != value or repr(value) != short:
         return short
-    for digits in range(1, 10):  # nine digits are enough for any of them
+    for digits in range(1, 10):  # nine significant digits identify any float32
         text = f"{value:.{digits}g}"
         if unpack("f", pack("f", float(text)))[0] == narrow:
             return f"{Decimal(text):f}"

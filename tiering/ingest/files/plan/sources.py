@@ -1,6 +1,6 @@
-"""What the columns of known sources are called and counted in. A new source is a line of `SOURCES`, and no code.
+"""The column names and units of known data sources. To support a new source, add an entry to `SOURCES`.
 
-Names stand as `plain_header` writes them: small letters, no blanks or signs, no unit in brackets.
+Names are in the normalised form of `normalise_header`: lower case, without spaces, punctuation or a unit in brackets.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ DATES = (
     *("datetime", "timestamp", "candlebegintime", "windowstart", "opentime", "unix", "unixtime"),
     *("时间", "交易时间", "t"),
 )
-"""Names of the time column, best first; `time` beside one of the first eight is joined to it."""
+"""Names of the time column, by preference. One of the first eight is combined with a column from `TIMES`."""
 
 TIMES = ("time", "tradetime", "时间", "交易时间")
 
@@ -33,13 +33,13 @@ ALIASES: Mapping[str, tuple[str, ...]] = {
     "volume": ("vol", "tradevolume", "成交量", "交易量", "总手", "v"),
     "amount": ("成交额", "成交金额", "金额", "money", "quotevolume", "quoteassetvolume"),
 }
-"""Column of a table → other names of it, best first."""
+"""Table column → its aliases, by preference."""
 
 CHINESE_WORDS = (
     *("日期", "时间", "代码", "名称", "开盘", "收盘", "最高", "最低"),
     *("成交", "数据", "来源", "股票", "证券", "市场"),
 )
-"""Words of which files of prices in Chinese have at least one."""
+"""A Chinese market data file contains at least one of these words."""
 
 EXTRAS = frozenset(
     (
@@ -59,31 +59,31 @@ EXTRAS = frozenset(
         *("昨收", "名称", "简称", "股票名称", "证券名称", "证券简称", "均价", "总市值", "流通市值", "序号", "复权状态"),
     )
 )
-"""What sources add and no table of ours holds: left out with a word. Any other name is asked about."""
+"""Known columns that no dataset stores. They are skipped with a notice, whereas an unknown column is an error."""
 
 UNITS = {
     **{"手": 100, "lots": 100, "万股": 10_000, "千股": 1_000, "万手": 1_000_000, "股": 1, "shares": 1},
     **{"元": 1, "千元": 1_000, "万元": 10_000, "百万元": 1_000_000, "亿元": 100_000_000},
 }
-"""A unit in brackets behind a column's name → how many of ours it is."""
+"""A unit in brackets after a column name → its multiplier."""
 
 
 @dataclass(frozen=True, slots=True)
 class Source:
-    """One shape of files.
+    """The file format of one data source.
 
     Attributes:
-        name: as `--source-kind` takes it, and the value of `source` where the file and --set give none.
-        marks: columns that only this source has together.
-        columns: names that mean something else here than anywhere.
-        volume, amount: how many shares, and how much money, one of the file's is in market CN; elsewhere it is one.
-        market: of all that it sells; empty: it sells several.
-        positions: the columns of files without a header.
-        begins: how the first value of such files looks, as a pattern.
+        name: the value for `--source-kind`, and the default for the `source` column.
+        marks: the set of columns that identifies this source.
+        columns: aliases that apply only to this source.
+        volume, amount: the multipliers to shares and yuan. They apply only in market CN.
+        market: the only market that the source covers; empty if it covers several.
+        positions: the column names of files without a header.
+        begins: a regular expression for the first value of such a file.
     """
 
     name: str
-    marks: tuple[str, ...] = ()
+    signature: tuple[str, ...] = ()
     columns: Mapping[str, str] = field(default_factory=dict)
     volume: int = 1
     amount: int = 1
@@ -94,7 +94,7 @@ class Source:
 
 SOURCES = (
     Source("akshare", ("日期", "股票代码", "成交量", "振幅", "换手率"), volume=100, market="CN"),
-    Source("akshare", ("日期", "成交量", "振幅", "涨跌额", "换手率"), volume=100),  # of Hong Kong and New York, too
+    Source("akshare", ("日期", "成交量", "振幅", "涨跌额", "换手率"), volume=100),  # also used for HK and US
     Source("tushare", ("tscode", "tradedate", "vol"), volume=100, amount=1_000, market="CN"),
     Source("baostock", ("code", "adjustflag"), market="CN"),
     Source("sina", ("outstandingshare", "turnover"), market="CN"),
@@ -122,6 +122,6 @@ SOURCES = (
     Source("platform", ("fullsymbol", "tradedate", "datasource"), market="CN"),
     Source("plain"),
 )
-"""Known sources; the first whose marks a file has is it. `plain` is none: shares and money, as the names say."""
+"""The first source whose signature matches is used. `plain` applies no source-specific units or constants."""
 
 KINDS = tuple(dict.fromkeys(source.name for source in SOURCES))

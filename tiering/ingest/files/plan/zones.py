@@ -1,4 +1,4 @@
-"""Time zones as people write them. Offsets have the sign of ISO 8601 everywhere: UTC+8 is Beijing."""
+"""Parse time zone names, abbreviations and offsets. Offsets always have the ISO 8601 sign: UTC+8 is Beijing."""
 
 from __future__ import annotations
 
@@ -16,10 +16,10 @@ EXCHANGES = {
     "US": "America/New_York",
     "UK": "Europe/London",
 }
-"""Market → the zone of its trading days."""
+"""Market → the time zone of its exchange."""
 
 LOCAL_BY_DEFAULT = ("CN",)
-"""Markets whose files write local time without saying so; those of others are in UTC where --zone says nothing."""
+"""Markets whose naive timestamps default to exchange time. All others default to UTC."""
 
 AMBIGUOUS = {
     "CST": {"+08:00": "China Standard Time", "-06:00": "Central Standard Time of North America"},
@@ -27,7 +27,7 @@ AMBIGUOUS = {
     "BST": {"+01:00": "British Summer Time", "+06:00": "Bangladesh Standard Time"},
     "AST": {"-04:00": "Atlantic Standard Time", "+03:00": "Arabia Standard Time"},
 }
-"""Abbreviation → what it can mean, by offset."""
+"""Ambiguous abbreviation → its meanings, by offset."""
 
 _ABBREVIATED = {
     **dict.fromkeys(("Z", "UTC", "GMT", "UT"), 0),
@@ -39,7 +39,7 @@ _OFFSET = re.compile(r"(?:UTC|GMT)?\s*([+-]?)(\d{1,2})(?::?([0-5]\d))?", re.IGNO
 
 
 def parse_zone(text: str) -> tzinfo | None:
-    """Read a zone: `UTC+8`, `+08:00`, `8`, `EST`, `Asia/Shanghai`; None where it is none, or one of `AMBIGUOUS`."""
+    """Parse a zone such as `UTC+8`, `+08:00`, `8`, `EST` or `Asia/Shanghai`. Return None if unknown or ambiguous."""
     name = text.strip()
     if name.upper() in _ABBREVIATED:
         hours = _ABBREVIATED[name.upper()]
@@ -53,23 +53,23 @@ def parse_zone(text: str) -> tzinfo | None:
         return None
     try:
         return ZoneInfo(_NAMED.get(name.upper(), name))
-    except (ZoneInfoNotFoundError, ValueError, OSError):  # OSError: the name of a folder, such as `Asia`
+    except (ZoneInfoNotFoundError, ValueError, OSError):  # OSError: a directory of the tz database, such as `Asia`
         return None
 
 
-def readings_of(name: str) -> tuple[str, str]:
-    """Say what one of `AMBIGUOUS` can mean, and which options decide."""
+def explain_ambiguity(name: str) -> tuple[str, str]:
+    """Return the cause and remedy of the error for an ambiguous abbreviation."""
     readings = AMBIGUOUS[name.strip().upper()]
     meanings = " or ".join(f"{meaning} ({offset})" for offset, meaning in readings.items())
-    return f"{name} is {meanings}", f"Say {' or '.join(f'--zone {offset}' for offset in readings)}"
+    return f"{name} could be {meanings}", f"Use {' or '.join(f'--zone {offset}' for offset in readings)}"
 
 
-def zone_given(text: str) -> tzinfo:
-    """Read the zone that a person gave; BadArgument where it is none, or can mean two."""
+def require_zone(text: str) -> tzinfo:
+    """Parse the `--zone` option. Raises BadArgument if the zone is unknown or ambiguous."""
     zone = parse_zone(text)
     if zone is None:
-        cause, hint = "no time zone of that name", "Write it like Asia/Shanghai, UTC+8 or +08:00."
+        cause, hint = "unknown time zone", "Use a form such as Asia/Shanghai, UTC+8 or +08:00."
         if text.strip().upper() in AMBIGUOUS:
-            cause, hint = readings_of(text)
+            cause, hint = explain_ambiguity(text)
         raise BadArgument("read --zone", repr(text), cause, hint)
     return zone

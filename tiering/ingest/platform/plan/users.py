@@ -10,7 +10,7 @@ from datetime import datetime
 from decimal import Decimal
 from typing import Any
 
-from tiering.ingest.files.plan.names import Unclear, symbol_of
+from tiering.ingest.files.plan.names import ParseError, symbol_of
 from tiering.ingest.platform.plan.values import (
     MARKETS,
     Adopted,
@@ -182,5 +182,5 @@ def _symbol(entry: Mapping[str, Any]) -> str:
     market = MARKETS.get(str(entry.get("market")), "CN")
     try:
         return symbol_of(str(entry.get("stock_code") or ""), market) if entry.get("stock_code") else ""
-    except Unclear:
+    except ParseError:
         return ""

@@ -19,7 +19,7 @@ from math import isfinite
 from typing import Any
 from zoneinfo import ZoneInfo
 
-from tiering.ingest.files.plan.names import Unclear, symbol_of
+from tiering.ingest.files.plan.names import ParseError, symbol_of
 
 Document = Mapping[str, Any]
 
@@ -66,7 +66,7 @@ def code_of(document: Document, market: str = "CN") -> str:
         if document.get(name):
             try:
                 return _symbol_of(str(document[name]), market)
-            except Unclear:
+            except ParseError:
                 continue
     raise Unusable("document without a stock code")
 
