@@ -69,7 +69,7 @@ def error(text: str) -> errors.TieringError:
 
 
 @each
-@covers("tiering/cli/output.py:emit")
+@covers("tiering/cli/output.py:emit", "tiering/cli/table.py:print_tables")
 def test_tables_and_json_preserve_text(text: str, capsys: pytest.CaptureFixture[str]) -> None:
     table = out.Table(text, [text], [[text]])
     out.emit(None, False, table)
