@@ -1,6 +1,8 @@
-"""The application client: `open_access`, `open_sync_access`, and the kinds of keys. See docs/guides/access.md.
+"""The application client: cached reads and writes across all tiers, plus cache warming and predictive preloading.
 
-The names are imported on first use, so that commands can use `tiering.access.plan` without loading the drivers.
+Start with `client.py` (`Access`) and docs/guides/access.md. `read/` and `write/` hold the data paths, and
+`stores/cache/entries.py` explains the cache's consistency protocol. The public names are imported on first use, so that
+commands can use `tiering.access.plan` without loading the drivers.
 """
 
 # ruff: noqa: F403, F405

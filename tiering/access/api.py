@@ -23,8 +23,8 @@ from tiering.access.plan.keys import (
 )
 from tiering.access.read.by_key import Answer, Budgets
 from tiering.access.read.reads import reading_as
+from tiering.access.read.results import Correlation
 from tiering.access.read.tickets import Ticket, TicketState, TicketStatus
-from tiering.access.read.trends import Correlation
 from tiering.access.write.through import Written
 
 __all__ = [

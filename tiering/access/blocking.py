@@ -1,7 +1,4 @@
-"""Run slow, synchronous work in threads, on stores that are opened at the first call.
-
-Cold reads and archival writes go through `tiering/ops`, which is synchronous and asks every store.
-"""
+"""Thread pools for cold reads and archival writes, which use the synchronous `query` and `lifecycle` packages."""
 
 from __future__ import annotations
 
@@ -17,13 +14,13 @@ from tiering.settings import Settings
 from tiering.stores.opening import Stores, open_stores
 
 READS, WRITES = 2, 1
-"""At once in one client: each may take a core and half a gigabyte. No read waits for minutes of writing."""
+"""Threads per client; each can use a core and 0.5 GB. The pools are separate so that reads never wait for writes."""
 
 Result = TypeVar("Result")
 
 
 class StoreThreads:
-    """The threads of one client, and the stores that they share."""
+    """One client's threads, and the stores they share, which are opened on first use."""
 
     def __init__(self, settings: Settings, policies: Policies) -> None:
         self._settings, self._policies = settings, policies
@@ -34,11 +31,11 @@ class StoreThreads:
         self._stores: Stores | None = None
 
     async def read(self, action: Callable[[Stores], Result]) -> Result:
-        """Do it in a thread; it goes on there when the caller is cancelled."""
+        """Run `action` in a thread. It keeps running if the caller is cancelled."""
         return await asyncio.get_running_loop().run_in_executor(self._reads, lambda: action(self._opened()))
 
     async def write(self, action: Callable[[Stores], Result]) -> Result:
-        """Do it in a thread when earlier writes are done; it goes on there when the caller is cancelled."""
+        """Run `action` in a thread, after earlier writes. It keeps running if the caller is cancelled."""
         return await asyncio.get_running_loop().run_in_executor(self._writes, lambda: action(self._opened()))
 
     def _opened(self) -> Stores:
@@ -48,8 +45,8 @@ class StoreThreads:
             return self._stores
 
     def close(self) -> None:
-        """Wait for what is running, and close the stores."""
-        for threads in (self._reads, self._writes):  # first let nothing more begin
+        """Wait for running work and close the stores."""
+        for threads in (self._reads, self._writes):  # cancel queued work in both pools before waiting for either
             threads.shutdown(wait=False, cancel_futures=True)
         for threads in (self._reads, self._writes):
             threads.shutdown()

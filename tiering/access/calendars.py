@@ -1,4 +1,4 @@
-"""Exchange calendars for an event loop: making one takes a second, so a thread makes it while reads go on."""
+"""Exchange calendars for an event loop. Building one takes a second, so it happens in a thread while reads continue."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from tiering.access.plan.freshness import Sessions
 
 
 class Calendars:
-    """The calendars that are made so far. Belongs to one event loop."""
+    """The calendars built so far. Bound to one event loop."""
 
     def __init__(self) -> None:
         self._known: dict[tuple[str, int], Sessions | None] = {}
@@ -18,11 +18,11 @@ class Calendars:
 
     @staticmethod
     def has(market: str) -> bool:
-        """Tell whether a market has a calendar at all."""
+        """Return whether a market has a calendar."""
         return market in EXCHANGES
 
     def sessions(self, market: str, now: datetime) -> Sessions | None:
-        """The sessions of a market, None while they are being made or where there are none."""
+        """Return a market's sessions; None if it has no calendar or the calendar is still being built."""
         wanted = (market, now.astimezone(UTC).year)
         if wanted in self._known or market not in EXCHANGES:
             return self._known.get(wanted)
@@ -34,13 +34,13 @@ class Calendars:
         self._known[wanted] = await asyncio.to_thread(sessions_for, wanted[0], now)
 
     async def ready(self, market: str, now: datetime) -> Sessions | None:
-        """Wait until a market's sessions are made, and return them."""
+        """Wait for a market's sessions and return them."""
         if (sessions := self.sessions(market, now)) is None and (market, now.astimezone(UTC).year) in self._making:
             await self._making[market, now.astimezone(UTC).year]
             sessions = self.sessions(market, now)
         return sessions
 
     def close(self) -> None:
-        """Forget what is still being made."""
+        """Cancel pending builds."""
         for task in self._making.values():
             task.cancel()

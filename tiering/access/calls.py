@@ -1,4 +1,4 @@
-"""How this client's calls went: for its own metrics, and every ten seconds in a report for whoever watches them all."""
+"""Latency and error counts of a client's calls, for its Prometheus metrics and its reports to the monitor."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from tiering.access.plan.reports import DATABASE, Report
 
 
 class Calls:
-    """Counts calls and queries since the last report. Belongs to one event loop."""
+    """Counts calls and queries since the last report. Bound to one event loop."""
 
     def __init__(self, metrics: Metrics) -> None:
         self._metrics = metrics
@@ -23,11 +23,11 @@ class Calls:
         self._histogram_of = cache(metrics.seconds.labels)
 
     def timed(self, path: str) -> _TimedCall:
-        """Time the call in a `with` block, and count it where a store or the time fails it."""
+        """Time the call in a `with` block, and count a transient error as a failure."""
         return _TimedCall(self, path)
 
     def note_call(self, path: str, seconds: float, problem: BaseException | None) -> None:
-        """Count a call that has ended."""
+        """Record a finished call."""
         if isinstance(problem, errors.TransientError):
             self._errors[path] += 1
             self._metrics.errors.labels(path).inc()
@@ -35,15 +35,15 @@ class Calls:
         self.note(path, seconds)
 
     def note(self, name: str, seconds: float) -> None:
-        """Count how long something took."""
+        """Record a latency."""
         self._times[name][step_of(seconds)] += 1
 
     def note_query(self, database: str, seconds: float) -> None:
-        """Count how long a database took, its connection included."""
+        """Record a database query's latency, including the wait for a connection."""
         self.note(f"{DATABASE} {database}", seconds)
 
     def take(self) -> Report | None:
-        """Return what happened since the last time; None: nothing."""
+        """Return and reset the counts; None if there was no activity."""
         reads: Counter[str] = Counter()
         for family in self._metrics.reads.collect():
             for sample in family.samples:
@@ -57,7 +57,7 @@ class Calls:
 
 
 class _TimedCall:
-    """One call. Not a generator's context manager: writers of single rows come by the ten thousand a second."""
+    """Times one call. `contextmanager` would be too slow for 10,000 single-row writes per second."""
 
     __slots__ = ("_began", "_calls", "_path")
 

@@ -1,11 +1,11 @@
-"""The access client that applications import. It knows in which tier data is, so that callers need not.
+"""The client that applications use. It finds the tier that holds the data, so callers do not have to.
 
     async with open_access() as access:
         quote = await access.get(QUOTE.key("600519", "CN"))
         bars = await access.read("market_bars", begin, end, where={"symbol": "600519"}, form="pandas")
         await access.write("positions", [row], mode="real_time")
 
-One client per process and event loop: it shares connections and loads under way, and is told when the ledger changes.
+Use one client per process and event loop. It shares connections and in-flight loads, and listens for ledger changes.
 """
 
 from __future__ import annotations
@@ -29,11 +29,18 @@ from tiering.access.plan import keys
 from tiering.access.plan.keys import Key
 from tiering.access.read.by_key import Answer, Budgets, KeyReader, Load
 from tiering.access.read.ranges import Ranges, Rows, make_range
-from tiering.access.read.results import Form, of_table, shaped
+from tiering.access.read.results import (
+    PRICE_COLUMNS,
+    SENTIMENT_COLUMNS,
+    Correlation,
+    Form,
+    of_records,
+    of_table,
+    shaped,
+)
 from tiering.access.read.sessions import Sessions
 from tiering.access.read.sources import Sources
 from tiering.access.read.tickets import Ticket, Tickets, TicketStatus
-from tiering.access.read.trends import Correlation, ask_correlation, ask_sentiment
 from tiering.access.stores.cache.client import Cache
 from tiering.access.stores.cache.entries import VALUE, pack_header
 from tiering.access.stores.cache.trust import TRUST_SECONDS, Trust
@@ -46,6 +53,7 @@ from tiering.access.write.behind import WriteBehind
 from tiering.access.write.flushing import JournalFlusher
 from tiering.access.write.through import STATEMENT_SECONDS, WriteThrough, Written
 from tiering.model import Policies, Tier
+from tiering.query.plan.trends import SentimentHour, correlated, price_by_hour, sentiment_by_hour
 from tiering.settings import Settings
 
 Where = Literal["auto", "hot", "warm", "cold"]
@@ -54,7 +62,7 @@ DRAIN_SECONDS, ARCHIVAL_SECONDS = 30.0, 600.0
 
 
 class Access:
-    """Read and write, wherever the data is. Made by `open_access`; belongs to one event loop."""
+    """Reads and writes data in any tier. Created by `open_access` and bound to one event loop."""
 
     def __init__(self, settings: Settings, policies: Policies, budgets: Budgets, metrics: Metrics) -> None:
         self.metrics, self.budgets, self.policies = metrics, budgets, policies
@@ -91,33 +99,33 @@ class Access:
     # -- by key --------------------------------------------------------------------------------------------
 
     async def get(self, key: Key, load: Load | None = None, *, budget: float | None = None) -> Any:
-        """Return the value of a key, from the cache or else from its source; None: there is none.
+        """Return a key's value from the cache or, on a miss, from its source. Return None if there is no value.
 
         Args:
-            key: made by a kind of the table: `QUOTE.key("600519", "CN")`.
-            load: asks for the value instead of the kind's own source.
-            budget: seconds; default: the hot budget, 0.1.
+            key: for example `QUOTE.key("600519", "CN")`.
+            load: replaces the source of the key's kind.
+            budget: the timeout in seconds. The default is the hot budget, 0.1.
 
         Raises:
-            TimedOut: the budget is used up; what was begun goes on, and the next call may find it.
-            StoreUnavailable: neither cache nor database answers.
+            TimedOut: the budget ran out. The load continues, so the next call may find its result.
+            StoreUnavailable: neither the cache nor the database responds.
         """
         if key.kind.is_sole:
             return (await self.look(key, load, budget=budget)).value
         return await self._reading.get(key, load or self._loader(key), budget)
 
     async def look(self, key: Key, load: Load | None = None, *, budget: float | None = None) -> Answer:
-        """As `get`, and say where the value comes from and whether it is confirmed."""
+        """Like `get`, but also return where the value came from and whether it is confirmed."""
         if key.kind.is_sole:
             if load is not None:
-                raise errors.PermanentError("read", key.text, "its kind has no source", "Ask without `load`; `put` it.")
+                raise errors.PermanentError("read", key.text, "its kind has no source", "Use `put` instead of `load`.")
             return Answer(await self._sessions.get(key, self.budgets.hot if budget is None else budget), "cache")
         return await self._reading.look(key, load or self._loader(key), budget)
 
     async def get_many(
         self, wanted: Sequence[Key], load: Callable[[Key], Awaitable[Any]] | None = None, *, budget: float | None = None
     ) -> list[Any]:
-        """Return the values of many keys, in their order, with one round trip per server for those in the cache."""
+        """Return the values of many keys in order. Cache hits take one round trip per server."""
         source = load or self._sources.load
         sole = [key for key in wanted if key.kind.is_sole]
         others = [key for key in wanted if not key.kind.is_sole] if sole else wanted
@@ -129,14 +137,14 @@ class Access:
         return [values[key] if key.kind.is_sole else next(rest) for key in wanted]
 
     async def put(self, key: Key, value: Any) -> bool:
-        """Store the value of a key that has no source: in Redis alone, until it expires.
+        """Store the value of a key that has no source. It is kept only in Redis, until it expires.
 
         Returns:
-            Whether it outlives the server that has it: a `session:` that a replica has too. Other kinds never do.
+            Whether the value would survive a failover. True only for a `session:` key that a replica has confirmed.
 
         Raises:
-            PermanentError: the kind has a source: write to its dataset.
-            StoreUnavailable: Redis does not answer.
+            PermanentError: the kind has a source; write to its dataset instead.
+            StoreUnavailable: Redis does not respond.
         """
         if key.kind.source or key.kind is keys.ROW:
             raise errors.PermanentError("put", key.text, "the kind has a source", "Write to its dataset.")
@@ -150,41 +158,41 @@ class Access:
         return False
 
     async def forget(self, key: Key) -> None:
-        """Drop a key from the cache: the next reader asks its source. A `session:` is gone for good."""
+        """Remove a key from the cache, so that the next read queries its source. A `session:` key is lost for good."""
         if key.kind.is_sole:
             return await self._sessions.forget(key, self.budgets.write)
         return await self.cache.forget(key.text)
 
     async def preload(self, key: Key, *, budget: float | None = None) -> None:
-        """Load a key before anybody asks for it; one that is there is fetched anew, so that it lives its full time.
+        """Load a key ahead of its first read. A key that is already cached is reloaded and gets a full TTL.
 
         Raises:
-            TimedOut, StoreUnavailable: cache or database does not answer.
+            TimedOut, StoreUnavailable: the cache or the database does not respond.
         """
         await self._reading.preload(key, self._loader(key), self.budgets.hot if budget is None else budget)
 
     def lifetime(self, key: Key) -> float:
-        """Say how many seconds an entry of this key would live if it was stored now."""
+        """Return the TTL in seconds that this key would get now."""
         return self._reading.lifetime(key)
 
     def _loader(self, key: Key) -> Load:
         return lambda: self._sources.load(key)
 
     async def read_row(self, /, dataset: str, *, budget: float | None = None, **key: Any) -> dict[str, Any] | None:
-        """Return one row by its primary key, never older than an acknowledged `real_time` write; None: there is none.
+        """Return a row by primary key, or None. The row is never older than an acknowledged `real_time` write.
 
         Raises:
-            NotFound: its unit is in the lake: `read` fetches it from there.
-            TimedOut, StoreUnavailable: as `get`.
+            NotFound: the row's unit is in the lake; use `read`.
+            TimedOut, StoreUnavailable: as for `get`.
         """
         definition = self._directory.dataset(dataset)
         shape = await self._directory.shape(definition, self.budgets.warm)
         if set(key) != set(shape.key):
-            raise errors.PermanentError("read", dataset, f"its key is {', '.join(shape.key)}", "Give all of it.")
+            raise errors.PermanentError("read", dataset, f"its key is {', '.join(shape.key)}", "Pass every key column.")
         tests = " AND ".join(f'"{name}" = ${place}::{shape.type_of(name)}' for place, name in enumerate(shape.key, 1))
 
         async def load() -> dict[str, Any] | None:
-            if definition.state == "moves":  # it may be warm by now
+            if definition.state == "moves":  # the row may be in the warm tier
                 at = key[definition.time_column]
                 asked = make_range(dataset, at, at + timedelta(microseconds=1), key, (), False, 1)
                 live_rows = await self._ranges.read(asked, self.budgets.warm)
@@ -214,25 +222,25 @@ class Access:
         limit: int = 0,
         budget: float | None = None,
     ) -> Any:
-        """Return the rows of a dataset in `[begin, end)`, each once, whichever tiers they are in.
+        """Return a dataset's rows in `[begin, end)`, each exactly once, from any tier.
 
         Args:
-            dataset: its name.
-            begin: with a time zone.
-            end: as begin.
-            where: column → value, or a list of values any of which will do.
-            columns: wanted; empty: all.
-            tier: "auto" asks the ledger. "hot": from the cache first, if somebody asked the same lately. "warm": from
-                the database, and from the cache where that does not answer. "cold": through a ticket.
+            dataset: its name in the policy file.
+            begin: inclusive and timezone-aware.
+            end: exclusive and timezone-aware.
+            where: column → a value, or a list of accepted values.
+            columns: the columns to return; all by default.
+            tier: "auto" consults the ledger. "hot" tries the cached result of the same query first. "warm" queries the
+                database and falls back to the cache if it is unavailable. "cold" reads through a ticket.
             form: "rows", "arrow" or "pandas".
-            newest_first: order by time, descending.
-            limit: rows at most; 0: all.
-            budget: seconds; default: 0.1 hot, 1 warm, 30 cold.
+            newest_first: sort by time, descending.
+            limit: the maximum number of rows; 0 for no limit.
+            budget: the timeout in seconds. The default is 0.1 for hot, 1 for warm and 30 for cold.
 
         Raises:
-            NotFound: no such dataset; or "hot" or "warm" was demanded of a range that is partly cold.
-            InDeepArchive: rows must be restored first; it says when that is expected.
-            TimedOut, StoreUnavailable: a store does not answer, or not within the budget.
+            NotFound: the dataset is unknown, or "hot" or "warm" was requested for a range that is partly cold.
+            InDeepArchive: rows must be restored first. The error has the expected time.
+            TimedOut, StoreUnavailable: a store does not respond within the budget.
         """
         asked = make_range(dataset, begin, end, where, columns, newest_first, limit)
         definition = self._directory.dataset(dataset)
@@ -246,7 +254,7 @@ class Access:
                     with self._calls.timed("warm"):
                         return shaped(await self._ranges.read(asked, budget or self.budgets.warm), form)
                 except errors.NotFound:
-                    tier = "cold"  # a unit moved after the ledger was read and before the rows were
+                    tier = "cold"  # a unit moved between reading the ledger and reading the rows
         if tier == "cold":
             with self._calls.timed("cold"):
                 return of_table(await self._tickets.fetch(asked).result(budget or self.budgets.cold), form)
@@ -280,7 +288,7 @@ class Access:
         form: Form = "rows",
         budget: float | None = None,
     ) -> Any:
-        """Return the bars of a symbol's last days, oldest first; raises as `read`."""
+        """Return a symbol's bars of the last `days`, oldest first. Raises the same errors as `read`."""
         now = datetime.now(UTC)
         where = {"symbol": symbol, "timeframe": timeframe}
         return await self.read(
@@ -296,8 +304,15 @@ class Access:
         form: Form = "rows",
         budget: float | None = None,
     ) -> Any:
-        """Return what was said of some symbols, summed up by the hour: symbol, hour, score, posts; raises as `read`."""
-        return await ask_sentiment(self.read, symbols, begin, end, form, budget)
+        """Return hourly sentiment as rows of symbol, hour, score and posts. Raises the same errors as `read`."""
+        return of_records(await self._sentiment(symbols, begin, end, budget), SENTIMENT_COLUMNS, form)
+
+    async def _sentiment(
+        self, symbols: Sequence[str], begin: datetime, end: datetime, budget: float | None
+    ) -> list[SentimentHour]:
+        where, columns = {"symbol": symbols}, ("symbol", "ts", "score", "post_count")
+        rows = await self.read("social_sentiment", begin, end, where=where, columns=columns, budget=budget)
+        return sentiment_by_hour(rows)
 
     async def correlate(
         self,
@@ -310,18 +325,20 @@ class Access:
         form: Form = "rows",
         budget: float | None = None,
     ) -> Correlation:
-        """Tell whether a symbol's price changes as people speak of it: bars from PostgreSQL, sentiment from MongoDB.
+        """Correlate a symbol's hourly price changes (PostgreSQL) with its social sentiment (MongoDB).
 
-        Args:
-            symbol: whose.
-            begin: of the hours looked at.
-            end: as begin.
-            lag: whole hours by which the price is later than what was said.
-            timeframe: of the bars.
-            form: of the hours in the answer.
-            budget: seconds; default: as for `read`, which this raises as well.
+        `lag` is the number of whole hours by which the price follows the sentiment, and `timeframe` selects the bars.
+        `form`, `budget` and the errors are as for `read`.
         """
-        return await ask_correlation(self.read, symbol, begin, end, lag, timeframe, form, budget)
+        if lag % timedelta(hours=1):
+            raise errors.PermanentError("correlate", symbol, f"the lag is {lag}", "Use whole hours.")
+        where = {"symbol": symbol, "timeframe": timeframe}
+        bars, sentiment = await asyncio.gather(
+            self.read("market_bars", begin, end, where=where, columns=("ts", "close"), budget=budget),
+            self._sentiment([symbol], begin - lag, end - lag, budget),
+        )
+        hours = price_by_hour(bars, sentiment, lag)
+        return Correlation(symbol, correlated(hours), of_records(hours, PRICE_COLUMNS, form))
 
     def fetch(
         self,
@@ -334,24 +351,24 @@ class Access:
         newest_first: bool = False,
         limit: int = 0,
     ) -> Ticket:
-        """Begin to fetch a range from whichever tiers it is in, and return a ticket for it at once.
+        """Start reading a range from any tier, and return a ticket immediately.
 
-        The ticket resolves by `await ticket.result()`, by `ticket.on_ready(callback)`, by a message on the Redis
-        channel `ticket.channel`, or by `access.poll(ticket.id)` in any process.
+        To get the result, use `await ticket.result()` or `ticket.on_ready(callback)`. Any process can also subscribe to
+        the Redis channel `ticket.channel` or call `access.poll(ticket.id)`.
         """
         self._directory.dataset(dataset)
         return self._tickets.fetch(make_range(dataset, begin, end, where, columns, newest_first, limit))
 
     async def poll(self, ticket_id: str) -> TicketStatus:
-        """Say where a ticket's answer is; NotFound after an hour."""
+        """Return a ticket's status. Raises NotFound after an hour."""
         return await self._tickets.poll(ticket_id)
 
     async def collect(self, ticket_id: str, form: Form = "arrow") -> Any:
-        """Return the answer of a ready ticket that any process made; NotFound after an hour, or if it was too big."""
+        """Return the result of any process's ready ticket. Raises NotFound after an hour, or if it was too large."""
         return of_table(await self._tickets.collect(ticket_id), form)
 
     async def tier_of(self, dataset: str, at: datetime) -> Tier:
-        """Say where the rows of an instant are, by the ledger."""
+        """Return the tier that holds the rows of a timestamp, according to the ledger."""
         homes = await self._directory.homes(dataset, at, at.max.replace(tzinfo=UTC), self.budgets.warm)
         return tier_of([home for home in homes if home.begin <= at < home.end], at, at.max.replace(tzinfo=UTC))
 
@@ -360,21 +377,21 @@ class Access:
     async def write(
         self, dataset: str, rows: Sequence[Mapping[str, Any]], *, mode: Mode = "real_time", budget: float | None = None
     ) -> Written:
-        """Write rows by their key; a row that is there gets the new values.
+        """Upsert rows by primary key.
 
         Args:
-            dataset: its name.
-            rows: column → value each.
-            mode: "real_time": in the database, then the cache, when this returns. "analytical": on this machine's
-                disk when this returns, in the database within a second or so. "archival": in the lake, committed and
-                read back, when this returns; for units that are old enough for it.
-            budget: seconds to wait; default: 2, archival 600.
+            dataset: its name in the policy file.
+            rows: mappings of column → value.
+            mode: what has happened when the call returns. "real_time": the rows are in the database and the cache is
+                updated. "analytical": they are in the journal on local disk, and reach the database in about a second.
+                "archival": they are committed to the lake and verified; only for units that are old enough.
+            budget: the timeout in seconds. The default is 2, or 600 for archival writes.
 
         Raises:
-            TimedOut: it may be written or not; writing it again is safe.
-            Throttled: analytical rows come faster than their database takes them.
-            StoreUnavailable: nothing was written; archival rows may be, and the same call again takes them on.
-            InDeepArchive: of archival rows: their unit must be restored first; it says when that is expected.
+            TimedOut: the outcome is unknown. Retrying is safe.
+            Throttled: analytical rows arrive faster than their database accepts them.
+            StoreUnavailable: nothing was written. An archival write may be partly done; a retry resumes it.
+            InDeepArchive: the unit of an archival write must be restored first. The error has the expected time.
         """
         definition, seconds = self._directory.dataset(dataset), budget or self.budgets.write
         if not rows:
@@ -390,24 +407,24 @@ class Access:
             return _in_journal(await self._behind.write(definition, rows, seconds))
 
     async def flush(self, seconds: float = DRAIN_SECONDS) -> bool:
-        """Wait until all analytical rows of this client are in their database; tell whether they are."""
+        """Wait until this client's analytical rows are in their database. Return False on timeout."""
         return await self._behind.drain(seconds)
 
     async def recover(self, seconds: float = DRAIN_SECONDS) -> bool:
-        """Take over what clients that died left in their journals, and wait for it as `flush`.
+        """Take over the journals of dead clients, and wait for them like `flush`.
 
-        The first analytical write of a client does this too, and does not wait.
+        A client's first analytical write also takes them over, but does not wait.
 
         Raises:
-            StoreUnavailable: the journal's directory cannot be used.
+            StoreUnavailable: the journal directory cannot be used.
         """
         await self._behind.start()
         return await self._behind.drain(seconds)
 
-    # -- itself --------------------------------------------------------------------------------------------
+    # -- lifecycle -----------------------------------------------------------------------------------------
 
     def observe(self) -> None:
-        """Bring the metrics of breakers up to date; that is done every ten seconds anyway."""
+        """Update the circuit breaker metrics now. This also happens every ten seconds."""
         now = time.monotonic()
         for store in (self.hot, self.warm, self._hot_documents, self._warm_documents):
             self.metrics.breaker.labels(store.name).set(store.breaker.state(now))
@@ -415,7 +432,7 @@ class Access:
             self.metrics.breaker.labels(name).set(state)
 
     async def start(self) -> None:
-        """Listen to the ledger; `open_access` does this."""
+        """Start listening to the ledger. Called by `open_access`."""
         await self.trust.start(TRUST_SECONDS)
         self._reading.log.start()
         for market in ("CN", "HK", "US"):
@@ -423,7 +440,7 @@ class Access:
         self.watch.start()
 
     async def close(self, drain_seconds: float) -> None:
-        """Flush what is buffered and close everything; `open_access` does this."""
+        """Flush buffered writes and close all connections. Called by `open_access`."""
         await self._behind.close(drain_seconds)
         await self._reading.close()
         self._calendars.close()
@@ -439,5 +456,5 @@ class Access:
 
 @lru_cache(maxsize=64)
 def _in_journal(row_count: int) -> Written:
-    """Answer an analytical write; callers with a row each share one answer."""
+    """Return the result of an analytical write. Cached, so that single-row writes do not each allocate one."""
     return Written(row_count, is_durable=False, is_cached=False)

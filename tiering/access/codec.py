@@ -1,7 +1,7 @@
-"""Values as they stand in the cache: msgpack, with the types that rows have, exactly.
+"""Serialization of cached values: msgpack, with extensions that preserve the types of row values exactly.
 
-Why msgpack: measured beside orjson and Arrow IPC in docs/decisions/0015-access-drivers.md. JSON is faster to read but
-has no Decimal, no instant and no bytes: a price that comes back as a float is another price.
+JSON decodes faster but has no Decimal, timestamp or bytes type, and a price must not come back as a float.
+docs/decisions/0015-access-drivers.md compares msgpack with orjson and Arrow IPC.
 """
 
 from __future__ import annotations
@@ -22,21 +22,21 @@ _DECIMAL, _DATE, _UUID, _NAIVE, _TIME, _TEXT, _SPAN, _NETWORK, _BIG = range(1, 1
 
 
 def _extension(code: int, data: bytes) -> msgpack.ExtType:
-    """Make an extension without its checks: they cost more than the packing."""
+    """Create an ExtType without its validation, which costs more than the encoding."""
     made: msgpack.ExtType = tuple.__new__(msgpack.ExtType, (code, data))
     return made
 
 
 def _pack_other(value: Any) -> msgpack.ExtType:
-    """Pack a value that msgpack does not know; called for such values only."""
+    """Encode a value that msgpack has no type for."""
     if type(value) is Decimal:
         return _extension(_DECIMAL, str(value).encode())
     pack = _PACK.get(type(value))
-    if pack is None:  # a type derived from one of them
+    if pack is None:  # a subclass
         pack = next((packer for kind, packer in _PACK.items() if isinstance(value, kind)), None)
     if pack is not None:
         return _extension(*pack(value))
-    if type(value).__name__ == "ObjectId":  # of MongoDB, whose driver stays in the stores
+    if type(value).__name__ == "ObjectId":  # by name, because only stores may import the MongoDB driver
         return _extension(_TEXT, str(value).encode())
     raise PermanentError("cache", type(value).__name__, "a value of this type cannot be cached")
 
@@ -47,7 +47,7 @@ def _of_network(value: Any) -> tuple[int, bytes]:
 
 _PACK: dict[type, Callable[[Any], tuple[int, bytes]]] = {
     Decimal: lambda value: (_DECIMAL, str(value).encode()),
-    datetime: lambda value: (_NAIVE, value.isoformat().encode()),  # without a zone: msgpack has taken the others
+    datetime: lambda value: (_NAIVE, value.isoformat().encode()),  # msgpack handles aware datetimes itself
     date: lambda value: (_DATE, value.isoformat().encode()),
     UUID: lambda value: (_UUID, value.bytes),
     time: lambda value: (_TIME, value.isoformat().encode()),
@@ -82,31 +82,20 @@ def _unpack_other(code: int, data: bytes) -> Any:
 
 
 def encode(value: Any) -> bytes:
-    """Pack a value: None, numbers, text, bytes, lists, dicts, Decimal, dates and times, UUID, networks.
+    """Encode None, numbers, text, bytes, lists, dicts, Decimal, dates and times, UUIDs and network addresses.
 
     Raises:
-        PermanentError: there is something else in it.
+        PermanentError: the value contains another type.
     """
     try:
         packed: bytes = msgpack.packb(value, default=_pack_other, datetime=True)
-    except OverflowError:
-        packed = msgpack.packb(_with_big(value), default=_pack_other, datetime=True)
     except TypeError as exc:
         raise PermanentError("cache", type(value).__name__, str(exc)) from exc
     return packed
 
 
-def _with_big(value: Any) -> Any:
-    """Carry integers beyond 64 bits as text."""
-    if isinstance(value, int) and not -(2**63) <= value < 2**64:
-        return msgpack.ExtType(_BIG, str(value).encode())
-    if isinstance(value, dict):
-        return {key: _with_big(item) for key, item in value.items()}
-    return [_with_big(item) for item in value] if isinstance(value, list | tuple) else value
-
-
 def decode(payload: bytes) -> Any:
-    """Unpack a value; tuples come back as lists, instants in UTC.
+    """Decode a value. Tuples come back as lists, and timestamps in UTC.
 
     Raises:
         CorruptCopy: the bytes are not in our format.
@@ -115,4 +104,4 @@ def decode(payload: bytes) -> Any:
         check_nested(payload)
         return msgpack.unpackb(payload, ext_hook=_unpack_other, timestamp=3, strict_map_key=False)
     except (ValueError, LookupError, TypeError, ArithmeticError, msgpack.UnpackException) as exc:
-        raise CorruptCopy("read", "cache", f"not a value of ours: {type(exc).__name__}") from exc
+        raise CorruptCopy("read", "cache", f"the value cannot be decoded: {type(exc).__name__}") from exc

@@ -1,4 +1,4 @@
-"""What the client remembers of datasets: their columns and keys as the catalog has them, and where their units are."""
+"""The client's cache of dataset metadata: columns and keys from the catalog, and unit locations from the ledger."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tiering.model import Dataset, Form, Policies, Tier
 from tiering.policy.spans import EARLIEST, LATEST
 
 ON_ITS_WAY = timedelta(hours=1)
-"""A row accepted now may reach its table this much later: it waits in the journal while the database is away."""
+"""How late an accepted row may reach its table: it waits in the journal while the database is down."""
 
 _COLUMNS = """SELECT a.attname, format_type(a.atttypid, a.atttypmod), a.attgenerated <> '' OR a.attidentity = 'a'
               FROM pg_attribute a WHERE a.attrelid = to_regclass($1) AND a.attnum > 0 AND NOT a.attisdropped
@@ -31,31 +31,27 @@ _UNITS = """SELECT dataset, begin_at, end_at, tier, generation, storage_class FR
 
 @dataclass(frozen=True)
 class Shape:
-    """A table as its catalog has it.
-
-    Attributes:
-        columns: (name, type) in order, without generated ones.
-    """
+    """A table's primary key and its (name, type) columns in order, without generated columns."""
 
     columns: tuple[tuple[str, str], ...]
     key: tuple[str, ...]
 
     @cached_property
     def names(self) -> tuple[str, ...]:
-        """The names of the columns."""
+        """The column names."""
         return tuple(name for name, _ in self.columns)
 
     def type_of(self, column: str) -> str:
-        """A column's type; SchemaMismatch where there is no such column."""
+        """Return a column's type. Raises SchemaMismatch for an unknown column."""
         for name, kind in self.columns:
             if name == column:
                 return kind
-        raise errors.SchemaMismatch("read", column, f"no such column; there are {', '.join(self.names)}")
+        raise errors.SchemaMismatch("read", column, f"no such column; the table has {', '.join(self.names)}")
 
 
 @dataclass(frozen=True, slots=True)
 class Home:
-    """Where a unit that left the hot tier is."""
+    """The location of a unit that has left the hot tier."""
 
     begin: datetime
     end: datetime
@@ -65,7 +61,7 @@ class Home:
 
 
 class Directory:
-    """Keeps the shapes of tables and the homes of units until they may have changed. Belongs to one event loop."""
+    """Caches table shapes and unit locations until they are invalidated. Bound to one event loop."""
 
     def __init__(self, policies: Policies, hot: AsyncPostgres, ledger: AsyncPostgres) -> None:
         self.policies = policies
@@ -76,7 +72,7 @@ class Directory:
         self._changes = 0
 
     def dataset(self, name: str) -> Dataset:
-        """Find a dataset; NotFound, with the known ones, where there is none of that name."""
+        """Return a dataset by name, or raise NotFound."""
         dataset = self._datasets.get(name)
         if dataset is None:
             known = ", ".join(self._datasets)
@@ -84,11 +80,11 @@ class Directory:
         return dataset
 
     async def shape(self, dataset: Dataset, seconds: float) -> Shape:
-        """The shape of a dataset's hot table; NotFound where it has none yet."""
+        """Return the shape of a dataset's hot table. Raises NotFound if the table does not exist yet."""
         shape = self._shapes.get(dataset.name)
         if shape is None:
             if dataset.form is not Form.TABLE:
-                raise errors.PermanentError("describe", dataset.name, "is no table")
+                raise errors.PermanentError("describe", dataset.name, "it is not a table")
             table = f"hot.{dataset.name}"
             columns = await self._hot.fetch(_COLUMNS, table, seconds=seconds, subject=table)
             key = await self._hot.fetch(_KEY, table, seconds=seconds, subject=table)
@@ -99,10 +95,10 @@ class Directory:
         return shape
 
     async def demand_whole(self, dataset: Dataset, rows: Sequence[Mapping[str, Any]], seconds: float) -> None:
-        """Refuse rows that leave columns out where their unit has left the hot tier: they take an older row's place.
+        """Reject rows with missing columns if their unit has left the hot tier, or is old enough to leave it.
 
-        In the hot tier the older row keeps what they do not say. Where a unit may leave at any moment they are refused
-        as well: it is sealed long before the ledger has it elsewhere.
+        In the hot tier an upsert keeps the omitted columns. Elsewhere the new row replaces the old one entirely. Age
+        counts too, because a unit is sealed long before the ledger records its move.
         """
         if dataset.form is not Form.TABLE or dataset.state != "moves":
             return
@@ -119,39 +115,44 @@ class Directory:
             first = next((row for at, row in partial if home_of(homes, at)), {})
         if first:
             missing = ", ".join(name for name in names if name not in first)
-            cause = f"a row without {missing}, and its unit has left the hot tier, or may at any moment"
-            hint = "Give every column, None where there is nothing: the row takes the older one's place."
+            cause = f"a row lacks {missing}, and its unit has left the hot tier or is about to"
+            hint = "Pass every column, with None for empty ones: the row replaces the old one entirely."
             raise errors.PermanentError("write", dataset.name, cause, hint)
 
     def forget_shape(self, dataset: str) -> None:
-        """Read the catalog again next time, because a statement did not match the shape."""
+        """Invalidate a cached shape, after a statement did not match it."""
         self._shapes.pop(dataset, None)
 
     def units_moved(self) -> None:
-        """Read the ledger again next time."""
+        """Invalidate the cached unit locations."""
         self._changes += 1
         self._homes = None
 
     async def homes(self, dataset: str, begin: datetime, end: datetime, seconds: float) -> list[Home]:
-        """List the units of a dataset that overlap `[begin, end)` and left the hot tier; oldest first."""
+        """List a dataset's units that overlap `[begin, end)` and have left the hot tier, oldest first."""
         while self._homes is None:
             before = self._changes
             rows = await self._ledger.fetch(_UNITS, seconds=seconds, subject="ledger")
             homes: dict[str, list[Home]] = {}
             for row in rows:
                 homes.setdefault(row[0], []).append(Home(row[1], row[2], Tier(row[3]), row[4], row[5]))
-            if before == self._changes:  # else a unit moved meanwhile
+            if before == self._changes:  # otherwise a unit moved during the query
                 self._homes = homes
         return [home for home in self._homes.get(dataset, ()) if home.begin < end and home.end > begin]
 
 
+def missing_key(dataset: Dataset, columns: Sequence[str]) -> errors.PermanentError:
+    """Return the error for a written row that lacks these key columns."""
+    return errors.PermanentError("write", dataset.name, f"a row lacks {', '.join(columns)}", "Pass every key column.")
+
+
 def home_of(homes: Sequence[Home], at: datetime) -> Home | None:
-    """The unit that has an instant, of some in their order; None: it is hot."""
+    """Find the unit that contains a timestamp in a sorted list. None means that it is hot."""
     place = bisect_right(homes, at, key=lambda home: home.begin) - 1
     return homes[place] if place >= 0 and at < homes[place].end else None
 
 
 def tier_of(homes: Sequence[Home], begin: datetime, end: datetime) -> Tier:
-    """The coldest place that a range needs: HOT where no unit of it has left."""
+    """Return the coldest tier that a range touches."""
     tiers = {home.tier for home in homes if home.begin < end and home.end > begin}
     return Tier.COLD if Tier.COLD in tiers else Tier.WARM if Tier.WARM in tiers else Tier.HOT

@@ -1,4 +1,4 @@
-"""Open the access client from settings and policies, for programs with asyncio and for those without."""
+"""Open the access client, with an asyncio or a blocking interface."""
 
 from __future__ import annotations
 
@@ -17,8 +17,8 @@ from tiering.context import load_policies
 from tiering.model import Policies
 from tiering.settings import Settings, load_settings
 
-Asked = ParamSpec("Asked")
-Answered = TypeVar("Answered")
+Params = ParamSpec("Params")
+Result = TypeVar("Result")
 
 
 @asynccontextmanager
@@ -30,25 +30,25 @@ async def open_access(
     registry: CollectorRegistry | None = None,
     drain_seconds: float = DRAIN_SECONDS,
 ) -> AsyncIterator[Access]:
-    """Open the client; at the end flush what is buffered and close it.
+    """Open the client. On exit, flush buffered writes and close it.
 
-    Opens also where servers are away: calls then answer as docs/guides/access.md says.
+    Opening succeeds even if servers are down. docs/guides/access.md describes how calls then behave.
 
     Args:
-        settings: where the servers are; default: environment and `.env`.
-        policies: the datasets; default: the settings' policy file.
-        budgets: seconds per path.
-        registry: for the metrics; default: one of its own (`access.metrics.registry`).
-        drain_seconds: longest wait for buffered writes at the end.
+        settings: by default, read from the environment and `.env`.
+        policies: by default, read from the settings' policy file.
+        budgets: the timeout of each path.
+        registry: the Prometheus registry; by default a new one (`access.metrics.registry`).
+        drain_seconds: how long to wait for buffered writes on exit.
 
     Raises:
-        SettingsError, PolicyError: a setting or the policy file is wrong.
+        SettingsError, PolicyError: a setting or the policy file is invalid.
     """
     chosen = settings or load_settings()
     known = policies or load_policies(chosen.policies)
     kind: type[Access] = Access
     if chosen.traces:
-        from tiering.access.tracing import TracedAccess  # what it imports is paid by those who trace
+        from tiering.access.tracing import TracedAccess  # deferred: it imports OpenTelemetry
 
         kind = TracedAccess
     access = kind(chosen, known, budgets or Budgets(), Metrics(registry))
@@ -59,44 +59,44 @@ async def open_access(
         await access.close(drain_seconds)
 
 
-def _waiting(
-    method: Callable[Concatenate[Access, Asked], Coroutine[Any, Any, Answered]],
-) -> Callable[Concatenate[SyncAccess, Asked], Answered]:
-    """Make a method that does the same, and returns when it is done."""
+def _blocking(
+    method: Callable[Concatenate[Access, Params], Coroutine[Any, Any, Result]],
+) -> Callable[Concatenate[SyncAccess, Params], Result]:
+    """Wrap a coroutine method of `Access` as a blocking method."""
 
-    def call(self: SyncAccess, /, *args: Asked.args, **options: Asked.kwargs) -> Answered:
-        # By its name: a client that traces has methods of its own.
-        own: Callable[Asked, Coroutine[Any, Any, Answered]] = getattr(self._access, method.__name__)
-        answer: Answered = self._loop.call(partial(own, *args, **options))
+    def call(self: SyncAccess, /, *args: Params.args, **options: Params.kwargs) -> Result:
+        # Look it up by name, because TracedAccess overrides it.
+        own: Callable[Params, Coroutine[Any, Any, Result]] = getattr(self._access, method.__name__)
+        answer: Result = self._loop.call(partial(own, *args, **options))
         return answer
 
     return update_wrapper(call, method)
 
 
 class SyncAccess:
-    """What `Access` does, without `await`. Any thread may call it; a coroutine may not, it would stop its loop."""
+    """A blocking version of `Access`. Call it from any thread, but not from a coroutine, whose loop it would block."""
 
     def __init__(self, access: Access, loop: BlockingPortal) -> None:
         self._access, self._loop = access, loop
 
-    get = _waiting(Access.get)
-    get_many = _waiting(Access.get_many)
-    look = _waiting(Access.look)
-    put = _waiting(Access.put)
-    forget = _waiting(Access.forget)
-    preload = _waiting(Access.preload)
-    read = _waiting(Access.read)
-    read_row = _waiting(Access.read_row)
-    recent = _waiting(Access.recent)
-    sentiment_by_hour = _waiting(Access.sentiment_by_hour)
-    correlate = _waiting(Access.correlate)
-    write = _waiting(Access.write)
-    flush = _waiting(Access.flush)
-    recover = _waiting(Access.recover)
+    get = _blocking(Access.get)
+    get_many = _blocking(Access.get_many)
+    look = _blocking(Access.look)
+    put = _blocking(Access.put)
+    forget = _blocking(Access.forget)
+    preload = _blocking(Access.preload)
+    read = _blocking(Access.read)
+    read_row = _blocking(Access.read_row)
+    recent = _blocking(Access.recent)
+    sentiment_by_hour = _blocking(Access.sentiment_by_hour)
+    correlate = _blocking(Access.correlate)
+    write = _blocking(Access.write)
+    flush = _blocking(Access.flush)
+    recover = _blocking(Access.recover)
 
 
 @contextmanager
 def open_sync_access(settings: Settings | None = None, **options: Any) -> Iterator[SyncAccess]:
-    """Open the client for a program without asyncio; takes and raises what `open_access` does."""
+    """Open the client for a program without asyncio. Arguments and errors are those of `open_access`."""
     with start_blocking_portal() as loop, loop.wrap_async_context_manager(open_access(settings, **options)) as access:
         yield SyncAccess(access, loop)

@@ -1,7 +1,4 @@
-"""Sessions over the masters of a Redis Cluster: list which master has which users, and even out their load.
-
-Does not: choose what moves (access/plan/sessions.py).
-"""
+"""Show and rebalance how user sessions are spread over the Redis masters. plan/sessions.py chooses the moves."""
 
 from __future__ import annotations
 
@@ -19,14 +16,11 @@ from tiering.stores.redis.topology import Master, Topology
 
 @dataclass(frozen=True, slots=True)
 class Stretch:
-    """Neighbouring ranges of users that one master has.
+    """Adjacent user ranges on one master (`host:port`).
 
     Attributes:
-        first, last: numbers of the ranges.
-        tags: hash tags of these two.
-        slots: of these two.
-        master: host:port.
-        keys: in the slots of all of them.
+        first, last: range numbers. `tags` and `slots` belong to these two ranges.
+        keys: the number of keys in all the ranges.
     """
 
     first: int
@@ -39,14 +33,13 @@ class Stretch:
 
 @dataclass(frozen=True, slots=True)
 class Rebalanced:
-    """What a rebalancing did, or would do.
+    """The result of a rebalance or a dry run.
 
     Attributes:
-        measure: what load is here: "microseconds" of a master's time, or "keys" where it does not tell them.
-        loads: master → all that was measured of it.
-        shifts: ranges that go elsewhere.
-        finished: slots whose move somebody had begun and not ended.
-        keys: that went.
+        measure: the unit of load: "microseconds" of CPU time, or "keys" if Redis has no slot statistics.
+        loads: master → its total load.
+        finished: slots whose interrupted migration was completed.
+        keys: the number of keys moved.
     """
 
     measure: str
@@ -57,10 +50,10 @@ class Rebalanced:
 
 
 def show(url: SecretStr) -> list[Stretch]:
-    """List who has which users. Without a cluster one server has them all.
+    """List the user ranges by master. A standalone server has them all.
 
     Raises:
-        StoreUnavailable: a master does not answer.
+        StoreUnavailable: a master does not respond.
     """
     topology, slots = read_topology(url), [slot_of(tag) for tag in tags()]
     if not topology.is_cluster:
@@ -78,13 +71,12 @@ def show(url: SecretStr) -> list[Stretch]:
 def rebalance(
     url: SecretStr, wait: Callable[[], object], *, tolerance: float = TOLERANCE, dry_run: bool = False
 ) -> Rebalanced:
-    """Move ranges of users from masters that are busier than the others, while everybody goes on.
+    """Move user ranges, online, away from masters whose load exceeds the mean by more than `tolerance`.
 
-    `wait` returns after a typical stretch of time: the load during it is measured. So much as `tolerance` over the mean
-    is even enough.
+    The load is measured while `wait` runs.
 
     Raises:
-        StoreUnavailable: a master does not answer. Nothing is lost; what was begun is ended by the next call.
+        StoreUnavailable: a master does not respond. No data is lost; the next call resumes.
     """
     topology, finished, count = redis_slots.settled_topology(url, dry_run=dry_run)
     if not topology.is_cluster:
@@ -106,7 +98,7 @@ def rebalance(
 
 
 def _measured(url: SecretStr, topology: Topology, wait: Callable[[], object]) -> tuple[str, list[float]]:
-    """Measure what each slot costs its master while `wait` waits; where no master tells, its keys must do."""
+    """Measure each slot's CPU time while `wait` runs. Without slot statistics, count its keys instead."""
     with redis_slots.measuring(url, topology) as is_told:
         if is_told:
             before = redis_slots.microseconds(url, topology)

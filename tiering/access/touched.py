@@ -1,14 +1,14 @@
-"""Find the cache keys whose values a row changes."""
+"""Find the cache keys that a written row invalidates."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from datetime import UTC, date, datetime
+from datetime import UTC, datetime
 from decimal import Decimal
 from typing import Any
 
 from tiering.access.plan import keys
-from tiering.access.plan.calendars import ZONES
+from tiering.access.plan.calendars import local_date
 from tiering.access.plan.key_text import escaped_all
 from tiering.access.plan.keys import Key, market_of
 from tiering.model import Dataset
@@ -17,18 +17,18 @@ from tiering.stores.postgres.copy.text import decode_columns
 Row = Mapping[str, Any]
 
 DECIDING = ("symbol", "market", "ts", "indicator", "user_id", "publish_time", "session_id")
-"""The columns that `touched` looks at."""
+"""The columns that `touched` depends on."""
 
 _TIMES = ("ts", "publish_time")
 
 
 def row_key(dataset: str, key: Sequence[str], row: Row) -> Key:
-    """The cache key of a row, by the values of its primary key."""
+    """Return a row's cache key, built from its primary key."""
     return keys.ROW.key(dataset, "|".join(_as_text(row[name]) for name in key))
 
 
 def _as_text(value: Any) -> str:
-    """Write a value so that equal values are equal texts, and no text holds the separator."""
+    """Format a value so that equal values give equal text, with the separator escaped."""
     if isinstance(value, datetime):
         return str(value.astimezone(UTC))
     if isinstance(value, Decimal):
@@ -37,10 +37,9 @@ def _as_text(value: Any) -> str:
 
 
 def touched(dataset: Dataset, row: Row) -> list[Key]:
-    """The cache keys whose values a row changes, besides its own.
+    """Return the cache keys that a row invalidates, other than its own.
 
-    Left out are those that may be stale by declaration and sum up many rows (`summary:`, `sentiment:`): each write
-    of a bar would fetch them anew.
+    Aggregates that are allowed to be stale (`summary:`, `sentiment:`) are excluded, or every bar would reload them.
     """
     symbol = str(row.get("symbol") or "")
     if dataset.name == "market_bars" and symbol:
@@ -64,8 +63,8 @@ def _dated(kind: keys.Kind, symbol: str, at: Any) -> list[Key]:
         return []
     market = market_of(kind.key(symbol, "1970-01-01"))
     try:
-        day: date = at.astimezone(ZONES.get(market, UTC)).date()
-    except OverflowError:  # infinity is no day of an exchange
+        day = local_date(market, at)
+    except OverflowError:  # infinity has no trading day
         return []
     return [kind.key(symbol, day.isoformat())]
 
@@ -73,15 +72,12 @@ def _dated(kind: keys.Kind, symbol: str, at: Any) -> list[Key]:
 def touched_by_lines(
     dataset: Dataset, key: Sequence[str], types: Sequence[str], columns: Sequence[str], lines: bytes
 ) -> set[str]:
-    """The texts of all cache keys whose values rows change; the rows are given as COPY takes them.
-
-    `key` and `types` are those of its primary key.
-    """
+    """Return all cache keys invalidated by rows in COPY text format. `key` and `types` describe the primary key."""
     texts = dict(zip(columns, decode_columns(lines), strict=True))
     own = [_as_texts(texts[name], pg_type) for name, pg_type in zip(key, types, strict=True)]
     prefix = keys.ROW.key(dataset.name, "x").text[:-1]
     affected = {prefix + text for text in escaped_all(list(map("|".join, zip(*own, strict=True))))}
-    # Rows alike in all that decides count once; of a time that is the hour, as every market's day begins with one.
+    # Deduplicate by the deciding columns, truncating times to the hour: every market's day starts on a whole hour.
     names = [name for name in columns if name in DECIDING]
     deciding = [texts[name] for name in names]
     rough = [[at and at[:13] for at in texts[name]] if name in _TIMES else texts[name] for name in names]
@@ -97,7 +93,7 @@ def _instant(text: str) -> datetime | None:
 
 
 def _as_texts(values: Sequence[str | None], pg_type: str) -> list[str]:
-    """As `_as_text`, of a column as COPY has it."""
+    """Apply `_as_text` to a column in COPY text format."""
     if pg_type.startswith("numeric"):
         return [_as_text(Decimal(value or 0)) for value in values]
     texts = [value or "" for value in values]

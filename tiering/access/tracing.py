@@ -1,8 +1,7 @@
-"""Traces of the client's calls by OpenTelemetry, for those who set TIERING_TRACES: a span around each call.
+"""OpenTelemetry spans around the client's calls, enabled by TIERING_TRACES.
 
-A span says what was done to which kind of key or dataset, and how it failed; never a key, a value or a user. Where it
-goes is the application's choice: it is whatever provider OpenTelemetry was given.
-Why a class of its own: without traces a read pays nothing for them.
+A span records the operation, the key kind or dataset, and the error type, but never a key, value or user. It goes to
+the application's tracer provider. Tracing is a subclass so that it costs nothing when it is off.
 """
 
 from __future__ import annotations
@@ -20,7 +19,7 @@ TRACED = ("get", "look", "get_many", "read_row", "read", "write", "put", "preloa
 
 
 class TracedAccess(Access):
-    """The client, with a span around every call of TRACED."""
+    """The client, with a span around each method in TRACED."""
 
 
 def _traced(name: str) -> Callable[..., Awaitable[Any]]:
@@ -37,7 +36,7 @@ def _traced(name: str) -> Callable[..., Awaitable[Any]]:
             try:
                 return await method(self, subject, *arguments, **options)
             except Exception as exc:
-                span.set_attribute("error.type", type(exc).__name__)  # its text may name a user
+                span.set_attribute("error.type", type(exc).__name__)  # the message may name a user
                 span.set_status(trace.StatusCode.ERROR)
                 raise
 

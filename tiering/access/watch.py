@@ -1,7 +1,4 @@
-"""Every ten seconds: update the metrics of servers, count what was read as heat, and report how calls went.
-
-Does not: ask a server that failed a moment ago, or say anything where none answers: its breaker does.
-"""
+"""A background task that updates server metrics, records reads as heat, and publishes the client's call report."""
 
 from __future__ import annotations
 
@@ -22,15 +19,12 @@ SECONDS = 10.0
 CLOSE_SECONDS = 0.2
 
 HEATED = "access"
-"""The name under which reads by key are counted. Apart from the datasets' own heat, by which units are placed: who asks
-for the newest price says nothing of last year's bars."""
+"""The heat counter for reads by key. It is separate from the datasets' counters, which drive placement: a read of the
+latest price says nothing about last year's bars."""
 
 
 class Watch:
-    """Updates them every SECONDS, and counts once more when it is closed. Belongs to one event loop.
-
-    `symbol_reads` is emptied whenever it is counted.
-    """
+    """Runs every SECONDS and once more on close, clearing `symbol_reads` each time. Bound to one event loop."""
 
     def __init__(
         self, observe: Callable[[], None], symbol_reads: dict[str, int], cache: Cache, metrics: Metrics, calls: Calls
@@ -41,7 +35,7 @@ class Watch:
         self._task: asyncio.Task[None] | None = None
 
     def start(self) -> None:
-        """Begin."""
+        """Start the task."""
         self._task = asyncio.get_running_loop().create_task(self._go_on())
 
     async def _go_on(self) -> None:
@@ -50,7 +44,7 @@ class Watch:
             await self.update()
 
     async def update(self) -> None:
-        """Update metrics and heat once. What cannot be asked or counted now is left out."""
+        """Update once. An unavailable server is skipped silently: its circuit breaker's metric shows the failure."""
         self._observe()
         with contextlib.suppress(errors.TieringError):
             await self._count()
@@ -71,7 +65,7 @@ class Watch:
             await server.call(*command)
 
     async def close(self) -> None:
-        """Count what was read since, if that takes no time, and stop."""
+        """Stop, and publish the remaining counts if that takes at most CLOSE_SECONDS."""
         if self._task is not None:
             self._task.cancel()
             with contextlib.suppress(errors.TieringError, TimeoutError):

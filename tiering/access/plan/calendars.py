@@ -1,6 +1,6 @@
-"""When exchanges trade, from `exchange-calendars`: Shanghai for CN, Hong Kong for HK, New York for US.
+"""Trading hours from `exchange-calendars`: Shanghai for CN, Hong Kong for HK, New York for US.
 
-Holidays, half days, lunch breaks and daylight saving come from there; nothing is fetched, nothing is read.
+The package supplies holidays, half days, lunch breaks and daylight saving time without any I/O.
 """
 
 from __future__ import annotations
@@ -18,18 +18,18 @@ EXCHANGES = {"CN": "XSHG", "HK": "XHKG", "US": "XNYS"}
 ZONES = {"CN": ZoneInfo("Asia/Shanghai"), "HK": ZoneInfo("Asia/Hong_Kong"), "US": ZoneInfo("America/New_York")}
 
 MARGIN = timedelta(days=31)
-"""A calendar covers a year and a month on either side: the next opening after New Year's Eve is known."""
+"""A calendar covers one year plus this margin on each side, so that it knows the first opening after New Year."""
 
 
 def local_date(market: str, now: datetime) -> date:
-    """The date at a market's exchange; in UTC for a market without one."""
+    """Return the date at a market's exchange, or the UTC date if it has no exchange."""
     return now.astimezone(ZONES.get(market, UTC)).date()
 
 
 def sessions_for(market: str, now: datetime) -> Sessions | None:
-    """Find the sessions of a market around an instant; None for a market without a calendar, such as "CRYPTO".
+    """Return a market's sessions around `now`; None for a market without a calendar, such as "CRYPTO".
 
-    The first call for a year takes a second or so; the next ones nothing.
+    The first call for a year takes about a second. The result is cached.
     """
     return _sessions(market, now.astimezone(UTC).year) if market in EXCHANGES else None
 
@@ -37,7 +37,7 @@ def sessions_for(market: str, now: datetime) -> Sessions | None:
 @lru_cache(maxsize=16)
 def _sessions(market: str, year: int) -> Sessions:
     begin = datetime(year, 1, 1, tzinfo=UTC) - MARGIN
-    # Shanghai announces its holidays a year at a time: what is not announced yet counts by the weekday alone.
+    # Shanghai announces holidays one year at a time. Beyond that, only the weekday counts.
     for end in (datetime(year + 1, 1, 1, tzinfo=UTC) + MARGIN, datetime(year + 1, 1, 1, tzinfo=UTC)):
         with contextlib.suppress(ValueError):
             return _known(market, begin, end)
@@ -45,10 +45,10 @@ def _sessions(market: str, year: int) -> Sessions:
 
 
 def _known(market: str, begin: datetime, end: datetime) -> Sessions:
-    import exchange_calendars  # with pandas, a second: paid only by those who ask
+    import exchange_calendars  # deferred: with pandas, the import takes a second
 
     with warnings.catch_warnings():
-        warnings.simplefilter("ignore")  # its own, about pandas
+        warnings.simplefilter("ignore")  # the package's pandas deprecation warnings
         calendar = exchange_calendars.get_calendar(
             EXCHANGES[market], start=begin.date().isoformat(), end=(end - timedelta(days=1)).date().isoformat()
         )
@@ -59,7 +59,7 @@ def _known(market: str, begin: datetime, end: datetime) -> Sessions:
 
 
 def _parts(row: Any) -> list[tuple[datetime, datetime]]:
-    """A day's trading: one interval, or two around lunch. A half day may end before lunch does."""
+    """Return a day's trading intervals: one, or two around lunch. A half day may close before the break ends."""
     opens, closes = _instant(row.open), _instant(row.close)
     leaves, returns = _instant(row.break_start), _instant(row.break_end)
     assert opens is not None
@@ -70,13 +70,13 @@ def _parts(row: Any) -> list[tuple[datetime, datetime]]:
 
 
 def _instant(value: object) -> datetime | None:
-    """Turn pandas' instant into Python's; None for its NaT."""
+    """Convert a pandas timestamp to a datetime, and NaT to None."""
     text = str(value)
     return None if text == "NaT" else datetime.fromisoformat(text).astimezone(UTC)
 
 
 def _offsets(zone: ZoneInfo, begin: datetime, end: datetime) -> tuple[tuple[datetime, timedelta], ...]:
-    """List where local time changes against UTC, to the hour."""
+    """List the changes of a time zone's UTC offset, to the hour."""
     offsets: list[tuple[datetime, timedelta]] = []
     at = begin
     while at < end:

@@ -1,7 +1,4 @@
-"""How long a cached answer stays good: by kind of key, by trading session, by volatility; the strictest counts.
-
-Pure: sessions come in as intervals (access/plan/calendars.py makes them), the instant and the dice as arguments.
-"""
+"""Choose a cache entry's TTL from its key kind, the trading session and the volatility. The shortest applies."""
 
 from __future__ import annotations
 
@@ -14,7 +11,7 @@ from enum import StrEnum
 
 
 class Phase(StrEnum):
-    """What an exchange does at an instant."""
+    """The state of an exchange."""
 
     TRADING = "trading"
     AFTER_HOURS = "after_hours"
@@ -22,27 +19,26 @@ class Phase(StrEnum):
 
 
 PHASE_SECONDS = {Phase.TRADING: 300, Phase.AFTER_HOURS: 1800, Phase.CLOSED: 3600}
-"""After hours: any other hour of a trading day, lunch included. Closed: weekends and holidays, by the local date."""
+"""After hours is the rest of a trading day, including lunch. Closed is weekends and holidays, by local date."""
 
 VOLATILE, LIVELY = 0.40, 0.20
-"""Realised volatility, annualised, from which prices count as volatile or lively; below, they are calm."""
+"""The thresholds of annualised realised volatility for high and medium volatility."""
 
 VOLATILITY_SECONDS = ((VOLATILE, 60), (LIVELY, 300), (0.0, 900))
 
 JITTER = 0.1
-"""The most by which an entry expires early, as a share of its time: those written together do not expire together."""
+"""The largest fraction by which a TTL is shortened, so that entries written together do not expire together."""
 
 
 @dataclass(frozen=True, slots=True)
 class Sessions:
-    """When an exchange trades: half-open intervals in order of time, a lunch break between two of them.
+    """An exchange's trading hours as sorted half-open intervals. A lunch break separates two intervals.
 
     Attributes:
-        market: "CN", "HK" or "US".
-        opens, closes: of each interval, in UTC.
+        opens, closes: the interval bounds, in UTC.
         days: the local dates of trading days.
-        offsets: (instant from which it counts, offset of local time from UTC), in order of time: daylight saving.
-        begin, end: what the calendar covers; outside, the exchange counts as closed only by the weekday.
+        offsets: sorted (start, UTC offset) pairs, for daylight saving time.
+        begin, end: the period that the calendar covers.
     """
 
     market: str
@@ -54,15 +50,12 @@ class Sessions:
     end: datetime
 
     def local_date(self, now: datetime) -> date:
-        """The date at the exchange."""
+        """Return the date at the exchange."""
         place = bisect_right(self.offsets, now, key=lambda pair: pair[0]) - 1
         return (now + self.offsets[max(place, 0)][1]).date()
 
     def phase(self, now: datetime) -> Phase:
-        """Tell what the exchange does at an instant.
-
-        An instant that the calendar does not cover is after hours on weekdays: neither too fresh nor too stale.
-        """
+        """Return the exchange's state. Outside the calendar, weekdays count as after hours, for a medium TTL."""
         place = bisect_right(self.opens, now) - 1
         if place >= 0 and now < self.closes[place]:
             return Phase.TRADING
@@ -72,7 +65,7 @@ class Sessions:
         return Phase.CLOSED if day.weekday() >= 5 else Phase.AFTER_HOURS
 
     def next_open(self, now: datetime) -> datetime | None:
-        """The next instant at which trading begins or goes on after lunch; None beyond the calendar."""
+        """Return when trading next starts or resumes after lunch; None beyond the calendar."""
         place = bisect_right(self.opens, now)
         return self.opens[place] if place < len(self.opens) else None
 
@@ -85,10 +78,9 @@ class Sessions:
 
 
 def session_seconds(sessions: Sessions, now: datetime) -> float:
-    """Choose a time to live by what the exchange does.
+    """Choose a TTL by the exchange's state.
 
-    Why it ends soon after the next opening: an answer stored a minute before trading begins would otherwise be
-    given for half an hour of trading.
+    The TTL ends soon after the next opening. Otherwise a value stored just before it would be served for half an hour.
     """
     phase = sessions.phase(now)
     seconds = float(PHASE_SECONDS[phase])
@@ -99,11 +91,9 @@ def session_seconds(sessions: Sessions, now: datetime) -> float:
 
 
 def realised_volatility(closes: Sequence[float], per_year: float) -> float | None:
-    """Annualise the standard deviation of log returns; None where fewer than three positive prices tell nothing.
+    """Return the annualised standard deviation of log returns; None with fewer than three positive prices.
 
-    Args:
-        closes: prices in order of time, evenly spaced.
-        per_year: how many such spaces a year of trading has, e.g. 252 for days.
+    `closes` are evenly spaced and oldest first. `per_year` is the number of periods per trading year, 252 for days.
     """
     usable = [price for price in closes if price > 0 and math.isfinite(price)]
     if len(usable) < 3:
@@ -115,7 +105,7 @@ def realised_volatility(closes: Sequence[float], per_year: float) -> float | Non
 
 
 def volatility_seconds(volatility: float | None) -> float:
-    """Choose a time to live by realised volatility; unknown counts as lively."""
+    """Choose a TTL by realised volatility. Unknown volatility counts as medium."""
     if volatility is None or not math.isfinite(volatility):
         volatility = LIVELY
     return float(next(seconds for least, seconds in VOLATILITY_SECONDS if volatility >= least))
@@ -129,14 +119,9 @@ def time_to_live(
     *,
     by_volatility: bool = False,
 ) -> float:
-    """Choose the seconds that an entry lives: the least of its kind's, the session's and the volatility's.
+    """Return the shortest of the kind's TTL (`base`), the session's and the volatility's, in seconds.
 
-    Args:
-        base: seconds of its kind of key.
-        sessions: of its market; None: trading hours do not matter to it.
-        now: when it is stored.
-        volatility: of its symbol, realised and annualised; None: unknown.
-        by_volatility: whether volatility matters to it.
+    The session's TTL applies only with `sessions`, and the volatility's only with `by_volatility`.
     """
     limits = [base]
     if sessions is not None:
@@ -147,5 +132,5 @@ def time_to_live(
 
 
 def jittered(seconds: float, dice: float) -> float:
-    """Shorten a time to live by up to JITTER of it; `dice` is a random number in [0, 1). Never longer than declared."""
+    """Shorten a TTL by up to the fraction JITTER. `dice` is a random number in [0, 1)."""
     return seconds * (1.0 - JITTER * dice)

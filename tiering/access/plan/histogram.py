@@ -1,4 +1,4 @@
-"""Count how long things took, in steps of a tenth: a percentile is right to 5 %, and counts of two clients add up."""
+"""A latency histogram with buckets 10% apart. Percentiles are accurate to 5%, and clients' counts can be added."""
 
 from __future__ import annotations
 
@@ -13,14 +13,14 @@ _LOG = math.log(RATIO)
 
 
 def step_of(seconds: float) -> int:
-    """The step that a time belongs to; step 0 begins at one second."""
+    """Return the bucket of a duration. Bucket 0 starts at one second."""
     if seconds <= 0:
         return STEP_MIN
     return min(max(math.floor(math.log(seconds) / _LOG + 1e-9), STEP_MIN), STEP_MAX)
 
 
 def quantile(counts: Mapping[int, int], share: float) -> float | None:
-    """Return the time that this share of all did not exceed; None where nothing was counted."""
+    """Return the `share` quantile in seconds; None for an empty histogram."""
     wanted = share * sum(counts.values())
     for step in sorted(counts):
         wanted -= counts[step]
@@ -30,5 +30,5 @@ def quantile(counts: Mapping[int, int], share: float) -> float | None:
 
 
 def count_slower(counts: Mapping[int, int], seconds: float) -> int:
-    """Count what took at least so long; exact for one second."""
+    """Count the durations of at least `seconds`. Exact for one second, which is a bucket boundary."""
     return sum(count for step, count in counts.items() if step >= step_of(seconds))

@@ -1,4 +1,4 @@
-"""How a part stands in the text of a cache key: so that none, however it is spelt, can reach into another key."""
+"""Escape the parts of a cache key, so that no input can produce another key."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ _UNSAFE = re.compile(r"[%:{}\s\x00-\x1f]")
 
 
 def escaped(part: str) -> str:
-    """A part as it stands in a key's text."""
+    """Percent-encode the unsafe characters of a key part."""
     return _UNSAFE.sub(_hex, part)
 
 
@@ -18,8 +18,8 @@ def _hex(match: re.Match[str]) -> str:
 
 
 def escaped_all(parts: Sequence[str]) -> list[str]:
-    """As `escaped`, of many parts at once: a tenth of the time."""
-    if not "".join(parts).isprintable():  # there is more than the usual signs
+    """Apply `escaped` to many parts, in a tenth of the time."""
+    if not "".join(parts).isprintable():  # control characters or unusual whitespace
         return list(map(escaped, parts))
     text = "\n".join(parts)
     for sign in "%:{} ":

@@ -1,9 +1,8 @@
-"""The one table of cache keys and how long they live.
+"""The kinds of cache keys and their TTLs.
 
-A kind makes keys: `QUOTE.key("600519", "CN")` is `quote:600519:CN`. Parts are escaped, so that no symbol or user id,
-however it is spelt, can reach into another key or choose a slot of the cluster by braces. What a user has carries the
-hash tag of the user's range, `session:{007}:u-4711`: all of it lies in one slot (access/plan/sessions.py).
-Does not: read or write a cache.
+A kind builds keys: `QUOTE.key("600519", "CN")` is `quote:600519:CN`. Parts are escaped, so a symbol or user ID cannot
+produce another key or inject a hash tag. Per-user keys carry the hash tag of the user's range, as in
+`session:{007}:u-4711`, and therefore share one slot (sessions.py).
 """
 
 from __future__ import annotations
@@ -23,19 +22,18 @@ _MINUTE, _HOUR, _DAY = 60, 3600, 86400
 
 @dataclass(frozen=True, slots=True)
 class Kind:
-    """A kind of key: its pattern, how long its entries live, and what shortens that.
+    """A kind of key: its pattern and TTL rules.
 
     Attributes:
-        name: unique; label of its metrics.
-        pattern: parts in braces, in the order in which `key` takes them.
-        seconds: the longest that an entry lives.
-        by_session: trading hours of its market shorten that (access/plan/freshness.py).
-        by_volatility: so does its symbol's volatility.
-        stale_seconds: an entry this much too old may still be given while a new one is fetched; 0: never.
-        missing_seconds: how long "there is none" is remembered; 0: it is not.
-        source: what a miss asks, by the name of a loader (access/read/sources.py); empty: the caller's own.
-        by_user: its one part is a user; the key has the hash tag of the user's range.
-        is_sole: there is nothing behind it: what Redis holds is all there is (access/read/sessions.py).
+        name: unique; also the metrics label.
+        pattern: the parts in braces, in the order that `key` takes them.
+        seconds: the maximum TTL.
+        by_session, by_volatility: trading hours, or the symbol's volatility, shorten the TTL (freshness.py).
+        stale_seconds: how long an expired entry may still be served while it is refreshed.
+        missing_seconds: how long the absence of a value is cached.
+        source: the loader that handles a miss (read/sources.py); empty if the caller supplies one.
+        by_user: the only part is a user ID, and the key has the hash tag of the user's range.
+        is_sole: Redis holds the only copy (read/sessions.py).
     """
 
     name: str
@@ -55,24 +53,24 @@ class Kind:
         return tuple(re.findall(r"{(\w+)}", self.pattern))
 
     def key(self, *parts: str) -> Key:
-        """Make the key of these parts.
+        """Build a key from its parts.
 
         Raises:
-            PermanentError: too many parts, too few, or an empty one.
+            PermanentError: the number of parts is wrong, or one is empty.
         """
         return _make(self, parts)
 
 
 @dataclass(frozen=True, slots=True)
 class Key:
-    """One key: its kind, its parts as given, and its text in Redis."""
+    """A cache key: its kind, its unescaped parts, and its text in Redis."""
 
     kind: Kind
     parts: tuple[str, ...]
     text: str
 
     def part(self, name: str) -> str:
-        """A part by its name; empty where the kind has none of that name."""
+        """Return a part by name, or an empty string if the kind has no such part."""
         names = self.kind.parts
         return self.parts[names.index(name)] if name in names else ""
 
@@ -84,7 +82,7 @@ class Key:
 def _make(kind: Kind, parts: tuple[str, ...]) -> Key:
     names = kind.parts
     if len(parts) != len(names) or not all(parts):
-        raise PermanentError("make key", kind.pattern, f"takes {', '.join(names)}, each not empty", "Give every part.")
+        raise PermanentError("make key", kind.pattern, f"it needs {', '.join(names)}, none empty", "Pass every part.")
     if kind.by_user:
         return Key(kind, parts, user_key(kind.name, parts[0]))
     text = kind.pattern
@@ -93,7 +91,6 @@ def _make(kind: Kind, parts: tuple[str, ...]) -> Key:
     return Key(kind, parts, text)
 
 
-# Keys that have a kind of their own.
 QUOTE: Final = Kind(
     "quote", "quote:{symbol}:{market}", 60, by_session=True, by_volatility=True, stale_seconds=60, source="quote"
 )
@@ -117,15 +114,15 @@ SESSION: Final = Kind("session", "session:{user_id}", _DAY, missing_seconds=0, b
 WATCHLIST: Final = Kind("watchlist", "watchlist:{user_id}", _HOUR, source="watchlist", by_user=True)
 PREFS: Final = Kind("prefs", "prefs:{user_id}", _DAY, source="prefs", by_user=True)
 
-# Three general kinds, for all other answers. The caller names the dataset and what was asked.
+# General-purpose kinds. The caller names the dataset or model, and the query.
 LATEST: Final = Kind("latest", "latest:{dataset}:{name}", _HOUR, by_session=True, stale_seconds=300)
 SIGNALS: Final = Kind("signals", "signals:{dataset}:{name}", 4 * _HOUR)
 INFERENCE: Final = Kind("inference", "inference:{model}:{name}", 30 * _MINUTE)
 
-# A row by its key, kept current by `real_time` writes (access/write/through.py): never stale, never guessed.
+# A row by primary key. `real_time` writes keep it current (write/through.py), so it is never served stale.
 ROW: Final = Kind("row", "row:{dataset}:{name}", _HOUR)
 
-# The number that stands for a user in the log of reads (access/read/reads.py); nobody is followed for longer.
+# A user's pseudonym in the read log (read/reads.py). Its TTL limits how long reads can be linked to the user.
 READER: Final = Kind("reader", "reader:{user_id}", 60 * _DAY, missing_seconds=0, by_user=True)
 
 KINDS: Final = (
@@ -134,13 +131,13 @@ KINDS: Final = (
 )  # fmt: skip
 
 SHARED: Final = frozenset({"quote", "price", "volume", "ohlcv", "tech", "summary", "sentiment", "news"})
-"""Kinds that name no person and no session: the only ones whose reads are logged."""
+"""The kinds that identify no person or session. Only their reads are logged."""
 
 MARKET_SUFFIXES: Final = {"SH": "CN", "SZ": "CN", "BJ": "CN", "SS": "CN", "HK": "HK"}
 
 
 def market_of(key: Key) -> str:
-    """The market whose trading hours count for a key: as it says, else by its symbol (`600519.SH`, `00700`, `AAPL`)."""
+    """Return a key's market: its `market` part, or else a guess from its symbol (`600519.SH`, `00700`, `AAPL`)."""
     if market := key.part("market"):
         return market
     symbol = key.part("symbol")
@@ -156,12 +153,12 @@ _BY_NAME: Final = {kind.name: kind for kind in KINDS}
 
 
 def parse_key(text: str) -> Key | None:
-    """Read a key back from its text in Redis; None: it is none of the table's."""
+    """Parse a key from its text in Redis; None if it matches no kind."""
     name, *rest = text.split(":")
     kind = _BY_NAME.get(name)
     if kind is None:
         return None
-    values = [unquote(part) for part in rest if not part.startswith("{")]  # a hash tag is no part
+    values = [unquote(part) for part in rest if not part.startswith("{")]  # skip the hash tag
     words = kind.pattern.split(":")[1:]
     parts = [part for word, part in zip(words, values, strict=False) if word.startswith("{")]
     key = kind.key(*parts) if len(words) == len(values) and all(parts) else None

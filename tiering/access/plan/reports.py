@@ -1,6 +1,6 @@
-"""What access clients report of their calls, ten seconds at a time, and what many reports say together.
+"""The call reports that access clients publish every ten seconds, and the metrics aggregated from them.
 
-Applications live in processes of their own, many for seconds: they leave reports in Redis, and who watches adds up.
+Applications run in their own, often short-lived, processes. They append reports to a Redis stream for the monitor.
 """
 
 from __future__ import annotations
@@ -15,29 +15,29 @@ from tiering.access.plan.histogram import STEP_MAX, STEP_MIN, count_slower, quan
 from tiering.model.watched import Series
 
 STREAM, FIELD, LENGTH_MAX = "tiering:calls", "report", 20_000
-"""Of five minutes, six hundred clients' reports."""
+"""The stream holds five minutes of reports from 600 clients."""
 
 RATE_SECONDS, SHARE_SECONDS = 60, 300
-"""Rates are of the last minute; shares and percentiles of five, so that they stand on enough calls."""
+"""The windows of rates, and of ratios and percentiles, which need more calls to be meaningful."""
 
 CACHED = ("hit", "cache", "stale")
 FAILED = ("timeout", "unavailable")
 QUERIES_MIN = 20
-"""Of fewer queries, the 95th percentile is the slowest one: a single one would wake somebody."""
+"""With fewer queries the 95th percentile is the maximum, and a single slow query would fire an alert."""
 DATABASE = "database"
-"""Begins the names of times that databases took; the others are paths of calls."""
+"""The name prefix of database latencies. Other names are call paths."""
 
 COUNT_MAX = 10**12
 
 
 @dataclass(frozen=True, slots=True)
 class Report:
-    """What one client did since its last report.
+    """One client's activity since its last report.
 
     Attributes:
-        reads: by what answered, as `tiering_access_reads` has it.
-        errors: path → calls that a store or the clock failed.
-        times: path, or DATABASE and a name → how many took how long, by `steps`.
+        reads: outcome → count, as in `tiering_access_reads`.
+        errors: path → calls that failed with a transient error.
+        times: path, or DATABASE and a name → latency histogram (histogram.py).
     """
 
     reads: Mapping[str, int] = field(default_factory=dict)
@@ -45,12 +45,12 @@ class Report:
     times: Mapping[str, Mapping[int, int]] = field(default_factory=dict)
 
     def text(self) -> str:
-        """Write it as Redis keeps it."""
+        """Serialize the report for Redis."""
         return json.dumps({"reads": self.reads, "errors": self.errors, "times": self.times}, separators=(",", ":"))
 
 
 def parse_report(text: str) -> Report | None:
-    """Read a report; None where it is none of ours, whoever wrote it."""
+    """Parse a report; None if it is malformed."""
     try:
         told = json.loads(text)
         reads, errors = (_counts(told[name]) for name in ("reads", "errors"))
@@ -78,11 +78,7 @@ def _count(told: Any) -> int:
 
 
 def sum_up(reports: Iterable[tuple[float, Report]], now: float) -> dict[Series, float]:
-    """Say what the reports of the last minutes mean together.
-
-    A share or a percentile of nothing is no number: it is left out. Each report comes with its instant, in seconds
-    since 1970.
-    """
+    """Aggregate recent (Unix time, report) pairs into metrics. Ratios and percentiles without data are omitted."""
     recent = [(at, report) for at, report in reports if now - at <= SHARE_SECONDS]
     last, whole = _sum([one for at, one in recent if now - at <= RATE_SECONDS]), _sum([one for _, one in recent])
     calls = _calls(last)
@@ -107,7 +103,7 @@ def sum_up(reports: Iterable[tuple[float, Report]], now: float) -> dict[Series, 
 
 
 def _calls(report: Report) -> int:
-    """Count calls: reads by key, and those of the other paths, of which each has a time."""
+    """Count the calls: reads by key, plus the timed calls of all other paths."""
     others = (steps for name, steps in report.times.items() if name != "hot" and not name.startswith(DATABASE))
     return sum(report.reads.values()) + sum(sum(steps.values()) for steps in others)
 

@@ -1,10 +1,8 @@
-"""Where the sessions of a user are in a Redis Cluster, and which of them go elsewhere to even out its masters' load.
+"""Map users to Redis Cluster slots, and plan which user ranges to move to balance the masters' load.
 
-A user's position is a hash of the id. The positions are cut into RANGES ranges; each has a hash tag, and with it one
-slot, and the slots lie in the order of the ranges: a master that serves consecutive slots serves a range of users.
-The way from user to slot never changes. Which master serves a slot is Redis's own table, and that can be changed while
-everything runs: the ranges are moved by moving their slots (docs/decisions/0017-session-ranges.md).
-Does not: reach a server.
+The hashes of user IDs are split into RANGES ranges. Each range has a hash tag and thus one slot, in range order, so a
+master with consecutive slots serves consecutive ranges. The mapping from user to slot never changes. A range moves by
+an online migration of its slot (docs/decisions/0017-session-ranges.md).
 """
 
 from __future__ import annotations
@@ -20,16 +18,16 @@ from tiering.access.plan.key_text import escaped
 from tiering.model.hash_slots import SLOTS, slot_of
 
 KINDS = ("session", "watchlist", "prefs", "reader")
-"""What a user has in the cache; `reader` is the number that stands for them in the log of reads."""
+"""The kinds of per-user keys. `reader` holds the user's pseudonym in the read log."""
 
 RANGES = 256
 TOLERANCE = 0.1
-"""A master may be so much busier than the mean before anything is moved."""
+"""The fraction by which a master's load may exceed the mean before ranges move."""
 
 
 @cache
 def tags() -> tuple[str, ...]:
-    """The hash tag of each range: the first three characters whose slot lies in the range's part of all slots."""
+    """Return each range's hash tag: the first three-character string that hashes into the range's slots."""
     by_range: dict[int, str] = {}
     for letters in product(digits + ascii_lowercase, repeat=3):
         tag = "".join(letters)
@@ -40,31 +38,24 @@ def tags() -> tuple[str, ...]:
 
 
 def range_of(user: str) -> int:
-    """The number of the range that a user's position is in."""
+    """Return the number of a user's range."""
     return crc32(user.encode()) * RANGES >> 32
 
 
 def user_key(kind: str, user: str) -> str:
-    """The key of something that a user has: `session:{007}:u-4711`."""
+    """Return a per-user key, such as `session:{007}:u-4711`."""
     return f"{kind}:{{{tags()[range_of(user)]}}}:{escaped(user)}"
 
 
 def keys_of(user: str) -> list[str]:
-    """Every key that the platform keeps of a user: ours, and as applications without this library write them."""
+    """List all keys of a user, including the spellings of applications that do not use this library."""
     plain = [f"{kind}:{spelt}" for kind in KINDS for spelt in (user, f"{{{user}}}")]
     return [user_key(kind, user) for kind in KINDS] + plain
 
 
 @dataclass(frozen=True, slots=True)
 class Shift:
-    """A range of users that goes to another master.
-
-    Attributes:
-        number: of the range.
-        slot: that is moved.
-        source, target: names of the masters.
-        load: of its slot, in the unit of what was measured.
-    """
+    """The move of one user range and its slot between two masters. `load` is in the unit that was measured."""
 
     number: int
     slot: int
@@ -76,23 +67,17 @@ class Shift:
 def plan_rebalance(
     homes: Sequence[str], loads: Sequence[float], others: Mapping[str, float], tolerance: float = TOLERANCE
 ) -> tuple[Shift, ...]:
-    """Choose the ranges that move, as few as will do, until no master is busier than the mean by more than `tolerance`.
+    """Choose few ranges to move so that no master's load exceeds the mean by more than the fraction `tolerance`.
 
-    They are split off where a master's ranges end, first where the next ones are already the target's, so that each
-    master keeps few and long stretches of users.
-
-    Args:
-        homes: each range's master.
-        loads: each range's load.
-        others: every master → the load of its other slots, which stay.
-        tolerance: as a share of the mean.
+    Ranges are taken from the ends of a master's runs, preferably next to the target's, to keep runs few and long.
+    `homes` and `loads` give each range's master and load. `others` gives each master's load from slots that stay.
     """
     now, total = list(homes), dict(others)
     for home, load in zip(homes, loads, strict=True):
         total[home] += load
     limit = sum(total.values()) / max(len(total), 1) * (1 + tolerance)
     while (busiest := max(total, key=lambda name: (total[name], name))) and total[busiest] > limit:
-        # Of two with nothing to do a new master comes first, which has no ranges yet.
+        # Among equally idle masters, prefer a new one that has no ranges yet.
         idlest = min(total, key=lambda name: (total[name], now.count(name), name))
         number = _splits_off(now, loads, busiest, idlest, total[busiest] - total[idlest])
         if number is None:
@@ -108,7 +93,7 @@ def plan_rebalance(
 
 
 def _splits_off(now: Sequence[str], loads: Sequence[float], source: str, target: str, gap: float) -> int | None:
-    """The range to move next: one whose move makes the two more even, at the best place of the source's stretches."""
+    """Choose the best-placed range of the source whose move narrows the load gap."""
 
     def rank(number: int) -> tuple[bool, bool, int]:
         around = [now[near] for near in (number - 1, number + 1) if 0 <= near < len(now)]
@@ -119,7 +104,7 @@ def _splits_off(now: Sequence[str], loads: Sequence[float], source: str, target:
 
 
 def stretches(homes: Sequence[str]) -> list[tuple[int, int, str]]:
-    """Join neighbouring ranges of one master: (first, last, master)."""
+    """Group adjacent ranges of the same master into (first, last, master)."""
     joined: list[tuple[int, int, str]] = []
     for number, home in enumerate(homes):
         if joined and joined[-1][2] == home:

@@ -1,9 +1,7 @@
-"""Decide what the cache is filled with before anybody asks: which keys, in which order, within which memory.
+"""Plan cache warming: which keys to load, in which order, and within how much memory.
 
-A warmed key saves one miss: whoever comes second would have found it anyway. So a key is worth the probability that
-somebody asks for it while it lives, and it costs its bytes; the best hits per byte go first, until the room is used up.
-Does not: know how a key is spelt or loaded (access/warm/warming.py), or predict what is read next
-(access/preload/plan/model.py).
+A warmed key saves one miss, since the second reader would hit anyway. Its value is therefore the probability of a read
+within its TTL, and its cost is its size. Keys are loaded in order of expected hits per byte until memory runs out.
 """
 
 from __future__ import annotations
@@ -20,7 +18,7 @@ from tiering.access.plan.freshness import Phase, Sessions
 
 
 class Mode(StrEnum):
-    """What a run loads. Each has its hour at the exchange, but for PREDICTED: what the model expects, all day long."""
+    """What a run loads. Each mode runs at a fixed local time, except PREDICTED, which runs all day."""
 
     PRE_MARKET = "pre-market"
     ACTIVE = "refresh-active"
@@ -30,7 +28,7 @@ class Mode(StrEnum):
 
 
 HOURS = {Mode.PRE_MARKET: time(8), Mode.ACTIVE: time(9, 30), Mode.POPULAR: time(12), Mode.SUMMARIES: time(16, 30)}
-"""Local time at the exchange; prefect.yaml has the same."""
+"""Local time at the exchange. Must match the schedules in prefect.yaml."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -38,8 +36,8 @@ class Load:
     """What a mode loads.
 
     Attributes:
-        is_active_only: only symbols that somebody holds, waits for or reads; else those on watchlists too.
-        days: of kinds that have a date: 0 is today, -1 the trading day before.
+        is_active_only: only symbols with positions, alerts or reads; otherwise also those on watchlists.
+        days: for kinds with a date: 0 is today, -1 the previous trading day.
     """
 
     kinds: tuple[str, ...]
@@ -48,39 +46,39 @@ class Load:
 
 
 LOADS = {
-    # What a desk opens with: yesterday's bars, this morning's news, and each user's own lists.
+    # The first reads of the day: yesterday's bars, this morning's news, and per-user lists.
     Mode.PRE_MARKET: Load(("price", "quote", "ohlcv", "tech", "news", "sentiment", "watchlist", "prefs"), days=(-1, 0)),
     # What changes with the first trades.
     Mode.ACTIVE: Load(("price", "quote", "volume", "tech"), is_active_only=True),
     Mode.POPULAR: Load(("price", "quote", "volume", "ohlcv", "tech", "news", "sentiment")),
-    # What a day ends with, for reports.
+    # End-of-day data for reports.
     Mode.SUMMARIES: Load(("summary", "ohlcv", "sentiment")),
     Mode.PREDICTED: Load(()),
 }
 
 OWN = ("watchlist", "prefs")
-"""Kinds of keys that name a user."""
+"""The kinds of per-user keys."""
 
 SHARES = {"price": 1.0, "quote": 0.5, "ohlcv": 0.5, "tech": 0.2, "news": 0.2, "sentiment": 0.2, "volume": 0.1}
-"""Which share of the reads of a symbol asks for a kind. An assumption: heat counts symbols, not kinds of keys."""
+"""The assumed fraction of a symbol's reads per kind. Heat counts symbols, not kinds."""
 
 WATCHED, HELD = 2.0, 5.0
-"""Reads a day of a symbol that a user watches, or has money in, where nobody has counted them."""
+"""The assumed daily reads of a symbol per user who watches or holds it."""
 
 SUMMARY_READS = 100.0
 DESK_SECONDS = 8 * 3600.0
-"""The part of a day in which all of its reads happen."""
+"""The working day, in which all reads are assumed to happen."""
 
 SYMBOLS_MAX, USERS_MAX = 1000, 5000
 SENTIMENT_SPAN = "1d"
 
 SIZES = {"ohlcv": 24_000, "news": 20_000, "quote": 400, "tech": 250, "watchlist": 300, "prefs": 600}
-"""Bytes of an entry with what Redis adds, until some of its kind are measured."""
+"""The assumed bytes per entry, including Redis overhead, until entries of the kind are measured."""
 
 SIZE = 300
 
 HEADROOM = 0.1
-"""Of a server's memory so much is left to what applications write themselves."""
+"""The fraction of a server's memory that is reserved for application writes."""
 
 UNLIMITED = 1 << 62
 
@@ -89,23 +87,23 @@ UNLIMITED = 1 << 62
 
 
 def closed(market: str, sessions: Sessions | None, now: datetime) -> str:
-    """Say why nothing is to be warmed today; empty where the exchange trades, or has no calendar."""
+    """Return why warming is skipped today. Empty on a trading day, or if the market has no calendar."""
     if sessions is None or sessions.phase(now) is not Phase.CLOSED:
         return ""
     today = sessions.local_date(now)
     coming = min((day for day in sessions.days if day > today), default=None)
     then = f"; the next one is {coming}" if coming else ""
-    return f"{today:%A}, {today} is no trading day in {market}{then}"
+    return f"{today:%A}, {today} is not a trading day in {market}{then}"
 
 
 def mode_at(market: str, now: datetime) -> Mode:
-    """Choose the mode whose hour came last at the exchange; before the first of the day, the first."""
+    """Return the mode that was last due at the exchange, or PRE_MARKET before the first one of the day."""
     local = now.astimezone(ZONES.get(market, UTC)).time()
     return max((mode for mode, hour in HOURS.items() if hour <= local), key=HOURS.__getitem__, default=Mode.PRE_MARKET)
 
 
 def days_of(mode: Mode, market: str, sessions: Sessions | None, now: datetime) -> tuple[date, ...]:
-    """List the dates whose keys a mode loads: today's, or the trading day before as well."""
+    """List the dates whose keys a mode loads: today, and possibly the previous trading day."""
     today = local_date(market, now)
     known = sessions.days if sessions else frozenset[date]()
     before = max((day for day in known if day < today), default=today - timedelta(days=1))
@@ -117,13 +115,13 @@ def days_of(mode: Mode, market: str, sessions: Sessions | None, now: datetime) -
 
 @dataclass(frozen=True, slots=True)
 class Interest:
-    """Who is interested in what, of one market.
+    """The demand in one market.
 
     Attributes:
-        reads: symbol → accesses a day (stores/redis/heat.py).
-        watchers: symbol → how many watchlists have it.
-        holders: symbol → how many users hold it or wait for its price.
-        users: user → actions a day.
+        reads: symbol → accesses per day (stores/redis/heat.py).
+        watchers: symbol → watchlists that contain it.
+        holders: symbol → users with a position or a price alert.
+        users: user → actions per day.
     """
 
     reads: Mapping[str, float] = field(default_factory=dict)
@@ -136,7 +134,7 @@ class Interest:
 
 @dataclass(frozen=True, slots=True)
 class WantedKey:
-    """A key that somebody will probably ask for: its kind and parts, how often a day, and why we think so."""
+    """A key that is likely to be read, with its expected reads per day and the reason."""
 
     kind: str
     parts: tuple[str, ...]
@@ -145,7 +143,7 @@ class WantedKey:
 
 
 def popular_symbols(interest: Interest, *, is_active_only: bool = False) -> list[tuple[str, float, str]]:
-    """List the symbols that are read most: (symbol, reads a day, why), at most SYMBOLS_MAX."""
+    """List the top SYMBOLS_MAX symbols as (symbol, reads per day, reason)."""
     known = interest.reads.keys() | interest.holders.keys()
     if not is_active_only:
         known |= interest.watchers.keys()
@@ -153,16 +151,16 @@ def popular_symbols(interest: Interest, *, is_active_only: bool = False) -> list
     for symbol in known:
         reads, watchers = interest.reads.get(symbol, 0.0), interest.watchers.get(symbol, 0)
         holders = interest.holders.get(symbol, 0)
-        # Who watches or holds a symbol is among those who were counted reading it.
+        # max, not sum: the counted reads already include those of watchers and holders.
         expected_reads = max(reads, watchers * WATCHED + holders * HELD)
         reasons = (f"read {reads:.0f} times a day" if reads else "", f"watched by {watchers}" if watchers else "",
-                f"held or awaited by {holders}" if holders else "")  # fmt: skip
+                   f"held or alerted on by {holders}" if holders else "")  # fmt: skip
         symbols.append((symbol, expected_reads, ", ".join(filter(None, reasons))))
     return sorted(symbols, key=lambda item: (-item[1], item[0]))[:SYMBOLS_MAX]
 
 
 def wanted_keys(mode: Mode, market: str, days: Sequence[date], interest: Interest) -> Iterator[WantedKey]:
-    """List the keys that a mode may load, each with its reason; `choose` decides what is worth its memory."""
+    """List the keys that a mode may load. `choose` decides which of them are worth their memory."""
     load = LOADS[mode]
     for symbol, daily_reads, why in popular_symbols(interest, is_active_only=load.is_active_only):
         for kind in load.kinds:
@@ -170,16 +168,16 @@ def wanted_keys(mode: Mode, market: str, days: Sequence[date], interest: Interes
                 yield WantedKey(kind, (symbol, *rest), daily_reads * SHARES[kind], why)
     if "summary" in load.kinds:
         for timeframe in interest.timeframes:
-            yield WantedKey("summary", (market, timeframe), SUMMARY_READS, "the market's summary")
+            yield WantedKey("summary", (market, timeframe), SUMMARY_READS, "market summary")
     own = [kind for kind in OWN if kind in load.kinds]
     users = sorted(interest.users.items(), key=lambda item: (-item[1], item[0]))[:USERS_MAX] if own else []
     for user, actions in users:
         for kind in own:
-            yield WantedKey(kind, (user,), actions, f"its user acted {actions:.0f} times a day")
+            yield WantedKey(kind, (user,), actions, f"its user is active {actions:.0f} times a day")
 
 
 def _rests(kind: str, market: str, days: Sequence[date], interest: Interest) -> Iterable[tuple[str, ...]]:
-    """List what follows the symbol in keys of a kind; nothing for kinds that are about no symbol."""
+    """List the parts that follow the symbol in keys of a kind; none for kinds without a symbol."""
     if kind in ("price", "volume"):
         return [()]
     if kind == "quote":
@@ -199,10 +197,8 @@ class Candidate:
     """A key that could be loaded now.
 
     Attributes:
-        key: its text.
-        probability: that somebody asks for it while it lives.
-        server: that would hold it.
-        size_bytes: of the entry that is renewed; 0: there is none yet.
+        probability: of a read within its TTL.
+        size_bytes: the size of the existing entry; 0 if there is none.
     """
 
     key: str
@@ -214,17 +210,17 @@ class Candidate:
 
     @property
     def label(self) -> str:
-        """The key as a report may keep it: no erasure finds a user's name there."""
+        """The key for reports. User IDs are omitted, because an erasure does not search reports."""
         return f"{self.kind} of a user" if self.kind in OWN else self.key
 
 
 @dataclass(frozen=True, slots=True)
 class Choice:
-    """What is to become of a candidate, or became of it.
+    """The decision on a candidate.
 
     Attributes:
-        size_bytes: of its entry: measured, or else estimated.
-        left_out: why it is not loaded; empty: it is.
+        size_bytes: measured or estimated.
+        left_out: why it is skipped; empty if it is loaded.
     """
 
     candidate: Candidate
@@ -233,22 +229,20 @@ class Choice:
 
     @property
     def adds_bytes(self) -> int:
-        """What the cache grows by: a renewed entry replaces the old one, and adds nothing."""
+        """The growth of the cache. Replacing an existing entry adds nothing."""
         return 0 if self.candidate.size_bytes else self.size_bytes
 
 
 def probability_of(reads: float, seconds: float) -> float:
-    """Turn reads a day into the probability of at least one within so many seconds of a desk's day."""
+    """Convert reads per day into the probability of at least one read within `seconds` of the working day."""
     return -math.expm1(-reads * min(seconds, DESK_SECONDS) / DESK_SECONDS)
 
 
 def free_bytes(used_bytes: int, limit_bytes: int, cold_share: float) -> int:
-    """Say how many bytes a server can take without giving up anything that is read more than what comes.
+    """Return how many bytes a server can take without evicting entries that are read more than the new ones.
 
-    Args:
-        used_bytes: now.
-        limit_bytes: its `maxmemory`; 0: it has none, and only the run's budget counts.
-        cold_share: of what it holds, that it gives up first and nobody reads. Estimated, so half of it counts.
+    Without a `maxmemory` (`limit_bytes` 0), only the run's budget applies. `cold_share` is the fraction of memory that
+    is idle and evicted first. It is an estimate, so only half of it counts.
     """
     if not limit_bytes:
         return UNLIMITED
@@ -259,9 +253,9 @@ def free_bytes(used_bytes: int, limit_bytes: int, cold_share: float) -> int:
 def choose(
     candidates: Iterable[Candidate], rooms: Mapping[str, int], budget: int, sizes: Mapping[str, float]
 ) -> tuple[list[Choice], list[Choice]]:
-    """Choose what is loaded, best expected hits per byte first, and what is left out, with the reason.
+    """Split candidates into those to load, by expected hits per byte, and those to skip.
 
-    `rooms`: server → bytes that it can take. `sizes`: kind → mean bytes of its entries, as far as measured.
+    `rooms` maps each server to its free bytes, and `sizes` each measured kind to its mean entry size.
     """
     sized = [Choice(candidate, candidate.size_bytes or _size(candidate.kind, sizes)) for candidate in candidates]
     sized.sort(key=lambda choice: (-choice.candidate.probability / choice.size_bytes, choice.candidate.key))
@@ -273,7 +267,7 @@ def choose(
         if adds > left:
             others.append(replace(choice, left_out="the run's budget is used up"))
         elif adds > free.get(server, 0):
-            others.append(replace(choice, left_out=f"no room on {server}"))
+            others.append(replace(choice, left_out=f"no free memory on {server}"))
         else:
             left, free[server] = left - adds, free.get(server, 0) - adds
             taken.append(choice)
@@ -285,15 +279,14 @@ def _size(kind: str, sizes: Mapping[str, float]) -> int:
 
 
 def mean_sizes(measured: Mapping[str, Sequence[int]]) -> dict[str, float]:
-    """Say what an entry of each kind takes: as measured, or as assumed where a kind was tried and had no value."""
+    """Return each kind's mean measured size, or its assumed size if it was tried but had no values."""
     return {kind: fmean(sizes) if sizes else _size(kind, {}) for kind, sizes in measured.items()}
 
 
 def next_round(taken: Sequence[Choice], budget: int, sizes: Mapping[str, float], count: int) -> list[Choice]:
-    """Take from the front what is loaded next; then its true sizes are known, and `choose` is asked again.
+    """Take the next batch from the front. After it is loaded and measured, the caller runs `choose` again.
 
-    Together they add at most half of the budget, so that sizes guessed too small do not pass it. First comes one of
-    each kind that was never measured.
+    A batch adds at most half of the budget, in case sizes were underestimated. Unmeasured kinds go first, one key each.
     """
     unmeasured: dict[str, Choice] = {}
     for choice in taken:

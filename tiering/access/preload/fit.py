@@ -1,7 +1,6 @@
-"""Train a model of what is read next, with scikit-learn, and hold it against days that it has not seen.
+"""Train the preload model with scikit-learn, and evaluate it on held-out days.
 
-The days are gone through once, in order: each key's features are what was known then, its label is whether it was read.
-Does not: read a log or keep a model (access/preload/model.py).
+The days are replayed once, in order. A key's features are what was known at the time; its label is whether it was read.
 """
 
 from __future__ import annotations
@@ -15,29 +14,30 @@ from numpy.typing import NDArray
 from tiering import errors
 from tiering.access.preload.plan.habits import SLOTS, DayReads, Flags, Floats, Habits, Ints
 from tiering.access.preload.plan.model import PROBABILITY_MIN, Model, Scores, is_absent, may_be_read, simple_rules
+from tiering.model.text import plural
 
 Lives = Callable[[date, int], Ints]
-"""How many slots an entry of each key lives that is loaded on a day as a slot begins."""
+"""(day, slot) → for each key, the TTL in slots of an entry loaded at the start of that slot."""
 
 LEARNING_DAYS = 5
-"""Open days at the beginning that only form habits."""
+"""The first trading days, which only initialize the features."""
 
 HELD_OUT_DAYS = 2
 DAYS_MIN = LEARNING_DAYS + 2 + 1 + HELD_OUT_DAYS
-"""To form habits, to train, to calibrate, to judge."""
+"""The days needed to initialize, train, calibrate and evaluate."""
 
 ROWS_MAX = 800_000
-"""Keys at instants; about half of them are worth a look, and learned from."""
+"""The limit on (key, slot) rows. About half of them pass `may_be_read` and are used for training."""
 
 TREES, LEAVES, DEPTH = 80, 31, 8
 
 
 class NothingToLearn(errors.PermanentError):
-    """The log is too short, or nothing in it can be foreseen."""
+    """The read log is too short, or has nothing predictable."""
 
 
 def described(habits: Habits, day: DayReads, lives: Lives, slots: Sequence[int]) -> Iterator[tuple[Floats, Flags]]:
-    """Go through a day; of some slots yield what was known of each key, and whether it was read while it lived."""
+    """Replay a day. For the given slots, yield each key's features and whether it was read within its TTL."""
     following = _next_reads(day, len(habits.symbol_of))
     wanted = set(slots)
     for slot in range(SLOTS):
@@ -51,7 +51,7 @@ def described(habits: Habits, day: DayReads, lives: Lives, slots: Sequence[int])
 
 
 def _next_reads(day: DayReads, keys: int) -> NDArray[np.int16]:
-    """For each slot and key, the slot of that day in which it is read next; a large number where it is not."""
+    """For each slot and key, return the slot of its next read that day, or a large number if there is none."""
     next_slots = np.full((SLOTS + 1, keys), 10 * SLOTS, np.int16)
     for slot in range(SLOTS - 1, -1, -1):
         next_slots[slot] = next_slots[slot + 1]
@@ -60,19 +60,19 @@ def _next_reads(day: DayReads, keys: int) -> NDArray[np.int16]:
 
 
 def busy_slots(day: DayReads) -> list[int]:
-    """The slots from the first to the last read of a day."""
+    """Return the slots from a day's first read to its last."""
     return list(range(int(day.slot[0]), int(day.slot[-1]) + 1)) if len(day.slot) else []
 
 
 def fit(habits: Habits, days: Sequence[DayReads], lives: Lives, seed: int) -> tuple[Model, Scores]:
-    """Train on all but the last open days, calibrate on the next, judge on the rest. `habits` has seen all days then.
+    """Train, calibrate and evaluate on consecutive periods of trading days. Updates `habits` with all days.
 
     Raises:
-        NothingToLearn: there are too few days on which the exchange was open, or nothing is read that lives.
+        NothingToLearn: there are too few trading days, or no key is read again within its TTL.
     """
     opened = [day.day for day in days if day.is_open and len(day.slot)]
     if len(opened) < DAYS_MIN:
-        cause = f"{len(opened)} trading days with reads are known, {DAYS_MIN} are needed"
+        cause = f"the read log covers {plural(len(opened), 'trading day')}, and {DAYS_MIN} are needed"
         raise NothingToLearn("train", "preload", cause, "Let applications read through tiering.access for some days.")
     dice = np.random.default_rng(seed)
     begin, calibration, judged = opened[LEARNING_DAYS], opened[-HELD_OUT_DAYS - 1], opened[-HELD_OUT_DAYS]
@@ -101,14 +101,14 @@ def _joined(parts: Sequence[tuple[Floats, Flags]]) -> tuple[Floats, Flags]:
 
 
 def _trained(training: tuple[Floats, Flags], calibrating: tuple[Floats, Flags], seed: int) -> Model:
-    from sklearn.ensemble import HistGradientBoostingClassifier  # a second, paid by those who train
+    from sklearn.ensemble import HistGradientBoostingClassifier  # deferred: the import takes a second
     from sklearn.isotonic import IsotonicRegression
     from threadpoolctl import threadpool_limits
 
     features, was_read = training
     if not 0 < was_read.mean() < 1 or not len(calibrating[0]):
-        raise NothingToLearn("train", "preload", "no key was read again while it lived")
-    with threadpool_limits(1):  # its threads wait for each other in a loop: on a busy machine that costs minutes
+        raise NothingToLearn("train", "preload", "no key was read again within its TTL")
+    with threadpool_limits(1):  # its threads spin-wait for each other, which costs minutes on a busy machine
         trees = HistGradientBoostingClassifier(
             max_iter=TREES, learning_rate=0.15, max_leaf_nodes=LEAVES, max_depth=DEPTH, min_samples_leaf=100,
             early_stopping=False, random_state=seed,
@@ -120,7 +120,7 @@ def _trained(training: tuple[Floats, Flags], calibrating: tuple[Floats, Flags], 
 
 
 def exported(trees: object) -> Model:
-    """Write a fitted HistGradientBoostingClassifier as arrays; not yet calibrated."""
+    """Convert a fitted HistGradientBoostingClassifier into an uncalibrated Model."""
     nodes = [predictor[0].nodes for predictor in trees._predictors]  # type: ignore[attr-defined]
     width = max(map(len, nodes))
     shape = (len(nodes), width)
@@ -138,7 +138,7 @@ def exported(trees: object) -> Model:
 
 
 def compare(model: Model, judging: Sequence[tuple[Floats, Flags]]) -> Scores:
-    """Let the model and the two simple rules choose as many keys each, slot by slot, among those that are not there."""
+    """Score the model against two baselines. In each slot, all three pick the same number of uncached keys."""
     loads, hits = 0, np.zeros(3)
     for features, was_read in judging:
         absent = is_absent(features)

@@ -1,7 +1,7 @@
-"""Keys as habits know them: `news:600519:2026-11-23` is read once in a lifetime, but today's news of 600519 every day.
+"""Map cache keys to *habits*: key names in which the date is `today` or `before` (the previous trading day).
 
-So the date in a key is written as `today` or `before`, the trading day before; a habit then has a name that lasts.
-The table of keys (access/plan/keys.py) says which kinds there are and how long their entries live.
+`news:600519:2026-11-23` is read on one day only, but today's news of 600519 is read every day. A habit gives that
+pattern a stable name.
 """
 
 from __future__ import annotations
@@ -23,19 +23,19 @@ _KINDS = {kind.name: kind for kind in KINDS if kind.name in SHARED}
 
 
 def open_days(market: str, day: date) -> Sessions:
-    """The sessions of the desk's market around a day."""
+    """Return a market's sessions around a day."""
     sessions = sessions_for(market, datetime.combine(day, time(12), ZONES[market]))
     assert sessions is not None
     return sessions
 
 
 def day_before(sessions: Sessions, day: date) -> date:
-    """The trading day before a date."""
+    """Return the trading day before a date."""
     return max((known for known in sessions.days if known < day), default=day - timedelta(days=1))
 
 
 def habit_of(text: str, day: date, before: date) -> str | None:
-    """Name the habit behind a key that was read on a day; None for another kind, or an old date."""
+    """Return the habit of a key that was read on `day`; None for a kind that is not logged, or an older date."""
     name, *parts = text.split(":")
     kind = _KINDS.get(name)
     if kind is None or len(parts) != kind.pattern.count(":"):
@@ -49,7 +49,7 @@ def habit_of(text: str, day: date, before: date) -> str | None:
 
 
 def key_of(habit: str, day: date, before: date) -> str:
-    """Write the key that a habit means on a day."""
+    """Return a habit's key on a given day."""
     name, *parts = habit.split(":")
     if "date" in _KINDS[name].parts:
         parts[-1] = {TODAY: day, BEFORE: before}[parts[-1]].isoformat()
@@ -57,19 +57,19 @@ def key_of(habit: str, day: date, before: date) -> str:
 
 
 def symbol_of(habit: str) -> str:
-    """What a habit is about: its symbol, or the market that a summary sums up."""
+    """Return a habit's symbol, or the market of a summary."""
     return habit.split(":", 2)[1]
 
 
 def seconds_of(kind: Kind, is_over: bool, sessions: Sessions, now: datetime) -> float:
-    """How long an entry is fresh that is loaded now, in the mean; of a day that is over: as long as its kind may."""
+    """Return the mean TTL of an entry loaded now. Trading hours do not shorten the TTL of a past day's entry."""
     by_session = kind.by_session and not is_over
     return time_to_live(kind.seconds, sessions if by_session else None, now) * (1 - JITTER / 2)
 
 
 @dataclass(frozen=True)
 class Lives:
-    """How many slots entries live, by the day and slot of their load: so far training and prediction look."""
+    """The TTLs of entries in slots, by the day and slot of loading. This is the horizon of training and prediction."""
 
     habits: Sequence[str]
     market: str
@@ -83,7 +83,7 @@ class Lives:
         return distinct, np.array([places[group] for group in groups], np.int64)
 
     def __call__(self, day: date, slot: int) -> Ints:
-        """The slots that an entry of each habit lives; none where it is gone before half of one is over: a quote."""
+        """Return each habit's TTL in slots; 0 if it is under half a slot, as for a quote."""
         distinct, places = self._groups
         if (day, slot) not in self._known:
             sessions = open_days(self.market, day)

@@ -1,8 +1,7 @@
-"""Learned pre-loading: train a model on what was read, and predict what will be read next.
+"""Predictive preloading: train a model on the read log, and predict the next reads for cache warming.
 
-Each night leaves a manifest, habits as they are after the last whole day, and a model if it was good enough; the newest
-manifest says what counts. All are write-once objects, arrays and JSON: nothing is ever unpickled.
-Does not: load anything into the cache; who warms it does that with what `predict` returns.
+Each nightly run stores a manifest, the habits after the last complete day, and the model if it is good enough. The
+newest manifest is in effect. All objects are write-once arrays or JSON; nothing is ever unpickled.
 """
 
 from __future__ import annotations
@@ -17,7 +16,7 @@ import zipfile
 import zlib
 from collections.abc import Mapping
 from contextlib import suppress
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from datetime import date, datetime, time, timedelta
 from typing import Any
 
@@ -33,6 +32,7 @@ from tiering.access.preload.keys import Lives, day_before, key_of, open_days, sy
 from tiering.access.preload.plan.habits import FEATURES, SLOT_SECONDS, SLOTS, Habits
 from tiering.access.preload.plan.model import PROBABILITY_MIN, Model, Prediction, Scores, judge, may_be_read
 from tiering.access.preload.reads import Index
+from tiering.model.text import plural
 from tiering.stores.limits import fetch_bytes, gunzip, parse_json, too_much
 from tiering.stores.opening import Stores
 from tiering.stores.redis.reads import MANIFEST_BYTES_MAX, MODEL_PREFIX
@@ -44,21 +44,21 @@ MARKET = "CN"
 HISTORY = timedelta(days=42)
 HABITS_MAX, READERS_MAX = 20_000, 250
 MODEL_BYTES_MAX = 128 << 20
-"""Habits of HABITS_MAX keys and READERS_MAX readers take 87 MB: 4.3 kB a key."""
+"""The habits of HABITS_MAX keys and READERS_MAX readers take 87 MB, or 4.3 kB per key."""
+_HINT = "Run `tiering preload train` to create a new one."
 Arrays = Mapping[str, NDArray[Any]]
 
 
 @dataclass(frozen=True, slots=True)
 class Trained:
-    """What a night's training came to.
+    """The result of a training run, stored as its manifest.
 
     Attributes:
-        days: with reads, whole ones.
-        refusal: why the new model is not used; empty: it is.
-        scores: on the days held out; None where there was too little to train on.
-        model: the key of the model in force, perhaps an older one; empty: none.
-        habits: the key of the habits that it goes on from; empty: none.
-        until: the first day that these habits do not know.
+        days: the number of complete days with reads.
+        refusal: why the new model was not deployed; empty if it was.
+        scores: on the held-out days; None if there was too little data to train.
+        model, habits: the object keys in effect, or empty. The model may be from an earlier run.
+        until: the first day that the habits do not include.
     """
 
     now: datetime
@@ -78,14 +78,14 @@ class Trained:
             return outcome
         s = self.scores
         beside = f"by frequency {s.frequency:.1%}, by recency {s.recency:.1%}"
-        return f"{outcome}. Of {s.loads:,} keys on days held out {s.model:.1%} were read; {beside}"
+        return f"{outcome}. Of {plural(s.loads, 'key')} predicted on held-out days, {s.model:.1%} were read; {beside}"
 
 
 def train(stores: Stores, now: datetime, *, market: str = MARKET, seed: int = 0) -> Trained:
-    """Learn from the whole days of the log, judge on the last of them, and deploy the model only if it is better.
+    """Train on the log's complete days, evaluate on the last ones, and deploy the model if it beats the baselines.
 
     Raises:
-        StoreUnavailable: Redis or the object store does not answer.
+        StoreUnavailable: Redis or the object store does not respond.
     """
     preload_log.collect(stores)
     today = now.astimezone(ZONES[market]).date()
@@ -102,11 +102,11 @@ def train(stores: Stores, now: datetime, *, market: str = MARKET, seed: int = 0)
 
 
 def deploy(stores: Stores, trained: Trained, index: Index, habits: Habits, model: Model) -> Trained:
-    """Keep a night's work. A refused model is not kept: the one before goes on, with the new habits."""
+    """Store a training run. If its model was rejected, the previous model stays in effect with the new habits."""
     try:
         last = show(stores)
     except errors.CorruptCopy as exc:
-        log.warning("the model before is lost: %s", exc)
+        log.warning("the previous model is lost: %s", exc)
         last = None
     names = np.frombuffer("\n".join(index.habits).encode(), np.uint8)
     known: Arrays = {"names": names, "readers": np.array(index.readers, np.int64)}
@@ -117,11 +117,10 @@ def deploy(stores: Stores, trained: Trained, index: Index, habits: Habits, model
         model_key, hashes[model_key] = _put(stores, "model", trained.now, model.arrays())
     elif last and last.model and last.sha256 and last.features == FEATURES:
         model_key, hashes[last.model] = last.model, last.sha256[last.model]
-    done = Trained(trained.now, trained.market, trained.days, trained.refusal, trained.scores, model_key, habits_key,
-                   trained.until, sha256=hashes)  # fmt: skip
+    done = replace(trained, model=model_key, habits=habits_key, sha256=hashes)
     data = json.dumps(asdict(done), default=str, sort_keys=True, indent=1).encode()
     key = f"{PREFIX}manifest-{_stamp(trained.now)}-{hashlib.sha256(data).hexdigest()[:16]}.json"
-    with suppress(errors.AlreadyExists):  # the same night, tried again
+    with suppress(errors.AlreadyExists):  # a retry of the same run
         stores.objects.put_new(key, io.BytesIO(data), len(data), hashlib.sha256(data).hexdigest())
     log.info("preload model %s", done)
     return done
@@ -132,7 +131,7 @@ def _stamp(now: datetime) -> str:
 
 
 def _put(stores: Stores, name: str, now: datetime, arrays: Arrays) -> tuple[str, str]:
-    """Write arrays as one object named by its content. Why gzip around: `tiering erase` can look into that."""
+    """Store arrays as one content-addressed object. It uses gzip, which `tiering erase` can search."""
     file = io.BytesIO()
     np.savez(file, allow_pickle=False, **arrays)
     data = gzip.compress(file.getvalue(), 1, mtime=0)
@@ -141,29 +140,25 @@ def _put(stores: Stores, name: str, now: datetime, arrays: Arrays) -> tuple[str,
     try:
         stores.objects.put_new(key, io.BytesIO(data), len(data), digest)
     except errors.AlreadyExists:
-        log.info("the same %s was there", name)
+        log.info("an identical %s object already exists", name)
     return key, digest
 
 
 def _get(stores: Stores, key: str, digest: str) -> dict[str, NDArray[Any]]:
-    """Read arrays back, if they are what was written.
-
-    Raises:
-        CorruptCopy: they are not.
-    """
+    """Load stored arrays. Raises CorruptCopy if their checksum does not match."""
     data = fetch_bytes(stores.objects, key, MODEL_BYTES_MAX)
     if hashlib.sha256(data).hexdigest() != digest:
-        raise errors.CorruptCopy("load", stores.location(key), "it is not what the manifest names", _HINT)
+        raise errors.CorruptCopy("load", stores.location(key), "its checksum differs from the manifest's", _HINT)
     return unpack_arrays(data, stores.location(key))
 
 
 def unpack_arrays(data: bytes, subject: str) -> dict[str, NDArray[Any]]:
-    """Read arrays out of an object; each is as long as its bytes, whatever it says.
+    """Parse the arrays in an object, without trusting the sizes that their headers declare.
 
     Source: https://numpy.org/doc/stable/reference/generated/numpy.lib.format.html
 
     Raises:
-        CorruptCopy: it is none of ours, or larger than a model can be.
+        CorruptCopy: the object is malformed or exceeds MODEL_BYTES_MAX.
     """
     plain = gunzip(data, MODEL_BYTES_MAX, subject, _HINT)
     try:
@@ -179,24 +174,17 @@ def unpack_arrays(data: bytes, subject: str) -> dict[str, NDArray[Any]]:
 def _array(data: bytes) -> NDArray[Any]:
     file = io.BytesIO(data)
     if npy.read_magic(file) != (1, 0):
-        raise ValueError("an array in a notation that is not known here")
+        raise ValueError("unsupported .npy format version")
     shape, is_by_column, dtype = npy.read_array_header_1_0(file)
     if dtype.hasobject or math.prod(shape) * dtype.itemsize != len(data) - file.tell():
-        raise ValueError(f"an array that states {shape} of {dtype}, with {len(data) - file.tell():,} bytes")
-    # A copy: habits are written to.
+        raise ValueError(f"an array declares {shape} of {dtype} but has {len(data) - file.tell():,} bytes")
+    # Copied, because habits are updated in place.
     return np.frombuffer(data, dtype, offset=file.tell()).reshape(shape, order="F" if is_by_column else "C").copy()
 
 
-_HINT = "`tiering preload train` makes a new one."
-
-
 def show(stores: Stores) -> Trained | None:
-    """Return what the newest manifest says; None: there was no training yet.
-
-    Raises:
-        CorruptCopy: it is no manifest.
-    """
-    keys = _manifests(stores)
+    """Return the newest manifest; None if no training has run. Raises CorruptCopy if it is malformed."""
+    keys = [stat.key for stat in stores.objects.list(f"{PREFIX}manifest-")]
     if not keys:
         return None
     data = fetch_bytes(stores.objects, keys[-1], MANIFEST_BYTES_MAX)
@@ -204,31 +192,24 @@ def show(stores: Stores) -> Trained | None:
 
 
 def parse_trained(data: bytes, subject: str) -> Trained:
-    """Read a manifest.
-
-    Raises:
-        CorruptCopy: it is none.
-    """
+    """Parse a manifest. Raises CorruptCopy if it is malformed."""
     body = parse_json(data, "load", subject, _HINT)
     try:
         body["now"], body["until"] = datetime.fromisoformat(body["now"]), date.fromisoformat(body["until"])
         body["scores"], body["features"] = Scores(**body["scores"]), tuple(body["features"])
         return Trained(**body)
     except (ValueError, TypeError, KeyError, AttributeError) as exc:
-        raise errors.CorruptCopy("load", subject, f"no manifest: {exc}", _HINT) from exc
+        raise errors.CorruptCopy("load", subject, f"not a manifest: {exc}", _HINT) from exc
 
 
 def predict(stores: Stores, now: datetime, *, least: float = PROBABILITY_MIN) -> tuple[Prediction, ...]:
-    """Predict which keys are read while they would live, were they loaded now; the likeliest first.
+    """Predict the keys that would be read within their TTL if loaded now, most likely first, down to `least`.
 
-    Nothing is predicted where no model is deployed. Without Redis the last hours are not known, and yesterday's habits
-    decide.
-
-    Keys that are less likely than `least` are left out.
+    Returns nothing if no model is deployed. If Redis is down, the prediction lacks the most recent reads.
 
     Raises:
-        CorruptCopy: the deployed model is not what was trained.
-        StoreUnavailable: the object store does not answer.
+        CorruptCopy: the deployed model is damaged.
+        StoreUnavailable: the object store does not respond.
     """
     trained = show(stores)
     if trained is None or not trained.model or trained.features != FEATURES:
@@ -241,7 +222,7 @@ def predict(stores: Stores, now: datetime, *, least: float = PROBABILITY_MIN) ->
         habits = Habits.restored(kept)
         index = Index(tuple(kept["names"].tobytes().decode().split("\n")), tuple(kept["readers"].tolist()))
         if (len(index.habits), len(index.readers)) != habits.coming.shape[::-1]:
-            raise ValueError("names and habits of different numbers")
+            raise ValueError("the numbers of names and habits differ")
     except (ValueError, KeyError) as exc:
         raise errors.CorruptCopy("load", stores.location(trained.model), str(exc), _HINT) from exc
     local = now.astimezone(ZONES[trained.market])
@@ -261,11 +242,11 @@ def predict(stores: Stores, now: datetime, *, least: float = PROBABILITY_MIN) ->
 
 
 def _catch_up(stores: Stores, trained: Trained, habits: Habits, index: Index, now: datetime, slot: int) -> None:
-    """Let habits take in what was read since the night, up to the slot that begins."""
+    """Update the habits with the reads since training, up to the start of `slot`."""
     try:
         preload_log.collect(stores)
     except errors.StoreUnavailable as exc:
-        log.warning("the last reads are not known: %s", exc)
+        log.warning("the most recent reads are unavailable: %s", exc)
     assert trained.until is not None
     today = now.astimezone(ZONES[trained.market]).date()
     since = datetime.combine(trained.until, time(), ZONES[trained.market])
@@ -276,7 +257,3 @@ def _catch_up(stores: Stores, trained: Trained, habits: Habits, index: Index, no
                 habits.note(past_slot, *reads.within(past_slot))
         if day.day < today:
             habits.end_day(reads.is_open)
-
-
-def _manifests(stores: Stores) -> list[str]:
-    return [stat.key for stat in stores.objects.list(f"{PREFIX}manifest-")]

@@ -1,8 +1,7 @@
-"""The log of reads, kept: from the Redis stream into Parquet objects beside the lake, and back as days of habits.
+"""The stored read log: collect it from the Redis stream into Parquet objects, and load it back by day.
 
-An object is named by the first entry it holds, and written once: who collects twice, or at the same time as another,
-finds the name taken, and each entry is kept once. The sweep lets objects go in time.
-Does not: hold a name of a person (stores/redis/reads.py says how).
+An object is write-once and named after its first entry, so repeated or concurrent collection stores each entry once.
+The sweep expires old objects. The log contains no user IDs (stores/redis/reads.py).
 """
 
 from __future__ import annotations
@@ -32,13 +31,13 @@ log = logging.getLogger(__name__)
 
 PREFIX = reads.LOG_PREFIX
 LOG_BYTES_MAX, ROWS_MAX = 64 << 20, 8_000_000
-"""Of an object: it holds a thousand minutes of clients, mostly 3 kB each."""
+"""The limits of one object, which holds up to 1,000 stream entries of typically 3 kB."""
 _LAST = b"last entry"
 
 
 @dataclass(frozen=True, slots=True)
 class Read:
-    """The reads of one day at the exchange: columns of equal length, in order of time."""
+    """The reads of one exchange day, as columns of equal length in time order. `key` indexes `keys`."""
 
     day: date
     seconds: Ints
@@ -48,10 +47,10 @@ class Read:
 
 
 def collect(stores: Stores) -> int:
-    """Keep what clients have shipped; return how many of their minutes that were.
+    """Move the stream's entries to the object store, and return their number.
 
     Raises:
-        StoreUnavailable: Redis or the object store does not answer. Nothing is lost; the next run goes on.
+        StoreUnavailable: Redis or the object store does not respond. Nothing is lost; the next run resumes.
     """
     count = 0
     while entries := reads.waiting(stores.heat):
@@ -60,7 +59,7 @@ def collect(stores: Stores) -> int:
             try:
                 minutes.append(reads.unpack(entry, packed))
             except errors.CorruptCopy as exc:
-                log.warning("left out of the log of reads: %s", exc)
+                log.warning("skipped an entry of the read log: %s", exc)
         last = _keep(stores, entries[0][0], entries[-1][0], minutes)
         reads.forget(stores.heat, last)
         count += len(minutes)
@@ -68,7 +67,7 @@ def collect(stores: Stores) -> int:
 
 
 def _keep(stores: Stores, first: str, last: str, minutes: Iterable[reads.Minute]) -> str:
-    """Write entries as one object; return the last one that stands there, which another run may have written."""
+    """Write entries as one object. Return the last entry ID in that object, which another run may have written."""
     milliseconds, _, number = first.partition("-")
     key = f"{PREFIX}{int(milliseconds):015d}-{int(number):06d}.parquet"
     file = io.BytesIO()
@@ -102,11 +101,7 @@ def _open(stores: Stores, key: str) -> pa.Table:
 
 
 def parse_log(data: bytes, subject: str) -> pa.Table:
-    """Read an object of the log.
-
-    Raises:
-        CorruptCopy: it is none, or has more rows than a thousand entries of the stream.
-    """
+    """Parse a read log object. Raises CorruptCopy if it is malformed or has more than ROWS_MAX rows."""
     file = io.BytesIO(data)
     try:
         with open_parquet(file) as found:
@@ -117,13 +112,13 @@ def parse_log(data: bytes, subject: str) -> pa.Table:
     except (pa.ArrowException, OSError) as exc:
         raise errors.CorruptCopy("read", subject, str(exc)) from exc
     if table.schema.names != ["at", "key", "reader", "reads"] or table.column("key").null_count:
-        raise errors.CorruptCopy("read", subject, f"it is no log of reads: its columns are {table.schema.names}")
+        raise errors.CorruptCopy("read", subject, f"it is not a read log: its columns are {table.schema.names}")
     return table
 
 
 def load(stores: Stores, market: str, since: datetime) -> list[Read]:
-    """Read the log back from an instant on, a day at the exchange each; days without reads are left out."""
-    # An object's entries may begin long before its name's successor: take the one before `since` too.
+    """Load the log from `since` onwards, by exchange day. Days without reads are omitted."""
+    # The last object that starts before `since` may contain later entries, so include it.
     listed = [stat.key for stat in stores.objects.list(PREFIX)]
     begins = [int(key.removeprefix(PREFIX).partition("-")[0]) for key in listed]
     first = max(0, int(np.searchsorted(begins, since.timestamp() * 1000)) - 1)
@@ -159,14 +154,14 @@ def _by_day(market: str, at: Ints, keys: Sequence[str], key: Ints, reader: Ints)
 
 @dataclass(frozen=True, slots=True)
 class Index:
-    """The numbers of habits and readers. Reader 0 is everybody who has no number of their own."""
+    """The numbering of habits and readers. Reader 0 stands for all readers without their own number."""
 
     habits: tuple[str, ...]
     readers: tuple[int, ...]
 
 
 def make_index(market: str, days: Sequence[Read], habits_max: int, readers_max: int) -> Index:
-    """Number the habits and readers that are seen most."""
+    """Number the most frequent habits and readers."""
     habits: Counter[str] = Counter()
     readers: Counter[int] = Counter()
     for day in days:
@@ -180,13 +175,13 @@ def make_index(market: str, days: Sequence[Read], habits_max: int, readers_max: 
 
 
 def _names(market: str, day: Read) -> list[str | None]:
-    """The habit behind each key, as of that day."""
+    """Return each key's habit on that day."""
     before = day_before(open_days(market, day.day), day.day)
     return [habit_of(text, day.day, before) for text in day.keys]
 
 
 def numbered(market: str, day: Read, index: Index) -> DayReads:
-    """Turn a day of the log into habits and readers by their numbers; what the index does not know is left out."""
+    """Convert a day's reads into habit and reader numbers. Keys that are not in the index are dropped."""
     habits: Mapping[str | None, int] = {name: number for number, name in enumerate(index.habits)}
     readers = {reader: number for number, reader in enumerate(index.readers)}
     key = np.array([habits.get(name, -1) for name in _names(market, day)], np.int64)[day.key]

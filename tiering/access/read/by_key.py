@@ -1,13 +1,11 @@
-"""Read by key, cache first: a hit is one GET; a miss asks the database once, whoever and how many ask.
+"""Cache-aside reads by key. A hit is one GET. A miss is one database query, however many callers want the key.
 
-| Redis | database | answer |
+| Redis | database | result |
 |---|---|---|
-| up | up | the cache's value; a miss is filled under a lease |
-| down | up | the database's, in single flight; nothing is stored |
-| up | down | what the cache has, `is_confirmed=False`: a writer that cannot reach Redis could not say so now |
-| down | down | StoreUnavailable, at once while the breakers are open, and never later than the budget |
-
-Does not: know where a value comes from (sources.py); write for a caller (access/write/).
+| up | up | the cached value; a miss is filled under a lease |
+| down | up | the database's value, with single flight; nothing is cached |
+| up | down | the cached value with `is_confirmed=False`: a writer that bypassed Redis could not announce it now |
+| down | down | StoreUnavailable: immediately while the circuit breakers are open, and always within the budget |
 """
 
 from __future__ import annotations
@@ -48,18 +46,17 @@ from tiering.access.stores.cache.trust import Trust
 from tiering.access.stores.fair_timeout import FairTimeout
 
 Load = Callable[[], Awaitable[Any]]
-"""Asks the database; None: there is no such thing."""
+"""Queries the database, and returns None if there is no value."""
 
 LEASE_MS, LEASE_OLD_MS = 60_000, 5000
-"""Longer than any load takes, even in a process that is held up: who lets it run out must not fill. But another process
-may take it over when it is old."""
+"""A lease's TTL, which outlasts any load even in a stalled process, and the age at which it may be taken over."""
 
 LEASE_SHARE, LEASE_SECONDS_MAX = 0.25, 1.0
-"""Of its budget a caller waits at most so much for the lease: without one, what it fetches is not stored."""
+"""Limits on the part of its budget that a caller waits for a lease. Without a lease, its result is not cached."""
 
 CLAIM_SECONDS = 5.0
 LEASE_WAIT_SECONDS = 0.05
-"""How long another process is given to fill before we ask the database ourselves."""
+"""How long to wait for another process's fill before querying the database."""
 
 CLOSE_SECONDS = 0.5
 HIT_SAMPLE = 64
@@ -68,7 +65,7 @@ ATTEMPTS_MAX = 4
 
 @dataclass(frozen=True, slots=True)
 class Budgets:
-    """Seconds that a call may take before it raises TimedOut, by path."""
+    """The timeout in seconds of each path, after which a call raises TimedOut."""
 
     hot: float = 0.1
     warm: float = 1.0
@@ -78,12 +75,12 @@ class Budgets:
 
 @dataclass(frozen=True, slots=True)
 class Answer:
-    """A value and where it comes from.
+    """A value and its origin.
 
     Attributes:
-        value: None: there is no such thing.
-        source: "cache", "stale" (older than its time to live, and being renewed) or "database".
-        is_confirmed: False while the database could not be asked whether the cache may be believed.
+        value: None if there is no value.
+        source: "cache", "stale" (past its TTL and being refreshed) or "database".
+        is_confirmed: False if the database was unreachable and could not confirm that the cache is valid.
     """
 
     value: Any
@@ -92,7 +89,7 @@ class Answer:
 
 
 class KeyReader:
-    """The read path by key. Belongs to one event loop."""
+    """The read path for keys. Bound to one event loop."""
 
     def __init__(self, cache: Cache, trust: Trust, metrics: Metrics, budgets: Budgets, calendars: Calendars) -> None:
         self._calendars = calendars
@@ -106,16 +103,11 @@ class KeyReader:
         self._count = 0
 
     def note_volatility(self, symbol: str, volatility: float) -> None:
-        """Tell how much a symbol's price moves: its entries live shorter from now on."""
+        """Record a symbol's volatility, which limits the TTL of its future entries."""
         self._volatility[symbol] = volatility
 
     async def get(self, key: Key, load: Load, budget: float | None = None) -> Any:
-        """Return the value of a key, from the cache or else from the database; None: there is none.
-
-        Raises:
-            TimedOut: the budget is used up.
-            StoreUnavailable: neither cache nor database answers.
-        """
+        """Implement `Access.get`. The hit path is inlined here for speed."""
         began = time.monotonic()
         if self._trust.allows(began):
             try:
@@ -136,7 +128,7 @@ class KeyReader:
         return (await self._answer(key, load, entry, began, budget)).value
 
     async def look(self, key: Key, load: Load, budget: float | None = None) -> Answer:
-        """As `get`, and say where the value comes from."""
+        """Like `get`, but also return where the value came from."""
         began = time.monotonic()
         entry = await self._read_cache(key, began)
         if entry is not None and entry.state == VALUE:
@@ -150,7 +142,7 @@ class KeyReader:
     async def get_many(
         self, keys: Sequence[Key], load: Callable[[Key], Load], budget: float | None = None
     ) -> list[Any]:
-        """Return the values of many keys, in one round trip per server and a query for each miss."""
+        """Return the values of many keys, with one round trip per server and one query per miss."""
         began = time.monotonic()
         entries: list[CacheEntry | None] = [None] * len(keys)
         if self._trust.allows(began):
@@ -179,7 +171,7 @@ class KeyReader:
         return values
 
     async def _drop_corrupt(self, key: Key) -> None:
-        """Drop an entry that is not in our format: somebody else wrote it; the database has the right value."""
+        """Delete an entry that cannot be decoded. Another program wrote it, and the database has the right value."""
         with contextlib.suppress(errors.StoreUnavailable):
             await self._cache.forget(key.text)
 
@@ -197,7 +189,7 @@ class KeyReader:
             self._metrics.hit_seconds.observe(time.monotonic() - began)
 
     async def _read_cache(self, key: Key, now: float) -> CacheEntry | None:
-        """Read the cache's entry; None where the cache may not be used or does not answer."""
+        """Read a cache entry; None if the cache is not trusted or does not respond."""
         if not self._trust.allows(now):
             return None
         try:
@@ -215,9 +207,8 @@ class KeyReader:
                 answer = await self._resolve(key, load, entry, began, seconds)
         except TimeoutError:
             self._metrics.reads.labels(key.kind.name, "timeout").inc()
-            raise errors.TimedOut(
-                "read", key.text, f"no answer within {seconds:g} s", "Ask again: what was begun goes on."
-            ) from None
+            hint = "Retry: the load continues in the background."
+            raise errors.TimedOut("read", key.text, f"no response within {seconds:g} s", hint) from None
         except errors.StoreUnavailable:
             self._metrics.reads.labels(key.kind.name, "unavailable").inc()
             raise
@@ -240,13 +231,13 @@ class KeyReader:
             if result is not None:
                 return Answer(result.value, result.source)
             entry = await self._read_cache(key, time.monotonic())
-        # Others fill and writers fence, again and again: ask the database, with all callers in this position.
+        # The key is too contended. Bypass the cache, sharing one query with all callers in the same situation.
         uncached = await self._shared_loads.share(f"{key.text} alone", partial(self._ask, load=load), time.monotonic())
         assert uncached is not None  # it stays joinable until it ends
         return Answer(uncached.value, "database")
 
     def _answer_from(self, key: Key, load: Load, entry: CacheEntry) -> Answer | None:
-        """Answer from an entry: a fresh one, or a stale one, which is then renewed; None: it is neither."""
+        """Answer from a fresh entry, or from a stale one and start its refresh. Return None otherwise."""
         now = time.time()
         if entry.header and entry.fresh_until > now:
             return Answer(decode(entry.payload) if entry.state == VALUE else None, "cache")
@@ -260,8 +251,10 @@ class KeyReader:
         return LoadResult(await load(), is_current=False)
 
     async def last_resort(self, key: Key) -> Answer:
-        """Answer from the cache where the database does not answer; the answer says that it is not confirmed."""
-        reason = errors.StoreUnavailable("read", key.text, "neither cache nor database answers", "See `tiering fsck`.")
+        """Answer from the cache, unconfirmed, while the database is unavailable."""
+        reason = errors.StoreUnavailable(
+            "read", key.text, "neither the cache nor the database responds", "See `tiering fsck`."
+        )
         try:
             entry = await self._cache.get(key.text)
         except errors.StoreUnavailable as exc:
@@ -274,7 +267,7 @@ class KeyReader:
     async def _fetch_and_fill(
         self, shared: SharedLoad, *, key: Key, load: Load, patience: float, entry: CacheEntry | None
     ) -> LoadResult:
-        """Fetch a value from the database, and leave it in the cache if nobody has written meanwhile."""
+        """Load a value from the database, and cache it unless it was written in the meantime."""
         lease = Lease(new_token())
         epoch, has_lease = 0, False
         if (entry is None or entry.state != FENCE) and await self._trust.confirm(time.monotonic()):
@@ -295,7 +288,7 @@ class KeyReader:
             raise
         if not has_lease:
             return LoadResult(value, is_current=False)
-        # The fill is on its way before anybody has the answer: on one connection, whoever asks next finds it there.
+        # Send the fill before any caller gets the value, so that their next GET on this connection finds it.
         is_trusted = self._trust.allows(time.monotonic()) and self._trust.epoch == epoch
         filling = asyncio.get_running_loop().create_task(self._fill(key, lease.content, value, lease.stamp))
         shared.publish(value)
@@ -305,12 +298,12 @@ class KeyReader:
             return LoadResult(value, is_current=False)
 
     async def _lease(self, shared: SharedLoad, key: Key, lease: Lease, patience: float) -> CacheEntry | None:
-        """Take the key's lease: None when it is ours, else what the key holds: a value, a fence, somebody's lease."""
+        """Acquire the key's lease. Return None on success, or else the value, fence or lease that the key holds."""
         deadline = time.monotonic() + LEASE_WAIT_SECONDS
         wait = 0.001
         while True:
             now = time.monotonic()
-            # Where the database's last confirmation is too old, it still holds for those who asked before it.
+            # An expired confirmation is still valid for the callers that arrived before it.
             shared.note_query(now if self._trust.allows(now) else self._trust.confirmed_at)
             held = await self._cache.acquire(key.text, lease, LEASE_MS, patience)
             if held is None or held.state != LEASE:
@@ -322,7 +315,7 @@ class KeyReader:
             wait = min(wait * 2, 0.01)
 
     async def _fill(self, key: Key, expected: bytes, value: Any, taken: bytes) -> bool:
-        """Put a value where `expected` stands, unless the server or the epoch is another than when that was `taken`."""
+        """Replace `expected` with a value, unless the server or epoch has changed since the stamp `taken`."""
         seconds = self.lifetime(key) if value is not None else float(key.kind.missing_seconds)
         if seconds <= 0:
             return await self._cache.fill(key.text, expected, lambda _: b"", 0)
@@ -339,23 +332,19 @@ class KeyReader:
         return await self._cache.fill(key.text, expected, content, max(1, int((seconds + stale) * 1000))) and is_same
 
     async def _refresh(self, key: Key, load: Load, entry: CacheEntry) -> None:
-        """Claim a value, fetch it anew, and leave it there if nobody has written meanwhile."""
+        """Claim an entry, reload its value, and store it unless it was written in the meantime."""
         until = max(entry.fresh_until, time.time() + CLAIM_SECONDS)
         header = await self._cache.claim(key.text, entry.header, lambda stamp: pack_header(VALUE, stamp, until))
         if header is not None:
             await self._fill(key, header, await load(), stamp_of(header))
 
     async def preload(self, key: Key, load: Load, budget: float) -> None:
-        """Load a key that nobody has asked for yet: absent, as a miss does; there already, as a stale one is renewed.
-
-        Raises:
-            TimedOut, StoreUnavailable: cache or database does not answer.
-        """
+        """Implement `Access.preload`: load an absent key like a miss, and refresh a cached one like a stale entry."""
         await self._cache.takes_values(key.text, budget)
         began = time.monotonic()
         if not await self._trust.confirm(began):
-            hint = "It counts again a few seconds after both PostgreSQL and Redis answer."
-            raise errors.StoreUnavailable("preload", key.text, "the cache does not count now", hint)
+            hint = "It is trusted again a few seconds after both PostgreSQL and Redis respond."
+            raise errors.StoreUnavailable("preload", key.text, "the cache is not trusted at the moment", hint)
         entry = await self._cache.get(key.text, budget)
         if entry.state != VALUE or not entry.fresh_until:
             with reading_as(None):
@@ -365,7 +354,7 @@ class KeyReader:
             async with FairTimeout(budget):
                 await self._refresh(key, load, entry)
         except TimeoutError:
-            raise errors.TimedOut("preload", key.text, f"no answer within {budget:g} s", "Try it again.") from None
+            raise errors.TimedOut("preload", key.text, f"no response within {budget:g} s", "Retry.") from None
 
     def _in_background(self, coroutine: Any) -> None:
         task = asyncio.get_running_loop().create_task(coroutine)
@@ -374,14 +363,14 @@ class KeyReader:
         def done(finished: asyncio.Task[None]) -> None:
             self._renewals.discard(finished)
             if not finished.cancelled():
-                finished.exception()  # the value stays stale, and the next reader tries again
+                finished.exception()  # the value stays stale, and the next reader retries
 
         task.add_done_callback(done)
 
     def lifetime(self, key: Key) -> float:
-        """Choose how many seconds an entry of this key lives if it is stored now."""
+        """Choose the TTL in seconds for an entry of this key that is stored now."""
         kind, now = key.kind, datetime.now(UTC)
-        # The data of a past day does not change with trading; a write to it drops its key.
+        # Trading does not change a past day's data, and a write to it invalidates the key.
         is_over = "" < key.part("date") < local_date(market_of(key), now).isoformat()
         if is_over or not (kind.by_session or kind.by_volatility):
             return jittered(kind.seconds, self._dice.random())
@@ -389,15 +378,15 @@ class KeyReader:
         if kind.by_session:
             market = market_of(key)
             sessions = self._calendars.sessions(market, now)
-            if sessions is None and self._calendars.has(market):  # not made yet: as if it traded
+            if sessions is None and self._calendars.has(market):  # still being built: assume trading hours
                 base = min(base, PHASE_SECONDS[Phase.TRADING])
         volatility = self._volatility.get(key.part("symbol"))
-        # An unknown volatility shortens nothing.
+        # Unknown volatility does not shorten the TTL.
         by_volatility = kind.by_volatility and volatility is not None
         return jittered(time_to_live(base, sessions, now, volatility, by_volatility=by_volatility), self._dice.random())
 
     async def close(self) -> None:
-        """Fill what was fetched, and end what else goes on in the background."""
+        """Let finished loads fill the cache, and cancel other background work."""
         await self.log.close()
         await self._shared_loads.close(CLOSE_SECONDS)
         for task in self._renewals:

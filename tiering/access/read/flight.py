@@ -1,10 +1,10 @@
-"""Single flight: callers that want the same value at once share one load, and no answer is older than its question.
+"""Single flight: concurrent callers share one load of a value, and no caller gets a value older than its request.
 
-A caller that asked before the load queried the database gets its answer as soon as it is there, even when the caller
-comes for it after the load has finished: on a busy machine the answer of its GET may be read that late. Other callers
-wait until the load is known to be *current*: nothing was written since before it queried the database (the cache's
-lease says so). Then everybody who came before that was known gets the answer; the rest share the next load.
-So ten thousand simultaneous misses cost one query, whatever the load, with a cache or without.
+A caller that arrived before the load queried the database gets the result as soon as it exists, even if the load has
+finished by the time the caller joins: on a busy machine the reply to its GET can be processed that late. Later callers
+wait until the cache lease proves the result *current*, meaning that nothing was written since before the query. Callers
+that joined before that check get the result, and the rest share the next load. As a result, 10,000 simultaneous misses
+cost one query under any load, with or without a cache.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from typing import Any
 from tiering.errors import TieringError
 
 KEPT_SECONDS = 2.0
-"""How long a result that the cache does not have is kept: longer than a read of the cache may take."""
+"""How long an uncached result is kept for late callers. Longer than any cache read."""
 
 KEPT_MAX = 1000
 LATE_SECONDS = 0.1
@@ -27,11 +27,11 @@ LATE_SECONDS = 0.1
 
 @dataclass(frozen=True, slots=True)
 class LoadResult:
-    """What a load returned.
+    """The result of a load.
 
     Attributes:
-        is_current: it is what the database would have answered at the end of the load.
-        source: who answered, for metrics.
+        is_current: the database would have returned the same value at the end of the load.
+        source: the outcome label for metrics.
     """
 
     value: Any
@@ -40,7 +40,7 @@ class LoadResult:
 
 
 class SharedLoad:
-    """One load under way. It stops being joinable before it asks whether its answer is current."""
+    """A load in flight. It stops being joinable before it checks whether its result is current."""
 
     __slots__ = ("is_joinable", "loaded", "next_load", "queried_at", "task")
 
@@ -52,21 +52,18 @@ class SharedLoad:
         self.next_load: SharedLoad | None = None
 
     def note_query(self, now: float) -> None:
-        """Note when the database is queried: who asked before that may have the answer, known to be current or not."""
+        """Record when the query starts. Callers that arrived earlier may use the result even if it is not current."""
         self.queried_at = now
 
     def publish(self, value: Any) -> None:
-        """Give the answer to those who asked before the query, and let nobody else join.
-
-        Whoever asks from now on, asks after the cache was asked whether the answer is current.
-        """
+        """Release the result to earlier callers, and stop being joinable: the check will not cover later arrivals."""
         self.is_joinable = False
         if not self.loaded.done():
             self.loaded.set_result(LoadResult(value, is_current=False))
 
 
 class SharedLoads:
-    """The loads under way, by name. Belongs to one event loop."""
+    """The loads in flight, by name. Bound to one event loop."""
 
     def __init__(self) -> None:
         self._running: dict[str, SharedLoad] = {}
@@ -80,16 +77,16 @@ class SharedLoads:
     async def share(
         self, name: str, load: Callable[[SharedLoad], Awaitable[LoadResult]], asked_at: float
     ) -> LoadResult | None:
-        """Load a value, or share a load under way; errors are shared too. A cancelled caller cancels no load.
+        """Start a load or join one in flight. Errors are shared too. Cancelling a caller does not cancel the load.
 
         Args:
-            name: of what is asked for.
-            load: calls `SharedLoad.note_query` before it queries the database, and `SharedLoad.publish` if it does not
-                know yet whether the answer is current.
-            asked_at: when the caller asked.
+            name: identifies the value.
+            load: must call `SharedLoad.note_query` before it queries the database, and `SharedLoad.publish` if it has
+                a value but does not know yet whether that is current.
+            asked_at: when the caller arrived.
 
         Returns:
-            None where a load finished that was no longer joinable when we came: what it left in the cache answers us.
+            None if the load in flight was no longer joinable. The caller should read the cache again.
         """
         shared = self._running.get(name)
         if shared is None:
@@ -109,7 +106,7 @@ class SharedLoads:
                 raise
         if result is not None and result.is_current:
             return result if was_joinable else None
-        # It queried the database before we asked. All callers in this position share the next load.
+        # The query started before this caller arrived. All such callers share the next load.
         if shared.next_load is None:
             shared.next_load = self._running.get(name) or self._begin(name, load)
         return await asyncio.shield(shared.next_load.loaded)
@@ -135,7 +132,7 @@ class SharedLoads:
         def finished(done: asyncio.Task[LoadResult]) -> None:
             if self._running.get(name) is shared:
                 del self._running[name]
-            # Whoever waits gets the error; where nobody waits any more, it is dropped.
+            # Mark the exception as retrieved, in case no caller is waiting any more.
             if done.cancelled():
                 shared.loaded.cancel()
             elif done.exception() is not None:
@@ -150,7 +147,7 @@ class SharedLoads:
     # -- finished loads ------------------------------------------------------------------------------------
 
     def _keep(self, name: str, shared: SharedLoad) -> None:
-        """Keep a result that the cache does not have, for those who asked before its query and come for it late."""
+        """Keep an uncached result for callers that arrived before its query but join late."""
         loop = asyncio.get_running_loop()
         self._finished[name] = shared
         self._finished_order.append((loop.time(), name, shared))
@@ -168,14 +165,14 @@ class SharedLoads:
         loop = asyncio.get_running_loop()
         now = loop.time()
         self._sweeper = None
-        # A sweep that is late itself says that others are too.
+        # If this timer fired late, the loop is busy and callers are late too, so keep the results.
         while now - due < LATE_SECONDS and self._finished_order and now - self._finished_order[0][0] >= KEPT_SECONDS:
             self._drop()
         if self._finished_order:
             self._sweeper = loop.call_later(KEPT_SECONDS / 4, self._sweep, now + KEPT_SECONDS / 4)
 
     async def close(self, seconds: float) -> None:
-        """Let loads that have their answer store it in the cache, and cancel the others."""
+        """Let loads that have a result fill the cache, and cancel the others."""
         loads = list(self._running.values())
         for shared in loads:
             if not shared.loaded.done():

@@ -1,11 +1,9 @@
-"""Read a range of a dataset, wherever its rows are: one answer, each row once.
+"""Read a time range of a dataset from the hot and warm tiers, returning each row once.
 
-Hot and warm rows come in one statement of the database that has both (`live.<dataset>`), or in two where they are
-apart: hot first, so that a unit which moves in between is seen twice and not never, and what is seen twice counts at
-its newer place. The statement that reads the warm rows counts in its own snapshot the units that are cold: an answer
-that does not fit what the client remembered of the ledger is not given. A range with cold units is asked of
-`ops/query`, which joins all tiers (tickets.py).
-Does not: store anything.
+If one database holds both tiers, one statement reads them (`live.<dataset>`). Otherwise the hot tier is read first, so
+a unit that moves in between is seen twice rather than missed, and the hot row wins. The warm statement checks the
+ledger in the same snapshot, and its result is discarded if the client's cached unit locations were out of date. Ranges
+with cold units are read through tickets.py.
 """
 
 from __future__ import annotations
@@ -27,20 +25,20 @@ from tiering.policy.spans import EARLIEST, joined
 
 LOOKS_MAX = 4
 IDS_AT_ONCE = 20_000
-"""A MongoDB query may be 16 MiB long."""
+"""Keeps a MongoDB query below its 16 MiB limit."""
 
 VIEW_SECONDS = 60.0
-"""How long the view is read instead of its function after that was refused."""
+"""How long to fall back to the view after a call of its function has failed."""
 
 
 @dataclass(frozen=True, slots=True)
 class Range:
-    """What is asked for: rows of a dataset in `[begin, end)`.
+    """A query for a dataset's rows in `[begin, end)`.
 
     Attributes:
-        where: (column, values) any of which a row must have.
-        columns: wanted; empty: all.
-        limit: rows at most, the newest when `newest_first`; 0: all.
+        where: (column, accepted values) pairs.
+        columns: empty for all.
+        limit: the maximum number of rows, applied after sorting; 0 for no limit.
     """
 
     dataset: str
@@ -53,14 +51,14 @@ class Range:
 
     @property
     def digest(self) -> str:
-        """A name for the question: equal for equal questions."""
+        """A hash that identifies the query."""
         content = [self.dataset, self.begin, self.end, self.where, self.columns, self.newest_first, self.limit]
         return sha256(encode(content)).hexdigest()[:32]
 
 
 @dataclass(frozen=True, slots=True)
 class Rows:
-    """Rows as they came: names, and a tuple for each."""
+    """Column names, and one tuple per row."""
 
     columns: tuple[str, ...]
     tuples: list[Sequence[Any]]
@@ -75,7 +73,7 @@ def make_range(
     newest_first: bool,
     limit: int,
 ) -> Range:
-    """Make a question of what a caller gives; PermanentError where it makes no sense."""
+    """Normalize a caller's arguments into a Range. Raises PermanentError for naive datetimes."""
     if begin.utcoffset() is None or end.utcoffset() is None:
         raise errors.PermanentError("read", dataset, "begin and end need a time zone", "Use datetime(…, tzinfo=UTC).")
     wanted = []
@@ -88,11 +86,11 @@ def make_range(
 
 
 class _Older(Exception):
-    """A unit of the range begins before what was remembered of the ledger."""
+    """A unit in the range starts earlier than the cached unit locations say."""
 
 
 class Ranges:
-    """The read path by range, for hot and warm rows. Belongs to one event loop."""
+    """The read path for ranges of hot and warm rows. Bound to one event loop."""
 
     def __init__(
         self,
@@ -111,12 +109,12 @@ class Ranges:
         """Read hot and warm rows.
 
         Raises:
-            NotFound: a unit of the range is cold by now.
-            TimedOut, StoreUnavailable: a database does not answer.
+            NotFound: a unit in the range is cold.
+            TimedOut, StoreUnavailable: a database does not respond.
         """
         dataset = self._directory.dataset(asked.dataset)
         if dataset.form is Form.FILES:
-            raise errors.PermanentError("read", dataset.name, "its units are files", "Use `tiering objects`.")
+            raise errors.PermanentError("read", dataset.name, "it is a dataset of files", "Use `tiering objects`.")
         read = self._read_documents if dataset.form is Form.DOCUMENTS else self._read_table
         return await read(dataset, asked, seconds)
 
@@ -135,11 +133,11 @@ class Ranges:
             except _Older:
                 self._directory.units_moved()
             except (errors.AccessDenied, errors.SchemaMismatch):
-                # The function is being replaced, not installed yet, or not for this role: the view has the same rows.
+                # The function is being replaced, not installed, or denied to this role. The view has the same rows.
                 if self._is_by_view(dataset):
                     raise
                 self._by_view[dataset.name] = monotonic() + VIEW_SECONDS
-        raise errors.StoreUnavailable("read", dataset.name, "units kept moving", "Try again.")
+        raise errors.StoreUnavailable("read", dataset.name, "units kept moving", "Retry.")
 
     def _is_by_view(self, dataset: Dataset) -> bool:
         return monotonic() < self._by_view.get(dataset.name, 0.0)
@@ -150,9 +148,9 @@ class Ranges:
         if self._hot is self._warm:
             rows = await self._with_ledger(self._warm, dataset, asked, shape, first, seconds)
             return Rows(columns, rows)
-        # Hot rows first: what moves to warm in between is then seen twice.
+        # Read hot rows first, so that rows moving to warm in between are seen twice rather than missed.
         with_key = _with_key(asked, shape)
-        # A hot row hides its warm copy even where it no longer has what is asked for: by its key alone it is fetched.
+        # A hot row hides its warm version even if it no longer matches the filter, so filter by key columns only.
         others = tuple(test for test in asked.where if test[0] not in shape.key)
         by_key = replace(with_key, where=tuple(test for test in asked.where if test[0] in shape.key))
         statement, *values = select_live(dataset, replace(by_key, limit=0), shape, first)
@@ -170,13 +168,13 @@ class Ranges:
         since: datetime | None,
         seconds: float,
     ) -> list[Sequence[Any]]:
-        """Read rows and, in the same snapshot, what the ledger says of the range: no unit of it may be cold."""
+        """Read rows, and check in the same snapshot that the ledger has no cold unit in the range."""
         rows = await database.fetch(
             *select_with_ledger(dataset, asked, shape, since), seconds=seconds, subject=dataset.name
         )
         if rows and rows[0][0]:
             self._directory.units_moved()
-            raise errors.NotFound("read", dataset.name, "a unit of the range is in the lake", "Ask with tier='auto'.")
+            raise errors.NotFound("read", dataset.name, "a unit of the range is in the lake", "Use tier='auto'.")
         if rows and rows[0][1]:
             raise _Older
         return [tuple(row)[3:] for row in rows if row[2]]
@@ -184,7 +182,7 @@ class Ranges:
     # -- documents -----------------------------------------------------------------------------------------
 
     async def _read_documents(self, dataset: Dataset, asked: Range, seconds: float) -> Rows:
-        """Hot documents first, then warm ones in the ranges of units that the ledger calls warm before and after."""
+        """Read hot documents, then warm ones. Retry if the ledger's warm units changed during the read."""
         time = dataset.time_column
         options: dict[str, Any] = {"seconds": seconds, "sort": [(time, -1 if asked.newest_first else 1)]}
         options["fields"] = ("_id", time, *asked.columns) if asked.columns else ()
@@ -192,14 +190,14 @@ class Ranges:
             hot = await self._hot_documents.find(dataset.name, documents_where(asked, time), **options)
             before = await self._directory.homes(dataset.name, asked.begin, asked.end, seconds)
             if any(home.tier is Tier.COLD for home in before):
-                raise errors.NotFound("read", dataset.name, "a unit is in the lake", "Ask with tier='auto'.")
+                raise errors.NotFound("read", dataset.name, "a unit is in the lake", "Use tier='auto'.")
             warm = []
             for begin, end in joined((max(home.begin, asked.begin), min(home.end, asked.end)) for home in before):
                 part = replace(asked, begin=begin, end=end)
                 warm += await self._warm_documents.find(f"warm_{dataset.name}", documents_where(part, time), **options)
             if warm:
-                # A document that changed its time or its fields in the hot tier hides its warm copy there too; and one
-                # that left the hot tier since it was read there is not counted again.
+                # A hot document hides its warm version even if it no longer matches the query. One that moved to
+                # warm after it was read must not be returned twice.
                 hidden = {document["_id"] for document in hot}
                 for first in range(0, len(warm), IDS_AT_ONCE):
                     ids = [document["_id"] for document in warm[first : first + IDS_AT_ONCE]]
@@ -211,11 +209,11 @@ class Ranges:
             self._directory.units_moved()
             if before == await self._directory.homes(dataset.name, asked.begin, asked.end, seconds):
                 return _documents(dataset, asked, hot, warm)
-        raise errors.StoreUnavailable("read", dataset.name, "units kept moving", "Try again.")
+        raise errors.StoreUnavailable("read", dataset.name, "units kept moving", "Retry.")
 
 
 def documents_where(asked: Range, time: str) -> dict[str, Any]:
-    """Write what MongoDB is asked; one value by equality, for which any server takes the field's index."""
+    """Build the MongoDB filter. A single value uses equality, for which every server uses the field's index."""
     tests = {column: values[0] if len(values) == 1 else {"$in": list(values)} for column, values in asked.where}
     return {**tests, time: {"$gte": asked.begin, "$lt": asked.end}}
 
@@ -225,14 +223,12 @@ def _documents(dataset: Dataset, asked: Range, hot: list[dict[str, Any]], warm: 
     documents.sort(key=lambda document: document[dataset.time_column], reverse=asked.newest_first)
     if asked.limit:
         documents = documents[: asked.limit]
-    if asked.columns:
-        return Rows(asked.columns, [tuple(document.get(name) for name in asked.columns) for document in documents])
-    names = tuple(dict.fromkeys(name for document in documents for name in document))
+    names = asked.columns or tuple(dict.fromkeys(name for document in documents for name in document))
     return Rows(names, [tuple(document.get(name) for name in names) for document in documents])
 
 
 def _with_key(asked: Range, shape: Shape) -> Range:
-    """Ask for the key too, by which a row is known at two places, and for what it is tested by."""
+    """Add the key columns, which identify a row across tiers, and the filtered columns."""
     if not asked.columns:
         return asked
     tested = (column for column, _ in asked.where)
@@ -240,7 +236,7 @@ def _with_key(asked: Range, shape: Shape) -> Range:
 
 
 def select_with_ledger(dataset: Dataset, asked: Range, shape: Shape, since: datetime | None) -> tuple[Any, ...]:
-    """Write the statement that reads live rows behind two columns of the ledger: cold units, and any before `since`."""
+    """Build a query for live rows, preceded by two ledger columns: the cold units, and any unit before `since`."""
     statement, *values = select_live(dataset, asked, shape, since)
     place = len(values)
     joined = f"""SELECT u.cold, u.is_older, r.* FROM
@@ -252,9 +248,9 @@ def select_with_ledger(dataset: Dataset, asked: Range, shape: Shape, since: date
 
 
 def select_live(dataset: Dataset, asked: Range, shape: Shape, since: datetime | None) -> tuple[Any, ...]:
-    """Write the statement that reads rows wherever in a database they are, and its values.
+    """Build the statement and parameters that read a database's hot and warm rows.
 
-    No unit of the range begins before `since`: packed units from before it are not looked at. None: that is not known.
+    If `since` is given, no unit in the range starts before it, and earlier compressed units are pruned.
     """
     if since is None:
         return select(dataset, asked, shape, quoted("live", dataset.name))
@@ -263,7 +259,7 @@ def select_live(dataset: Dataset, asked: Range, shape: Shape, since: datetime | 
 
 
 def select(dataset: Dataset, asked: Range, shape: Shape, relation: str = "", *more: Any) -> tuple[Any, ...]:
-    """Write the statement and its values: $1 and $2 are the range, what follows is the relation's own."""
+    """Build a statement and its parameters. $1 and $2 are the range; `more` are the relation's own parameters."""
     columns = asked.columns or shape.names
     time = quoted(dataset.time_column)
     values: list[Any] = [asked.begin, asked.end, *more]
@@ -292,7 +288,7 @@ def _merged(
     asked: Range,
     others: Sequence[tuple[str, tuple[Any, ...]]],
 ) -> list[Sequence[Any]]:
-    """Join hot and warm rows: a row that is at both places counts at the hot one."""
+    """Merge hot and warm rows. If both tiers have a key, the hot row wins."""
     places = [names.index(name) for name in key]
     at = names.index(time)
     hot_keys = {tuple(row[place] for place in places) for row in hot}

@@ -1,8 +1,7 @@
-"""Tell the model of pre-loading what is read: counted in memory, sent once a minute, dropped where Redis is away.
+"""Log reads for the preload model: counted in memory, sent to Redis once a minute, and dropped if Redis is down.
 
-A read adds one to a number in memory. Only kinds of keys that name no person are counted, only where there was a value,
-and a reader is a random number that Redis alone can match to a user, for READER.seconds at most.
-Does not: ever raise, wait or use the network while somebody reads.
+Counting a read never raises, blocks or uses the network. Only reads that return a value are counted, and only for kinds
+that identify no person. A reader is a random number that only Redis can link to a user, for at most READER.seconds.
 """
 
 from __future__ import annotations
@@ -24,7 +23,7 @@ log = logging.getLogger(__name__)
 
 SHIP_SECONDS = 60.0
 PAIRS_MAX = 5000
-"""Of a minute so many pairs of key and reader are counted; others are not."""
+"""The limit on distinct (key, reader) pairs per minute. Further pairs are not counted."""
 
 READERS_MAX = 10_000
 CLOSE_SECONDS = 0.3
@@ -34,9 +33,9 @@ _reader: ContextVar[str | None] = ContextVar("reader", default="")
 
 @contextlib.contextmanager
 def reading_as(user_id: str | None) -> Iterator[None]:
-    """Say for whom a task reads, as long as the `with` lasts. Else it is the desk.
+    """Attribute the reads in a `with` block to a user. Other reads are attributed to one anonymous reader.
 
-    None: for nobody. Who fills the cache must not be counted, or the model would learn from itself.
+    None excludes the reads from the log. Warming uses it, or the model would learn from its own predictions.
     """
     token = _reader.set(user_id)
     try:
@@ -46,19 +45,19 @@ def reading_as(user_id: str | None) -> Iterator[None]:
 
 
 class ReadLog:
-    """What one client read since the last minute. Belongs to one event loop."""
+    """One client's reads in the current minute. Bound to one event loop."""
 
     def __init__(self, cache: Cache) -> None:
         self._cache = cache
         self._counts: dict[tuple[str, str], int] = {}
         self.symbol_reads: dict[str, int] = {}
-        """Symbol → reads, since they were last counted as heat (access/watch.py)."""
+        """Symbol → reads that watch.py has not yet recorded as heat."""
 
         self._numbers: dict[str, int] = {"": 0}
         self._task: asyncio.Task[None] | None = None
 
     def note(self, key: Key) -> None:
-        """Count a read that was answered with a value."""
+        """Count a read that returned a value."""
         reader = _reader.get()
         if key.kind.name in SHARED and reader is not None:
             if key.kind is not SUMMARY:
@@ -68,7 +67,7 @@ class ReadLog:
                 counts[pair] = counts.get(pair, 0) + 1
 
     def start(self) -> None:
-        """Begin to ship."""
+        """Start sending the counts periodically."""
         self._task = asyncio.get_running_loop().create_task(self._go_on())
 
     async def _go_on(self) -> None:
@@ -77,7 +76,7 @@ class ReadLog:
             await self.ship()
 
     async def ship(self) -> bool:
-        """Hand over what was counted; tell whether Redis took it. What it does not take is lost."""
+        """Send the counts, and return whether Redis accepted them. Otherwise they are lost."""
         counts, self._counts = self._counts, {}
         if not counts:
             return True
@@ -87,12 +86,12 @@ class ReadLog:
             entry = await asyncio.to_thread(pack, round(time.time() - SHIP_SECONDS / 2), reads)
             await self._cache.append(STREAM, FIELD, entry, ENTRIES_MAX)
         except errors.TieringError as exc:
-            log.info("the reads of a minute are not logged: %s", exc)
+            log.info("dropped one minute of the read log: %s", exc)
             return False
         return True
 
     async def _number(self, name: str) -> int:
-        """The number that stands for a user: drawn once, and the same in every process until Redis forgets it."""
+        """Return a user's random pseudonym, which all processes share until its Redis key expires."""
         if name not in self._numbers:
             if len(self._numbers) >= READERS_MAX:
                 self._numbers = {"": 0}
@@ -102,7 +101,7 @@ class ReadLog:
         return self._numbers[name]
 
     async def close(self) -> None:
-        """Ship what is left, if that takes no time."""
+        """Stop, and send the remaining counts if that takes at most CLOSE_SECONDS."""
         if self._task is not None:
             self._task.cancel()
             with contextlib.suppress(TimeoutError):

@@ -1,8 +1,7 @@
-"""Sessions and other values that only Redis holds.
+"""Sessions and other values that exist only in Redis.
 
-They are valid on whichever server has them (a promoted replica, another master that their slot went to), and whether
-the database answers or not. Writing waits until a replica has followed, where there is one: a session survives its
-master. The fences and leases of by_key.py are not needed: there is no database that could have a newer value.
+They stay valid after a failover or a slot migration, and while the database is down. A write waits for a replica, if
+there is one, so that the session survives its master. No fences or leases are needed: no database has a newer value.
 """
 
 from __future__ import annotations
@@ -21,39 +20,39 @@ from tiering.stores.redis.sessions import put_command, value_of
 
 
 class Sessions:
-    """Values without a source. Belongs to one event loop."""
+    """Reads and writes values that have no source. Bound to one event loop."""
 
     def __init__(self, cache: Cache, url: SecretStr | None, metrics: Metrics) -> None:
         self._cache, self._metrics = cache, metrics
-        # Connections of their own: readers do not wait behind a write that waits for its replica.
+        # Separate connections, so that reads do not queue behind a write's WAIT.
         self._writes = Cache(url, copied=True)
 
     async def get(self, key: Key, seconds: float) -> Any:
-        """Return the value; None: there is none, or it is over.
+        """Return the value; None if it is missing or expired.
 
         Raises:
-            StoreUnavailable: the key's master does not answer; its replica takes over within seconds.
+            StoreUnavailable: the key's master does not respond. Its replica takes over within seconds.
         """
         try:
             raw = await self._cache.ask(key.text, "GET", key.text, seconds=seconds)
         except errors.StoreUnavailable:
             self._metrics.reads.labels(key.kind.name, "unavailable").inc()
             raise
-        # Applications without this client may write such keys as well: what we cannot read is no session of ours.
+        # Other applications may write these keys too. A value in another format counts as missing.
         value = value_of(raw, time.time())
         self._metrics.reads.labels(key.kind.name, "miss" if value is None else "hit").inc()
         return None if value is None else decode(value)
 
     async def put(self, key: Key, value: Any, seconds: float) -> bool:
-        """Store the value for as long as its kind lives; tell whether a replica has it too. Raises as `get`."""
+        """Store the value with its kind's TTL, and return whether a replica has it. Raises like `get`."""
         words = put_command(key.text, encode(value), key.kind.seconds)
         followed = await self._writes.ask(key.text, *words, seconds=seconds)
-        return isinstance(followed, int) and followed > 0  # without a replica to wait for, SET's own answer
+        return isinstance(followed, int) and followed > 0  # without a replica, this is SET's reply
 
     async def forget(self, key: Key, seconds: float) -> None:
-        """Drop the value for good; raises as `get`."""
+        """Delete the value. Raises like `get`."""
         await self._writes.ask(key.text, "UNLINK", key.text, seconds=seconds)
 
     async def close(self) -> None:
-        """Close the connections for writing."""
+        """Close the write connections."""
         await self._writes.close()

@@ -1,8 +1,4 @@
-"""Where the values of the table's keys come from: one small query for each kind (access/plan/keys.py names them).
-
-Newest first looks at the hot table's last days; only a symbol that has not traded for so long costs a look further.
-Does not: cache.
-"""
+"""The database loaders for cache misses: one small query for each key kind in plan/keys.py."""
 
 from __future__ import annotations
 
@@ -21,8 +17,9 @@ from tiering.access.stores.mongo import AsyncDocuments
 from tiering.access.stores.postgres import AsyncPostgres
 
 RECENT = timedelta(days=7)
+_EVER = datetime(1970, 1, 1, tzinfo=UTC)
 BARS = 21
-"""Of which a spike is measured: the newest beside the mean of the twenty before."""
+"""The window of a volume spike: the newest bar is compared with the mean of the previous twenty."""
 
 MINUTES_A_YEAR = 252 * 240
 NEWS_MAX = 200
@@ -40,7 +37,7 @@ _SUMMARY = """SELECT count(*) AS symbols, count(*) FILTER (WHERE close > open) A
 
 
 class Sources:
-    """The loaders. Belongs to one event loop."""
+    """The loaders. Bound to one event loop."""
 
     def __init__(
         self,
@@ -70,17 +67,17 @@ class Sources:
         }
 
     async def load(self, key: Key) -> Any:
-        """Ask the database for the value of a key; None: there is none.
+        """Load a key's value from the database; None if there is no value or the kind has no source.
 
         Raises:
-            PermanentError: keys of this kind have no source: give `get` a `load` of your own.
-            TimedOut, StoreUnavailable: the database does not answer.
+            TimedOut, StoreUnavailable: the database does not respond.
         """
         if not key.kind.source:
             return None
         return await self._loaders[key.kind.source](key)
 
     async def _newest(self, dataset: str, statement: str, *values: Any) -> list[Any]:
+        """Query the hot table's recent days and, only if they have no rows, all hot and warm rows."""
         for table, since in ((f"hot.{dataset}", datetime.now(UTC) - RECENT), (f"live.{dataset}", _EVER)):
             asked = statement.format(table=table)
             if rows := await self._hot.fetch(asked, since, *values, seconds=self._seconds, subject=dataset):
@@ -88,7 +85,7 @@ class Sources:
         return []
 
     async def _bars(self, key: Key) -> list[Any]:
-        """The newest bars of a symbol; how much they move decides how long what is made of them lives."""
+        """Return a symbol's newest bars, and record their volatility for the choice of TTLs."""
         rows = await self._newest("market_bars", _BARS, key.part("symbol"), "", BARS)
         closes = [float(row["close"]) for row in reversed(rows) if row["close"] is not None]
         volatility = realised_volatility(closes, MINUTES_A_YEAR) if rows and rows[0]["timeframe"] == "1m" else None
@@ -117,7 +114,7 @@ class Sources:
         return {"volume": volume, "mean": mean, "ratio": ratio, "ts": rows[0]["ts"]}
 
     async def _ohlcv(self, key: Key) -> dict[str, Any] | None:
-        """The bars of one day at the exchange, from whichever tier they are in."""
+        """Return the bars of one exchange day, from any tier."""
         begin, end = _day(key)
         rows = await self._rows("market_bars", begin, end, {"symbol": key.part("symbol")})
         return {"columns": list(rows.columns), "rows": [list(row) for row in rows.tuples]} if rows.tuples else None
@@ -183,15 +180,12 @@ class Sources:
         return dict(rows[0][0]) if rows else None
 
 
-_EVER = datetime(1970, 1, 1, tzinfo=UTC)
-
-
 def _day(key: Key) -> tuple[datetime, datetime]:
-    """The day of a key at its exchange, as instants; PermanentError where it is no date."""
+    """Return the start and end of a key's date at its exchange. Raises PermanentError for an invalid date."""
     try:
         midnight = datetime.fromisoformat(key.part("date"))
     except ValueError:
-        raise errors.PermanentError("read", key.text, "no date", "Write it as 2024-06-19.") from None
+        raise errors.PermanentError("read", key.text, "invalid date", "Write it as 2024-06-19.") from None
     zone = ZONES.get(market_of(key), UTC)
     begin = midnight.replace(hour=0, minute=0, second=0, microsecond=0, tzinfo=zone)
     end = (midnight + timedelta(days=1)).replace(hour=0, minute=0, second=0, microsecond=0, tzinfo=zone)

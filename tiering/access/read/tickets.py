@@ -1,9 +1,9 @@
-"""Reading cold rows takes long: the caller gets a ticket, and is told when the answer is there.
+"""Asynchronous cold reads. The caller gets a ticket and is notified when the result is ready.
 
-A ticket resolves by waiting, by callback, or by a message on its channel in Redis; its state and, up to ANSWER_BYTES,
-its answer stand in the cache for an hour, so that another process may ask for them by the ticket's id. Rows in deep
-archive are asked back by `ops/archive`; the ticket says when they are expected, and tries again then.
-The query runs in a thread: `ops/query` joins all tiers, each row once. Equal questions share a ticket.
+A caller can await the ticket, register a callback, or subscribe to its Redis channel. Its status, and a result of up to
+ANSWER_BYTES, stay in the cache for an hour, so other processes can fetch them by ticket ID. For rows in deep archive a
+restore is requested; the ticket reports the expected time and retries. The query runs in a thread, across all tiers.
+Identical concurrent queries share one ticket.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ AGAIN_SECONDS_MAX = 300.0
 
 
 class TicketState(StrEnum):
-    """Where the answer is."""
+    """The progress of a cold read."""
 
     WORKING = "working"
     READY = "ready"
@@ -51,12 +51,12 @@ class TicketState(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class TicketStatus:
-    """What is known of a ticket.
+    """A ticket's status.
 
     Attributes:
-        ready_about: of an ARCHIVED one: when its rows are expected back, as far as that is known.
-        row_count: of a READY one.
-        problem: of a FAILED one.
+        ready_about: if ARCHIVED, when the restore is expected to finish, if known.
+        row_count: set if READY.
+        problem: the error message, if FAILED.
     """
 
     state: TicketState
@@ -66,7 +66,7 @@ class TicketStatus:
 
 
 class Ticket:
-    """An answer on its way. Made by `Access.fetch`."""
+    """The pending result of a cold read. Created by `Access.fetch`."""
 
     def __init__(self, number: str) -> None:
         self.id = number
@@ -80,19 +80,19 @@ class Ticket:
         return f"Ticket({self.id}, {self.status.state})"
 
     def on_ready(self, callback: Callable[[Ticket], None]) -> None:
-        """Call back when the answer is there or has failed: at once where that is so already."""
+        """Call `callback` when the read succeeds or fails, or immediately if it already has."""
         if self._done.done():
             callback(self)
         else:
             self._callbacks.append(callback)
 
     async def result(self, seconds: float = 30.0) -> pa.Table:
-        """Wait for the answer.
+        """Wait for the result.
 
         Raises:
-            TimedOut: not within so long; the ticket goes on.
-            InDeepArchive: rows must be restored first; it says when that is expected. The ticket goes on.
-            TieringError: what went wrong.
+            TimedOut: it is not ready within `seconds`. The ticket stays valid.
+            InDeepArchive: rows must be restored first. The error has the expected time, and the ticket stays valid.
+            TieringError: the read failed.
         """
         waiting = {asyncio.ensure_future(asyncio.shield(self._done)), asyncio.ensure_future(self._archived.wait())}
         try:
@@ -107,10 +107,10 @@ class Ticket:
                 "read", self.id, "rows must be restored from deep archive", "The ticket resolves when they are back.",
                 is_requested=True, ready_about=self.status.ready_about,
             )  # fmt: skip
-        raise errors.TimedOut("read", self.id, f"no answer within {seconds:g} s", "Wait for the ticket again.")
+        raise errors.TimedOut("read", self.id, f"no response within {seconds:g} s", "Wait for the ticket again.")
 
     def note(self, status: TicketStatus, answer: pa.Table | None = None, error: Exception | None = None) -> None:
-        """Set the status, and resolve the ticket where there is an answer or an error."""
+        """Set the status, and resolve the ticket if there is a result or an error."""
         self.status = status
         if status.state is TicketState.ARCHIVED:
             self._archived.set()
@@ -120,7 +120,7 @@ class Ticket:
             self._done.set_result(answer)
         elif error is not None:
             self._done.set_exception(error)
-            self._done.exception()  # nobody need be waiting
+            self._done.exception()  # mark it as retrieved: there may be no waiter
         else:
             return
         for callback in self._callbacks:
@@ -128,7 +128,7 @@ class Ticket:
 
 
 class Tickets:
-    """The cold read path. Belongs to one event loop."""
+    """The cold read path. Bound to one event loop."""
 
     def __init__(self, blocking: StoreThreads, policies: Policies, cache: Cache) -> None:
         self._blocking, self._policies, self._cache = blocking, policies, cache
@@ -136,7 +136,7 @@ class Tickets:
         self._tasks: set[asyncio.Task[None]] = set()
 
     def fetch(self, asked: Range) -> Ticket:
-        """Begin to fetch a range from every tier it is in; share the ticket of an equal question under way."""
+        """Start reading a range from all tiers, or return the ticket of an identical read in progress."""
         ticket = self._open.get(asked.digest)
         if ticket is None:
             ticket = self._open[asked.digest] = Ticket(secrets.token_hex(8))
@@ -176,7 +176,7 @@ class Tickets:
         return query(stores, as_sql(asked, dataset.time_column), now=datetime.now(UTC), may_use_replica=True)
 
     async def _publish(self, ticket: Ticket, status: TicketStatus) -> None:
-        """Store the state for other processes, and publish it. Without Redis, waiting and callbacks still work."""
+        """Store and publish the status for other processes. Without Redis, awaiting and callbacks still work."""
         content = encode([str(status.state), status.ready_about, status.row_count, status.problem])
         with contextlib.suppress(errors.StoreUnavailable):
             await self._put(f"ticket:{ticket.id}", content)
@@ -195,27 +195,27 @@ class Tickets:
         await self._cache.put(key, lambda stamp: pack_header(VALUE, stamp, until) + content, KEPT_SECONDS * 1000)
 
     async def poll(self, number: str) -> TicketStatus:
-        """Ask for the state of a ticket by its id, in whichever process it was made.
+        """Return the status of any process's ticket.
 
         Raises:
-            NotFound: no such ticket, or it is older than an hour.
-            StoreUnavailable: the cache does not answer.
+            NotFound: the ticket is unknown or older than an hour.
+            StoreUnavailable: the cache does not respond.
         """
         entry = await self._cache.get(f"ticket:{number}")
         if entry.state != VALUE:
-            raise errors.NotFound("poll", number, "no such ticket", "They are kept for an hour.")
+            raise errors.NotFound("poll", number, "no such ticket", "Tickets expire after an hour.")
         state, *rest = decode(entry.payload)
         return TicketStatus(TicketState(state), *rest)
 
     async def collect(self, number: str) -> pa.Table:
-        """Take the answer of a READY ticket by its id, in whichever process; raises as `poll`."""
+        """Return the result of any process's READY ticket. Raises like `poll`."""
         entry = await self._cache.get(f"ticket:{number}:rows")
         if entry.state != VALUE:
-            raise errors.NotFound("collect", number, "no answer is kept", "It is not ready, too big, or an hour old.")
+            raise errors.NotFound("collect", number, "no result is cached", "It is not ready, too large, or expired.")
         return read_stream(entry.payload, number)
 
     def close(self) -> None:
-        """Give up what is open; a query that runs in a thread ends by itself."""
+        """Fail all open tickets. A query that is already running in a thread runs to completion."""
         for task in list(self._tasks):
             task.cancel()
         for ticket in self._open.values():
@@ -224,7 +224,7 @@ class Tickets:
 
 
 def as_sql(asked: Range, time_column: str) -> str:
-    """Write a question as DuckDB's SQL, for ops/query."""
+    """Translate a range query into DuckDB SQL."""
     tests = [
         f"{quoted(time_column)} >= {_literal(asked.begin)}",
         f"{quoted(time_column)} < {_literal(asked.end)}",
@@ -237,7 +237,7 @@ def as_sql(asked: Range, time_column: str) -> str:
 
 
 def _literal(value: Any) -> str:
-    """Write a value as SQL; text doubles its quotes, and DuckDB knows no other escape."""
+    """Format a SQL literal. Doubling quotes is enough, because DuckDB strings have no other escape."""
     if isinstance(value, bool):
         return "TRUE" if value else "FALSE"
     if isinstance(value, int) or (isinstance(value, Decimal) and value.is_finite()):
@@ -247,4 +247,4 @@ def _literal(value: Any) -> str:
     if isinstance(value, str | float | UUID | Decimal):
         text = "'" + str(value).replace("'", "''") + "'"
         return f"CAST({text} AS DOUBLE)" if isinstance(value, float) else text
-    raise errors.PermanentError("read", type(value).__name__, "cannot be compared with")
+    raise errors.PermanentError("read", type(value).__name__, "values of this type cannot be used in a filter")

@@ -1,7 +1,7 @@
-"""A circuit breaker: after some failures in a row a store is left alone for a while, then asked by one at a time.
+"""A circuit breaker: after consecutive failures, calls to a store fail fast for a while, then one call is tried.
 
-Why our own: the well-kept ones lock, count by exception type or need a decorator; this is a few comparisons on the
-path of every call. The clock is an argument, so that a test owns it.
+The maintained libraries take locks, count by exception type or need a decorator. This one is on the path of every call
+and costs a few comparisons. The time is an argument, so tests control it.
 """
 
 from __future__ import annotations
@@ -10,11 +10,11 @@ from enum import IntEnum
 
 FAILURES_MAX = 3
 REST_SECONDS, REST_SECONDS_MAX = 0.25, 5.0
-"""How long it stays open the first time; twice that after each failed trial, up to the longest."""
+"""How long the breaker first stays open. Each failed trial doubles that, up to the maximum."""
 
 
 class BreakerState(IntEnum):
-    """As the metric shows it: 0 is good."""
+    """The values of the metric `tiering_access_breaker`."""
 
     CLOSED = 0
     HALF_OPEN = 1
@@ -22,7 +22,7 @@ class BreakerState(IntEnum):
 
 
 class Breaker:
-    """Of one store or server. FAILURES_MAX failures in a row open it."""
+    """The breaker of one store or server. FAILURES_MAX consecutive failures open it."""
 
     __slots__ = ("_failures", "_open_until", "_rest", "_trial_until")
 
@@ -34,33 +34,33 @@ class Breaker:
 
     @property
     def is_tripped(self) -> bool:
-        """Whether it is anything but closed: the one question on the path of every call."""
+        """Whether it is open or half-open. This is the only check on the fast path."""
         return self._open_until is not None
 
     def state(self, now: float) -> BreakerState:
-        """Say how it stands at an instant of a monotonic clock."""
+        """Return the state at a monotonic time."""
         if self._open_until is None:
             return BreakerState.CLOSED
         return BreakerState.OPEN if now < self._open_until else BreakerState.HALF_OPEN
 
     def allows(self, now: float) -> bool:
-        """Tell whether to ask the store now. After the rest, one caller is let through at a time: the trial."""
+        """Return whether a call may proceed. While half-open, one trial call is allowed at a time."""
         if self._open_until is None:
             return True
         if now < self._open_until or now < self._trial_until:
             return False
-        # A trial that never reports back must not keep everybody out for ever.
+        # A trial that never reports its outcome must not block calls forever.
         self._trial_until = now + REST_SECONDS_MAX
         return True
 
     def succeeded(self) -> None:
-        """Note an answer: closed from now on."""
+        """Record a success, which closes the breaker."""
         self._failures = 0
         if self._open_until is not None:
             self._open_until, self._trial_until, self._rest = None, 0.0, REST_SECONDS
 
     def failed(self, now: float) -> None:
-        """Note a failure: that of a trial, and one too many in a row, open it."""
+        """Record a failure. A failed trial, or too many consecutive failures, opens the breaker."""
         self._failures += 1
         if self._open_until is not None:
             if now >= self._open_until:

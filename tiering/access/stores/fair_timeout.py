@@ -1,10 +1,9 @@
-"""A time limit for other processes' answers that does not count the time in which this process was held up itself.
+"""A timeout for remote calls that does not count the time during which this process was stalled.
 
-A timer that fires late says that the event loop was busy elsewhere: the answer may be here, unread. It is then given
-GRACE_SECONDS more, again and again, until the loop is punctual or LIMIT_SECONDS have gone by. Why not
-`asyncio.timeout`: among ten thousand callers who wake in one turn of the loop, it fails most of them for the time
-that their neighbours took, and each failure costs more than the answer.
-Does not: limit work of this process.
+A timer that fires late means that the event loop was busy, and the reply may be waiting unread. The deadline is then
+extended by GRACE_SECONDS, until the timer fires on time or LIMIT_SECONDS have passed. When 10,000 callers wake in one
+loop iteration, `asyncio.timeout` fails most of them for the time the others took, and each failure costs more than the
+reply. Not suitable for limiting local work.
 """
 
 from __future__ import annotations
@@ -18,7 +17,7 @@ LIMIT_SECONDS = 10.0
 
 
 class FairTimeout:
-    """`async with FairTimeout(seconds):` raises TimeoutError as `asyncio.timeout` does, but not for our own delay."""
+    """Like `asyncio.timeout(seconds)`, but tolerant of event loop stalls."""
 
     __slots__ = ("_due", "_limit", "_loop", "_seconds", "_timeout", "_timer")
 
@@ -26,7 +25,7 @@ class FairTimeout:
         self._seconds = seconds
 
     async def __aenter__(self) -> None:
-        """Begin to count."""
+        """Start the timer."""
         self._loop = asyncio.get_running_loop()
         self._timeout = asyncio.timeout(None)
         await self._timeout.__aenter__()
@@ -45,6 +44,6 @@ class FairTimeout:
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        """Stop counting; TimeoutError where the time was up."""
+        """Cancel the timer, and raise TimeoutError if it expired."""
         self._timer.cancel()
         await self._timeout.__aexit__(kind, error, trace)

@@ -1,7 +1,7 @@
-"""Put rows into PostgreSQL by COPY, exactly once: the journal's position moves in the same transaction.
+"""COPY journal rows into PostgreSQL exactly once, by advancing the journal's position in the same transaction.
 
-Rows go straight into their table, as a hand-written COPY would. Where a key is there already, the transaction is
-taken back, and they go through a temporary table and an upsert; of rows of one key the last counts.
+Rows are copied directly into their table. On a duplicate key the transaction is rolled back, and the rows are upserted
+through a temporary table instead. The last row for each key wins.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ _ADVANCE = """INSERT INTO tiering.journal (journal, position) VALUES ($1, $2) ON
 
 @dataclass(frozen=True, slots=True)
 class Lines:
-    """Rows of one table as COPY takes them (stores/postgres/copy/text.py), and the columns that they give."""
+    """Rows for one table, in COPY text format (stores/postgres/copy/text.py)."""
 
     schema: str
     table: str
@@ -32,7 +32,7 @@ class Lines:
 
 
 async def position_of(database: AsyncPostgres, journal: str, seconds: float) -> int:
-    """How far a journal is written: the number of its last record, 0 if none; raises as `AsyncPostgres.fetch`."""
+    """Return the number of a journal's last applied record, or 0. Raises like `AsyncPostgres.fetch`."""
     rows = await database.fetch(_POSITION, journal, seconds=seconds, subject="journal")
     return int(rows[0][0]) if rows else 0
 
@@ -46,22 +46,13 @@ async def put_lines(
     merge: bool,
     seconds: float,
 ) -> bool:
-    """Write rows and the position up to which they come, or nothing of it.
+    """Atomically write `tables`, in order, and advance the journal's position. Raises like `AsyncPostgres.fetch`.
 
-    Args:
-        database: of the tables.
-        tables: their rows, to be written in this order.
-        journal: its name.
-        position: of the last record among them. Where the database has come further already, nothing is done.
-            None: more of the record follows, and the position stays.
-        merge: expect keys that are there.
-        seconds: to wait.
+    `position` is the number of the last record included; if the database has already reached it, nothing is written.
+    None leaves the position unchanged, because more of the record follows. `merge` upserts instead of inserting.
 
     Returns:
-        False where a key was there and `merge` was not expected: nothing was written.
-
-    Raises:
-        TieringError: as `AsyncPostgres.fetch`.
+        False if a duplicate key was found without `merge`. Nothing was written then.
     """
 
     async def write(connection: Any) -> bool:
@@ -69,7 +60,10 @@ async def put_lines(
             async with connection.transaction():
                 if position is None or await connection.fetchval(_ADVANCE, journal, position) is not None:
                     for lines in tables:
-                        await (_merge if merge else _copy)(connection, lines)
+                        if merge:
+                            await _merge(connection, lines)
+                        else:
+                            await copy_lines(connection, lines.schema, lines.table, lines.columns, lines.text)
         except asyncpg.UniqueViolationError:
             if merge:
                 raise
@@ -80,13 +74,9 @@ async def put_lines(
 
 
 async def copy_lines(connection: Any, schema: str, table: str, columns: Sequence[str], text: bytes) -> None:
-    """Give lines to a table."""
-    # Bare bytes would be taken for a file's name.
+    """COPY text into a table."""
+    # asyncpg would interpret plain bytes as a file name.
     await connection.copy_to_table(table, schema_name=schema, columns=columns, source=memoryview(text))
-
-
-async def _copy(connection: Any, lines: Lines) -> None:
-    await copy_lines(connection, lines.schema, lines.table, lines.columns, lines.text)
 
 
 async def _merge(connection: Any, lines: Lines) -> None:
@@ -96,7 +86,7 @@ async def _merge(connection: Any, lines: Lines) -> None:
     await connection.execute(f"CREATE TEMP TABLE {stage} AS SELECT {listed} FROM {target} WITH NO DATA")
     await copy_lines(connection, "pg_temp", "journal_rows", lines.columns, lines.text)
     await connection.execute(
-        # A new table keeps rows in the order in which they come.
+        # In a new table, ctid order is insertion order.
         f"INSERT INTO {target} ({listed}) SELECT DISTINCT ON ({key}) {listed} FROM {stage} ORDER BY {key}, ctid DESC "
         f"ON CONFLICT ({key}) DO UPDATE SET "
         + ", ".join(f"{quoted(name)} = EXCLUDED.{quoted(name)}" for name in changed)

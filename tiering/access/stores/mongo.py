@@ -1,7 +1,4 @@
-"""Reach MongoDB from an event loop: pymongo's AsyncMongoClient, time limits, a breaker.
-
-Does not: know a dataset or a tier; move anything (stores/mongo/documents.py does, in raw bytes).
-"""
+"""Asynchronous MongoDB access: pymongo's AsyncMongoClient with timeouts and a circuit breaker."""
 
 from __future__ import annotations
 
@@ -23,14 +20,14 @@ from tiering.stores.login import log_in_async
 from tiering.stores.mongo.errors import DUPLICATE_KEY, bad_url, is_refused, no_url, translate
 
 _CODEC: CodecOptions[dict[str, Any]] = CodecOptions(tz_aware=True)
-_UP = "Is the server up? `tiering stack status`."
+_UP = "Check the server with `tiering stack status`."
 
 
 def pack_documents(documents: Sequence[Mapping[str, Any]]) -> bytes:
-    """Write documents as they will stand in the database, one behind the other.
+    """Encode documents as concatenated BSON.
 
     Raises:
-        PermanentError: there is something in one that MongoDB cannot hold.
+        PermanentError: a document cannot be encoded.
     """
     try:
         return b"".join([bson.encode(document, codec_options=_CODEC) for document in documents])
@@ -39,12 +36,12 @@ def pack_documents(documents: Sequence[Mapping[str, Any]]) -> bytes:
 
 
 def unpack_documents(body: bytes) -> list[dict[str, Any]]:
-    """Read them back."""
+    """Decode concatenated BSON documents."""
     return list(bson.decode_all(body, _CODEC))
 
 
 class AsyncDocuments:
-    """One database of documents. Opens no connection until asked; belongs to one event loop."""
+    """One MongoDB database. Connects lazily, and is bound to one event loop."""
 
     def __init__(self, url: SecretStr | None, name: str) -> None:
         self.name = name
@@ -60,7 +57,7 @@ class AsyncDocuments:
         if self._url is None or not self._url.get_secret_value():
             raise no_url(self.name)
         try:
-            if self._client is None or self._opened_for != hash(self._url):  # its password may have been changed
+            if self._client is None or self._opened_for != hash(self._url):  # the password may have been rotated
                 self._opened_for = hash(self._url)
                 self._client = AsyncMongoClient(
                     self._url.get_secret_value(),
@@ -86,8 +83,8 @@ class AsyncDocuments:
         """Read documents.
 
         Raises:
-            TimedOut: no answer in time.
-            StoreUnavailable: the server is away, or was a moment ago.
+            TimedOut: no reply within `seconds`.
+            StoreUnavailable: the server is down, or its circuit breaker is open.
         """
 
         async def read() -> list[dict[str, Any]]:
@@ -98,27 +95,12 @@ class AsyncDocuments:
 
         return list(await self._run(read, seconds, "read", collection))
 
-    async def aggregate(
-        self, collection: str, pipeline: Sequence[Mapping[str, Any]], *, seconds: float
-    ) -> list[dict[str, Any]]:
-        """Run an aggregation; raises as `find`."""
-
-        async def read() -> list[dict[str, Any]]:
-            cursor = await self._collection(collection).aggregate(list(pipeline))
-            return list(await cursor.to_list())
-
-        return list(await self._run(read, seconds, "read", collection))
-
     async def put(
         self, collection: str, documents: Sequence[Mapping[str, Any]], *, seconds: float, may_exist: bool
     ) -> None:
-        """Write documents by their `_id`s, so that writing them twice is writing them once.
+        """Upsert documents by `_id`, which is idempotent.
 
-        Args:
-            collection: its name.
-            documents: each with an `_id`.
-            seconds: to wait.
-            may_exist: replace those that are there; else they are inserted, and replaced only where one is there.
+        Unless `may_exist`, a plain insert is tried first, and the upsert runs only after a duplicate key error.
         """
 
         async def write() -> None:
@@ -139,7 +121,7 @@ class AsyncDocuments:
 
     async def _run(self, action: Any, seconds: float, operation: str, subject: str) -> Any:
         if self.breaker.is_tripped and not self.breaker.allows(time.monotonic()):
-            raise errors.StoreUnavailable(operation, subject, f"{self.name} failed a moment ago and rests", _UP)
+            raise errors.StoreUnavailable(operation, subject, f"the circuit breaker of {self.name} is open", _UP)
         try:
             with pymongo.timeout(seconds):
                 result = await log_in_async(self._url or SecretStr(""), action, is_refused)
@@ -148,7 +130,7 @@ class AsyncDocuments:
             if isinstance(problem, errors.StoreUnavailable):
                 self.breaker.failed(time.monotonic())
             if exc.timeout:
-                cause = f"{self.name} gave no answer within {seconds:g} s"
+                cause = f"{self.name} did not respond within {seconds:g} s"
                 raise errors.TimedOut(operation, subject, cause, _UP) from exc
             raise problem from exc
         self.breaker.succeeded()

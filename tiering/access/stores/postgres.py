@@ -1,7 +1,7 @@
-"""Reach PostgreSQL from an event loop: pooled asyncpg connections with our session settings, time limits, a breaker.
+"""Asynchronous PostgreSQL access: an asyncpg pool with the standard session settings, timeouts and a circuit breaker.
 
-Why asyncpg beside the prescribed psycopg2: docs/decisions/0015-access-drivers.md.
-Does not: know a dataset; statements come in with their identifiers quoted (`quoted`) and their values as $1, $2 …
+Callers quote identifiers with `quoted` and pass values as $1, $2 …. For why asyncpg is used in addition to psycopg2,
+see docs/decisions/0015-access-drivers.md.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ import asyncio
 import contextlib
 import json
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import Any, TypeVar
 from urllib.parse import urlencode, urlsplit
 
@@ -27,29 +27,28 @@ from tiering.stores.postgres.connection import ARE_OURS, POOLER, READ_ONLY, SESS
 
 CONNECT_SECONDS = 2.0
 POOL_MAX = 16
-_UP = "Is the server up? `tiering stack status`."
+_UP = "Check the server with `tiering stack status`."
 _DIED = (
     OSError, asyncpg.InterfaceError, asyncpg.PostgresConnectionError, ConnectionError,
-    asyncpg.InternalClientError,  # of a connection that broke in the middle of something
+    asyncpg.InternalClientError,  # the connection broke during an operation
 )  # fmt: skip
 
 Result = TypeVar("Result")
 
 
 def quoted(*names: str) -> str:
-    """Quote an identifier, or a qualified one by its parts, as the server itself does it."""
+    """Quote an identifier, or the parts of a qualified one."""
     return ".".join('"' + name.replace('"', '""') + '"' for name in names)
 
 
 class AsyncPostgres:
-    """One database. Opens no connection until asked; belongs to one event loop.
+    """One PostgreSQL database. Connects lazily, and is bound to one event loop.
 
     Args:
-        url: postgresql://user:password@host:port/database.
-        name: for messages.
-        size: connections at most; who comes later waits, within the time it was given.
-        statement_seconds: after which the server itself ends a statement; None: as every session of ours.
-        took: told how many seconds an answer took, waiting for a connection included; also one that did not come.
+        name: used in messages.
+        size: the pool size. Waiting for a connection counts towards a call's timeout.
+        statement_seconds: the server-side `statement_timeout`; None for the standard session setting.
+        took: called with the name and each call's latency, including the pool wait, even if the call failed.
     """
 
     def __init__(
@@ -74,32 +73,26 @@ class AsyncPostgres:
         """Run a query and return its rows.
 
         Raises:
-            TimedOut: no answer in time; the connection is given up, and the server stops when it notices.
-            StoreUnavailable: the server is away, or was a moment ago.
-            TieringError: the server's own refusal, in our words.
+            TimedOut: no reply within `seconds`. The connection is closed, and the server stops once it notices.
+            StoreUnavailable: the server is down, or its circuit breaker is open.
+            TieringError: the server's error, translated.
         """
         return await self.run(lambda connection: connection.fetch(statement, *arguments), seconds, "read", subject)
 
     async def execute(self, statement: str, *arguments: Any, seconds: float, subject: str = "") -> str:
-        """Run a statement and return what the server says of it; raises as `fetch`."""
+        """Run a statement and return its command tag. Raises like `fetch`."""
         return str(
             await self.run(lambda connection: connection.execute(statement, *arguments), seconds, "write", subject)
         )
 
-    async def execute_many(
-        self, statement: str, rows: Iterable[Sequence[Any]], *, seconds: float, subject: str = ""
-    ) -> None:
-        """Run a statement for every row, all or nothing; raises as `fetch`."""
-        await self.run(lambda connection: connection.executemany(statement, rows), seconds, "write", subject)
-
     async def run(
         self, action: Callable[[Any], Awaitable[Result]], seconds: float, operation: str, subject: str = ""
     ) -> Result:
-        """Give a connection to `action` for so long, and no longer; raises as `fetch`."""
+        """Run `action` on a pooled connection, with a timeout. Raises like `fetch`."""
         subject = subject or self.name
         now = time.monotonic()
         if self.breaker.is_tripped and not self.breaker.allows(now):
-            raise errors.StoreUnavailable(operation, subject, f"{self.name} failed a moment ago and rests", _UP)
+            raise errors.StoreUnavailable(operation, subject, f"the circuit breaker of {self.name} is open", _UP)
         connection = None
         try:
             async with FairTimeout(seconds):
@@ -109,10 +102,12 @@ class AsyncPostgres:
         except TimeoutError:
             self.breaker.failed(time.monotonic())
             self._give_up(connection)
-            raise errors.TimedOut(operation, subject, f"{self.name} gave no answer within {seconds:g} s", _UP) from None
+            raise errors.TimedOut(
+                operation, subject, f"{self.name} did not respond within {seconds:g} s", _UP
+            ) from None
         except asyncpg.PostgresError as exc:
             if exc.sqlstate == READ_ONLY and self._pool is not None:
-                await self._pool.expire_connections()  # the primary is another server
+                await self._pool.expire_connections()  # another server is now the primary
             raise self._translated(exc, operation, subject) from exc
         except _DIED as exc:
             self.breaker.failed(time.monotonic())
@@ -121,7 +116,7 @@ class AsyncPostgres:
         except asyncio.CancelledError:
             self._give_up(connection)
             raise
-        except (ValueError, TypeError) as exc:  # asyncpg.DataError is no PostgresError where the client refuses a value
+        except (ValueError, TypeError) as exc:  # asyncpg's client-side DataError is not a PostgresError
             raise errors.PermanentError(operation, subject, " ".join(str(exc).split())) from exc
         finally:
             self._took(self.name, time.monotonic() - now)
@@ -132,7 +127,7 @@ class AsyncPostgres:
 
     @staticmethod
     def _give_up(connection: Any) -> None:
-        """Cut a connection whose state is unknown; asking the server to cancel could wait for the same silence."""
+        """Terminate a connection in an unknown state. A cancel request could hang for the same reason."""
         if connection is not None:
             with contextlib.suppress(asyncpg.InterfaceError):
                 connection.terminate()
@@ -156,11 +151,11 @@ class AsyncPostgres:
                 min_size=0,
                 max_size=self._size,
                 init=_prepare,
-                # Nobody leaves anything behind on our connections: the statement that clears them costs a round trip.
+                # No caller leaves session state behind, and the default reset costs a round trip.
                 reset=_nothing_to_reset,
             )
             self._pool = pool
-        await self._pool  # asyncpg's own lock: whoever comes meanwhile waits for the same opening
+        await self._pool  # concurrent callers wait for the same initialization
         return self._pool
 
     async def _connect(self, *arguments: Any, **more: Any) -> Any:
@@ -177,10 +172,10 @@ class AsyncPostgres:
 
     @contextlib.asynccontextmanager
     async def listening(self, *channels: str, heard: Callable[[str], None]) -> AsyncIterator[Any]:
-        """Hold a connection of its own that listens to channels; `heard` gets the channel's name.
+        """Open a dedicated connection that LISTENs on `channels`. `heard` is called with the channel name.
 
         Raises:
-            StoreUnavailable: the server is away.
+            StoreUnavailable: the server is down.
         """
         try:
             async with asyncio.timeout(CONNECT_SECONDS):
@@ -197,7 +192,7 @@ class AsyncPostgres:
             connection.terminate()
 
     async def close(self) -> None:
-        """Close the connections, at once."""
+        """Close the connections immediately."""
         pool, self._pool = self._pool, None
         if pool is not None:
             pool.terminate()
@@ -220,25 +215,24 @@ _KNOWN_TO_BOTH = ("sslmode", "sslrootcert", "sslcert", "sslkey", "sslcrl", "targ
 
 
 def connection_arguments(url: SecretStr, name: str) -> dict[str, Any]:
-    """Take a URL apart for asyncpg, with the session that every driver of ours has.
+    """Convert a URL into asyncpg's arguments, with the session settings that all drivers use.
 
     Raises:
-        SettingsError: it is malformed; its text is not shown.
+        SettingsError: the URL is malformed. The message does not include it.
     """
     try:
         parts = parse_dsn(url.get_secret_value())
         urlsplit(url.get_secret_value())
     except (ProgrammingError, ValueError):
-        raise errors.SettingsError(
-            "read settings", name, "its URL is malformed", "Write postgresql://user:password@host:port/database."
-        ) from None
+        hint = "Write postgresql://user:password@host:port/database."
+        raise errors.SettingsError("read settings", name, "its URL is malformed", hint) from None
     session = {key: value for key, value in SESSION.items() if key != "client_encoding"}
-    # asyncpg reads several hosts and certificates from a URL alone, and takes words that only libpq knows for settings.
+    # asyncpg accepts multiple hosts and certificates only in a URL, and would send libpq-only options as settings.
     where = {key: parts[key] for key in ("host", "port", "dbname", *_KNOWN_TO_BOTH) if key in parts}
     arguments: dict[str, Any] = {
         "dsn": f"postgresql://?{urlencode(where)}",
         "user": parts.get("user"),
-        # Asked for each connection: it may have been changed since the last.
+        # Evaluated for each connection, because the password may have been rotated.
         "password": (lambda: parse_dsn(url.get_secret_value()).get("password")) if "password" in parts else None,
         "timeout": CONNECT_SECONDS,
         "server_settings": {**session, "application_name": parts.get("application_name", "tiering-access")},

@@ -1,7 +1,4 @@
-"""Who is interested in what: symbols by heat, watchlists, positions and alerts; users by what they did lately.
-
-Does not: decide what follows from it (access/plan/warming.py).
-"""
+"""Collect the demand for warming: symbols by heat, watchlists, positions and alerts, and users by recent activity."""
 
 from __future__ import annotations
 
@@ -20,10 +17,10 @@ from tiering.access.watch import HEATED
 from tiering.stores.redis.heat import HeatCounters
 
 ASKED_MAX = 10_000
-"""Of each source the most wanted; a market's own are picked from these."""
+"""The row limit per source, applied before filtering by market."""
 
 EXAMPLES = 5
-"""Symbols that are looked at to learn which indicators and timeframes there are."""
+"""How many symbols are sampled to discover the indicators and timeframes."""
 
 DATASETS = ("market_bars", "technical_indicators", "news", "social_sentiment")
 TIMEFRAME = "1m"
@@ -48,13 +45,13 @@ _TIMEFRAMES = "SELECT DISTINCT timeframe FROM hot.market_bars WHERE symbol = ANY
 async def find_interest(
     hot: AsyncPostgres, heat: HeatCounters, market: str, now: datetime, *, with_users: bool
 ) -> tuple[Interest, str]:
-    """Find out who is interested in what of one market; and say what is not known, if anything.
+    """Return the demand in one market, and a note if heat is missing.
 
-    `with_users`: ask also who was active, the largest table of all that is asked here.
+    `with_users` also queries user activity, the largest of these tables.
 
     Raises:
-        StoreUnavailable: PostgreSQL does not answer.
-        NotFound: its tables are not there.
+        StoreUnavailable: PostgreSQL does not respond.
+        NotFound: the tables do not exist.
     """
     since = now - RECENT
 
@@ -65,7 +62,7 @@ async def find_interest(
     watchers, holders = await asyncio.gather(ask(_WATCHERS, ASKED_MAX), ask(_HOLDERS, ASKED_MAX))
     users = await ask(_USERS, ASKED_MAX, since) if with_users else []
     counted: list[Mapping[str, Any]] = [reads, dict(watchers), dict(holders)]
-    # A symbol is of the market in which it trades; one that does not trade lately, of the one it looks like.
+    # A symbol's market comes from its recent bars or, without any, from its format.
     markets = dict(await ask(_MARKETS, list(set().union(*counted)), since))
     by_source = [
         {s: n for s, n in each.items() if markets.get(s, market_of(PRICE.key(s))) == market} for each in counted
@@ -78,12 +75,12 @@ async def find_interest(
 
 
 def _read_heat(heat: HeatCounters, now: datetime) -> tuple[dict[str, float], str]:
-    """Add up a symbol's accesses over the datasets; without heat the rest is enough."""
+    """Sum each symbol's accesses over the datasets. A failure is only noted: warming works without heat."""
     reads: dict[str, float] = defaultdict(float)
     try:
         for dataset in (HEATED, *DATASETS):
             for symbol, rate in heat.read(dataset, now).symbols.items():
                 reads[symbol] += rate
     except errors.TieringError as exc:
-        return reads, f"heat is not known: {exc.cause}"
-    return reads, "" if reads else "nobody's reads were counted lately: watchlists, positions and alerts decide"
+        return reads, f"heat is unavailable: {exc.cause}"
+    return reads, "" if reads else "no recent reads were counted: using only watchlists, positions and alerts"

@@ -1,9 +1,8 @@
-"""Fill the cache before anybody asks: what could be loaded, what fits, and the loading, round by round.
+"""Warm the cache: find candidate keys and load them in batches, as plan/warming.py decides.
 
-Every key goes through the read path that applications use (`Access.preload`), under its leases and fences: a warmed
-entry is never older than acknowledged, whoever writes meanwhile. After each round the entries are weighed where they
-are, so that the budget holds whatever was guessed.
-Does not: decide (access/plan/warming.py), or know a model: predictions come as an argument.
+Keys are loaded by `Access.preload`, under the leases and fences of the normal read path, so a warmed entry is never
+older than an acknowledged write. Entry sizes are measured in Redis after each batch, which keeps the run within its
+budget even if the estimates were wrong.
 """
 
 from __future__ import annotations
@@ -26,39 +25,38 @@ from tiering.access.read.by_key import Budgets
 from tiering.access.stores.cache.memory import Entry, measure_entries, read_memory
 from tiering.access.warm.interest import find_interest
 from tiering.model import Policies
+from tiering.model.text import plural
 from tiering.settings import Settings
 from tiering.stores.redis.heat import HeatCounters
 
 PATIENT = Budgets(hot=5.0, warm=5.0)
-"""Nobody waits for a warmed key: a busy database may take its time."""
+"""Longer than the defaults, because no user waits for a warmed key."""
 
 AT_ONCE = 8
-"""Keys that are loaded at the same time: applications need the database too."""
+"""Concurrent loads. Kept low to leave database capacity to the applications."""
 
 ROUND = 256
 HEAT_SECONDS = 5.0
 IN_DOCUMENTS = ("news", "sentiment", "analysis")
-"""Kinds of keys that need MongoDB; where there is none, nobody asks for them."""
+"""The kinds that need MongoDB. They are skipped if it is not configured."""
 
 _KINDS = {kind.name: kind for kind in KINDS}
 
 Advance = Callable[[int, int], None]
-"""Told how many keys are done, and of how many."""
+"""A progress callback: keys done, keys in total."""
 
 
 @dataclass(frozen=True, slots=True)
 class Warmed:
-    """What a run did, or would do.
+    """The result of a warming run or a dry run.
 
     Attributes:
-        closed: why there was nothing to do; empty: there was.
-        loaded: in the order in which they were chosen.
-        left_out: what did not fit, with the reason.
-        failed: what could not be loaded, with the reason.
-        present: how many were there, and are good for a while.
-        absent: how many have no value.
-        added_bytes: what the entries take more than before: measured, or estimated where nothing was loaded.
-        notes: what was not known, such as heat that nobody counted.
+        closed: why the run was skipped; empty if it ran.
+        loaded: in the order they were chosen.
+        left_out, failed: the keys that did not fit or could not be loaded, with reasons.
+        present, absent: how many keys were already cached with enough TTL left, and how many have no value.
+        added_bytes: the growth of the cache; estimated in a dry run.
+        notes: missing inputs, such as heat.
     """
 
     market: str
@@ -77,9 +75,9 @@ class Warmed:
     def __str__(self) -> str:
         if self.closed:
             return f"nothing to do: {self.closed}"
-        counts = {"there already": self.present, "without a value": self.absent, "left out": len(self.left_out),
+        counts = {"already cached": self.present, "without a value": self.absent, "skipped": len(self.left_out),
                   "failed": len(self.failed)}  # fmt: skip
-        parts = [f"{len(self.loaded)} keys, {self.added_bytes / 1e6:,.1f} MB"]
+        parts = [f"{plural(len(self.loaded), 'key')}, {self.added_bytes / 1e6:,.1f} MB"]
         return ", ".join([*parts, *(f"{count} {label}" for label, count in counts.items() if count)])
 
 
@@ -95,24 +93,16 @@ def warm_market(
     any_day: bool = False,
     advance: Advance = lambda done, total: None,
 ) -> Warmed:
-    """Warm the cache for one market, in an event loop of its own.
+    """Warm the cache for one market, in a new event loop.
 
-    Args:
-        settings: where the servers are, and the budget.
-        policies: the datasets.
-        market: "CN", "HK" or "US".
-        mode: what is loaded.
-        now: the run's instant.
-        predicted: keys that a model expects to be read next.
-        dry_run: choose, and load nothing.
-        any_day: also when the exchange is closed.
-        advance: told of progress.
+    `predicted` are the keys that the preload model expects next. `dry_run` chooses keys without loading them, and
+    `any_day` runs even if the exchange is closed.
 
     Raises:
-        SettingsError: there is no Redis.
-        StoreUnavailable: Redis or PostgreSQL does not answer. Tried again, it goes on with what is not there yet.
+        SettingsError: Redis is not configured.
+        StoreUnavailable: Redis or PostgreSQL does not respond. A retry skips the keys that are already loaded.
     """
-    sessions = sessions_for(market, now)  # before there is an event loop: making them takes a second
+    sessions = sessions_for(market, now)  # takes a second, so it runs before the event loop starts
     if not any_day and (closed := plan.closed(market, sessions, now)):
         return Warmed(market, mode, now, closed)
     if settings.redis_url is None:
@@ -133,15 +123,14 @@ def warm_market(
 
 @dataclass
 class WarmingRun:
-    """What one run knows; updated after each round.
+    """The state of one run, updated after each batch.
 
     Attributes:
-        rooms: server → bytes that it can still take.
-        keys: that could be loaded, by their text.
-        todo: those that are still to be loaded.
-        measured: kind → bytes of the entries that were weighed.
-        present: keys that are there and good for a while.
-        added: bytes so far.
+        rooms: server → free bytes.
+        keys, todo: all candidates, and the remaining ones, by key text.
+        measured: kind → measured entry sizes.
+        present: how many keys are already cached with enough TTL left.
+        added: bytes added so far.
     """
 
     market: str
@@ -157,16 +146,16 @@ class WarmingRun:
     added: int = 0
 
     def choose(self) -> tuple[list[Choice], list[Choice]]:
-        """Choose among what is still to do, by what is known by now."""
+        """Choose among the remaining candidates, using the sizes measured so far."""
         left = self.budget - self.added
         return plan.choose(self.todo.values(), self.rooms, left, plan.mean_sizes(self.measured))
 
     def next_round(self, taken: Sequence[Choice]) -> list[Choice]:
-        """Choose what is loaded now."""
+        """Choose the next batch."""
         return plan.next_round(taken, self.budget - self.added, plan.mean_sizes(self.measured), ROUND)
 
     def note(self, candidate: Candidate, entry: Entry) -> None:
-        """Take note of what stands under a key that was to be loaded."""
+        """Record a candidate's entry after the attempt to load it."""
         del self.todo[candidate.key]
         grown = entry.size_bytes - candidate.size_bytes
         self.added += grown
@@ -176,14 +165,14 @@ class WarmingRun:
             weights.append(entry.size_bytes)
 
     def add_candidate(self, key: Key, probability: float, why: str) -> None:
-        """Take a key as a candidate; of two reasons the stronger counts."""
+        """Add a candidate. If it is added twice, the higher probability wins."""
         last = self.todo.get(key.text)
         if last is None or last.probability < probability:
             self.keys[key.text] = key
             self.todo[key.text] = Candidate(key.text, key.kind.name, probability, why)
 
     def report(self, loaded: Iterable[Choice], left_out: Iterable[Choice]) -> Warmed:
-        """Sum the run up."""
+        """Summarize the run."""
         return Warmed(
             self.market, self.mode, self.now, loaded=tuple(loaded), left_out=tuple(left_out), present=self.present,
             added_bytes=self.added, budget_bytes=self.budget, notes=self.notes,
@@ -193,10 +182,10 @@ class WarmingRun:
 async def find_candidates(
     access: Access, settings: Settings, market: str, mode: Mode, now: datetime, predicted: Sequence[Prediction]
 ) -> WarmingRun:
-    """Find out what could be loaded and how much room there is. Changes nothing.
+    """Find the candidate keys and the free memory, without changing anything.
 
     Raises:
-        StoreUnavailable: Redis or PostgreSQL does not answer.
+        StoreUnavailable: Redis or PostgreSQL does not respond.
     """
     rooms = {
         room.server: plan.free_bytes(room.used_bytes, room.limit_bytes, room.cold_share)
@@ -208,7 +197,7 @@ async def find_candidates(
         interest, note = await find_interest(access.hot, heat, market, now, with_users=with_users)
     finally:
         await asyncio.to_thread(heat.close)
-    notes = (note, "" if predicted else "no key is predicted: there is no model, or it is sure of none")
+    notes = (note, "" if predicted else "no key is predicted: there is no model, or no prediction is likely enough")
     run = WarmingRun(market, mode, now, settings.warming_bytes_max, rooms, tuple(filter(None, notes)))
     for wish in plan.wanted_keys(mode, market, plan.days_of(mode, market, sessions_for(market, now), now), interest):
         key = _KINDS[wish.kind].key(*wish.parts)
@@ -224,7 +213,7 @@ async def find_candidates(
 
 
 async def _measure_candidates(access: Access, run: WarmingRun) -> None:
-    """Leave out what is there and good for a while, and learn from the rest where it goes and what it weighs."""
+    """Drop the candidates that have over half of their TTL left, and record the server and size of the others."""
     texts = list(run.todo)
     now = time.time()
     for text, entry in zip(texts, await measure_entries(access.cache, texts), strict=True):
@@ -239,10 +228,10 @@ async def _measure_candidates(access: Access, run: WarmingRun) -> None:
 
 
 async def load(access: Access, run: WarmingRun, advance: Advance) -> Warmed:
-    """Load what was found, best first, until room or budget is used up. One key's error stops no other.
+    """Load the best candidates until memory or budget runs out. A key that fails does not stop the others.
 
     Raises:
-        StoreUnavailable: Redis or PostgreSQL stopped answering.
+        StoreUnavailable: Redis or PostgreSQL stopped responding.
     """
     loaded: list[Choice] = []
     failed: list[Choice] = []
@@ -267,7 +256,7 @@ async def load(access: Access, run: WarmingRun, advance: Advance) -> Warmed:
 
 
 async def _load_keys(access: Access, keys: Sequence[Key]) -> list[str]:
-    """Load keys, some at a time; return for each what went wrong, or nothing."""
+    """Load keys, AT_ONCE at a time. Return each key's error message, or an empty string."""
     places = asyncio.Semaphore(AT_ONCE)
 
     async def preload(key: Key) -> None:
@@ -276,7 +265,7 @@ async def _load_keys(access: Access, keys: Sequence[Key]) -> list[str]:
 
     problems = await asyncio.gather(*map(preload, keys), return_exceptions=True)
     if all(isinstance(problem, errors.StoreUnavailable) for problem in problems):
-        # Nothing went through: is it these keys, or a server that all need?
+        # Every key failed. Raise if that is because a server is down.
         await access.cache.ping()
         await access.hot.fetch("SELECT 1", seconds=PATIENT.warm)
     return [_cause(problem) for problem in problems]

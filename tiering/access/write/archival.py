@@ -1,4 +1,4 @@
-"""Write rows of old units into the lake (lifecycle/backfill.py), and drop from the cache what they change."""
+"""Write rows of old units directly to the lake (lifecycle/backfill.py), and invalidate their cache keys."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from typing import Any
 
 from tiering import errors
 from tiering.access.blocking import StoreThreads
-from tiering.access.directory import Directory, Shape
+from tiering.access.directory import Directory, Shape, missing_key
 from tiering.access.metrics import Metrics
 from tiering.access.stores.cache.client import Cache
 from tiering.access.touched import touched_by_lines
@@ -22,42 +22,42 @@ from tiering.stores.postgres.copy.text import encode_rows
 log = logging.getLogger(__name__)
 
 PART_ROWS = 10_000
-"""So many are encoded at a time."""
+"""How many rows are encoded at a time."""
 
 Row = Mapping[str, Any]
 
 
 class ArchivalWriter:
-    """The archival path. Belongs to one event loop."""
+    """The archival write path. Bound to one event loop."""
 
     def __init__(self, blocking: StoreThreads, directory: Directory, cache: Cache, metrics: Metrics) -> None:
         self._blocking, self._directory, self._cache, self._metrics = blocking, directory, cache, metrics
 
     async def write(self, dataset: Dataset, rows: Sequence[Row], seconds: float) -> int:
-        """Write rows; return when their units are committed in the lake.
+        """Write rows, and return once their units are committed to the lake.
 
         Raises:
-            TimedOut: not within `seconds`; it goes on, and the same call tells what became of it.
-            PermanentError, InDeepArchive, VerificationError: as `ops.backfill`.
+            TimedOut: not done within `seconds`. The write continues, and repeating the call reports its outcome.
+            PermanentError, InDeepArchive, VerificationError: as for `backfill`.
         """
         shape = await self._directory.shape(dataset, seconds)
         await self._directory.demand_whole(dataset, rows, seconds)
         columns = tuple(dict.fromkeys(name for row in rows for name in row))
         if missing := [name for name in shape.key if name not in columns]:
-            raise errors.PermanentError("write", dataset.name, f"a row without {', '.join(missing)}", "Its key.")
+            raise missing_key(dataset, missing)
         task = asyncio.ensure_future(self._work(dataset, shape, columns, rows))
         try:
             async with asyncio.timeout(seconds):
                 await asyncio.shield(task)
         except TimeoutError:
             task.add_done_callback(_log_late_failure)
-            hint = "It goes on. The same call, made again, changes nothing and tells what became of it."
+            hint = "The write continues. Repeat the call to get its outcome; that is idempotent."
             raise errors.TimedOut("write", dataset.name, f"not in the lake within {seconds:g} s", hint) from None
         self._metrics.writes.labels(dataset.name, "archival").inc(len(rows))
         return len(rows)
 
     async def _work(self, dataset: Dataset, shape: Shape, columns: Sequence[str], rows: Sequence[Row]) -> None:
-        """Write, and drop from the cache what that changes: rows are seen also where they did not reach the lake."""
+        """Write, then invalidate even after a failure: rows can be visible without having reached the lake."""
         names, owner = tuple(columns), f"access on {socket.gethostname()}"
         types = list(map(shape.type_of, shape.key))
         try:
@@ -69,7 +69,7 @@ class ArchivalWriter:
                 for lines in _lines(shape, names, rows):
                     await self._cache.forget_many(list(touched_by_lines(dataset, shape.key, types, names, lines)))
             except errors.TieringError as exc:
-                log.info("not dropped from the cache, where it expires by itself: %s", exc)
+                log.info("cache invalidation failed, so the entries stay until their TTL: %s", exc)
 
 
 def _lines(shape: Shape, columns: Sequence[str], rows: Sequence[Row]) -> Iterator[bytes]:
@@ -80,4 +80,4 @@ def _lines(shape: Shape, columns: Sequence[str], rows: Sequence[Row]) -> Iterato
 
 def _log_late_failure(task: asyncio.Future[Any]) -> None:
     if not task.cancelled() and (problem := task.exception()):
-        log.warning("archival write, after its caller had left: %s", problem)
+        log.warning("an archival write failed after its caller had timed out: %s", problem)

@@ -1,12 +1,11 @@
-"""Write behind: a row is acknowledged when it is in the journal on this machine's disk, and reaches its database when
-BATCH_ROWS wait or after BATCH_SECONDS, each exactly once.
+"""Write-behind: rows are acknowledged once they are in the local journal, and flushed to their database in batches.
 
-The database keeps how far the journal is written, in the transaction of the rows: after `kill -9` of this process, of
-Redis or of PostgreSQL nothing that was acknowledged is lost or doubled (access/write/flushing.py). When the database
-falls behind, writers wait. Order is kept within a journal, so that the last write of a key wins.
+A batch is flushed at BATCH_ROWS rows or after BATCH_SECONDS. The database stores the journal's position in the same
+transaction as the rows, so no acknowledged row is lost or duplicated after `kill -9` of this process, Redis or
+PostgreSQL (flushing.py). If the database falls behind, writers wait. Order is preserved within a journal, so the last
+write of a key wins.
 
-What is written in one turn of the event loop becomes one record: a thousand callers with a row each cost little more
-than one with a thousand.
+All writes of one event loop iteration become one record, so 1,000 single-row calls cost little more than one large one.
 """
 
 from __future__ import annotations
@@ -25,7 +24,7 @@ from typing import Any
 
 from tiering import errors
 from tiering.access.codec import decode, encode
-from tiering.access.directory import Directory
+from tiering.access.directory import Directory, missing_key
 from tiering.access.metrics import Metrics
 from tiering.access.stores.journal.appending import Journal, open_journals
 from tiering.access.stores.journal_rows import position_of
@@ -33,6 +32,7 @@ from tiering.access.stores.mongo import pack_documents
 from tiering.access.stores.postgres import AsyncPostgres
 from tiering.access.write.flushing import FLUSH_SECONDS, JournalFlusher, Record, patiently
 from tiering.model import Dataset, Form
+from tiering.model.text import plural
 from tiering.stores.postgres.copy.text import encode_rows
 
 log = logging.getLogger(__name__)
@@ -40,27 +40,27 @@ log = logging.getLogger(__name__)
 BATCH_ROWS = 1000
 BATCH_SECONDS = 0.2
 BATCH_ROWS_MAX, BATCH_BYTES_MAX = 10_000, 8 << 20
-"""What has gathered while the database was busy goes together, up to these."""
+"""The limits of one batch, when a backlog has built up."""
 
 WAITING_ROWS_MAX, WAITING_BYTES_MAX = 50_000, 256 << 20
-"""Beyond these, writers wait until the database has caught up."""
+"""The backpressure limits. Above them, writers wait until the database catches up."""
 
 Row = Mapping[str, Any]
 
 
 @dataclass(slots=True)
 class _Turn:
-    """What was written to a dataset in one turn of the event loop: rows, and who waits for which of them."""
+    """The rows written to a dataset in one event loop iteration, and the callers that wait for them."""
 
     dataset: Dataset
     columns: tuple[str, ...]
     types: tuple[str, ...]
     rows: list[Any] = field(default_factory=list)
     callers: list[tuple[int, asyncio.Future[None]]] = field(default_factory=list)
-    """Where each caller's rows begin."""
+    """The index of each caller's first row, and its future."""
 
     def packed(self) -> bytes:
-        """The rows as they stand in the journal."""
+        """Encode the rows for the journal."""
         return encode_rows(self.rows, self.types) if self.columns else pack_documents(self.rows)
 
     def by_caller(self) -> list[_Turn]:
@@ -73,7 +73,7 @@ class _Turn:
 
 
 class WriteBehind:
-    """The write-behind path. Belongs to one event loop."""
+    """The write-behind path. Bound to one event loop."""
 
     def __init__(
         self, root: Path, directory: Directory, hot: AsyncPostgres, flushing: JournalFlusher, metrics: Metrics
@@ -97,25 +97,25 @@ class WriteBehind:
         self._flusher: asyncio.Task[None] | None = None
 
     async def start(self) -> None:
-        """Take over what earlier processes left, and begin to flush it; those who come together wait for one opening.
+        """Open the journal, and start flushing what earlier processes left. Safe to call concurrently.
 
         Raises:
-            StoreUnavailable: the journal's directory cannot be used.
+            StoreUnavailable: the journal directory cannot be used.
         """
         async with self._starting:
             if self._journal is None:
                 self._journal, *self._old = await asyncio.to_thread(open_journals, self._root)
                 self._flusher = self._loop.create_task(self._flush_all())
 
-    # -- taking --------------------------------------------------------------------------------------------
+    # -- accepting rows ------------------------------------------------------------------------------------
 
     async def write(self, dataset: Dataset, rows: Sequence[Row], seconds: float) -> int:
-        """Take rows; return when they are on disk.
+        """Accept rows, and return once they are on disk. After any of these errors, no row was accepted.
 
         Raises:
-            PermanentError: rows without their key, or with what no column of theirs takes; nothing was taken.
-            Throttled: the database is so far behind that there was no room within `seconds`; nothing was taken.
-            StoreFull: the journal's disk is full; nothing was taken.
+            PermanentError: a row lacks its key, or a value does not fit its column.
+            Throttled: the backlog did not shrink enough within `seconds`.
+            StoreFull: the journal's disk is full.
         """
         if not self._is_open or not self._room.is_set():
             await self._make_ready(dataset.name, seconds)
@@ -132,7 +132,7 @@ class WriteBehind:
         return len(rows)
 
     async def _write_many(self, dataset: Dataset, rows: Sequence[Row], seconds: float) -> None:
-        """Take many rows as one record per batch: other writers get their turn, and no COPY takes too long."""
+        """Split a large write into one record per batch, so that other writers can run and each COPY stays short."""
         pieces = [rows[first : first + BATCH_ROWS] for first in range(0, len(rows), BATCH_ROWS)]
         names: dict[str, None] = {}
         if dataset.form is not Form.DOCUMENTS:
@@ -156,7 +156,7 @@ class WriteBehind:
         await caller
 
     async def _make_ready(self, subject: str, seconds: float) -> None:
-        """Open the journal, and wait until there is room in it."""
+        """Open the journal, and wait until the backlog allows more rows."""
         if self._is_closing:
             raise errors.StoreUnavailable("write", "journal", "the client is closed")
         await self.start()
@@ -166,23 +166,25 @@ class WriteBehind:
                 await self._room.wait()
         except TimeoutError:
             if not self._ready.is_set():
-                hint = "What an earlier process left must be numbered after what the database has."
-                cause = "its database does not answer yet"
+                hint = "Retry when it is up: the journal needs its last flushed position before it can accept rows."
+                cause = "its database has not responded yet"
                 raise errors.StoreUnavailable("write", "journal", cause, hint) from None
-            hint = "Write more slowly, or see why the database is slow."
-            raise errors.Throttled("write", subject, f"{self._waiting_rows:,} rows wait for it", hint) from None
+            hint = "Reduce the write rate, or find out why the database is slow."
+            raise errors.Throttled(
+                "write", subject, f"the backlog is {plural(self._waiting_rows, 'row')}", hint
+            ) from None
 
     async def _begin_turn(self, dataset: Dataset, columns: tuple[str, ...], seconds: float) -> _Turn:
-        """Begin to gather rows; what is there at the end of this turn of the loop becomes a record."""
+        """Start collecting rows. They become one record at the end of this event loop iteration."""
         types = await self._types_of(dataset, columns, seconds)
         if not self._turns:
             self._loop.call_soon(self._end_turn)
         return self._turns.setdefault((dataset.name, columns), _Turn(dataset, columns, types))
 
     async def _types_of(self, dataset: Dataset, columns: tuple[str, ...], seconds: float) -> tuple[str, ...]:
-        """Look up the columns' types; of documents: none."""
+        """Look up the column types. Documents have none."""
         if dataset.form is Form.FILES:
-            raise errors.PermanentError("write", dataset.name, "its units are files")
+            raise errors.PermanentError("write", dataset.name, "it is a dataset of files")
         if dataset.form is not Form.TABLE:
             return ()
         shape = await self._directory.shape(dataset, seconds)
@@ -191,7 +193,7 @@ class WriteBehind:
             shape = await self._directory.shape(dataset, seconds)
         types = tuple(map(shape.type_of, columns))
         if missing := [name for name in shape.key if name not in columns]:
-            raise errors.PermanentError("write", dataset.name, f"a row without {', '.join(missing)}", "Its key.")
+            raise missing_key(dataset, missing)
         return types
 
     def _end_turn(self) -> None:
@@ -203,7 +205,7 @@ class WriteBehind:
                 if len(turn.callers) == 1:
                     _answer(turn, exc)
                     continue
-                for part in turn.by_caller():  # what one of them cannot write, the others can
+                for part in turn.by_caller():  # one caller's invalid rows must not fail the others
                     try:
                         self._append(part)
                     except errors.TieringError as problem:
@@ -215,7 +217,7 @@ class WriteBehind:
         self._journal.append([_payload(turn, body)], partial(self._written, turn, body))
 
     def _written(self, turn: _Turn, body: bytes, number: int, problem: errors.TieringError | None) -> None:
-        """Acknowledge in the order of the journal, also where a writer was cancelled."""
+        """Acknowledge a record and queue it for flushing, in journal order, even if its writer was cancelled."""
         if problem is None:
             name, count = turn.dataset.name, len(turn.rows)
             self._take(Record(number, name, turn.columns, count, body, time.monotonic()))
@@ -256,7 +258,7 @@ class WriteBehind:
             await self._flush_some(self._journal)
 
     async def _gather(self) -> None:
-        """Wait for a whole batch, as long as its oldest row may wait."""
+        """Wait for a full batch, until the oldest row is BATCH_SECONDS old."""
         self._wake.clear()
         left = BATCH_SECONDS - (time.monotonic() - self._waiting[0].arrived_at)
         if left > 0:
@@ -273,14 +275,14 @@ class WriteBehind:
         journal.advance_to(position)
 
     async def _learn_shapes(self) -> None:
-        """Ask for the columns of every table now: rows are taken also while the database is away."""
+        """Load every table's shape now, so that rows can be accepted during a database outage."""
         for dataset in self._directory.policies.datasets:
             if dataset.form is Form.TABLE:
-                with suppress(errors.TieringError):  # not installed; whoever writes to it is told
+                with suppress(errors.TieringError):  # not installed; a write to it reports the error
                     await self._directory.shape(dataset, FLUSH_SECONDS)
 
     async def _flush_some(self, journal: Journal) -> None:
-        """Write what waits, as much as goes together."""
+        """Flush one batch from the backlog."""
         records: list[Record] = []
         rows = size = 0
         for record in self._waiting:
@@ -308,10 +310,10 @@ class WriteBehind:
         self._metrics.journal_seconds.set(age)
 
     async def drain(self, seconds: float) -> bool:
-        """Wait until every acknowledged row is in its database, at most so long; tell whether that is so."""
+        """Wait up to `seconds` until all acknowledged rows are in their database, and return whether they are."""
         if self._flusher is None or (not self._waiting and self._ready.is_set()):
             return True
-        self._draining += 1  # the last rows then go at once, and wait for no more to come
+        self._draining += 1  # flush partial batches immediately
         self._wake.set()
         try:
             async with asyncio.timeout(seconds):
@@ -325,11 +327,11 @@ class WriteBehind:
         return True
 
     async def close(self, seconds: float) -> None:
-        """Take no more, flush what is there for so long at most, and leave the rest to whoever opens next."""
+        """Stop accepting rows and flush for up to `seconds`. The next client to open the journal flushes the rest."""
         self._is_open, self._is_closing = False, True
         self._wake.set()
         if not await self.drain(seconds):
-            log.warning("%d rows stay in the journal until a client opens it again", self._waiting_rows)
+            log.warning("the journal keeps %s until a client opens it again", plural(self._waiting_rows, "row"))
         if self._flusher is not None:
             self._flusher.cancel()
         for journal in (*self._old, *([self._journal] if self._journal else [])):
@@ -337,12 +339,12 @@ class WriteBehind:
 
 
 def _payload(turn: _Turn, body: bytes) -> bytes:
-    """A record as it stands in the journal."""
+    """Encode a journal record."""
     return encode([turn.dataset.name, turn.columns, len(turn.rows), body])
 
 
 def _as_tuples(rows: Sequence[Row]) -> tuple[tuple[str, ...], list[Any]]:
-    """The columns of all rows, and their values in that order; None where a row does not say."""
+    """Return the union of the rows' columns, and each row's values in that order, with None for missing ones."""
     columns = tuple(rows[0])
     if len(rows) == 1:
         return columns, [tuple(rows[0].values())]
@@ -354,13 +356,13 @@ def _as_tuples(rows: Sequence[Row]) -> tuple[tuple[str, ...], list[Any]]:
 
 def _as_documents(rows: Sequence[Row]) -> list[Any]:
     if any(row.get("_id") is None for row in rows):
-        raise errors.PermanentError("write", "documents", "one without _id", "Its key.")
+        raise errors.PermanentError("write", "documents", "a document has no _id", "Pass an _id for each.")
     return list(rows)
 
 
 def _answer(turn: _Turn, problem: errors.TieringError | None) -> None:
     for _, caller in turn.callers:
-        if not caller.done():  # else it was cancelled
+        if not caller.done():  # otherwise it was cancelled
             if problem is None:
                 caller.set_result(None)
             else:

@@ -1,8 +1,8 @@
-"""Write the journal's records to their databases, each row exactly once, and drop from the cache what they change.
+"""Flush journal records to their databases, each row exactly once, and invalidate the affected cache keys.
 
-Tables take the lines as they stand in the journal, and its position in the same transaction. Documents go in by their
-`_id`s, before that position moves. What a database refuses for good is sifted out by halves and kept beside the
-journal; the rest goes on.
+Table rows are copied in the transaction that advances the journal's position. Documents are upserted by `_id` before
+the position advances. Rows that a database permanently rejects are isolated by bisection and saved next to the journal,
+and the rest are written.
 """
 
 from __future__ import annotations
@@ -31,22 +31,22 @@ log = logging.getLogger(__name__)
 FLUSH_SECONDS = 30.0
 AGAIN_SECONDS, AGAIN_SECONDS_MAX = 0.1, 3.0
 MERGE_BATCHES = 20
-"""After a key was there, so many batches of the table expect others."""
+"""After a duplicate key, this many batches of the table go straight to the upsert."""
 
 PASSING = (errors.TransientError, errors.StoreFull, errors.AccessDenied)
-"""Errors that are not caused by the rows: these are written again later."""
+"""Errors that are not caused by the rows. The write is retried."""
 
 Result = TypeVar("Result")
 
 
 @dataclass(frozen=True, slots=True)
 class Record:
-    """Rows of one dataset with the same columns, as they stand in the journal.
+    """A journal record: rows of one dataset with the same columns.
 
     Attributes:
-        columns: that the rows give; of documents: none.
-        body: lines as COPY takes them; of documents: their BSON.
-        arrived_at: by the monotonic clock.
+        columns: empty for documents.
+        body: COPY text, or BSON for documents.
+        arrived_at: a monotonic time.
     """
 
     number: int
@@ -58,19 +58,20 @@ class Record:
 
 
 async def patiently(attempt: Callable[[], Awaitable[Result]]) -> Result:
-    """Try again until the errors that pass by themselves are over."""
+    """Retry with exponential backoff for as long as the error is retryable."""
     wait = AGAIN_SECONDS
     while True:
         try:
             return await attempt()
         except PASSING as exc:
-            log.log(logging.INFO if isinstance(exc, errors.TransientError) else logging.ERROR, "journal waits: %s", exc)
+            level = logging.INFO if isinstance(exc, errors.TransientError) else logging.ERROR
+            log.log(level, "retrying the journal flush: %s", exc)
             await asyncio.sleep(wait)
             wait = min(wait * 2, AGAIN_SECONDS_MAX)
 
 
 class JournalFlusher:
-    """Writes records. Belongs to one event loop."""
+    """Writes journal records to the databases. Bound to one event loop."""
 
     def __init__(
         self, directory: Directory, hot: AsyncPostgres, documents: AsyncDocuments, cache: Cache, metrics: Metrics
@@ -81,15 +82,15 @@ class JournalFlusher:
         self._forgetting: asyncio.Task[None] | None = None
 
     async def put(self, journal: Journal, records: Sequence[Record]) -> None:
-        """Write records, in their order; return when each row is in its database, or kept as refused.
+        """Write records in order, and return once every row is stored or saved as rejected.
 
-        What they change is dropped from the cache while the next ones are written; `wait_for_cache` waits for that.
+        Cache invalidation overlaps with the next batch. `wait_for_cache` waits for it.
         """
         position, parts = records[-1].number, _joined(records)
         try:
             await patiently(lambda: self._store(parts, journal.name, position))
         except errors.TieringError:
-            # After a crash in here the rows before it are written again, by key.
+            # After a crash in this loop, the rows already written are upserted again.
             for part in parts:
                 await self._store_or_reject(journal, part)
             await patiently(lambda: self._store([], journal.name, position))
@@ -97,7 +98,7 @@ class JournalFlusher:
         self._forgetting = asyncio.get_running_loop().create_task(self._forget(parts))
 
     async def wait_for_cache(self) -> None:
-        """Wait until the cache holds nothing older than what was put."""
+        """Wait until the cache keys of all written rows are invalidated."""
         if self._forgetting is not None:
             await self._forgetting
             self._forgetting = None
@@ -106,7 +107,7 @@ class JournalFlusher:
         try:
             await self._cache.forget_many(list({text for part in parts for text in await self._touched(part)}))
         except errors.TieringError as exc:
-            log.info("not dropped from the cache, where it expires by itself: %s", exc)
+            log.info("cache invalidation failed, so the entries stay until their TTL: %s", exc)
 
     async def _store(self, parts: Iterable[Record], journal: str, position: int | None) -> None:
         tables = []
@@ -126,7 +127,7 @@ class JournalFlusher:
             await put_lines(self._hot, tables, journal, position, merge=True, seconds=FLUSH_SECONDS)
 
     async def _store_or_reject(self, journal: Journal, part: Record) -> None:
-        """Write the rows that their database takes, and keep the others beside the journal."""
+        """Write the rows that the database accepts, and save the others next to the journal."""
         try:
             await patiently(lambda: self._store([part], journal.name, None))
         except errors.TieringError as exc:
@@ -134,7 +135,7 @@ class JournalFlusher:
                 for half in _halves(part):
                     await self._store_or_reject(journal, half)
                 return
-            log.error("rows of %s are refused, and kept in %s/rejected.jsonl: %s", part.dataset, journal.name, exc)
+            log.error("rows of %s were rejected and saved in %s/rejected.jsonl: %s", part.dataset, journal.name, exc)
             lines = [
                 json.dumps({"dataset": part.dataset, "problem": exc.cause, "row": row}, default=str)
                 for row in _rows(part)
@@ -143,7 +144,7 @@ class JournalFlusher:
             self._metrics.rejected.inc(part.count)
 
     async def _touched(self, part: Record) -> Iterable[str]:
-        """The cache keys whose values the rows change."""
+        """Return the cache keys that the rows invalidate."""
         dataset = self._directory.dataset(part.dataset)
         if dataset.form is Form.DOCUMENTS:
             documents = unpack_documents(part.body)
@@ -157,7 +158,7 @@ class JournalFlusher:
 
 
 def _joined(records: Sequence[Record]) -> list[Record]:
-    """Join what can go into a table at once; rows of one dataset keep their order."""
+    """Concatenate records that one COPY can write, preserving the order within each dataset."""
     runs: list[list[Record]] = []
     latest: dict[str, list[Record]] = {}
     for record in records:

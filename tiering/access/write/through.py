@@ -1,17 +1,16 @@
-"""Write through: the database first, then the cache, and no reader ever sees older than acknowledged.
+"""Write-through: write the database, then the cache, so that no read returns data older than an acknowledged write.
 
-1. A fence goes up before every key that the rows touch: from now on readers ask the database, and nobody fills.
-2. The database commits.
-3. The fences come down; where nobody else wrote meanwhile, the new row stands in the cache.
-4. The write is acknowledged.
+1. Fence every key that the rows affect. Readers now query the database and do not fill the cache.
+2. Commit to the database.
+3. Remove the fences. If there was no concurrent writer, store the new row in the cache.
+4. Acknowledge the write.
 
-Step 3 is under way when the write is acknowledged, and nobody waits for its answer: the fences keep readers at the
-database until then. That counts while nothing can have happened to the fences: SURE_SECONDS from when they were
-asked for, on the same connections. A write that takes longer waits.
+Step 3 is sent but not awaited, because the fences protect readers until it completes. That is safe only while the
+fences cannot have been lost: within SURE_SECONDS of step 1, on the same connections. A slower write waits for step 3.
 
-Where Redis cannot be told, the database is (cache/trust.py): every client leaves its cache alone until this is
-over; the first write of an outage waits a second for that, the next ones do not. Where the database does not answer in
-time, the outcome is unknown: TimedOut, and the fences stay until the server's own limit for the statement is over.
+If Redis is unreachable, the writer makes all clients bypass the cache (stores/cache/trust.py). Only the first write of
+an outage waits a second for that. If the database times out, the outcome is unknown: the call raises TimedOut, and the
+fences stay until the server's statement timeout has passed.
 """
 
 from __future__ import annotations
@@ -24,7 +23,7 @@ from typing import Any
 
 from tiering import errors
 from tiering.access.codec import encode
-from tiering.access.directory import Directory, Shape
+from tiering.access.directory import Directory, Shape, missing_key
 from tiering.access.metrics import Metrics
 from tiering.access.plan.keys import Key
 from tiering.access.read.by_key import KeyReader
@@ -37,27 +36,26 @@ from tiering.access.touched import Row, row_key, touched
 from tiering.model import Dataset, Form
 
 STATEMENT_SECONDS = 4.0
-"""The server ends a write that takes longer."""
+"""The server-side statement timeout."""
 
 SURE_SECONDS = 0.025
-"""No server dies, comes back or is replaced, and lets a reader fill a key, in so short a time."""
+"""Too short for a server to die, be restarted or replaced, and let a reader fill a key."""
 
 DISTRUST_SECONDS = 7.0
 FENCED_MAX = 1000
-"""Keys that one call may fence: who writes more rows at once means `analytical`."""
+"""The most keys that one call may fence. Larger writes should use `analytical`."""
 
 Replacement = tuple[str, Callable[[bytes], bytes] | None, int]
-"""A key's text, what makes the value that stands there after a write, if any, and its milliseconds."""
+"""A key, the builder of its value after the write (or None), and the TTL in milliseconds."""
 
 
 @dataclass(frozen=True, slots=True)
 class Written:
-    """What a write did.
+    """The result of a write.
 
     Attributes:
-        row_count: acknowledged.
-        is_durable: in the database; False: in the journal, and on its way (analytical).
-        is_cached: the cache was told; False: the database was told to distrust it.
+        is_durable: the rows are in the database. False if they are only in the journal so far (analytical).
+        is_cached: the cache was updated. False if it was bypassed.
     """
 
     row_count: int
@@ -66,7 +64,7 @@ class Written:
 
 
 class WriteThrough:
-    """The write-through path. Belongs to one event loop."""
+    """The write-through path. Bound to one event loop."""
 
     def __init__(
         self,
@@ -83,37 +81,37 @@ class WriteThrough:
         self._statements: dict[tuple[str, tuple[str, ...], bool], str] = {}
 
     async def write(self, dataset: Dataset, rows: Sequence[Row], seconds: float) -> Written:
-        """Write rows through; all of them or, where the database refuses one, none.
+        """Write rows. If the database rejects one, none is written.
 
         Raises:
-            TimedOut: no answer within `seconds`: the rows may be written or not; writing them again is safe.
-            StoreUnavailable: the database is away; or Redis is, and the ledger's database too. Nothing was written.
+            TimedOut: no reply within `seconds`. The outcome is unknown, and retrying is safe.
+            StoreUnavailable: the database is down, or both Redis and the ledger database are. Nothing was written.
         """
         if dataset.form is Form.FILES:
-            raise errors.PermanentError("write", dataset.name, "its units are files")
+            raise errors.PermanentError("write", dataset.name, "it is a dataset of files")
         shape = await self._directory.shape(dataset, seconds) if dataset.form is Form.TABLE else None
         key = shape.key if shape is not None else ("_id",)
         for row in rows:
             if missing := [name for name in key if row.get(name) is None]:
-                raise errors.PermanentError("write", dataset.name, f"a row without {', '.join(missing)}", "Its key.")
-            if type(row.get(dataset.time_column)) is date:  # PostgreSQL would take its midnight in whose time zone?
-                cause = f"its {dataset.time_column} is a date, not an instant"
-                raise errors.PermanentError("write", dataset.name, cause, "Give a datetime with its time zone.")
+                raise missing_key(dataset, missing)
+            if type(row.get(dataset.time_column)) is date:  # the time zone of its midnight is ambiguous
+                cause = f"its {dataset.time_column} is a date, not a timestamp"
+                raise errors.PermanentError("write", dataset.name, cause, "Pass a timezone-aware datetime.")
         await self._directory.demand_whole(dataset, rows, seconds)
         own = [row_key(dataset.name, key, row) for row in rows]
         others = dict.fromkeys(k for row in rows for k in touched(dataset, row))
         if len(own) + len(others) > FENCED_MAX:
-            hint = "Write them in parts, or with mode='analytical'."
+            hint = "Write smaller batches, or use mode='analytical'."
             raise errors.PermanentError("write", dataset.name, f"more than {FENCED_MAX} keys at once", hint)
         token, epoch, began = new_token(), self._trust.epoch, time.monotonic()
-        # It may wait for a connection all the time that it is given, and then be carried out.
+        # The statement may wait the whole budget for a connection, and only then run.
         fence_seconds = max(FENCE_SECONDS, seconds + STATEMENT_SECONDS + 1)
         is_fenced = await self._fence([k.text for k in (*own, *others)], token, fence_seconds)
         try:
             stored = await self._store(dataset, shape, rows, seconds)
         except errors.TieringError as exc:
             if is_fenced and not isinstance(exc, errors.StoreUnavailable):
-                # Refused: nothing was written.
+                # The database rejected the rows, so nothing was written.
                 await self._unfence(
                     [self._replacement(cache_key, None, epoch) for cache_key in dict.fromkeys((*own, *others))], token
                 )
@@ -127,7 +125,7 @@ class WriteThrough:
         return Written(len(rows), is_cached=is_fenced)
 
     async def _fence(self, texts: Iterable[str], token: bytes, seconds: float) -> bool:
-        """Put up the fences; where that fails, make every client stop using its cache."""
+        """Set the fences. If that fails, make all clients bypass the cache and return False."""
         if not self._trust.is_bypassed(time.monotonic(), DISTRUST_SECONDS / 2):
             try:
                 await self._cache.fence(texts, token, int(1000 * seconds))
@@ -139,7 +137,7 @@ class WriteThrough:
         return False
 
     async def _unfence(self, replacements: Sequence[Replacement], token: bytes) -> bool:
-        """Take the fences down; if one may have been lost with its server, stop every client from using its cache."""
+        """Remove the fences. If one may have been lost with its server, make all clients bypass the cache."""
         try:
             await self._cache.unfence(token, replacements)
         except errors.StoreUnavailable:
@@ -149,14 +147,14 @@ class WriteThrough:
         return True
 
     def _replacement(self, key: Key, row: Row | None, epoch: int) -> Replacement:
-        """Make what replaces a fence: the row, unless somebody may have written without fences meanwhile."""
+        """Build what replaces a fence: the row, unless another writer may have bypassed the cache meanwhile."""
         if row is None:
             return key.text, None, 1
         seconds = self._reading.lifetime(key)
         until, payload = time.time() + seconds, encode(row)
 
         def content(stamp: bytes) -> bytes:
-            # While others write past the cache, what is left there would count again afterwards.
+            # A value stored while other writers bypass the cache would become valid again afterwards.
             is_alone = self._trust.epoch == epoch and self._trust.allows(time.monotonic())
             return pack_header(VALUE, stamp, until) + payload if stamp and is_alone else b""
 
@@ -177,7 +175,7 @@ class WriteThrough:
             raise
 
     async def _insert(self, dataset: Dataset, shape: Shape, rows: Sequence[Row], seconds: float) -> list[Row | None]:
-        """Put rows in; None for one that a trigger of the table's owner swallowed."""
+        """Upsert rows and return them as stored; None for a row that a trigger suppressed."""
         columns = tuple(rows[0])
         if any(tuple(row) != columns for row in rows):
             columns = tuple(dict.fromkeys(name for row in rows for name in row))
@@ -186,7 +184,7 @@ class WriteThrough:
         if len(rows) == 1:
             values = [rows[0].get(name) for name in columns]
         else:
-            last = {tuple(row[name] for name in shape.key): row for row in rows}  # one statement meets a key once
+            last = {tuple(row[name] for name in shape.key): row for row in rows}  # an upsert cannot hit a key twice
             values = [[row.get(name) for row in last.values()] for name in columns]
         stored = await self._hot.fetch(statement, *values, seconds=seconds, subject=dataset.name)
         if len(rows) == 1:
@@ -202,7 +200,7 @@ class WriteThrough:
 
 
 def upsert(table: str, shape: Shape, columns: Sequence[str], is_one: bool) -> str:
-    """Write the statement that puts rows in by key: a row that is there gets the new values."""
+    """Build an upsert by primary key that returns the stored rows."""
     listed = ", ".join(map(quoted, columns))
     if is_one:
         source = f"VALUES ({', '.join(f'${i}::{shape.type_of(c)}' for i, c in enumerate(columns, 1))})"

@@ -1,11 +1,10 @@
-"""What a desk reads again and again, as numbers about every key: the features from which the next reads are predicted.
+"""Per-key features of recurring read patterns, from which the next reads are predicted.
 
-Days are cut into slots of ten minutes. After each slot `note` takes in who read what; `features` then describes each
-key as it is known before the next slot begins, and nothing of what comes. All is decayed counts, so that memory and
-time do not grow with history, and replaying a log gives the same numbers as having been there.
+A day has 144 ten-minute slots. After each slot, `note` records who read what. `features` then describes each key using
+only what is known before the next slot. All state consists of decayed counts, so memory and time do not grow with
+history, and replaying a log gives the same features as live updates.
 
-Time that nobody reads in does not count: on a Monday morning Friday's habits are as fresh as on Saturday.
-Does not: know how keys are spelt, or what a model is (access/preload/plan/model.py).
+Slots without reads do not decay the counts, so Friday's habits are still fresh on Monday morning.
 """
 
 from __future__ import annotations
@@ -25,13 +24,13 @@ Flags = NDArray[np.bool_]
 SLOTS = 144
 SLOT_SECONDS = 600
 HALF_LIVES = (1.5, 6.0, 54.0, 270.0)
-"""In slots in which somebody reads: a quarter of an hour, an hour, a day, a week."""
+"""In slots with reads: about 15 minutes, an hour, a working day and a working week."""
 
 RETURN_SLOTS = 4
-"""Who reads after so many slots without a read has come, or come back, and goes through what they follow."""
+"""A reader who was idle for this many slots counts as arriving, and is likely to go through the keys they follow."""
 
 LIVES_MAX = 48
-"""Slots: nobody looks further ahead than a desk's day."""
+"""The longest prediction horizon, in slots: one working day."""
 
 FEATURES = (
     *(f"read_{half_life:g}" for half_life in HALF_LIVES),
@@ -48,7 +47,7 @@ _LATE, _SOON = 0.12, 0.02
 
 @dataclass(frozen=True, slots=True)
 class DayReads:
-    """What was read on one day, in order of time: who read which key in which slot."""
+    """One day's reads in time order, as parallel arrays of slot, key and reader."""
 
     day: date
     is_open: bool
@@ -57,16 +56,13 @@ class DayReads:
     reader: Ints
 
     def within(self, slot: int) -> tuple[Ints, Ints]:
-        """The keys and readers of one slot."""
+        """Return the keys and readers of one slot."""
         begin, end = np.searchsorted(self.slot, (slot, slot + 1))
         return self.key[begin:end], self.reader[begin:end]
 
 
 class Habits:
-    """The habits of a desk. Not for several threads at once.
-
-    `symbol_of`: for each key the number of its symbol. Who reads has a number below `readers`.
-    """
+    """The feature state. `symbol_of` maps keys to symbol numbers; readers are numbered from 0. Not thread-safe."""
 
     def __init__(self, symbol_of: Ints, readers: int) -> None:
         keys = len(symbol_of)
@@ -76,14 +72,14 @@ class Habits:
         self.last = np.full(keys, -_SINCE_MAX, np.float32)
         self.clock = np.zeros(1)
         self.symbols = np.zeros((2, self._symbols), np.float32)
-        # By how fast it forgets, closed or open exchange, and slot of the day: in which share of the days it was read.
+        # The fraction of days with a read, by decay rate, closed or open exchange, slot and key.
         self.profile = np.zeros((2, 2, SLOTS, keys), np.float32)
         self.days = np.zeros(2)
-        # What each reader reads in the slot in which they come, and in others; how often they did.
+        # What each reader reads in the slot of arrival and in other slots, and how many such slots there were.
         self.coming = np.zeros((readers, keys), np.float32)
         self.staying = np.zeros((readers, keys), np.float32)
         self.counts = np.zeros((2, readers))
-        # In which share of the open days a reader first came, and came back, in a slot.
+        # The fraction of trading days on which a reader first arrived, or returned, in each slot.
         self.arrivals = np.zeros((2, readers, SLOTS), np.float32)
         self._begin_day()
 
@@ -97,10 +93,10 @@ class Habits:
         self._is_here = np.zeros(readers, bool)
         self._just_came = np.zeros(readers, bool)
 
-    # -- noting reads --------------------------------------------------------------------------------------
+    # -- recording reads -----------------------------------------------------------------------------------
 
     def note(self, slot: int, key: Ints, reader: Ints) -> None:
-        """Take in a slot that is over: who read which key, as often as they did."""
+        """Record the reads of a finished slot. (key, reader) pairs may repeat."""
         self._note_readers(slot, key, reader)
         if not len(key):
             return
@@ -110,7 +106,7 @@ class Habits:
             kept = np.float32(2.0 ** (-1.0 / half_life))
             self.rates[place] *= kept
             self.rates[place, read] += 1 - kept
-        # Of a symbol it counts how many read it, not how often.
+        # For a symbol, count distinct readers rather than reads.
         pairs = np.unique(reader * self._symbols + self.symbol_of[key]) % self._symbols
         readers_by_symbol = np.bincount(pairs, minlength=self._symbols).astype(np.float32)
         for place, half_life in enumerate((HALF_LIVES[0], HALF_LIVES[-1])):
@@ -145,7 +141,7 @@ class Habits:
         self._is_here = is_here
 
     def end_day(self, is_open: bool) -> None:
-        """Take in a day that is over."""
+        """Record the end of a day."""
         kind = int(is_open)
         self.days[kind] += 1
         for place, least in enumerate((_DAYS_LATELY, _DAYS)):
@@ -160,12 +156,9 @@ class Habits:
     # -- features ------------------------------------------------------------------------------------------
 
     def features(self, slot: int, is_open: bool, life: Ints) -> Floats:
-        """Describe every key before a slot begins, a row each, in the order of FEATURES.
+        """Return one row of FEATURES per key, at the start of `slot`. Earlier slots must have been recorded.
 
-        Args:
-            slot: that is about to begin; those before it were noted.
-            is_open: whether the exchange trades today.
-            life: how many slots an entry of each key would live, were it loaded now.
+        `is_open` is whether the exchange trades today, and `life` each key's TTL in slots if it were loaded now.
         """
         lately, long = self.profile[:, int(is_open)]
         sums = np.cumsum(long[slot : slot + LIVES_MAX], axis=0)
@@ -183,21 +176,20 @@ class Habits:
         return np.stack([np.asarray(column, np.float32) for column in columns], axis=1)
 
     def _who(self, slot: int) -> tuple[Floats, Floats]:
-        """How probably each reader comes in this slot, and who is here."""
+        """Return each reader's probability of arriving in this slot, and which readers are active."""
         first, again = self.arrivals
         still = np.maximum(1.0 - first[:, :slot].sum(1), 0.05)
         comes = np.where(self._has_come, (self._idle >= RETURN_SLOTS) * again[:, slot], first[:, slot] / still)
         return comes.astype(np.float32), self._is_here.astype(np.float32)
 
     def _returning(self, slot: int, life: Ints) -> Floats:
-        """How many readers are to be expected who come, or come back, and read a key while it lives."""
+        """Return each key's expected number of readers who arrive or return, and read it, within its TTL."""
         first, again = self.arrivals
         expected_reads = np.zeros(len(life), np.float32)
         still = np.maximum(1.0 - first[:, :slot].sum(1), 0.05)
         for slots in np.unique(life):
-            coming = first[:, slot : slot + slots].sum(1) / still * ~self._has_come + again[:, slot : slot + slots].sum(
-                1
-            )
+            window = slice(slot, slot + slots)
+            coming = first[:, window].sum(1) / still * ~self._has_come + again[:, window].sum(1)
             expected = np.minimum(coming, 1.5).astype(np.float32) @ self.coming
             expected_reads = np.where(life == slots, expected, expected_reads)
         return expected_reads
@@ -208,15 +200,15 @@ class Habits:
             "arrivals")  # fmt: skip
 
     def arrays(self) -> dict[str, NDArray[Any]]:
-        """What is to be kept to go on later, between two days."""
+        """Return the state to persist between days."""
         return {name: getattr(self, name) for name in self.KEPT}
 
     @classmethod
     def restored(cls, arrays: Mapping[str, NDArray[Any]]) -> Habits:
-        """Make habits anew from what `arrays` gave.
+        """Rebuild habits from the result of `arrays`.
 
         Raises:
-            ValueError: these are no habits: of other shapes or kinds, or with symbols that there cannot be.
+            ValueError: a shape, type or symbol number is invalid.
         """
         symbol_of, coming = arrays["symbol_of"], arrays["coming"]
         if symbol_of.ndim != 1 or coming.ndim != 2 or coming.shape[1] != len(symbol_of):

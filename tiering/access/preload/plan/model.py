@@ -1,8 +1,7 @@
-"""Which keys will be read next: what a prediction is, how a trained model makes it, and whether a model may be used.
+"""The preload model: inference, and the rules for deploying a newly trained model.
 
-A model is a few arrays: decision trees whose leaves add up, and the steps that turn the sum into a probability. So it
-can be kept without anything that would have to be unpickled, and used without what trained it.
-Does not: train (access/preload/fit.py), or remember what was read (access/preload/plan/habits.py).
+A model is a few arrays: boosted decision trees, and a calibration curve from their sum to a probability. It can be
+stored without pickle and evaluated without scikit-learn.
 """
 
 from __future__ import annotations
@@ -15,21 +14,22 @@ import numpy as np
 from numpy.typing import NDArray
 
 from tiering.access.preload.plan.habits import FEATURES, FREQUENCY, LIFE, RECENCY, Flags, Floats
+from tiering.model.text import plural
 
 PROBABILITY_MIN = 0.7
-"""A key is loaded before anybody asks only when it is this likely to be read."""
+"""A key is preloaded only if it is at least this likely to be read."""
 
 LOADS_MIN = 100
-"""Fewer keys than this, over all held-out days, tell nothing about a model."""
+"""The fewest predictions, over all held-out days, that are enough to evaluate a model."""
 
 
 @dataclass(frozen=True, slots=True)
 class Prediction:
-    """A key of the cache that will probably be read while it lives, were it loaded now.
+    """A cache key that is likely to be read within its TTL if it is loaded now.
 
     Attributes:
-        key: its text, as in Redis: `tech:600519:rsi`.
-        probability: calibrated: of ten predictions with 0.8, eight come true.
+        key: the text in Redis, such as `tech:600519:rsi`.
+        probability: calibrated, so that eight of ten predictions with 0.8 come true.
     """
 
     key: str
@@ -38,14 +38,13 @@ class Prediction:
 
 @dataclass(frozen=True, slots=True)
 class Model:
-    """Trees as arrays, one row each; a node that is its own left child is a leaf.
+    """Decision trees as arrays, one row per tree. A node that is its own left child is a leaf.
 
     Attributes:
         feature, threshold: a node sends rows with `feature <= threshold` to the left.
-        left, right: the numbers of its children.
-        value: of a leaf.
-        base: that all leaves are added to.
-        scores, probabilities: of the sum, and what it means, in rising order; in between a straight line.
+        left, right: the child node numbers.
+        value, base: the leaf values, and the constant they are added to.
+        scores, probabilities: the ascending points of the piecewise linear calibration curve.
     """
 
     feature: NDArray[np.int16]
@@ -58,7 +57,7 @@ class Model:
     probabilities: NDArray[np.float64]
 
     def score(self, features: Floats) -> NDArray[np.float64]:
-        """Add up the leaves that each row falls into."""
+        """Sum the leaf values of each row."""
         flat, begins = features.ravel(), np.arange(len(features)) * features.shape[1]
         total = np.full(len(features), float(self.base[0]))
         for feature, threshold, left, right, value in zip(
@@ -75,36 +74,36 @@ class Model:
         return total
 
     def predict(self, features: Floats) -> NDArray[np.float64]:
-        """The probability that each row's key is read while it lives."""
+        """Return the probability that each row's key is read within its TTL."""
         return np.interp(self.score(features), self.scores, self.probabilities)
 
     def arrays(self) -> dict[str, NDArray[Any]]:
-        """What is to be kept of it."""
+        """Return the arrays to persist."""
         return {field.name: getattr(self, field.name) for field in fields(self)}
 
     @classmethod
     def restored(cls, arrays: Mapping[str, NDArray[Any]]) -> Model:
-        """Make a model from what `arrays` gave.
+        """Rebuild a model from the result of `arrays`.
 
         Raises:
-            ValueError: these are no trees over FEATURES: a node would lead nowhere.
+            ValueError: the arrays are not valid trees over FEATURES.
         """
         made = cls(**{field.name: arrays[field.name] for field in fields(cls)})
         trees = (made.feature, made.threshold, made.left, made.right, made.value)
         nodes = made.feature.shape
         if len(nodes) != 2 or any(tree.shape != nodes for tree in trees) or len(made.scores) != len(made.probabilities):
             raise ValueError("arrays of different shapes")
-        # Children come after their parents: so every row arrives somewhere.
+        # Children must follow their parents, so that every traversal ends.
         own = np.arange(nodes[1])
         is_leaf = (made.left == own) & (made.right == own)
         is_split = (made.left > own) & (made.right > own) & (made.left < nodes[1]) & (made.right < nodes[1])
         if not (is_leaf | is_split).all() or not ((made.feature >= 0) & (made.feature < len(FEATURES))).all():
-            raise ValueError("nodes that lead nowhere")
+            raise ValueError("invalid tree nodes")
         return made
 
 
 def may_be_read(features: Floats) -> Flags:
-    """Choose the rows whose keys may be read at all: most of what was ever read is forgotten."""
+    """Select the rows whose keys have any real chance of a read. Most keys that were ever read do not."""
     week, since = features[:, FEATURES.index("read_270")], features[:, RECENCY]
     comes = features[:, FEATURES.index("who_returns")] + features[:, FEATURES.index("who_just_came")]
     is_promising: Flags = (week > 0.004) | (since < 60) | (comes > 0.05)
@@ -112,18 +111,18 @@ def may_be_read(features: Floats) -> Flags:
 
 
 def is_absent(features: Floats) -> Flags:
-    """Choose the rows whose keys are probably no longer in the cache: to load one that is there gains nothing."""
+    """Select the rows whose keys have probably expired. Loading a cached key gains nothing."""
     is_gone: Flags = features[:, RECENCY] > features[:, LIFE]
     return is_gone
 
 
 @dataclass(frozen=True, slots=True)
 class Scores:
-    """How a model did on days that it was not trained on, beside the two simple rules, each choosing as many keys.
+    """The precision of a model and of two baselines on held-out days, each choosing the same number of keys.
 
     Attributes:
-        loads: keys that the model would have loaded, of those that were not there.
-        model, frequency, recency: the share of the chosen keys that was then read.
+        loads: how many uncached keys the model would have loaded.
+        model, frequency, recency: the fraction of the chosen keys that was then read.
     """
 
     loads: int
@@ -133,17 +132,17 @@ class Scores:
 
 
 def simple_rules(features: Floats) -> tuple[Floats, Floats]:
-    """Score rows by frequency (reads to be expected while the key lives), and by recency."""
+    """Score rows by the two baselines: frequency (expected reads within the TTL) and recency."""
     return features[:, FREQUENCY] * features[:, LIFE], -features[:, RECENCY]
 
 
 def judge(scores: Scores) -> str:
-    """Say why a model may not be used; empty: it may."""
+    """Return why a model must not be deployed, or an empty string."""
     if scores.loads < LOADS_MIN:
-        return f"it is sure of {scores.loads} keys only, where {LOADS_MIN} are the least to judge by"
+        return f"it predicted only {plural(scores.loads, 'key')}, and {LOADS_MIN} are needed to evaluate it"
     if scores.model < PROBABILITY_MIN:
-        return f"of the keys that it is sure of, {scores.model:.0%} were read, not {PROBABILITY_MIN:.0%}"
+        return f"{scores.model:.0%} of its predicted keys were read, below the required {PROBABILITY_MIN:.0%}"
     best, name = max((scores.frequency, "frequency"), (scores.recency, "recency"))
     if scores.model <= best:
-        return f"{scores.model:.1%} of its keys were read, and {best:.1%} of as many chosen by {name}"
+        return f"{scores.model:.1%} of its predicted keys were read, against {best:.1%} of those chosen by {name}"
     return ""

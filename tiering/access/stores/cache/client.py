@@ -1,7 +1,6 @@
-"""Reach the cache: one Redis or a cluster of them, told apart by asking. Async, pipelined, each server with a breaker.
+"""Cache operations on a standalone Redis or a Redis Cluster: asynchronous, pipelined, with a breaker per server.
 
-In a cluster a key goes to the master of its slot (servers.py); ASK is followed once.
-Does not: know kinds of keys, datasets or a database; decide what to do when there is no cache.
+In a cluster, a command goes to the master of its key's slot (servers.py) and follows MOVED and ASK redirects.
 """
 
 from __future__ import annotations
@@ -33,7 +32,7 @@ from tiering.access.stores.cache.entries import (
 from tiering.access.stores.cache.servers import Servers
 
 FILL_SECONDS = 1.0
-"""Longest time for a fill; whoever has the answer does not wait for it."""
+"""The timeout of a fill. Callers that already have the value do not wait for it."""
 
 COPY_MS = 100
 RETRY_SECONDS = 0.005
@@ -41,20 +40,20 @@ REDIRECTS_MAX = 100
 _PASSING = ("TRYAGAIN", "CLUSTERDOWN", "LOADING", "READONLY", "MASTERDOWN", "BUSY")
 _IS_REPLICA = ("READONLY", "MASTERDOWN")
 LEAVE_SECONDS = 1.0
-"""How old a connection to a replica must be to be given up: its name may lead there for a while yet."""
+"""The minimum age at which a connection to a demoted master is dropped. DNS may still point to it for a while."""
 
 Words = Callable[[ServerConnection], tuple[Any, ...]]
-"""Makes a command for the connection that will carry it: a value is stamped with its server."""
+"""Builds a command for the connection that will send it, because values carry that server's stamp."""
 
 
 class Cache:
-    """The cache behind one URL. Opens no connection until asked; belongs to one event loop.
+    """The cache at one URL. Connects lazily, and is bound to one event loop.
 
     Args:
-        url: of a server, or of any node of a cluster; None: there is none, and everything raises StoreUnavailable.
-        epoch: of the database that the cache stands before (access/stores/cache/trust.py).
-        copied: every command waits until a replica has followed, where there is one, for COPY_MS at most, and is
-            answered by how many have. For writes alone: whoever asks on the same connection waits too.
+        url: a server or any cluster node. With None, every operation raises StoreUnavailable.
+        epoch: the database's cache epoch (trust.py).
+        copied: if the server has a replica, follow each command with a WAIT of up to COPY_MS and return its reply.
+            Use it only for writes, since WAIT blocks the whole connection.
     """
 
     def __init__(self, url: SecretStr | None, epoch: int = 0, *, copied: bool = False) -> None:
@@ -65,23 +64,23 @@ class Cache:
         return f"Cache({self._servers})"
 
     def set_epoch(self, epoch: int) -> None:
-        """Begin a new epoch: nothing that was stored before counts any more."""
+        """Start a new epoch, which invalidates all earlier entries."""
         self._servers.set_epoch(epoch)
 
     def breakers(self, now: float) -> dict[str, BreakerState]:
-        """How each server's breaker stands."""
+        """Return the state of each server's circuit breaker."""
         return {str(server.address): server.breaker.state(now) for server in self._servers}
 
-    # -- what stands under keys ----------------------------------------------------------------------------
+    # -- entries -------------------------------------------------------------------------------------------
 
     async def get(self, key: str, seconds: float = CALL_SECONDS) -> CacheEntry:
-        """Look a key up.
+        """Read an entry.
 
         Raises:
-            StoreUnavailable: the cache does not answer in time.
+            StoreUnavailable: the cache does not respond in time.
         """
         server = self._servers.only
-        if server is not None:  # one server, known: the path that counts
+        if server is not None:  # fast path for a standalone server
             raw = await server.call("GET", key, seconds=seconds)
             if raw is None or type(raw) is bytes:
                 return unpack(raw, server.stamp)
@@ -89,7 +88,7 @@ class Cache:
         return unpack(raw, server.stamp)
 
     async def get_many(self, keys: Sequence[str], seconds: float = CALL_SECONDS) -> list[CacheEntry]:
-        """Look keys up, in one round trip per server."""
+        """Read many entries, in one round trip per server."""
         if not keys:
             return []
         servers = [await self._servers.find(key, seconds) for key in keys]
@@ -120,10 +119,10 @@ class Cache:
     async def acquire(
         self, key: str, lease: Lease, milliseconds: int, seconds: float = CALL_SECONDS
     ) -> CacheEntry | None:
-        """Take the lease of a key that does not exist; else return what stands there.
+        """Acquire the lease on a missing key and return None, or else return the key's entry.
 
-        A value of another stamp counts as nothing: the lease takes its place. A server that may have forgotten fences
-        gives no lease, as if one stood there.
+        A value with a different stamp counts as missing. A server that may have lost fences grants no leases and
+        reports a fence instead.
         """
 
         def words(server: ServerConnection) -> tuple[Any, ...]:
@@ -143,7 +142,7 @@ class Cache:
         return entry
 
     async def take_over(self, key: str, lease: Lease, milliseconds: int, left: int) -> bool:
-        """Take another's lease that has no more than `left` milliseconds to live: its holder is held up, or dead."""
+        """Take over a lease with at most `left` milliseconds of TTL remaining. Its holder is stalled or dead."""
 
         def words(server: ServerConnection) -> tuple[Any, ...]:
             lease.stamp = server.storing_stamp
@@ -152,14 +151,14 @@ class Cache:
         return bool(await self._eval(TAKE_SCRIPT, key, words, CALL_SECONDS))
 
     async def fill(self, key: str, expected: bytes, content: Callable[[bytes], bytes], milliseconds: int) -> bool:
-        """Put a value in the place of a lease or of a stale value; False when something else stands there by now.
+        """Replace a lease or a stale value with a new value. Return False if the key holds something else by now.
 
         Args:
-            key: of the value.
+            key: the key to fill.
             expected: the lease, or the header of the stale value.
-            content: makes the value from the stamp, which is empty while the server gets no values; empty bytes take
-                the lease back.
-            milliseconds: to live.
+            content: builds the entry from the stamp, which is empty while the server accepts no values. Returning
+                empty bytes releases the lease.
+            milliseconds: the TTL.
         """
         return bool(
             await self._eval(
@@ -168,7 +167,7 @@ class Cache:
         )
 
     async def claim(self, key: str, header: bytes, renewed: Callable[[bytes], bytes]) -> bytes | None:
-        """Claim the renewal of a stale value: return its new header, None when somebody else was first."""
+        """Claim the refresh of a stale value. Return its new header, or None if another client was first."""
         made: list[bytes] = []
 
         def words(server: ServerConnection) -> tuple[Any, ...]:
@@ -178,22 +177,19 @@ class Cache:
         return made[-1] if await self._eval(CLAIM_SCRIPT, key, words, CALL_SECONDS) else None
 
     async def fence(self, keys: Iterable[str], token: bytes, milliseconds: int) -> None:
-        """Put up a writer's fence before each key, whatever stands there.
+        """Replace each key's content with a writer's fence.
 
         Raises:
-            StoreUnavailable: not every fence is known to stand.
+            StoreUnavailable: at least one fence may not be set.
         """
         await self._eval_many(FENCE_SCRIPT, [(key, lambda _: (token, milliseconds)) for key in keys])
 
     async def unfence(
         self, token: bytes, contents: Sequence[tuple[str, Callable[[bytes], bytes] | None, int]]
     ) -> list[int]:
-        """Take fences down and leave values, or nothing: 1 stored, 2 nothing stored, 0 the fence was gone.
+        """Remove the fences of `token`. Return per key 1 (value stored), 2 (nothing stored) or 0 (fence was gone).
 
-        Args:
-            token: of the fences.
-            contents: for each key what makes its value from the stamp, as for `fill`, or None, and how many
-                milliseconds it lives.
+        `contents` holds the key, a builder of its new value as for `fill` (or None), and the TTL in milliseconds.
         """
 
         def words(make: Callable[[bytes], bytes] | None, milliseconds: int) -> Words:
@@ -203,16 +199,16 @@ class Cache:
         return [int(answer) for answer in await self._eval_many(UNFENCE_SCRIPT, asked)]
 
     async def ask(self, key: str, *words: Any, seconds: float) -> Any:
-        """Run a command of the caller's own where a key is; raises as `get`."""
+        """Run any command on the server that holds `key`. Raises like `get`."""
         return (await self._run(key, lambda _: words, seconds))[1]
 
     def unfence_soon(
         self, token: bytes, contents: Sequence[tuple[str, Callable[[bytes], bytes] | None, int]], since: float
     ) -> bool:
-        """As `unfence`, on its way when this returns, before whatever is asked next; nobody waits for the answer.
+        """Queue `unfence` ahead of all later commands, without waiting for the reply. Missed fences expire by TTL.
 
-        A fence that it does not reach expires by itself. Returns False, and sends nothing, where a connection was
-        opened after `since`, by the monotonic clock: the fences may be gone.
+        Returns False and sends nothing if a connection was opened after the monotonic time `since`, because the
+        fences may have been lost.
         """
         groups: dict[ServerConnection, list[tuple[Any, ...]]] = {}
         for key, make, milliseconds in contents:
@@ -226,19 +222,19 @@ class Cache:
         return True
 
     async def takes_values(self, key: str, seconds: float) -> None:
-        """Wait until the server of a key gets values: some seconds after it began. Raises as `get`."""
+        """Wait until a key's server accepts values, which is a few seconds after it starts. Raises like `get`."""
         await (await self._servers.find(key, seconds)).takes_values(seconds)
 
     async def put(self, key: str, content: Callable[[bytes], bytes], milliseconds: int) -> None:
-        """Store a value whatever stands there: for keys that have no database behind them."""
+        """Store a value unconditionally. Only for keys that have no database source."""
         await self._run(key, lambda server: ("SET", key, content(server.stamp), "PX", milliseconds), 2 * CALL_SECONDS)
 
     async def forget(self, key: str) -> None:
-        """Drop what stands under a key; a writer's fence stays."""
+        """Delete a key, unless it holds a fence."""
         await self._eval(FORGET_SCRIPT, key, lambda _: (), 2 * CALL_SECONDS)
 
     async def forget_many(self, keys: Sequence[str]) -> None:
-        """As `forget`, in one round trip per server."""
+        """Like `forget`, in one round trip per server."""
         groups: dict[ServerConnection, list[str]] = {self._servers.only: list(keys)} if self._servers.only else {}
         for key in () if groups else keys:
             groups.setdefault(await self._servers.find(key, CALL_SECONDS), []).append(key)
@@ -259,32 +255,32 @@ class Cache:
         await self._run(channel, lambda _: ("PUBLISH", channel, text), 2 * CALL_SECONDS)
 
     async def append(self, stream: str, field: str, entry: bytes, length_max: int) -> None:
-        """Append to a stream, which forgets its oldest entries beyond a length."""
+        """Append to a stream, and trim it to about `length_max` entries."""
         words = "XADD", stream, "MAXLEN", "~", length_max, "*", field, entry
         await self._run(stream, lambda _: words, FILL_SECONDS)
 
     async def agree(self, key: str, proposed: bytes, seconds: int) -> bytes:
-        """Store a value unless one stands there; return the one that stands."""
+        """Store a value unless the key exists, and return the key's value."""
         words = "SET", key, proposed, "NX", "GET", "EX", seconds
         _, existing = await self._run(key, lambda _: words, FILL_SECONDS)
         return proposed if existing is None else bytes(existing)
 
     async def ping(self) -> None:
-        """Check that a server answers."""
+        """Check that a server responds."""
         await self._run("", lambda _: ("PING",), 2 * CALL_SECONDS)
 
-    # -- which server --------------------------------------------------------------------------------------
+    # -- routing -------------------------------------------------------------------------------------------
 
     async def masters(self, seconds: float = 2 * CALL_SECONDS) -> list[ServerConnection]:
-        """List the servers that hold keys, by their address; raises as `get`."""
+        """List the masters, sorted by address. Raises like `get`."""
         return await self._servers.masters(seconds)
 
     async def master_of(self, key: str, seconds: float = 2 * CALL_SECONDS) -> ServerConnection:
-        """The server that holds a key, as far as is known; raises as `get`."""
+        """Return a key's master according to the cached slot map. Raises like `get`."""
         return await self._servers.find(key, seconds)
 
     async def _eval(self, script: Script, key: str, arguments: Words, seconds: float) -> Any:
-        """Run a script by its name; a server that does not know it is given its text, once."""
+        """Run a script with EVALSHA. On NOSCRIPT, load the scripts and retry once with EVAL."""
         server, answer = await self._run(
             key, lambda server: ("EVALSHA", script.sha, 1, key, *arguments(server)), seconds, is_raw=True
         )
@@ -294,11 +290,11 @@ class Cache:
                 key, lambda server: ("EVAL", script.text, 1, key, *arguments(server)), seconds, is_raw=True
             )
         if isinstance(answer, Exception):
-            raise errors.StoreUnavailable("change", key, str(answer), "See Redis's log.")
+            raise errors.StoreUnavailable("change", key, str(answer), "See the Redis log.")
         return answer
 
     async def _eval_many(self, script: Script, asked: Sequence[tuple[str, Words]]) -> list[Any]:
-        """Run a script for many keys in one round trip per server; what does not answer there is asked singly."""
+        """Run a script for many keys in one round trip per server. Keys that fail are retried individually."""
         seconds = 2 * CALL_SECONDS
         if len(asked) == 1:
             return [await self._eval(script, *asked[0], seconds)]
@@ -333,7 +329,7 @@ class Cache:
     async def _run(
         self, key: str, words: Words, seconds: float, *, is_raw: bool = False
     ) -> tuple[ServerConnection, Any]:
-        """Run a command where its key is, and follow the key when it moves; StoreUnavailable when time is up."""
+        """Run a command on a key's server, following redirects. Raises StoreUnavailable at the deadline."""
         deadline = time.monotonic() + seconds
         server, is_asking = await self._servers.find(key, seconds), False
         redirects, cause = 0, ""
@@ -342,11 +338,11 @@ class Cache:
             if left <= 0:
                 if cause:
                     break
-                left = RETRY_SECONDS  # it was we who were held up
+                left = RETRY_SECONDS  # this process was stalled; the server has not failed
             if not server.is_open:
                 try:
                     await server.ready(left)
-                except errors.StoreUnavailable:  # it may have given its keys to others, and be gone for good
+                except errors.StoreUnavailable:  # it may have been removed after its slots moved
                     successor = await self._servers.successor(key, server, deadline - time.monotonic())
                     if successor is None:
                         raise
@@ -367,20 +363,20 @@ class Cache:
                 cause = text
                 is_old = time.monotonic() - server.opened_at > LEAVE_SECONDS
                 if is_old and server is self._servers.only and text.startswith(_IS_REPLICA):
-                    server.leave(text)  # its name leads to the new primary, and no map of slots would tell
+                    server.disconnect(text)  # reconnect: without a slot map, only DNS leads to the new master
                 self._servers.learn_again()
                 await asyncio.sleep(min(RETRY_SECONDS, left))
                 server = await self._servers.find(key, max(deadline - time.monotonic(), 0.001))
             elif is_raw:
                 return server, answer
             else:
-                raise errors.StoreUnavailable("ask", str(server.address), text, "See Redis's log.")
-        raise errors.StoreUnavailable("ask", str(server.address), cause, "Try again.")
+                raise errors.StoreUnavailable("query", str(server.address), text, "See the Redis log.")
+        raise errors.StoreUnavailable("query", str(server.address), cause, "Retry.")
 
     async def _call_around(
         self, server: ServerConnection, words: tuple[Any, ...], seconds: float, is_asking: bool
     ) -> Any:
-        """Send a command with what must go before it or after it."""
+        """Send a command, with ASKING before it and WAIT after it as needed."""
         before = [("ASKING",)] if is_asking else []
         after = [("WAIT", 1, COPY_MS)] if self._is_copied and server.has_replica else []
         answers = await server.call_many([*before, words, *after], seconds)

@@ -1,10 +1,8 @@
-"""One pipelined connection to one Redis server: whatever is asked in one turn of the event loop travels together.
+"""A pipelined connection to one Redis server. Commands from one event loop iteration are sent together.
 
-Why not a pool of redis.asyncio connections, which the rest of the system uses: a value may count only if the very
-server process that answers also took it (`ServerConnection.stamp`), and a pool does not say who answered; and 64
-readers on one pipelined connection cost a third of what they cost on 64 (docs/decisions). The parser is the same one:
-hiredis.
-Does not: know slots, keys or values.
+A redis.asyncio pool is not used, for two reasons. A value is valid only if the server process that returns it also
+stored it (`ServerConnection.stamp`), and a pool hides which process replied. And 64 readers on one pipelined connection
+cost a third of what they cost on 64 (docs/decisions/0015-access-drivers.md). Replies are parsed by hiredis.
 """
 
 from __future__ import annotations
@@ -19,6 +17,7 @@ from typing import Any
 
 import hiredis
 from pydantic import SecretStr
+from typing_extensions import override
 
 from tiering import errors
 from tiering.access.stores.breaker import Breaker
@@ -27,25 +26,25 @@ from tiering.access.stores.fair_timeout import FairTimeout
 from tiering.stores.login import log_in_async
 
 CALL_SECONDS = 0.05
-"""Longest wait for an answer, unless the caller says otherwise: half of the budget of a hot read."""
+"""The default timeout of a command: half the budget of a hot read."""
 
 DEAD_SECONDS = 1.0
-"""A connection that answered nothing for so long while something was asked is given up."""
+"""A connection is dropped if a command has waited this long without a reply."""
 
 SILENT_SECONDS = 0.025
-"""A server that sent something this recently is alive: this process is behind with reading, and no call is failed."""
+"""If the server sent data this recently, it is alive and this process is behind, so no call times out."""
 
 LATE_SECONDS = 0.01
-"""A timer that fires this late shows that this process was held up, not the server."""
+"""A timer that fires this late shows that this process was stalled, not the server."""
 
 STAMP_BYTES = 8
 
-_HINT = "Is Redis up? `tiering stack status`."
+_HINT = "Check Redis with `tiering stack status`."
 
 
 @dataclass(frozen=True, slots=True)
 class Address:
-    """Where a server is and who we are there."""
+    """A server's address and credentials."""
 
     host: str
     port: int
@@ -55,17 +54,13 @@ class Address:
     ssl: Any = None
     connect_seconds: float = 0.5
 
-    def at(self, host: str, port: int) -> Address:
-        """Another server of the same cluster."""
-        return Address(host, port, self.password, self.username, self.database, self.ssl, self.connect_seconds)
-
     def __str__(self) -> str:
         return f"Redis {self.host}:{self.port}"
 
 
 @dataclass(slots=True)
 class _Pending:
-    """What was asked, in order; `count` answers belong to it."""
+    """A request that awaits `count` replies."""
 
     future: asyncio.Future[Any]
     count: int
@@ -75,10 +70,7 @@ class _Pending:
 
 
 class ServerConnection(asyncio.Protocol):
-    """One connection, opened when first needed and again after it broke. Belongs to one event loop.
-
-    The server is to know the `scripts` before anything else is asked.
-    """
+    """A connection that opens on demand, reconnects, and loads `scripts` first. Bound to one event loop."""
 
     def __init__(self, address: Address, epoch: int = 0, scripts: Sequence[bytes] = ()) -> None:
         self.address = address
@@ -106,62 +98,62 @@ class ServerConnection(asyncio.Protocol):
         return f"ServerConnection({self.address})"
 
     def set_epoch(self, epoch: int) -> None:
-        """Begin a new epoch: what was stored in an earlier one carries another stamp."""
+        """Start a new epoch, which changes the stamp."""
         self._epoch = epoch
         self.stamp = self._incarnation + (epoch & 0xFFFFFFFF).to_bytes(4, "big")
 
     @property
     def storing_stamp(self) -> bytes:
-        """The stamp of what is stored now; empty while the server gets no values: it may have forgotten fences."""
+        """The stamp for new values. Empty while the server accepts none, because it may have lost fences."""
         return self.stamp if time.monotonic() >= self._takes_values_at else b""
 
     def begins_now(self, age: float = 0.0) -> None:
-        """Note that the server began, or took over from one that is lost, `age` seconds ago."""
+        """Record that the server started, or replaced a lost master, `age` seconds ago."""
         self._takes_values_at = max(self._takes_values_at, time.monotonic() + FENCE_SECONDS - age)
 
     async def takes_values(self, seconds: float) -> None:
-        """Connect within so long, if need be, and wait until the server gets values."""
+        """Connect within `seconds` if necessary, then wait until the server accepts values."""
         if not self.is_open:
             await self.ready(seconds)
         while (left := self._takes_values_at - time.monotonic()) > 0:
-            await asyncio.sleep(left)  # which may wake a moment early
+            await asyncio.sleep(left)  # may wake slightly early
 
     @property
     def is_open(self) -> bool:
-        """Whether there is a connection now, and it is known to which process."""
+        """Whether the connection is established and the server process is identified."""
         return self._transport is not None and self._opening is None
 
     @property
     def is_lost(self) -> bool:
-        """Whether there was a connection, and the server does not answer on it any more."""
+        """Whether the breaker has tripped, or an earlier connection has broken."""
         return self.breaker.is_tripped or (self.opened_at > 0 and self._transport is None)
 
-    # -- asking --------------------------------------------------------------------------------------------
+    # -- commands ------------------------------------------------------------------------------------------
 
     async def ready(self, seconds: float) -> None:
-        """Connect if need be: only then the stamp is that of the server that will answer. Raises as `call`."""
+        """Connect if necessary, so that the stamp is that of the server that will reply. Raises like `call`."""
         if self._transport is None or self._opening is not None or self.breaker.is_tripped:
             await self._opened(seconds)
 
     async def call(self, *words: Any, seconds: float = CALL_SECONDS) -> Any:
-        """Send one command and return its answer; an error that the server answers is returned as a value.
+        """Send one command and return its reply. An error reply is returned, not raised.
 
         Raises:
-            StoreUnavailable: no connection, no answer in time, or the breaker is open. The command may have run.
+            StoreUnavailable: no connection, a timeout, or an open circuit breaker. The command may have run.
         """
         if self._transport is None or self._opening is not None or self.breaker.is_tripped:
-            await self._opened(seconds)  # an answer before the login would be judged by the stamp of another process
+            await self._opened(seconds)  # before the handshake, the stamp may be that of an earlier server process
         return await self._ask(hiredis.pack_command(words), 1, seconds)
 
     async def call_many(self, commands: Sequence[tuple[Any, ...]], seconds: float = CALL_SECONDS) -> list[Any]:
-        """Send commands together and return their answers in order; as `call`."""
+        """Like `call`, for pipelined commands. Returns their replies in order."""
         if self._transport is None or self._opening is not None or self.breaker.is_tripped:
             await self._opened(seconds)
         answers = await self._ask(b"".join(map(hiredis.pack_command, commands)), len(commands), seconds)
         return answers if len(commands) > 1 else [answers]
 
     def send(self, commands: Sequence[tuple[Any, ...]], seconds: float) -> None:
-        """Send commands together on the open connection, and leave their answers alone."""
+        """Send commands on the open connection and discard their replies."""
         self._ask(b"".join(map(hiredis.pack_command, commands)), len(commands), seconds).add_done_callback(
             ignore_failure
         )
@@ -170,7 +162,7 @@ class ServerConnection(asyncio.Protocol):
         now = time.monotonic()
         future = self._loop.create_future()
         if self._transport is None:
-            raise errors.StoreUnavailable("ask", str(self.address), "the connection broke", _HINT)
+            raise errors.StoreUnavailable("query", str(self.address), "the connection broke", _HINT)
         if not self._out:
             self._was_idle = not self._pending
             self._loop.call_soon(self._flush)
@@ -185,7 +177,7 @@ class ServerConnection(asyncio.Protocol):
 
     def _flush(self) -> None:
         if self._was_idle:
-            self._alive_at = time.monotonic()  # the server's time begins now, not when we began to be busy
+            self._alive_at = time.monotonic()  # measure the server's silence from the send, not from the queueing
         if self._transport is not None and self._out:
             self._transport.write(b"".join(self._out) if len(self._out) > 1 else self._out[0])
         self._out.clear()
@@ -194,20 +186,20 @@ class ServerConnection(asyncio.Protocol):
 
     async def _opened(self, seconds: float) -> None:
         if self.is_closed:
-            raise errors.StoreUnavailable("ask", str(self.address), "the client is closed")
+            raise errors.StoreUnavailable("query", str(self.address), "the client is closed")
         if self._opening is None:
             if not self.breaker.allows(time.monotonic()):
-                raise errors.StoreUnavailable("ask", str(self.address), "it failed a moment ago and rests", _HINT)
+                raise errors.StoreUnavailable("query", str(self.address), "its circuit breaker is open", _HINT)
             if self._transport is not None:
-                return  # connected, but it did not answer lately: this call is the trial
+                return  # still connected, and the breaker is half-open: this call is the trial
             self._opening = self._loop.create_task(self._open())
             self._opening.add_done_callback(ignore_failure)
-        # Whoever gives up waiting leaves the opening to the others.
+        # Shielded, so that one caller's timeout does not cancel the connection attempt for the others.
         try:
             async with FairTimeout(max(seconds, self.address.connect_seconds)):
                 await asyncio.shield(self._opening)
         except TimeoutError:
-            raise errors.StoreUnavailable("connect", str(self.address), "no answer in time", _HINT) from None
+            raise errors.StoreUnavailable("connect", str(self.address), "timed out", _HINT) from None
 
     async def _open(self) -> None:
         address = self.address
@@ -218,18 +210,18 @@ class ServerConnection(asyncio.Protocol):
                 secret = address.password or SecretStr("")
                 await log_in_async(secret, self._log_in, lambda exc: isinstance(exc, errors.AccessDenied))
         except (OSError, TimeoutError, errors.StoreUnavailable) as exc:
-            self._disconnect(f"{type(exc).__name__}: {exc}" if str(exc) else "no answer in time")
+            self.disconnect(f"{type(exc).__name__}: {exc}" if str(exc) else "timed out")
             self.breaker.failed(time.monotonic())
-            raise errors.StoreUnavailable("connect", str(address), str(exc) or "no answer in time", _HINT) from exc
+            raise errors.StoreUnavailable("connect", str(address), str(exc) or "timed out", _HINT) from exc
         except errors.TieringError:
-            self._disconnect("refused")
+            self.disconnect("refused")
             raise
         finally:
             self._opening = None
         self.breaker.succeeded()
 
     async def _log_in(self) -> None:
-        """Log in, and learn which process this is: a server that was restarted or promoted is another one."""
+        """Authenticate, and identify the server process by its run ID, which differs after a restart or failover."""
         address = self.address
         commands: list[tuple[Any, ...]] = []
         if address.password is not None:
@@ -242,7 +234,7 @@ class ServerConnection(asyncio.Protocol):
             map(hiredis.pack_command, [*commands, *(("SCRIPT", "LOAD", script) for script in self._scripts)])
         )
         answers = await self._ask(packed, len(commands) + len(self._scripts), address.connect_seconds)
-        # Scripts that it will not take now are given again when they are used.
+        # Ignore errors from SCRIPT LOAD: missing scripts are loaded again on first use.
         answers = answers[: len(commands)] if len(commands) + len(self._scripts) > 1 else [answers]
         for answer in answers:
             if isinstance(answer, Exception):
@@ -257,13 +249,13 @@ class ServerConnection(asyncio.Protocol):
                 self.begins_now(float(line.partition(b":")[2]))
         self.set_epoch(self._epoch)
 
+    @override
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """Take the transport (asyncio calls this)."""
         assert isinstance(transport, asyncio.WriteTransport)
         self._transport, self.opened_at = transport, time.monotonic()
 
+    @override
     def data_received(self, data: bytes) -> None:
-        """Hand answers to those who asked, in order (asyncio calls this)."""
         reader, pending = self._reader, self._pending
         reader.feed(data)
         self._alive_at = time.monotonic()
@@ -282,12 +274,13 @@ class ServerConnection(asyncio.Protocol):
                 first.future.set_result(answer)
         self.breaker.succeeded()
 
+    @override
     def connection_lost(self, exc: Exception | None) -> None:
-        """Tell everybody who waits (asyncio calls this)."""
         if self._transport is not None:
-            self._disconnect(str(exc) if exc else "the server closed the connection")
+            self.disconnect(str(exc) if exc else "the server closed the connection")
 
-    def _disconnect(self, cause: str) -> None:
+    def disconnect(self, cause: str) -> None:
+        """Drop the connection and fail its requests. The next call resolves the hostname again and reconnects."""
         transport, self._transport = self._transport, None
         if transport is not None:
             transport.abort()
@@ -298,22 +291,22 @@ class ServerConnection(asyncio.Protocol):
         waiting, self._pending = self._pending, deque()
         for pending in waiting:
             if not pending.future.done():
-                pending.future.set_exception(errors.StoreUnavailable("ask", str(self.address), cause, _HINT))
+                pending.future.set_exception(errors.StoreUnavailable("query", str(self.address), cause, _HINT))
 
-    # -- time ----------------------------------------------------------------------------------------------
+    # -- timeouts ------------------------------------------------------------------------------------------
 
     def _arm(self, now: float, seconds: float) -> None:
         self._watch_at = now + seconds
         self._watch = self._loop.call_later(seconds, self._check_deadlines)
 
     def _check_deadlines(self) -> None:
-        """Fail what waited too long. One timer for all that is asked: a timer each would cost more than the GET."""
+        """Fail overdue requests. They share one timer, because a timer per request would cost more than the GET."""
         self._watch = None
         now = time.monotonic()
         if not self._pending:
             return
         if now - self._watch_at > LATE_SECONDS:
-            self._arm(now, LATE_SECONDS / 2)  # the answers may be here, unread: look at them first
+            self._arm(now, LATE_SECONDS / 2)  # replies may be waiting in the socket: read them first
             return
         if now - self._alive_at < SILENT_SECONDS:
             self._arm(now, SILENT_SECONDS)
@@ -323,30 +316,24 @@ class ServerConnection(asyncio.Protocol):
         for pending in self._pending:
             if pending.deadline <= now and not pending.future.done():
                 has_failed = True
-                pending.future.set_exception(
-                    errors.StoreUnavailable("ask", str(self.address), "no answer in time", _HINT)
-                )
+                pending.future.set_exception(errors.StoreUnavailable("query", str(self.address), "timed out", _HINT))
         if has_failed:
             self.breaker.failed(now)
         if now - oldest.asked_at > max(DEAD_SECONDS, oldest.deadline - oldest.asked_at):
-            self._disconnect("no answer in time")
+            self.disconnect("timed out")
             return
         waiting = [pending.deadline for pending in self._pending if not pending.future.done()]
         self._arm(now, max(min(waiting, default=now + DEAD_SECONDS / 4) - now, 0.001))
 
-    def leave(self, cause: str) -> None:
-        """Give the connection up; the next call opens another, wherever the server's name leads by then."""
-        self._disconnect(cause)
-
     def close(self) -> None:
-        """Close the connection for good."""
+        """Close the connection permanently."""
         self.is_closed = True
         if self._opening is not None:
             self._opening.cancel()
-        self._disconnect("the client is closed")
+        self.disconnect("the client is closed")
 
 
 def ignore_failure(task: asyncio.Future[Any]) -> None:
-    """Drop a background failure: whoever waited was told, and the next call tries again."""
+    """Mark a background task's exception as retrieved. Its waiters have seen it, and the next call retries."""
     if not task.cancelled():
         task.exception()

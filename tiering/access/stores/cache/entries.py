@@ -1,19 +1,20 @@
-"""What stands under a key of the cache, and the scripts that change it: values, fences and leases.
+"""The cache's consistency protocol: values, leases and fences, and the Lua scripts that change them.
 
-One key holds one of:
-- a *value* `V` or the knowledge that there is none `N`: kind, stamp, nonce, time until which it is fresh, payload;
-- a *lease* `L`: somebody read "nothing here" and asks the database. Only the holder may fill the key;
-- a *fence* `F`: a writer is about to change the database. Readers ask the database and nobody fills.
+A key holds one of:
+- a *value* `V`, or a cached absence `N`: state, stamp, nonce, fresh-until time and payload;
+- a *lease* `L`: a reader missed and is querying the database. Only the holder may fill the key;
+- a *fence* `F`: a writer is about to change the database. Readers query the database and do not fill.
 
-Why that is enough for linearizability, as long as the server keeps what it was told: a value gets here only through
-a lease that no fence has taken away since before the database was read, or from the one writer whose fence stood
-alone from before its commit; and it goes before the next commit begins. So a value always is what the database
-would answer now. Source: Nishtala et al., "Scaling Memcache at Facebook", NSDI 2013, §3.2.1; a fence instead of
-their delete after the write, because a writer may die between the two.
-What a server forgot (a crash, a failover) is recognised by the *stamp*: of the process that took the value, and of the
-epoch that the database keeps (trust.py). A value counts only with the stamp of the connection that reads
-it. A fence that was forgotten is nowhere to be seen, so a server that began or took over less than FENCE_SECONDS ago
-gets no values: by then every writer whose fence it may have forgotten is done.
+This is linearizable as long as the server loses nothing. A value is stored either under a lease that no fence has
+replaced since before the database was read, or by a writer whose fence was the only one since before its commit. It is
+removed before the next commit starts, so it always equals what the database would return. Source: Nishtala et al.,
+"Scaling Memcache at Facebook", NSDI 2013, §3.2.1. The fence replaces their delete after the write, because a writer can
+die between the two.
+
+The *stamp* covers losses in a crash or failover. It identifies the Redis process that stored the value and the epoch
+kept by the database (trust.py), and a value is valid only if it matches the stamp of the connection that reads it. A
+lost fence leaves no trace, so a server accepts no values for FENCE_SECONDS after it starts or is promoted. By then
+every write whose fence it may have lost has ended.
 """
 
 from __future__ import annotations
@@ -24,20 +25,18 @@ from dataclasses import dataclass
 from hashlib import sha1
 
 FENCE_SECONDS = 7.0
-"""A fence stands longer than its write can take, even one whose client died: two seconds until it is sent, four until
-the server ends it. A write that is given more time has fences that stand longer; only for its sake a server that
-forgets them would have to wait longer, too."""
+"""A fence outlasts its write even if the client dies: up to 2 s to send the statement, and 4 s until the server cancels
+it. A write with a larger budget sets longer fences, but the waiting period of a restarted server does not grow."""
 
 TOKEN_BYTES = 8
 _HEADER = struct.Struct(">c8s4sd")
 HEADER_BYTES = _HEADER.size
 VALUE, NOTHING, LEASE, FENCE = b"V", b"N", b"L", b"F"
-_ALONE, _CONTENDED = b"-", b"+"
 
 
 @dataclass(frozen=True, slots=True)
 class Script:
-    """A Lua script, and the name by which a server knows it."""
+    """A Lua script and its SHA-1, for EVALSHA."""
 
     text: bytes
     sha: bytes
@@ -55,11 +54,11 @@ if held and string.sub(held, 1, 1) == 'F' then fence = 'F+' .. string.sub(held, 
 redis.call('SET', KEYS[1], fence, 'PX', ARGV[2])
 return 1
 """)
-"""Put up a fence; beside another writer's, both know that they are not alone."""
+"""Set a fence. If another writer's fence exists, the shared fence is marked as contended (`+`)."""
 
 UNFENCE_SCRIPT = _script("""
 -- KEYS: one key. ARGV: token, value or '', milliseconds.
--- Answers 1: stored; 2: the fence stood, nothing stored; 0: it was gone.
+-- Returns 1: value stored; 2: fence removed, nothing stored; 0: the fence was gone.
 local held = redis.call('GET', KEYS[1])
 if not held then return 0 end
 if held == 'F-' .. ARGV[1] then
@@ -79,32 +78,32 @@ end
 if rest == '' then redis.call('DEL', KEYS[1]) else redis.call('SET', KEYS[1], 'F+' .. rest, 'KEEPTTL') end
 return found
 """)
-"""Take a fence down after the commit: the value goes in only if no other writer was there in the meantime."""
+"""Remove a fence after the commit. The value is stored only if the fence was never contended."""
 
 FILL_SCRIPT = _script("""
--- KEYS: one key. ARGV: what must begin the key's content, new content or '', milliseconds.
+-- KEYS: one key. ARGV: expected prefix, new content or '', milliseconds.
 if redis.call('GETRANGE', KEYS[1], 0, #ARGV[1] - 1) ~= ARGV[1] then return 0 end
 if ARGV[2] == '' then redis.call('DEL', KEYS[1]) return 1 end
 redis.call('SET', KEYS[1], ARGV[2], 'PX', ARGV[3])
 return 1
 """)
-"""Compare and set: a filler's lease, or a stale value's header, must still stand there."""
+"""Compare and set: the key must still hold the filler's lease or the stale value's header."""
 
 CLAIM_SCRIPT = _script("""
--- KEYS: one key. ARGV: header that must stand there, header that takes its place.
+-- KEYS: one key. ARGV: expected header, new header.
 if redis.call('GETRANGE', KEYS[1], 0, #ARGV[1] - 1) ~= ARGV[1] then return 0 end
 redis.call('SETRANGE', KEYS[1], 0, ARGV[2])
 return 1
 """)
-"""Claim the renewal of a stale value: it looks fresh to the others for a moment; its time to live stays."""
+"""Claim the refresh of a stale value. It briefly appears fresh to other clients, and keeps its TTL."""
 
 TAKE_SCRIPT = _script("""
--- KEYS: one key. ARGV: new lease, milliseconds, how many the old one may have left at most.
+-- KEYS: one key. ARGV: new lease, milliseconds, the old lease's maximum remaining TTL.
 if redis.call('GETRANGE', KEYS[1], 0, 0) ~= 'L' or redis.call('PTTL', KEYS[1]) > tonumber(ARGV[3]) then return 0 end
 redis.call('SET', KEYS[1], ARGV[1], 'PX', ARGV[2])
 return 1
 """)
-"""Take over an old lease: a holder that died is waited for a moment, one that is only slow may still fill till then."""
+"""Take over an old lease. Until then, a holder that is merely slow can still fill the key."""
 
 FORGET_SCRIPT = _script("""
 -- KEYS: any number.
@@ -114,23 +113,22 @@ for _, key in ipairs(KEYS) do
 end
 return #KEYS
 """)
-"""Drop what stands there; a fence stays, for its writer counts on it, and knows now that somebody else wrote."""
+"""Delete keys. A fence stays, because its writer relies on it, and is marked as contended."""
 
 SCRIPTS = (FENCE_SCRIPT, UNFENCE_SCRIPT, FILL_SCRIPT, CLAIM_SCRIPT, TAKE_SCRIPT, FORGET_SCRIPT)
 
 
 def new_token() -> bytes:
-    """Make a token that nobody else has."""
+    """Return a unique token."""
     return secrets.token_bytes(TOKEN_BYTES)
 
 
 class Lease:
-    """The right to fill one key, on the server and in the epoch in which it was taken.
+    """The right to fill one key, valid only on the server and in the epoch where it was acquired.
 
     Attributes:
-        content: what it looks like under its key.
-        stamp: of the connection that was asked for it; what another server or a later epoch takes for it, is not ours.
-            Empty: the server gets no values now.
+        content: the bytes stored under the key.
+        stamp: that of the connection it was requested on; empty if the server accepts no values yet.
     """
 
     __slots__ = ("content", "stamp")
@@ -140,24 +138,23 @@ class Lease:
 
 
 def stamp_of(header: bytes) -> bytes:
-    """The stamp in a value's header."""
+    """Return the stamp in a value's header."""
     return bytes(_HEADER.unpack(header)[1])
 
 
 def pack_header(kind: bytes, stamp: bytes, fresh_until: float) -> bytes:
-    """Make the header of a value; its nonce makes it unlike every other."""
+    """Build a value's header. The nonce makes it unique."""
     return _HEADER.pack(kind, stamp, secrets.token_bytes(4), fresh_until)
 
 
 @dataclass(slots=True)
 class CacheEntry:
-    """What a GET found.
+    """The result of a GET.
 
     Attributes:
-        state: VALUE, NOTHING, LEASE, FENCE; empty bytes: the key does not exist, or what it held does not count.
-        payload: of a VALUE.
-        fresh_until: of a VALUE or NOTHING, in seconds since 1970; 0 where the stamp is another's: stale in any case.
-        header: of a VALUE or NOTHING, to compare and set against.
+        state: VALUE, NOTHING, LEASE or FENCE; empty if the key is missing or malformed.
+        fresh_until: the Unix time until which a VALUE or NOTHING is fresh; 0 if its stamp does not match.
+        header: the header of a VALUE or NOTHING, for compare-and-set.
     """
 
     state: bytes
@@ -170,7 +167,7 @@ ABSENT = CacheEntry(b"")
 
 
 def unpack(raw: bytes | None, stamp: bytes) -> CacheEntry:
-    """Read what stands under a key, on the connection with this stamp."""
+    """Parse a key's content, as read on a connection with this stamp."""
     if raw is None:
         return ABSENT
     state = raw[:1]

@@ -1,7 +1,4 @@
-"""How much memory the cache's servers have left, and how large its entries are: asked by warming before and after.
-
-Does not: decide what may be loaded (access/plan/warming.py).
-"""
+"""Measure the cache servers' memory and the sizes of entries, for warming."""
 
 from __future__ import annotations
 
@@ -17,12 +14,12 @@ from tiering.access.stores.cache.entries import HEADER_BYTES, VALUE, CacheEntry,
 
 ASK_SECONDS = 2.0
 SAMPLES = 128
-"""Keys that are looked at to learn how much of a full server nobody reads."""
+"""How many keys are sampled to estimate a full server's idle memory."""
 
 AT_ONCE = 2000
 COLD_SECONDS = 3600
 COLD_FREQUENCY = 5
-"""Under LFU a new entry begins at 5: what is below goes before it."""
+"""Under LFU a new entry's counter starts at 5, so entries below that are evicted before it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -30,11 +27,9 @@ class ServerMemory:
     """One server's memory.
 
     Attributes:
-        server: as `Entry.server` names it.
-        limit_bytes: its `maxmemory`; 0: it has none.
-        cold_share: of what it holds, that it would give up first and nobody read for an hour; 0 where its policy
-            gives up other things first, or nothing.
-        evicted_keys: given up since it started.
+        limit_bytes: `maxmemory`; 0 if unlimited.
+        cold_share: the fraction that was idle for an hour and would be evicted first; 0 unless LRU or LFU is used.
+        evicted_keys: since the server started.
     """
 
     server: str
@@ -46,11 +41,11 @@ class ServerMemory:
 
 @dataclass(frozen=True, slots=True)
 class Entry:
-    """What stands under a key.
+    """A key's location, size and freshness.
 
     Attributes:
-        size_bytes: with everything that the server adds; 0: there is nothing.
-        fresh_until: of a value, in seconds since 1970; 0: there is none that counts.
+        size_bytes: including Redis overhead; 0 if there is no valid value.
+        fresh_until: a Unix time; 0 if there is no valid value.
     """
 
     server: str
@@ -59,10 +54,10 @@ class Entry:
 
 
 async def read_memory(cache: Cache, *, how_cold: bool = True) -> list[ServerMemory]:
-    """Ask every master for its memory. `how_cold`: look also how much of a full one nobody reads.
+    """Read every master's memory use. `how_cold` also samples the idle fraction of masters that are over half full.
 
     Raises:
-        StoreUnavailable: one does not answer.
+        StoreUnavailable: a master does not respond.
     """
     return list(await asyncio.gather(*(_room(server, how_cold) for server in await cache.masters(ASK_SECONDS))))
 
@@ -70,7 +65,7 @@ async def read_memory(cache: Cache, *, how_cold: bool = True) -> list[ServerMemo
 async def _room(server: ServerConnection, how_cold: bool) -> ServerMemory:
     info = await server.call("INFO", "everything", seconds=ASK_SECONDS)
     if isinstance(info, Exception):
-        raise errors.StoreUnavailable("ask", str(server.address), str(info), "Its user needs the right to INFO.")
+        raise errors.StoreUnavailable("query", str(server.address), str(info), "Grant the user the ACL rule +info.")
     facts = dict(line.split(":", 1) for line in bytes(info).decode().splitlines() if ":" in line)
     used, limit = int(facts["used_memory"]), int(facts["maxmemory"])
     policy = facts.get("maxmemory_policy", "")
@@ -80,7 +75,7 @@ async def _room(server: ServerConnection, how_cold: bool) -> ServerMemory:
 
 
 async def _cold_share(server: ServerConnection, which: str, policy: str) -> float:
-    """Estimate from random keys which share of a server's memory is evicted before anything that is read now."""
+    """Estimate, from random keys, the fraction of memory that would be evicted before any recently read entry."""
     if policy not in ("lru", "lfu"):
         return 0.0
     samples = await server.call_many([("RANDOMKEY",)] * SAMPLES, ASK_SECONDS)
@@ -100,9 +95,9 @@ async def _cold_share(server: ServerConnection, which: str, policy: str) -> floa
 
 
 async def measure_entries(cache: Cache, keys: Sequence[str]) -> list[Entry]:
-    """Read server, size and freshness of entries, without their values, in one round trip per server.
+    """Read the server, size and freshness of entries without their values, in one round trip per server.
 
-    A key that is just moving to another server counts as absent. Raises as `read_memory`.
+    A key that is being migrated counts as absent. Raises like `read_memory`.
     """
     groups: dict[ServerConnection, list[int]] = {}
     for place, key in enumerate(keys):

@@ -1,7 +1,6 @@
-"""Which server of the cache has a key: one Redis or a cluster of them, told apart by asking.
+"""Route keys to servers. Detects whether the URL is a standalone Redis or a cluster.
 
-MOVED teaches a slot's new place, and after a failure the map is asked for anew from whichever node answers.
-Does not: know what stands under keys, or ask for it.
+A MOVED reply updates the slot map. After a failure, the map is reloaded from any node that responds.
 """
 
 from __future__ import annotations
@@ -10,6 +9,7 @@ import asyncio
 import contextlib
 import time
 from collections.abc import Iterator, Sequence
+from dataclasses import replace
 from typing import Any
 
 from pydantic import SecretStr
@@ -24,18 +24,14 @@ from tiering.model.secret import part_of
 from tiering.stores.redis.tls import tls_context
 
 MAP_SECONDS = 0.05
-"""After a failure the map of slots is asked for at most so often."""
+"""The minimum interval between reloads of the slot map."""
 
 
 class Servers:
-    """The servers behind one URL, each with its connection. Opens none until asked; belongs to one event loop.
-
-    Args:
-        url: of a server, or of any node of a cluster; None: there is none, and everything raises StoreUnavailable.
-        epoch: part of their stamps.
+    """The connections to the servers at one URL. Takes `Cache`'s arguments, and is bound to one event loop.
 
     Attributes:
-        only: the server, once it is known that there is no cluster.
+        only: the server, once it is known to be standalone.
     """
 
     def __init__(self, url: SecretStr | None, epoch: int) -> None:
@@ -54,22 +50,22 @@ class Servers:
         return iter(self._servers.values())
 
     def set_epoch(self, epoch: int) -> None:
-        """Begin a new epoch on every server."""
+        """Start a new epoch on every server."""
         self._epoch = epoch
         for server in self:
             server.set_epoch(epoch)
 
     def known(self, key: str) -> ServerConnection | None:
-        """The server of a key, where that is known without asking."""
+        """Return a key's server if it is known, without any I/O."""
         return self.only or (self._slots[slot_of(key)] if self._slots else None)
 
     async def masters(self, seconds: float = 2 * CALL_SECONDS) -> list[ServerConnection]:
-        """List the servers that hold keys, by their address; raises as `get`."""
+        """List the masters, sorted by address. Raises like `find`."""
         await self.find("", seconds)
         return sorted({self.only} if self.only else set(self._slots or ()), key=lambda server: str(server.address))
 
     def redirected(self, server: ServerConnection, text: str, is_asking: bool) -> ServerConnection:
-        """The server that another one names in a MOVED, which is remembered, or in an ASK."""
+        """Return the target of a MOVED or ASK reply. MOVED also updates the slot map."""
         _, slot, place = text.split()[:3]
         host, _, port = place.rpartition(":")
         target = self._at(host or server.address.host, int(port))
@@ -81,10 +77,8 @@ class Servers:
         return target
 
     async def find(self, key: str, seconds: float) -> ServerConnection:
-        """The server of a key, asked for where it is not known; StoreUnavailable where no server says."""
-        if self.only is not None:
-            return self.only
-        if self._slots is None:
+        """Return a key's server, loading the slot map if necessary. Raises StoreUnavailable if no node responds."""
+        if self.only is None and self._slots is None:
             await self._mapped(seconds)
         if self.only is not None:
             return self.only
@@ -95,7 +89,7 @@ class Servers:
         return server
 
     async def successor(self, key: str, lost: ServerConnection, seconds: float) -> ServerConnection | None:
-        """The server that has a key now that one cannot be reached; None: as far as is known, that one still has it."""
+        """Reload the slot map and return a key's new server; None if the unreachable one still owns the key."""
         self.learn_again()
         if self._mapping is not None:
             with contextlib.suppress(TimeoutError, errors.StoreUnavailable):
@@ -109,19 +103,19 @@ class Servers:
         server = self._servers.get((host, port))
         if server is None:
             server = self._servers[host, port] = ServerConnection(
-                self._first.at(host, port), self._epoch, [script.text for script in SCRIPTS]
+                replace(self._first, host=host, port=port), self._epoch, [script.text for script in SCRIPTS]
             )
         return server
 
     def learn_again(self) -> None:
-        """Ask for the map in the background, unless that was done a moment ago."""
+        """Reload the slot map in the background, at most once per MAP_SECONDS."""
         if self._mapping is None and self.only is None and time.monotonic() - self._mapped_at > MAP_SECONDS:
             self._mapping = asyncio.get_running_loop().create_task(self._learn())
             self._mapping.add_done_callback(ignore_failure)
 
     async def _mapped(self, seconds: float) -> None:
         if self._first is None:
-            raise errors.StoreUnavailable("ask", "Redis", "TIERING_REDIS_URL is not set")
+            raise errors.StoreUnavailable("query", "Redis", "TIERING_REDIS_URL is not set")
         if self._mapping is None:
             self._mapping = asyncio.get_running_loop().create_task(self._learn())
             self._mapping.add_done_callback(ignore_failure)
@@ -129,10 +123,10 @@ class Servers:
             async with FairTimeout(max(seconds, self._first.connect_seconds)):
                 await asyncio.shield(self._mapping)
         except TimeoutError:
-            raise errors.StoreUnavailable("ask", str(self._first), "no answer in time", "Is Redis up?") from None
+            raise errors.StoreUnavailable("query", str(self._first), "timed out", "Check that Redis is up.") from None
 
     async def _learn(self) -> None:
-        """Learn whether this is a cluster, and where its slots are, from the first node that says."""
+        """Load the slot map, or detect a standalone server, from the first node that responds."""
         assert self._first is not None
         last: errors.TieringError | None = None
         try:
@@ -149,8 +143,8 @@ class Servers:
                 if isinstance(answer, Exception) and "cluster support disabled" in str(answer):
                     self.only = server
                     return
-                last = errors.StoreUnavailable("ask", str(server.address), str(answer) or "it knows no slots")
-            raise last or errors.StoreUnavailable("ask", str(self._first), "no node answers")
+                last = errors.StoreUnavailable("query", str(server.address), str(answer) or "it has no slot map")
+            raise last or errors.StoreUnavailable("query", str(self._first), "no node responds")
         finally:
             self._mapping, self._mapped_at = None, time.monotonic()
 
@@ -163,7 +157,7 @@ class Servers:
             self._assign(int(first), int(last), server)
 
     def _assign(self, first: int, last: int, server: ServerConnection) -> None:
-        """Note whose these slots are now; who has them from a server that is lost may not know its fences."""
+        """Assign a slot range. A server that takes it over from a lost master may lack that master's fences."""
         assert self._slots is not None
         earlier = set(self._slots[first : last + 1]) - {server}
         if any(one.is_lost for one in earlier):
@@ -182,7 +176,7 @@ def _address(url: SecretStr) -> Address:
     hint = "Write redis://:password@host:port/0."
     try:
         parts = parse_url(url.get_secret_value())
-    except ValueError:  # its text may quote the URL, password and all
+    except ValueError:  # its message may quote the URL with the password
         raise errors.SettingsError("read settings", "TIERING_REDIS_URL", "malformed", hint) from None
     password = parts.get("password")
     return Address(

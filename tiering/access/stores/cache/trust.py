@@ -1,10 +1,10 @@
-"""Whether the cache may be believed: the database keeps an epoch, and tells every client when it changes.
+"""Decide whether the cache can be trusted, using an epoch that the database keeps and every client polls.
 
-A client that heard from the database less than TRUST_SECONDS ago knows the epoch. A writer that cannot put its fence
-into the cache begins a new epoch instead, and waits for TRUST_SECONDS: after that every client has heard, or knows
-that it has not. Until `distrust_until` nobody uses the cache at all; after it, what was stored in an earlier epoch
-carries another stamp and does not count. So a write is never older in the cache than acknowledged, whoever can
-reach whom. On the same connection the client is told when units move (`tiering_units`).
+A client trusts the cache for TRUST_SECONDS after it last read the epoch. A writer that cannot set its fence in Redis
+starts a new epoch instead and waits TRUST_SECONDS. By then every client has either seen the new epoch or stopped
+trusting the cache. No client uses the cache until `distrust_until`, and afterwards entries of earlier epochs have the
+wrong stamp. So the cache never returns data older than an acknowledged write, under any network partition.
+The same connection listens for unit moves (`tiering_units`).
 """
 
 from __future__ import annotations
@@ -27,15 +27,15 @@ TRUST_SECONDS = 1.0
 POLL_SECONDS = 0.3
 AGAIN_SECONDS = 0.25
 DISTRUST_SECONDS = 10.0
-"""How long a writer without a cache keeps everybody from theirs; renewed while it goes on writing."""
+"""How long a writer that cannot reach Redis disables the cache for all clients. Renewed while it keeps writing."""
 
-# A server that was recovered, or took over from one that is lost, may have forgotten what a cache still has. It is on
-# another timeline, and each has epochs of its own. Only this server is asked; for others see docs/runbooks/restore.md.
-# Aurora does not tell its timeline: there each start of a server has epochs of its own.
+# A restored or promoted server may have lost writes that are still cached, so the epoch includes the timeline. This
+# covers only the ledger's server; for others see docs/runbooks/restore.md. Aurora does not expose its timeline, so
+# the server's start time is used there.
 _EPOCH = """epoch + CASE WHEN to_regproc('aurora_version') IS NULL
                          THEN ('x' || left(pg_walfile_name(pg_current_wal_lsn()), 8))::bit(32)::bigint << 20
                          ELSE (extract(epoch FROM pg_postmaster_start_time()) * 1e6)::bigint END"""
-# Up to PostgreSQL 16 an infinite instant has no distance from another one; as numbers they have.
+# Up to PostgreSQL 16, infinite timestamps cannot be subtracted, but their numeric values can.
 _DISTRUST = "(extract(epoch FROM distrust_until) - extract(epoch FROM clock_timestamp()))::float8"
 _ASK = f"""SELECT {_EPOCH}, {_DISTRUST}
           FROM tiering.access_epoch"""
@@ -45,12 +45,12 @@ _BEGIN = f"""UPDATE tiering.access_epoch
 
 
 class Trust:
-    """What this client knows of the epoch. Started once, in the client's event loop.
+    """This client's view of the epoch. Start it once, in the client's event loop.
 
     Args:
-        database: that keeps the ledger.
-        epoch_changed: called with a new epoch.
-        units_moved: called when units moved, or may have while nobody listened.
+        database: the ledger's database.
+        epoch_changed: called with each new epoch.
+        units_moved: called when units have moved, or may have while the client was not listening.
     """
 
     def __init__(
@@ -71,15 +71,15 @@ class Trust:
         self.confirmed_at = float("-inf")
 
     def allows(self, now: float) -> bool:
-        """Tell whether the cache counts at this instant of the monotonic clock: one comparison, on every read."""
+        """Return whether the cache is trusted at a monotonic time. One comparison, because every read calls it."""
         return now < self._may_use_until
 
     async def confirm(self, began: float) -> bool:
-        """Tell whether the cache counts for who began then; ask the database where its last word is too old.
+        """Return whether a caller that arrived at `began` may use the cache. Polls if the confirmation has expired.
 
-        It gets too old while this process is busy and does not read it. Whoever asked before the database answered may
-        use the cache by that answer, however late it is read: at the instant of the answer the cache was right.
-        Returns False at once where the database does not answer, and while the cache is distrusted.
+        It can expire while this process is busy. A confirmation remains valid for callers that arrived before it,
+        however late it is processed, because the cache was correct at that moment.
+        Returns False immediately if the database is unreachable or the cache is distrusted.
         """
         while not self.allows(time.monotonic()):
             if self.confirmed_at >= began:
@@ -93,19 +93,19 @@ class Trust:
         return True
 
     async def start(self, seconds: float) -> None:
-        """Begin to listen. Wait for the first answer at most so long, and go on without it."""
+        """Start listening, and wait up to `seconds` for the first confirmation."""
         self._task = asyncio.get_running_loop().create_task(self._listen())
         try:
             async with asyncio.timeout(seconds):
                 await self._first.wait()
         except TimeoutError:
-            log.warning("the ledger's database does not answer: the cache is used only where it does not either")
+            log.warning("the ledger database does not respond: the cache is used only as a last resort")
 
     async def _listen(self) -> None:
         while True:
             try:
                 async with self._database.listening("tiering_units", heard=lambda _: self._units_moved()) as connection:
-                    self._units_moved()  # who was not listening may have missed it
+                    self._units_moved()  # notifications may have been missed while disconnected
                     self._is_listening = True
                     while True:
                         await self._ask(connection)
@@ -113,7 +113,7 @@ class Trust:
                             async with asyncio.timeout(POLL_SECONDS):
                                 await self._ask_now.wait()
             except errors.TieringError as exc:
-                log.info("not listening: %s", exc)
+                log.info("not listening to the ledger: %s", exc)
             finally:
                 self._is_listening = False
                 self._wake_waiting()
@@ -124,14 +124,14 @@ class Trust:
         asked = time.monotonic()
         async with FairTimeout(TRUST_SECONDS):
             row = await connection.fetchrow(_ASK)
-        if row is None:  # not installed: nothing is known, and nobody need wait for it
+        if row is None:  # not installed: waiting for a confirmation is pointless
             self._heard_at = asked
         else:
             self._note(asked, row[0], row[1])
         self._wake_waiting()
 
     def _wake_waiting(self) -> None:
-        """Wake those who wait for the database's answer: it is here, or there will be none."""
+        """Wake the callers that wait in `confirm`, because the poll has finished or failed."""
         word, self._answer = self._answer, None
         if word is not None and not word.done():
             word.set_result(None)
@@ -143,21 +143,21 @@ class Trust:
         self._heard_at = asked
         if distrust <= 0:
             self.confirmed_at = asked
-        # While it is distrusted the cache cannot be used at all, however freshly we heard.
+        # A distrusted cache is unusable, however recent the poll.
         self._may_use_until = float("-inf") if distrust > 0 else asked + TRUST_SECONDS
         self._first.set()
 
     def is_bypassed(self, now: float, seconds: float) -> bool:
-        """Tell whether every client is known to leave the cache alone for at least so long."""
+        """Return whether all clients are known to bypass the cache for at least another `seconds`."""
         return now + seconds < self._distrusted_until
 
     async def distrust(self, seconds: float) -> None:
-        """Have every client leave its cache alone for at least so long from now; return when all of them do.
+        """Make all clients bypass the cache for at least `seconds`, and return once they do.
 
-        Calls that come together share one round. The first of an outage takes TRUST_SECONDS, the next ones nothing.
+        Concurrent calls share one update. Only the first call of an outage waits TRUST_SECONDS.
 
         Raises:
-            StoreUnavailable: the ledger's database is away too: then nothing may be written.
+            StoreUnavailable: the ledger database is down too, so the write must not proceed.
         """
         if self.is_bypassed(time.monotonic(), seconds):
             return
@@ -173,7 +173,7 @@ class Trust:
             if not rows:
                 raise errors.StoreUnavailable("begin", "access epoch", "no ledger", "Run `tiering install`.")
             self._note(asked, rows[0][0], rows[0][1])
-            if not self.is_bypassed(time.monotonic(), 0.0):  # it was over before this one began
+            if not self.is_bypassed(time.monotonic(), 0.0):  # no earlier bypass is still in effect
                 await asyncio.sleep(TRUST_SECONDS)
             self._distrusted_until = asked + rows[0][1]
         finally:

@@ -1,12 +1,11 @@
-"""A durable queue on local disk: records are acknowledged when they are on it, in groups, and read back after a crash.
+"""The journal: a durable queue on local disk, with group commit and crash recovery.
 
-Why a local log and not a Redis stream: Redis Cluster replicates after it has answered, so a failover loses what was
-acknowledged, whatever `appendfsync` says; a log on disk survives `kill -9` of everybody. It does not survive the loss
-of its disk: where that matters, `real_time` writes go to the database before they are acknowledged.
+It is not a Redis stream, because Redis Cluster replicates asynchronously and a failover loses acknowledged writes
+regardless of `appendfsync`. The journal survives `kill -9` of every process, but not the loss of its disk. If that
+matters, use `real_time` writes, which reach the database before they are acknowledged.
 
-A directory of segments (segments.py), each named by the number of its first record. One process owns a
-directory at a time (flock); whoever opens the root takes over the directories of dead processes.
-Does not: know what is in a record.
+A journal is a directory of segments (segments.py), each named after its first record number. One process holds a
+directory at a time (flock). A process that opens the root takes over the directories of dead processes.
 """
 
 from __future__ import annotations
@@ -32,14 +31,14 @@ log = logging.getLogger(__name__)
 
 SEGMENT_BYTES = 64 << 20
 SEGMENT_BYTES_MAX = 1 << 30
-"""A segment is begun anew behind SEGMENT_BYTES: what goes beyond is one group of records."""
+"""A new segment starts after SEGMENT_BYTES, so a segment exceeds that size by at most one group of records."""
 GROUP_MAX = 512
 BLOCK_BYTES = 4 << 20
 _OURS = re.compile(r"[0-9a-f]{32}")
-"""The name of a journal's directory, unlike `lost+found`: the database knows the journal by it, wherever it is."""
+"""A journal directory's name, as opposed to `lost+found`. It identifies the journal in the database even if moved."""
 
 Done = Callable[[int, errors.TieringError | None], None]
-"""Told, in the event loop, that the record of this number is on disk, or why it is not."""
+"""Called in the event loop with a record's number, and None once it is on disk or else the error."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,11 +49,11 @@ class _Waiting:
 
 
 class Journal:
-    """One directory of records, held by this process. Belongs to one event loop; a thread of its own writes.
+    """A journal directory held by this process. Bound to one event loop; a background thread does the writing.
 
     Attributes:
-        name: unique and lasting: under it the database keeps how far the records are written.
-        is_long: there is more than one segment; `release` may have something to do.
+        name: the permanent ID under which the database stores the journal's flushed position.
+        is_long: there are several segments, so `release` may be able to delete some.
     """
 
     def __init__(self, directory: Path, lock: int) -> None:
@@ -76,10 +75,10 @@ class Journal:
     # -- writing -------------------------------------------------------------------------------------------
 
     def append(self, payloads: Sequence[bytes], done: Done) -> None:
-        """Queue records; `done` is called for each when all are on disk, in the order of the records.
+        """Queue records. Once all are on disk, `done` is called for each, in order.
 
-        It is given StoreFull or StoreUnavailable where the disk refuses: none of them was then acknowledged, though
-        they may be found after a crash.
+        If the disk write fails, `done` gets StoreFull or StoreUnavailable. None of the records is then acknowledged,
+        although they may still be recovered after a crash.
 
         Raises:
             StoreUnavailable: the journal is closed.
@@ -107,7 +106,7 @@ class Journal:
                 except OSError as exc:
                     problem = self._mapped(exc)
                 assert self._loop is not None
-                with contextlib.suppress(RuntimeError):  # the loop is gone, and nobody waits
+                with contextlib.suppress(RuntimeError):  # the loop is closed, so there are no waiters
                     self._loop.call_soon_threadsafe(_tell, records, problem)
             if None in group:
                 return
@@ -123,12 +122,12 @@ class Journal:
             for block in _blocks(head, records):
                 rest = memoryview(block)
                 while rest:
-                    rest = rest[os.write(self._file, rest) :]  # on disk when it returns: O_DSYNC
+                    rest = rest[os.write(self._file, rest) :]  # durable on return (O_DSYNC)
                 self._file_bytes += len(block)
         except OSError:
             if self._file is not None:
                 with contextlib.suppress(OSError):
-                    os.ftruncate(self._file, begin)  # else it would be found, though it was refused
+                    os.ftruncate(self._file, begin)  # or recovery would replay a rejected write
                 os.close(self._file)
                 self._file = None
             raise
@@ -138,7 +137,7 @@ class Journal:
             os.close(self._file)
             self._file = None
         path = self.directory / f"{number:020d}.log"
-        # A file of that name holds nothing: its only record was cut off, or refused.
+        # An existing file of this name is empty: its only record was torn or rejected.
         self._file = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_APPEND | os.O_DSYNC, 0o600)
         self._file_bytes = 0
         self.is_long = len(self._segments()) > 1
@@ -146,16 +145,16 @@ class Journal:
 
     def _mapped(self, exc: OSError) -> errors.TieringError:
         if exc.errno in (errno.ENOSPC, errno.EDQUOT, errno.EFBIG):
-            return errors.StoreFull("journal", str(self.directory.name), "no room", "Free space on the journal's disk.")
+            return errors.StoreFull("journal", self.name, "the disk is full", "Free space on the journal's disk.")
         return errors.StoreUnavailable("journal", self.directory.name, exc.strerror or str(exc))
 
-    # -- reading back --------------------------------------------------------------------------------------
+    # -- recovery ------------------------------------------------------------------------------------------
 
     def recover(self) -> Iterator[tuple[int, bytes]]:
-        """Read every record that is there, in order; go on numbering after the last. Once, before any append.
+        """Read all records in order, and continue numbering after the last. Call it once, before any append.
 
-        What a crash left half written at the end was never acknowledged, and is cut off. Other damage is logged as an
-        error, and the file as it was is kept beside the journal; the records before and after it are read.
+        A torn last record was never acknowledged and is truncated. Other damage is logged as an error, the original
+        file is kept next to the journal, and the records before and after the damage are read.
         """
         segments = self._segments()
         self.is_long = len(segments) > 1
@@ -177,11 +176,11 @@ class Journal:
                 yield number, payload
 
     def advance_to(self, position: int) -> None:
-        """Never give a number again that the database says is written."""
+        """Skip the record numbers that the database has already applied."""
         self._next = max(self._next, position + 1)
 
     def release(self, position: int) -> None:
-        """Remove segments all of whose records are written to their database."""
+        """Delete the segments whose records are all in their database."""
         segments = self._segments()
         for path, following in zip(segments, segments[1:], strict=False):
             if int(following.stem) <= position + 1:
@@ -189,7 +188,7 @@ class Journal:
         self.is_long = len(self._segments()) > 1
 
     def keep_rejected(self, text: str) -> None:
-        """Keep rows that their database refuses, for a person to look at: a line of JSON each."""
+        """Append rows that their database rejected to `rejected.jsonl`, for manual inspection."""
         descriptor = os.open(self.directory / "rejected.jsonl", os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600)
         try:
             os.write(descriptor, text.encode() + b"\n")
@@ -201,8 +200,8 @@ class Journal:
         return sorted(self.directory.glob("*.log"))
 
     def close(self) -> None:
-        """Write what is queued, and let go of the directory."""
-        self._is_closed = True  # first: what came behind the end of the queue would wait for ever
+        """Write the queued records and release the directory."""
+        self._is_closed = True  # first, because a record queued after the sentinel would wait forever
         if self._thread is not None:
             self._queue.put(None)
             self._thread.join()
@@ -216,7 +215,7 @@ class Journal:
 
 
 def _blocks(head: bytes, records: Sequence[_Waiting]) -> Iterator[bytes]:
-    """The records as they stand on disk, in blocks of some megabytes."""
+    """Serialize records into blocks of about BLOCK_BYTES."""
     block, size = [head], 0
     for record in records:
         block.append(pack_record(record.number, record.payload))
@@ -242,32 +241,31 @@ def _sync_directory(directory: Path) -> None:
 
 
 def open_journals(root: Path) -> list[Journal]:
-    """Take over every journal under `root` that nobody holds, or make one; the first is to be written to.
+    """Take over every unlocked journal under `root`, or create one. New records go to the first.
 
-    One that a newer version of this library wrote stays as it is, for a client that can read it.
+    A journal written by a newer version of this library is left for a client that can read it.
 
     Raises:
-        StoreUnavailable: the directory cannot be made or read.
+        StoreUnavailable: the directory cannot be created or read.
     """
     try:
         root.mkdir(mode=0o700, parents=True, exist_ok=True)
         journals = [
             journal for path in sorted(root.iterdir()) if _OURS.fullmatch(path.name) and (journal := _take(path))
         ]
-        while not journals:  # again where somebody who opens the root at this moment takes it over at once
+        while not journals:  # another process may take over the new directory first
             directory = root / uuid.uuid4().hex
             directory.mkdir(mode=0o700)
             _sync_directory(root)
             journals = [taken] if (taken := _take(directory)) else []
     except OSError as exc:
-        raise errors.StoreUnavailable(
-            "open", "journal", exc.strerror or str(exc), "Set TIERING_JOURNAL_DIR to a directory of yours."
-        ) from exc
+        hint = "Set TIERING_JOURNAL_DIR to a writable directory."
+        raise errors.StoreUnavailable("open", "journal", exc.strerror or str(exc), hint) from exc
     return journals
 
 
 def _take(directory: Path) -> Journal | None:
-    """Lock a directory; None where a living process has it, or its format is another."""
+    """Lock a journal directory. Return None if a running process holds it or its format is unknown."""
     descriptor = os.open(directory / "lock", os.O_RDWR | os.O_CREAT, 0o600)
     try:
         fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -276,12 +274,12 @@ def _take(directory: Path) -> Journal | None:
         return None
     for path in directory.glob("*.log"):
         if not is_ours(path):
-            problem = f"another version of this library wrote {path.name}; acknowledged rows wait in it"
+            problem = f"another version of this library wrote {path.name}, which holds acknowledged rows"
         elif path.stat().st_size > SEGMENT_BYTES_MAX:
-            problem = f"{path.name} has more than {SEGMENT_BYTES_MAX} bytes, which no segment has"
+            problem = f"{path.name} exceeds the segment limit of {SEGMENT_BYTES_MAX} bytes"
         else:
             continue
-        log.error("journal %s is left alone: %s", directory.name, problem)
+        log.error("journal %s is skipped: %s", directory.name, problem)
         os.close(descriptor)
         return None
     return Journal(directory, descriptor)

@@ -1,10 +1,9 @@
-"""The files of a journal: how records stand in them, and what is made of a damaged one.
+"""The file format of journal segments, and the repair of damaged ones.
 
-A segment begins with FORMAT. A record is a head (marker, length and checksum of the payload, number, checksum of the
-head) and its payload. A process that is killed while it writes leaves a beginning of what it meant to write: a whole
-head that promises more than there is, or less than a head. Everything else that does not fit is damage: a record that
-was acknowledged may be in it. The marker finds the next record behind it.
-Does not: know who writes, or what is in a record.
+A segment starts with FORMAT. A record is a header (marker, payload length, payload checksum, record number, header
+checksum) followed by the payload. A process that is killed while writing leaves a torn record: a partial header, or a
+valid header with a short payload. Anything else that does not parse is damage, and may have held an acknowledged
+record. The marker locates the next record after it.
 """
 
 from __future__ import annotations
@@ -18,7 +17,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 FORMAT = b"tiering journal 2\n"
-_MARKER = b"\xf5rec"  # no byte of UTF-8 text begins so
+_MARKER = b"\xf5rec"  # 0xF5 never occurs in UTF-8
 _HEAD = struct.Struct(">4sIIQ")
 _SUM = struct.Struct(">I")
 HEAD_BYTES = _HEAD.size + _SUM.size
@@ -27,12 +26,12 @@ _SEARCHED_TIMES = 16
 
 @dataclass(frozen=True, slots=True)
 class Segment:
-    """What is in a segment.
+    """A parsed segment.
 
     Attributes:
-        records: whole ones, with their numbers, in order.
-        torn_at: where the beginning of an unfinished last record is; None: there is none.
-        damaged: where bytes begin that are neither.
+        records: the intact (number, payload) pairs, in order.
+        torn_at: the offset of a torn last record, if any.
+        damaged: the offsets at which damage starts.
     """
 
     records: list[tuple[int, bytes]]
@@ -41,19 +40,19 @@ class Segment:
 
 
 def pack_record(number: int, payload: bytes) -> bytes:
-    """Make a record."""
+    """Serialize a record."""
     head = _HEAD.pack(_MARKER, len(payload), zlib.crc32(payload), number)
     return head + _SUM.pack(zlib.crc32(head)) + payload
 
 
 def is_ours(path: Path) -> bool:
-    """Tell whether a segment has our format; one that ends within its first line holds nothing yet."""
+    """Return whether a segment has this format. A file that ends within the format line counts as empty."""
     with path.open("rb") as file:
         return FORMAT.startswith(file.read(len(FORMAT)))
 
 
 def read_segment(data: bytes) -> Segment:
-    """Read a segment of our format."""
+    """Parse a segment."""
     records: list[tuple[int, bytes]] = []
     damaged: list[int] = []
     at, search = len(FORMAT), _Search(data, _SEARCHED_TIMES * len(data))
@@ -76,7 +75,7 @@ def read_segment(data: bytes) -> Segment:
 
 
 def _head_at(data: bytes, at: int) -> tuple[int, int, int] | None:
-    """Read the length, checksum and number in a head; None where there is no whole one."""
+    """Return a header's length, checksum and record number; None if it is invalid."""
     head = data[at : at + _HEAD.size]
     if len(data) < at + HEAD_BYTES or _SUM.unpack_from(data, at + _HEAD.size)[0] != zlib.crc32(head):
         return None
@@ -95,9 +94,9 @@ def _record_at(data: bytes, at: int) -> tuple[int, bytes] | None:
 
 @dataclass(slots=True)
 class _Search:
-    """Looks for whole records behind damage, and gives up when it has checked so many bytes.
+    """Searches for intact records after damage, checksumming at most `left` bytes in total.
 
-    Why: each of a million heads may state that the rest of the segment is its own.
+    Without a limit the search would be quadratic, since each of a million headers could claim the rest of the segment.
     """
 
     data: bytes
@@ -121,13 +120,13 @@ def _is_torn(data: bytes, at: int) -> bool:
 
 
 def repair(path: Path, records: Sequence[tuple[int, bytes]]) -> Path:
-    """Put a segment of its whole records in the place of a damaged one; return where that is kept."""
+    """Replace a damaged segment with its intact records, and return the path where the original is kept."""
     kept, fresh = path.with_suffix(f".{zlib.crc32(path.read_bytes()):08x}.damaged"), path.with_suffix(".mended")
     with fresh.open("wb") as file:
         file.write(FORMAT + b"".join(pack_record(*record) for record in records))
         file.flush()
         os.fsync(file.fileno())
-    with suppress(FileExistsError):  # an earlier repair was killed here: the name is made of the content's checksum
+    with suppress(FileExistsError):  # from an interrupted repair; the name includes the content's checksum
         os.link(path, kept)
     os.replace(fresh, path)
     return kept
