@@ -1,18 +1,17 @@
-"""A made-up trading desk and what it reads: people with watchlists and habits, news that nobody foresees, some agents.
+"""A simulated trading desk and its reads: people with watchlists and habits, unpredictable news, and agents.
 
-Told as a trader would, without a thought of how anybody might predict it:
+The behaviour is modelled from a trader's view, independently of the predictor:
 
-- People come between half past eight and half past nine, some days not at all, and open the page of their watchlist.
-  They open it again when trading begins, after lunch, before the close and after it, if they feel like it. In between
-  they look at single symbols: mostly what they follow, a quarter of the time whatever is popular.
-- Everybody has a layout of their own, two to six panels; a page asks for all panels of all its symbols at once.
-- A few times a day there is news of a symbol that nobody could know of. Those who follow it look soon, those who follow
-  its sector later, some others too; and look again within the hour.
-- For every eight people there is an agent that writes a report at a fixed time, over a list of its own.
+- People arrive between 08:30 and 09:30, skip some days, and open their watchlist page. They may open it again at the
+  opening, after lunch, and before and after the close. In between they view single symbols: mostly those they follow,
+  and popular ones a quarter of the time.
+- Each person has a layout of two to six panels. A page reads all panels of all its symbols at once.
+- A few times a day there is unexpected news about a symbol. Its followers view it soon, followers of its sector later,
+  and some others too. They view it again within the hour.
+- For every eight people, one agent writes a report at a fixed time from its own list of symbols.
 - Watchlists change a little every night. Weekends and holidays are quiet.
 
-Prices and quotes are left out: every new bar drops them from the cache, and no pre-loading outlives that.
-Does not: know what a cache or a model is. The same seed makes the same desk.
+Prices and quotes are omitted: every new bar invalidates them, so preloading cannot help. A seed determines the desk.
 """
 
 from __future__ import annotations
@@ -29,18 +28,18 @@ from tiering.access.preload.plan.habits import SLOT_SECONDS, DayReads
 
 PANELS = ("tech:{}:rsi", "tech:{}:macd", "tech:{}:boll", "tech:{}:ma", "tech:{}:kdj", "sentiment:{}:1h",
           "sentiment:{}:1d", "news:{}:today", "ohlcv:{}:before")  # fmt: skip
-"""What a layout can show of a symbol, as habits (tiering/access/preload/keys.py)."""
+"""The panels that a layout can show for a symbol, as habits (tiering/access/preload/keys.py)."""
 
 MINUTE, HOUR = 60.0, 3600.0
 Floats = NDArray[np.float64]
 Ints = NDArray[np.int64]
 News = list[tuple[float, int, float]]
-"""When, of which symbol, and how much it moves people, from 0 to 1."""
+"""The time, the symbol, and the impact from 0 to 1."""
 
 
 @dataclass(frozen=True)
 class Day:
-    """What was read on one day, in order of time: when in seconds since midnight, which habit, and by whom."""
+    """One day's reads in time order: seconds since midnight, habit and reader."""
 
     day: date
     is_open: bool
@@ -50,7 +49,7 @@ class Day:
 
     @property
     def reads(self) -> DayReads:
-        """The same in slots, as a log has it."""
+        """The same reads by slot, as in the read log."""
         return DayReads(self.day, self.is_open, (self.at // SLOT_SECONDS).astype(np.int64), self.key, self.reader)
 
 
@@ -68,7 +67,7 @@ class Person:
 
 @dataclass
 class Desk:
-    """The desk; `days` plays it. Agents are readers with numbers behind the people's."""
+    """The desk, simulated by `days`. Agents are numbered after the people."""
 
     seed: int
     symbols: int = 1500
@@ -88,7 +87,7 @@ class Desk:
 
     @property
     def habits(self) -> tuple[str, ...]:
-        """The names of all that can be read, by number."""
+        """The names of all habits, by number."""
         return tuple(panel.format(600000 + symbol) for symbol in range(self.symbols) for panel in PANELS)
 
     @property
@@ -109,12 +108,12 @@ class Desk:
         )
 
     def _choose(self, count: int, sector: int) -> Ints:
-        """Choose symbols to follow: popular ones, and those of one's own sector."""
+        """Choose symbols to follow: popular ones, and those of the person's sector."""
         weights = self.popularity**0.8 * np.where(self.sector_of == sector, 8.0, 1.0)
         return self.dice.choice(self.symbols, count, replace=False, p=weights / weights.sum())
 
     def _report(self) -> tuple[float, Ints, Ints]:
-        """An agent: when it runs, over what, and which panels it reads."""
+        """Create an agent: its time, symbols and panels."""
         at = self.dice.choice([8.5, 11.6, 15.2, 16.0]) * HOUR + self.dice.integers(4) * 5 * MINUTE
         panels = self.dice.choice(len(PANELS), 4, replace=False)
         return float(at), self._choose(60, int(self.dice.integers(self.sectors))), panels
@@ -122,18 +121,18 @@ class Desk:
     # -- a day -----------------------------------------------------------------------------------------------
 
     def days(self, first: date, count: int) -> Iterator[Day]:
-        """Play so many days in a row."""
+        """Simulate consecutive days."""
         for number in range(count):
             yield self._play(first + timedelta(days=number))
 
     def _play(self, day: date) -> Day:
-        """Play one day: everybody's looks, unfolded into the panels of their layouts."""
+        """Simulate one day: every page view, expanded into the panels of its layout."""
         is_open = day in open_days("CN", day).days
         news = self._news(is_open)
         parts = [_unfold(np.zeros(0), np.zeros(0, np.int64), np.zeros(0, np.int64), 0)]
         for number, person in enumerate(self.staff):
             if self.dice.random() < (0.93 if is_open else 0.06):
-                parts.append(_unfold(*self._looks(person, news, is_open), person.panels, number))
+                parts.append(_unfold(*self._views(person, news, is_open), person.panels, number))
             if self.dice.random() < 0.3:
                 self._reconsider(person)
         for number, (at, symbols, panels) in enumerate(self.reports, self.people):
@@ -144,8 +143,8 @@ class Desk:
         order = np.argsort(at, kind="stable")
         return Day(day, is_open, at[order], key[order], reader[order])
 
-    def _looks(self, person: Person, news: News, is_open: bool) -> tuple[Floats, Ints]:
-        """When a person looks at which symbol."""
+    def _views(self, person: Person, news: News, is_open: bool) -> tuple[Floats, Ints]:
+        """Return the times and symbols of a person's views."""
         dice = self.dice
         comes = person.comes_at + dice.normal(0, 8 * MINUTE) + (0 if is_open else dice.uniform(0, 5 * HOUR))
         goes = max(person.goes_at + dice.normal(0, 20 * MINUTE), comes + HOUR) if is_open else comes + HOUR
@@ -166,7 +165,7 @@ class Desk:
         return looks[is_here], symbols[is_here]
 
     def _browse(self, person: Person, comes: float, goes: float) -> tuple[Floats, Ints]:
-        """Looks in between: most around the opening and the close, few at lunch; mostly at what one follows."""
+        """Return casual views: most near the opening and the close, few at lunch, and mostly of followed symbols."""
         dice = self.dice
         count = dice.poisson(person.looks_an_hour * 1.6 * (goes - comes) / HOUR)
         at = dice.uniform(comes, goes, count)
@@ -195,7 +194,7 @@ class Desk:
 
 
 def _unfold(at: Floats, symbol: Ints, panels: Ints, reader: int) -> tuple[Floats, Ints, Ints]:
-    """Turn looks into reads: all panels of the layout, within a moment."""
+    """Expand views into nearly simultaneous reads of all panels of the layout."""
     keys = symbol[:, None] * len(PANELS) + panels[None, :]
     times = np.broadcast_to(at[:, None] + 0.02 * np.arange(len(panels)), keys.shape)
     return times.ravel(), keys.ravel(), np.full(keys.size, reader)

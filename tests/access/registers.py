@@ -1,6 +1,6 @@
-"""Is a history of reads and writes of one register linearizable? Wing and Gong's search, with Lowe's memory.
+"""A linearizability checker for one register: Wing and Gong's search with Lowe's memoization.
 
-A write whose outcome nobody knows (it timed out) may take effect at any time after it began, or never.
+A write that timed out may take effect at any time after it started, or never.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from math import inf
 
 @dataclass(frozen=True)
 class Operation:
-    """One call: when it began and ended (inf: its outcome is not known), what it wrote or read."""
+    """One call: its start, its end (inf if the outcome is unknown), and the value written or read."""
 
     began: float
     ended: float
@@ -21,10 +21,10 @@ class Operation:
 
 
 def explain(history: list[Operation], first: int | None = None) -> str:
-    """Return why a history is not linearizable, with what happened around the place; empty when it is."""
+    """Return why a history is not linearizable, with the operations around the violation; empty if it is."""
     if _fits(history, first):
         return ""
-    # What begins to fit nowhere, begins at one instant: a history that is cut short before it still fits.
+    # The violation starts at one instant: the history up to any earlier instant is still linearizable.
     ends = sorted(operation.ended for operation in history if operation.ended < inf)
     place = bisect_left(ends, True, key=lambda end: not _fits(_until(history, end), first))
     around = [o for o in sorted(history, key=lambda o: o.began) if o.ended > ends[max(0, place - 20)]]
@@ -36,13 +36,13 @@ def explain(history: list[Operation], first: int | None = None) -> str:
 
 
 def _until(history: list[Operation], end: float) -> list[Operation]:
-    """The history as it was known at an instant: a write that had not ended may have had its effect."""
+    """Return the history as known at an instant. A write that had not ended may have taken effect."""
     known = [o for o in history if o.began <= end and (o.is_write or o.ended <= end)]
     return [o if o.ended <= end else replace(o, ended=inf) for o in known]
 
 
 def _fits(history: list[Operation], first: int | None) -> bool:
-    """Tell whether one order explains everything that was read."""
+    """Return whether some order of the operations explains all reads."""
     todo = [o for o in sorted(history, key=lambda o: o.began) if o.is_write or o.ended < inf]
     seen: set[tuple[int, int | None]] = set()
     stack: list[tuple[int, int | None]] = [(0, first)]
@@ -51,7 +51,7 @@ def _fits(history: list[Operation], first: int | None) -> bool:
         done, value = stack.pop()
         if done & everything == everything:
             return True
-        # What may come next began before any that is left ended.
+        # The next operation must have started before any remaining one ended.
         limit = min((o.ended for i, o in enumerate(todo) if not done >> i & 1), default=inf)
         for i, operation in enumerate(todo):
             if done >> i & 1 or operation.began > limit:

@@ -1,8 +1,7 @@
-"""Play a desk's reads against a cache of fixed memory, as ours is: entries live by their kind, the oldest reads go.
+"""Replay a desk's reads against a simulated LRU cache of fixed size, with each kind's real TTL.
 
-As each slot of ten minutes begins, a strategy may load keys that are not there, as many as `tiering warm` would find
-room for. Those that are compared may load equally many in a day. Does not: predict; `foresee` asks the model before
-each slot, with what was known by then.
+At the start of each ten-minute slot, a strategy may load missing keys into the memory that `tiering warm` would use.
+Compared strategies get the same number of loads per day. `foresee` runs the model with what was known before each slot.
 """
 
 from __future__ import annotations
@@ -38,7 +37,7 @@ Slot = tuple[int, int]
 
 @dataclass(frozen=True)
 class Known:
-    """What is known as a slot begins: the habits that the model is sure of, and all by frequency, best first.
+    """The predictions at the start of a slot: the model's confident habits, and all habits by frequency, best first.
 
     Attributes:
         usual: how many habits are read in this slot on other days.
@@ -50,7 +49,7 @@ class Known:
 
 
 def foresee(habits: Habits, days: Sequence[Day], lives: Lives, model: Model) -> dict[Slot, Known]:
-    """Ask model and frequency before every slot of these days; habits go on to learn, as they do in use."""
+    """Record the model's and the frequency baseline's choices before every slot. Habits keep updating, as in use."""
     found = {}
     for number, day in enumerate(days):
         reads = day.reads
@@ -70,7 +69,7 @@ def foresee(habits: Habits, days: Sequence[Day], lives: Lives, model: Model) -> 
 
 
 class Lru:
-    """So many entries, each with its time; what is expired goes first, then what was not read for longest."""
+    """A cache with a fixed number of entries. Expired entries are evicted first, then the least recently used."""
 
     def __init__(self, size: int) -> None:
         self.size = size
@@ -78,18 +77,18 @@ class Lru:
         self._ends: list[tuple[float, int]] = []
         self._read_at: dict[int, float] = {}
 
-    def room(self, now: float) -> int:
-        """How many entries may be loaded ahead: what is free, and some of what nobody read for an hour."""
+    def capacity(self, now: float) -> int:
+        """Return how many entries may be preloaded: the free ones, and part of those idle for an hour."""
         live = [key for key, (_, ends) in self.entries.items() if ends > now]
         cold = sum(now - self._read_at[key] >= COLD_SECONDS for key in live)
         return free_bytes(len(live), self.size, cold / max(len(live), 1))
 
     def has(self, key: int, now: float) -> bool:
-        """Whether a reader would be answered from here, be it with a value that is being renewed."""
+        """Return whether a read would hit, possibly on a stale value."""
         return key in self.entries and self.entries[key][1] > now
 
     def touch(self, key: int, now: float) -> None:
-        """Note a read."""
+        """Record a read."""
         self.entries.move_to_end(key)
         self._read_at[key] = now
 
@@ -107,7 +106,7 @@ class Lru:
         self.touch(key, now)
 
     def evict(self) -> None:
-        """Give up an entry."""
+        """Evict an entry."""
         self.entries.popitem(last=False)
 
 
@@ -121,14 +120,14 @@ class Future:
                 self._reads[key].append(number * DAY_SECONDS + at)
 
     def after(self, key: int, now: float) -> float:
-        """When a key is read next."""
+        """Return when a key is read next."""
         reads = self._reads[key]
         place = bisect_right(reads, now)
         return reads[place] if place < len(reads) else float("inf")
 
 
 class Belady(Lru):
-    """Gives up what is read last, as only those can who know the future."""
+    """The optimal cache: it evicts the entry whose next read is furthest in the future."""
 
     def __init__(self, size: int, future: Future) -> None:
         super().__init__(size)
@@ -136,8 +135,8 @@ class Belady(Lru):
         self._next: dict[int, float] = {}
         self._last: list[tuple[float, int]] = []
 
-    def room(self, now: float) -> int:
-        """All of it: who knows the future pushes out nothing that is needed."""
+    def capacity(self, now: float) -> int:
+        """The whole cache is available, because a clairvoyant strategy evicts nothing that is needed."""
         return self.size
 
     def touch(self, key: int, now: float) -> None:
@@ -153,22 +152,18 @@ class Belady(Lru):
 
 
 def keys_of(day: Day, number: int) -> list[int]:
-    """The keys behind the habits that were read: those with a date are others every day."""
+    """Return the keys of the habits that were read. Keys with a date differ from day to day."""
     return [key_of(habit, number) for habit in day.key.tolist()]
 
 
 def key_of(habit: int, number: int) -> int:
-    """The key that a habit means on a day. What it shows of a symbol stays its remainder by PANELS."""
+    """Return a habit's key on a day. The key modulo PANELS is still the panel."""
     return habit + (number + 1) * 10_000_000 * len(PANELS) if IS_DATED[habit % len(PANELS)] else habit
 
 
 @dataclass
 class Replay:
-    """What came of one pass over days that were held out.
-
-    Attributes:
-        loads: before anybody asked, by slot.
-    """
+    """The result of one pass over the held-out days. `loads` counts the preloaded keys by slot."""
 
     hits: int = 0
     reads: int = 0
@@ -176,7 +171,7 @@ class Replay:
 
     @property
     def ratio(self) -> float:
-        """Hits in a hundred reads."""
+        """The hit ratio in percent."""
         return 100.0 * self.hits / self.reads
 
 
@@ -186,13 +181,13 @@ def replay(
     choose: Callable[[Slot], Iterable[int]] = lambda slot: (),
     budget: Mapping[Slot, int] | None = None,
 ) -> Replay:
-    """Play the days.
+    """Replay the days.
 
     Args:
-        days: that nobody trained on.
+        days: held out from training.
         cache: empty.
-        choose: the habits that a strategy would load as a slot begins, best first.
-        budget: how many keys it may load in each slot; None: all that it would.
+        choose: returns the habits that a strategy would load at the start of a slot, best first.
+        budget: how many keys it may load in each slot; None for no limit.
     """
     found = Replay()
     for number, day in enumerate(days):
@@ -203,7 +198,7 @@ def replay(
             if slot != last:
                 last = slot
                 begins = float(number * DAY_SECONDS + slot * SLOT_SECONDS)
-                left = cache.room(begins)
+                left = cache.capacity(begins)
                 if budget is not None:
                     left = min(left, budget.get((number, slot), 0))
                 found.loads[number, slot] = _warm(cache, choose((number, slot)), number, begins, lives[slot], left)
@@ -220,7 +215,7 @@ def replay(
 def _warm(
     cache: Lru, habits: Iterable[int], number: int, now: float, lives: Sequence[tuple[float, float]], left: int
 ) -> int:
-    """Load what will not be there for half of the slot, as much as is allowed; return how much that was."""
+    """Load the keys that would be missing for half of the slot, up to the limit, and return their number."""
     count = 0
     for habit in habits:
         if count >= left:
@@ -233,7 +228,7 @@ def _warm(
 
 
 def _lives(day: Day) -> list[list[tuple[float, float]]]:
-    """For each slot and panel, how long an entry is fresh and then stale."""
+    """Return how long an entry is fresh and then stale, for each slot and panel."""
     sessions = open_days("CN", day.day)
     midnight = datetime.combine(day.day, time(), ZONES["CN"])
     return [
@@ -247,6 +242,6 @@ def _lives(day: Day) -> list[list[tuple[float, float]]]:
 
 
 def foreseen(days: Sequence[Day]) -> Callable[[Slot], dict[int, None]]:
-    """Choose as one who knows the future: what is read first in the slot."""
+    """Choose with knowledge of the future: the keys that are read first in the slot."""
     reads = [day.reads for day in days]
     return lambda slot: dict.fromkeys(reads[slot[0]].within(slot[1])[0].tolist())

@@ -1,4 +1,4 @@
-"""The client on real servers, undisturbed: reads, writes, batches, ranges, the journal."""
+"""The client on healthy servers: reads, writes, batches, ranges and the journal."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def count(world: World, table: str) -> int:
 
 
 @pytest.mark.slow
-def test_the_quick_start(place: Place) -> None:
+def test_quick_start(place: Place) -> None:
     async def work() -> None:
         async with client(place[1]) as access:
             await until_values_are_taken(access)
@@ -55,7 +55,7 @@ def test_the_quick_start(place: Place) -> None:
 
 
 @pytest.mark.slow
-def test_a_write_changes_what_was_cached_before_it(place: Place) -> None:
+def test_write_invalidates_cached_values(place: Place) -> None:
     async def work() -> None:
         async with client(place[1]) as one, client(place[1]) as other:
             await one.write("market_bars", [bar("S1", 1, "10")])
@@ -83,12 +83,12 @@ def configuration(user: str, **settings: Any) -> dict[str, Any]:
 
 
 @pytest.mark.slow
-def test_one_of_ten_thousand_asks(place: Place) -> None:
-    asked = 0
+def test_ten_thousand_misses_cost_one_query(place: Place) -> None:
+    queries = 0
 
     async def load() -> dict[str, int]:
-        nonlocal asked
-        asked += 1
+        nonlocal queries
+        queries += 1
         await asyncio.sleep(0.05)
         return {"a": 1}
 
@@ -97,14 +97,14 @@ def test_one_of_ten_thousand_asks(place: Place) -> None:
             key = PRICE.key(f"MANY{secrets.token_hex(4)}")
             answers = await asyncio.gather(*(access.get(key, load, budget=60) for _ in range(10_000)))
             assert answers == [{"a": 1}] * 10_000
-            assert asked == 1
+            assert queries == 1
             assert (await access.look(key, load, budget=60)).source == "cache"
-            assert asked == 1
+            assert queries == 1
 
     run(work())
 
 
-def test_what_is_no_value_of_ours_is_fetched_anew(place: Place) -> None:
+def test_undecodable_entry_is_reloaded(place: Place) -> None:
     async def work() -> None:
         async with client(place[1]) as access:
             keys = [PRICE.key(f"DAMAGED{number}") for number in range(3)]
@@ -123,11 +123,11 @@ def test_what_is_no_value_of_ours_is_fetched_anew(place: Place) -> None:
 
 
 def test_two_clients_share_one_miss(place: Place) -> None:
-    asked = 0
+    queries = 0
 
     async def load() -> int:
-        nonlocal asked
-        asked += 1
+        nonlocal queries
+        queries += 1
         await asyncio.sleep(0.02)
         return 7
 
@@ -136,40 +136,40 @@ def test_two_clients_share_one_miss(place: Place) -> None:
             key = PRICE.key("SHARED")
             answers = await asyncio.gather(*(access.get(key, load) for access in (one, other) for _ in range(100)))
             assert set(answers) == {7}
-            assert asked <= 2  # on a busy machine the one gives up waiting for the other's lease
+            assert queries <= 2  # on a busy machine one client stops waiting for the other's lease
 
     run(work())
 
 
-def test_there_is_none_is_remembered(place: Place) -> None:
-    asked = 0
+def test_missing_value_is_cached(place: Place) -> None:
+    queries = 0
 
     async def load() -> None:
-        nonlocal asked
-        asked += 1
+        nonlocal queries
+        queries += 1
 
     async def work() -> None:
         async with client(place[1]) as access:
             key = PRICE.key("NONE")
             assert await access.get(key, load) is None
             assert await access.get(key, load) is None
-            assert asked == 1
+            assert queries == 1
             unremembered = Kind("other", "other:{name}", 60, missing_seconds=0).key("x")
             await access.get(unremembered, load)
             await access.get(unremembered, load)
-            assert asked == 3
+            assert queries == 3
 
     run(work())
 
 
-def test_a_stale_value_is_given_while_one_renews_it(place: Place) -> None:
-    asked = 0
+def test_stale_value_is_served_during_one_refresh(place: Place) -> None:
+    queries = 0
     kind = Kind("brief", "brief:{name}", 1, stale_seconds=60)
 
     async def load() -> int:
-        nonlocal asked
-        asked += 1
-        return asked
+        nonlocal queries
+        queries += 1
+        return queries
 
     async def work() -> None:
         async with client(place[1]) as access:
@@ -180,7 +180,7 @@ def test_a_stale_value_is_given_while_one_renews_it(place: Place) -> None:
             assert (answer.value, answer.source) == (1, "stale")
             while (answer := await access.look(key, load)).value == 1:
                 await asyncio.sleep(0.02)
-            assert (answer.value, answer.source, asked) == (2, "cache", 2)
+            assert (answer.value, answer.source, queries) == (2, "cache", 2)
 
     run(work())
 
@@ -205,7 +205,7 @@ def test_batches_and_values_without_a_source(place: Place) -> None:
     run(work())
 
 
-def test_a_range_over_all_tiers_is_one_answer(place: Place) -> None:
+def test_range_across_all_tiers_returns_each_row_once(place: Place) -> None:
     world, settings = place
     old, middle, new = days_ago(900), days_ago(30), days_ago(1)
     for day in (old, middle, new):
@@ -242,7 +242,7 @@ def test_a_range_over_all_tiers_is_one_answer(place: Place) -> None:
     run(work())
 
 
-def test_units_that_move_are_noticed(place: Place) -> None:
+def test_client_notices_moved_units(place: Place) -> None:
     world, settings = place
     world.insert_day(days_ago(900))
     world.insert_day(days_ago(1))
@@ -301,7 +301,7 @@ def test_analytical_rows_arrive_once(place: Place) -> None:
                 assert not (await access.write("market_bars", rows, mode="analytical")).is_durable
             assert await access.flush(60)
             assert await access.get(QUOTE.key("A7", "CN")) is not None
-            # Again, and one changed: by key, not twice.
+            # Write them again, with one changed: they are upserted, not duplicated.
             await access.write(
                 "market_bars", [bar("A7", 49, "77")] + [bar("A7", m) for m in range(10)], mode="analytical"
             )
@@ -312,7 +312,7 @@ def test_analytical_rows_arrive_once(place: Place) -> None:
     assert count(world, "hot.market_bars") == 1500
 
 
-def test_the_first_analytical_writes_may_come_together(place: Place) -> None:
+def test_first_analytical_writes_may_be_concurrent(place: Place) -> None:
     world, settings = place
 
     async def work() -> None:
@@ -325,7 +325,7 @@ def test_the_first_analytical_writes_may_come_together(place: Place) -> None:
     assert count(world, "hot.market_bars") == 100
 
 
-def test_what_the_database_refuses_holds_nothing_up(place: Place, tmp_path: Path) -> None:
+def test_rejected_rows_do_not_block_the_journal(place: Place, tmp_path: Path) -> None:
     world, settings = place
 
     async def work() -> None:

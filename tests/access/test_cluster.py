@@ -1,6 +1,6 @@
-"""A Redis Cluster under the client: slots that move, ranges that are evened out, a master killed, a node replaced.
+"""The client on a Redis Cluster during slot migrations, rebalancing, a failover and a node replacement.
 
-One cluster for this file, its own: nothing is put back for others.
+This file has its own cluster, because the tests do not restore it.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ from tiering.stores.redis.topology import Master
 
 SEED = 20261217
 TIMEOUT_MS = 500
-"""After so long a master that is silent counts as dead, while one is to die."""
+"""The `cluster-node-timeout` during failover tests."""
 
 
 @pytest.fixture(scope="module")
@@ -55,7 +55,7 @@ def cluster(stack_directory: Path) -> Iterator[Stack]:
     """Three masters with a replica each."""
     with Stack(stack_directory / "access-cluster", services={"redis"}) as running:
         yield running
-        running.kill("redis")  # asked to end, a master would wait for replicas that this file killed
+        running.kill("redis")  # on a clean shutdown, a master would wait for the replicas that these tests killed
 
 
 @pytest.fixture
@@ -64,7 +64,7 @@ def url(cluster: Stack) -> SecretStr:
 
 
 def living(cluster: Stack) -> SecretStr:
-    """The URL of the first node that lives."""
+    """Return the URL of the first running node."""
     for number in range(1, NODES + 1):
         with cluster.redis.connect(f"redis-{number}") as found, contextlib.suppress(RedisError):
             found.ping()
@@ -80,8 +80,8 @@ def settings(fresh_settings: Settings, url: SecretStr, tmp_path: Path) -> Iterat
 
 
 @contextlib.contextmanager
-def quick_to_see_a_death(cluster: Stack) -> Iterator[None]:
-    """Have the nodes wait less for one another; only for a while, as on a busy machine the living are slow too."""
+def short_node_timeout(cluster: Stack) -> Iterator[None]:
+    """Shorten the node timeout. Only temporarily, because on a busy machine healthy nodes are slow too."""
 
     def wait_for(milliseconds: int) -> None:
         for number in range(1, NODES + 1):
@@ -102,7 +102,7 @@ def master_of(url: SecretStr, user: str) -> Master:
 
 
 def users_of(url: SecretStr, master: Master, count: int) -> list[str]:
-    """Name users whose range a master has."""
+    """Return users whose range belongs to a master."""
     where = slot_owners(read_topology(url))
     names = (f"u-{number}" for number in itertools.count())
     mine = (name for name in names if where[slot_of(tags()[range_of(name)])] == master)
@@ -121,7 +121,7 @@ def password_in(url: SecretStr) -> str:
 
 
 @pytest.mark.slow
-def test_ended_sessions_are_removed_from_every_master(url):
+def test_expired_sessions_are_removed_from_every_master(url):
     with contextlib.closing(HeatCounters(url, timeout_seconds=60)) as redis, redis.asking("put", "sessions") as raw:
         for number in range(60):
             raw.eval(*put_command(SESSION.key(f"ends-{number}").text, b"x", 1000 * (1 + number % 2))[1:])
@@ -129,8 +129,8 @@ def test_ended_sessions_are_removed_from_every_master(url):
         assert [remove_ended(redis, now + seconds) for seconds in (0, 1500, 1500, 2500)] == [0, 30, 0, 30]
 
 
-def test_a_slot_on_its_way(settings: Settings, url: SecretStr) -> None:
-    """Half of its keys are here, half there: each is found, written and dropped where it is (ASK); then all MOVED."""
+def test_keys_of_a_migrating_slot_stay_usable(settings: Settings, url: SecretStr) -> None:
+    """With half of the keys migrated, each is read, written and deleted on its master (ASK). Then all are MOVED."""
     user = "u-4711"
     slot, source = slot_of(tags()[range_of(user)]), master_of(url, user)
     target = next(master for master in read_topology(url).masters if master != source)
@@ -153,7 +153,7 @@ def test_a_slot_on_its_way(settings: Settings, url: SecretStr) -> None:
                     "MIGRATE", target.host, target.port, "", 0, 5000, "AUTH", password_in(url), "KEYS", *half
                 )
                 assert taker.execute_command("CLUSTER COUNTKEYSINSLOT", slot) == 20
-            async with client(settings) as other:  # one that has never seen the cluster otherwise
+            async with client(settings) as other:  # a client that first sees the cluster during the migration
                 for reader in (access, other):
                     assert await reader.get_many([*tokens, *prefs]) == [*range(20), *([{"v": 1}] * 20)]
                 written = await other.write("user_configurations", [configuration(name, v=2) for name in users])
@@ -164,7 +164,7 @@ def test_a_slot_on_its_way(settings: Settings, url: SecretStr) -> None:
                 await access.forget(tokens[1])
             expected = [100, None, *range(2, 19), 119, *([{"v": 2}] * 20)]
             assert await access.get_many([*tokens, *prefs]) == expected
-            # What broke off here is brought to its end by the next rebalancing.
+            # The next rebalance finishes the interrupted migration.
             assert [found[0] for found in unfinished(url, read_topology(url))] == [slot]
             done = await asyncio.to_thread(sessions.rebalance, url, lambda: None, tolerance=100.0)
             assert (done.finished, done.shifts) == ((slot,), ())
@@ -176,7 +176,7 @@ def test_a_slot_on_its_way(settings: Settings, url: SecretStr) -> None:
 
 async def _play(access: Access, users: list[str], dice: random.Random, numbers: Iterator[int], until: asyncio.Event,
                 noted: list[tuple[str, Operation]]) -> None:  # fmt: skip
-    """Read, write and drop sessions at random, and note what came of it."""
+    """Read, write and delete sessions at random, and record the history."""
     while not until.is_set():
         key, began, ended = SESSION.key(dice.choice(users)), time.monotonic(), inf
         what, value = dice.random(), None
@@ -197,7 +197,7 @@ async def _play(access: Access, users: list[str], dice: random.Random, numbers: 
 
 
 @pytest.mark.slow
-def test_ranges_are_evened_out_while_sessions_are_used(settings: Settings, url: SecretStr) -> None:
+def test_ranges_are_rebalanced_while_sessions_are_used(settings: Settings, url: SecretStr) -> None:
     print(f"seed {SEED}")
     dice = random.Random(SEED)
     busy = read_topology(url).masters[0]
@@ -245,33 +245,33 @@ def test_ranges_are_evened_out_while_sessions_are_used(settings: Settings, url: 
 
 @dataclass
 class Counted:
-    """How far a user has counted: what was acknowledged, and of the sessions what a replica has, too."""
+    """A user's counters: the acknowledged values, and the session value that a replica has confirmed."""
 
     settings: int = 0
     session: int = 0
     safe: int = 0
 
 
-async def _count(access: Access, user: str, told: Counted, until: asyncio.Event) -> None:
-    """Count up, in a user's settings and session."""
+async def _count(access: Access, user: str, acknowledged: Counted, until: asyncio.Event) -> None:
+    """Increment a counter in a user's settings and session."""
     for number in itertools.count(1):
         if until.is_set():
             return
         with contextlib.suppress(errors.TransientError):
             await access.write("user_configurations", [configuration(user, v=number)])
-            told.settings = number
+            acknowledged.settings = number
             if await access.put(SESSION.key(user), number):
-                told.safe = number
-            told.session = number
+                acknowledged.safe = number
+            acknowledged.session = number
         await asyncio.sleep(0.005)
 
 
-async def _watch(access: Access, user: str, told: Counted, until: asyncio.Event) -> None:
-    """Never see less than was acknowledged when the read began; settings are answered at any time."""
+async def _watch(access: Access, user: str, acknowledged: Counted, until: asyncio.Event) -> None:
+    """Assert that no read is older than what was acknowledged before it, and that settings are always available."""
     while not until.is_set():
-        least = told.settings
+        least = acknowledged.settings
         assert (await access.get(PREFS.key(user)) or {"v": 0})["v"] >= least
-        least = told.safe
+        least = acknowledged.safe
         with contextlib.suppress(errors.StoreUnavailable):
             assert (await access.get(SESSION.key(user), budget=2) or 0) >= least
         await asyncio.sleep(0.005)
@@ -279,29 +279,29 @@ async def _watch(access: Access, user: str, told: Counted, until: asyncio.Event)
 
 @contextlib.asynccontextmanager
 async def counting(settings: Settings, users: list[str]) -> AsyncIterator[tuple[Access, Callable[[], Awaitable[None]]]]:
-    """Users at work on two clients; `progress()` returns when everybody got further."""
-    told, until = [Counted() for _ in users], asyncio.Event()
+    """Run users on two clients. `progress()` returns once every user has advanced."""
+    acknowledged, until = [Counted() for _ in users], asyncio.Event()
 
     async def progress() -> None:
-        before = [one.session for one in told]
-        while not all(one.session > was + 3 for one, was in zip(told, before, strict=True)):
+        before = [one.session for one in acknowledged]
+        while not all(one.session > was + 3 for one, was in zip(acknowledged, before, strict=True)):
             assert not any(task.done() for task in tasks), [task for task in tasks if task.done()]
             await asyncio.sleep(0.01)
 
     async with client(settings) as one, client(settings) as two:
-        tasks = [asyncio.create_task(_count(one, *both, until)) for both in zip(users, told, strict=True)]
-        tasks += [asyncio.create_task(_watch(two, *both, until)) for both in zip(users, told, strict=True)]
+        tasks = [asyncio.create_task(_count(one, *both, until)) for both in zip(users, acknowledged, strict=True)]
+        tasks += [asyncio.create_task(_watch(two, *both, until)) for both in zip(users, acknowledged, strict=True)]
         await progress()
-        assert all(one.safe for one in told)
+        assert all(one.safe for one in acknowledged)
         yield two, progress
         until.set()
         await asyncio.gather(*tasks)
 
 
-def test_a_master_dies(settings: Settings, url: SecretStr, cluster: Stack) -> None:
-    """Until its replica takes over, its sessions are said to be away; all else is answered. Then nothing is lost."""
+def test_master_failover_loses_nothing(settings: Settings, url: SecretStr, cluster: Stack) -> None:
+    """Until the replica takes over, the master's sessions are unavailable and all other reads succeed."""
     dead, other = read_topology(url).masters[:2]
-    assert url.get_secret_value().endswith(f":{dead.port}/0"), "the very node that the client was told of"
+    assert url.get_secret_value().endswith(f":{dead.port}/0"), "the node in the client's URL"
     mine, theirs = users_of(url, dead, 4), users_of(url, other, 1)[0]
     with node(url, dead.port) as victim:
         pid = int(victim.info("server")["process_id"])
@@ -317,18 +317,18 @@ def test_a_master_dies(settings: Settings, url: SecretStr, cluster: Stack) -> No
             assert (await access.look(PREFS.key(mine[0]))).source == "database"
             await progress()
             print(f"a third of the sessions was away for {time.monotonic() - began:.1f} s")
-            # A replica may not have followed to the last fence: while its writer may be at work, it gets no values.
+            # The replica may lack the last fence, so it accepts no values until that write must have ended.
             while (heir := await access.cache.master_of(PREFS.key(mine[0]).text)).address.port == dead.port:
-                await progress()  # of the other client: each hears of the heir by itself
+                await progress()  # the other client's: each client discovers the new master separately
             await access.get(PREFS.key(mine[0]), budget=5)
             assert not heir.storing_stamp or time.monotonic() - began > FENCE_SECONDS
 
-    with quick_to_see_a_death(cluster):
+    with short_node_timeout(cluster):
         run(work())
 
 
 @pytest.mark.slow
-def test_a_node_on_another_port_takes_a_masters_place(settings: Settings, url: SecretStr, tmp_path: Path) -> None:
+def test_master_is_replaced_by_a_node_on_another_port(settings: Settings, url: SecretStr, tmp_path: Path) -> None:
     others = [
         master for master in read_topology(url).masters if not url.get_secret_value().endswith(f":{master.port}/0")
     ]
@@ -348,7 +348,7 @@ def test_a_node_on_another_port_takes_a_masters_place(settings: Settings, url: S
 
 @contextlib.contextmanager
 def new_node(directory: Path, url: SecretStr) -> Iterator[int]:
-    """Start a server that belongs to no cluster yet."""
+    """Start a server that is not in a cluster yet."""
     port = choose_port(set())
     text = CONFIGURATION.format(port=port, bus=choose_port({port}), directory=directory, password=password_in(url))
     write_private(directory / "redis.conf", text)
@@ -374,29 +374,31 @@ def answers(connection: Redis) -> bool:
 
 
 def knows(voter: Redis, replica: str, master: str) -> bool:
-    return any(line.startswith(replica) and f"slave {master}" in line for line in nodes_told(voter))
+    return any(line.startswith(replica) and f"slave {master}" in line for line in node_lines(voter))
 
 
-def nodes_told(connection: Redis) -> list[str]:
+def node_lines(connection: Redis) -> list[str]:
     return str(connection.execute_command("CLUSTER NODES")).splitlines()
 
 
 def replace(url: SecretStr, old: Master, port: int) -> None:
-    """Have a new node copy a master, take over from it, and the old one leave."""
+    """Make a new node replicate a master and take over from it, then remove the old one."""
     with node(url, port) as new, node(url, old.port) as leaving:
         bus = leaving.config_get("cluster-port")["cluster-port"]
         new.execute_command("CLUSTER MEET", old.host, old.port, bus)
-        wait_until(lambda: old.node_id in " ".join(nodes_told(new)), "they know each other")
-        wait_until(lambda: port in [one.port for one in read_topology(url, with_empty=True).masters], "it is told of")
+        wait_until(lambda: old.node_id in " ".join(node_lines(new)), "they know each other")
+        wait_until(
+            lambda: port in [one.port for one in read_topology(url, with_empty=True).masters], "it is in the topology"
+        )
         key = SESSION.key(users_of(url, old, 1)[0]).text
         planned = sessions.rebalance(url, lambda: [leaving.get(key) for _ in range(500)], dry_run=True)
         assert f"127.0.0.1:{port}" in {shift.target for shift in planned.shifts}, "a master without slots gets some"
         new.execute_command("CLUSTER REPLICATE", old.node_id)
-        wait_until(lambda: new.info("replication").get("master_link_status") == "up", "it follows")
+        wait_until(lambda: new.info("replication").get("master_link_status") == "up", "it replicates")
         me = str(new.execute_command("CLUSTER MYID"))
-        for master in read_topology(url).masters:  # who does not know of it has no vote for it
+        for master in read_topology(url).masters:  # a master that does not know the new node cannot vote for it
             with node(url, master.port) as voter:
-                wait_until(partial(knows, voter, me, old.node_id), "all know")
+                wait_until(partial(knows, voter, me, old.node_id), "all masters know it")
         new.execute_command("CLUSTER FAILOVER")
         wait_until(lambda: new.info("replication")["role"] == "master", "it took over")
         os.kill(int(leaving.info("server")["process_id"]), signal.SIGKILL)

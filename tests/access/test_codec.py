@@ -1,4 +1,4 @@
-"""What the cache and the journal carry: every value comes back as it was, and bytes that are not ours are refused."""
+"""The codec of the cache and the journal: every value round-trips, and malformed bytes are rejected."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ VALUES = st.recursive(SCALARS, lambda inner: st.lists(inner) | st.dictionaries(s
 
 
 @pytest.mark.parametrize("value", TORTURE, ids=lambda value: f"{type(value).__name__} {str(value)[:20]!r}")
-def test_torture_values_come_back(value: Any) -> None:
+def test_edge_values_round_trip(value: Any) -> None:
     found = decode(encode(value))
     assert (type(found), found, str(found)) == (type(value), value, str(value))
     assert decode(encode({"in": [value, {"deep": value}]})) == {"in": [value, {"deep": value}]}
@@ -44,11 +44,11 @@ def test_torture_values_come_back(value: Any) -> None:
 
 @pytest.mark.slow
 @given(VALUES)
-def test_any_value_comes_back(value: Any) -> None:
+def test_any_value_round_trips(value: Any) -> None:
     assert decode(encode(value)) == value
 
 
-def test_what_comes_back_as_something_equal() -> None:
+def test_some_values_come_back_as_an_equivalent_type() -> None:
     noon = datetime(2024, 6, 19, 12, tzinfo=timezone(timedelta(hours=8)))
     assert decode(encode(noon)) == noon
     assert decode(encode((1, 2))) == [1, 2]
@@ -58,12 +58,12 @@ def test_what_comes_back_as_something_equal() -> None:
 
 
 @pytest.mark.parametrize("value", [object(), {1, 2}, [1, {"x": object()}], 1j, lambda: None])
-def test_what_cannot_be_carried_is_named(value: Any) -> None:
+def test_unsupported_type_is_named_in_the_error(value: Any) -> None:
     with pytest.raises(PermanentError):
         encode(value)
 
 
-def test_hostile_bytes_are_refused_and_never_worse() -> None:
+def test_malformed_bytes_raise_only_corrupt_copy() -> None:
     seed = 20261123
     print(f"seed {seed}")
     dice = random.Random(seed)

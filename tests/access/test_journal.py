@@ -1,4 +1,4 @@
-"""The journal after every kind of accident: no acknowledged record is lost in silence."""
+"""The journal after crashes and damage: no acknowledged record is lost silently."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ PAYLOADS = [b"one", b"", b"three " * 40, b"four"]
 
 
 async def append(journal: Journal, payload: bytes) -> None:
-    """Append a record; return when it is acknowledged."""
+    """Append a record and wait for its acknowledgement."""
     answer: asyncio.Future[None] = asyncio.get_running_loop().create_future()
 
     def done(_: int, problem: errors.TieringError | None) -> None:
@@ -33,7 +33,7 @@ async def append(journal: Journal, payload: bytes) -> None:
 
 
 def written(root: Path, payloads: list[bytes] = PAYLOADS) -> Path:
-    """Write records as a process that then dies; return their one segment."""
+    """Write records like a process that then dies, and return their segment."""
 
     async def work() -> None:
         (journal,) = open_journals(root)
@@ -48,7 +48,7 @@ def written(root: Path, payloads: list[bytes] = PAYLOADS) -> Path:
 
 
 def recovered(root: Path) -> list[bytes]:
-    """What the next process finds."""
+    """Return the records that the next process recovers."""
     (journal,) = open_journals(root)
     try:
         return [payload for _, payload in journal.recover()]
@@ -56,16 +56,14 @@ def recovered(root: Path) -> list[bytes]:
         journal.close()
 
 
-def test_a_record_that_was_not_finished_is_cut_off_wherever_it_ends(
-    tmp_path: Path, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_torn_record_is_truncated_at_any_length(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     segment = written(tmp_path)
     whole = segment.read_bytes()
     for end in range(len(whole) - HEAD_BYTES - len(PAYLOADS[-1]), len(whole)):
         segment.write_bytes(whole[:end])
         assert recovered(tmp_path) == PAYLOADS[:-1]
-    assert not caplog.records, "it was never acknowledged: nobody need look at it"
-    # What is written next is found behind it.
+    assert not caplog.records, "it was never acknowledged, so nothing is logged"
+    # Records appended afterwards are recovered too.
     segment.write_bytes(whole[:-1])
 
     async def go_on() -> None:
@@ -78,15 +76,15 @@ def test_a_record_that_was_not_finished_is_cut_off_wherever_it_ends(
     assert recovered(tmp_path) == [*PAYLOADS[:-1], b"five"]
 
 
-def test_a_flipped_byte_anywhere_is_an_error_and_the_other_records_are_read(tmp_path: Path) -> None:
+def test_flipped_byte_is_detected_and_other_records_are_read(tmp_path: Path) -> None:
     whole = written(tmp_path).read_bytes()
     for place in range(len(FORMAT), len(whole)):
         found = read_segment(whole[:place] + bytes([whole[place] ^ 0x20]) + whole[place + 1 :])
-        assert found.damaged, f"byte {place} was changed, and nobody noticed"
+        assert found.damaged, f"the change of byte {place} was not detected"
         assert [payload for _, payload in found.records] in [PAYLOADS[:n] + PAYLOADS[n + 1 :] for n in range(4)]
 
 
-def test_a_damaged_segment_is_kept_as_it_was(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_original_of_a_damaged_segment_is_kept(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     segment = written(tmp_path)
     damaged = segment.read_bytes().replace(b"three three", b"three thrEE", 1)
     segment.write_bytes(damaged)
@@ -97,23 +95,23 @@ def test_a_damaged_segment_is_kept_as_it_was(tmp_path: Path, caplog: pytest.LogC
     assert "acknowledged rows may be missing" in caplog.text
     caplog.clear()
     assert recovered(tmp_path) == expected
-    assert not caplog.records, "it is said once"
+    assert not caplog.records, "it is logged only once"
 
 
-def test_an_empty_file_holds_nothing(tmp_path: Path) -> None:
+def test_empty_file_has_no_records(tmp_path: Path) -> None:
     segment = written(tmp_path)
     segment.with_name(f"{5:020d}.log").touch()
     segment.with_name(f"{6:020d}.log").write_bytes(FORMAT[:5])
     assert recovered(tmp_path) == PAYLOADS
 
 
-def test_a_journal_of_a_newer_format_is_left_alone(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_journal_of_a_newer_format_is_skipped(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     segment = written(tmp_path)
     newer = segment.read_bytes().replace(b"journal 2", b"journal 3")
     segment.write_bytes(newer)
     (journal,) = open_journals(tmp_path)
     journal.close()
-    assert journal.directory != segment.parent, "rows go to a journal of our own"
+    assert journal.directory != segment.parent, "rows go to a new journal"
     assert segment.read_bytes() == newer
     assert caplog.records[0].levelno == logging.ERROR
     assert "another version" in caplog.text
@@ -121,7 +119,7 @@ def test_a_journal_of_a_newer_format_is_left_alone(tmp_path: Path, caplog: pytes
 
 @contextmanager
 def file_size_limit(size: int) -> Iterator[None]:
-    """Let no file of this process grow beyond so many bytes: a full disk, for whoever may not mount one."""
+    """Limit this process's file size, to simulate a full disk without mounting one."""
     before = resource.getrlimit(resource.RLIMIT_FSIZE)
     handler = signal.signal(signal.SIGXFSZ, signal.SIG_IGN)
     resource.setrlimit(resource.RLIMIT_FSIZE, (size, before[1]))
@@ -132,13 +130,13 @@ def file_size_limit(size: int) -> Iterator[None]:
         signal.signal(signal.SIGXFSZ, handler)
 
 
-def test_a_full_disk_refuses_and_loses_nothing(tmp_path: Path) -> None:
+def test_full_disk_rejects_writes_and_loses_nothing(tmp_path: Path) -> None:
     async def work() -> None:
         (journal,) = open_journals(tmp_path)
         await append(journal, b"before")
         with file_size_limit(1000):
             for _ in range(3):
-                with pytest.raises(errors.StoreFull, match="no room"):
+                with pytest.raises(errors.StoreFull, match="the disk is full"):
                     await append(journal, b"much " * 1000)
             await append(journal, b"little")
         await append(journal, b"after")
@@ -148,7 +146,7 @@ def test_a_full_disk_refuses_and_loses_nothing(tmp_path: Path) -> None:
     assert recovered(tmp_path) == [b"before", b"little", b"after"]
 
 
-def test_records_that_belong_together_are_there_together_or_not_at_all(tmp_path: Path) -> None:
+def test_records_of_one_append_are_atomic(tmp_path: Path) -> None:
     async def work() -> None:
         (journal,) = open_journals(tmp_path)
         for limit, expected in ((1000, [errors.StoreFull] * 3), (100_000, [None] * 3)):
@@ -171,8 +169,8 @@ def _hold(root: Path, told: Connection) -> None:
     told.recv()
 
 
-def test_a_directory_that_is_no_journal_is_left_alone(tmp_path: Path) -> None:
-    """The database knows a journal by its name: two volumes have a `lost+found` each."""
+def test_other_directories_are_ignored(tmp_path: Path) -> None:
+    """The database identifies a journal by name, and every volume has its own `lost+found`."""
     (tmp_path / "lost+found").mkdir()
     (journal,) = open_journals(tmp_path)
     journal.close()
@@ -189,14 +187,14 @@ def test_two_processes_never_hold_one_journal(tmp_path: Path) -> None:
         process.start()
     held = [ours.recv() for ours, _ in ends]
     assert sorted(name for names in held for name in names).count(left) == 1
-    assert all(held), "whoever came second writes to one of its own"
+    assert all(held), "the second process creates its own journal"
     for process in processes:
         process.kill()
         process.join()
-    assert len(open_journals(tmp_path)) == 2, "whoever comes next takes over both"
+    assert len(open_journals(tmp_path)) == 2, "the next process takes over both"
 
 
-def test_a_closed_journal_takes_nothing(tmp_path: Path) -> None:
+def test_closed_journal_rejects_appends(tmp_path: Path) -> None:
     async def work() -> None:
         (journal,) = open_journals(tmp_path)
         journal.close()

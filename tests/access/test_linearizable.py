@@ -1,4 +1,4 @@
-"""Write-through is linearizable: concurrent clients, a slow filler, a Redis that hangs, dies and remembers wrongly."""
+"""Write-through is linearizable with concurrent clients, slow fills, and a Redis that hangs, dies or loses writes."""
 
 from __future__ import annotations
 
@@ -43,18 +43,18 @@ def settings(fresh_settings: Settings, redis: OneRedis, tmp_path: Path) -> Itera
         yield found
 
 
-def test_the_checker_finds_what_is_wrong() -> None:
+def test_checker_detects_violations() -> None:
     write = Operation(0, 1, True, 1)
     assert not explain([write, Operation(2, 3, False, 1)])
     assert not explain([write, Operation(0.5, 0.6, False, None), Operation(0.7, 0.8, False, 1)])
     assert "no order" in explain([write, Operation(2, 3, False, None)])  # older than acknowledged
-    assert "no order" in explain([write, Operation(0.5, 0.6, False, 1), Operation(0.7, 0.8, False, None)])  # back again
+    assert "no order" in explain([write, Operation(0.5, 0.6, False, 1), Operation(0.7, 0.8, False, None)])  # goes back
     assert not explain([Operation(0, inf, True, 1), Operation(5, 6, False, None), Operation(7, 8, False, 1)])
     assert "no order" in explain([Operation(0, inf, True, 1), Operation(5, 6, False, 1), Operation(7, 8, False, None)])
 
 
 @pytest.mark.slow
-def test_a_slow_filler_does_not_bring_back_the_past(settings: Settings) -> None:
+def test_slow_fill_does_not_restore_an_old_value(settings: Settings) -> None:
     async def work() -> None:
         async with client(settings) as one, client(settings) as other:
             await one.write("user_configurations", [configuration("s", v=1)])
@@ -72,10 +72,10 @@ def test_a_slow_filler_does_not_bring_back_the_past(settings: Settings) -> None:
             filler = asyncio.create_task(one.get(PREFS.key("s"), slow))
             await looked.wait()
             await other.write("user_configurations", [configuration("s", v=2)])
-            # Who asks now, of the very client whose filler is on its way, gets the new value.
+            # A new read gets the new value, even on the client whose fill is still in flight.
             late = asyncio.create_task(one.get(PREFS.key("s"), None))
             go_on.set()
-            assert await filler == {"v": 1}  # it asked before the write was acknowledged
+            assert await filler == {"v": 1}  # it started before the write was acknowledged
             assert await late == {"v": 2}
             for access in (one, other):
                 assert await access.get(PREFS.key("s")) == {"v": 2}
@@ -84,7 +84,7 @@ def test_a_slow_filler_does_not_bring_back_the_past(settings: Settings) -> None:
 
 
 @pytest.mark.slow
-def test_two_writers_of_one_key_leave_the_last_in_the_cache(settings: Settings) -> None:
+def test_concurrent_writers_leave_the_last_value_in_the_cache(settings: Settings) -> None:
     async def work() -> None:
         async with client(settings) as one, client(settings) as other:
             for number in range(0, 40, 2):
@@ -104,8 +104,8 @@ def test_two_writers_of_one_key_leave_the_last_in_the_cache(settings: Settings) 
     run(work())
 
 
-def test_who_drops_a_key_leaves_the_fence_of_its_writer(redis: OneRedis) -> None:
-    """Else a reader brings back what was there before the commit, and the writer acknowledges before it knows."""
+def test_forget_keeps_a_writers_fence(redis: OneRedis) -> None:
+    """Otherwise a reader could cache the value from before the commit, and the writer would not notice."""
 
     async def work() -> None:
         writer, flush, reader = (Cache(redis.url, epoch=1) for _ in range(3))
@@ -116,7 +116,7 @@ def test_who_drops_a_key_leaves_the_fence_of_its_writer(redis: OneRedis) -> None
             found = await reader.acquire("k", lease, 60_000)
             assert found is not None
             assert found.state == FENCE
-            # The writer's row is not the last word: somebody else wrote, too.
+            # The writer's row is not cached, because there was another write.
             assert await writer.unfence(token, [("k", lambda stamp: pack_header(VALUE, stamp, inf), 60_000)]) == [2]
             assert (await reader.get("k")).state == b""
         await writer.put("k", lambda stamp: pack_header(VALUE, stamp, inf), 60_000)
@@ -129,10 +129,10 @@ def test_who_drops_a_key_leaves_the_fence_of_its_writer(redis: OneRedis) -> None
 
 
 @pytest.mark.slow
-def test_a_redis_that_forgot_a_fence_takes_no_value_while_its_writer_may_be_at_work(
+def test_redis_that_lost_a_fence_accepts_no_value_until_the_write_has_ended(
     settings: Settings, redis: OneRedis
 ) -> None:
-    """Else some read the new row in the database while others still find the old one in the cache."""
+    """Otherwise some readers would see the new row in the database while others see the old one in the cache."""
 
     async def work() -> None:
         async with client(settings) as one, client(settings) as other:
@@ -151,7 +151,7 @@ def test_a_redis_that_forgot_a_fence_takes_no_value_while_its_writer_may_be_at_w
                     await asyncio.sleep(0.02)
                 assert {(answer.value["v"], answer.source) for answer in answers} == {(1, "database")}
                 holder.rollback()
-            with suppress(errors.TransientError):  # the server ends a write that waits for four seconds
+            with suppress(errors.TransientError):  # the server cancels a write after four seconds
                 await writing
                 for access in (one, other):
                     assert await access.get(PREFS.key("r")) == {"v": 2}
@@ -160,19 +160,19 @@ def test_a_redis_that_forgot_a_fence_takes_no_value_while_its_writer_may_be_at_w
 
 
 @pytest.mark.slow
-def test_who_asks_while_a_connection_opens_gets_no_value_of_the_server_before(redis: OneRedis) -> None:
-    """What stood there when Redis was killed, stands there again; only its own process could say that it counts."""
+def test_read_during_reconnect_rejects_values_of_the_previous_process(redis: OneRedis) -> None:
+    """Redis reloads its data after a kill, but a value is valid only on the process that stored it."""
 
     async def work() -> None:
         cache = Cache(redis.url, epoch=1)
         (server,) = await cache.masters(10)
-        await server.takes_values(10)
+        await server.wait_until_storing(10)
         await cache.put("k", lambda stamp: pack_header(VALUE, stamp, inf), 600_000)
         assert (await cache.get("k")).fresh_until == inf
         redis.kill()
         await asyncio.to_thread(redis.start)
         with Redis(port=redis.port) as bare:
-            assert bare.exists("k"), "it remembers"
+            assert bare.exists("k"), "the key survived the restart"
         asked: list[asyncio.Task[CacheEntry]] = []
         await eventually(lambda: not server.is_open)
         while not server.is_open:
@@ -186,8 +186,8 @@ def test_who_asks_while_a_connection_opens_gets_no_value_of_the_server_before(re
     run(work())
 
 
-def test_while_some_write_past_the_cache_nobody_leaves_a_value_there(settings: Settings, redis: OneRedis) -> None:
-    """Else it would count again after that, though it was written over since."""
+def test_no_value_is_cached_while_writers_bypass_the_cache(settings: Settings, redis: OneRedis) -> None:
+    """Otherwise it would become valid again afterwards, although it has been overwritten."""
 
     async def work() -> None:
         async with client(settings) as one, client(settings) as other:
@@ -205,7 +205,7 @@ def test_while_some_write_past_the_cache_nobody_leaves_a_value_there(settings: S
 async def _play(
     access: Access, dice: random.Random, numbers: Iterator[int], ends_at: float
 ) -> list[tuple[str, Operation]]:
-    """Read and write at random, and note what came of it."""
+    """Read and write at random, and record the history."""
     noted = []
     while time.monotonic() < ends_at:
         user = dice.choice(USERS)
@@ -231,7 +231,7 @@ async def _play(
 
 
 async def _disturb(redis: OneRedis, dice: random.Random, ends_at: float, dies: bool) -> None:
-    """Pause Redis at random; kill it once before, if it is to die, and start it again."""
+    """Pause Redis at random. With `dies`, first kill and restart it once."""
     if dies:
         await asyncio.sleep(dice.random())
         redis.kill()

@@ -1,4 +1,4 @@
-"""What Prometheus and OpenTelemetry are told, by real servers."""
+"""The client's Prometheus metrics and OpenTelemetry spans."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from tests.access.world import TODAY, OneRedis, bar, client, installed, one_redi
 from tests.text.difficult import covers
 from tiering import errors
 from tiering.access import PREFS, QUOTE, Access
-from tiering.access.watch import HEATED
+from tiering.access.watch import HEAT_NAME
 from tiering.settings import Settings
 from tiering.stores.redis.heat import HeatCounters
 
@@ -36,7 +36,7 @@ def settings(fresh_settings: Settings, redis: OneRedis, tmp_path: Path) -> Itera
 
 
 async def use(access: Access) -> None:
-    """Write and read on every path but the cold one."""
+    """Write and read on every path except the cold one."""
     await access.write("market_bars", [bar("600519", 1)])
     await access.write("market_bars", [bar("600519", minute) for minute in range(2, 30)], mode="analytical")
     assert await access.flush(60)
@@ -52,7 +52,9 @@ def test_every_path_has_its_histogram_and_evictions_are_counted(settings: Settin
             await use(access)
             await access.watch.update()
             heat = HeatCounters(redis.url, timeout_seconds=10)
-            assert heat.read(HEATED, datetime.now(UTC)).symbols == {"600519": pytest.approx(3 * math.log(2), rel=0.01)}
+            assert heat.read(HEAT_NAME, datetime.now(UTC)).symbols == {
+                "600519": pytest.approx(3 * math.log(2), rel=0.01)
+            }
             heat.close()
             with Redis(port=redis.port) as bare:
                 bare.config_set("maxmemory", int(bare.info("memory")["used_memory"]) + 100_000)
@@ -75,7 +77,7 @@ def test_every_path_has_its_histogram_and_evictions_are_counted(settings: Settin
 
 @pytest.mark.slow
 @covers("tiering/access/tracing.py:call")
-def test_spans_tell_what_was_done_and_no_secret(settings: Settings) -> None:
+def test_spans_record_operations_but_no_secrets(settings: Settings) -> None:
     spans = InMemorySpanExporter()
     provider = TracerProvider()
     provider.add_span_processor(SimpleSpanProcessor(spans))

@@ -1,4 +1,4 @@
-"""Every outage has its documented answer, in time: Redis away, hung or forgetful; PostgreSQL away or hung; both."""
+"""The client behaves as documented, within its budgets, when Redis, PostgreSQL or both are down or hang."""
 
 from __future__ import annotations
 
@@ -27,12 +27,12 @@ from tiering.settings import Settings
 
 HASTY = Budgets(hot=4.0, warm=4.0, cold=30.0, write=6.0)
 SLACK = 1.0
-"""On top of a budget. Most of the time is the budget's: a busy machine may take a second to ask the database."""
+"""Seconds allowed beyond a budget. On a busy machine a database query can take a second."""
 
 
 @pytest.fixture(scope="module")
 def own() -> Iterator[Stack]:
-    """A PostgreSQL of this module's own, to be paused and killed."""
+    """A PostgreSQL for this module only, which the tests pause and kill."""
     with tempfile.TemporaryDirectory(prefix="tiering-outage-") as directory:
         Path(directory).chmod(0o711)
         with Stack(Path(directory) / "stack", services={"postgres", "s3"}) as running:
@@ -60,13 +60,13 @@ def pause(own: Stack, how: signal.Signals) -> None:
 
 
 async def cached(access: Access, key: Key) -> None:
-    """Read a key until the cache answers: on a busy machine trust may lapse for a moment, and nothing is filled."""
+    """Read a key until it is a cache hit. On a busy machine trust can lapse briefly, which prevents the fill."""
     while (await access.look(key)).source != "cache":
         await asyncio.sleep(0.05)
 
 
 async def back(access: Access, key: Key) -> None:
-    """Wait until a read is answered: a store that has just failed is left alone for some seconds."""
+    """Wait until a read succeeds. A circuit breaker stays open for a few seconds after a failure."""
     async with asyncio.timeout(60):
         while True:
             try:
@@ -76,7 +76,7 @@ async def back(access: Access, key: Key) -> None:
                 await asyncio.sleep(0.05)
 
 
-def test_redis_away(settings: Settings, redis: OneRedis) -> None:
+def test_redis_down(settings: Settings, redis: OneRedis) -> None:
     async def work() -> None:
         async with client(settings) as access:
             await access.write("user_configurations", [configuration("a", v=1)])
@@ -90,7 +90,7 @@ def test_redis_away(settings: Settings, redis: OneRedis) -> None:
             await access.write("user_configurations", [configuration("a", v=3)])
             assert time.monotonic() - began < HASTY.hot + SLACK, "only the first write of an outage waits"
             assert await access.get(PREFS.key("a")) == {"v": 3}
-            # It comes back with what its AOF kept: the first value, which must not count.
+            # Redis restarts with the first value from its AOF, which must not be valid.
             redis.start()
             for _ in range(20):
                 assert await access.get(PREFS.key("a")) == {"v": 3}
@@ -102,8 +102,8 @@ def test_redis_away(settings: Settings, redis: OneRedis) -> None:
 
 
 @pytest.mark.slow
-def test_a_database_that_went_back_in_time_is_not_answered_for_by_the_cache(settings: Settings, own: Stack) -> None:
-    """After a recovery to an earlier moment the cache still has what was undone."""
+def test_cache_is_invalid_after_point_in_time_recovery(settings: Settings, own: Stack) -> None:
+    """After a point-in-time recovery, the cache still holds the writes that were undone."""
     key = PREFS.key("undone")
 
     async def work() -> None:
@@ -120,7 +120,7 @@ def test_a_database_that_went_back_in_time_is_not_answered_for_by_the_cache(sett
     own.restart("postgres")
     with own.postgres.connect("trading") as connection, connection.cursor() as cursor:
         cursor.execute("SELECT left(pg_walfile_name(pg_current_wal_lsn()), 8)")
-        assert cursor.fetchone() == ("00000002",), "as after every recovery"
+        assert cursor.fetchone() == ("00000002",), "a recovery starts a new timeline"
         cursor.execute("""UPDATE hot.user_configurations SET settings = '{"v": 0}' WHERE user_id = 'undone'""")
 
     async def look() -> None:
@@ -151,7 +151,7 @@ def test_redis_hangs(settings: Settings, redis: OneRedis) -> None:
                         await call
                     assert time.monotonic() - began < HASTY.write + SLACK
                 assert BreakerState.CLOSED not in access.cache.breakers(time.monotonic()).values()
-                # A reader that reaches Redis when it wakes up must not be told the old value.
+                # A reader that reaches Redis after it resumes must not get the old value.
                 assert not (await access.write("user_configurations", [configuration("h", v=2)])).is_cached
             finally:
                 redis.process.send_signal(signal.SIGCONT)
@@ -162,7 +162,7 @@ def test_redis_hangs(settings: Settings, redis: OneRedis) -> None:
     run(work())
 
 
-def test_postgresql_away(settings: Settings, own: Stack) -> None:
+def test_postgresql_down(settings: Settings, own: Stack) -> None:
     async def work() -> None:
         async with client(settings, HASTY) as access:
             await access.write("user_configurations", [configuration("p", v=1)])
@@ -178,7 +178,7 @@ def test_postgresql_away(settings: Settings, own: Stack) -> None:
                 await eventually(lambda: not access.trust.allows(time.monotonic()))
                 answer = await access.look(PREFS.key("p"))
                 assert (answer.value, answer.source, answer.is_confirmed) == ({"v": 1}, "cache", False)
-                assert await access.get(SESSION.key("p")) == "token", "nobody is logged out"
+                assert await access.get(SESSION.key("p")) == "token", "sessions stay valid"
                 assert await access.read(*hour, tier="warm") == rows
                 for call in (
                     access.get(PREFS.key("other")),
@@ -188,7 +188,7 @@ def test_postgresql_away(settings: Settings, own: Stack) -> None:
                     with pytest.raises(errors.StoreUnavailable):
                         await call
                     assert time.monotonic() - began < HASTY.write + SLACK
-                # Acknowledged: on disk. It reaches the database when that is back.
+                # Acknowledged from the journal. The row reaches the database when it is back.
                 await access.write("market_bars", [bar("P", 2, "20")], mode="analytical")
             finally:
                 await asyncio.to_thread(own.restart, "postgres")
@@ -196,7 +196,7 @@ def test_postgresql_away(settings: Settings, own: Stack) -> None:
             await back(access, QUOTE.key("P", "CN"))
             found = await access.get(QUOTE.key("P", "CN"), budget=20)
             assert found["close"] == 20
-            # Nobody knows whether a write that got no answer was done; this one was refused before it was sent.
+            # A write that timed out has an unknown outcome. This one was rejected before it was sent.
             assert await access.get(PREFS.key("p"), budget=20) == {"v": 1}
 
     run(work())
@@ -225,7 +225,7 @@ def test_postgresql_hangs(settings: Settings, own: Stack) -> None:
     run(work())
 
 
-def test_both_away(settings: Settings, own: Stack, redis: OneRedis) -> None:
+def test_both_down(settings: Settings, own: Stack, redis: OneRedis) -> None:
     async def work() -> None:
         async with client(settings, HASTY, drain=0.1) as access:
             await access.write("user_configurations", [configuration("b", v=1)])
@@ -248,8 +248,8 @@ def test_both_away(settings: Settings, own: Stack, redis: OneRedis) -> None:
     run(work())
 
 
-def test_nothing_there_at_all(settings: Settings) -> None:
-    """It opens, says what is missing, and closes."""
+def test_no_server_at_all(settings: Settings) -> None:
+    """The client opens, reports what is missing, and closes."""
     nowhere = {"hot_pg_url": SecretStr("postgresql://u:p@127.0.0.1:1/x"), "redis_url": None}
     lost = settings.model_copy(update={**nowhere, "warm_pg_url": nowhere["hot_pg_url"]})
 
@@ -266,7 +266,7 @@ def test_nothing_there_at_all(settings: Settings) -> None:
     run(work())
 
 
-def test_no_acknowledged_row_is_lost_or_doubled_by_kills() -> None:
+def test_kills_lose_or_duplicate_no_acknowledged_row() -> None:
     """A sample of `python -m tests.faults.access.kills`."""
     seed = 7
     outcome = carry_out(3, seed)

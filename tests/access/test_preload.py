@@ -1,4 +1,4 @@
-"""Learned pre-loading on real stores: from reads in Redis to predictions, and every reason not to trust a model."""
+"""Predictive preloading on real stores: from logged reads to predictions, and the reasons to reject a model."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from tiering.access.preload import model as preload
 from tiering.access.preload import reads as preload_log
 from tiering.access.preload.keys import Lives, day_before, habit_of, key_of, open_days
 from tiering.access.preload.plan.habits import FEATURES, Habits
-from tiering.access.preload.plan.model import Model, Scores, judge
+from tiering.access.preload.plan.model import Model, Scores, rejection_reason
 from tiering.embedded import Stack
 from tiering.lifecycle import sweep
 from tiering.policy.parser import parse_policies
@@ -39,7 +39,7 @@ DESK = {"symbols": 60, "people": 16, "sectors": 4, "news_a_day": 1.0}
 
 @pytest.fixture(scope="module")
 def world(stack: Stack) -> Iterator[Stores]:
-    """Stores with a Redis and a bucket of their own."""
+    """Stores with a private Redis and bucket."""
     stack.s3.client().create_bucket(Bucket="preload-lake", ObjectLockEnabledForBucket=True)
     with one_redis() as redis:
         ours = stack.settings().model_copy(update={"lake_bucket": "preload-lake", "redis_url": redis.url})
@@ -65,14 +65,14 @@ def ship(stores: Stores, desk: Desk, day: Day) -> None:
 
 @pytest.fixture(scope="module")
 def trained(world: Stores) -> preload.Trained:
-    """The model of a small desk, from its log."""
+    """The model of a small desk, trained on its read log."""
     desk = Desk(3, **DESK)  # type: ignore[arg-type]
     for day in desk.days(FIRST, DAYS):
         ship(world, desk, day)
     return preload.train(world, NOW)
 
 
-def test_a_model_is_trained_judged_and_kept(world: Stores, trained: preload.Trained) -> None:
+def test_model_is_trained_evaluated_and_stored(world: Stores, trained: preload.Trained) -> None:
     assert not trained.refusal
     assert trained.scores is not None
     assert trained.scores.model > max(trained.scores.frequency, trained.scores.recency)
@@ -80,18 +80,18 @@ def test_a_model_is_trained_judged_and_kept(world: Stores, trained: preload.Trai
     assert reads.waiting(world.heat) == []
 
 
-def test_it_predicts_the_keys_of_today_from_what_was_read_until_now(world: Stores, trained: preload.Trained) -> None:
+def test_predicts_todays_keys_from_earlier_reads(world: Stores, trained: preload.Trained) -> None:
     found = preload.predict(world, NOW)
     assert found
     assert all(0.7 < one.probability <= 1 for one in found)
     assert [one.probability for one in found] == sorted((one.probability for one in found), reverse=True)
     dated = {one.key.rsplit(":", 1)[1] for one in found if one.key.startswith(("news", "ohlcv"))}
     assert dated <= {"2026-03-20", "2026-03-19"}
-    # The middle of the night is another matter.
+    # At night the predictions differ.
     assert len(preload.predict(world, NOW - timedelta(hours=6))) < len(found)
 
 
-def test_what_was_read_a_moment_ago_counts(world: Stores, trained: preload.Trained) -> None:
+def test_recent_reads_affect_the_prediction(world: Stores, trained: preload.Trained) -> None:
     before = preload.predict(world, NOW, least=0.0)
     last = before[-1].key
     pairs = {(last, reader): 5 for reader in range(1, 16)}
@@ -100,27 +100,27 @@ def test_what_was_read_a_moment_ago_counts(world: Stores, trained: preload.Train
     assert after[last] > before[-1].probability
 
 
-def test_collecting_twice_keeps_each_minute_once(world: Stores, trained: preload.Trained) -> None:
+def test_collecting_twice_stores_each_minute_once(world: Stores, trained: preload.Trained) -> None:
     connection = world.heat._connected()
     at = int(NOW.timestamp()) + 86400
     for number in range(3):
         connection.xadd(reads.STREAM, {reads.FIELD: reads.pack(at + number, {("tech:X:rsi", 0): 1})})
     entries = reads.waiting(world.heat)
     minutes = [reads.unpack(*entry) for entry in entries[:2]]
-    # Another run has kept the first two, and died before it told Redis.
+    # Another run stored the first two entries, and died before it trimmed the stream.
     preload_log._keep(world, entries[0][0], entries[1][0], minutes)
     assert preload_log.collect(world) >= 1
     (day,) = preload_log.load(world, "CN", datetime.fromtimestamp(at, UTC))
     assert len(day.key) == 3
 
 
-def test_what_is_no_log_is_left_out(world: Stores, trained: preload.Trained) -> None:
+def test_malformed_log_entries_are_skipped(world: Stores, trained: preload.Trained) -> None:
     world.heat._connected().xadd(reads.STREAM, {reads.FIELD: b"cos\nsystem\n(S'true'\ntR."})
     assert preload_log.collect(world) == 0
     assert reads.waiting(world.heat) == []
 
 
-def test_a_damaged_model_is_refused(world: Stores, trained: preload.Trained) -> None:
+def test_damaged_model_is_rejected(world: Stores, trained: preload.Trained) -> None:
     file = io.BytesIO()
     world.objects.fetch(trained.model, file)
     data = bytearray(file.getvalue())
@@ -133,7 +133,7 @@ def test_a_damaged_model_is_refused(world: Stores, trained: preload.Trained) -> 
     assert preload.predict(world, NOW)
 
 
-def test_a_model_that_would_have_to_be_unpickled_is_refused(world: Stores) -> None:
+def test_pickled_model_is_rejected(world: Stores) -> None:
     file = io.BytesIO()
     np.savez(file, feature=np.array([{"a": 1}], dtype=object))
     data = gzip.compress(file.getvalue())
@@ -144,13 +144,13 @@ def test_a_model_that_would_have_to_be_unpickled_is_refused(world: Stores) -> No
 
 
 @pytest.mark.slow
-def test_a_worse_model_is_not_deployed_and_the_one_before_goes_on(world: Stores, trained: preload.Trained) -> None:
-    """Reads without any habit: no model can be sure of anything, and one that is not is not used."""
+def test_worse_model_is_not_deployed_and_the_previous_one_stays(world: Stores, trained: preload.Trained) -> None:
+    """The reads have no pattern, so no model makes confident predictions, and such a model is not deployed."""
     assert trained.scores is not None
-    assert "frequency" in judge(replace(trained.scores, frequency=0.99, model=0.98))
-    assert "recency" in judge(replace(trained.scores, recency=0.99, model=0.98))
-    assert "sure of 3 keys" in judge(Scores(3, 1.0, 0.0, 0.0))
-    assert "not 70%" in judge(Scores(1000, 0.6, 0.1, 0.1))
+    assert "frequency" in rejection_reason(replace(trained.scores, frequency=0.99, model=0.98))
+    assert "recency" in rejection_reason(replace(trained.scores, recency=0.99, model=0.98))
+    assert "predicted only 3 keys" in rejection_reason(Scores(3, 1.0, 0.0, 0.0))
+    assert "not 70%" in rejection_reason(Scores(1000, 0.6, 0.1, 0.1))
     dice = np.random.default_rng(1)
     names = [f"tech:{number}:rsi" for number in range(100)]
     for number in range(14):
@@ -167,8 +167,8 @@ def test_a_worse_model_is_not_deployed_and_the_one_before_goes_on(world: Stores,
     preload.predict(world, datetime(2026, 4, 22, 9, tzinfo=ZONES["CN"]))
 
 
-def test_a_night_that_is_kept_twice_is_kept_once(world: Stores) -> None:
-    """Prefect tries a task again, and a person a run; both at the same instant as before."""
+def test_deploy_is_idempotent(world: Stores) -> None:
+    """A Prefect task retry or a manual rerun uses the same `now` as the first attempt."""
     night = preload.Trained(datetime(2026, 1, 5, tzinfo=UTC), "CN", 9, "too few", Scores(0, 0, 0, 0), until=FIRST)
     model = Model(*(np.zeros((1, 1), kind) for kind in ("i2", "f8", "i2", "i2", "f8")), *(np.zeros(1),) * 3)
     first, second = (
@@ -178,7 +178,7 @@ def test_a_night_that_is_kept_twice_is_kept_once(world: Stores) -> None:
     assert first == second
 
 
-def test_the_sweep_keeps_what_is_in_use(world: Stores) -> None:
+def test_sweep_keeps_the_deployed_model(world: Stores) -> None:
     used = model_objects(world.objects)
     swept = sweep._sweep_reads(world, datetime.now(UTC) + timedelta(days=61), dry_run=False)
     assert swept
@@ -187,7 +187,7 @@ def test_the_sweep_keeps_what_is_in_use(world: Stores) -> None:
 
 
 @pytest.mark.slow
-def test_arrays_say_what_the_trees_said() -> None:
+def test_exported_model_matches_scikit_learn() -> None:
     dice = np.random.default_rng(7)
     features = dice.random((3000, len(FEATURES))).astype(np.float32)
     told = features[:, 0] + features[:, 3] * features[:, 5] > 0.8
@@ -198,16 +198,16 @@ def test_arrays_say_what_the_trees_said() -> None:
     assert (Model.restored(arrays).score(features) == exported.score(features)).all()
     round_trip = arrays["left"].copy()
     round_trip[0, 1] = 0
-    with pytest.raises(ValueError, match="lead nowhere"):
+    with pytest.raises(ValueError, match="invalid tree nodes"):
         Model.restored(arrays | {"left": round_trip})
 
 
-def test_too_few_days_are_no_error(world: Stores) -> None:
+def test_too_few_days_is_not_an_error(world: Stores) -> None:
     told = preload.train(world, datetime(2020, 1, 1, tzinfo=UTC))
     assert "0 trading days" in told.refusal
 
 
-def test_a_desk_that_reads_nothing_but_quotes_teaches_nothing(world: Stores) -> None:
+def test_reads_of_only_quotes_train_no_model(world: Stores) -> None:
     for number in range(14):
         midnight = datetime(2025, 4, 7, tzinfo=ZONES["CN"]) + timedelta(days=number)
         for slot in (54, 60):
@@ -221,15 +221,15 @@ def test_a_desk_that_reads_nothing_but_quotes_teaches_nothing(world: Stores) -> 
         preload_fit.fit(Habits(np.zeros(1, np.int64), 2), told, Lives(index.habits, "CN"), 0)
 
 
-def test_how_far_a_prediction_looks_is_how_long_an_entry_lives() -> None:
+def test_prediction_horizon_is_the_ttl() -> None:
     habits = ("quote:600519:CN", "tech:600519:rsi", "sentiment:600519:1d", "ohlcv:600519:today", "ohlcv:600519:before")
     lives = Lives(habits, "CN")
     monday = date(2026, 3, 2)
-    assert lives(monday, 60).tolist() == [0, 1, 3, 0, 48]  # 10:00: what trading changes is soon too old
+    assert lives(monday, 60).tolist() == [0, 1, 3, 0, 48]  # 10:00: trading hours shorten the TTLs
     assert lives(monday, 48).tolist() == [0, 3, 3, 2, 48]  # 08:00
 
 
-def test_habits_outlive_the_dates_in_keys() -> None:
+def test_habits_are_independent_of_the_date() -> None:
     monday, friday = date(2026, 3, 9), date(2026, 3, 6)
     assert day_before(open_days("CN", monday), monday) == friday
     assert habit_of("news:600519:2026-03-09", monday, friday) == "news:600519:today"

@@ -1,4 +1,4 @@
-"""The queries of docs/guides/queries.md are correct, take one call and use their indexes, whatever else is stored."""
+"""The queries of docs/guides/queries.md are correct, take one call, and use their indexes regardless of other data."""
 
 from __future__ import annotations
 
@@ -36,24 +36,24 @@ def rows_of(world: World, symbol: str) -> list[tuple[Any, ...]]:
 
 
 def scans(plan: dict[str, Any]) -> list[tuple[str, str]]:
-    """List how each relation is read, but for the ledger."""
+    """List the scan type of each relation, except the ledger."""
     mine = [(plan["Node Type"], plan["Relation Name"])] if plan.get("Relation Name", "unit") != "unit" else []
     return mine + [found for part in plan.get("Plans", []) for found in scans(part)]
 
 
 async def planned(access: Access, begin: datetime, end: datetime) -> list[tuple[str, str]]:
-    """Ask PostgreSQL how it answers the very statement that a read of one symbol sends."""
+    """Explain the exact statement that a read of one symbol sends."""
     asked = make_range("market_bars", begin, end, {"symbol": "S7", "timeframe": "1m"}, (), False, 0)
     dataset = access._directory.dataset("market_bars")
-    homes = await access._directory.homes("market_bars", begin, end, 10)
+    locations = await access._directory.locations("market_bars", begin, end, 10)
     statement, *values = select_with_ledger(
-        dataset, asked, await access._directory.shape(dataset, 10), min([begin, *(home.begin for home in homes)])
+        dataset, asked, await access._directory.shape(dataset, 10), min([begin, *(unit.begin for unit in locations)])
     )
     rows = await access.warm.fetch(f"EXPLAIN (FORMAT JSON) {statement}", *values, seconds=10)
     return scans(rows[0][0][0]["Plan"])
 
 
-def test_one_symbol_is_found_by_index_in_the_days_asked_for(place: tuple[World, Settings]) -> None:
+def test_symbol_read_uses_the_index_and_only_the_requested_days(place: tuple[World, Settings]) -> None:
     world, settings = place
     for day in range(DAYS + 3, 0, -1):
         world.insert_day(days_ago(day), symbols=SYMBOLS, minutes=60)
@@ -81,7 +81,7 @@ def test_one_symbol_is_found_by_index_in_the_days_asked_for(place: tuple[World, 
                 found = await access.read_row("market_bars", **key)
                 assert found is not None
                 assert tuple(found.values()) == row
-            # Before `tiering install` has made the function, or for a role that may not use it, the view answers.
+            # If the function is not installed yet or the role may not use it, the view is read instead.
             await access.hot.execute("DROP FUNCTION live.market_bars_within", seconds=10)
             assert len(await access.read("market_bars", old, week, where={"symbol": "S7"})) == 3 * 60
 
@@ -132,7 +132,7 @@ def test_sentiment_and_price_in_one_call(place: tuple[World, Settings]) -> None:
             await ask(access)
 
     run(work())
-    # The same again when most of what was said is warm.
+    # The same result when most of the sentiment is in the warm tier.
     now = datetime.now(UTC)
     plan = lifecycle.plan_dataset(world.stores, social, now, [Transition.HOT_TO_WARM])
     moved = [lifecycle.run_move(world.stores, move, now, "test") for move in lifecycle.begin_moves(world.stores, plan)]

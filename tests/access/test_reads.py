@@ -1,4 +1,4 @@
-"""The log of reads: what is counted, what never is, and that nobody who reads notices when it cannot be shipped."""
+"""The read log: which reads are counted, and that readers are unaffected if it cannot be sent."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ async def none() -> None:
 
 
 def shipped(redis: OneRedis) -> list[reads.Minute]:
-    """Take what stands in the stream."""
+    """Return the entries of the stream."""
     counters = HeatCounters(redis.url, timeout_seconds=10)
     found = [reads.unpack(entry, packed) for entry, packed in reads.waiting(counters)]
     if found:
@@ -49,7 +49,7 @@ def shipped(redis: OneRedis) -> list[reads.Minute]:
     return found
 
 
-def test_reads_are_counted_by_key_and_reader_and_no_person_is_named(ours: Settings, redis: OneRedis) -> None:
+def test_reads_are_counted_by_key_and_reader_without_user_ids(ours: Settings, redis: OneRedis) -> None:
     async def read() -> None:
         async with client(ours) as access:
             for user in ("alice-liddell", "alice-liddell", "bob-martin"):
@@ -57,7 +57,7 @@ def test_reads_are_counted_by_key_and_reader_and_no_person_is_named(ours: Settin
                     await access.get(TECH.key("600519", "rsi"), one)
             await access.get(NEWS.key("600519", "2026-11-23"), one)
             with reading_as(None):
-                await access.get(TECH.key("600519", "macd"), one)  # who warms the cache is no reader
+                await access.get(TECH.key("600519", "macd"), one)  # warming is not logged
             with reading_as("alice-liddell"):
                 await access.put(SESSION.key("alice-liddell"), {"page": 1})
                 assert await access.get(SESSION.key("alice-liddell")) == {"page": 1}
@@ -74,21 +74,21 @@ def test_reads_are_counted_by_key_and_reader_and_no_person_is_named(ours: Settin
     assert len(set(minute.readers)) == 3
 
 
-def test_a_user_is_the_same_number_in_every_process(ours: Settings, redis: OneRedis) -> None:
+def test_user_has_the_same_pseudonym_in_every_process(ours: Settings, redis: OneRedis) -> None:
     async def read() -> None:
         async with client(ours) as access:
             with reading_as("carol"):
                 await access.get(TECH.key("600519", "rsi"), one)
 
-    run(read())  # closing ships
+    run(read())  # closing the client sends the log
     run(read())
     numbers = {reader for minute in shipped(redis) for reader in minute.readers}
     assert len(numbers) == 1
     assert numbers != {0}
-    assert READER.key("carol").text in keys_of("carol")  # which `tiering erase` destroys
+    assert READER.key("carol").text in keys_of("carol")  # so `tiering erase` deletes it
 
 
-def test_under_load_the_log_is_bounded_and_loses_the_rest(ours: Settings, redis: OneRedis) -> None:
+def test_log_is_bounded_under_load(ours: Settings, redis: OneRedis) -> None:
     async def read() -> None:
         async with client(ours) as access:
             keys = [TECH.key(f"S{number}", "rsi") for number in range(PAIRS_MAX + 500)]
@@ -103,7 +103,7 @@ def test_under_load_the_log_is_bounded_and_loses_the_rest(ours: Settings, redis:
     assert minute.counts[minute.keys.index("tech:S0:rsi")] == 201
 
 
-def test_without_redis_reads_go_on_and_the_log_is_lost(ours: Settings) -> None:
+def test_reads_succeed_and_the_log_is_dropped_without_redis(ours: Settings) -> None:
     async def read(access: Access) -> None:
         assert await access.get(TECH.key("600519", "rsi"), one) == 1
         assert not await access._reading.log.ship()

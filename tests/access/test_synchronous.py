@@ -1,4 +1,4 @@
-"""The client for programs without asyncio, and the example that docs/guides/platform.md has for it."""
+"""The blocking client, and its example in docs/guides/platform.md."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def access(fresh_settings: Settings, redis_url: SecretStr, tmp_path: Path) -> It
             yield opened
 
 
-def test_threads_share_it_and_the_pages_example_works(access: SyncAccess) -> None:
+def test_threads_share_the_client_and_the_documented_example_works(access: SyncAccess) -> None:
     days = [datetime(2026, 3, day, tzinfo=UTC) for day in range(2, 10)]
     rows = [bar("600519", 0, f"{1700 + day.day}.25", "tushare", ts=day, timeframe="1d") for day in days]
     with ThreadPoolExecutor(4) as threads:
@@ -52,7 +52,7 @@ def test_threads_share_it_and_the_pages_example_works(access: SyncAccess) -> Non
 
 
 @pytest.mark.slow
-def test_values_errors_and_the_reader_pass_the_border(access: SyncAccess) -> None:
+def test_values_errors_and_the_reader_cross_the_thread_boundary(access: SyncAccess) -> None:
     access.put(SESSION.key("u-1"), {"cart": [Decimal("1.50")]})
     assert access.get(SESSION.key("u-1")) == {"cart": [Decimal("1.50")]}
 

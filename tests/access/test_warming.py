@@ -1,4 +1,4 @@
-"""Warming on real servers: what was chosen is a hit, the budget holds, and one bad key stops no other."""
+"""Warming on real servers: chosen keys become hits, the budget holds, and a failing key does not stop the others."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from tiering.access.plan.warming import Mode
 from tiering.access.preload.plan.model import Prediction
 from tiering.access.stores.cache.memory import measure_entries, read_memory
 from tiering.access.warm.warming import Warmed, warm_market
-from tiering.access.watch import HEATED
+from tiering.access.watch import HEAT_NAME
 from tiering.cli.main import main
 from tiering.lifecycle import install
 from tiering.lifecycle import moves as lifecycle
@@ -42,7 +42,7 @@ def redis() -> Iterator[OneRedis]:
 
 @pytest.fixture
 def desk(fresh_settings: Settings, redis: OneRedis, tmp_path: Path) -> Iterator[tuple[World, Settings]]:
-    """Twenty symbols with prices: one is read, most are watched, one is held; and one user has settings that break."""
+    """Twenty symbols with prices: one is read, most are watched, one is held. One user has malformed settings."""
     with installed(fresh_settings, tmp_path / "journal", redis.url) as (world, settings):
 
         async def write() -> None:
@@ -81,13 +81,13 @@ async def sources(access: Access, keys: list[Key]) -> set[str]:
     return {(await access.look(key)).source for key in keys}
 
 
-def test_between_the_hours_only_what_the_model_expects_is_loaded(desk: tuple[World, Settings]) -> None:
+def test_predicted_mode_loads_only_predicted_keys(desk: tuple[World, Settings]) -> None:
     key = PRICE.key(SYMBOLS[3]).text
     warmed = warm(desk[1], mode=Mode.PREDICTED, predicted=[Prediction(key, 0.8)], dry_run=True)
     assert [one.candidate.key for one in warmed.loaded] == [key]
 
 
-def test_what_was_chosen_is_a_hit_and_a_second_run_finds_it_there(
+def test_warmed_keys_are_hits_and_a_second_run_skips_them(
     desk: tuple[World, Settings],
     redis: OneRedis,
     monkeypatch: pytest.MonkeyPatch,
@@ -115,7 +115,7 @@ def test_what_was_chosen_is_a_hit_and_a_second_run_finds_it_there(
     assert done[-1][0] == done[-1][1] == len(keys) + len(warmed.failed) + warmed.absent
 
     heat = HeatCounters(redis.url, timeout_seconds=10)
-    assert heat.read(HEATED, datetime.now(UTC)).symbols == {}, "who warms reads nothing"
+    assert heat.read(HEAT_NAME, datetime.now(UTC)).symbols == {}, "warming does not count as reads"
     heat.close()
 
     async def look() -> None:
@@ -124,7 +124,7 @@ def test_what_was_chosen_is_a_hit_and_a_second_run_finds_it_there(
             sizes = [entry.size_bytes for entry in await measure_entries(access.cache, keys)]
             assert sizes == [one.size_bytes for one in warmed.loaded]
             assert sum(sizes) == warmed.added_bytes
-            # What a day that is over had lives a day, whatever the exchange does now.
+            # A past day's data has a TTL of one day, regardless of trading hours.
             assert access.lifetime(OHLCV.key(SYMBOLS[0], "2024-06-14")) > 77_000
             assert access.lifetime(OHLCV.key(SYMBOLS[0], local_date("CN", datetime.now(UTC)).isoformat())) <= 3600
 
@@ -136,14 +136,12 @@ def test_what_was_chosen_is_a_hit_and_a_second_run_finds_it_there(
         main(["warm", "--market", "CN", "--mode", "pre-market", "--any-day", "--json"])
     (again,) = json.loads(capsys.readouterr().out)["markets"]
     renewed = {one["candidate"]["kind"] for one in again["loaded"]}
-    assert renewed <= {"quote"}, "on a busy machine half of their minute is over"
+    assert renewed <= {"quote"}, "on a busy machine half of their TTL may have passed"
     assert again["present"] + len(again["loaded"]) == len(keys)
     assert (ended.value.code, len(again["failed"])) == (1, 2)
 
 
-def test_the_budget_holds_and_a_full_redis_gives_up_only_what_nobody_reads(
-    desk: tuple[World, Settings], redis: OneRedis
-) -> None:
+def test_budget_holds_and_a_full_redis_evicts_only_idle_keys(desk: tuple[World, Settings], redis: OneRedis) -> None:
     _, settings = desk
     warmed = warm(settings.model_copy(update={"warming_bytes_max": 8000}), Mode.POPULAR)
     assert 4000 < warmed.added_bytes <= 8000
@@ -162,7 +160,7 @@ def test_the_budget_holds_and_a_full_redis_gives_up_only_what_nobody_reads(
         full = warm(settings, Mode.POPULAR)
         assert (full.loaded, {one.left_out for one in full.left_out}) == (
             (),
-            {f"no room on Redis 127.0.0.1:{redis.port}"},
+            {f"no free memory on Redis 127.0.0.1:{redis.port}"},
         )
         bare.config_set("maxmemory-policy", "allkeys-lru")
 
@@ -175,9 +173,7 @@ def test_the_budget_holds_and_a_full_redis_gives_up_only_what_nobody_reads(
 
 
 @pytest.mark.slow
-def test_a_server_that_is_away_is_an_error_that_may_be_tried_again(
-    desk: tuple[World, Settings], redis: OneRedis
-) -> None:
+def test_unavailable_server_raises_a_retryable_error(desk: tuple[World, Settings], redis: OneRedis) -> None:
     _, settings = desk
     away = settings.model_copy(update={"hot_pg_url": SecretStr("postgresql://u@127.0.0.1:1/x")})
     with pytest.raises(errors.StoreUnavailable):

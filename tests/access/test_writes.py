@@ -1,4 +1,4 @@
-"""The three ways to write, into every tier: what is acknowledged is read, each row once, whatever its unit became."""
+"""The three write modes, into every tier: each acknowledged row is read exactly once, wherever its unit has moved."""
 
 from __future__ import annotations
 
@@ -30,19 +30,19 @@ def place(fresh_settings: Settings, redis_url: SecretStr, tmp_path: Path) -> Ite
 
 
 async def closes(access: Access, day: Any) -> list[Decimal]:
-    """The prices of a day, from whichever tiers it is in."""
+    """Return a day's closing prices, from any tier."""
     rows = await access.read("market_bars", day, day + timedelta(days=1))
     return sorted(row["close"] for row in rows)
 
 
 async def until_dropped(access: Access, key: dict[str, Any]) -> None:
-    """Read a row until the cache no longer answers; then the database says where it is."""
+    """Read a row until its cache entry is gone and the database reports where it is."""
     while await access.read_row("market_bars", **key):
         await asyncio.sleep(0.05)
 
 
 def priced(row: dict[str, Any], price: int) -> dict[str, Any]:
-    """The row at one price from its opening to its close, as a checkpoint lets it pass."""
+    """Return the row with one price from open to close, so that it passes the checkpoint."""
     return {**row, **dict.fromkeys(("open", "high", "low", "close"), Decimal(price))}
 
 
@@ -64,14 +64,14 @@ def test_rows_of_sealed_units_become_late_generations(place: Place) -> None:
                 new = [{**first, "ts": day + timedelta(hours=hour)} for hour in (20, 21)]
                 await access.write("market_bars", [priced(first, 5), priced(new[0], 20)])
                 await access.write("market_bars", [priced(second, 6), priced(new[1], 21)], mode="analytical")
-                for mode in ("real_time", "analytical", "archival"):  # it would take the older row's place
+                for mode in ("real_time", "analytical", "archival"):  # it would replace the older row
                     with pytest.raises(errors.PermanentError, match="without open, .*left the hot tier"):
                         await access.write("market_bars", [{**first_key, "close": Decimal(7)}], mode=mode)
                 expected[day] = [5, 6, 20, 21]
             assert await access.flush(60)
-            # Seen at once, the new row instead of the old one of its key …
+            # The new row replaces the old one of its key immediately …
             assert {day: await closes(access, day) for day in expected} == expected
-            # … and after the merge, when it is the next generation of its unit.
+            # … and after the merge, when it is part of the unit's next generation.
             await asyncio.to_thread(world.run, Transition.MERGE)
             assert {day: await closes(access, day) for day in expected} == expected
 
@@ -79,8 +79,8 @@ def test_rows_of_sealed_units_become_late_generations(place: Place) -> None:
     assert [home.unit.generation for home in world.stores.ledger.units("market_bars")] == [2, 2]
 
 
-def test_a_row_that_leaves_columns_out_is_refused_before_its_unit_is_on_its_way(place: Place) -> None:
-    """From the seal to the commit the ledger still calls the unit hot; such a row would empty the other columns."""
+def test_partial_row_is_rejected_before_its_unit_starts_to_move(place: Place) -> None:
+    """Between seal and commit the ledger still shows the unit as hot, but such a row would null the other columns."""
     world, settings = place
     old, young = bar("P", 1, "1", ts=days_ago(30)), bar("P", 1, "1")
     key = {name: young[name] for name in world.dataset.key}
@@ -89,7 +89,7 @@ def test_a_row_that_leaves_columns_out_is_refused_before_its_unit_is_on_its_way(
         async with client(settings) as access:
             await access.write("market_bars", [old, young])
             for mode in ("real_time", "analytical"):
-                with pytest.raises(errors.PermanentError, match="may at any moment"):
+                with pytest.raises(errors.PermanentError, match="is about to"):
                     await access.write("market_bars", [{**key, "ts": old["ts"], "close": Decimal(7)}], mode=mode)
             await access.write("market_bars", [{**key, "close": Decimal(7)}])
             assert await access.read_row("market_bars", **key) == {**young, "close": Decimal(7)}
@@ -97,7 +97,7 @@ def test_a_row_that_leaves_columns_out_is_refused_before_its_unit_is_on_its_way(
     run(work())
 
 
-def test_archival_rows_are_in_the_lake_when_it_returns(place: Place) -> None:
+def test_archival_rows_are_in_the_lake_on_return(place: Place) -> None:
     world, settings = place
     day = days_ago(900)
 
@@ -113,14 +113,14 @@ def test_archival_rows_are_in_the_lake_when_it_returns(place: Place) -> None:
             with pytest.raises(errors.PermanentError, match="belongs into the lake from"):
                 await access.write("market_bars", [bar("A", 1)], mode="archival")
             await access.write("market_bars", [priced(rows[0], 8)])
-            with pytest.raises(errors.TimedOut, match="It goes on"):
+            with pytest.raises(errors.TimedOut, match="The write continues"):
                 await access.write("market_bars", [priced(rows[0], 9)], mode="archival", budget=0.001)
             with pytest.raises(errors.NotFound, match="in the lake"):
                 await until_dropped(access, key)
 
     run(work())
     (unit,) = world.stores.ledger.units("market_bars")
-    assert (unit.tier, unit.unit.generation, unit.row_count) == (Tier.COLD, 3, 3), "the last call went on to its end"
+    assert (unit.tier, unit.unit.generation, unit.row_count) == (Tier.COLD, 3, 3), "the last write ran to completion"
 
 
 def test_rows_may_name_their_columns_in_any_order(place: Place) -> None:
@@ -130,7 +130,7 @@ def test_rows_may_name_their_columns_in_any_order(place: Place) -> None:
             backwards = dict(reversed(other.items()))
             without = {name: value for name, value in bar("O", 3, "3").items() if name != "amount"}
             await access.write("market_bars", [one, backwards, without], mode="analytical")
-            # The last write of a key wins, also where it gives fewer columns.
+            # The last write of a key wins, even if it has fewer columns.
             later = {name: value for name, value in one.items() if name not in ("open", "high")}
             await asyncio.gather(access.write("market_bars", [{**later, "close": Decimal(4)}], mode="analytical"))
             await access.write("market_bars", [{**one, "close": Decimal(5)}], mode="analytical")
@@ -143,7 +143,7 @@ def test_rows_may_name_their_columns_in_any_order(place: Place) -> None:
 
 
 @pytest.mark.slow
-def test_what_cannot_be_written_is_refused_to_its_caller_alone(place: Place) -> None:
+def test_invalid_rows_fail_only_their_caller(place: Place) -> None:
     async def work() -> None:
         async with client(place[1]) as access:
             wrong = {**bar("W", 1), "symbol": 600519}
@@ -151,13 +151,13 @@ def test_what_cannot_be_written_is_refused_to_its_caller_alone(place: Place) -> 
             answers = await asyncio.gather(*calls, return_exceptions=True)
             assert [type(answer).__name__ for answer in answers] == ["Written", "PermanentError", "Written"]
             for dataset, row, cause in (
-                ("market_bars", {"symbol": "W"}, "a row without market"),
+                ("market_bars", {"symbol": "W"}, "a row lacks market"),
                 ("market_bars", {**bar("W", 4), "colour": "red"}, "no such column"),
                 ("news", {"symbol": "W"}, "_id"),
             ):
                 with pytest.raises(errors.PermanentError, match=cause):
                     await access.write(dataset, [row], mode="analytical")
-            with pytest.raises(errors.PermanentError, match="a date, not an instant"):
+            with pytest.raises(errors.PermanentError, match="a date, not a timestamp"):
                 await access.write("market_bars", [{**bar("W", 4), "ts": TODAY.date()}])
             assert await access.flush(60)
             rows = await access.read("market_bars", TODAY - timedelta(hours=2), TODAY + timedelta(hours=1))
@@ -167,7 +167,7 @@ def test_what_cannot_be_written_is_refused_to_its_caller_alone(place: Place) -> 
 
 
 @pytest.mark.slow
-def test_a_call_with_very_many_rows_is_many_records_and_is_taken_whole_or_not_at_all(place: Place) -> None:
+def test_large_write_is_split_into_records_and_is_atomic(place: Place) -> None:
     async def work() -> None:
         async with client(place[1]) as access:
             rows = [bar("M", 0, ts=TODAY + timedelta(milliseconds=number)) for number in range(25_000)]
@@ -175,7 +175,7 @@ def test_a_call_with_very_many_rows_is_many_records_and_is_taken_whole_or_not_at
                 await access.write("market_bars", [*rows, {**rows[0], "symbol": 7}], mode="analytical")
             assert await access.flush(60)
             assert not await access.hot.fetch("SELECT 1 FROM hot.market_bars", seconds=10)
-            # A column that one row names is NULL in all that do not, wherever they stand.
+            # A column that only one row has is NULL in all the others, in any record.
             rows[:-1] = [{name: value for name, value in row.items() if name != "amount"} for row in rows[:-1]]
             await access.write("market_bars", rows, mode="analytical")
             assert await access.flush(60)
@@ -187,7 +187,7 @@ def test_a_call_with_very_many_rows_is_many_records_and_is_taken_whole_or_not_at
     run(work())
 
 
-def test_rows_of_no_day_and_documents_of_like_names_are_written_and_others_after_them(place: Place) -> None:
+def test_infinite_timestamps_and_lookalike_documents_do_not_block_later_writes(place: Place) -> None:
     async def work() -> None:
         async with client(place[1], drain=1.0) as access:
             ends = [bar("E", 1, ts=end.replace(tzinfo=UTC)) for end in (datetime.min, datetime.max)]

@@ -1,4 +1,4 @@
-"""What the access tests stand on: installed databases, a Redis of their own where one is broken, and a client."""
+"""Helpers of the access tests: installed databases, a private Redis for failure tests, and a client."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from tiering.policy.parser import parse_policies
 from tiering.settings import Settings
 
 EASY = Budgets(hot=5.0, warm=10.0, cold=60.0, write=10.0)
-"""Where a test is not about time: this machine may be busy."""
+"""Generous budgets for tests that are not about latency, since the machine may be busy."""
 
 TODAY = datetime.now(UTC).replace(minute=0, second=0, microsecond=0)
 
@@ -39,7 +39,7 @@ def installed(settings: Settings, journal: Path, redis: SecretStr | None) -> Ite
 
 @asynccontextmanager
 async def client(settings: Settings, budgets: Budgets = EASY, drain: float = 30.0) -> AsyncIterator[Access]:
-    """Open the client with patience."""
+    """Open the client, with generous budgets by default."""
     policies = parse_policies(POLICIES.read_text(), str(POLICIES))
     async with open_access(settings, policies=policies, budgets=budgets, drain_seconds=drain) as access:
         await eventually(lambda: access.trust.epoch > 0 or settings.warm_pg_url is None)
@@ -47,13 +47,13 @@ async def client(settings: Settings, budgets: Budgets = EASY, drain: float = 30.
 
 
 async def until_values_are_taken(access: Access) -> None:
-    """Wait until the cache's servers, which have just begun, get values."""
+    """Wait until the newly started cache servers accept values."""
     for server in await access.cache.masters(10):
-        await server.takes_values(10)
+        await server.wait_until_storing(10)
 
 
 def run(work: Awaitable[Any]) -> Any:
-    """Run a coroutine, and never for ever: a hang is a failure that says so."""
+    """Run a coroutine, and fail if it hangs."""
     return asyncio.run(finish(work))
 
 
@@ -68,7 +68,7 @@ def bar(symbol: str, minute: int, close: str = "10.5", source: str = "test", **m
 
 
 class OneRedis:
-    """A single redis-server with AOF, to be paused, killed and started again."""
+    """A standalone redis-server with AOF that can be paused, killed and restarted."""
 
     def __init__(self, directory: Path, *options: str | Path, program: str = "") -> None:
         self._directory, self._options, self._program = directory, options, program or find_redis_server()
@@ -103,13 +103,13 @@ class OneRedis:
             self.process = None
 
     def forget(self) -> None:
-        """Lose what it had on disk."""
+        """Delete its data on disk."""
         shutil.rmtree(self._directory / "appendonlydir")
 
 
 @contextmanager
 def one_redis(*options: str | Path, program: str = "") -> Iterator[OneRedis]:
-    """A Redis of this test's own."""
+    """Start a private Redis for one test."""
     with tempfile.TemporaryDirectory(prefix="tiering-redis-") as directory:
         redis = OneRedis(Path(directory), *options, program=program)
         redis.start()

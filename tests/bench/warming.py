@@ -21,7 +21,7 @@ from tests.bench.rows import Group, Row
 from tiering.access.preload.fit import fit
 from tiering.access.preload.keys import Lives, symbol_of
 from tiering.access.preload.plan.habits import Habits
-from tiering.access.preload.plan.model import judge
+from tiering.access.preload.plan.model import rejection_reason
 
 FIRST, DAYS, HELD_OUT = date(2026, 3, 2), 26, 3
 ENTRIES = 8000
@@ -63,7 +63,7 @@ def play(seed: int, entries: int, **desk_options: int) -> Played:
     habits = Habits(np.array([symbols[symbol_of(name)] for name in names], np.int64), desk.readers)
     lives = Lives(names, "CN")
     model, scores = fit(habits, [day.reads for day in days[:first]], lives, seed)
-    assert not judge(scores), judge(scores)
+    assert not rejection_reason(scores), rejection_reason(scores)
     held_out = days[first:]
     known = foresee(habits, held_out, lives, model)
     learned = replay(held_out, Lru(entries), lambda slot: known[slot].sure if slot in known else ())

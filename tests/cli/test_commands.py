@@ -289,4 +289,4 @@ def test_preload_predicts_nothing_without_a_read_log(run: Run) -> None:
     assert document(run("preload", "show", "--json")) == {"training": None, "expected": []}
     printed = run("preload", "train", "--at", AT)
     assert printed.returncode == 0
-    assert "not deployed: 0 trading days" in printed.stderr
+    assert "not deployed: the read log covers 0 trading days" in printed.stderr

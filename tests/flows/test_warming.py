@@ -42,7 +42,9 @@ def test_warming_loads_keys_with_reasons_and_skips_holidays(desk: World) -> None
     assert {(row["why"], row["left out"]) for row in rows} == {("read 347 times a day", "")}
     ended = run(warm_cache, mode="refresh-active", market="US", at=days_ago(1).replace(hour=13))
     assert ended.is_completed()
-    assert ended.message == "nothing to do: Wednesday, 2024-06-19 is no trading day in US; the next one is 2024-06-20"
+    assert (
+        ended.message == "nothing to do: Wednesday, 2024-06-19 is not a trading day in US; the next one is 2024-06-20"
+    )
 
 
 def test_without_a_redis_it_fails_and_says_what_to_set(world: World) -> None:
@@ -65,6 +67,6 @@ def test_reads_are_stored_and_too_few_train_no_model(
     ended = run(train_preload)
     assert (ended.is_completed(), ended.message) == (
         True,
-        "not deployed: 1 trading days with reads are known, 10 are needed",
+        "not deployed: the read log covers 1 trading day, and 10 are needed",
     )
     assert artifact("train-preload-cn") == []

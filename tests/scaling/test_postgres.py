@@ -1,7 +1,4 @@
-"""PostgreSQL gets a replica more, and one less: by what the processors do, and within the policy's bounds.
-
-One server for this file, its own.
-"""
+"""PostgreSQL replicas are added and removed by CPU use, within the policy's limits. This file has its own server."""
 
 from __future__ import annotations
 
@@ -40,7 +37,7 @@ def running(stack_directory: Path) -> Iterator[Stack]:
 
 @pytest.fixture
 def want(running: Stack, settings: Settings, tmp_path: Path) -> Iterator[Want]:
-    """Have a policy file that wants something of the replicas; there are none before and after."""
+    """Write a policy file with a scaling section. There are no replicas before or after the test."""
 
     def write(body: str) -> Settings:
         file = tmp_path / "own.yaml"
@@ -62,7 +59,7 @@ def slots(stack: Stack) -> int:
 
 @contextmanager
 def busy(server: Postgres) -> Iterator[None]:
-    """Let a server count meanwhile."""
+    """Keep a server's CPU busy."""
     with server.connect("postgres") as connection:
 
         def count() -> None:
@@ -79,7 +76,7 @@ def busy(server: Postgres) -> Iterator[None]:
 
 
 @pytest.mark.slow
-def test_nothing_comes_by_itself_that_the_policy_file_does_not_name(running: Stack, want: Want) -> None:
+def test_no_autoscaling_without_a_policy(running: Stack, want: Want) -> None:
     settings = want("")
     found = scaling.step(PostgresStore(settings), NOW)
     assert (found.nodes, found.is_automatic, found.decision.action) == (0, False, Action.STAY)
@@ -93,10 +90,10 @@ def test_nothing_comes_by_itself_that_the_policy_file_does_not_name(running: Sta
         scaling.scale_to(PostgresStore(settings), 6, NOW)
 
 
-def test_the_policys_bounds_are_kept(running: Stack, want: Want) -> None:
+def test_policy_limits_are_enforced(running: Stack, want: Want) -> None:
     settings = want("{min_nodes: 2, max_nodes: 3}")
     assert scaling.inspect(PostgresStore(settings), NOW).decision.nodes == 2
-    assert running.replicas.count == 0, "only looked"
+    assert running.replicas.count == 0, "inspecting changes nothing"
     scaling.step(PostgresStore(settings), NOW)
     assert (running.replicas.count, slots(running)) == (2, 2)
     for number in (1, 4):
@@ -104,18 +101,18 @@ def test_the_policys_bounds_are_kept(running: Stack, want: Want) -> None:
             scaling.scale_to(PostgresStore(settings), number, NOW)
     running.kill("replica-2")
     assert scaling.step(PostgresStore(settings), NOW + MINUTE).decision.action is Action.STAY
-    assert running.replicas.are_settled(), "what fell is started by the next step"
+    assert running.replicas.are_settled(), "the next step restarts a dead replica"
 
     settings = want("{max_nodes: 1}")
     assert scaling.inspect(PostgresStore(settings), NOW + 2 * MINUTE).decision.action is Action.STAY, (
-        "so soon after a change"
+        "the cooldown applies"
     )
     assert scaling.step(PostgresStore(settings), NOW + 40 * MINUTE).decision.action is Action.IN
     assert (running.replicas.count, slots(running)) == (1, 1)
 
 
 @pytest.mark.slow
-def test_one_comes_when_the_readers_are_busy(running: Stack, want: Want) -> None:
+def test_busy_readers_add_a_replica(running: Stack, want: Want) -> None:
     share = 0.1 / (os.cpu_count() or 1)
     settings = want(f"{{scale_out: {share}, scale_in: {share / 10}}}")
     scaling.step(PostgresStore(settings), NOW)
@@ -130,7 +127,7 @@ def test_one_comes_when_the_readers_are_busy(running: Stack, want: Want) -> None
     assert running.replicas.count == 2
 
 
-def test_a_share_is_of_all_processors() -> None:
+def test_cpu_use_is_relative_to_all_cores() -> None:
     earlier = Reading(100.0, {"replica-1 7/a": 5.0, "replica-2 8/b": 1.0})
     later = Reading(110.0, {"replica-1 7/a": 15.0, "replica-2 8/b": 0.5})
     assert [(one.reader, one.used) for one in cpu_use(earlier, later, 4)] == [
@@ -139,8 +136,8 @@ def test_a_share_is_of_all_processors() -> None:
     ]
 
 
-def test_a_postgresql_of_somebody_else(running: Stack, want: Want) -> None:
-    """Who may not see where a server keeps its files did not start it here."""
+def test_external_postgresql_is_unsupported(running: Stack, want: Want) -> None:
+    """A user who may not read the data directory setting cannot own a local stack."""
     settings = want("{}")
     with running.postgres.connect("postgres") as connection, connection.cursor() as cursor:
         cursor.execute(sql.SQL("CREATE ROLE guest LOGIN PASSWORD {}").format(sql.Literal("guest")))
@@ -151,14 +148,14 @@ def test_a_postgresql_of_somebody_else(running: Stack, want: Want) -> None:
 
 
 @pytest.mark.slow
-def test_the_command(running: Stack, want: Want, run: Run, monkeypatch: pytest.MonkeyPatch) -> None:  # noqa: F811
+def test_scale_command(running: Stack, want: Want, run: Run, monkeypatch: pytest.MonkeyPatch) -> None:  # noqa: F811
     for name, value in environment(want("")).items():
         monkeypatch.setenv(name, value)
     monkeypatch.setenv("TIERING_POLICIES", str(want("").policies))
-    assert run("scale", "plan", "--json").returncode == 2, "no Redis is set, and nobody wants replicas"
+    assert run("scale", "plan", "--json").returncode == 2, "neither Redis nor replicas are configured"
     want("{}")
-    told = document(run("scale", "plan", "--json"))["postgresql"]
-    assert (told["nodes"], told["decision"]["action"], told["decision"]["nodes"]) == (0, "out", 1)
+    result = document(run("scale", "plan", "--json"))["postgresql"]
+    assert (result["nodes"], result["decision"]["action"], result["decision"]["nodes"]) == (0, "out", 1)
     assert "TIERING_REDIS_URL" in run("scale", "apply").stderr
     assert running.replicas.count == 1
     assert "replica-1" in run("scale", "show").stdout

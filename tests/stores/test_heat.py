@@ -1,4 +1,4 @@
-"""Heat counters on a real cluster and a real single server: exact decay, nothing lost, bounded, never in the way."""
+"""Heat counters on a cluster and a standalone server: exact decay, no lost counts, bounded memory, no blocking."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ EPOCH = module.EPOCH_HALF_LIVES * DAY
 
 @pytest.fixture(scope="module")
 def counters(redis_url: SecretStr) -> Iterator[HeatCounters]:
-    """Counters on the cluster, patient with a loaded machine."""
+    """Counters on the cluster, with a timeout that suits a busy machine."""
     made = HeatCounters(redis_url, timeout_seconds=10)
     yield made
     made.close()
@@ -61,16 +61,14 @@ def test_an_access_decays_by_half_each_half_life_exactly(counters: HeatCounters,
 def test_a_steady_rate_is_read_as_that_rate(counters: HeatCounters, name: str) -> None:
     for hour in range(24 * 14):
         counters.record(Touch(name, NOW + hour * HOUR, [UNIT], ["AAPL"], weight=5))
-    # Read half an hour after the last, the sum's middle.
+    # Read half an hour after the last access, midway between two accesses.
     read = counters.read(name, NOW + (24 * 14 - 0.5) * HOUR)
     assert read.dataset == pytest.approx(120, rel=1e-3)
     assert read.units == {UNIT: pytest.approx(120, rel=1e-3)}
     assert read.symbols == {"AAPL": pytest.approx(120, rel=1e-3)}
 
 
-def test_counts_agree_with_the_sum_over_all_accesses_in_any_order_and_over_epochs(
-    counters: HeatCounters, name: str
-) -> None:
+def test_counts_match_the_reference_sum_in_any_order_and_across_epochs(counters: HeatCounters, name: str) -> None:
     seed = choose_seed()
     dice = random.Random(seed)
     accesses = [(NOW - dice.random() * 40 * DAY, dice.choice([1, 2, 0.5])) for _ in range(300)]
@@ -78,7 +76,7 @@ def test_counts_agree_with_the_sum_over_all_accesses_in_any_order_and_over_epoch
         counters.record(Touch(name, at, weight=weight))
     for later in (timedelta(), 3 * HOUR, 11 * DAY):
         now = NOW + later
-        # An epoch of 32 half-lives and the one before are read: what is older counts 2^-32 and less, and is left out.
+        # Only the current epoch of 32 half-lives and the previous one are read. Older counts weigh 2^-32 or less.
         oldest = (now.timestamp() // EPOCH.total_seconds() - 1) * EPOCH.total_seconds()
         weights = [(at.timestamp() >= oldest, w * 2 ** ((at - now) / DAY) * LN2) for at, w in accesses]
         assert all(kept or weight < 2**-32 * 2 for kept, weight in weights)
@@ -93,7 +91,7 @@ def test_another_half_life_is_respected(redis_url: SecretStr, name: str) -> None
     slow.close()
 
 
-def test_counting_began_with_the_first_access_and_is_remembered_over_epochs(counters: HeatCounters, name: str) -> None:
+def test_start_of_counting_is_kept_across_epochs(counters: HeatCounters, name: str) -> None:
     assert counters.read(name, NOW) == Heat()
     for days in (0, 20, 40, 60):
         counters.record(Touch(name, NOW + days * DAY))
@@ -143,7 +141,7 @@ def test_memory_is_bounded_and_every_key_expires(counters: HeatCounters, redis_u
         cluster.delete(*keys)
 
 
-def test_names_come_back_as_they_were(counters: HeatCounters, name: str) -> None:
+def test_names_round_trip(counters: HeatCounters, name: str) -> None:
     odd = ["600519.SH", "^GSPC", "BRK.B", "腾讯", "a b:c{d}", ""]
     before_1970 = datetime(1969, 12, 31, tzinfo=UTC)
     counters.record(Touch(name, NOW, [before_1970, UNIT], odd))
@@ -153,12 +151,12 @@ def test_names_come_back_as_they_were(counters: HeatCounters, name: str) -> None
 
 
 @pytest.mark.parametrize("weight", [0, -1, math.nan, math.inf])
-def test_a_weight_is_a_positive_number(counters: HeatCounters, weight: float) -> None:
+def test_weight_must_be_positive(counters: HeatCounters, weight: float) -> None:
     with pytest.raises(ValueError, match="weight"):
         counters.record(Touch("bars", NOW, weight=weight))
 
 
-def test_a_single_server_serves_as_well(tmp_path: Path, name: str) -> None:
+def test_standalone_server_works(tmp_path: Path, name: str) -> None:
     port = choose_port(set())
     arguments = [find_redis_server(), "--port", str(port), "--bind", "127.0.0.1", "--save", "", "--dir", str(tmp_path)]
     process = spawn(Command("redis", arguments, tmp_path / "log", bare_environment(tmp_path)))
@@ -180,7 +178,7 @@ def answers(server: Redis) -> bool:
         return False
 
 
-# -- never in the way ------------------------------------------------------------------------------------------
+# -- never blocking --------------------------------------------------------------------------------------------
 
 
 def test_touches_are_counted_from_another_thread(redis_url: SecretStr, name: str) -> None:
@@ -192,7 +190,7 @@ def test_touches_are_counted_from_another_thread(redis_url: SecretStr, name: str
     counters.close()
 
 
-def test_without_redis_reading_says_so_and_touching_does_nothing() -> None:
+def test_without_redis_read_raises_and_touch_does_nothing() -> None:
     counters = HeatCounters(None)
     with pytest.raises(errors.StoreUnavailable, match="TIERING_REDIS_URL is not set"):
         counters.read("bars", NOW)
@@ -201,7 +199,7 @@ def test_without_redis_reading_says_so_and_touching_does_nothing() -> None:
     counters.close()
 
 
-def test_a_server_that_never_answers_costs_a_reader_of_data_nothing() -> None:
+def test_unresponsive_server_does_not_delay_touch() -> None:
     with socket.socket() as deaf:
         deaf.bind(("127.0.0.1", 0))
         deaf.listen()
@@ -214,8 +212,8 @@ def test_a_server_that_never_answers_costs_a_reader_of_data_nothing() -> None:
         counters.close()
         closed = time.perf_counter() - began - touched
         print(f"5000 touches took {touched * 1e3:.1f} ms, closing {closed * 1e3:.0f} ms")
-        assert touched < 30, "somebody waited for the server"
-        assert closed < 30, "somebody waited for the server"
+        assert touched < 30, "touch waited for the server"
+        assert closed < 30, "close waited for the server"
     with pytest.raises(errors.StoreUnavailable):
         counters.read("bars", NOW)
 
@@ -230,7 +228,7 @@ def test_a_malformed_touch_is_not_counted_and_the_next_one_is(redis_url: SecretS
     counters.close()
 
 
-def test_a_wrong_password_is_told_without_showing_it(redis_url: SecretStr) -> None:
+def test_wrong_password_is_reported_but_not_shown(redis_url: SecretStr) -> None:
     _, _, place = redis_url.get_secret_value().rpartition("@")
     counters = HeatCounters(SecretStr(f"redis://:s3cret@{place}"), timeout_seconds=10)
     with pytest.raises(errors.AccessDenied) as caught:
@@ -242,7 +240,7 @@ def test_a_wrong_password_is_told_without_showing_it(redis_url: SecretStr) -> No
 
 
 @pytest.mark.slow
-def test_a_killed_cluster_is_unavailable_and_counted_on_again_when_it_is_back(stack_directory: Path, name: str) -> None:
+def test_counting_resumes_after_the_cluster_restarts(stack_directory: Path, name: str) -> None:
     with Stack(stack_directory / "redis-killed", services={"redis"}) as own:
         counters = HeatCounters(SecretStr(own.redis.url), timeout_seconds=5, rest_seconds=0)
         counters.record(Touch(name, NOW))

@@ -1,4 +1,4 @@
-"""The cache on one Redis that is no cluster: its primary's address may move, and its memory may fill."""
+"""The cache on a standalone Redis: a failover by DNS, and full memory."""
 
 from __future__ import annotations
 
@@ -25,8 +25,8 @@ from tiering.lifecycle.sweep import sweep
 PATIENT = 30.0
 
 
-def test_a_primary_whose_address_moves_is_followed() -> None:
-    """As ElastiCache does it: the name leads to the new primary, and open connections stay at the old one."""
+def test_client_follows_a_dns_failover() -> None:
+    """As in ElastiCache, the hostname points to the new primary while open connections stay on the old one."""
     with one_redis() as old, one_redis() as new:
         proxy = FaultyProxy(old.url.get_secret_value())
         url = SecretStr(proxy.url.replace("http", "redis"))
@@ -37,12 +37,12 @@ def test_a_primary_whose_address_moves_is_followed() -> None:
             await sessions.put(SESSION.key("u-1"), 1, PATIENT)
             with Redis(port=new.port) as primary, Redis(port=old.port) as replica:
                 primary.replicaof("127.0.0.1", old.port)
-                wait_until(lambda: primary.dbsize() == 1, "the session is copied")
+                wait_until(lambda: primary.dbsize() == 1, "the session is replicated")
                 primary.replicaof("NO", "ONE")
                 replica.replicaof("127.0.0.1", new.port)
             proxy.lead_to(new.url.get_secret_value())
             await sessions.put(SESSION.key("u-2"), 2, PATIENT)
-            await cache.ask("price:S1", "SET", "price:S1", "10.5", seconds=PATIENT)
+            await cache.execute("price:S1", "SET", "price:S1", "10.5", seconds=PATIENT)
             assert [await sessions.get(SESSION.key(user), PATIENT) for user in ("u-1", "u-2")] == [1, 2]
             with Redis(port=new.port) as primary:
                 assert primary.dbsize() == 3
@@ -58,8 +58,8 @@ def test_a_primary_whose_address_moves_is_followed() -> None:
 SHIPPED_POLICY = re.search(r"maxmemory-policy (\S+)", CONFIGURATION)[1]
 
 
-def test_sessions_survive_a_cache_that_fills() -> None:
-    """Under the policy that we ship, beside values that are younger, and that live longer."""
+def test_sessions_survive_a_full_cache() -> None:
+    """Uses the shipped eviction policy, with cached values that are newer and have longer TTLs."""
     with one_redis() as redis, Redis(port=redis.port) as server:
         server.config_set("maxmemory-policy", SHIPPED_POLICY)
         server.config_set("maxmemory", server.info("memory")["used_memory"] + (16 << 20))
@@ -72,7 +72,7 @@ def test_sessions_survive_a_cache_that_fills() -> None:
                 await sessions.put(user, {"of": user.text}, PATIENT)
             for first in range(0, 8000, 200):
                 names = [f"ohlcv:{number}" for number in range(first, first + 200)]
-                puts = (cache.ask(name, "SET", name, bytes(10_000), "EX", 10**6, seconds=PATIENT) for name in names)
+                puts = (cache.execute(name, "SET", name, bytes(10_000), "EX", 10**6, seconds=PATIENT) for name in names)
                 await asyncio.gather(*puts)
             assert server.info("stats")["evicted_keys"] > 5000
             assert [await sessions.get(user, PATIENT) for user in users] == [{"of": user.text} for user in users]
@@ -84,7 +84,7 @@ def test_sessions_survive_a_cache_that_fills() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("policy", [SHIPPED_POLICY, "allkeys-lru", "noeviction"])
-def test_a_session_ends_on_time_and_leaves_under_every_policy(fresh_settings, policy):
+def test_session_expires_and_is_removed_under_every_policy(fresh_settings, policy):
     with one_redis() as redis, Redis(port=redis.port) as server:
         server.config_set("maxmemory-policy", policy)
         brief, lasting = replace(SESSION, seconds=1).key("u-1"), SESSION.key("u-2")
@@ -107,7 +107,7 @@ def test_a_session_ends_on_time_and_leaves_under_every_policy(fresh_settings, po
         is_dated = policy == SHIPPED_POLICY
         assert (server.ttl(lasting.text) == -1) is is_dated
         with open_world(fresh_settings.model_copy(update={"redis_url": redis.url})) as world:
-            in_a_year = datetime.now(UTC) + timedelta(days=365)  # ends no session before its time
+            in_a_year = datetime.now(UTC) + timedelta(days=365)  # a future `now` expires no session early
             for dry_run in (True, False):
                 swept = [
                     one.location

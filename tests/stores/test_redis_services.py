@@ -1,4 +1,4 @@
-"""Redis as providers run it: behind TLS, without the commands of an administrator, with modules."""
+"""Redis as managed services run it: with TLS, without admin commands, and with modules."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def count_keys(url):
 
 
 @pytest.mark.slow
-def test_a_cluster_with_its_own_authority_and_client_certificates_is_used_and_copied(tmp_path):
+def test_cluster_with_private_ca_and_client_certificates_is_used_and_backed_up(tmp_path):
     certificate, key = tmp_path / "crt", tmp_path / "key"
     for file, text in zip((certificate, key), make_certificate("redis"), strict=True):
         file.write_text(text)
@@ -46,7 +46,7 @@ def test_a_cluster_with_its_own_authority_and_client_certificates_is_used_and_co
 
     async def write():
         cache = Cache(url)
-        await cache.ask("price", "SET", "price", "1", seconds=30)
+        await cache.execute("price", "SET", "price", "1", seconds=30)
         await cache.close()
 
     with one_redis(*files, *cluster.split()) as server, Redis(port=server.port) as plain:
@@ -61,7 +61,7 @@ def test_a_cluster_with_its_own_authority_and_client_certificates_is_used_and_co
             count_keys(SecretStr(f"{stranger}&ssl_ca_certs={tmp_path / 'none'}"))
 
 
-def test_a_service_without_replication_and_config_says_so():
+def test_service_without_replication_and_config_is_reported():
     hidden = [word for name in ("PSYNC", "REPLCONF", "CONFIG") for word in ("--rename-command", name, "")]
     with one_redis(*hidden) as server:
         with pytest.raises(errors.Unsupported, match="provider's snapshots"):
@@ -71,7 +71,7 @@ def test_a_service_without_replication_and_config_says_so():
 
 
 @pytest.mark.slow
-def test_hashes_that_valkey_keeps_to_itself_are_named(valkey):
+def test_valkey_per_field_expiry_is_reported(valkey):
     with one_redis("--repl-diskless-sync-delay", "0", program=valkey) as server, Redis(port=server.port) as one:
         if int(one.info()["valkey_version"].split(".")[0]) < 9:
             pytest.skip("needs Valkey 9")
@@ -81,8 +81,8 @@ def test_hashes_that_valkey_keeps_to_itself_are_named(valkey):
             count_keys(server.url)
 
 
-def test_data_of_a_module_is_refused_by_its_name():
-    """The beginning of a snapshot, recorded from Redis 8.2.3 with FalkorDB loaded; our Redis has no such module."""
+def test_module_data_is_rejected_by_name():
+    """The start of a snapshot recorded from Redis 8.2.3 with FalkorDB loaded. The embedded Redis lacks that module."""
     head = (
         b"REDIS0012\xfa\tredis-ver\x058.2.3\xfa\nredis-bits\xc0@\xfa\x05ctime\xc2\xfd\xac/k\xfa\x08used-mem\xc2\xb0L/\x00"
         b"\xfa\x08aof-base\xc0\x00\xf7\x81\x82\xb6\xa9\x85\xd6\xadh\x12\x02\x01\x02\x00\x00\xfe\x00\xfb\x01\x00"

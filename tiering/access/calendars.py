@@ -33,13 +33,6 @@ class Calendars:
     async def _make(self, wanted: tuple[str, int], now: datetime) -> None:
         self._known[wanted] = await asyncio.to_thread(sessions_for, wanted[0], now)
 
-    async def ready(self, market: str, now: datetime) -> Sessions | None:
-        """Wait for a market's sessions and return them."""
-        if (sessions := self.sessions(market, now)) is None and (market, now.astimezone(UTC).year) in self._making:
-            await self._making[market, now.astimezone(UTC).year]
-            sessions = self.sessions(market, now)
-        return sessions
-
     def close(self) -> None:
         """Cancel pending builds."""
         for task in self._making.values():

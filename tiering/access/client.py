@@ -24,6 +24,7 @@ from tiering.access.calendars import Calendars
 from tiering.access.calls import Calls
 from tiering.access.codec import encode
 from tiering.access.directory import Directory, tier_of
+from tiering.access.invalidation import row_key
 from tiering.access.metrics import Metrics
 from tiering.access.plan import keys
 from tiering.access.plan.keys import Key
@@ -46,7 +47,6 @@ from tiering.access.stores.cache.entries import VALUE, pack_header
 from tiering.access.stores.cache.trust import TRUST_SECONDS, Trust
 from tiering.access.stores.mongo import AsyncDocuments
 from tiering.access.stores.postgres import AsyncPostgres
-from tiering.access.touched import row_key
 from tiering.access.watch import Watch
 from tiering.access.write.archival import ArchivalWriter
 from tiering.access.write.behind import WriteBehind
@@ -194,8 +194,8 @@ class Access:
         async def load() -> dict[str, Any] | None:
             if definition.state == "moves":  # the row may be in the warm tier
                 at = key[definition.time_column]
-                asked = make_range(dataset, at, at + timedelta(microseconds=1), key, (), False, 1)
-                live_rows = await self._ranges.read(asked, self.budgets.warm)
+                request = make_range(dataset, at, at + timedelta(microseconds=1), key, (), False, 1)
+                live_rows = await self._ranges.read(request, self.budgets.warm)
                 return dict(zip(live_rows.columns, live_rows.tuples[0], strict=True)) if live_rows.tuples else None
             rows = await self.hot.fetch(
                 f"SELECT * FROM hot.{dataset} WHERE {tests}", *(key[name] for name in shape.key),
@@ -242,27 +242,27 @@ class Access:
             InDeepArchive: rows must be restored first. The error has the expected time.
             TimedOut, StoreUnavailable: a store does not respond within the budget.
         """
-        asked = make_range(dataset, begin, end, where, columns, newest_first, limit)
+        request = make_range(dataset, begin, end, where, columns, newest_first, limit)
         definition = self._directory.dataset(dataset)
         if tier == "auto":
             tier = "warm"
             if definition.state == "moves":
-                homes = await self._directory.homes(dataset, asked.begin, asked.end, self.budgets.warm)
-                tier = "cold" if tier_of(homes, asked.begin, asked.end) is Tier.COLD else "warm"
+                locations = await self._directory.locations(dataset, request.begin, request.end, self.budgets.warm)
+                tier = "cold" if tier_of(locations, request.begin, request.end) is Tier.COLD else "warm"
             if tier == "warm":
                 try:
                     with self._calls.timed("warm"):
-                        return shaped(await self._ranges.read(asked, budget or self.budgets.warm), form)
+                        return shaped(await self._ranges.read(request, budget or self.budgets.warm), form)
                 except errors.NotFound:
                     tier = "cold"  # a unit moved between reading the ledger and reading the rows
         if tier == "cold":
             with self._calls.timed("cold"):
-                return of_table(await self._tickets.fetch(asked).result(budget or self.budgets.cold), form)
-        key = keys.LATEST.key(dataset, asked.digest)
+                return of_table(await self._tickets.fetch(request).result(budget or self.budgets.cold), form)
+        key = keys.LATEST.key(dataset, request.digest)
         seconds = budget or (self.budgets.hot if tier == "hot" else self.budgets.warm)
 
         async def load(limit: float = max(seconds, self.budgets.warm)) -> list[Any]:
-            rows = await self._ranges.read(asked, limit)
+            rows = await self._ranges.read(request, limit)
             return [list(rows.columns), [list(row) for row in rows.tuples]]
 
         if tier == "hot":
@@ -369,8 +369,8 @@ class Access:
 
     async def tier_of(self, dataset: str, at: datetime) -> Tier:
         """Return the tier that holds the rows of a timestamp, according to the ledger."""
-        homes = await self._directory.homes(dataset, at, at.max.replace(tzinfo=UTC), self.budgets.warm)
-        return tier_of([home for home in homes if home.begin <= at < home.end], at, at.max.replace(tzinfo=UTC))
+        locations = await self._directory.locations(dataset, at, at.max.replace(tzinfo=UTC), self.budgets.warm)
+        return tier_of([unit for unit in locations if unit.begin <= at < unit.end], at, at.max.replace(tzinfo=UTC))
 
     # -- writing -------------------------------------------------------------------------------------------
 

@@ -16,7 +16,7 @@ from tiering.lifecycle.plan.placement import hot_until
 from tiering.model import Dataset, Form, Policies, Tier
 from tiering.policy.spans import EARLIEST, LATEST
 
-ON_ITS_WAY = timedelta(hours=1)
+WRITE_DELAY_MAX = timedelta(hours=1)
 """How late an accepted row may reach its table: it waits in the journal while the database is down."""
 
 _COLUMNS = """SELECT a.attname, format_type(a.atttypid, a.atttypmod), a.attgenerated <> '' OR a.attidentity = 'a'
@@ -50,7 +50,7 @@ class Shape:
 
 
 @dataclass(frozen=True, slots=True)
-class Home:
+class UnitLocation:
     """The location of a unit that has left the hot tier."""
 
     begin: datetime
@@ -68,7 +68,7 @@ class Directory:
         self._hot, self._ledger = hot, ledger
         self._datasets = {dataset.name: dataset for dataset in policies.datasets}
         self._shapes: dict[str, Shape] = {}
-        self._homes: dict[str, list[Home]] | None = None
+        self._locations: dict[str, list[UnitLocation]] | None = None
         self._changes = 0
 
     def dataset(self, name: str) -> Dataset:
@@ -94,7 +94,7 @@ class Directory:
             self._shapes[dataset.name] = shape
         return shape
 
-    async def demand_whole(self, dataset: Dataset, rows: Sequence[Mapping[str, Any]], seconds: float) -> None:
+    async def require_complete_rows(self, dataset: Dataset, rows: Sequence[Mapping[str, Any]], seconds: float) -> None:
         """Reject rows with missing columns if their unit has left the hot tier, or is old enough to leave it.
 
         In the hot tier an upsert keeps the omitted columns. Elsewhere the new row replaces the old one entirely. Age
@@ -105,14 +105,14 @@ class Directory:
         names = (self._shapes.get(dataset.name) or await self.shape(dataset, seconds)).names
         if min(map(len, rows)) >= len(names):
             return
-        homes = await self.homes(dataset.name, EARLIEST, LATEST, seconds)
+        locations = await self.locations(dataset.name, EARLIEST, LATEST, seconds)
         incomplete = ((row.get(dataset.time_column), row) for row in rows if len(row) < len(names))
         partial = [(at.astimezone(UTC), row) for at, row in incomplete if isinstance(at, datetime)]
         if not partial:
             return
         oldest, first = min(partial, key=itemgetter(0))
-        if hot_until(dataset, self.policies.placement, oldest) > datetime.now(UTC) + ON_ITS_WAY:
-            first = next((row for at, row in partial if home_of(homes, at)), {})
+        if hot_until(dataset, self.policies.placement, oldest) > datetime.now(UTC) + WRITE_DELAY_MAX:
+            first = next((row for at, row in partial if unit_at(locations, at)), {})
         if first:
             missing = ", ".join(name for name in names if name not in first)
             cause = f"a row lacks {missing}, and its unit has left the hot tier or is about to"
@@ -126,19 +126,19 @@ class Directory:
     def units_moved(self) -> None:
         """Invalidate the cached unit locations."""
         self._changes += 1
-        self._homes = None
+        self._locations = None
 
-    async def homes(self, dataset: str, begin: datetime, end: datetime, seconds: float) -> list[Home]:
+    async def locations(self, dataset: str, begin: datetime, end: datetime, seconds: float) -> list[UnitLocation]:
         """List a dataset's units that overlap `[begin, end)` and have left the hot tier, oldest first."""
-        while self._homes is None:
+        while self._locations is None:
             before = self._changes
             rows = await self._ledger.fetch(_UNITS, seconds=seconds, subject="ledger")
-            homes: dict[str, list[Home]] = {}
+            locations: dict[str, list[UnitLocation]] = {}
             for row in rows:
-                homes.setdefault(row[0], []).append(Home(row[1], row[2], Tier(row[3]), row[4], row[5]))
+                locations.setdefault(row[0], []).append(UnitLocation(row[1], row[2], Tier(row[3]), row[4], row[5]))
             if before == self._changes:  # otherwise a unit moved during the query
-                self._homes = homes
-        return [home for home in self._homes.get(dataset, ()) if home.begin < end and home.end > begin]
+                self._locations = locations
+        return [unit for unit in self._locations.get(dataset, ()) if unit.begin < end and unit.end > begin]
 
 
 def missing_key(dataset: Dataset, columns: Sequence[str]) -> errors.PermanentError:
@@ -146,13 +146,13 @@ def missing_key(dataset: Dataset, columns: Sequence[str]) -> errors.PermanentErr
     return errors.PermanentError("write", dataset.name, f"a row lacks {', '.join(columns)}", "Pass every key column.")
 
 
-def home_of(homes: Sequence[Home], at: datetime) -> Home | None:
+def unit_at(locations: Sequence[UnitLocation], at: datetime) -> UnitLocation | None:
     """Find the unit that contains a timestamp in a sorted list. None means that it is hot."""
-    place = bisect_right(homes, at, key=lambda home: home.begin) - 1
-    return homes[place] if place >= 0 and at < homes[place].end else None
+    place = bisect_right(locations, at, key=lambda unit: unit.begin) - 1
+    return locations[place] if place >= 0 and at < locations[place].end else None
 
 
-def tier_of(homes: Sequence[Home], begin: datetime, end: datetime) -> Tier:
+def tier_of(locations: Sequence[UnitLocation], begin: datetime, end: datetime) -> Tier:
     """Return the coldest tier that a range touches."""
-    tiers = {home.tier for home in homes if home.begin < end and home.end > begin}
+    tiers = {unit.tier for unit in locations if unit.begin < end and unit.end > begin}
     return Tier.COLD if Tier.COLD in tiers else Tier.WARM if Tier.WARM in tiers else Tier.HOT

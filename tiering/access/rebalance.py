@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 from pydantic import SecretStr
 
-from tiering.access.plan.sessions import TOLERANCE, Shift, plan_rebalance, stretches, tags
+from tiering.access.plan.sessions import TOLERANCE, Shift, group_ranges, plan_rebalance, tags
 from tiering.model.hash_slots import SLOTS, slot_of
 from tiering.stores.redis import slots as redis_slots
 from tiering.stores.redis.slots import read_topology
@@ -15,7 +15,7 @@ from tiering.stores.redis.topology import Master, Topology
 
 
 @dataclass(frozen=True, slots=True)
-class Stretch:
+class RangeGroup:
     """Adjacent user ranges on one master (`host:port`).
 
     Attributes:
@@ -49,7 +49,7 @@ class Rebalanced:
     keys: int = 0
 
 
-def show(url: SecretStr) -> list[Stretch]:
+def show(url: SecretStr) -> list[RangeGroup]:
     """List the user ranges by master. A standalone server has them all.
 
     Raises:
@@ -58,13 +58,13 @@ def show(url: SecretStr) -> list[Stretch]:
     topology, slots = read_topology(url), [slot_of(tag) for tag in tags()]
     if not topology.is_cluster:
         only = topology.masters[0]
-        return [Stretch(0, len(slots) - 1, (tags()[0], tags()[-1]), (slots[0], slots[-1]), _name(only), 0)]
-    where, counts = redis_slots.slot_owners(topology), redis_slots.key_counts(url, topology, slots)
+        return [RangeGroup(0, len(slots) - 1, (tags()[0], tags()[-1]), (slots[0], slots[-1]), _name(only), 0)]
+    owners, counts = redis_slots.slot_owners(topology), redis_slots.key_counts(url, topology, slots)
     return [
-        Stretch(
+        RangeGroup(
             first, last, (tags()[first], tags()[last]), (slots[first], slots[last]), name, sum(counts[first : last + 1])
         )
-        for first, last, name in stretches([_name(where[slot]) for slot in slots])
+        for first, last, name in group_ranges([_name(owners[slot]) for slot in slots])
     ]
 
 
@@ -82,16 +82,16 @@ def rebalance(
     if not topology.is_cluster:
         return Rebalanced("keys", {}, ())
     masters = {_name(master): master for master in topology.masters}
-    where = [_name(master) for master in redis_slots.slot_owners(topology)]
+    owners = [_name(master) for master in redis_slots.slot_owners(topology)]
     measure, loads = _measured(url, topology, wait)
     ranges = [slot_of(tag) for tag in tags()]
     totals = dict.fromkeys(masters, 0.0)
-    for name, load in zip(where, loads, strict=True):
+    for name, load in zip(owners, loads, strict=True):
         totals[name] += load
     others = dict(totals)
     for slot in ranges:
-        others[where[slot]] -= loads[slot]
-    shifts = plan_rebalance([where[slot] for slot in ranges], [loads[slot] for slot in ranges], others, tolerance)
+        others[owners[slot]] -= loads[slot]
+    shifts = plan_rebalance([owners[slot] for slot in ranges], [loads[slot] for slot in ranges], others, tolerance)
     if not dry_run:
         count += redis_slots.move_slots(url, [(s.slot, masters[s.source], masters[s.target]) for s in shifts])
     return Rebalanced(measure, totals, shifts, finished, count)
@@ -99,8 +99,8 @@ def rebalance(
 
 def _measured(url: SecretStr, topology: Topology, wait: Callable[[], object]) -> tuple[str, list[float]]:
     """Measure each slot's CPU time while `wait` runs. Without slot statistics, count its keys instead."""
-    with redis_slots.measuring(url, topology) as is_told:
-        if is_told:
+    with redis_slots.measuring(url, topology) as has_statistics:
+        if has_statistics:
             before = redis_slots.microseconds(url, topology)
             wait()
             after = redis_slots.microseconds(url, topology)

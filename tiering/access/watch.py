@@ -18,7 +18,7 @@ from tiering.stores.redis.heat import HeatCounters, Touch
 SECONDS = 10.0
 CLOSE_SECONDS = 0.2
 
-HEATED = "access"
+HEAT_NAME = "access"
 """The heat counter for reads by key. It is separate from the datasets' counters, which drive placement: a read of the
 latest price says nothing about last year's bars."""
 
@@ -36,9 +36,9 @@ class Watch:
 
     def start(self) -> None:
         """Start the task."""
-        self._task = asyncio.get_running_loop().create_task(self._go_on())
+        self._task = asyncio.get_running_loop().create_task(self._run())
 
-    async def _go_on(self) -> None:
+    async def _run(self) -> None:
         while True:
             await asyncio.sleep(SECONDS)
             await self.update()
@@ -48,7 +48,7 @@ class Watch:
         self._observe()
         with contextlib.suppress(errors.TieringError):
             await self._count()
-            servers = await read_memory(self._cache, how_cold=False)
+            servers = await read_memory(self._cache, with_idle=False)
             self._metrics.evicted.set(sum(server.evicted_keys for server in servers))
             self._metrics.used_bytes.set(sum(server.used_bytes for server in servers))
 
@@ -59,7 +59,7 @@ class Watch:
         self._symbol_reads.clear()
         if symbol_reads:
             command = self._heat.command(
-                Touch(HEATED, datetime.now(UTC), symbols=symbol_reads, weight=sum(symbol_reads.values()))
+                Touch(HEAT_NAME, datetime.now(UTC), symbols=symbol_reads, weight=sum(symbol_reads.values()))
             )
             server = await self._cache.master_of(command[3])
             await server.call(*command)

@@ -1,4 +1,4 @@
-"""How long a cached answer stays good, on days that trip calendars up."""
+"""TTLs and trading sessions, including the edge cases of exchange calendars."""
 
 from __future__ import annotations
 
@@ -64,14 +64,14 @@ def phase(market: str, text: str) -> Phase:
         # Friday evening in New York is Saturday in UTC; Sunday evening is Monday.
         ("US", "2024-06-14T21:00:00-04:00", "after_hours"),
         ("US", "2024-06-16T21:00:00-04:00", "closed"),
-        # Shanghai announces its holidays a year ahead: 2027 is not known here, and counts by the weekday.
+        # Shanghai announces holidays one year at a time. 2027 is unknown here, so only the weekday counts.
         ("CN", "2027-06-15T10:00:00+08:00", "after_hours"),
         ("CN", "2027-06-19T10:00:00+08:00", "closed"),
         # Saturday morning in Shanghai is Friday in UTC.
         ("CN", "2024-06-15T06:00:00+08:00", "closed"),
     ],
 )
-def test_what_an_exchange_does(market: str, local: str, expected: str) -> None:
+def test_exchange_phase(market: str, local: str, expected: str) -> None:
     assert phase(market, local) == expected
 
 
@@ -89,14 +89,14 @@ def test_a_market_without_calendar_has_no_sessions() -> None:
         ("2024-06-19T09:20:00+08:00", 600 + 300),
     ],
 )
-def test_seconds_by_session(text: str, seconds: float) -> None:
+def test_ttl_by_session(text: str, seconds: float) -> None:
     now = datetime.fromisoformat(text).astimezone(UTC)
     sessions = sessions_for("CN", now)
     assert sessions is not None
     assert session_seconds(sessions, now) == seconds
 
 
-def test_the_stricter_wins() -> None:
+def test_shortest_ttl_wins() -> None:
     now = datetime(2024, 6, 19, 2, tzinfo=UTC)  # trading in Shanghai
     sessions = sessions_for("CN", now)
     assert time_to_live(60, sessions, now, 0.1, by_volatility=True) == 60
@@ -109,7 +109,7 @@ def test_the_stricter_wins() -> None:
     assert time_to_live(86400, sessions, closed, 0.3, by_volatility=True) == 300
 
 
-def test_classes_of_volatility() -> None:
+def test_ttl_by_volatility() -> None:
     assert [volatility_seconds(v) for v in (0.0, 0.1999, 0.20, 0.3999, 0.40, 3.0)] == [900, 900, 300, 300, 60, 60]
     assert volatility_seconds(None) == volatility_seconds(math.nan) == volatility_seconds(math.inf) == 300
 
@@ -138,7 +138,7 @@ def test_jitter_only_shortens(seconds: float, dice: float) -> None:
     st.floats(1, 1e5),
     st.none() | st.floats(0, 2),
 )
-def test_no_limit_is_ever_passed(market: str, naive: datetime, base: float, volatility: float | None) -> None:
+def test_ttl_never_exceeds_a_limit(market: str, naive: datetime, base: float, volatility: float | None) -> None:
     now = naive.replace(tzinfo=UTC)
     sessions = sessions_for(market, now)
     assert sessions is not None

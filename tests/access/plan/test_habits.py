@@ -1,4 +1,4 @@
-"""What is known of each key before a slot begins: all that was read, and nothing of what comes."""
+"""A key's features reflect all reads before a slot, and none after its start."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ LIFE = np.array([0, 1, 3, 48, 1] * 6)
 
 
 def live(habits: Habits, seed: int, days: int, slots: int = SLOTS) -> None:
-    """Read at random, and the keys 0 and 1 every day at ten; the last day ends before a slot."""
+    """Simulate random reads, plus keys 0 and 1 every day at 10:00. The last day stops after `slots` slots."""
     dice = np.random.default_rng(seed)
     for day in range(days):
         for slot in range(SLOTS if day < days - 1 else slots):
@@ -36,7 +36,7 @@ def habits() -> Habits:
     return made
 
 
-def test_a_habit_of_the_hour_is_seen_before_it_comes(habits: Habits) -> None:
+def test_daily_habit_shows_before_its_slot(habits: Habits) -> None:
     usual = seen(habits, 60, "same_slot")
     assert usual[0] == pytest.approx(1.0)
     assert usual[2:].max() < 0.8
@@ -44,7 +44,7 @@ def test_a_habit_of_the_hour_is_seen_before_it_comes(habits: Habits) -> None:
     assert seen(habits, 100, "same_slot").max() == 0.0
 
 
-def test_every_number_is_finite_at_every_hour(habits: Habits) -> None:
+def test_features_are_finite_in_every_slot(habits: Habits) -> None:
     for slot in range(SLOTS):
         for is_open in (True, False):
             found = habits.features(slot, is_open, LIFE)
@@ -52,7 +52,7 @@ def test_every_number_is_finite_at_every_hour(habits: Habits) -> None:
             assert np.isfinite(found).all()
 
 
-def test_looking_changes_nothing_and_what_is_kept_goes_on_alike() -> None:
+def test_features_have_no_side_effects_and_restored_state_is_equivalent() -> None:
     one, other = (Habits(np.arange(KEYS) // 3, READERS) for _ in range(2))
     for habits in (one, other):
         live(habits, seed=2, days=4)

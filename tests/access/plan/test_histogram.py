@@ -1,4 +1,4 @@
-"""Percentiles from steps are right to 5 %, and who took a second is counted exactly."""
+"""Histogram percentiles are accurate to 5%, and the count of calls over one second is exact."""
 
 import random
 
@@ -10,7 +10,7 @@ from tiering.access.plan.histogram import count_slower, quantile, step_of
 
 @seed(20261221)
 @given(st.lists(st.floats(1e-5, 1e4), min_size=1, max_size=200), st.sampled_from([0.5, 0.95, 0.99]))
-def test_a_percentile_is_right_to_five_percent(times, share):
+def test_percentile_is_accurate_to_five_percent(times, share):
     counts = {}
     for seconds in times:
         counts[step_of(seconds)] = counts.get(step_of(seconds), 0) + 1
@@ -20,7 +20,7 @@ def test_a_percentile_is_right_to_five_percent(times, share):
     assert 0.95 < found / least < 1.051
 
 
-def test_who_took_a_second_is_slow_and_who_took_less_is_not():
+def test_one_second_is_the_exact_slow_threshold():
     dice = random.Random(1)
     times = [dice.expovariate(1) for _ in range(10_000)] + [1.0, 0.9999999]
     counts = {}

@@ -1,4 +1,4 @@
-"""What clients report adds up; what anybody else leaves in Redis is passed over."""
+"""Client reports are aggregated, and malformed entries are ignored."""
 
 from hypothesis import given, seed
 from hypothesis import strategies as st
@@ -19,22 +19,22 @@ COUNTS = st.dictionaries(st.sampled_from(["hit", "cache", "database", "warm"]), 
 @given(
     COUNTS, COUNTS, st.dictionaries(st.text(max_size=5), st.dictionaries(st.integers(-145, 145), st.integers(0, 99)))
 )
-def test_a_report_is_read_as_it_was_written(reads, failed, times):
+def test_report_round_trips(reads, failed, times):
     report = Report(reads, failed, times)
     assert parse_report(report.text()) == report
 
 
 @seed(20261221)
 @given(st.text() | st.fixed_dictionaries({"reads": JSON, "errors": JSON, "times": JSON}).map(str), JSON)
-def test_anything_else_is_no_report(text, value):
+def test_malformed_report_parses_to_none(text, value):
     import json
 
-    for told in (text, json.dumps(value), json.dumps({"reads": value, "errors": {}, "times": value})):
-        found = parse_report(told)
+    for raw in (text, json.dumps(value), json.dumps({"reads": value, "errors": {}, "times": value})):
+        found = parse_report(raw)
         assert found is None or parse_report(found.text()) == found
 
 
-def test_what_two_clients_did_is_summed_up():
+def test_reports_of_two_clients_are_aggregated():
     slow, fast = step_of(1.5), step_of(0.01)
     one = Report({"hit": 60, "database": 20}, {}, {"warm": {fast: 10}, "database hot PostgreSQL": {fast: 30}})
     two = Report({"cache": 10, "timeout": 10}, {"warm": 5}, {"warm": {slow: 10}, "database hot PostgreSQL": {slow: 12}})
@@ -45,10 +45,12 @@ def test_what_two_clients_did_is_summed_up():
     assert found[Series("error_rate")] == 15 / 120
     assert found[Series("slow_query_count")] == 12
     assert 1.4 < found[Series("query_execution_time_p95", "hot PostgreSQL")] < 1.6
-    assert not {"cache_hit_ratio", "error_rate"} & {series.name for series in sum_up([], 1000.0)}, "a share of nothing"
+    assert not {"cache_hit_ratio", "error_rate"} & {series.name for series in sum_up([], 1000.0)}, (
+        "no ratios without calls"
+    )
 
 
-def test_one_slow_query_of_a_quiet_hour_is_counted_and_is_no_percentile():
+def test_single_slow_query_is_counted_but_gives_no_percentile():
     report = Report(times={"database warm PostgreSQL": {step_of(1.5): 1, step_of(0.01): 3}})
     found = sum_up([(999.0, report)], 1000.0)
     assert found[Series("slow_query_count")] == 1

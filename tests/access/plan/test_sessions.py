@@ -1,4 +1,4 @@
-"""Ranges of users: one slot each, in order, evenly filled; and what moves when masters are unevenly busy."""
+"""User ranges have one slot each, are ordered and evenly filled, and move when the masters' load is uneven."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from tiering.access.plan.sessions import RANGES, plan_rebalance, range_of, stretches, tags, user_key
+from tiering.access.plan.sessions import RANGES, group_ranges, plan_rebalance, range_of, tags, user_key
 from tiering.access.stores.cache.servers import slot_of as slot_of_key
 from tiering.model.hash_slots import SLOTS, slot_of
 
@@ -17,7 +17,7 @@ MASTERS = ("a", "b", "c")
 
 
 def test_the_mapping_never_changes() -> None:
-    """Sessions of running systems are found by it."""
+    """Running systems depend on it to find their sessions."""
     assert (tags()[0], tags()[1], tags()[255]) == ("021", "05x", "01b")
     assert user_key("session", "u-4711") == "session:{007}:u-4711"
 
@@ -39,30 +39,30 @@ def homes_of_three() -> list[str]:
     return [MASTERS[number * 3 // RANGES] for number in range(RANGES)]
 
 
-def test_what_is_even_stays() -> None:
+def test_balanced_load_moves_nothing() -> None:
     assert plan_rebalance(homes_of_three(), [1.0] * RANGES, dict.fromkeys(MASTERS, 50.0)) == ()
     assert plan_rebalance(homes_of_three(), [0.0] * RANGES, dict.fromkeys(MASTERS, 0.0)) == ()
     assert plan_rebalance(["only"] * RANGES, [1.0] * RANGES, {"only": 5.0}) == ()
 
 
-def test_a_new_master_gets_its_share_in_one_stretch_from_each() -> None:
+def test_new_master_gets_one_run_of_ranges_from_each() -> None:
     homes = homes_of_three()
     shifts = plan_rebalance(homes, [1.0] * RANGES, dict.fromkeys([*MASTERS, "d"], 0.0), 0.02)
     assert {shift.target for shift in shifts} == {"d"}
     assert 60 <= len(shifts) <= 66
     for shift in shifts:
         homes[shift.number] = shift.target
-    assert len(stretches(homes)) <= 7
+    assert len(group_ranges(homes)) <= 7
 
 
-def test_of_idle_masters_the_new_one_comes_first() -> None:
+def test_new_master_is_preferred_among_idle_ones() -> None:
     loads = [10.0 if home == "c" else 0.0 for home in homes_of_three()]
     shifts = plan_rebalance(homes_of_three(), loads, dict.fromkeys([*MASTERS, "d"], 0.0))
     assert max(shifts, key=lambda shift: shift.number).target == "d"
 
 
 @given(st.integers(0, 2**32))
-def test_nobody_gets_busier_than_the_busiest_was(seed: int) -> None:
+def test_peak_load_never_increases(seed: int) -> None:
     dice = Random(seed)
     homes = dice.choices(MASTERS, weights=[dice.random() + 0.01 for _ in MASTERS], k=RANGES)
     loads = [dice.paretovariate(1) * dice.choice((0, 1)) for _ in range(RANGES)]
@@ -80,7 +80,7 @@ def test_nobody_gets_busier_than_the_busiest_was(seed: int) -> None:
         now[shift.number] = shift.target
     after, mean = totals(now), sum(before.values()) / 3
     assert max(after.values()) <= max(before.values()) + 1e-6
-    # What is left over the limit cannot be helped by any one range.
+    # If a master is still over the limit, no single move would help.
     busiest, idlest = max(after, key=after.__getitem__), min(after, key=after.__getitem__)
     if after[busiest] > mean * 1.1 + 1e-6:
         gap = after[busiest] - after[idlest]

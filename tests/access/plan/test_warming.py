@@ -1,4 +1,4 @@
-"""What the cache is filled with: hours and holidays, which keys, best hits per byte first, never over the budget."""
+"""The warming plan: trading days, the keys of each mode, ordering by hits per byte, and the budget."""
 
 from __future__ import annotations
 
@@ -34,19 +34,23 @@ def at(text: str) -> datetime:
 
 
 @pytest.mark.parametrize(
-    ("market", "local", "said"),
+    ("market", "local", "reason"),
     [
         ("CN", "2024-06-19T08:00+08:00", ""),
-        ("US", "2024-06-19T08:00-04:00", "Wednesday, 2024-06-19 is no trading day in US; the next one is 2024-06-20"),
-        ("CN", "2024-10-01T08:00+08:00", "Tuesday, 2024-10-01 is no trading day in CN; the next one is 2024-10-08"),
-        ("HK", "2024-06-15T08:00+08:00", "Saturday, 2024-06-15 is no trading day in HK; the next one is 2024-06-17"),
-        # Half days trade. It is Thursday evening in New York when Friday has begun in UTC.
+        (
+            "US",
+            "2024-06-19T08:00-04:00",
+            "Wednesday, 2024-06-19 is not a trading day in US; the next one is 2024-06-20",
+        ),
+        ("CN", "2024-10-01T08:00+08:00", "Tuesday, 2024-10-01 is not a trading day in CN; the next one is 2024-10-08"),
+        ("HK", "2024-06-15T08:00+08:00", "Saturday, 2024-06-15 is not a trading day in HK; the next one is 2024-06-17"),
+        # Half days are trading days. It is still Thursday evening in New York when Friday starts in UTC.
         ("US", "2024-11-29T16:30-05:00", ""),
-        ("US", "2024-11-28T20:00-05:00", "Thursday, 2024-11-28 is no trading day in US; the next one is 2024-11-29"),
+        ("US", "2024-11-28T20:00-05:00", "Thursday, 2024-11-28 is not a trading day in US; the next one is 2024-11-29"),
     ],
 )
-def test_a_day_without_trading_says_so(market: str, local: str, said: str) -> None:
-    assert closed(market, sessions_for(market, at(local)), at(local)) == said
+def test_non_trading_day_is_reported(market: str, local: str, reason: str) -> None:
+    assert closed(market, sessions_for(market, at(local)), at(local)) == reason
 
 
 def test_a_market_without_a_calendar_is_always_open() -> None:
@@ -65,15 +69,15 @@ def test_a_market_without_a_calendar_is_always_open() -> None:
         ("US", "2024-11-04T21:29Z", Mode.POPULAR),
         ("US", "2024-11-04T21:30Z", Mode.SUMMARIES),
         ("CN", "2024-06-19T01:30Z", Mode.ACTIVE),
-        # Before the first of the day it is the first that matters.
+        # Before the first run of the day, the first mode applies.
         ("HK", "2024-06-18T17:00Z", Mode.PRE_MARKET),
     ],
 )
-def test_the_mode_follows_the_exchanges_own_clock(market: str, utc: str, mode: Mode) -> None:
+def test_mode_follows_the_exchanges_local_time(market: str, utc: str, mode: Mode) -> None:
     assert mode_at(market, at(utc)) is mode
 
 
-def test_the_day_before_is_a_trading_day() -> None:
+def test_previous_day_is_a_trading_day() -> None:
     monday, after_week = at("2024-06-17T08:00+08:00"), at("2024-10-08T08:00+08:00")
     assert days_of(Mode.PRE_MARKET, "CN", sessions_for("CN", monday), monday) == (date(2024, 6, 14), date(2024, 6, 17))
     assert days_of(Mode.PRE_MARKET, "CN", sessions_for("CN", after_week), after_week)[0] == date(2024, 9, 30)
@@ -90,14 +94,14 @@ INTEREST = Interest(
 )
 
 
-def test_popular_is_what_is_read_watched_or_held() -> None:
+def test_popular_symbols_are_read_watched_or_held() -> None:
     assert [symbol for symbol, _, _ in popular_symbols(INTEREST)] == ["600519", "300750", "601318", "000001"]
     assert [symbol for symbol, _, _ in popular_symbols(INTEREST, is_active_only=True)] == ["600519", "601318", "000001"]
     assert popular_symbols(INTEREST)[0][2] == "read 90 times a day, watched by 4"
     assert popular_symbols(Interest()) == []
 
 
-def test_each_mode_wishes_for_its_keys() -> None:
+def test_each_mode_wants_its_own_keys() -> None:
     days = (date(2024, 6, 14), date(2024, 6, 17))
 
     def of(mode: Mode) -> set[tuple[str, ...]]:
@@ -128,14 +132,14 @@ def test_a_report_names_no_user() -> None:
     assert Candidate("price:S1:latest", "price", 1.0, "").label == "price:S1:latest"
 
 
-def test_a_key_is_worth_the_probability_of_one_read_while_it_lives() -> None:
+def test_key_value_is_the_probability_of_a_read_within_its_ttl() -> None:
     assert probability_of(0, 300) == 0
     assert probability_of(96, 300) == pytest.approx(0.632, abs=0.001)  # one in five minutes of an eight-hour day
     assert probability_of(1e9, 300) == 1
-    assert probability_of(1, 86400) == probability_of(1, 8 * 3600)  # nobody reads at night
+    assert probability_of(1, 86400) == probability_of(1, 8 * 3600)  # there are no reads at night
 
 
-def test_room_leaves_a_tenth_free_and_counts_half_of_what_nobody_reads() -> None:
+def test_free_bytes_reserves_a_tenth_and_counts_half_of_idle_memory() -> None:
     assert free_bytes(10**9, 0, 0.0) == UNLIMITED
     assert free_bytes(400, 1000, 0.0) == 500
     assert free_bytes(950, 1000, 0.0) == 0
@@ -149,12 +153,15 @@ def test_best_hits_per_byte_come_first_and_a_renewal_adds_nothing() -> None:
     other = Candidate("quote:C", "quote", 0.4, "", "r2")
     taken, left = choose([big, small, there, other], {"r1": 500, "r2": 100}, 1000, {"ohlcv": 600, "quote": 400})
     assert [one.candidate.key for one in taken] == ["quote:A", "quote:B"]
-    assert {one.candidate.key: one.left_out for one in left} == {"quote:C": "no room on r2", "ohlcv:A": "no room on r1"}
+    assert {one.candidate.key: one.left_out for one in left} == {
+        "quote:C": "no free memory on r2",
+        "ohlcv:A": "no free memory on r1",
+    }
     taken, left = choose([big, small], {"r1": UNLIMITED}, 999, {"ohlcv": 600, "quote": 400})
     assert [one.left_out for one in left] == ["the run's budget is used up"]
 
 
-def test_a_round_measures_first_and_takes_half_of_what_is_left() -> None:
+def test_batch_measures_first_and_takes_half_of_the_remaining_budget() -> None:
     taken = [Choice(Candidate(f"{kind}:{n}", kind, 0.5, ""), 100) for n in range(9) for kind in ("a", "b")]
     assert [one.candidate.key for one in next_round(taken, 10_000, {"a": 100}, 5)] == ["b:0"]
     assert len(next_round(taken, 10_000, {"a": 100, "b": 100}, 5)) == 5
@@ -163,7 +170,7 @@ def test_a_round_measures_first_and_takes_half_of_what_is_left() -> None:
     assert next_round([], 100, {}, 5) == []
 
 
-def test_whatever_is_guessed_the_budget_holds_and_nothing_better_is_left_out() -> None:
+def test_budget_holds_and_no_better_key_is_skipped_despite_wrong_estimates() -> None:
     seed = choose_seed()
     dice = random.Random(seed)
     for _ in range(50):
@@ -173,12 +180,12 @@ def test_whatever_is_guessed_the_budget_holds_and_nothing_better_is_left_out() -
             key: Candidate(key, dice.choice(list(truth)), dice.random(), "", dice.choice(servers))
             for key in map(str, range(dice.randint(0, 300)))
         }
-        rooms = {server: dice.choice([UNLIMITED, dice.randint(0, 200_000)]) for server in servers}
+        capacity = {server: dice.choice([UNLIMITED, dice.randint(0, 200_000)]) for server in servers}
         budget = left = dice.randint(0, 300_000)
         measured: dict[str, list[int]] = {}
         loaded: list[Candidate] = []
         while True:
-            taken, others = choose(todo.values(), rooms, left, mean_sizes(measured))
+            taken, others = choose(todo.values(), capacity, left, mean_sizes(measured))
             some = next_round(taken, left, mean_sizes(measured), 20)
             if not some:
                 break
@@ -186,14 +193,14 @@ def test_whatever_is_guessed_the_budget_holds_and_nothing_better_is_left_out() -
                 del todo[one.candidate.key]
                 size = truth[one.candidate.kind]
                 measured.setdefault(one.candidate.kind, []).append(size)
-                left, rooms[one.candidate.server] = left - size, rooms[one.candidate.server] - size
+                left, capacity[one.candidate.server] = left - size, capacity[one.candidate.server] - size
                 loaded.append(one.candidate)
-        # Before a kind was measured its first entry may be larger than thought: one of each, no more.
+        # The first entry of an unmeasured kind may exceed its estimate, but only one entry per kind.
         assert left >= -sum(truth.values())
-        assert all(room >= -sum(truth.values()) for room in rooms.values())
+        assert all(free >= -sum(truth.values()) for free in capacity.values())
         assert len(others) == len(todo)
         for one in others:
             size = truth[one.candidate.kind]
             if one.candidate.kind in measured:
-                assert size > left or size > rooms[one.candidate.server]
+                assert size > left or size > capacity[one.candidate.server]
         assert budget - left == sum(truth[one.kind] for one in loaded)

@@ -1,6 +1,6 @@
-"""A store under a random load, scaled minute by minute: does the scaler keep its promises?
+"""Simulate the scaler minute by minute under random load, and check its invariants.
 
-`python -m tests.scaling.plan.series [--series N] [--seed S]` plays many and writes the row of build/faults.json.
+`python -m tests.scaling.plan.series [--series N] [--seed S]` runs many series and writes a row to build/faults.json.
 """
 
 from __future__ import annotations
@@ -21,8 +21,8 @@ MINUTES = 240
 SERIES = 20_000
 
 
-def broken_promise(seed: int) -> str:
-    """Play four hours; return what was broken, in words, or nothing."""
+def violation(seed: int) -> str:
+    """Simulate four hours. Return the violated invariant, or an empty string."""
     dice = random.Random(seed)
     policy = random_policy(dice)
     nodes, changed_at, last = dice.randint(policy.nodes_min, policy.nodes_max), None, Action.STAY
@@ -36,28 +36,28 @@ def broken_promise(seed: int) -> str:
         load = max(0.0, load + drift + dice.gauss(0, 0.05))
         if dice.random() < 0.01:
             load = dice.uniform(0, 1.2 * policy.nodes_max)
-        if dice.random() < 0.98:  # now and then nobody measures
+        if dice.random() < 0.98:  # some samples are missing
             samples = [*samples[-20:], Sample(now, load / nodes, nodes)]
         busy = "a backup runs" if dice.random() < 0.05 else ""
-        told = decide(samples, policy, ScalingState(nodes, changed_at, busy), now)
-        if told.action is Action.STAY:
-            if told.nodes != nodes:
-                return f"seed {seed}: {told} of {nodes} nodes"
+        result = decide(samples, policy, ScalingState(nodes, changed_at, busy), now)
+        if result.action is Action.STAY:
+            if result.nodes != nodes:
+                return f"seed {seed}: {result} of {nodes} nodes"
             continue
-        step = 1 if told.action is Action.OUT else -1
-        rest = policy.out_rest if told.action is Action.OUT else policy.in_rest
-        if busy or told.nodes != nodes + step or not policy.nodes_min <= told.nodes <= policy.nodes_max:
-            return f"seed {seed}: {told} of {nodes} nodes, {busy or 'idle'}, {policy}"
+        step = 1 if result.action is Action.OUT else -1
+        rest = policy.out_rest if result.action is Action.OUT else policy.in_rest
+        if busy or result.nodes != nodes + step or not policy.nodes_min <= result.nodes <= policy.nodes_max:
+            return f"seed {seed}: {result} of {nodes} nodes, {busy or 'idle'}, {policy}"
         if changed_at is not None and now - changed_at < rest:
-            return f"seed {seed}: {told} {now - changed_at} after a step {last}"
-        if told.action is Action.IN and samples[-1].use * nodes / told.nodes >= policy.scale_out:
-            return f"seed {seed}: {told} forces one out again"
-        nodes, changed_at, last = told.nodes, now, told.action
+            return f"seed {seed}: {result} {now - changed_at} after a step {last}"
+        if result.action is Action.IN and samples[-1].use * nodes / result.nodes >= policy.scale_out:
+            return f"seed {seed}: {result} forces one out again"
+        nodes, changed_at, last = result.nodes, now, result.action
     return ""
 
 
 def random_policy(dice: random.Random) -> ScalingPolicy:
-    """An owner's wish, sensible or not."""
+    """Return a random policy, which need not be sensible."""
     scale_out = dice.uniform(0.1, 0.99)
     nodes_min = dice.randint(1, 5)
     return ScalingPolicy(
@@ -67,14 +67,14 @@ def random_policy(dice: random.Random) -> ScalingPolicy:
 
 
 def main() -> int:
-    """Play the series; return the exit code."""
+    """Run the series and return the exit code."""
     parser = argparse.ArgumentParser(prog="python -m tests.scaling.plan.series", description=__doc__)
-    parser.add_argument("--series", type=int, default=SERIES, help=f"how many are played (default {SERIES:,})")
-    parser.add_argument("--seed", type=int, default=None, help="of the first one, to repeat them")
-    parser.add_argument("--out", type=Path, default=OUT, help="where the numbers go")
+    parser.add_argument("--series", type=int, default=SERIES, help=f"how many series to run (default {SERIES:,})")
+    parser.add_argument("--seed", type=int, default=None, help="the first seed, to repeat a run")
+    parser.add_argument("--out", type=Path, default=OUT, help="the output file")
     arguments = parser.parse_args()
     first = secrets.randbelow(100_000) if arguments.seed is None else arguments.seed
-    broken = [told for seed in range(first, first + arguments.series) if (told := broken_promise(seed))]
+    broken = [result for seed in range(first, first + arguments.series) if (result := violation(seed))]
     row = {"name": "regions.scaler", "seed": first, "series": arguments.series, "broken": len(broken)}
     merge(arguments.out, [{**row, "ok": not broken}])
     print(*broken[:10], row, sep="\n", flush=True)

@@ -1,4 +1,4 @@
-"""What the scaler promises, over random loads: within its bounds, at rest after a change, no step that undoes one."""
+"""The scaler stays within its limits, respects the cooldown, and does not flap."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 
-from tests.scaling.plan.series import broken_promise
+from tests.scaling.plan.series import violation
 from tiering.errors import PolicyError
 from tiering.model.scaling import Action, Sample, Scaled, ScalingPolicy, ScalingState
 from tiering.policy.parser import parse_policies
@@ -22,13 +22,13 @@ REDIS = DEFAULTS[Scaled.REDIS]
 
 
 def measured(uses: list[float], nodes: int, every: timedelta = MINUTE) -> list[Sample]:
-    """A sample a minute, the last one now."""
+    """Return one sample per minute, ending now."""
     return [Sample(NOW - every * (len(uses) - 1 - place), use, nodes) for place, use in enumerate(uses)]
 
 
 def test_random_series() -> None:
     print(f"seeds {SEED} to {SEED + SERIES - 1}")
-    assert not [told for seed in range(SEED, SEED + SERIES) if (told := broken_promise(seed))]
+    assert not [result for seed in range(SEED, SEED + SERIES) if (result := violation(seed))]
 
 
 @pytest.mark.parametrize(
@@ -48,22 +48,22 @@ def test_random_series() -> None:
         ([0.7], 14, Action.STAY),
     ],
 )
-def test_the_owners_numbers(uses: list[float], nodes: int, action: Action) -> None:
+def test_default_thresholds(uses: list[float], nodes: int, action: Action) -> None:
     decision = decide(measured(uses, nodes), REDIS, ScalingState(nodes), NOW)
     assert decision.action is action, decision
     assert decision.nodes - nodes == {Action.OUT: 1, Action.IN: -1, Action.STAY: 0}[action]
     assert decision.reason
 
 
-def test_a_step_in_leaves_room() -> None:
-    """Two nodes at 29 % would be one at 58 %: too near to the 70 % at which a second is added."""
+def test_scale_in_leaves_headroom() -> None:
+    """Two nodes at 29% would become one at 58%, too close to the scale-out threshold of 70%."""
     postgresql = ScalingPolicy(scale_out=0.7, scale_in=0.3, nodes_min=1, nodes_max=5)
     refused = decide(measured([0.29] * 20, 2), postgresql, ScalingState(2), NOW)
     assert refused.action is Action.STAY
     assert "58% would be in use with 1 node" in refused.reason
 
 
-def test_what_keeps_it_from_a_step() -> None:
+def test_busy_store_and_cooldown_prevent_a_step() -> None:
     samples = measured([0.95] * 4, 3)
     busy = decide(samples, REDIS, ScalingState(3, busy="a backup runs"), NOW)
     assert (busy.action, busy.not_before) == (Action.STAY, NOW + MINUTE)
@@ -73,8 +73,8 @@ def test_what_keeps_it_from_a_step() -> None:
     assert decide(samples, REDIS, ScalingState(3, NOW - MINUTE * 5), NOW).action is Action.OUT
 
 
-def test_samples_that_say_nothing() -> None:
-    """Three in a minute are one; those of another number of nodes, or after a gap, are none."""
+def test_irrelevant_samples_are_ignored() -> None:
+    """Samples within a minute count once. Those of another node count, or before a gap, do not count."""
     assert decide(measured([0.9] * 3, 3, timedelta(seconds=10)), REDIS, ScalingState(3), NOW).action is Action.STAY
     assert decide(measured([0.9] * 3, 4), REDIS, ScalingState(3), NOW).action is Action.STAY
     assert decide(measured([0.9] * 3, 3, MINUTE * 3), REDIS, ScalingState(3), NOW).action is Action.STAY
@@ -82,8 +82,8 @@ def test_samples_that_say_nothing() -> None:
 
 
 @pytest.mark.parametrize("newest_first", [True, False])
-def test_slots_are_shared_out(newest_first: bool) -> None:
-    """Every master has as many as the others, and no more move than must; back again, users lie nearly as they lay."""
+def test_slots_are_spread_evenly(newest_first: bool) -> None:
+    """Masters get equal shares with the fewest moves. Scaling back in nearly restores the original ranges."""
     dice = random.Random(SEED)
     bounds = [0, 5461, 10922, 16384]
     homes = [name for name, begin, end in zip("abc", bounds, bounds[1:], strict=False) for _ in range(begin, end)]
@@ -99,7 +99,7 @@ def test_slots_are_shared_out(newest_first: bool) -> None:
 
 
 def moved(homes: list[str], masters: list[str], most: int) -> list[str]:
-    """Carry a plan out, and check what it comes to."""
+    """Apply a plan and check the result."""
     moves = plan_slots(homes, masters)
     after = [moves.get(slot, home) for slot, home in enumerate(homes)]
     held = Counter(after)
@@ -126,14 +126,14 @@ def moved(homes: list[str], masters: list[str], most: int) -> list[str]:
         ("{postgresql_replicas: {rest: 5min}}", "rest"),
     ],
 )
-def test_a_policy_that_cannot_be_is_refused(body: str, where: str) -> None:
+def test_invalid_policy_is_rejected(body: str, where: str) -> None:
     for read in (parse_scaling, parse_policies):
         with pytest.raises(PolicyError) as refused:
             read(f"auto_scaling: {body}", "p.yaml")
         assert where in refused.value.subject
 
 
-def test_a_policy() -> None:
+def test_policy_is_parsed() -> None:
     assert parse_scaling("market_data: 7d/2y/7d/10y", "p.yaml") == {}
     assert parse_scaling("auto_scaling: {redis_cluster: {}, postgresql_replicas: {}}", "p.yaml") == DEFAULTS
     small = parse_scaling("auto_scaling: {redis_cluster: {max_nodes: 5, scale_in: 0.25}}", "p.yaml")[Scaled.REDIS]

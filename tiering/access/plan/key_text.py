@@ -22,6 +22,6 @@ def escaped_all(parts: Sequence[str]) -> list[str]:
     if not "".join(parts).isprintable():  # control characters or unusual whitespace
         return list(map(escaped, parts))
     text = "\n".join(parts)
-    for sign in "%:{} ":
-        text = text.replace(sign, f"%{ord(sign):02X}")
+    for character in "%:{} ":
+        text = text.replace(character, f"%{ord(character):02X}")
     return text.split("\n")

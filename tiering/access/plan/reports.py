@@ -52,29 +52,29 @@ class Report:
 def parse_report(text: str) -> Report | None:
     """Parse a report; None if it is malformed."""
     try:
-        told = json.loads(text)
-        reads, errors = (_counts(told[name]) for name in ("reads", "errors"))
+        raw = json.loads(text)
+        reads, errors = (_counts(raw[name]) for name in ("reads", "errors"))
         times = {
             str(name): {step: count for step, count in _steps(steps) if STEP_MIN <= step <= STEP_MAX}
-            for name, steps in told["times"].items()
+            for name, steps in raw["times"].items()
         }
     except (ValueError, KeyError, TypeError, AttributeError, RecursionError):
         return None
     return Report(reads, errors, times)
 
 
-def _counts(told: Any) -> dict[str, int]:
-    return {str(name): _count(count) for name, count in told.items()}
+def _counts(raw: Any) -> dict[str, int]:
+    return {str(name): _count(count) for name, count in raw.items()}
 
 
-def _steps(told: Any) -> Iterator[tuple[int, int]]:
-    return ((int(step), _count(count)) for step, count in told.items())
+def _steps(raw: Any) -> Iterator[tuple[int, int]]:
+    return ((int(step), _count(count)) for step, count in raw.items())
 
 
-def _count(told: Any) -> int:
-    if type(told) is not int or not 0 <= told <= COUNT_MAX:
-        raise ValueError(told)
-    return told
+def _count(raw: Any) -> int:
+    if type(raw) is not int or not 0 <= raw <= COUNT_MAX:
+        raise ValueError(raw)
+    return raw
 
 
 def sum_up(reports: Iterable[tuple[float, Report]], now: float) -> dict[Series, float]:
@@ -92,8 +92,8 @@ def sum_up(reports: Iterable[tuple[float, Report]], now: float) -> dict[Series, 
     if calls:
         failed = sum(last.errors.values()) + sum(last.reads.get(name, 0) for name in FAILED)
         found[Series("error_rate")] = min(1.0, failed / calls)
-    if asked := sum(whole.reads.values()):
-        found[Series("cache_hit_ratio")] = sum(whole.reads.get(name, 0) for name in CACHED) / asked
+    if total := sum(whole.reads.values()):
+        found[Series("cache_hit_ratio")] = sum(whole.reads.get(name, 0) for name in CACHED) / total
     for name, steps in whole.times.items():
         slowest = quantile(steps, 0.95)
         is_query, of = name.startswith(DATABASE), name.removeprefix(DATABASE).strip()

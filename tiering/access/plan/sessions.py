@@ -29,8 +29,8 @@ TOLERANCE = 0.1
 def tags() -> tuple[str, ...]:
     """Return each range's hash tag: the first three-character string that hashes into the range's slots."""
     by_range: dict[int, str] = {}
-    for letters in product(digits + ascii_lowercase, repeat=3):
-        tag = "".join(letters)
+    for characters in product(digits + ascii_lowercase, repeat=3):
+        tag = "".join(characters)
         by_range.setdefault(slot_of(tag) * RANGES // SLOTS, tag)
         if len(by_range) == RANGES:
             break
@@ -65,50 +65,50 @@ class Shift:
 
 
 def plan_rebalance(
-    homes: Sequence[str], loads: Sequence[float], others: Mapping[str, float], tolerance: float = TOLERANCE
+    owners: Sequence[str], loads: Sequence[float], others: Mapping[str, float], tolerance: float = TOLERANCE
 ) -> tuple[Shift, ...]:
     """Choose few ranges to move so that no master's load exceeds the mean by more than the fraction `tolerance`.
 
     Ranges are taken from the ends of a master's runs, preferably next to the target's, to keep runs few and long.
-    `homes` and `loads` give each range's master and load. `others` gives each master's load from slots that stay.
+    `owners` and `loads` give each range's master and load. `others` gives each master's load from slots that stay.
     """
-    now, total = list(homes), dict(others)
-    for home, load in zip(homes, loads, strict=True):
-        total[home] += load
+    planned, total = list(owners), dict(others)
+    for owner, load in zip(owners, loads, strict=True):
+        total[owner] += load
     limit = sum(total.values()) / max(len(total), 1) * (1 + tolerance)
     while (busiest := max(total, key=lambda name: (total[name], name))) and total[busiest] > limit:
         # Among equally idle masters, prefer a new one that has no ranges yet.
-        idlest = min(total, key=lambda name: (total[name], now.count(name), name))
-        number = _splits_off(now, loads, busiest, idlest, total[busiest] - total[idlest])
+        idlest = min(total, key=lambda name: (total[name], planned.count(name), name))
+        number = _next_range(planned, loads, busiest, idlest, total[busiest] - total[idlest])
         if number is None:
             break
-        now[number] = idlest
+        planned[number] = idlest
         total[busiest] -= loads[number]
         total[idlest] += loads[number]
     return tuple(
         Shift(number, slot_of(tags()[number]), old, new, loads[number])
-        for number, (old, new) in enumerate(zip(homes, now, strict=True))
+        for number, (old, new) in enumerate(zip(owners, planned, strict=True))
         if old != new
     )
 
 
-def _splits_off(now: Sequence[str], loads: Sequence[float], source: str, target: str, gap: float) -> int | None:
+def _next_range(planned: Sequence[str], loads: Sequence[float], source: str, target: str, gap: float) -> int | None:
     """Choose the best-placed range of the source whose move narrows the load gap."""
 
     def rank(number: int) -> tuple[bool, bool, int]:
-        around = [now[near] for near in (number - 1, number + 1) if 0 <= near < len(now)]
+        around = [planned[near] for near in (number - 1, number + 1) if 0 <= near < len(planned)]
         return target in around, any(name != source for name in around) or len(around) < 2, number
 
-    fitting = [number for number, home in enumerate(now) if home == source and 0 < loads[number] < gap]
+    fitting = [number for number, owner in enumerate(planned) if owner == source and 0 < loads[number] < gap]
     return max(fitting, key=rank, default=None)
 
 
-def stretches(homes: Sequence[str]) -> list[tuple[int, int, str]]:
+def group_ranges(owners: Sequence[str]) -> list[tuple[int, int, str]]:
     """Group adjacent ranges of the same master into (first, last, master)."""
     joined: list[tuple[int, int, str]] = []
-    for number, home in enumerate(homes):
-        if joined and joined[-1][2] == home:
-            joined[-1] = (joined[-1][0], number, home)
+    for number, owner in enumerate(owners):
+        if joined and joined[-1][2] == owner:
+            joined[-1] = (joined[-1][0], number, owner)
         else:
-            joined.append((number, number, home))
+            joined.append((number, number, owner))
     return joined

@@ -164,7 +164,7 @@ def wanted_keys(mode: Mode, market: str, days: Sequence[date], interest: Interes
     load = LOADS[mode]
     for symbol, daily_reads, why in popular_symbols(interest, is_active_only=load.is_active_only):
         for kind in load.kinds:
-            for rest in _rests(kind, market, days, interest):
+            for rest in _other_parts(kind, market, days, interest):
                 yield WantedKey(kind, (symbol, *rest), daily_reads * SHARES[kind], why)
     if "summary" in load.kinds:
         for timeframe in interest.timeframes:
@@ -176,7 +176,7 @@ def wanted_keys(mode: Mode, market: str, days: Sequence[date], interest: Interes
             yield WantedKey(kind, (user,), actions, f"its user is active {actions:.0f} times a day")
 
 
-def _rests(kind: str, market: str, days: Sequence[date], interest: Interest) -> Iterable[tuple[str, ...]]:
+def _other_parts(kind: str, market: str, days: Sequence[date], interest: Interest) -> Iterable[tuple[str, ...]]:
     """List the parts that follow the symbol in keys of a kind; none for kinds without a symbol."""
     if kind in ("price", "volume"):
         return [()]
@@ -251,15 +251,15 @@ def free_bytes(used_bytes: int, limit_bytes: int, cold_share: float) -> int:
 
 
 def choose(
-    candidates: Iterable[Candidate], rooms: Mapping[str, int], budget: int, sizes: Mapping[str, float]
+    candidates: Iterable[Candidate], capacity: Mapping[str, int], budget: int, sizes: Mapping[str, float]
 ) -> tuple[list[Choice], list[Choice]]:
     """Split candidates into those to load, by expected hits per byte, and those to skip.
 
-    `rooms` maps each server to its free bytes, and `sizes` each measured kind to its mean entry size.
+    `capacity` maps each server to its free bytes, and `sizes` each measured kind to its mean entry size.
     """
     sized = [Choice(candidate, candidate.size_bytes or _size(candidate.kind, sizes)) for candidate in candidates]
     sized.sort(key=lambda choice: (-choice.candidate.probability / choice.size_bytes, choice.candidate.key))
-    free, left = dict(rooms), budget
+    free, left = dict(capacity), budget
     taken: list[Choice] = []
     others: list[Choice] = []
     for choice in sized:

@@ -74,26 +74,26 @@ def fit(habits: Habits, days: Sequence[DayReads], lives: Lives, seed: int) -> tu
     if len(opened) < DAYS_MIN:
         cause = f"the read log covers {plural(len(opened), 'trading day')}, and {DAYS_MIN} are needed"
         raise NothingToLearn("train", "preload", cause, "Let applications read through tiering.access for some days.")
-    dice = np.random.default_rng(seed)
-    begin, calibration, judged = opened[LEARNING_DAYS], opened[-HELD_OUT_DAYS - 1], opened[-HELD_OUT_DAYS]
+    rng = np.random.default_rng(seed)
+    begin, calibration, held_out = opened[LEARNING_DAYS], opened[-HELD_OUT_DAYS - 1], opened[-HELD_OUT_DAYS]
     training: list[tuple[Floats, Flags]] = []
     calibrating: list[tuple[Floats, Flags]] = []
-    judging: list[tuple[Floats, Flags]] = []
+    evaluating: list[tuple[Floats, Flags]] = []
     rows = len(habits.symbol_of) * sum(len(busy_slots(day)) for day in days if begin <= day.day < calibration) / 2
     share = min(1.0, ROWS_MAX / max(rows, 1))
     for day in days:
         is_used = day.is_open and day.day >= begin
         slots = busy_slots(day) if is_used else []
         if day.day < calibration:
-            slots = [slot for slot in slots if dice.random() < 0.5]
+            slots = [slot for slot in slots if rng.random() < 0.5]
         for features, was_read in described(habits, day, lives, slots):
             if day.day < calibration:
-                sample = dice.random(len(features)) < share
+                sample = rng.random(len(features)) < share
                 training.append((features[sample], was_read[sample]))
             else:
-                (calibrating if day.day < judged else judging).append((features, was_read))
+                (calibrating if day.day < held_out else evaluating).append((features, was_read))
     model = _trained(_joined(training), _joined(calibrating), seed)
-    return model, compare(model, judging)
+    return model, compare(model, evaluating)
 
 
 def _joined(parts: Sequence[tuple[Floats, Flags]]) -> tuple[Floats, Flags]:
@@ -137,10 +137,10 @@ def exported(trees: object) -> Model:
     return Model(feature, threshold, left, right, value, base, line, 1 / (1 + np.exp(-line)))
 
 
-def compare(model: Model, judging: Sequence[tuple[Floats, Flags]]) -> Scores:
+def compare(model: Model, evaluating: Sequence[tuple[Floats, Flags]]) -> Scores:
     """Score the model against two baselines. In each slot, all three pick the same number of uncached keys."""
     loads, hits = 0, np.zeros(3)
-    for features, was_read in judging:
+    for features, was_read in evaluating:
         absent = is_absent(features)
         features, was_read = features[absent], was_read[absent]
         sure = model.predict(features) > PROBABILITY_MIN

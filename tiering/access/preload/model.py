@@ -30,7 +30,7 @@ from tiering.access.preload import fit as preload_fit
 from tiering.access.preload import reads as preload_log
 from tiering.access.preload.keys import Lives, day_before, key_of, open_days, symbol_of
 from tiering.access.preload.plan.habits import FEATURES, SLOT_SECONDS, SLOTS, Habits
-from tiering.access.preload.plan.model import PROBABILITY_MIN, Model, Prediction, Scores, judge, may_be_read
+from tiering.access.preload.plan.model import PROBABILITY_MIN, Model, Prediction, Scores, may_be_read, rejection_reason
 from tiering.access.preload.reads import Index
 from tiering.model.text import plural
 from tiering.stores.limits import fetch_bytes, gunzip, parse_json, too_much
@@ -98,7 +98,9 @@ def train(stores: Stores, now: datetime, *, market: str = MARKET, seed: int = 0)
         model, scores = preload_fit.fit(habits, numbered, Lives(index.habits, market), seed)
     except preload_fit.NothingToLearn as exc:
         return Trained(now, market, len(days), exc.cause)
-    return deploy(stores, Trained(now, market, len(days), judge(scores), scores, until=today), index, habits, model)
+    return deploy(
+        stores, Trained(now, market, len(days), rejection_reason(scores), scores, until=today), index, habits, model
+    )
 
 
 def deploy(stores: Stores, trained: Trained, index: Index, habits: Habits, model: Model) -> Trained:

@@ -96,10 +96,10 @@ class KeyReader:
         self._cache, self._trust, self._metrics, self._budgets = cache, trust, metrics, budgets
         self.log = ReadLog(cache)
         self._shared_loads = SharedLoads()
-        self._renewals: set[asyncio.Task[None]] = set()
+        self._background: set[asyncio.Task[None]] = set()
         self._volatility: dict[str, float] = {}
         self._hits: dict[str, Any] = {}
-        self._dice = random.Random()
+        self._random = random.Random()
         self._count = 0
 
     def note_volatility(self, symbol: str, volatility: float) -> None:
@@ -219,8 +219,8 @@ class KeyReader:
         return answer
 
     async def _resolve(self, key: Key, load: Load, entry: CacheEntry | None, began: float, seconds: float) -> Answer:
-        patience = min(max(seconds * LEASE_SHARE, CALL_SECONDS), LEASE_SECONDS_MAX)
-        fetch = partial(self._fetch_and_fill, key=key, load=load, patience=patience)
+        lease_timeout = min(max(seconds * LEASE_SHARE, CALL_SECONDS), LEASE_SECONDS_MAX)
+        fetch = partial(self._fetch_and_fill, key=key, load=load, lease_timeout=lease_timeout)
         for _ in range(ATTEMPTS_MAX):
             if entry is not None and (answer := self._answer_from(key, load, entry)):
                 return answer
@@ -232,7 +232,9 @@ class KeyReader:
                 return Answer(result.value, result.source)
             entry = await self._read_cache(key, time.monotonic())
         # The key is too contended. Bypass the cache, sharing one query with all callers in the same situation.
-        uncached = await self._shared_loads.share(f"{key.text} alone", partial(self._ask, load=load), time.monotonic())
+        uncached = await self._shared_loads.share(
+            f"{key.text} alone", partial(self._load_uncached, load=load), time.monotonic()
+        )
         assert uncached is not None  # it stays joinable until it ends
         return Answer(uncached.value, "database")
 
@@ -246,7 +248,7 @@ class KeyReader:
             return Answer(decode(entry.payload), "stale")
         return None
 
-    async def _ask(self, shared: SharedLoad, *, load: Load) -> LoadResult:
+    async def _load_uncached(self, shared: SharedLoad, *, load: Load) -> LoadResult:
         shared.note_query(time.monotonic())
         return LoadResult(await load(), is_current=False)
 
@@ -265,7 +267,7 @@ class KeyReader:
         return Answer(value, "cache" if entry.fresh_until > time.time() else "stale", is_confirmed=False)
 
     async def _fetch_and_fill(
-        self, shared: SharedLoad, *, key: Key, load: Load, patience: float, entry: CacheEntry | None
+        self, shared: SharedLoad, *, key: Key, load: Load, lease_timeout: float, entry: CacheEntry | None
     ) -> LoadResult:
         """Load a value from the database, and cache it unless it was written in the meantime."""
         lease = Lease(new_token())
@@ -273,7 +275,7 @@ class KeyReader:
         if (entry is None or entry.state != FENCE) and await self._trust.confirm(time.monotonic()):
             epoch = self._trust.epoch
             try:
-                held = await self._lease(shared, key, lease, patience)
+                held = await self._lease(shared, key, lease, lease_timeout)
                 has_lease = held is None
                 if held is not None and (answer := self._answer_from(key, load, held)):
                     return LoadResult(answer.value, False, answer.source)
@@ -297,7 +299,7 @@ class KeyReader:
         except errors.StoreUnavailable:
             return LoadResult(value, is_current=False)
 
-    async def _lease(self, shared: SharedLoad, key: Key, lease: Lease, patience: float) -> CacheEntry | None:
+    async def _lease(self, shared: SharedLoad, key: Key, lease: Lease, lease_timeout: float) -> CacheEntry | None:
         """Acquire the key's lease. Return None on success, or else the value, fence or lease that the key holds."""
         deadline = time.monotonic() + LEASE_WAIT_SECONDS
         wait = 0.001
@@ -305,7 +307,7 @@ class KeyReader:
             now = time.monotonic()
             # An expired confirmation is still valid for the callers that arrived before it.
             shared.note_query(now if self._trust.allows(now) else self._trust.confirmed_at)
-            held = await self._cache.acquire(key.text, lease, LEASE_MS, patience)
+            held = await self._cache.acquire(key.text, lease, LEASE_MS, lease_timeout)
             if held is None or held.state != LEASE:
                 return held
             if time.monotonic() > deadline:
@@ -340,7 +342,7 @@ class KeyReader:
 
     async def preload(self, key: Key, load: Load, budget: float) -> None:
         """Implement `Access.preload`: load an absent key like a miss, and refresh a cached one like a stale entry."""
-        await self._cache.takes_values(key.text, budget)
+        await self._cache.wait_until_storing(key.text, budget)
         began = time.monotonic()
         if not await self._trust.confirm(began):
             hint = "It is trusted again a few seconds after both PostgreSQL and Redis respond."
@@ -358,10 +360,10 @@ class KeyReader:
 
     def _in_background(self, coroutine: Any) -> None:
         task = asyncio.get_running_loop().create_task(coroutine)
-        self._renewals.add(task)
+        self._background.add(task)
 
         def done(finished: asyncio.Task[None]) -> None:
-            self._renewals.discard(finished)
+            self._background.discard(finished)
             if not finished.cancelled():
                 finished.exception()  # the value stays stale, and the next reader retries
 
@@ -373,7 +375,7 @@ class KeyReader:
         # Trading does not change a past day's data, and a write to it invalidates the key.
         is_over = "" < key.part("date") < local_date(market_of(key), now).isoformat()
         if is_over or not (kind.by_session or kind.by_volatility):
-            return jittered(kind.seconds, self._dice.random())
+            return jittered(kind.seconds, self._random.random())
         base, sessions = float(kind.seconds), None
         if kind.by_session:
             market = market_of(key)
@@ -383,11 +385,13 @@ class KeyReader:
         volatility = self._volatility.get(key.part("symbol"))
         # Unknown volatility does not shorten the TTL.
         by_volatility = kind.by_volatility and volatility is not None
-        return jittered(time_to_live(base, sessions, now, volatility, by_volatility=by_volatility), self._dice.random())
+        return jittered(
+            time_to_live(base, sessions, now, volatility, by_volatility=by_volatility), self._random.random()
+        )
 
     async def close(self) -> None:
         """Let finished loads fill the cache, and cancel other background work."""
         await self.log.close()
         await self._shared_loads.close(CLOSE_SECONDS)
-        for task in self._renewals:
+        for task in self._background:
             task.cancel()

@@ -71,11 +71,8 @@ class SharedLoads:
         self._finished_order: deque[tuple[float, str, SharedLoad]] = deque()
         self._sweeper: asyncio.TimerHandle | None = None
 
-    def __len__(self) -> int:
-        return len(self._running)
-
     async def share(
-        self, name: str, load: Callable[[SharedLoad], Awaitable[LoadResult]], asked_at: float
+        self, name: str, load: Callable[[SharedLoad], Awaitable[LoadResult]], requested_at: float
     ) -> LoadResult | None:
         """Start a load or join one in flight. Errors are shared too. Cancelling a caller does not cancel the load.
 
@@ -83,7 +80,7 @@ class SharedLoads:
             name: identifies the value.
             load: must call `SharedLoad.note_query` before it queries the database, and `SharedLoad.publish` if it has
                 a value but does not know yet whether that is current.
-            asked_at: when the caller arrived.
+            requested_at: when the caller arrived.
 
         Returns:
             None if the load in flight was no longer joinable. The caller should read the cache again.
@@ -91,18 +88,18 @@ class SharedLoads:
         shared = self._running.get(name)
         if shared is None:
             finished = self._finished.get(name)
-            if finished is not None and asked_at < finished.queried_at:
+            if finished is not None and requested_at < finished.queried_at:
                 return finished.loaded.result()
             return await asyncio.shield(self._begin(name, load).loaded)
         was_joinable = shared.is_joinable
         result: LoadResult | None = None
         try:
             result = await asyncio.shield(shared.loaded)
-            if asked_at < shared.queried_at:
+            if requested_at < shared.queried_at:
                 return result
             result = await asyncio.shield(shared.task)
         except TieringError:
-            if asked_at < shared.queried_at:
+            if requested_at < shared.queried_at:
                 raise
         if result is not None and result.is_current:
             return result if was_joinable else None

@@ -23,7 +23,7 @@ from tiering.access.stores.postgres import AsyncPostgres, quoted
 from tiering.model import Dataset, Form, Tier
 from tiering.policy.spans import EARLIEST, joined
 
-LOOKS_MAX = 4
+ATTEMPTS_MAX = 4
 IDS_AT_ONCE = 20_000
 """Keeps a MongoDB query below its 16 MiB limit."""
 
@@ -85,7 +85,7 @@ def make_range(
     )
 
 
-class _Older(Exception):
+class _StaleLocationsError(Exception):
     """A unit in the range starts earlier than the cached unit locations say."""
 
 
@@ -105,32 +105,32 @@ class Ranges:
         self._hot_documents, self._warm_documents = hot_documents, warm_documents
         self._by_view: dict[str, float] = {}
 
-    async def read(self, asked: Range, seconds: float) -> Rows:
+    async def read(self, request: Range, seconds: float) -> Rows:
         """Read hot and warm rows.
 
         Raises:
             NotFound: a unit in the range is cold.
             TimedOut, StoreUnavailable: a database does not respond.
         """
-        dataset = self._directory.dataset(asked.dataset)
+        dataset = self._directory.dataset(request.dataset)
         if dataset.form is Form.FILES:
             raise errors.PermanentError("read", dataset.name, "it is a dataset of files", "Use `tiering objects`.")
         read = self._read_documents if dataset.form is Form.DOCUMENTS else self._read_table
-        return await read(dataset, asked, seconds)
+        return await read(dataset, request, seconds)
 
     # -- tables --------------------------------------------------------------------------------------------
 
-    async def _read_table(self, dataset: Dataset, asked: Range, seconds: float) -> Rows:
+    async def _read_table(self, dataset: Dataset, request: Range, seconds: float) -> Rows:
         shape = await self._directory.shape(dataset, seconds)
         if dataset.state != "moves":
-            rows = await self._hot.fetch(*select(dataset, asked, shape), seconds=seconds, subject=dataset.name)
-            return Rows(asked.columns or shape.names, [tuple(row) for row in rows])
-        for _ in range(LOOKS_MAX):
-            homes = await self._directory.homes(dataset.name, asked.begin, asked.end, seconds)
-            since = min([asked.begin, *(home.begin for home in homes)])
+            rows = await self._hot.fetch(*select(dataset, request, shape), seconds=seconds, subject=dataset.name)
+            return Rows(request.columns or shape.names, [tuple(row) for row in rows])
+        for _ in range(ATTEMPTS_MAX):
+            locations = await self._directory.locations(dataset.name, request.begin, request.end, seconds)
+            since = min([request.begin, *(unit.begin for unit in locations)])
             try:
-                return await self._read_live(dataset, asked, shape, since, seconds)
-            except _Older:
+                return await self._read_live(dataset, request, shape, since, seconds)
+            except _StaleLocationsError:
                 self._directory.units_moved()
             except (errors.AccessDenied, errors.SchemaMismatch):
                 # The function is being replaced, not installed, or denied to this role. The view has the same rows.
@@ -142,58 +142,58 @@ class Ranges:
     def _is_by_view(self, dataset: Dataset) -> bool:
         return monotonic() < self._by_view.get(dataset.name, 0.0)
 
-    async def _read_live(self, dataset: Dataset, asked: Range, shape: Shape, since: datetime, seconds: float) -> Rows:
+    async def _read_live(self, dataset: Dataset, request: Range, shape: Shape, since: datetime, seconds: float) -> Rows:
         first = None if self._is_by_view(dataset) else since
-        columns = asked.columns or shape.names
+        columns = request.columns or shape.names
         if self._hot is self._warm:
-            rows = await self._with_ledger(self._warm, dataset, asked, shape, first, seconds)
+            rows = await self._with_ledger(self._warm, dataset, request, shape, first, seconds)
             return Rows(columns, rows)
         # Read hot rows first, so that rows moving to warm in between are seen twice rather than missed.
-        with_key = _with_key(asked, shape)
+        with_key = _with_key(request, shape)
         # A hot row hides its warm version even if it no longer matches the filter, so filter by key columns only.
-        others = tuple(test for test in asked.where if test[0] not in shape.key)
-        by_key = replace(with_key, where=tuple(test for test in asked.where if test[0] in shape.key))
+        others = tuple(condition for condition in request.where if condition[0] not in shape.key)
+        by_key = replace(with_key, where=tuple(condition for condition in request.where if condition[0] in shape.key))
         statement, *values = select_live(dataset, replace(by_key, limit=0), shape, first)
         hot = [tuple(row) for row in await self._hot.fetch(statement, *values, seconds=seconds, subject=dataset.name)]
         warm = await self._with_ledger(self._warm, dataset, with_key, shape, first, seconds)
         names = with_key.columns or shape.names
-        return Rows(columns, _merged(names, columns, shape.key, dataset.time_column, hot, warm, asked, others))
+        return Rows(columns, _merged(names, columns, shape.key, dataset.time_column, hot, warm, request, others))
 
     async def _with_ledger(
         self,
         database: AsyncPostgres,
         dataset: Dataset,
-        asked: Range,
+        request: Range,
         shape: Shape,
         since: datetime | None,
         seconds: float,
     ) -> list[Sequence[Any]]:
         """Read rows, and check in the same snapshot that the ledger has no cold unit in the range."""
         rows = await database.fetch(
-            *select_with_ledger(dataset, asked, shape, since), seconds=seconds, subject=dataset.name
+            *select_with_ledger(dataset, request, shape, since), seconds=seconds, subject=dataset.name
         )
         if rows and rows[0][0]:
             self._directory.units_moved()
             raise errors.NotFound("read", dataset.name, "a unit of the range is in the lake", "Use tier='auto'.")
         if rows and rows[0][1]:
-            raise _Older
+            raise _StaleLocationsError
         return [tuple(row)[3:] for row in rows if row[2]]
 
     # -- documents -----------------------------------------------------------------------------------------
 
-    async def _read_documents(self, dataset: Dataset, asked: Range, seconds: float) -> Rows:
+    async def _read_documents(self, dataset: Dataset, request: Range, seconds: float) -> Rows:
         """Read hot documents, then warm ones. Retry if the ledger's warm units changed during the read."""
         time = dataset.time_column
-        options: dict[str, Any] = {"seconds": seconds, "sort": [(time, -1 if asked.newest_first else 1)]}
-        options["fields"] = ("_id", time, *asked.columns) if asked.columns else ()
-        for _ in range(LOOKS_MAX):
-            hot = await self._hot_documents.find(dataset.name, documents_where(asked, time), **options)
-            before = await self._directory.homes(dataset.name, asked.begin, asked.end, seconds)
-            if any(home.tier is Tier.COLD for home in before):
+        options: dict[str, Any] = {"seconds": seconds, "sort": [(time, -1 if request.newest_first else 1)]}
+        options["fields"] = ("_id", time, *request.columns) if request.columns else ()
+        for _ in range(ATTEMPTS_MAX):
+            hot = await self._hot_documents.find(dataset.name, documents_where(request, time), **options)
+            before = await self._directory.locations(dataset.name, request.begin, request.end, seconds)
+            if any(unit.tier is Tier.COLD for unit in before):
                 raise errors.NotFound("read", dataset.name, "a unit is in the lake", "Use tier='auto'.")
             warm = []
-            for begin, end in joined((max(home.begin, asked.begin), min(home.end, asked.end)) for home in before):
-                part = replace(asked, begin=begin, end=end)
+            for begin, end in joined((max(unit.begin, request.begin), min(unit.end, request.end)) for unit in before):
+                part = replace(request, begin=begin, end=end)
                 warm += await self._warm_documents.find(f"warm_{dataset.name}", documents_where(part, time), **options)
             if warm:
                 # A hot document hides its warm version even if it no longer matches the query. One that moved to
@@ -207,37 +207,37 @@ class Ranges:
                     hidden.update(document["_id"] for document in newer)
                 warm = [document for document in warm if document["_id"] not in hidden]
             self._directory.units_moved()
-            if before == await self._directory.homes(dataset.name, asked.begin, asked.end, seconds):
-                return _documents(dataset, asked, hot, warm)
+            if before == await self._directory.locations(dataset.name, request.begin, request.end, seconds):
+                return _documents(dataset, request, hot, warm)
         raise errors.StoreUnavailable("read", dataset.name, "units kept moving", "Retry.")
 
 
-def documents_where(asked: Range, time: str) -> dict[str, Any]:
+def documents_where(request: Range, time: str) -> dict[str, Any]:
     """Build the MongoDB filter. A single value uses equality, for which every server uses the field's index."""
-    tests = {column: values[0] if len(values) == 1 else {"$in": list(values)} for column, values in asked.where}
-    return {**tests, time: {"$gte": asked.begin, "$lt": asked.end}}
+    conditions = {column: values[0] if len(values) == 1 else {"$in": list(values)} for column, values in request.where}
+    return {**conditions, time: {"$gte": request.begin, "$lt": request.end}}
 
 
-def _documents(dataset: Dataset, asked: Range, hot: list[dict[str, Any]], warm: list[dict[str, Any]]) -> Rows:
+def _documents(dataset: Dataset, request: Range, hot: list[dict[str, Any]], warm: list[dict[str, Any]]) -> Rows:
     documents = [*hot, *warm]
-    documents.sort(key=lambda document: document[dataset.time_column], reverse=asked.newest_first)
-    if asked.limit:
-        documents = documents[: asked.limit]
-    names = asked.columns or tuple(dict.fromkeys(name for document in documents for name in document))
+    documents.sort(key=lambda document: document[dataset.time_column], reverse=request.newest_first)
+    if request.limit:
+        documents = documents[: request.limit]
+    names = request.columns or tuple(dict.fromkeys(name for document in documents for name in document))
     return Rows(names, [tuple(document.get(name) for name in names) for document in documents])
 
 
-def _with_key(asked: Range, shape: Shape) -> Range:
+def _with_key(request: Range, shape: Shape) -> Range:
     """Add the key columns, which identify a row across tiers, and the filtered columns."""
-    if not asked.columns:
-        return asked
-    tested = (column for column, _ in asked.where)
-    return replace(asked, columns=tuple(dict.fromkeys((*asked.columns, *shape.key, *tested))))
+    if not request.columns:
+        return request
+    tested = (column for column, _ in request.where)
+    return replace(request, columns=tuple(dict.fromkeys((*request.columns, *shape.key, *tested))))
 
 
-def select_with_ledger(dataset: Dataset, asked: Range, shape: Shape, since: datetime | None) -> tuple[Any, ...]:
+def select_with_ledger(dataset: Dataset, request: Range, shape: Shape, since: datetime | None) -> tuple[Any, ...]:
     """Build a query for live rows, preceded by two ledger columns: the cold units, and any unit before `since`."""
-    statement, *values = select_live(dataset, asked, shape, since)
+    statement, *values = select_live(dataset, request, shape, since)
     place = len(values)
     joined = f"""SELECT u.cold, u.is_older, r.* FROM
                  (SELECT count(*) FILTER (WHERE tier = 'cold') AS cold, coalesce(min(begin_at) < ${place + 1}, false)
@@ -247,35 +247,35 @@ def select_with_ledger(dataset: Dataset, asked: Range, shape: Shape, since: date
     return joined, *values, since or EARLIEST, dataset.name
 
 
-def select_live(dataset: Dataset, asked: Range, shape: Shape, since: datetime | None) -> tuple[Any, ...]:
+def select_live(dataset: Dataset, request: Range, shape: Shape, since: datetime | None) -> tuple[Any, ...]:
     """Build the statement and parameters that read a database's hot and warm rows.
 
     If `since` is given, no unit in the range starts before it, and earlier compressed units are pruned.
     """
     if since is None:
-        return select(dataset, asked, shape, quoted("live", dataset.name))
-    statement, *values = select(dataset, asked, shape, f"{quoted('live', f'{dataset.name}_within')}($3, $2)", since)
+        return select(dataset, request, shape, quoted("live", dataset.name))
+    statement, *values = select(dataset, request, shape, f"{quoted('live', f'{dataset.name}_within')}($3, $2)", since)
     return statement, *values
 
 
-def select(dataset: Dataset, asked: Range, shape: Shape, relation: str = "", *more: Any) -> tuple[Any, ...]:
+def select(dataset: Dataset, request: Range, shape: Shape, relation: str = "", *more: Any) -> tuple[Any, ...]:
     """Build a statement and its parameters. $1 and $2 are the range; `more` are the relation's own parameters."""
-    columns = asked.columns or shape.names
+    columns = request.columns or shape.names
     time = quoted(dataset.time_column)
-    values: list[Any] = [asked.begin, asked.end, *more]
-    tests = [f"{time} >= $1", f"{time} < $2"]
-    for column, wanted in asked.where:
+    values: list[Any] = [request.begin, request.end, *more]
+    conditions = [f"{time} >= $1", f"{time} < $2"]
+    for column, wanted in request.where:
         kind = shape.type_of(column)
         values.append(list(wanted) if len(wanted) != 1 else wanted[0])
         form = f"= ANY(${len(values)}::{kind}[])" if len(wanted) != 1 else f"= ${len(values)}::{kind}"
-        tests.append(f"{quoted(column)} {form}")
+        conditions.append(f"{quoted(column)} {form}")
     for column in columns:
         shape.type_of(column)
     statement = (
         f"SELECT {', '.join(map(quoted, columns))} FROM {relation or quoted('hot', dataset.name)} "
-        f"WHERE {' AND '.join(tests)} ORDER BY {time}{' DESC' if asked.newest_first else ''}"
+        f"WHERE {' AND '.join(conditions)} ORDER BY {time}{' DESC' if request.newest_first else ''}"
     )
-    return (statement + (f" LIMIT {int(asked.limit)}" if asked.limit else ""), *values)
+    return (statement + (f" LIMIT {int(request.limit)}" if request.limit else ""), *values)
 
 
 def _merged(
@@ -285,18 +285,18 @@ def _merged(
     time: str,
     hot: Sequence[Sequence[Any]],
     warm: Sequence[Sequence[Any]],
-    asked: Range,
+    request: Range,
     others: Sequence[tuple[str, tuple[Any, ...]]],
 ) -> list[Sequence[Any]]:
     """Merge hot and warm rows. If both tiers have a key, the hot row wins."""
     places = [names.index(name) for name in key]
     at = names.index(time)
     hot_keys = {tuple(row[place] for place in places) for row in hot}
-    tests = [(names.index(column), values) for column, values in others]
-    hot = [row for row in hot if all(row[place] in values for place, values in tests)]
+    conditions = [(names.index(column), values) for column, values in others]
+    hot = [row for row in hot if all(row[place] in values for place, values in conditions)]
     rows = [*hot, *(row for row in warm if tuple(row[place] for place in places) not in hot_keys)]
-    rows.sort(key=lambda row: row[at], reverse=asked.newest_first)
-    if asked.limit:
-        rows = rows[: asked.limit]
+    rows.sort(key=lambda row: row[at], reverse=request.newest_first)
+    if request.limit:
+        rows = rows[: request.limit]
     kept = [names.index(name) for name in columns]
     return [tuple(row[place] for place in kept) for row in rows]

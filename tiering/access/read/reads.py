@@ -68,9 +68,9 @@ class ReadLog:
 
     def start(self) -> None:
         """Start sending the counts periodically."""
-        self._task = asyncio.get_running_loop().create_task(self._go_on())
+        self._task = asyncio.get_running_loop().create_task(self._run())
 
-    async def _go_on(self) -> None:
+    async def _run(self) -> None:
         while True:
             await asyncio.sleep(SHIP_SECONDS)
             await self.ship()
@@ -95,9 +95,9 @@ class ReadLog:
         if name not in self._numbers:
             if len(self._numbers) >= READERS_MAX:
                 self._numbers = {"": 0}
-            drawn = str(1 + secrets.randbits(62)).encode()
-            stands = await self._cache.agree(READER.key(name).text, drawn, READER.seconds)
-            self._numbers[name] = int(stands)
+            proposed = str(1 + secrets.randbits(62)).encode()
+            stored = await self._cache.set_default(READER.key(name).text, proposed, READER.seconds)
+            self._numbers[name] = int(stored)
         return self._numbers[name]
 
     async def close(self) -> None:

@@ -34,7 +34,7 @@ class Sessions:
             StoreUnavailable: the key's master does not respond. Its replica takes over within seconds.
         """
         try:
-            raw = await self._cache.ask(key.text, "GET", key.text, seconds=seconds)
+            raw = await self._cache.execute(key.text, "GET", key.text, seconds=seconds)
         except errors.StoreUnavailable:
             self._metrics.reads.labels(key.kind.name, "unavailable").inc()
             raise
@@ -46,12 +46,12 @@ class Sessions:
     async def put(self, key: Key, value: Any, seconds: float) -> bool:
         """Store the value with its kind's TTL, and return whether a replica has it. Raises like `get`."""
         words = put_command(key.text, encode(value), key.kind.seconds)
-        followed = await self._writes.ask(key.text, *words, seconds=seconds)
-        return isinstance(followed, int) and followed > 0  # without a replica, this is SET's reply
+        replicas = await self._writes.execute(key.text, *words, seconds=seconds)
+        return isinstance(replicas, int) and replicas > 0  # without a replica, this is SET's reply
 
     async def forget(self, key: Key, seconds: float) -> None:
         """Delete the value. Raises like `get`."""
-        await self._writes.ask(key.text, "UNLINK", key.text, seconds=seconds)
+        await self._writes.execute(key.text, "UNLINK", key.text, seconds=seconds)
 
     async def close(self) -> None:
         """Close the write connections."""

@@ -79,8 +79,8 @@ class Sources:
     async def _newest(self, dataset: str, statement: str, *values: Any) -> list[Any]:
         """Query the hot table's recent days and, only if they have no rows, all hot and warm rows."""
         for table, since in ((f"hot.{dataset}", datetime.now(UTC) - RECENT), (f"live.{dataset}", _EVER)):
-            asked = statement.format(table=table)
-            if rows := await self._hot.fetch(asked, since, *values, seconds=self._seconds, subject=dataset):
+            request = statement.format(table=table)
+            if rows := await self._hot.fetch(request, since, *values, seconds=self._seconds, subject=dataset):
                 return rows
         return []
 
@@ -120,11 +120,11 @@ class Sources:
         return {"columns": list(rows.columns), "rows": [list(row) for row in rows.tuples]} if rows.tuples else None
 
     async def _rows(self, dataset: str, begin: datetime, end: datetime, where: dict[str, Any]) -> Rows:
-        asked = make_range(dataset, begin, end, where, (), False, 0)
+        request = make_range(dataset, begin, end, where, (), False, 0)
         try:
-            return await self._ranges.read(asked, self._seconds)
+            return await self._ranges.read(request, self._seconds)
         except errors.NotFound:
-            table = await self._tickets.fetch(asked).result()
+            table = await self._tickets.fetch(request).result()
             return Rows(tuple(table.column_names), [tuple(row.values()) for row in table.to_pylist()])
 
     async def _tech(self, key: Key) -> dict[str, Any] | None:

@@ -37,7 +37,7 @@ from tiering.stores.opening import Stores
 
 KEPT_SECONDS = 3600
 ANSWER_BYTES = 8 << 20
-AGAIN_SECONDS_MAX = 300.0
+RETRY_SECONDS_MAX = 300.0
 
 
 class TicketState(StrEnum):
@@ -135,28 +135,28 @@ class Tickets:
         self._open: dict[str, Ticket] = {}
         self._tasks: set[asyncio.Task[None]] = set()
 
-    def fetch(self, asked: Range) -> Ticket:
+    def fetch(self, request: Range) -> Ticket:
         """Start reading a range from all tiers, or return the ticket of an identical read in progress."""
-        ticket = self._open.get(asked.digest)
+        ticket = self._open.get(request.digest)
         if ticket is None:
-            ticket = self._open[asked.digest] = Ticket(secrets.token_hex(8))
-            task = asyncio.get_running_loop().create_task(self._answer(ticket, asked))
+            ticket = self._open[request.digest] = Ticket(secrets.token_hex(8))
+            task = asyncio.get_running_loop().create_task(self._answer(ticket, request))
             self._tasks.add(task)
             task.add_done_callback(self._tasks.discard)
         return ticket
 
-    async def _answer(self, ticket: Ticket, asked: Range) -> None:
+    async def _answer(self, ticket: Ticket, request: Range) -> None:
         try:
             await self._publish(ticket, TicketStatus(TicketState.WORKING))
             while True:
                 try:
-                    table = await self._blocking.read(lambda stores: self._query(stores, asked))
+                    table = await self._blocking.read(lambda stores: self._query(stores, request))
                 except errors.InDeepArchive as exc:
                     status = TicketStatus(TicketState.ARCHIVED, exc.ready_about)
                     ticket.note(status)
                     await self._publish(ticket, status)
                     left = (exc.ready_about - datetime.now(UTC)).total_seconds() if exc.ready_about else 60.0
-                    await asyncio.sleep(min(max(left, 1.0), AGAIN_SECONDS_MAX))
+                    await asyncio.sleep(min(max(left, 1.0), RETRY_SECONDS_MAX))
                     continue
                 break
             await self._keep(ticket, table)
@@ -168,12 +168,12 @@ class Tickets:
             await self._publish(ticket, status)
             ticket.note(status, error=exc)
         finally:
-            self._open.pop(asked.digest, None)
+            self._open.pop(request.digest, None)
 
-    def _query(self, stores: Stores, asked: Range) -> pa.Table:
-        dataset = self._policies.dataset(asked.dataset)
+    def _query(self, stores: Stores, request: Range) -> pa.Table:
+        dataset = self._policies.dataset(request.dataset)
         assert dataset is not None
-        return query(stores, as_sql(asked, dataset.time_column), now=datetime.now(UTC), may_use_replica=True)
+        return query(stores, as_sql(request, dataset.time_column), now=datetime.now(UTC), may_use_replica=True)
 
     async def _publish(self, ticket: Ticket, status: TicketStatus) -> None:
         """Store and publish the status for other processes. Without Redis, awaiting and callbacks still work."""
@@ -223,17 +223,17 @@ class Tickets:
             ticket.note(TicketStatus(TicketState.FAILED, problem="closed"), error=closed)
 
 
-def as_sql(asked: Range, time_column: str) -> str:
+def as_sql(request: Range, time_column: str) -> str:
     """Translate a range query into DuckDB SQL."""
-    tests = [
-        f"{quoted(time_column)} >= {_literal(asked.begin)}",
-        f"{quoted(time_column)} < {_literal(asked.end)}",
-        *(f"{quoted(column)} IN ({', '.join(map(_literal, values)) or 'NULL'})" for column, values in asked.where),
+    conditions = [
+        f"{quoted(time_column)} >= {_literal(request.begin)}",
+        f"{quoted(time_column)} < {_literal(request.end)}",
+        *(f"{quoted(column)} IN ({', '.join(map(_literal, values)) or 'NULL'})" for column, values in request.where),
     ]
-    columns = ", ".join(map(quoted, asked.columns)) or "*"
-    order = f"ORDER BY {quoted(time_column)}{' DESC' if asked.newest_first else ''}"
-    limit = f" LIMIT {int(asked.limit)}" if asked.limit else ""
-    return f"SELECT {columns} FROM {quoted(asked.dataset)} WHERE {' AND '.join(tests)} {order}{limit}"
+    columns = ", ".join(map(quoted, request.columns)) or "*"
+    order = f"ORDER BY {quoted(time_column)}{' DESC' if request.newest_first else ''}"
+    limit = f" LIMIT {int(request.limit)}" if request.limit else ""
+    return f"SELECT {columns} FROM {quoted(request.dataset)} WHERE {' AND '.join(conditions)} {order}{limit}"
 
 
 def _literal(value: Any) -> str:

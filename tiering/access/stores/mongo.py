@@ -20,7 +20,7 @@ from tiering.stores.login import log_in_async
 from tiering.stores.mongo.errors import DUPLICATE_KEY, bad_url, is_refused, no_url, translate
 
 _CODEC: CodecOptions[dict[str, Any]] = CodecOptions(tz_aware=True)
-_UP = "Check the server with `tiering stack status`."
+_HINT = "Check the server with `tiering stack status`."
 
 
 def pack_documents(documents: Sequence[Mapping[str, Any]]) -> bytes:
@@ -121,7 +121,7 @@ class AsyncDocuments:
 
     async def _run(self, action: Any, seconds: float, operation: str, subject: str) -> Any:
         if self.breaker.is_tripped and not self.breaker.allows(time.monotonic()):
-            raise errors.StoreUnavailable(operation, subject, f"the circuit breaker of {self.name} is open", _UP)
+            raise errors.StoreUnavailable(operation, subject, f"the circuit breaker of {self.name} is open", _HINT)
         try:
             with pymongo.timeout(seconds):
                 result = await log_in_async(self._url or SecretStr(""), action, is_refused)
@@ -131,7 +131,7 @@ class AsyncDocuments:
                 self.breaker.failed(time.monotonic())
             if exc.timeout:
                 cause = f"{self.name} did not respond within {seconds:g} s"
-                raise errors.TimedOut(operation, subject, cause, _UP) from exc
+                raise errors.TimedOut(operation, subject, cause, _HINT) from exc
             raise problem from exc
         self.breaker.succeeded()
         return result

@@ -27,8 +27,8 @@ from tiering.stores.postgres.connection import ARE_OURS, POOLER, READ_ONLY, SESS
 
 CONNECT_SECONDS = 2.0
 POOL_MAX = 16
-_UP = "Check the server with `tiering stack status`."
-_DIED = (
+_HINT = "Check the server with `tiering stack status`."
+_CONNECTION_ERRORS = (
     OSError, asyncpg.InterfaceError, asyncpg.PostgresConnectionError, ConnectionError,
     asyncpg.InternalClientError,  # the connection broke during an operation
 )  # fmt: skip
@@ -92,7 +92,7 @@ class AsyncPostgres:
         subject = subject or self.name
         now = time.monotonic()
         if self.breaker.is_tripped and not self.breaker.allows(now):
-            raise errors.StoreUnavailable(operation, subject, f"the circuit breaker of {self.name} is open", _UP)
+            raise errors.StoreUnavailable(operation, subject, f"the circuit breaker of {self.name} is open", _HINT)
         connection = None
         try:
             async with FairTimeout(seconds):
@@ -101,20 +101,20 @@ class AsyncPostgres:
                 result = await action(connection)
         except TimeoutError:
             self.breaker.failed(time.monotonic())
-            self._give_up(connection)
+            self._terminate(connection)
             raise errors.TimedOut(
-                operation, subject, f"{self.name} did not respond within {seconds:g} s", _UP
+                operation, subject, f"{self.name} did not respond within {seconds:g} s", _HINT
             ) from None
         except asyncpg.PostgresError as exc:
             if exc.sqlstate == READ_ONLY and self._pool is not None:
                 await self._pool.expire_connections()  # another server is now the primary
             raise self._translated(exc, operation, subject) from exc
-        except _DIED as exc:
+        except _CONNECTION_ERRORS as exc:
             self.breaker.failed(time.monotonic())
-            self._give_up(connection)
-            raise errors.StoreUnavailable(operation, subject, str(exc) or type(exc).__name__, _UP) from exc
+            self._terminate(connection)
+            raise errors.StoreUnavailable(operation, subject, str(exc) or type(exc).__name__, _HINT) from exc
         except asyncio.CancelledError:
-            self._give_up(connection)
+            self._terminate(connection)
             raise
         except (ValueError, TypeError) as exc:  # asyncpg's client-side DataError is not a PostgresError
             raise errors.PermanentError(operation, subject, " ".join(str(exc).split())) from exc
@@ -126,7 +126,7 @@ class AsyncPostgres:
         return result
 
     @staticmethod
-    def _give_up(connection: Any) -> None:
+    def _terminate(connection: Any) -> None:
         """Terminate a connection in an unknown state. A cancel request could hang for the same reason."""
         if connection is not None:
             with contextlib.suppress(asyncpg.InterfaceError):
@@ -171,8 +171,8 @@ class AsyncPostgres:
         return connection
 
     @contextlib.asynccontextmanager
-    async def listening(self, *channels: str, heard: Callable[[str], None]) -> AsyncIterator[Any]:
-        """Open a dedicated connection that LISTENs on `channels`. `heard` is called with the channel name.
+    async def listening(self, *channels: str, on_notify: Callable[[str], None]) -> AsyncIterator[Any]:
+        """Open a dedicated connection that LISTENs on `channels`. `on_notify` is called with the channel name.
 
         Raises:
             StoreUnavailable: the server is down.
@@ -180,14 +180,14 @@ class AsyncPostgres:
         try:
             async with asyncio.timeout(CONNECT_SECONDS):
                 connection = await self._connect(**connection_arguments(self._url, self.name))
-        except (TimeoutError, asyncpg.PostgresError, *_DIED) as exc:
-            raise errors.StoreUnavailable("listen to", self.name, str(exc) or type(exc).__name__, _UP) from exc
+        except (TimeoutError, asyncpg.PostgresError, *_CONNECTION_ERRORS) as exc:
+            raise errors.StoreUnavailable("listen to", self.name, str(exc) or type(exc).__name__, _HINT) from exc
         try:
             for channel in channels:
-                await connection.add_listener(channel, lambda _c, _pid, name, _text: heard(name))
+                await connection.add_listener(channel, lambda _c, _pid, name, _text: on_notify(name))
             yield connection
-        except (TimeoutError, asyncpg.PostgresError, *_DIED) as exc:
-            raise errors.StoreUnavailable("listen to", self.name, str(exc) or type(exc).__name__, _UP) from exc
+        except (TimeoutError, asyncpg.PostgresError, *_CONNECTION_ERRORS) as exc:
+            raise errors.StoreUnavailable("listen to", self.name, str(exc) or type(exc).__name__, _HINT) from exc
         finally:
             connection.terminate()
 

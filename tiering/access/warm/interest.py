@@ -13,10 +13,10 @@ from tiering import errors
 from tiering.access.plan.keys import PRICE, market_of
 from tiering.access.plan.warming import Interest, popular_symbols
 from tiering.access.stores.postgres import AsyncPostgres
-from tiering.access.watch import HEATED
+from tiering.access.watch import HEAT_NAME
 from tiering.stores.redis.heat import HeatCounters
 
-ASKED_MAX = 10_000
+ROWS_MAX = 10_000
 """The row limit per source, applied before filtering by market."""
 
 EXAMPLES = 5
@@ -55,21 +55,23 @@ async def find_interest(
     """
     since = now - RECENT
 
-    async def ask(statement: str, *values: Any) -> list[Any]:
+    async def query(statement: str, *values: Any) -> list[Any]:
         return await hot.fetch(statement, *values, seconds=SECONDS, subject="interest")
 
     reads, note = await asyncio.to_thread(_read_heat, heat, now)
-    watchers, holders = await asyncio.gather(ask(_WATCHERS, ASKED_MAX), ask(_HOLDERS, ASKED_MAX))
-    users = await ask(_USERS, ASKED_MAX, since) if with_users else []
+    watchers, holders = await asyncio.gather(query(_WATCHERS, ROWS_MAX), query(_HOLDERS, ROWS_MAX))
+    users = await query(_USERS, ROWS_MAX, since) if with_users else []
     counted: list[Mapping[str, Any]] = [reads, dict(watchers), dict(holders)]
     # A symbol's market comes from its recent bars or, without any, from its format.
-    markets = dict(await ask(_MARKETS, list(set().union(*counted)), since))
+    markets = dict(await query(_MARKETS, list(set().union(*counted)), since))
     by_source = [
         {s: n for s, n in each.items() if markets.get(s, market_of(PRICE.key(s))) == market} for each in counted
     ]
     interest = Interest(by_source[0], by_source[1], by_source[2], {user: float(actions) for user, actions in users})
     examples = [symbol for symbol, _, _ in popular_symbols(interest)[:EXAMPLES]]
-    indicators, timeframes = await asyncio.gather(ask(_INDICATORS, examples, since), ask(_TIMEFRAMES, examples, since))
+    indicators, timeframes = await asyncio.gather(
+        query(_INDICATORS, examples, since), query(_TIMEFRAMES, examples, since)
+    )
     words = tuple(row[0] for row in indicators), tuple(row[0] for row in timeframes) or (TIMEFRAME,)
     return replace(interest, indicators=words[0], timeframes=words[1]), note
 
@@ -78,7 +80,7 @@ def _read_heat(heat: HeatCounters, now: datetime) -> tuple[dict[str, float], str
     """Sum each symbol's accesses over the datasets. A failure is only noted: warming works without heat."""
     reads: dict[str, float] = defaultdict(float)
     try:
-        for dataset in (HEATED, *DATASETS):
+        for dataset in (HEAT_NAME, *DATASETS):
             for symbol, rate in heat.read(dataset, now).symbols.items():
                 reads[symbol] += rate
     except errors.TieringError as exc:

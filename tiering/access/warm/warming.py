@@ -29,7 +29,7 @@ from tiering.model.text import plural
 from tiering.settings import Settings
 from tiering.stores.redis.heat import HeatCounters
 
-PATIENT = Budgets(hot=5.0, warm=5.0)
+BUDGETS = Budgets(hot=5.0, warm=5.0)
 """Longer than the defaults, because no user waits for a warmed key."""
 
 AT_ONCE = 8
@@ -37,7 +37,7 @@ AT_ONCE = 8
 
 ROUND = 256
 HEAT_SECONDS = 5.0
-IN_DOCUMENTS = ("news", "sentiment", "analysis")
+MONGO_KINDS = ("news", "sentiment", "analysis")
 """The kinds that need MongoDB. They are skipped if it is not configured."""
 
 _KINDS = {kind.name: kind for kind in KINDS}
@@ -110,7 +110,7 @@ def warm_market(
         raise errors.SettingsError("warm", "the cache", "TIERING_REDIS_URL is not set", hint)
 
     async def warm() -> Warmed:
-        async with open_access(settings, policies=policies, budgets=PATIENT) as access:
+        async with open_access(settings, policies=policies, budgets=BUDGETS) as access:
             run = await find_candidates(access, settings, market, mode, now, predicted)
             if dry_run:
                 taken, left_out = run.choose()
@@ -126,7 +126,7 @@ class WarmingRun:
     """The state of one run, updated after each batch.
 
     Attributes:
-        rooms: server → free bytes.
+        free_bytes: server → free bytes.
         keys, todo: all candidates, and the remaining ones, by key text.
         measured: kind → measured entry sizes.
         present: how many keys are already cached with enough TTL left.
@@ -137,7 +137,7 @@ class WarmingRun:
     mode: Mode
     now: datetime
     budget: int
-    rooms: dict[str, int]
+    free_bytes: dict[str, int]
     notes: tuple[str, ...] = ()
     keys: dict[str, Key] = field(default_factory=dict)
     todo: dict[str, Candidate] = field(default_factory=dict)
@@ -148,7 +148,7 @@ class WarmingRun:
     def choose(self) -> tuple[list[Choice], list[Choice]]:
         """Choose among the remaining candidates, using the sizes measured so far."""
         left = self.budget - self.added
-        return plan.choose(self.todo.values(), self.rooms, left, plan.mean_sizes(self.measured))
+        return plan.choose(self.todo.values(), self.free_bytes, left, plan.mean_sizes(self.measured))
 
     def next_round(self, taken: Sequence[Choice]) -> list[Choice]:
         """Choose the next batch."""
@@ -159,10 +159,10 @@ class WarmingRun:
         del self.todo[candidate.key]
         grown = entry.size_bytes - candidate.size_bytes
         self.added += grown
-        self.rooms[candidate.server] = self.rooms.get(candidate.server, 0) - grown
-        weights = self.measured.setdefault(candidate.kind, [])
+        self.free_bytes[candidate.server] = self.free_bytes.get(candidate.server, 0) - grown
+        sizes = self.measured.setdefault(candidate.kind, [])
         if entry.size_bytes:
-            weights.append(entry.size_bytes)
+            sizes.append(entry.size_bytes)
 
     def add_candidate(self, key: Key, probability: float, why: str) -> None:
         """Add a candidate. If it is added twice, the higher probability wins."""
@@ -187,9 +187,9 @@ async def find_candidates(
     Raises:
         StoreUnavailable: Redis or PostgreSQL does not respond.
     """
-    rooms = {
-        room.server: plan.free_bytes(room.used_bytes, room.limit_bytes, room.cold_share)
-        for room in await read_memory(access.cache)
+    free_bytes = {
+        memory.server: plan.free_bytes(memory.used_bytes, memory.limit_bytes, memory.cold_share)
+        for memory in await read_memory(access.cache)
     }
     heat = HeatCounters(settings.redis_url, timeout_seconds=HEAT_SECONDS)
     try:
@@ -198,16 +198,16 @@ async def find_candidates(
     finally:
         await asyncio.to_thread(heat.close)
     notes = (note, "" if predicted else "no key is predicted: there is no model, or no prediction is likely enough")
-    run = WarmingRun(market, mode, now, settings.warming_bytes_max, rooms, tuple(filter(None, notes)))
-    for wish in plan.wanted_keys(mode, market, plan.days_of(mode, market, sessions_for(market, now), now), interest):
-        key = _KINDS[wish.kind].key(*wish.parts)
-        run.add_candidate(key, plan.probability_of(wish.reads, access.lifetime(key)), wish.why)
+    run = WarmingRun(market, mode, now, settings.warming_bytes_max, free_bytes, tuple(filter(None, notes)))
+    for wanted in plan.wanted_keys(mode, market, plan.days_of(mode, market, sessions_for(market, now), now), interest):
+        key = _KINDS[wanted.kind].key(*wanted.parts)
+        run.add_candidate(key, plan.probability_of(wanted.reads, access.lifetime(key)), wanted.why)
     for prediction in predicted:
         key_read = parse_key(prediction.key)
         if key_read is not None and key_read.kind.source and market_of(key_read) in ("", market):
             run.add_candidate(key_read, prediction.probability, "predicted by the model")
     if settings.hot_mongo_url is None:
-        run.todo = {text: candidate for text, candidate in run.todo.items() if candidate.kind not in IN_DOCUMENTS}
+        run.todo = {text: candidate for text, candidate in run.todo.items() if candidate.kind not in MONGO_KINDS}
     await _measure_candidates(access, run)
     return run
 
@@ -257,17 +257,17 @@ async def load(access: Access, run: WarmingRun, advance: Advance) -> Warmed:
 
 async def _load_keys(access: Access, keys: Sequence[Key]) -> list[str]:
     """Load keys, AT_ONCE at a time. Return each key's error message, or an empty string."""
-    places = asyncio.Semaphore(AT_ONCE)
+    semaphore = asyncio.Semaphore(AT_ONCE)
 
     async def preload(key: Key) -> None:
-        async with places:
+        async with semaphore:
             await access.preload(key)
 
     problems = await asyncio.gather(*map(preload, keys), return_exceptions=True)
     if all(isinstance(problem, errors.StoreUnavailable) for problem in problems):
         # Every key failed. Raise if that is because a server is down.
         await access.cache.ping()
-        await access.hot.fetch("SELECT 1", seconds=PATIENT.warm)
+        await access.hot.fetch("SELECT 1", seconds=BUDGETS.warm)
     return [_cause(problem) for problem in problems]
 
 

@@ -12,9 +12,9 @@ from typing import Any
 from tiering import errors
 from tiering.access.blocking import StoreThreads
 from tiering.access.directory import Directory, Shape, missing_key
+from tiering.access.invalidation import affected_key_texts
 from tiering.access.metrics import Metrics
 from tiering.access.stores.cache.client import Cache
-from tiering.access.touched import touched_by_lines
 from tiering.lifecycle.backfill import backfill
 from tiering.model import Dataset
 from tiering.stores.postgres.copy.text import encode_rows
@@ -41,7 +41,7 @@ class ArchivalWriter:
             PermanentError, InDeepArchive, VerificationError: as for `backfill`.
         """
         shape = await self._directory.shape(dataset, seconds)
-        await self._directory.demand_whole(dataset, rows, seconds)
+        await self._directory.require_complete_rows(dataset, rows, seconds)
         columns = tuple(dict.fromkeys(name for row in rows for name in row))
         if missing := [name for name in shape.key if name not in columns]:
             raise missing_key(dataset, missing)
@@ -67,7 +67,7 @@ class ArchivalWriter:
         finally:
             try:
                 for lines in _lines(shape, names, rows):
-                    await self._cache.forget_many(list(touched_by_lines(dataset, shape.key, types, names, lines)))
+                    await self._cache.forget_many(list(affected_key_texts(dataset, shape.key, types, names, lines)))
             except errors.TieringError as exc:
                 log.info("cache invalidation failed, so the entries stay until their TTL: %s", exc)
 

@@ -30,7 +30,7 @@ from tiering.access.stores.journal.appending import Journal, open_journals
 from tiering.access.stores.journal_rows import position_of
 from tiering.access.stores.mongo import pack_documents
 from tiering.access.stores.postgres import AsyncPostgres
-from tiering.access.write.flushing import FLUSH_SECONDS, JournalFlusher, Record, patiently
+from tiering.access.write.flushing import FLUSH_SECONDS, JournalFlusher, Record, with_retries
 from tiering.model import Dataset, Form
 from tiering.model.text import plural
 from tiering.stores.postgres.copy.text import encode_rows
@@ -59,7 +59,7 @@ class _Turn:
     callers: list[tuple[int, asyncio.Future[None]]] = field(default_factory=list)
     """The index of each caller's first row, and its future."""
 
-    def packed(self) -> bytes:
+    def encoded(self) -> bytes:
         """Encode the rows for the journal."""
         return encode_rows(self.rows, self.types) if self.columns else pack_documents(self.rows)
 
@@ -87,8 +87,8 @@ class WriteBehind:
         self._waiting: deque[Record] = deque()
         self._waiting_rows = self._waiting_bytes = 0
         self._wake = asyncio.Event()
-        self._room = asyncio.Event()
-        self._room.set()
+        self._has_capacity = asyncio.Event()
+        self._has_capacity.set()
         self._empty = asyncio.Event()
         self._is_open = self._is_closing = False
         self._draining = 0
@@ -117,9 +117,9 @@ class WriteBehind:
             Throttled: the backlog did not shrink enough within `seconds`.
             StoreFull: the journal's disk is full.
         """
-        if not self._is_open or not self._room.is_set():
+        if not self._is_open or not self._has_capacity.is_set():
             await self._make_ready(dataset.name, seconds)
-        await self._directory.demand_whole(dataset, rows, seconds)
+        await self._directory.require_complete_rows(dataset, rows, seconds)
         if len(rows) > BATCH_ROWS_MAX:
             await self._write_many(dataset, rows, seconds)
             return len(rows)
@@ -146,7 +146,7 @@ class WriteBehind:
         for piece in pieces:
             values = [tuple(map(row.get, columns)) for row in piece] if columns else _as_documents(piece)
             turn = _Turn(dataset, columns, types, values)
-            taken.append((turn, turn.packed()))
+            taken.append((turn, turn.encoded()))
             payloads.append(_payload(*taken[-1]))
             await asyncio.sleep(0)
         taken[-1][0].callers.append((0, caller))
@@ -163,7 +163,7 @@ class WriteBehind:
         try:
             async with asyncio.timeout(seconds):
                 await self._ready.wait()
-                await self._room.wait()
+                await self._has_capacity.wait()
         except TimeoutError:
             if not self._ready.is_set():
                 hint = "Retry when it is up: the journal needs its last flushed position before it can accept rows."
@@ -213,7 +213,7 @@ class WriteBehind:
 
     def _append(self, turn: _Turn) -> None:
         assert self._journal is not None
-        body = turn.packed()
+        body = turn.encoded()
         self._journal.append([_payload(turn, body)], partial(self._written, turn, body))
 
     def _written(self, turn: _Turn, body: bytes, number: int, problem: errors.TieringError | None) -> None:
@@ -230,7 +230,7 @@ class WriteBehind:
         self._waiting_bytes += len(record.body)
         self._empty.clear()
         if self._waiting_rows > WAITING_ROWS_MAX or self._waiting_bytes > WAITING_BYTES_MAX:
-            self._room.clear()
+            self._has_capacity.clear()
         if self._waiting_rows >= BATCH_ROWS or len(self._waiting) == 1:
             self._wake.set()
 
@@ -267,7 +267,7 @@ class WriteBehind:
                     await self._wake.wait()
 
     async def _recover(self, journal: Journal) -> None:
-        position = await patiently(lambda: position_of(self._hot, journal.name, FLUSH_SECONDS))
+        position = await with_retries(lambda: position_of(self._hot, journal.name, FLUSH_SECONDS))
         for number, payload in await asyncio.to_thread(lambda: list(journal.recover())):
             if number > position:
                 dataset, columns, count, body = decode(payload)
@@ -299,7 +299,7 @@ class WriteBehind:
         self._waiting_rows -= rows
         self._waiting_bytes -= size
         if self._waiting_rows <= WAITING_ROWS_MAX // 2 and self._waiting_bytes <= WAITING_BYTES_MAX // 2:
-            self._room.set()
+            self._has_capacity.set()
         if journal.is_long:
             await asyncio.to_thread(journal.release, records[-1].number)
         self._note()

@@ -16,24 +16,24 @@ from typing import Any, TypeVar
 
 from tiering import errors
 from tiering.access.directory import Directory
+from tiering.access.invalidation import affected_key_texts, affected_keys, row_key
 from tiering.access.metrics import Metrics
 from tiering.access.stores.cache.client import Cache
 from tiering.access.stores.journal.appending import Journal
 from tiering.access.stores.journal_rows import Lines, put_lines
 from tiering.access.stores.mongo import AsyncDocuments, pack_documents, unpack_documents
 from tiering.access.stores.postgres import AsyncPostgres
-from tiering.access.touched import row_key, touched, touched_by_lines
 from tiering.model import Form
 from tiering.stores.postgres.copy.text import decode_columns, split_lines
 
 log = logging.getLogger(__name__)
 
 FLUSH_SECONDS = 30.0
-AGAIN_SECONDS, AGAIN_SECONDS_MAX = 0.1, 3.0
+RETRY_SECONDS, RETRY_SECONDS_MAX = 0.1, 3.0
 MERGE_BATCHES = 20
 """After a duplicate key, this many batches of the table go straight to the upsert."""
 
-PASSING = (errors.TransientError, errors.StoreFull, errors.AccessDenied)
+RETRYABLE = (errors.TransientError, errors.StoreFull, errors.AccessDenied)
 """Errors that are not caused by the rows. The write is retried."""
 
 Result = TypeVar("Result")
@@ -57,17 +57,17 @@ class Record:
     arrived_at: float
 
 
-async def patiently(attempt: Callable[[], Awaitable[Result]]) -> Result:
+async def with_retries(attempt: Callable[[], Awaitable[Result]]) -> Result:
     """Retry with exponential backoff for as long as the error is retryable."""
-    wait = AGAIN_SECONDS
+    wait = RETRY_SECONDS
     while True:
         try:
             return await attempt()
-        except PASSING as exc:
+        except RETRYABLE as exc:
             level = logging.INFO if isinstance(exc, errors.TransientError) else logging.ERROR
             log.log(level, "retrying the journal flush: %s", exc)
             await asyncio.sleep(wait)
-            wait = min(wait * 2, AGAIN_SECONDS_MAX)
+            wait = min(wait * 2, RETRY_SECONDS_MAX)
 
 
 class JournalFlusher:
@@ -88,12 +88,12 @@ class JournalFlusher:
         """
         position, parts = records[-1].number, _joined(records)
         try:
-            await patiently(lambda: self._store(parts, journal.name, position))
+            await with_retries(lambda: self._store(parts, journal.name, position))
         except errors.TieringError:
             # After a crash in this loop, the rows already written are upserted again.
             for part in parts:
                 await self._store_or_reject(journal, part)
-            await patiently(lambda: self._store([], journal.name, position))
+            await with_retries(lambda: self._store([], journal.name, position))
         await self.wait_for_cache()
         self._forgetting = asyncio.get_running_loop().create_task(self._forget(parts))
 
@@ -105,7 +105,7 @@ class JournalFlusher:
 
     async def _forget(self, parts: Sequence[Record]) -> None:
         try:
-            await self._cache.forget_many(list({text for part in parts for text in await self._touched(part)}))
+            await self._cache.forget_many(list({text for part in parts for text in await self._affected_keys(part)}))
         except errors.TieringError as exc:
             log.info("cache invalidation failed, so the entries stay until their TTL: %s", exc)
 
@@ -129,7 +129,7 @@ class JournalFlusher:
     async def _store_or_reject(self, journal: Journal, part: Record) -> None:
         """Write the rows that the database accepts, and save the others next to the journal."""
         try:
-            await patiently(lambda: self._store([part], journal.name, None))
+            await with_retries(lambda: self._store([part], journal.name, None))
         except errors.TieringError as exc:
             if part.count > 1 and not isinstance(exc, errors.NotFound | errors.SchemaMismatch):
                 for half in _halves(part):
@@ -143,7 +143,7 @@ class JournalFlusher:
             await asyncio.to_thread(journal.keep_rejected, "\n".join(lines))
             self._metrics.rejected.inc(part.count)
 
-    async def _touched(self, part: Record) -> Iterable[str]:
+    async def _affected_keys(self, part: Record) -> Iterable[str]:
         """Return the cache keys that the rows invalidate."""
         dataset = self._directory.dataset(part.dataset)
         if dataset.form is Form.DOCUMENTS:
@@ -151,10 +151,10 @@ class JournalFlusher:
             return [
                 key.text
                 for document in documents
-                for key in (row_key(part.dataset, ("_id",), document), *touched(dataset, document))
+                for key in (row_key(part.dataset, ("_id",), document), *affected_keys(dataset, document))
             ]
         shape = await self._directory.shape(dataset, FLUSH_SECONDS)
-        return touched_by_lines(dataset, shape.key, list(map(shape.type_of, shape.key)), part.columns, part.body)
+        return affected_key_texts(dataset, shape.key, list(map(shape.type_of, shape.key)), part.columns, part.body)
 
 
 def _joined(records: Sequence[Record]) -> list[Record]:

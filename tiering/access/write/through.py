@@ -6,7 +6,7 @@
 4. Acknowledge the write.
 
 Step 3 is sent but not awaited, because the fences protect readers until it completes. That is safe only while the
-fences cannot have been lost: within SURE_SECONDS of step 1, on the same connections. A slower write waits for step 3.
+fences cannot have been lost: within SAFE_SECONDS of step 1, on the same connections. A slower write waits for step 3.
 
 If Redis is unreachable, the writer makes all clients bypass the cache (stores/cache/trust.py). Only the first write of
 an outage waits a second for that. If the database times out, the outcome is unknown: the call raises TimedOut, and the
@@ -24,6 +24,7 @@ from typing import Any
 from tiering import errors
 from tiering.access.codec import encode
 from tiering.access.directory import Directory, Shape, missing_key
+from tiering.access.invalidation import Row, affected_keys, row_key
 from tiering.access.metrics import Metrics
 from tiering.access.plan.keys import Key
 from tiering.access.read.by_key import KeyReader
@@ -32,13 +33,12 @@ from tiering.access.stores.cache.entries import FENCE_SECONDS, VALUE, new_token,
 from tiering.access.stores.cache.trust import Trust
 from tiering.access.stores.mongo import AsyncDocuments
 from tiering.access.stores.postgres import AsyncPostgres, quoted
-from tiering.access.touched import Row, row_key, touched
 from tiering.model import Dataset, Form
 
 STATEMENT_SECONDS = 4.0
 """The server-side statement timeout."""
 
-SURE_SECONDS = 0.025
+SAFE_SECONDS = 0.025
 """Too short for a server to die, be restarted or replaced, and let a reader fill a key."""
 
 DISTRUST_SECONDS = 7.0
@@ -97,9 +97,9 @@ class WriteThrough:
             if type(row.get(dataset.time_column)) is date:  # the time zone of its midnight is ambiguous
                 cause = f"its {dataset.time_column} is a date, not a timestamp"
                 raise errors.PermanentError("write", dataset.name, cause, "Pass a timezone-aware datetime.")
-        await self._directory.demand_whole(dataset, rows, seconds)
+        await self._directory.require_complete_rows(dataset, rows, seconds)
         own = [row_key(dataset.name, key, row) for row in rows]
-        others = dict.fromkeys(k for row in rows for k in touched(dataset, row))
+        others = dict.fromkeys(k for row in rows for k in affected_keys(dataset, row))
         if len(own) + len(others) > FENCED_MAX:
             hint = "Write smaller batches, or use mode='analytical'."
             raise errors.PermanentError("write", dataset.name, f"more than {FENCED_MAX} keys at once", hint)
@@ -119,7 +119,7 @@ class WriteThrough:
         values: dict[Key, Row | None] = {**dict.fromkeys(others), **dict(zip(own, stored, strict=True))}
         if is_fenced:
             replacements = [self._replacement(cache_key, row, epoch) for cache_key, row in values.items()]
-            if time.monotonic() - began > SURE_SECONDS or not self._cache.unfence_soon(token, replacements, began):
+            if time.monotonic() - began > SAFE_SECONDS or not self._cache.unfence_soon(token, replacements, began):
                 is_fenced = await self._unfence(replacements, token)
         self._metrics.writes.labels(dataset.name, "real_time").inc(len(rows))
         return Written(len(rows), is_cached=is_fenced)

@@ -136,7 +136,7 @@ def simple_rules(features: Floats) -> tuple[Floats, Floats]:
     return features[:, FREQUENCY] * features[:, LIFE], -features[:, RECENCY]
 
 
-def judge(scores: Scores) -> str:
+def rejection_reason(scores: Scores) -> str:
     """Return why a model must not be deployed, or an empty string."""
     if scores.loads < LOADS_MIN:
         return f"it predicted only {plural(scores.loads, 'key')}, and {LOADS_MIN} are needed to evaluate it"

@@ -34,15 +34,15 @@ from tiering.access.stores.cache.servers import Servers
 FILL_SECONDS = 1.0
 """The timeout of a fill. Callers that already have the value do not wait for it."""
 
-COPY_MS = 100
+WAIT_MS = 100
 RETRY_SECONDS = 0.005
 REDIRECTS_MAX = 100
-_PASSING = ("TRYAGAIN", "CLUSTERDOWN", "LOADING", "READONLY", "MASTERDOWN", "BUSY")
+_RETRYABLE = ("TRYAGAIN", "CLUSTERDOWN", "LOADING", "READONLY", "MASTERDOWN", "BUSY")
 _IS_REPLICA = ("READONLY", "MASTERDOWN")
-LEAVE_SECONDS = 1.0
+RECONNECT_SECONDS = 1.0
 """The minimum age at which a connection to a demoted master is dropped. DNS may still point to it for a while."""
 
-Words = Callable[[ServerConnection], tuple[Any, ...]]
+CommandBuilder = Callable[[ServerConnection], tuple[Any, ...]]
 """Builds a command for the connection that will send it, because values carry that server's stamp."""
 
 
@@ -52,7 +52,7 @@ class Cache:
     Args:
         url: a server or any cluster node. With None, every operation raises StoreUnavailable.
         epoch: the database's cache epoch (trust.py).
-        copied: if the server has a replica, follow each command with a WAIT of up to COPY_MS and return its reply.
+        copied: if the server has a replica, follow each command with a WAIT of up to WAIT_MS and return its reply.
             Use it only for writes, since WAIT blocks the whole connection.
     """
 
@@ -97,17 +97,17 @@ class Cache:
             groups.setdefault(server, []).append(place)
         entries: list[CacheEntry | None] = [None] * len(keys)
 
-        async def ask(server: ServerConnection, places: list[int]) -> None:
+        async def send(server: ServerConnection, places: list[int]) -> None:
             if self._servers.only is server:
-                answers = await server.call("MGET", *(keys[place] for place in places), seconds=seconds)
+                replies = await server.call("MGET", *(keys[place] for place in places), seconds=seconds)
             else:
-                answers = await server.call_many([("GET", keys[place]) for place in places], seconds)
-            if isinstance(answers, list):
-                for place, raw in zip(places, answers, strict=True):
+                replies = await server.call_many([("GET", keys[place]) for place in places], seconds)
+            if isinstance(replies, list):
+                for place, raw in zip(places, replies, strict=True):
                     if raw is None or type(raw) is bytes:
                         entries[place] = unpack(raw, server.stamp)
 
-        for outcome in await asyncio.gather(*(ask(*group) for group in groups.items()), return_exceptions=True):
+        for outcome in await asyncio.gather(*(send(*group) for group in groups.items()), return_exceptions=True):
             if isinstance(outcome, BaseException) and not isinstance(outcome, errors.TieringError):
                 raise outcome
         missing = [place for place, entry in enumerate(entries) if entry is None]
@@ -192,13 +192,13 @@ class Cache:
         `contents` holds the key, a builder of its new value as for `fill` (or None), and the TTL in milliseconds.
         """
 
-        def words(make: Callable[[bytes], bytes] | None, milliseconds: int) -> Words:
+        def words(make: Callable[[bytes], bytes] | None, milliseconds: int) -> CommandBuilder:
             return lambda server: (token, make(server.storing_stamp) if make else b"", milliseconds)
 
-        asked = [(key, words(make, milliseconds)) for key, make, milliseconds in contents]
-        return [int(answer) for answer in await self._eval_many(UNFENCE_SCRIPT, asked)]
+        requests = [(key, words(make, milliseconds)) for key, make, milliseconds in contents]
+        return [int(reply) for reply in await self._eval_many(UNFENCE_SCRIPT, requests)]
 
-    async def ask(self, key: str, *words: Any, seconds: float) -> Any:
+    async def execute(self, key: str, *words: Any, seconds: float) -> Any:
         """Run any command on the server that holds `key`. Raises like `get`."""
         return (await self._run(key, lambda _: words, seconds))[1]
 
@@ -221,9 +221,9 @@ class Cache:
             server.send(commands, 2 * CALL_SECONDS)
         return True
 
-    async def takes_values(self, key: str, seconds: float) -> None:
+    async def wait_until_storing(self, key: str, seconds: float) -> None:
         """Wait until a key's server accepts values, which is a few seconds after it starts. Raises like `get`."""
-        await (await self._servers.find(key, seconds)).takes_values(seconds)
+        await (await self._servers.find(key, seconds)).wait_until_storing(seconds)
 
     async def put(self, key: str, content: Callable[[bytes], bytes], milliseconds: int) -> None:
         """Store a value unconditionally. Only for keys that have no database source."""
@@ -242,10 +242,8 @@ class Cache:
         async def drop(server: ServerConnection, texts: list[str]) -> list[str]:
             parts = [texts] if self._servers.only is server else [[text] for text in texts]
             commands = [("EVALSHA", FORGET_SCRIPT.sha, len(part), *part) for part in parts]
-            answers = await server.call_many(commands, 10 * CALL_SECONDS)
-            return [
-                t for part, answer in zip(parts, answers, strict=True) if isinstance(answer, Exception) for t in part
-            ]
+            replies = await server.call_many(commands, 10 * CALL_SECONDS)
+            return [t for part, reply in zip(parts, replies, strict=True) if isinstance(reply, Exception) for t in part]
 
         for moved in await asyncio.gather(*(drop(*group) for group in groups.items())):
             await asyncio.gather(*(self.forget(text) for text in moved))
@@ -259,7 +257,7 @@ class Cache:
         words = "XADD", stream, "MAXLEN", "~", length_max, "*", field, entry
         await self._run(stream, lambda _: words, FILL_SECONDS)
 
-    async def agree(self, key: str, proposed: bytes, seconds: int) -> bytes:
+    async def set_default(self, key: str, proposed: bytes, seconds: int) -> bytes:
         """Store a value unless the key exists, and return the key's value."""
         words = "SET", key, proposed, "NX", "GET", "EX", seconds
         _, existing = await self._run(key, lambda _: words, FILL_SECONDS)
@@ -279,55 +277,55 @@ class Cache:
         """Return a key's master according to the cached slot map. Raises like `get`."""
         return await self._servers.find(key, seconds)
 
-    async def _eval(self, script: Script, key: str, arguments: Words, seconds: float) -> Any:
+    async def _eval(self, script: Script, key: str, arguments: CommandBuilder, seconds: float) -> Any:
         """Run a script with EVALSHA. On NOSCRIPT, load the scripts and retry once with EVAL."""
-        server, answer = await self._run(
+        server, reply = await self._run(
             key, lambda server: ("EVALSHA", script.sha, 1, key, *arguments(server)), seconds, is_raw=True
         )
-        if isinstance(answer, Exception) and str(answer).startswith("NOSCRIPT"):
+        if isinstance(reply, Exception) and str(reply).startswith("NOSCRIPT"):
             await server.call_many([("SCRIPT", "LOAD", each.text) for each in SCRIPTS], seconds)
-            _, answer = await self._run(
+            _, reply = await self._run(
                 key, lambda server: ("EVAL", script.text, 1, key, *arguments(server)), seconds, is_raw=True
             )
-        if isinstance(answer, Exception):
-            raise errors.StoreUnavailable("change", key, str(answer), "See the Redis log.")
-        return answer
+        if isinstance(reply, Exception):
+            raise errors.StoreUnavailable("change", key, str(reply), "See the Redis log.")
+        return reply
 
-    async def _eval_many(self, script: Script, asked: Sequence[tuple[str, Words]]) -> list[Any]:
+    async def _eval_many(self, script: Script, requests: Sequence[tuple[str, CommandBuilder]]) -> list[Any]:
         """Run a script for many keys in one round trip per server. Keys that fail are retried individually."""
         seconds = 2 * CALL_SECONDS
-        if len(asked) == 1:
-            return [await self._eval(script, *asked[0], seconds)]
+        if len(requests) == 1:
+            return [await self._eval(script, *requests[0], seconds)]
         groups: dict[ServerConnection, list[int]] = {}
-        for place, (key, _) in enumerate(asked):
+        for place, (key, _) in enumerate(requests):
             groups.setdefault(await self._servers.find(key, seconds), []).append(place)
-        answers: list[Any] = [None] * len(asked)
+        replies: list[Any] = [None] * len(requests)
 
-        async def ask(server: ServerConnection, places: list[int]) -> None:
+        async def send(server: ServerConnection, places: list[int]) -> None:
             if not server.is_open:
                 try:
                     await server.ready(seconds)
                 except errors.StoreUnavailable as exc:
-                    if await self._servers.successor(asked[places[0]][0], server, seconds) is None:
+                    if await self._servers.successor(requests[places[0]][0], server, seconds) is None:
                         raise
                     for place in places:
-                        answers[place] = exc
+                        replies[place] = exc
                     return
-            commands = [("EVALSHA", script.sha, 1, asked[p][0], *asked[p][1](server)) for p in places]
-            for place, answer in zip(places, await server.call_many(commands, seconds), strict=True):
-                answers[place] = answer
+            commands = [("EVALSHA", script.sha, 1, requests[p][0], *requests[p][1](server)) for p in places]
+            for place, reply in zip(places, await server.call_many(commands, seconds), strict=True):
+                replies[place] = reply
 
         if len(groups) == 1:
-            await ask(*next(iter(groups.items())))
+            await send(*next(iter(groups.items())))
         else:
-            await asyncio.gather(*(ask(*group) for group in groups.items()))
-        for place, answer in enumerate(answers):
-            if isinstance(answer, Exception):
-                answers[place] = await self._eval(script, *asked[place], seconds)
-        return answers
+            await asyncio.gather(*(send(*group) for group in groups.items()))
+        for place, reply in enumerate(replies):
+            if isinstance(reply, Exception):
+                replies[place] = await self._eval(script, *requests[place], seconds)
+        return replies
 
     async def _run(
-        self, key: str, words: Words, seconds: float, *, is_raw: bool = False
+        self, key: str, words: CommandBuilder, seconds: float, *, is_raw: bool = False
     ) -> tuple[ServerConnection, Any]:
         """Run a command on a key's server, following redirects. Raises StoreUnavailable at the deadline."""
         deadline = time.monotonic() + seconds
@@ -349,26 +347,26 @@ class Cache:
                     redirects, server = redirects + 1, successor
                     continue
             if is_asking or (self._is_copied and server.has_replica):
-                answer = await self._call_around(server, words(server), left, is_asking)
+                reply = await self._call_around(server, words(server), left, is_asking)
             else:
-                answer = await server.call(*words(server), seconds=left)
-            if not isinstance(answer, Exception):
-                return server, answer
-            text = str(answer)
+                reply = await server.call(*words(server), seconds=left)
+            if not isinstance(reply, Exception):
+                return server, reply
+            text = str(reply)
             is_asking = text.startswith("ASK ")
             if is_asking or text.startswith("MOVED "):
                 redirects, cause = redirects + 1, "the key keeps moving"
                 server = self._servers.redirected(server, text, is_asking)
-            elif text.startswith(_PASSING):
+            elif text.startswith(_RETRYABLE):
                 cause = text
-                is_old = time.monotonic() - server.opened_at > LEAVE_SECONDS
+                is_old = time.monotonic() - server.opened_at > RECONNECT_SECONDS
                 if is_old and server is self._servers.only and text.startswith(_IS_REPLICA):
                     server.disconnect(text)  # reconnect: without a slot map, only DNS leads to the new master
-                self._servers.learn_again()
+                self._servers.refresh_slot_map()
                 await asyncio.sleep(min(RETRY_SECONDS, left))
                 server = await self._servers.find(key, max(deadline - time.monotonic(), 0.001))
             elif is_raw:
-                return server, answer
+                return server, reply
             else:
                 raise errors.StoreUnavailable("query", str(server.address), text, "See the Redis log.")
         raise errors.StoreUnavailable("query", str(server.address), cause, "Retry.")
@@ -378,14 +376,14 @@ class Cache:
     ) -> Any:
         """Send a command, with ASKING before it and WAIT after it as needed."""
         before = [("ASKING",)] if is_asking else []
-        after = [("WAIT", 1, COPY_MS)] if self._is_copied and server.has_replica else []
-        answers = await server.call_many([*before, words, *after], seconds)
-        answer = answers[len(before)]
-        if not after or isinstance(answer, Exception):
-            return answer
-        if answers[-1] == 0:
-            self._servers.learn_again()  # its replica may be gone
-        return answers[-1]
+        after = [("WAIT", 1, WAIT_MS)] if self._is_copied and server.has_replica else []
+        replies = await server.call_many([*before, words, *after], seconds)
+        reply = replies[len(before)]
+        if not after or isinstance(reply, Exception):
+            return reply
+        if replies[-1] == 0:
+            self._servers.refresh_slot_map()  # its replica may be gone
+        return replies[-1]
 
     async def close(self) -> None:
         """Close the connections."""

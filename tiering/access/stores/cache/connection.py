@@ -64,9 +64,9 @@ class _Pending:
 
     future: asyncio.Future[Any]
     count: int
-    asked_at: float
+    requested_at: float
     deadline: float
-    answers: list[Any] = field(default_factory=list)
+    replies: list[Any] = field(default_factory=list)
 
 
 class ServerConnection(asyncio.Protocol):
@@ -92,7 +92,7 @@ class ServerConnection(asyncio.Protocol):
         self.is_closed = False
         self.has_replica = False
         self.opened_at = 0.0
-        self._takes_values_at = 0.0
+        self._storing_from = 0.0
 
     def __repr__(self) -> str:
         return f"ServerConnection({self.address})"
@@ -105,17 +105,17 @@ class ServerConnection(asyncio.Protocol):
     @property
     def storing_stamp(self) -> bytes:
         """The stamp for new values. Empty while the server accepts none, because it may have lost fences."""
-        return self.stamp if time.monotonic() >= self._takes_values_at else b""
+        return self.stamp if time.monotonic() >= self._storing_from else b""
 
-    def begins_now(self, age: float = 0.0) -> None:
+    def mark_started(self, age: float = 0.0) -> None:
         """Record that the server started, or replaced a lost master, `age` seconds ago."""
-        self._takes_values_at = max(self._takes_values_at, time.monotonic() + FENCE_SECONDS - age)
+        self._storing_from = max(self._storing_from, time.monotonic() + FENCE_SECONDS - age)
 
-    async def takes_values(self, seconds: float) -> None:
+    async def wait_until_storing(self, seconds: float) -> None:
         """Connect within `seconds` if necessary, then wait until the server accepts values."""
         if not self.is_open:
             await self.ready(seconds)
-        while (left := self._takes_values_at - time.monotonic()) > 0:
+        while (left := self._storing_from - time.monotonic()) > 0:
             await asyncio.sleep(left)  # may wake slightly early
 
     @property
@@ -143,22 +143,22 @@ class ServerConnection(asyncio.Protocol):
         """
         if self._transport is None or self._opening is not None or self.breaker.is_tripped:
             await self._opened(seconds)  # before the handshake, the stamp may be that of an earlier server process
-        return await self._ask(hiredis.pack_command(words), 1, seconds)
+        return await self._enqueue(hiredis.pack_command(words), 1, seconds)
 
     async def call_many(self, commands: Sequence[tuple[Any, ...]], seconds: float = CALL_SECONDS) -> list[Any]:
         """Like `call`, for pipelined commands. Returns their replies in order."""
         if self._transport is None or self._opening is not None or self.breaker.is_tripped:
             await self._opened(seconds)
-        answers = await self._ask(b"".join(map(hiredis.pack_command, commands)), len(commands), seconds)
-        return answers if len(commands) > 1 else [answers]
+        replies = await self._enqueue(b"".join(map(hiredis.pack_command, commands)), len(commands), seconds)
+        return replies if len(commands) > 1 else [replies]
 
     def send(self, commands: Sequence[tuple[Any, ...]], seconds: float) -> None:
         """Send commands on the open connection and discard their replies."""
-        self._ask(b"".join(map(hiredis.pack_command, commands)), len(commands), seconds).add_done_callback(
+        self._enqueue(b"".join(map(hiredis.pack_command, commands)), len(commands), seconds).add_done_callback(
             ignore_failure
         )
 
-    def _ask(self, packed: bytes, count: int, seconds: float) -> asyncio.Future[Any]:
+    def _enqueue(self, packed: bytes, count: int, seconds: float) -> asyncio.Future[Any]:
         now = time.monotonic()
         future = self._loop.create_future()
         if self._transport is None:
@@ -233,20 +233,20 @@ class ServerConnection(asyncio.Protocol):
         packed = b"".join(
             map(hiredis.pack_command, [*commands, *(("SCRIPT", "LOAD", script) for script in self._scripts)])
         )
-        answers = await self._ask(packed, len(commands) + len(self._scripts), address.connect_seconds)
+        replies = await self._enqueue(packed, len(commands) + len(self._scripts), address.connect_seconds)
         # Ignore errors from SCRIPT LOAD: missing scripts are loaded again on first use.
-        answers = answers[: len(commands)] if len(commands) + len(self._scripts) > 1 else [answers]
-        for answer in answers:
-            if isinstance(answer, Exception):
-                text = str(answer)
+        replies = replies[: len(commands)] if len(commands) + len(self._scripts) > 1 else [replies]
+        for reply in replies:
+            if isinstance(reply, Exception):
+                text = str(reply)
                 if text.startswith(("WRONGPASS", "NOAUTH", "NOPERM", "ERR AUTH")):
                     raise errors.AccessDenied("connect", str(address), text, "Check the password in TIERING_REDIS_URL.")
                 raise errors.StoreUnavailable("connect", str(address), text, _HINT)
-        for line in bytes(answers[-1]).split(b"\r\n"):
+        for line in bytes(replies[-1]).split(b"\r\n"):
             if line.startswith(b"run_id:"):
                 self._incarnation = hashlib.sha256(line).digest()[:4]
             elif line.startswith(b"uptime_in_seconds:"):
-                self.begins_now(float(line.partition(b":")[2]))
+                self.mark_started(float(line.partition(b":")[2]))
         self.set_epoch(self._epoch)
 
     @override
@@ -260,18 +260,18 @@ class ServerConnection(asyncio.Protocol):
         reader.feed(data)
         self._alive_at = time.monotonic()
         while pending:
-            answer = reader.gets()
-            if answer is False:
+            reply = reader.gets()
+            if reply is False:
                 return
             first = pending[0]
             if first.count > 1:
-                first.answers.append(answer)
-                if len(first.answers) < first.count:
+                first.replies.append(reply)
+                if len(first.replies) < first.count:
                     continue
-                answer = first.answers
+                reply = first.replies
             pending.popleft()
             if not first.future.done():
-                first.future.set_result(answer)
+                first.future.set_result(reply)
         self.breaker.succeeded()
 
     @override
@@ -319,7 +319,7 @@ class ServerConnection(asyncio.Protocol):
                 pending.future.set_exception(errors.StoreUnavailable("query", str(self.address), "timed out", _HINT))
         if has_failed:
             self.breaker.failed(now)
-        if now - oldest.asked_at > max(DEAD_SECONDS, oldest.deadline - oldest.asked_at):
+        if now - oldest.requested_at > max(DEAD_SECONDS, oldest.deadline - oldest.requested_at):
             self.disconnect("timed out")
             return
         waiting = [pending.deadline for pending in self._pending if not pending.future.done()]

@@ -12,7 +12,7 @@ from tiering.access.stores.cache.client import Cache
 from tiering.access.stores.cache.connection import ServerConnection
 from tiering.access.stores.cache.entries import HEADER_BYTES, VALUE, CacheEntry, unpack
 
-ASK_SECONDS = 2.0
+TIMEOUT_SECONDS = 2.0
 SAMPLES = 128
 """How many keys are sampled to estimate a full server's idle memory."""
 
@@ -53,23 +53,25 @@ class Entry:
     fresh_until: float = 0.0
 
 
-async def read_memory(cache: Cache, *, how_cold: bool = True) -> list[ServerMemory]:
-    """Read every master's memory use. `how_cold` also samples the idle fraction of masters that are over half full.
+async def read_memory(cache: Cache, *, with_idle: bool = True) -> list[ServerMemory]:
+    """Read every master's memory use. `with_idle` also samples the idle fraction of masters that are over half full.
 
     Raises:
         StoreUnavailable: a master does not respond.
     """
-    return list(await asyncio.gather(*(_room(server, how_cold) for server in await cache.masters(ASK_SECONDS))))
+    return list(
+        await asyncio.gather(*(_server_memory(server, with_idle) for server in await cache.masters(TIMEOUT_SECONDS)))
+    )
 
 
-async def _room(server: ServerConnection, how_cold: bool) -> ServerMemory:
-    info = await server.call("INFO", "everything", seconds=ASK_SECONDS)
+async def _server_memory(server: ServerConnection, with_idle: bool) -> ServerMemory:
+    info = await server.call("INFO", "everything", seconds=TIMEOUT_SECONDS)
     if isinstance(info, Exception):
         raise errors.StoreUnavailable("query", str(server.address), str(info), "Grant the user the ACL rule +info.")
     facts = dict(line.split(":", 1) for line in bytes(info).decode().splitlines() if ":" in line)
     used, limit = int(facts["used_memory"]), int(facts["maxmemory"])
     policy = facts.get("maxmemory_policy", "")
-    is_full = how_cold and bool(limit) and used > limit // 2
+    is_full = with_idle and bool(limit) and used > limit // 2
     cold = await _cold_share(server, *policy.rpartition("-")[::2]) if is_full else 0.0
     return ServerMemory(str(server.address), used, limit, cold, int(facts.get("evicted_keys", 0)))
 
@@ -78,19 +80,19 @@ async def _cold_share(server: ServerConnection, which: str, policy: str) -> floa
     """Estimate, from random keys, the fraction of memory that would be evicted before any recently read entry."""
     if policy not in ("lru", "lfu"):
         return 0.0
-    samples = await server.call_many([("RANDOMKEY",)] * SAMPLES, ASK_SECONDS)
+    samples = await server.call_many([("RANDOMKEY",)] * SAMPLES, TIMEOUT_SECONDS)
     keys = list({key for key in samples if type(key) is bytes})
     if not keys:
         return 0.0
     word = "IDLETIME" if policy == "lru" else "FREQ"
-    asked = [command for key in keys for command in (("MEMORY", "USAGE", key), ("OBJECT", word, key), ("PTTL", key))]
-    answers = await server.call_many(asked, ASK_SECONDS)
+    commands = [command for key in keys for command in (("MEMORY", "USAGE", key), ("OBJECT", word, key), ("PTTL", key))]
+    replies = await server.call_many(commands, TIMEOUT_SECONDS)
     total = cold = 0
-    for size, heat, lives in zip(answers[::3], answers[1::3], answers[2::3], strict=True):
+    for size, heat, ttl in zip(replies[::3], replies[1::3], replies[2::3], strict=True):
         if type(size) is int and type(heat) is int:
             is_cold = heat >= COLD_SECONDS if policy == "lru" else heat < COLD_FREQUENCY
             total += size
-            cold += size if is_cold and (which == "allkeys" or lives >= 0) else 0
+            cold += size if is_cold and (which == "allkeys" or ttl >= 0) else 0
     return cold / total if total else 0.0
 
 
@@ -101,18 +103,18 @@ async def measure_entries(cache: Cache, keys: Sequence[str]) -> list[Entry]:
     """
     groups: dict[ServerConnection, list[int]] = {}
     for place, key in enumerate(keys):
-        groups.setdefault(await cache.master_of(key, ASK_SECONDS), []).append(place)
+        groups.setdefault(await cache.master_of(key, TIMEOUT_SECONDS), []).append(place)
     entries = [Entry("")] * len(keys)
 
-    async def ask(server: ServerConnection, places: list[int]) -> None:
+    async def measure(server: ServerConnection, places: list[int]) -> None:
         for begin in range(0, len(places), AT_ONCE):
             part = places[begin : begin + AT_ONCE]
-            asked = [command for place in part for command in _entry_commands(keys[place])]
-            answers = await server.call_many(asked, ASK_SECONDS)
-            for place, header, size in zip(part, answers[::2], answers[1::2], strict=True):
+            commands = [command for place in part for command in _entry_commands(keys[place])]
+            replies = await server.call_many(commands, TIMEOUT_SECONDS)
+            for place, header, size in zip(part, replies[::2], replies[1::2], strict=True):
                 entries[place] = _entry(server, header, size)
 
-    await asyncio.gather(*(ask(*group) for group in groups.items()))
+    await asyncio.gather(*(measure(*group) for group in groups.items()))
     return entries
 
 

@@ -73,7 +73,7 @@ class Servers:
             if self._slots is None:
                 self._slots, self.only = [target] * SLOTS, None
             self._assign(int(slot), int(slot), target)
-            self.learn_again()
+            self.refresh_slot_map()
         return target
 
     async def find(self, key: str, seconds: float) -> ServerConnection:
@@ -85,12 +85,12 @@ class Servers:
         assert self._slots is not None
         server = self._slots[slot_of(key)]
         if not server.is_open and server.breaker.is_tripped:
-            self.learn_again()  # its master may have been replaced
+            self.refresh_slot_map()  # its master may have been replaced
         return server
 
     async def successor(self, key: str, lost: ServerConnection, seconds: float) -> ServerConnection | None:
         """Reload the slot map and return a key's new server; None if the unreachable one still owns the key."""
-        self.learn_again()
+        self.refresh_slot_map()
         if self._mapping is not None:
             with contextlib.suppress(TimeoutError, errors.StoreUnavailable):
                 async with FairTimeout(max(seconds, 0.001)):
@@ -107,17 +107,17 @@ class Servers:
             )
         return server
 
-    def learn_again(self) -> None:
+    def refresh_slot_map(self) -> None:
         """Reload the slot map in the background, at most once per MAP_SECONDS."""
         if self._mapping is None and self.only is None and time.monotonic() - self._mapped_at > MAP_SECONDS:
-            self._mapping = asyncio.get_running_loop().create_task(self._learn())
+            self._mapping = asyncio.get_running_loop().create_task(self._load_slot_map())
             self._mapping.add_done_callback(ignore_failure)
 
     async def _mapped(self, seconds: float) -> None:
         if self._first is None:
             raise errors.StoreUnavailable("query", "Redis", "TIERING_REDIS_URL is not set")
         if self._mapping is None:
-            self._mapping = asyncio.get_running_loop().create_task(self._learn())
+            self._mapping = asyncio.get_running_loop().create_task(self._load_slot_map())
             self._mapping.add_done_callback(ignore_failure)
         try:
             async with FairTimeout(max(seconds, self._first.connect_seconds)):
@@ -125,7 +125,7 @@ class Servers:
         except TimeoutError:
             raise errors.StoreUnavailable("query", str(self._first), "timed out", "Check that Redis is up.") from None
 
-    async def _learn(self) -> None:
+    async def _load_slot_map(self) -> None:
         """Load the slot map, or detect a standalone server, from the first node that responds."""
         assert self._first is not None
         last: errors.TieringError | None = None
@@ -133,25 +133,25 @@ class Servers:
             first = self._at(self._first.host, self._first.port)
             for server in sorted({first, *self}, key=lambda server: server.breaker.is_tripped):
                 try:
-                    answer = await server.call("CLUSTER", "SLOTS", seconds=2 * CALL_SECONDS)
+                    reply = await server.call("CLUSTER", "SLOTS", seconds=2 * CALL_SECONDS)
                 except errors.StoreUnavailable as exc:
                     last = exc
                     continue
-                if isinstance(answer, list) and answer:
-                    self._take(server, answer)
+                if isinstance(reply, list) and reply:
+                    self._apply_slot_map(server, reply)
                     return
-                if isinstance(answer, Exception) and "cluster support disabled" in str(answer):
+                if isinstance(reply, Exception) and "cluster support disabled" in str(reply):
                     self.only = server
                     return
-                last = errors.StoreUnavailable("query", str(server.address), str(answer) or "it has no slot map")
+                last = errors.StoreUnavailable("query", str(server.address), str(reply) or "it has no slot map")
             raise last or errors.StoreUnavailable("query", str(self._first), "no node responds")
         finally:
             self._mapping, self._mapped_at = None, time.monotonic()
 
-    def _take(self, teller: ServerConnection, ranges: Sequence[Sequence[Any]]) -> None:
-        self._slots = self._slots or [teller] * SLOTS
+    def _apply_slot_map(self, source: ServerConnection, ranges: Sequence[Sequence[Any]]) -> None:
+        self._slots = self._slots or [source] * SLOTS
         for first, last, master, *replicas in ranges:
-            host = bytes(master[0] or b"").decode() or teller.address.host
+            host = bytes(master[0] or b"").decode() or source.address.host
             server = self._at(host, int(master[1]))
             server.has_replica = bool(replicas)
             self._assign(int(first), int(last), server)
@@ -161,7 +161,7 @@ class Servers:
         assert self._slots is not None
         earlier = set(self._slots[first : last + 1]) - {server}
         if any(one.is_lost for one in earlier):
-            server.begins_now()
+            server.mark_started()
         self._slots[first : last + 1] = [server] * (last - first + 1)
 
     def close(self) -> None:

@@ -25,7 +25,7 @@ log = logging.getLogger(__name__)
 
 TRUST_SECONDS = 1.0
 POLL_SECONDS = 0.3
-AGAIN_SECONDS = 0.25
+RETRY_SECONDS = 0.25
 DISTRUST_SECONDS = 10.0
 """How long a writer that cannot reach Redis disables the cache for all clients. Renewed while it keeps writing."""
 
@@ -37,7 +37,7 @@ _EPOCH = """epoch + CASE WHEN to_regproc('aurora_version') IS NULL
                          ELSE (extract(epoch FROM pg_postmaster_start_time()) * 1e6)::bigint END"""
 # Up to PostgreSQL 16, infinite timestamps cannot be subtracted, but their numeric values can.
 _DISTRUST = "(extract(epoch FROM distrust_until) - extract(epoch FROM clock_timestamp()))::float8"
-_ASK = f"""SELECT {_EPOCH}, {_DISTRUST}
+_POLL = f"""SELECT {_EPOCH}, {_DISTRUST}
           FROM tiering.access_epoch"""
 _BEGIN = f"""UPDATE tiering.access_epoch
             SET epoch = epoch + 1, distrust_until = greatest(distrust_until, clock_timestamp() + $1 * interval '1 s')
@@ -59,13 +59,13 @@ class Trust:
         self._database = database
         self._epoch_changed, self._units_moved = epoch_changed, units_moved
         self.epoch = 0
-        self._heard_at = float("-inf")
+        self._polled_at = float("-inf")
         self._distrusted_until = float("-inf")
         self._may_use_until = float("-inf")
         self._task: asyncio.Task[None] | None = None
         self._beginning: asyncio.Task[None] | None = None
         self._first = asyncio.Event()
-        self._ask_now = asyncio.Event()
+        self._poll_now = asyncio.Event()
         self._answer: asyncio.Future[None] | None = None
         self._is_listening = False
         self.confirmed_at = float("-inf")
@@ -84,11 +84,11 @@ class Trust:
         while not self.allows(time.monotonic()):
             if self.confirmed_at >= began:
                 return True
-            if not self._is_listening or self._heard_at >= began:
+            if not self._is_listening or self._polled_at >= began:
                 return False
             if self._answer is None:
                 self._answer = asyncio.get_running_loop().create_future()
-            self._ask_now.set()
+            self._poll_now.set()
             await asyncio.shield(self._answer)
         return True
 
@@ -104,47 +104,49 @@ class Trust:
     async def _listen(self) -> None:
         while True:
             try:
-                async with self._database.listening("tiering_units", heard=lambda _: self._units_moved()) as connection:
+                async with self._database.listening(
+                    "tiering_units", on_notify=lambda _: self._units_moved()
+                ) as connection:
                     self._units_moved()  # notifications may have been missed while disconnected
                     self._is_listening = True
                     while True:
-                        await self._ask(connection)
+                        await self._poll(connection)
                         with contextlib.suppress(TimeoutError):
                             async with asyncio.timeout(POLL_SECONDS):
-                                await self._ask_now.wait()
+                                await self._poll_now.wait()
             except errors.TieringError as exc:
                 log.info("not listening to the ledger: %s", exc)
             finally:
                 self._is_listening = False
                 self._wake_waiting()
-            await asyncio.sleep(AGAIN_SECONDS)
+            await asyncio.sleep(RETRY_SECONDS)
 
-    async def _ask(self, connection: Any) -> None:
-        self._ask_now.clear()
-        asked = time.monotonic()
+    async def _poll(self, connection: Any) -> None:
+        self._poll_now.clear()
+        polled_at = time.monotonic()
         async with FairTimeout(TRUST_SECONDS):
-            row = await connection.fetchrow(_ASK)
+            row = await connection.fetchrow(_POLL)
         if row is None:  # not installed: waiting for a confirmation is pointless
-            self._heard_at = asked
+            self._polled_at = polled_at
         else:
-            self._note(asked, row[0], row[1])
+            self._note(polled_at, row[0], row[1])
         self._wake_waiting()
 
     def _wake_waiting(self) -> None:
         """Wake the callers that wait in `confirm`, because the poll has finished or failed."""
-        word, self._answer = self._answer, None
-        if word is not None and not word.done():
-            word.set_result(None)
+        waiter, self._answer = self._answer, None
+        if waiter is not None and not waiter.done():
+            waiter.set_result(None)
 
-    def _note(self, asked: float, epoch: int, distrust: float) -> None:
+    def _note(self, polled_at: float, epoch: int, distrust: float) -> None:
         if epoch != self.epoch:
             self.epoch = epoch
             self._epoch_changed(epoch)
-        self._heard_at = asked
+        self._polled_at = polled_at
         if distrust <= 0:
-            self.confirmed_at = asked
+            self.confirmed_at = polled_at
         # A distrusted cache is unusable, however recent the poll.
-        self._may_use_until = float("-inf") if distrust > 0 else asked + TRUST_SECONDS
+        self._may_use_until = float("-inf") if distrust > 0 else polled_at + TRUST_SECONDS
         self._first.set()
 
     def is_bypassed(self, now: float, seconds: float) -> bool:
@@ -168,14 +170,14 @@ class Trust:
 
     async def _begin(self) -> None:
         try:
-            asked = time.monotonic()
+            polled_at = time.monotonic()
             rows = await self._database.fetch(_BEGIN, DISTRUST_SECONDS, seconds=TRUST_SECONDS, subject="access epoch")
             if not rows:
                 raise errors.StoreUnavailable("begin", "access epoch", "no ledger", "Run `tiering install`.")
-            self._note(asked, rows[0][0], rows[0][1])
+            self._note(polled_at, rows[0][0], rows[0][1])
             if not self.is_bypassed(time.monotonic(), 0.0):  # no earlier bypass is still in effect
                 await asyncio.sleep(TRUST_SECONDS)
-            self._distrusted_until = asked + rows[0][1]
+            self._distrusted_until = polled_at + rows[0][1]
         finally:
             self._beginning = None
 

@@ -34,7 +34,7 @@ SEGMENT_BYTES_MAX = 1 << 30
 """A new segment starts after SEGMENT_BYTES, so a segment exceeds that size by at most one group of records."""
 GROUP_MAX = 512
 BLOCK_BYTES = 4 << 20
-_OURS = re.compile(r"[0-9a-f]{32}")
+_JOURNAL_NAME = re.compile(r"[0-9a-f]{32}")
 """A journal directory's name, as opposed to `lost+found`. It identifies the journal in the database even if moved."""
 
 Done = Callable[[int, errors.TieringError | None], None]
@@ -107,7 +107,7 @@ class Journal:
                     problem = self._mapped(exc)
                 assert self._loop is not None
                 with contextlib.suppress(RuntimeError):  # the loop is closed, so there are no waiters
-                    self._loop.call_soon_threadsafe(_tell, records, problem)
+                    self._loop.call_soon_threadsafe(_acknowledge, records, problem)
             if None in group:
                 return
 
@@ -227,7 +227,7 @@ def _blocks(head: bytes, records: Sequence[_Waiting]) -> Iterator[bytes]:
         yield b"".join(block)
 
 
-def _tell(records: list[_Waiting], problem: errors.TieringError | None) -> None:
+def _acknowledge(records: list[_Waiting], problem: errors.TieringError | None) -> None:
     for record in records:
         record.done(record.number, problem)
 
@@ -251,7 +251,9 @@ def open_journals(root: Path) -> list[Journal]:
     try:
         root.mkdir(mode=0o700, parents=True, exist_ok=True)
         journals = [
-            journal for path in sorted(root.iterdir()) if _OURS.fullmatch(path.name) and (journal := _take(path))
+            journal
+            for path in sorted(root.iterdir())
+            if _JOURNAL_NAME.fullmatch(path.name) and (journal := _take(path))
         ]
         while not journals:  # another process may take over the new directory first
             directory = root / uuid.uuid4().hex

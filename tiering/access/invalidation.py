@@ -16,8 +16,8 @@ from tiering.stores.postgres.copy.text import decode_columns
 
 Row = Mapping[str, Any]
 
-DECIDING = ("symbol", "market", "ts", "indicator", "user_id", "publish_time", "session_id")
-"""The columns that `touched` depends on."""
+KEY_INPUTS = ("symbol", "market", "ts", "indicator", "user_id", "publish_time", "session_id")
+"""The columns that `affected_keys` depends on."""
 
 _TIMES = ("ts", "publish_time")
 
@@ -36,7 +36,7 @@ def _as_text(value: Any) -> str:
     return str(value).replace("\\", "\\\\").replace("|", "\\p")
 
 
-def touched(dataset: Dataset, row: Row) -> list[Key]:
+def affected_keys(dataset: Dataset, row: Row) -> list[Key]:
     """Return the cache keys that a row invalidates, other than its own.
 
     Aggregates that are allowed to be stale (`summary:`, `sentiment:`) are excluded, or every bar would reload them.
@@ -69,7 +69,7 @@ def _dated(kind: keys.Kind, symbol: str, at: Any) -> list[Key]:
     return [kind.key(symbol, day.isoformat())]
 
 
-def touched_by_lines(
+def affected_key_texts(
     dataset: Dataset, key: Sequence[str], types: Sequence[str], columns: Sequence[str], lines: bytes
 ) -> set[str]:
     """Return all cache keys invalidated by rows in COPY text format. `key` and `types` describe the primary key."""
@@ -78,13 +78,13 @@ def touched_by_lines(
     prefix = keys.ROW.key(dataset.name, "x").text[:-1]
     affected = {prefix + text for text in escaped_all(list(map("|".join, zip(*own, strict=True))))}
     # Deduplicate by the deciding columns, truncating times to the hour: every market's day starts on a whole hour.
-    names = [name for name in columns if name in DECIDING]
+    names = [name for name in columns if name in KEY_INPUTS]
     deciding = [texts[name] for name in names]
     rough = [[at and at[:13] for at in texts[name]] if name in _TIMES else texts[name] for name in names]
     for values in dict(zip(zip(*rough, strict=True), zip(*deciding, strict=True), strict=True)).values():
         row: dict[str, Any] = dict(zip(names, values, strict=True))
         row.update((name, _instant(row[name])) for name in _TIMES if row.get(name))
-        affected.update(changed.text for changed in touched(dataset, row))
+        affected.update(changed.text for changed in affected_keys(dataset, row))
     return affected
 
 
@@ -97,4 +97,4 @@ def _as_texts(values: Sequence[str | None], pg_type: str) -> list[str]:
     if pg_type.startswith("numeric"):
         return [_as_text(Decimal(value or 0)) for value in values]
     texts = [value or "" for value in values]
-    return list(map(_as_text, texts)) if any(sign in "".join(texts) for sign in "\\|") else texts
+    return list(map(_as_text, texts)) if any(character in "".join(texts) for character in "\\|") else texts
