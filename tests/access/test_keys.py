@@ -49,7 +49,7 @@ def test_keys_match_the_specified_patterns() -> None:
 
 @pytest.mark.parametrize("parts", [(), ("a",), ("a", "b", "c"), ("a", ""), ("", "b")])
 def test_wrong_parts_are_rejected(parts: tuple[str, ...]) -> None:
-    with pytest.raises(PermanentError, match="takes symbol, market"):
+    with pytest.raises(PermanentError, match="needs symbol, market"):
         keys.QUOTE.key(*parts)
 
 

@@ -150,7 +150,7 @@ def test_worse_model_is_not_deployed_and_the_previous_one_stays(world: Stores, t
     assert "frequency" in rejection_reason(replace(trained.scores, frequency=0.99, model=0.98))
     assert "recency" in rejection_reason(replace(trained.scores, recency=0.99, model=0.98))
     assert "predicted only 3 keys" in rejection_reason(Scores(3, 1.0, 0.0, 0.0))
-    assert "not 70%" in rejection_reason(Scores(1000, 0.6, 0.1, 0.1))
+    assert "below the required 70%" in rejection_reason(Scores(1000, 0.6, 0.1, 0.1))
     dice = np.random.default_rng(1)
     names = [f"tech:{number}:rsi" for number in range(100)]
     for number in range(14):

@@ -65,7 +65,7 @@ def test_rows_of_sealed_units_become_late_generations(place: Place) -> None:
                 await access.write("market_bars", [priced(first, 5), priced(new[0], 20)])
                 await access.write("market_bars", [priced(second, 6), priced(new[1], 21)], mode="analytical")
                 for mode in ("real_time", "analytical", "archival"):  # it would replace the older row
-                    with pytest.raises(errors.PermanentError, match="without open, .*left the hot tier"):
+                    with pytest.raises(errors.PermanentError, match="lacks open, .*left the hot tier"):
                         await access.write("market_bars", [{**first_key, "close": Decimal(7)}], mode=mode)
                 expected[day] = [5, 6, 20, 21]
             assert await access.flush(60)
