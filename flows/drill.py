@@ -46,7 +46,7 @@ def conclude(report: DrillReport) -> State[None]:
     """Sign a drill's report, send notifications, publish the report, and return the run's final state."""
     title, body = tasks.summary_of(report)
     evidence = tasks.keep_evidence(report)
-    outcomes = tasks.notify(title, body, report.passed)
+    outcomes = tasks.send_notification(title, body, report.passed)
     tasks.show_report(report, outcomes, evidence)
     get_run_logger().info(body)
     return Completed(message=title) if report.passed else Failed(message=body)
@@ -68,6 +68,6 @@ def recover(to: str, into: dict[str, str]) -> State[None]:
     done = tasks.recover(to, into, plan, answer.approved_by or "somebody")
     tasks.show_recovery(plan, done)
     title = f"Recovered to {to}, approved by {answer.approved_by}"
-    tasks.notify(title, "\n".join(one.text for one in done), all(one.is_good for one in done))
+    tasks.send_notification(title, "\n".join(one.text for one in done), all(one.is_good for one in done))
     bad = [one.text for one in done if not one.is_good]
     return Failed(message="; ".join(bad)) if bad else Completed(message=title)

@@ -43,7 +43,7 @@ def keep_evidence(report: DrillReport) -> str:
 
 
 @task(name="notify", **ONCE)
-def notify(title: str, body: str, is_good: bool) -> tuple[tuple[str, str], ...]:
+def send_notification(title: str, body: str, is_good: bool) -> tuple[tuple[str, str], ...]:
     """Send a notification and return the outcome per channel. A failed channel does not fail the task."""
     from tiering.recovery import api as cli_kit
     from tiering.recovery.notify import Notice

@@ -161,6 +161,8 @@ def test_load_and_query_keep_digits(run: Run, tmp_path: Path) -> None:
     assert answer["rows"] == [["A", "2024-06-19T00:00:00Z", "0.12345678"]]
     shown = run("query", "SELECT close FROM market_bars")
     assert "0.12345678" in shown.stdout
+    exact = run("query", "SELECT 0.00012345::double, timestamptz '2024-01-05 01:02:03.5Z' FROM market_bars")
+    assert exact.stdout.split()[-3:] == ["0.00012345", "2024-01-05", "01:02:03.500000Z"]
     written = run("query", "SELECT * FROM market_bars", "--out", "again.csv")
     assert (written.returncode, "again.csv" in written.stdout) == (0, True), written.stderr
     assert document(run("load", "again.csv", "--dataset", "market_bars", "--json"))["unchanged"] == 1

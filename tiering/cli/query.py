@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+from datetime import datetime
 from pathlib import Path
 from typing import Annotated
 
@@ -66,10 +67,14 @@ def query(
         out.emit({"columns": names, "rows": rows, "row_count": result.num_rows}, as_json)
         return
     first = result.slice(0, limit)
-    out.emit(
-        None, False, out.Table("", names, zip(*(c.to_pylist() for c in first.columns), strict=True), keep_empty=True)
-    )
+    cells = zip(*(map(_unrounded, column.to_pylist()) for column in first.columns), strict=True)
+    out.emit(None, False, out.Table("", names, cells, keep_empty=True))
     if first.num_rows < result.num_rows:
         out.note(
             f"Showing {first.num_rows:,} of {plural(result.num_rows, 'row')}. Use --limit, --json or --out for more."
         )
+
+
+def _unrounded(value: object) -> object:
+    """Keep every digit of a float or timestamp. Tables round those, which suits reports but not the user's data."""
+    return str(out.plain(value)).replace("T", " ") if isinstance(value, float | datetime) else value
