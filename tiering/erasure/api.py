@@ -1,8 +1,8 @@
-"""Erase one person: find every row, refuse or go on, take them out tier by tier, prove it, and certify it.
+"""Erase a person: find their rows, check for obstacles, delete tier by tier, verify, and issue a certificate.
 
-Everything is found anew in each round, so a run that was killed is finished by the next one, and rows that a move
-carried elsewhere meanwhile are found there. What was found is in the ledger before it is touched. The person's name
-is in this process alone: the ledger, the audit trail and the certificate have a keyed hash.
+Each round searches from scratch, so a rerun completes a killed run, and rows that a concurrent move has relocated are
+found at their new place. Every location is recorded in the ledger before it is modified. The person's name exists only
+in this process; the ledger, audit trail and certificate contain a keyed hash.
 """
 
 from __future__ import annotations
@@ -20,11 +20,9 @@ from tenacity import Retrying, retry_if_exception_type, stop_after_delay, wait_r
 
 from tiering import errors
 from tiering.access.plan.sessions import keys_of
-from tiering.erasure import documents as erase_documents
-from tiering.erasure import lake as erase_lake
-from tiering.erasure import proof as erase_proof
-from tiering.erasure import tables as erase_tables
+from tiering.erasure import documents, lake, tables
 from tiering.erasure.plan import OUT_OF_REACH, Obstacle, Person, PersonRows, certificate_text, refused
+from tiering.erasure.proof import verify as verify
 from tiering.erasure.stores import ledger as erasures
 from tiering.erasure.stores import redis as person_redis
 from tiering.erasure.stores.ledger import Erasure
@@ -45,14 +43,14 @@ CERTIFICATES = "erasure/"
 
 @dataclass(frozen=True, slots=True)
 class ErasurePlan:
-    """What an erasure would do: where the person is, and what stands in the way."""
+    """The locations of a person's rows, and the holds and locks that block their erasure."""
 
     found: tuple[PersonRows, ...]
     obstacles: tuple[Obstacle, ...]
 
 
 def plan_erasure(stores: Stores, person: Person) -> ErasurePlan:
-    """Find the person everywhere, and every obstacle. Changes nothing."""
+    """Find a person's rows in every store, and every obstacle. Read-only."""
     places = [item for dataset in datasets(stores) for item in _find(stores, dataset, person)]
     keys = person_redis.count_keys(stores.heat, keys_of(person.name), person.is_in)
     places += [PersonRows("redis", f"redis {kind}", "", {None: count}) for kind, count in sorted(keys.items())]
@@ -60,22 +58,22 @@ def plan_erasure(stores: Stores, person: Person) -> ErasurePlan:
 
 
 def datasets(stores: Stores) -> list[Dataset]:
-    """List the datasets whose rows are about a person."""
+    """List the datasets that have a data subject column."""
     return [dataset for dataset in stores.policies.datasets if dataset.subject]
 
 
 def _find(stores: Stores, dataset: Dataset, person: Person) -> list[PersonRows]:
-    places = (erase_documents if dataset.form is Form.DOCUMENTS else erase_tables).find(stores, dataset, person)
-    return [*places, *erase_lake.find(stores, dataset, person)]
+    places = (documents if dataset.form is Form.DOCUMENTS else tables).find(stores, dataset, person)
+    return [*places, *lake.find(stores, dataset, person)]
 
 
 def _obstacles(stores: Stores, item: PersonRows) -> list[Obstacle]:
-    """Name the holds and locks over rows found, unit by unit."""
+    """List the legal holds and object locks that cover these rows, per unit."""
     dataset = stores.policies.dataset(item.dataset)
     if dataset is None:
         return []
     holds = {hold.begin: hold.reason for hold in stores.ledger.holds(item.dataset)}
-    lock = erase_lake.locked(stores, item.place) if item.store == "lake" else None
+    lock = lake.locked_until(stores, item.place) if item.store == "lake" else None
     obstacles = []
     for begin, count in item.counts.items():
         reason = holds.get(begin) or holds.get(None)
@@ -89,7 +87,7 @@ def _obstacles(stores: Stores, item: PersonRows) -> list[Obstacle]:
 
 
 def _lock_of(dataset: Dataset, item: PersonRows, begin: datetime | None) -> datetime | None:
-    """Find the end of retention of a locked dataset's object: also where the bucket itself keeps no lock."""
+    """Return when a locked dataset's object leaves retention, even if the bucket does not enforce a lock."""
     if not dataset.lock or item.store != "lake" or begin is None or dataset.policy.retention is None:
         return None
     return due(unit_of(begin, dataset.unit)[1], dataset.policy.retention)
@@ -105,59 +103,59 @@ def erase(
     except_locked: bool = False,
     wait_seconds: float = WAIT_SECONDS,
 ) -> dict[str, Any]:
-    """Erase a person and return the certificate. Run again after any crash, it finishes what was begun.
+    """Erase a person and return the certificate. After a crash, run it again to resume.
 
-    Rows that somebody writes meanwhile may be left: what existed when it ended is erased, a second run takes the rest.
+    Rows that are written concurrently may remain; a second run erases them.
 
-    `except_locked` leaves what is under hold or lock, and certifies what and until when. `wait_seconds` is for a run
-    that moves a unit of the person.
+    `except_locked` skips rows under a legal hold or object lock; the certificate lists them with their end dates.
+    `wait_seconds` limits the wait for a move of a unit that contains the person's rows.
 
     Raises:
-        ErasureRefused: a hold or lock is in the way; nothing was touched.
-        InDeepArchive: objects must be restored before anybody knows whether the person is in them; that was asked
-            for, nothing was touched, and the error says when to run it again.
-        LeaseHeld: a unit kept being moved, or another erasure runs; run it again.
+        ErasureRefused: a hold or lock blocks the erasure. Nothing was changed.
+        InDeepArchive: archived objects must be restored before they can be searched. The restore was requested, nothing
+            was changed, and the error says when to retry.
+        LeaseHeld: a move did not finish in time, or another erasure is running. Retry.
     """
-    with stores.warm.exclusive("erase", "a person", "Run it again when that is done."):
+    with stores.warm.exclusive("erase", "a person", "Try again when the other erasure has finished."):
         readable.ask_for_datasets(stores, [dataset.name for dataset in datasets(stores)], now)
         plan = plan_erasure(stores, person)
         if plan.obstacles and not except_locked:
             raise refused(plan.obstacles)
         erasure = erasures.open_erasure(stores.warm, person.digest, reason, actor)
         for _ in range(ROUNDS_MAX):
-            _note(stores, erasure, plan)
-            patience = Retrying(
+            _record_found(stores, erasure, plan)
+            retrying = Retrying(
                 retry=retry_if_exception_type((errors.LeaseHeld, errors.CommitConflict)),
                 wait=wait_random_exponential(multiplier=0.1, max=5.0),
                 stop=stop_after_delay(wait_seconds),
                 reraise=True,
             )
-            for attempt in patience:
+            for attempt in retrying:
                 with attempt:
                     _round(stores, plan, person, erasure, now, actor)
                     plan = plan_erasure(stores, person)
-            if not _wanted(plan):
+            if not _erasable(plan):
                 break
         return _finish(stores, person, erasure, plan, now, actor)
 
 
-def _wanted(plan: ErasurePlan) -> list[PersonRows]:
-    """List what is to be erased: what was found, less the units that something stands before."""
+def _erasable(plan: ErasurePlan) -> list[PersonRows]:
+    """List the rows to erase: everything found, except units that an obstacle blocks."""
     blocked = {(o.place, o.begin) for o in plan.obstacles}
     kept = [replace(f, counts={b: n for b, n in f.counts.items() if (f.place, b) not in blocked}) for f in plan.found]
     return [item for item in kept if item.counts]
 
 
-def _note(stores: Stores, erasure: Erasure, plan: ErasurePlan) -> None:
+def _record_found(stores: Stores, erasure: Erasure, plan: ErasurePlan) -> None:
     with stores.warm.transaction("note", "erasure") as connection:
-        for item in _wanted(plan):
+        for item in _erasable(plan):
             begin = next(iter(item.counts)) if len(item.counts) == 1 else None
-            erasures.note_found(connection, erasure, item.place, item.store, item.dataset, begin, item.row_count)
+            erasures.record_found(connection, erasure, item.place, item.store, item.dataset, begin, item.row_count)
 
 
 def _round(stores: Stores, plan: ErasurePlan, person: Person, erasure: Erasure, now: datetime, actor: str) -> None:
-    """Go through the tiers once, hot first, as moves do: what moves meanwhile is met further down or next time."""
-    wanted = _wanted(plan)
+    """Erase from each tier once, hot first. Rows that move meanwhile are found in a colder tier or the next round."""
+    wanted = _erasable(plan)
     unfinished = {
         place["dataset"] for place in erasures.places(stores.warm, erasure)
         if place["store"] == "lake" and place["state"] == "FOUND"
@@ -169,28 +167,25 @@ def _round(stores: Stores, plan: ErasurePlan, person: Person, erasure: Erasure, 
         ]
         if mine and dataset.state == "moves":
             lifecycle.finish_open(stores, dataset, now, actor)
-        in_documents = [item for item in mine if item.store == "documents"]
-        if in_documents:
-            erase_documents.erase(stores, dataset, in_documents, person, erasure, spared)
-        in_tables = [item for item in mine if item.store in ("hot", "warm")]
-        if in_tables:
-            erase_tables.erase(stores, dataset, in_tables, person, erasure, spared, actor)
-        in_lake = [item for item in mine if item.store == "lake"]
-        if in_lake:
-            erase_lake.erase(stores, dataset, in_lake, person, erasure, now, actor)
+        if in_documents := [item for item in mine if item.store == "documents"]:
+            documents.erase(stores, dataset, in_documents, person, erasure, spared)
+        if in_tables := [item for item in mine if item.store in ("hot", "warm")]:
+            tables.erase(stores, dataset, in_tables, person, erasure, spared, actor)
+        if in_lake := [item for item in mine if item.store == "lake"]:
+            lake.erase(stores, dataset, in_lake, person, erasure, now, actor)
         elif dataset.name in unfinished:
-            erase_lake.forget(stores, dataset, [], erasure, actor)
+            lake.purge(stores, dataset, [], erasure, actor)
     person_redis.remove_keys(stores.heat, keys_of(person.name), person.is_in)
 
 
 def _finish(
     stores: Stores, person: Person, erasure: Erasure, plan: ErasurePlan, now: datetime, actor: str
 ) -> dict[str, Any]:
-    """Prove, certify, sign. Left open, with the proof's findings, where rows of the person still came."""
+    """Verify, store the certificate and add it to the audit chain. If new rows have arrived, the erasure stays open."""
     _conclude(stores, erasure, plan)
     touched = [p["place"] for p in erasures.places(stores.warm, erasure) if p["store"] in ("hot", "warm")]
-    erase_tables.forget_samples(stores, person, touched)
-    proof = erase_proof.prove(stores, person)
+    tables.refresh_statistics(stores, person, touched)
+    proof = verify(stores, person)
     certificate = {
         "erasure_id": erasure.erasure_id,
         "subject_hash": erasure.subject_hash,
@@ -209,7 +204,7 @@ def _finish(
     key = f"{CERTIFICATES}{erasure.erasure_id:08d}-{sha256[:16]}.json"
     with suppress(errors.AlreadyExists):
         stores.objects.put_new(key, io.BytesIO(data), len(data), sha256)
-    if _wanted(plan):
+    if _erasable(plan):
         with stores.warm.transaction("note", "erasure") as connection:
             audit(connection, actor, "erase-unfinished", "", None, {"erasure": erasure.erasure_id, "sha256": sha256})
     else:
@@ -220,21 +215,16 @@ def _finish(
 
 
 def _conclude(stores: Stores, erasure: Erasure, plan: ErasurePlan) -> None:
-    """Mark every place: erased where nothing is left, kept with the reason where something stood in the way."""
+    """Mark each location as erased if nothing is left, or as kept, with the reason, if it was blocked."""
     left = {item.place for item in plan.found}
     with stores.warm.transaction("conclude", "erasure") as connection:
         for place in erasures.places(stores.warm, erasure):
             if place["state"] == "FOUND" and place["place"] not in left:
-                erasures.note_done(connection, erasure, place["place"], {})
+                erasures.record_done(connection, erasure, place["place"], {})
         for o in plan.obstacles:
-            erasures.note_found(connection, erasure, o.place, "kept", o.dataset, o.begin, o.row_count)
-            erasures.note_done(connection, erasure, o.place, {"reason": o.reason, "until": o.until}, "KEPT")
+            erasures.record_found(connection, erasure, o.place, "kept", o.dataset, o.begin, o.row_count)
+            erasures.record_done(connection, erasure, o.place, {"reason": o.reason, "until": o.until}, "KEPT")
 
 
 def _plain(value: Any) -> Any:
     return json.loads(json.dumps(value, default=str))
-
-
-def verify(stores: Stores, person: Person) -> erase_proof.Proof:
-    """Look everywhere for a person, without erasing anything."""
-    return erase_proof.prove(stores, person)

@@ -1,16 +1,16 @@
-"""Take one person's documents out of MongoDB: the hot and the warm collection of a dataset, and its trash.
+"""Erase a person's documents from MongoDB: a dataset's hot, warm and trash collections.
 
-A copy that is being made is made again by its move; a committed move whose sources wait is settled first, because
-settling reads the copy that an erasure destroys.
+An unfinished move is reset and makes its copy again. A committed move whose source still awaits cleanup is completed
+first, because that step reads the copy that the erasure destroys.
 """
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Sequence
 from datetime import datetime
 
-from tiering.erasure.lake import demand_free
-from tiering.erasure.plan import Person, PersonRows
+from tiering.erasure.plan import Person, PersonRows, Spared
 from tiering.erasure.stores import ledger as erasures
 from tiering.erasure.stores import mongo as person_documents
 from tiering.erasure.stores.ledger import Erasure
@@ -22,23 +22,20 @@ from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS
 
 
 def find(stores: Stores, dataset: Dataset, person: Person) -> list[PersonRows]:
-    """Find every collection of a dataset that holds documents of the person, with their number by unit."""
+    """Find the collections of a dataset that contain the person's documents, and count them per unit."""
     places = []
     for store, documents in servers(stores):
         for collection in _collections(documents, dataset):
-            counts: dict[datetime | None, int] = {}
-            for instant in person_documents.times_of(
+            times = person_documents.times_of(
                 documents, collection, subject_path(dataset), person.name, dataset.time_column
-            ):
-                begin = unit_of(instant, dataset.unit)[0] if instant else None
-                counts[begin] = counts.get(begin, 0) + 1
-            if counts:
-                places.append(PersonRows("documents", f"{store}:{collection}", dataset.name, counts))
+            )
+            if counts := Counter(unit_of(instant, dataset.unit)[0] if instant else None for instant in times):
+                places.append(PersonRows("documents", f"{store}:{collection}", dataset.name, dict(counts)))
     return places
 
 
 def servers(stores: Stores) -> list[tuple[str, Documents]]:
-    """Name the MongoDB databases that are there, one of them only once."""
+    """List the configured MongoDB databases; one that serves both tiers is listed once."""
     known = [("hot", stores.hot_documents), ("warm", stores.warm_documents)]
     if known[0][1].url.get_secret_value() == known[1][1].url.get_secret_value():
         known = known[:1]
@@ -46,7 +43,7 @@ def servers(stores: Stores) -> list[tuple[str, Documents]]:
 
 
 def subject_path(dataset: Dataset) -> str:
-    """Name where the person stands in a document."""
+    """Return the path of the field that identifies the person."""
     return next((field.path for field in dataset.fields if field.name == dataset.subject), dataset.subject)
 
 
@@ -60,17 +57,12 @@ def _is_trash(collection: str, name: str) -> bool:
 
 
 def erase(
-    stores: Stores,
-    dataset: Dataset,
-    places: Sequence[PersonRows],
-    person: Person,
-    erasure: Erasure,
-    spared: Sequence[tuple[datetime, datetime]],
+    stores: Stores, dataset: Dataset, places: Sequence[PersonRows], person: Person, erasure: Erasure, spared: Spared
 ) -> None:
-    """Remove the documents found, but for the ranges that are spared; warm units are counted anew.
+    """Delete the documents found, except in the spared time ranges, and update the counts of warm units.
 
     Raises:
-        LeaseHeld: a unit is being moved; the caller tries again.
+        LeaseHeld: a unit is being moved; the caller retries.
     """
     of = dict(servers(stores))
     kept = {begin for begin, _ in spared}
@@ -81,21 +73,21 @@ def erase(
             continue
         with stores.warm.transaction("erase", item.place, lock_timeout_ms=LOCK_TIMEOUT_MS) as ledger:
             for begin in begins or [datetime.min]:
-                demand_free(ledger, Unit(dataset.name, begin, begin))
+                erasures.require_no_hold(ledger, Unit(dataset.name, begin, begin))
             for begin in begins:
-                erasures.stop_moves(ledger, dataset.name, begin)
+                erasures.reset_moves(ledger, dataset.name, begin)
             removed = person_documents.remove(
                 of[store], collection, subject_path(dataset), person.name, dataset.time_column, spared
             )
             if collection == f"warm_{dataset.name}":
                 _recount(stores, dataset, of[store], collection, begins)
-            erasures.note_done(ledger, erasure, item.place, {"removed": removed})
+            erasures.record_done(ledger, erasure, item.place, {"removed": removed})
 
 
 def _recount(
     stores: Stores, dataset: Dataset, documents: Documents, collection: str, begins: Sequence[datetime]
 ) -> None:
-    """Set the ledger's counts of warm units to what is there now; a unit without documents is none."""
+    """Update the ledger's counts of warm units, and remove units that are now empty."""
     for begin in begins:
         record = stores.ledger.unit(dataset.name, begin)
         if record is None or record.tier is not Tier.WARM:

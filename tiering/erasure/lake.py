@@ -1,8 +1,8 @@
-"""Take one person's rows out of the lake: rewrite the files, prove them, swap them in, destroy what named the person.
+"""Erase a person's rows from the lake: rewrite the files, verify and swap them in, and purge the old state.
 
-The new file is proven to be the old one less the person's rows: count and fingerprints, which are sums. Swapped in
-is a whole batch of files per transaction, Iceberg and ledger together. Then nothing of the old state is left: no
-snapshot, no manifest (their bounds quote values), no version of an object. There is no undo window.
+Row counts and fingerprints are sums, so each new file is verified to equal the old one minus the person's rows. Files
+are swapped in batches, with Iceberg and the ledger in one transaction. The old snapshots, manifests (whose column
+bounds contain values) and object versions are then deleted. There is no undo window.
 """
 
 from __future__ import annotations
@@ -35,23 +35,23 @@ from tiering.stores.lake.compact import change_files
 from tiering.stores.lake.file import LakeFile
 from tiering.stores.ledger.objects import forget_objects
 from tiering.stores.ledger.records import OPEN_STATES, UnitRecord
-from tiering.stores.ledger.units import audit, held, units
+from tiering.stores.ledger.units import audit, units
 from tiering.stores.opening import Stores
 from tiering.stores.parquet import file as parquet
 from tiering.stores.postgres import fingerprint as pghash
 from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS, execute
 
-READS_AT_ONCE = 8
-REWRITES_AT_ONCE = 2
-UNITS_AT_ONCE = 50
-"""Files swapped in one transaction: whoever publishes meanwhile waits for it."""
+PARALLEL_READS = 8
+PARALLEL_REWRITES = 2
+UNITS_PER_SWAP = 50
+"""Files swapped per transaction. Other publishers wait for that transaction."""
 
 FAR = datetime(9999, 1, 1, tzinfo=UTC)
 
 
 @dataclass(frozen=True, slots=True)
 class Rewritten:
-    """A unit's file without the person: `new` None when nothing else was in it."""
+    """A unit's file before and after the rewrite. `new` is None if it contained only the person's rows."""
 
     old: UnitRecord
     new: UnitRecord | None
@@ -59,12 +59,12 @@ class Rewritten:
 
 
 def find(stores: Stores, dataset: Dataset, person: Person) -> list[PersonRows]:
-    """Find every object of a dataset, superseded and unpublished ones too, that holds rows of the person."""
+    """Find the objects of a dataset that contain the person's rows, including superseded and unpublished ones."""
     listed = sorted({v.key for v in stores.objects.versions(f"lake/{dataset.name}/") if not v.is_delete_marker})
     begins = {record.location: record.unit.begin for record in stores.ledger.units(dataset.name)}
     begins |= {item.location: item.begin for item in stores.ledger.trash(dataset.name)}
     begins |= {move.target: move.unit.begin for move in stores.ledger.moves(dataset.name, OPEN_STATES)}
-    with ThreadPoolExecutor(READS_AT_ONCE, "erase-look") as pool:
+    with ThreadPoolExecutor(PARALLEL_READS, "erase-find") as pool:
         counts = list(pool.map(lambda key: _count(stores, key, dataset.subject, person), listed))
     return [
         PersonRows("lake", stores.location(key), dataset.name, {begins.get(stores.location(key)): count})
@@ -78,16 +78,13 @@ def _count(stores: Stores, key: str, subject: str, person: Person) -> int:
         with stores.objects.open(key) as file:
             return person_parquet.count_person(file, subject, person.name)
     except errors.NotFound:
-        return 0  # behind a delete mark: its versions go with the proof
+        return 0  # hidden by a delete marker; the final verification scans its versions
 
 
-def locked(stores: Stores, location: str) -> datetime | None:
-    """Say until when an object is under object lock, None if it is not."""
-    latest: datetime | None = None
-    for version in stores.objects.versions_of(stores.key(location)):
-        until = None if version.is_delete_marker else stores.objects.locked_until(version.key, version.version_id)
-        latest = max(until, latest or until) if until else latest
-    return latest
+def locked_until(stores: Stores, location: str) -> datetime | None:
+    """Return when the last object lock on any version of an object expires, or None if there is none."""
+    versions = [v for v in stores.objects.versions_of(stores.key(location)) if not v.is_delete_marker]
+    return max(filter(None, (stores.objects.locked_until(v.key, v.version_id) for v in versions)), default=None)
 
 
 def erase(
@@ -99,15 +96,15 @@ def erase(
     now: datetime,
     actor: str,
 ) -> None:
-    """Take the person out of the objects found, and destroy every trace of the old ones."""
+    """Rewrite the objects found without the person's rows, and purge the old objects."""
     live = {record.location: record for record in stores.ledger.units(dataset.name) if record.tier is Tier.COLD}
     wanted = [live[item.place] for item in places if item.place in live]
-    for at in range(0, len(wanted), UNITS_AT_ONCE):
-        batch = wanted[at : at + UNITS_AT_ONCE]
-        with ThreadPoolExecutor(REWRITES_AT_ONCE, "erase-rewrite") as pool:
+    for at in range(0, len(wanted), UNITS_PER_SWAP):
+        batch = wanted[at : at + UNITS_PER_SWAP]
+        with ThreadPoolExecutor(PARALLEL_REWRITES, "erase-rewrite") as pool:
             rewritten = list(pool.map(lambda record: _rewrite(stores, dataset, record, person), batch))
         _swap(stores, dataset, rewritten, erasure, actor)
-    forget(stores, dataset, places, erasure, actor)
+    purge(stores, dataset, places, erasure, actor)
 
 
 def _rewrite(stores: Stores, dataset: Dataset, record: UnitRecord, person: Person) -> Rewritten:
@@ -119,12 +116,12 @@ def _rewrite(stores: Stores, dataset: Dataset, record: UnitRecord, person: Perso
             batches = parquet.read_parquet_batches(old, columns)
             return person_parquet.split(batches, dataset.subject, person.name, keep=keep)
 
-        printed = _printed(dataset, record, columns)
+        compared = _fingerprint_columns(dataset, record, columns)
         whole = record.fingerprint
         if whole is None:
             old.seek(0)
-            whole = _print(dataset, parquet.read_parquet_batches(old, columns), printed)
-        removed = _print(dataset, rows(keep=False), printed)
+            whole = _fingerprint(dataset, parquet.read_parquet_batches(old, columns), compared)
+        removed = _fingerprint(dataset, rows(keep=False), compared)
         expected = minus(whole, removed)
         if expected.row_count == 0:
             return Rewritten(record, None, removed.row_count)
@@ -133,26 +130,28 @@ def _rewrite(stores: Stores, dataset: Dataset, record: UnitRecord, person: Perso
         )
         key = lake_key(record.unit, dataset.unit, written.sha256)
         new.seek(0)
-        with suppress(errors.AlreadyExists):  # named by its content: an attempt before this one got so far
+        with suppress(errors.AlreadyExists):  # content-addressed, so an earlier attempt uploaded the same file
             stores.objects.put_new(key, new, written.size_bytes, written.sha256)
     made = UnitRecord(
         record.unit, Tier.COLD, stores.location(key), False, written.row_count, written.size_bytes, expected,
         written.sha256,
     )  # fmt: skip
     with fetched(stores, made) as file:
-        demand_equal(str(record.unit), expected, _print(dataset, parquet.read_parquet_batches(file, columns), printed))
+        demand_equal(
+            str(record.unit), expected, _fingerprint(dataset, parquet.read_parquet_batches(file, columns), compared)
+        )
     return Rewritten(record, made, removed.row_count)
 
 
-def _printed(dataset: Dataset, record: UnitRecord, columns: tuple[Column, ...]) -> tuple[Column, ...]:
-    """Choose the columns to compare: those that the ledger's fingerprint has, else all."""
+def _fingerprint_columns(dataset: Dataset, record: UnitRecord, columns: tuple[Column, ...]) -> tuple[Column, ...]:
+    """Choose the columns to compare: those in the ledger's fingerprint, or all if there is none."""
     if record.fingerprint is None or dataset.form is Form.DOCUMENTS:
         return columns
     names = {column.name for column in record.fingerprint.columns}
     return tuple(column for column in columns if column.name in names)
 
 
-def _print(dataset: Dataset, batches: Iterable[pa.RecordBatch], columns: tuple[Column, ...]) -> Fingerprint:
+def _fingerprint(dataset: Dataset, batches: Iterable[pa.RecordBatch], columns: tuple[Column, ...]) -> Fingerprint:
     if dataset.form is Form.DOCUMENTS:
         return print_of(raw_of(batch.column(RAW_COLUMN)) for batch in batches)
     return pghash.fingerprint_batches(
@@ -161,14 +160,14 @@ def _print(dataset: Dataset, batches: Iterable[pa.RecordBatch], columns: tuple[C
 
 
 def _swap(stores: Stores, dataset: Dataset, rewritten: Sequence[Rewritten], erasure: Erasure, actor: str) -> None:
-    """Publish the new files and retire the old ones, in one transaction; units that changed meanwhile are left."""
+    """Publish the new files and retire the old ones in one transaction. Units that changed meanwhile are skipped."""
     with stores.warm.transaction("erase", dataset.name, lock_timeout_ms=10 * LOCK_TIMEOUT_MS) as connection:
-        _publish_alone(connection, dataset)
-        now_there = {record.unit.begin: record for record in units(connection, dataset.name)}
-        swapped = [r for r in rewritten if now_there.get(r.old.unit.begin) == r.old]
+        _lock_publishing(connection, dataset)
+        current = {record.unit.begin: record for record in units(connection, dataset.name)}
+        swapped = [r for r in rewritten if current.get(r.old.unit.begin) == r.old]
         for item in swapped:
-            demand_free(connection, item.old.unit)
-            erasures.stop_moves(connection, dataset.name, item.old.unit.begin)
+            erasures.require_no_hold(connection, item.old.unit)
+            erasures.reset_moves(connection, dataset.name, item.old.unit.begin)
             rehydrate_documents.forget(stores, connection, dataset, item.old.unit.begin)
         if not swapped:
             return
@@ -183,57 +182,52 @@ def _swap(stores: Stores, dataset: Dataset, rewritten: Sequence[Rewritten], eras
             if item.new:
                 stores.ledger.put_unit(connection, item.new)
             else:
-                # A unit without rows is no unit: rows that come later are hot, and move as any others.
-                erasures.forget_unit(connection, item.old.unit)
+                # Remove an empty unit, so that later rows are ordinary hot rows and move as usual.
+                erasures.delete_unit(connection, item.old.unit)
             details = {"before": item.old.sha256, "after": item.new.sha256 if item.new else "",
                        "rows_before": item.old.row_count, "rows_after": item.new.row_count if item.new else 0,
                        "new": item.new.location if item.new else ""}  # fmt: skip
-            erasures.note_done(connection, erasure, item.old.location, details, "FOUND")
+            erasures.record_done(connection, erasure, item.old.location, details, "FOUND")
         details = {"erasure": erasure.erasure_id, "files": len(swapped), "rows": sum(r.row_count for r in swapped)}
         audit(connection, actor, "erase-rewrite", dataset.name, None, details)
 
 
-def demand_free(connection: Connection, unit: Unit) -> None:
-    """Raise HeldError if a hold was placed since everything was found; none can be placed until the commit."""
-    reason = held(connection, unit)
-    if reason:
-        raise errors.HeldError("erase", unit.name, f"under legal hold: {reason}", "Nothing more was touched.")
-
-
-def _publish_alone(connection: Connection, dataset: Dataset) -> None:
+def _lock_publishing(connection: Connection, dataset: Dataset) -> None:
     execute(connection, "SELECT pg_advisory_xact_lock(hashtextextended(%s, 0))", (f"tiering.publish.{dataset.name}",))
 
 
-def forget(stores: Stores, dataset: Dataset, places: Sequence[PersonRows], erasure: Erasure, actor: str) -> None:
-    """Destroy what still names the person: old files in all versions, snapshots, manifests that nobody names.
+def purge(stores: Stores, dataset: Dataset, places: Sequence[PersonRows], erasure: Erasure, actor: str) -> None:
+    """Delete what still refers to the person: all versions of the old files, snapshots and unreferenced manifests.
 
-    May be called again, with nothing found too: a run that was killed may have left manifests behind.
-    Why under the publisher's lock: manifests are written under it, so that what nobody names now, nobody will.
+    Idempotent, and useful even without `places`, because a killed run may have left manifests behind. It holds the
+    publish lock, under which manifests are written, so an unreferenced manifest cannot become referenced.
     """
     with stores.warm.transaction("erase", dataset.name, lock_timeout_ms=10 * LOCK_TIMEOUT_MS) as connection:
-        _publish_alone(connection, dataset)
+        _lock_publishing(connection, dataset)
         begins = {begin for item in places for begin in item.counts if begin is not None}
         for begin in sorted(begins):
-            demand_free(connection, Unit(dataset.name, begin, begin))
-            erasures.stop_moves(connection, dataset.name, begin)
+            erasures.require_no_hold(connection, Unit(dataset.name, begin, begin))
+            erasures.reset_moves(connection, dataset.name, begin)
         execute(connection, "LOCK TABLE tiering.hold IN SHARE MODE")
-        # Manifests of removed files quote their bounds: a commit of nothing leaves them behind.
+        # Manifests retain the column bounds of removed files. An empty commit leaves them unreferenced.
         stores.lake.publish(stores.lake.stage(dataset.name))
         stores.lake.expire_snapshots(dataset.name, older_than=FAR)
-        named = set(stores.lake.snapshot_files(dataset.name)) | {r.location for r in units(connection, dataset.name)}
-        old = [item.place for item in places if item.place not in named]
+        referenced = set(stores.lake.snapshot_files(dataset.name)) | {
+            r.location for r in units(connection, dataset.name)
+        }
+        old = [item.place for item in places if item.place not in referenced]
         stores.objects.delete([stores.key(place) for place in old])
-        stores.objects.delete_versions(_unnamed_manifests(stores, dataset, named))
+        stores.objects.delete_versions(_unreferenced_manifests(stores, dataset, referenced))
         for place in old:
-            erasures.forget_trash(connection, "lake", place)
+            erasures.mark_reclaimed(connection, "lake", place)
             forget_objects(connection, stores.lake_bucket, [stores.key(place)])
-            erasures.note_done(connection, erasure, place, {})
+            erasures.record_done(connection, erasure, place, {})
         audit(connection, actor, "erase-purge", dataset.name, None, {"erasure": erasure.erasure_id, "files": len(old)})
 
 
-def _unnamed_manifests(stores: Stores, dataset: Dataset, named: set[str]) -> list[tuple[str, str]]:
+def _unreferenced_manifests(stores: Stores, dataset: Dataset, referenced: set[str]) -> list[tuple[str, str]]:
     return [
         (version.key, version.version_id)
         for version in stores.objects.versions(stores.lake.metadata_prefix(dataset.name))
-        if version.key.endswith(".avro") and (stores.location(version.key) not in named or not version.is_latest)
+        if version.key.endswith(".avro") and (stores.location(version.key) not in referenced or not version.is_latest)
     ]

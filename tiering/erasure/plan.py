@@ -1,6 +1,6 @@
-"""What an erasure is made of: the person, where they were found, what stands in the way, and the certificate's words.
+"""The values of an erasure: the person, the locations of their rows, obstacles, and the certificate's text.
 
-Does not: reach a store, or remember the person's name: whatever is written down says the keyed hash.
+Anything that is stored identifies the person only by a keyed hash.
 """
 
 from __future__ import annotations
@@ -8,17 +8,17 @@ from __future__ import annotations
 import hashlib
 import hmac
 import re
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import datetime
 from typing import Any
 
 from tiering.errors import PermanentError
-from tiering.model import Column, ColumnPrint, Fingerprint
-from tiering.model.text import one_line
+from tiering.model import ColumnPrint, Fingerprint
+from tiering.model.text import one_line, plural
 
 WEAK_LENGTH_MAX = 5
-"""Shorter texts occur by chance: five letters in some gigabytes of compressed bytes, `12` in every JSON number."""
+"""Names up to this length occur by chance: five bytes in a few gigabytes of compressed data, `12` in any JSON."""
 
 OUT_OF_REACH = (
     "backups and their archived log (WAL): until their own retention is over; after a restore run the erasure again",
@@ -29,26 +29,30 @@ OUT_OF_REACH = (
 )
 
 
+Spared = Sequence[tuple[datetime, datetime]]
+"""The `[begin, end)` ranges of the units that an obstacle protects."""
+
+
 @dataclass(frozen=True, slots=True)
 class Person:
-    """Somebody to be erased. `repr` does not say who."""
+    """The data subject of an erasure. `repr` omits the name."""
 
     name: str = field(repr=False)
 
     @property
     def is_weak(self) -> bool:
-        """Tell whether the name is so short that it occurs by chance; it is then looked for as a whole value only."""
+        """Whether the name is short enough to occur by chance. It then matches only as a whole value."""
         return len(self.name.encode()) <= WEAK_LENGTH_MAX
 
     def digest(self, salt: bytes) -> str:
-        """Return the keyed hash that stands for the person in everything that is written down."""
+        """Return the keyed hash that identifies the person in all records."""
         return hmac.new(salt, self.name.encode(), hashlib.sha256).hexdigest()
 
     @property
     def pattern(self) -> re.Pattern[bytes]:
-        """The name in bytes or free text, not as a part of a longer word: `12` is not in `123` and not in `a12`.
+        """A pattern for the name as a whole word: `12` does not match `123` or `a12`.
 
-        Why quotes for weak ones: they are how JSON delimits a whole value; BSON says its length and ends it with zero.
+        A weak name must be the whole value or in quotes, as in JSON. BSON delimits strings by length and a NUL instead.
         """
         name = re.escape(self.name.encode())
         if self.is_weak:
@@ -56,18 +60,18 @@ class Person:
         return re.compile(rb"(?<![A-Za-z0-9_])" + name + rb"(?![A-Za-z0-9_])")
 
     def is_in(self, value: str | bytes) -> bool:
-        """Tell whether a value names the person."""
+        """Return whether a value mentions the person."""
         return self.pattern.search(value.encode() if isinstance(value, str) else value) is not None
 
 
 @dataclass(frozen=True, slots=True)
 class PersonRows:
-    """Rows of the person in one place.
+    """The person's rows in one location.
 
     Attributes:
         store: "hot", "warm", "lake", "documents" or "redis".
-        place: `schema.table`, `s3://bucket/key`, a collection or a key's kind.
-        counts: rows by the begin of their unit; None: of no unit.
+        place: `schema.table`, `s3://bucket/key`, a collection or a key prefix.
+        counts: the start of a unit → its number of rows. None is the key for rows outside any unit.
     """
 
     store: str
@@ -77,13 +81,13 @@ class PersonRows:
 
     @property
     def row_count(self) -> int:
-        """All of them."""
+        """The total over all units."""
         return sum(self.counts.values())
 
 
 @dataclass(frozen=True, slots=True)
 class Obstacle:
-    """Why rows of one unit in one place cannot be erased now, and when they can; `until` None: nobody knows."""
+    """Why one unit's rows in one location cannot be erased yet. `until` is None if there is no end date."""
 
     dataset: str
     begin: datetime | None
@@ -93,29 +97,27 @@ class Obstacle:
     until: datetime | None
 
     def __str__(self) -> str:
-        when = f"possible from {self.until:%Y-%m-%d}" if self.until else "possible when it is lifted"
+        when = f"erasable from {self.until:%Y-%m-%d}" if self.until else "erasable when the hold is lifted"
         unit = f"{self.dataset}/{self.begin:%Y-%m-%d}" if self.begin else self.dataset
-        return f"{unit}: {self.row_count} rows, {self.reason}; {when}"
+        return f"{unit}: {plural(self.row_count, 'row')}, {self.reason}; {when}"
 
 
 class ErasureRefused(PermanentError):
-    """Something stands in the way; nothing was touched. `obstacles` says what, why and until when."""
+    """A legal hold or object lock blocks the erasure, and nothing was changed. `obstacles` has the details."""
 
-    def __init__(self, operation: str, subject: str, cause: str, hint: str = "") -> None:
-        super().__init__(operation, subject, cause, hint)
-        self.obstacles: tuple[Obstacle, ...] = ()
+    obstacles: tuple[Obstacle, ...] = ()
 
 
 def refused(obstacles: Sequence[Obstacle]) -> ErasureRefused:
-    """Make the error that names every obstacle."""
-    hint = "Lift the holds, wait for the dates, or erase everything else now with --except-locked."
+    """Create the error that lists every obstacle."""
+    hint = "Lift the holds, wait for the locks to expire, or erase everything else now with --except-locked."
     error = ErasureRefused("erase", "the person", "; ".join(map(str, obstacles)), hint)
     error.obstacles = tuple(obstacles)
     return error
 
 
 def minus(whole: Fingerprint, part: Fingerprint) -> Fingerprint:
-    """Take the rows of a part out of a fingerprint: sums modulo 2**64 are subtracted column by column."""
+    """Subtract some rows' fingerprint from the whole, column by column, modulo 2**64."""
     parts = {column.name: column for column in part.columns}
     columns = tuple(
         ColumnPrint(
@@ -126,13 +128,9 @@ def minus(whole: Fingerprint, part: Fingerprint) -> Fingerprint:
     return Fingerprint(whole.row_count - part.row_count, columns)
 
 
-def is_text(column: Column) -> bool:
-    """Tell whether a column is compared as it is; others are compared by their text."""
-    return column.pg_type in ("text", "character varying") or column.pg_type.startswith("character varying(")
-
-
 def certificate_text(certificate: Mapping[str, Any]) -> str:
-    """Write a certificate for people."""
+    """Render a certificate as text."""
+    proof = certificate["proof"]
     lines = [
         f"Certificate of erasure {certificate['erasure_id']}",
         f"person (keyed hash): {certificate['subject_hash']}",
@@ -140,21 +138,22 @@ def certificate_text(certificate: Mapping[str, Any]) -> str:
         f"reason: {certificate['reason']}",
         f"from {certificate['opened_at']} to {certificate['closed_at']}",
         "",
-        "Erased:",
-        *(_place_line(place) for place in certificate["places"] if place["state"] == "ERASED"),
+        *_section("Erased:", [place for place in certificate["places"] if place["state"] == "ERASED"]),
         "",
-        "Kept:",
-        *(_place_line(place) for place in certificate["places"] if place["state"] == "KEPT"),
+        *_section("Kept:", [place for place in certificate["places"] if place["state"] == "KEPT"]),
         "",
-        f"Proof: {certificate['proof']['objects']} object versions, {certificate['proof']['tables']} tables, "
-        f"{certificate['proof']['collections']} collections and "
-        f"{certificate['proof']['keys']} keys read; found in {len(certificate['proof']['hits'])} places.",
-        *(f"  {hit['place']}: {hit['text']}" for hit in certificate["proof"]["hits"]),
+        f"Proof: {proof['objects']} object versions, {proof['tables']} tables, {proof['collections']} collections and "
+        f"{proof['keys']} keys read; found in {len(proof['hits'])} places.",
+        *(f"  {hit['place']}: {hit['text']}" for hit in proof["hits"]),
         "",
         "Out of reach:",
         *(f"  {text}" for text in certificate["out_of_reach"]),
     ]
-    return "\n".join(map(one_line, _or_none(lines))) + "\n"
+    return "\n".join(map(one_line, lines)) + "\n"
+
+
+def _section(title: str, places: Sequence[Mapping[str, Any]]) -> list[str]:
+    return [title, *map(_place_line, places)] if places else [f"{title} nothing"]
 
 
 def _place_line(place: Mapping[str, Any]) -> str:
@@ -164,11 +163,3 @@ def _place_line(place: Mapping[str, Any]) -> str:
     )
     kept = f", {details['reason']}, until {details.get('until') or 'lifted'}" if "reason" in details else ""
     return f"  {place['store']} {place['place']}: {place['row_count']} rows{hashes}{kept}"
-
-
-def _or_none(lines: Iterable[str]) -> list[str]:
-    listed = list(lines)
-    return [
-        f"{line} nothing" if line in ("Erased:", "Kept:") and not listed[index + 1] else line
-        for index, line in enumerate(listed)
-    ]

@@ -1,7 +1,7 @@
-"""Look everywhere for a person: every byte of every object version, every text of every table, every document and key.
+"""Verify an erasure by scanning every object version, text column, document and Redis key for the person's name.
 
-Names count as whole values in the person's own columns and as words in anything else; see `Person.pattern`.
-Short names are not looked for in raw bytes, where they occur by chance, but in everything that is decoded.
+The name matches as a whole value in subject columns and as a word elsewhere; see `Person.pattern`. Short names occur by
+chance in raw bytes, so they are searched for only in decoded data.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ from tiering.stores.limits import STORED_BYTES_MAX, gunzip
 from tiering.stores.opening import Stores
 from tiering.stores.ports import ObjectVersion
 
-READS_AT_ONCE = 4
+PARALLEL_READS = 4
 _AVRO = b"Obj\x01"
 _GZIP = b"\x1f\x8b"
 _SYNC_BYTES = 16
@@ -37,7 +37,7 @@ _SYNC_BYTES = 16
 
 @dataclass(frozen=True, slots=True)
 class Hit:
-    """A place that names the person, and in what."""
+    """A location that mentions the person, and a description of the match."""
 
     place: str
     text: str
@@ -45,7 +45,7 @@ class Hit:
 
 @dataclass(frozen=True, slots=True)
 class Proof:
-    """What was read, and every place that names the person: none, when the erasure is complete."""
+    """How much was scanned, and every location that mentions the person. A complete erasure has no hits."""
 
     objects: int
     tables: int
@@ -54,8 +54,8 @@ class Proof:
     hits: tuple[Hit, ...]
 
 
-def prove(stores: Stores, person: Person) -> Proof:
-    """Look through everything. Changes nothing."""
+def verify(stores: Stores, person: Person) -> Proof:
+    """Scan every store for a person. Read-only."""
     objects, in_objects = _objects(stores, person)
     tables, in_tables = _tables(stores, person)
     keys, kinds = person_redis.mentions(stores.heat, person.is_in)
@@ -78,7 +78,7 @@ def _objects(stores: Stores, person: Person) -> tuple[int, list[Hit]]:
     listed = list(stores.objects.versions())
     hits = [Hit("bucket", "the name of an object") for v in listed if person.is_in(v.key)]
     bodies = [v for v in listed if not v.is_delete_marker]
-    with ThreadPoolExecutor(READS_AT_ONCE, "erase-proof") as pool:
+    with ThreadPoolExecutor(PARALLEL_READS, "erase-proof") as pool:
         for object_hits in pool.map(lambda version: _object(stores, version, person), bodies):
             hits += object_hits
     return len(bodies), hits
@@ -90,7 +90,7 @@ def _object(stores: Stores, version: ObjectVersion, person: Person) -> list[Hit]
         try:
             stores.objects.fetch(version.key, file, version.version_id)
         except errors.NotFound:
-            return []  # swept meanwhile
+            return []  # swept concurrently
         file.flush()
         if file.tell() == 0:
             return []
@@ -123,7 +123,7 @@ def _in_bytes(stores: Stores, key: str, file: IO[bytes], data: mmap.mmap, person
 
 
 def _in_avro(block: bytes, person: Person) -> bool:
-    """A weak name is a value of its own in Avro when its length stands before it, doubled (zigzag)."""
+    """Search an Avro block. A weak name must be a whole value, so it must follow its zigzag-encoded length."""
     name = person.name.encode()
     return bytes([2 * len(name)]) + name in block if person.is_weak else person.is_in(block)
 
@@ -138,16 +138,16 @@ def _avro_blocks(data: mmap.mmap) -> Iterator[bytes]:
     codec, at = _avro_header(data)
     yield bytes(data[:at])
     at += _SYNC_BYTES
-    unpack = _CODECS.get(codec)
+    decompress = _CODECS.get(codec)
     while at < len(data):
         _, at = _long(data, at)
         size, at = _long(data, at)
         if size < 0:
-            raise ValueError("a block that ends before it begins")
+            raise ValueError("negative block size")
         block = bytes(data[at : at + size])
-        block = unpack(block) if unpack else block
+        block = decompress(block) if decompress else block
         if len(block) > STORED_BYTES_MAX:
-            raise ValueError("a block that is too large to be looked into")
+            raise ValueError("block too large to scan")
         yield block
         at += size + _SYNC_BYTES
 
@@ -188,7 +188,7 @@ _CODECS: dict[bytes, Callable[[bytes], bytes]] = {
 def _tables(stores: Stores, person: Person) -> tuple[int, list[Hit]]:
     count, hits = 0, []
     for _, database in databases(stores):
-        with database.transaction("look through", database.name, read_only=True) as connection:
+        with database.transaction("scan", database.name, read_only=True) as connection:
             listed = tables_with_text(connection)
             for table, columns in listed:
                 for column, value_count in mentions(connection, table, columns, person.name, person.is_weak):

@@ -1,6 +1,6 @@
-"""Take one person's rows out of PostgreSQL: every table of a dataset in every schema, whatever its unit is doing.
+"""Erase a person's rows from PostgreSQL: every table of a dataset, in any schema and any state of its unit.
 
-Warm units are built anew without the person and swapped in, proven by fingerprints; other tables lose the rows.
+A warm unit is rebuilt without the person, verified by fingerprint and swapped in. In other tables the rows are deleted.
 """
 
 from __future__ import annotations
@@ -15,19 +15,18 @@ from psycopg2 import sql
 from psycopg2.extensions import connection as Connection
 
 from tiering import errors
-from tiering.erasure.lake import demand_free
-from tiering.erasure.plan import Person, PersonRows, minus
+from tiering.erasure.plan import Person, PersonRows, Spared, minus
 from tiering.erasure.stores import ledger as erasures
 from tiering.erasure.stores.ledger import Erasure
 from tiering.erasure.stores.postgres import (
     PersonTable,
     clear_statistics,
     count_by_day,
-    forget_statistics,
     is_person,
     person_tables,
     remove_rows,
     statistics_mentions,
+    vacuum_and_analyze,
 )
 from tiering.lifecycle.plan.columns import plan_columns
 from tiering.lifecycle.work import demand_equal
@@ -40,14 +39,12 @@ from tiering.stores.postgres import fingerprint as pghash
 from tiering.stores.postgres import partitions as tables
 from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS, Postgres, execute, identifier, names
 
-Spared = Sequence[tuple[datetime, datetime]]
-
 
 def find(stores: Stores, dataset: Dataset, person: Person) -> list[PersonRows]:
-    """Find every table that holds rows of the person, with their number by unit."""
+    """Find the tables that contain the person's rows, and count them per unit."""
     places = []
     for store, database in databases(stores):
-        with database.transaction("look for", dataset.name, read_only=True) as connection:
+        with database.transaction("find a person in", dataset.name, read_only=True) as connection:
             for table in _tables(stores, connection, dataset):
                 counts: dict[datetime | None, int] = {}
                 for instant, count in count_by_day(connection, dataset, table, person.name):
@@ -59,7 +56,7 @@ def find(stores: Stores, dataset: Dataset, person: Person) -> list[PersonRows]:
 
 
 def databases(stores: Stores) -> list[tuple[str, Postgres]]:
-    """Name the databases, one of them only once."""
+    """List the PostgreSQL databases; one that serves both tiers is listed once."""
     if stores.is_one_database:
         return [("warm", stores.warm)]
     return [("hot", stores.hot), ("warm", stores.warm)]
@@ -78,14 +75,14 @@ def erase(
     spared: Spared,
     actor: str,
 ) -> None:
-    """Take the person out of the tables found, but for the ranges that are spared.
+    """Erase the person from the tables found, except in the spared time ranges.
 
     Raises:
-        LeaseHeld, CommitConflict: a unit is being moved or a table is in use; the caller tries again.
+        LeaseHeld, CommitConflict: a unit is being moved or a table is in use; the caller retries.
     """
     for store, database in databases(stores):
         mine = {item.place: item for item in places if item.store == store}
-        with database.transaction("look for", dataset.name, read_only=True) as connection:
+        with database.transaction("find a person in", dataset.name, read_only=True) as connection:
             affected = [table for table in _tables(stores, connection, dataset) if table.name in mine]
         warm = {r.location: r for r in stores.ledger.units(dataset.name) if r.tier is Tier.WARM}
         for table in affected:
@@ -93,36 +90,36 @@ def erase(
                 continue
             if store == "warm" and table.name in warm:
                 _rebuild(stores, dataset, warm[table.name], person, erasure, actor)
-            elif table.schema == "tiering_stage" or (table.is_packed and table.subject_type.endswith("[]")):
+            elif table.schema == "tiering_stage" or (table.is_compressed and table.subject_type.endswith("[]")):
                 _drop(stores, database, dataset, table, mine[table.name], erasure)
             else:
                 _remove(stores, database, dataset, table, mine[table.name], person, erasure, spared)
 
 
-def forget_samples(stores: Stores, person: Person, places: Sequence[str]) -> None:
-    """Vacuum the tables that lost rows, and sample those anew whose planner statistics quote the person.
+def refresh_statistics(stores: Stores, person: Person, places: Sequence[str]) -> None:
+    """Vacuum the tables that lost rows, and refresh the planner statistics that contain the person's name.
 
-    Why at the end, and by what the ledger and the statistics say: a run that was killed has not come so far.
+    This runs last and relies only on the ledger and the statistics, so it also covers the work of a killed run.
     """
     for _, database in databases(stores):
-        with database.transaction("look into", "statistics", read_only=True) as connection:
+        with database.transaction("search", "statistics", read_only=True) as connection:
             quoting = [column.rsplit(".", 1)[0] for column in statistics_mentions(connection, person.name)]
         parents = [table for table in quoting if table not in places]
-        # Where a reader holds a table for long, the server's own vacuum does it; the proof says so.
+        # If a long reader blocks a table, leave it to autovacuum. The verification reports what remains.
         with suppress(errors.CommitConflict):
-            forget_statistics(database, [place for place in places if "." in place], parents)
+            vacuum_and_analyze(database, [place for place in places if "." in place], parents)
         with database.transaction("clear", "statistics") as connection:
             clear_statistics(connection, statistics_mentions(connection, person.name))
 
 
-def _stop(connection: Connection, dataset: Dataset, begins: Sequence[datetime | None]) -> None:
+def _reset_moves(connection: Connection, dataset: Dataset, begins: Sequence[datetime | None]) -> None:
     for begin in begins:
         if begin is not None:
             unit = Unit(dataset.name, *unit_of(begin, dataset.unit))
-            demand_free(connection, unit)
-            erasures.stop_moves(connection, dataset.name, begin)
+            erasures.require_no_hold(connection, unit)
+            erasures.reset_moves(connection, dataset.name, begin)
     if None in begins:
-        demand_free(connection, Unit(dataset.name, EPOCH, EPOCH))
+        erasures.require_no_hold(connection, Unit(dataset.name, EPOCH, EPOCH))
 
 
 def _remove(
@@ -135,7 +132,7 @@ def _remove(
     erasure: Erasure,
     spared: Spared,
 ) -> None:
-    """Delete the rows. The ledger's transaction is around the table's own: it ends last, and can be made again."""
+    """Delete the rows. The ledger's transaction encloses the table's, so it commits last and can be repeated."""
     kept = {begin for begin, _ in spared}
     begins = [begin for begin in place.counts if begin not in kept]
     with (
@@ -143,48 +140,48 @@ def _remove(
         database.transaction("erase", table.name, lock_timeout_ms=LOCK_TIMEOUT_MS) as connection,
     ):
         if table.is_sealed:
-            # Before the moves are looked at: whoever begins to read the table after this reads it without the person.
+            # Lock before resetting the moves, so that any later reader sees the table without the person.
             tables.lock(connection, table.name, "ACCESS EXCLUSIVE")
-        _stop(ledger, dataset, begins)
+        _reset_moves(ledger, dataset, begins)
         removed = remove_rows(connection, dataset, table, person.name, spared)
         if table.schema == "tier_trash" and not tables.has_rows(connection, table.name):
-            # The unit may be gone altogether, and come again: an empty table would stand in the way of its names.
+            # The unit may be removed and created again, and an empty trash table would then block its names.
             tables.drop(connection, table.name)
-            _forget_trash(ledger, table.name)
+            _mark_reclaimed(ledger, table.name)
         erasures.recount_rehydrated(ledger, table.name, removed)
-        erasures.note_done(ledger, erasure, table.name, {"removed": removed})
+        erasures.record_done(ledger, erasure, table.name, {"removed": removed})
 
 
 def _drop(
     stores: Stores, database: Postgres, dataset: Dataset, table: PersonTable, place: PersonRows, erasure: Erasure
 ) -> None:
-    """Drop an unfinished copy (its move makes it anew) or a superseded packed one (only an undo would miss it)."""
+    """Drop an unfinished copy, which its move recreates, or a superseded compressed one, which only an undo needs."""
     with (
         stores.warm.transaction("erase", table.name, lock_timeout_ms=LOCK_TIMEOUT_MS) as ledger,
         database.transaction("erase", table.name, lock_timeout_ms=LOCK_TIMEOUT_MS) as connection,
     ):
         tables.lock(connection, table.name, "ACCESS EXCLUSIVE")
-        _stop(ledger, dataset, list(place.counts))
+        _reset_moves(ledger, dataset, list(place.counts))
         tables.drop(connection, table.name)
-        _forget_trash(ledger, table.name)
-        erasures.note_done(ledger, erasure, table.name, {"dropped": True})
+        _mark_reclaimed(ledger, table.name)
+        erasures.record_done(ledger, erasure, table.name, {"dropped": True})
 
 
-def _forget_trash(ledger: Connection, table: str) -> None:
+def _mark_reclaimed(ledger: Connection, table: str) -> None:
     for store in ("hot", "warm"):
-        erasures.forget_trash(ledger, store, table)
+        erasures.mark_reclaimed(ledger, store, table)
 
 
 def _rebuild(
     stores: Stores, dataset: Dataset, record: UnitRecord, person: Person, erasure: Erasure, actor: str
 ) -> None:
-    """Build a warm unit anew without the person, prove it, swap it in and drop the old copy, in one transaction."""
+    """Rebuild a warm unit without the person, verify it, swap it in and drop the old table, in one transaction."""
     warm, unit = stores.warm_tables, record.unit
     with stores.warm.transaction("erase", str(unit), lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
         tables.lock(connection, record.location, "ACCESS EXCLUSIVE")
-        _stop(connection, dataset, [unit.begin])
+        _reset_moves(connection, dataset, [unit.begin])
         if record not in units(connection, dataset.name, unit.begin):
-            return  # another run has moved it since: the next round finds it where it is now
+            return  # another run has moved it; the next round finds it at its new location
         parent = tables.warm_parent(dataset.name)
         columns = plan_columns(tables.described_columns(connection, parent))
         kind = next(c.pg_type for c in columns if c.name == dataset.subject)
@@ -196,18 +193,14 @@ def _rebuild(
         tables.drop(connection, stage)
         tables.create_like(connection, stage, parent, unit, dataset.time_column)
         listed = names([c.name for c in columns])
-        execute(
-            connection,
-            sql.SQL("INSERT INTO {} ({}) SELECT {} FROM {} WHERE ({}) IS NOT TRUE").format(
-                identifier(stage), listed, listed, rows, mine
-            ),
-        )
+        insert = sql.SQL("INSERT INTO {0} ({1}) SELECT {1} FROM {2} WHERE ({3}) IS NOT TRUE")
+        execute(connection, insert.format(identifier(stage), listed, rows, mine))
         after = pghash.fingerprint(connection, identifier(stage), columns, dataset.key)
         demand_equal(str(unit), minus(before, removed), after)
         _swap(stores, connection, dataset, record, stage, after.row_count, erasure)
-        details = {"before": _short(before), "after": _short(after), "rows_before": before.row_count,
+        details = {"before": _digest(before), "after": _digest(after), "rows_before": before.row_count,
                    "rows_after": after.row_count}  # fmt: skip
-        erasures.note_done(connection, erasure, record.location, details)
+        erasures.record_done(connection, erasure, record.location, details)
         audit(connection, actor, "erase-rebuild", dataset.name, unit.begin,
               {"erasure": erasure.erasure_id, "rows": removed.row_count})  # fmt: skip
 
@@ -227,13 +220,13 @@ def _swap(
     _drop_if(connection, warm.take(connection, dataset, record, old))
     if rows == 0:
         tables.drop(connection, stage)
-        erasures.forget_unit(connection, unit)
+        erasures.delete_unit(connection, unit)
         return
     location = warm.put(connection, dataset, unit, stage)
     made = UnitRecord(unit, Tier.WARM, location, False, rows, warm.size_bytes(connection, dataset, location))
     if record.is_compressed:
-        packed = warm.compress(connection, dataset, made, unit, columns)
-        location, left = warm.swap_compressed(connection, dataset, made, packed, f"{old}_rows")
+        compressed = warm.compress(connection, dataset, made, unit, columns)
+        location, left = warm.swap_compressed(connection, dataset, made, compressed, f"{old}_rows")
         _drop_if(connection, left)
         made = UnitRecord(unit, Tier.WARM, location, True, rows, warm.size_bytes(connection, dataset, location))
     stores.ledger.put_unit(connection, made)
@@ -248,6 +241,6 @@ def _where(rows: sql.Composable, condition: sql.Composable) -> sql.Composed:
     return sql.SQL("(SELECT * FROM {} WHERE {}) AS chosen").format(rows, condition)
 
 
-def _short(fingerprint: Fingerprint) -> str:
-    """One hash for a whole fingerprint, as the certificate shows it."""
+def _digest(fingerprint: Fingerprint) -> str:
+    """Hash a fingerprint for the certificate."""
     return hashlib.sha256(json.dumps(fingerprint_to_json(fingerprint)).encode()).hexdigest()

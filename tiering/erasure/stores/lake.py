@@ -1,4 +1,4 @@
-"""One person's rows in lake files: count them by reading little, keep or take them, look through every value."""
+"""Count, filter and search for a person's rows in Parquet files."""
 
 from __future__ import annotations
 
@@ -24,14 +24,14 @@ _KINDS: tuple[tuple[Callable[[Any], bool], Kind], ...] = (
     (pa.types.is_string, Kind.TEXT),
     (pa.types.is_binary, Kind.BYTES),
     (pa.types.is_date32, Kind.DATE),
-    (lambda t: t in (pa.uuid(), pa.binary(16)), Kind.UUID),  # its storage, without Arrow's own schema
+    (lambda t: t in (pa.uuid(), pa.binary(16)), Kind.UUID),  # binary(16) if the file has no Arrow schema
     (lambda t: pa.types.is_timestamp(t) and t.tz is not None, Kind.TIMESTAMPTZ),
     (pa.types.is_timestamp, Kind.TIMESTAMP),
 )
 
 
 def columns_of(file: IO[bytes]) -> tuple[Column, ...]:
-    """Read a lake file's columns from itself: names and types as they were when it was written. Rewinds it."""
+    """Read the column names and types that a lake file was written with, and rewind it."""
     with pq.ParquetFile(file, pre_buffer=False) as parquet:
         schema = parquet.schema_arrow
     file.seek(0)
@@ -49,7 +49,7 @@ def columns_of(file: IO[bytes]) -> tuple[Column, ...]:
 
 
 def count_person(file: IO[bytes], subject: str, name: str) -> int:
-    """Count a person's rows: the footer, and of row groups whose statistics allow it the one column."""
+    """Count a person's rows. Reads only the subject column of the row groups that statistics cannot rule out."""
     with pq.ParquetFile(file, pre_buffer=False) as parquet:
         names = parquet.schema_arrow.names
         if subject not in names:
@@ -71,16 +71,14 @@ def _may_hold(chunk: Any, name: str) -> bool:
 
 
 def is_person(batch: pa.RecordBatch, subject: str, name: str) -> pa.Array:
-    """Tell of each row whether it is the person's: exactly the value, or its text where the column is no text."""
+    """Return a mask of the person's rows. The match is exact; other column types are compared as text."""
     column = batch.column(subject)
     if isinstance(column, pa.DictionaryArray):
         column = column.dictionary_decode()
     if isinstance(column, pa.ExtensionArray):
         column = column.storage
     if pa.types.is_fixed_size_binary(column.type):
-        texts = pa.array(
-            [None if value is None else str(UUID(bytes=value)) for value in column.to_pylist()], pa.string()
-        )
+        texts = pa.array([value and str(UUID(bytes=value)) for value in column.to_pylist()], pa.string())
     else:
         texts = column.cast(pa.string())
     is_match = pc.fill_null(pc.equal(texts, name), False)
@@ -92,7 +90,7 @@ def is_person(batch: pa.RecordBatch, subject: str, name: str) -> pa.Array:
 
 
 def _exact_value(exact: str, subject: str) -> str | None:
-    """Read what `_exact` says of the person: text, or a document's value in canonical extended JSON."""
+    """Read the subject's value from `_exact`, which holds text or, for documents, canonical Extended JSON."""
     value = json.loads(exact).get(subject)
     if isinstance(value, str):
         try:
@@ -104,7 +102,7 @@ def _exact_value(exact: str, subject: str) -> str | None:
 
 
 def split(batches: Iterable[pa.RecordBatch], subject: str, name: str, *, keep: bool) -> Iterator[pa.RecordBatch]:
-    """Yield the rows that are not the person's (`keep`), or those that are; empty batches are left out."""
+    """Yield the other people's rows if `keep` is true, or else the person's. Empty batches are skipped."""
     for batch in batches:
         mask = is_person(batch, subject, name)
         part = batch.filter(pc.invert(mask) if keep else mask)
@@ -113,9 +111,7 @@ def split(batches: Iterable[pa.RecordBatch], subject: str, name: str, *, keep: b
 
 
 def mentions(file: IO[bytes], subject: str, name: str, is_in: Callable[[bytes], bool]) -> list[tuple[str, int]]:
-    """Count by column the values that name the person: exactly in the person's column, as a word in every text,
-    byte string and statistics of the others.
-    """
+    """Count mentions by column: exact matches in the subject column, and word matches in other text and statistics."""
     counts: dict[str, int] = {}
     with pq.ParquetFile(file, pre_buffer=False) as source:
         schema = source.schema_arrow
@@ -133,11 +129,8 @@ def mentions(file: IO[bytes], subject: str, name: str, is_in: Callable[[bytes], 
         for group in range(source.metadata.num_row_groups):
             for at in range(source.metadata.num_columns):
                 chunk = source.metadata.row_group(group).column(at)
-                edges = (
-                    (chunk.statistics.min, chunk.statistics.max)
-                    if chunk.statistics and chunk.statistics.has_min_max
-                    else ()
-                )
+                statistics = chunk.statistics
+                edges = (statistics.min, statistics.max) if statistics and statistics.has_min_max else ()
                 if any(isinstance(e, str | bytes) and is_in(e.encode() if isinstance(e, str) else e) for e in edges):
                     counts[f"statistics of {chunk.path_in_schema}"] = 1
     return sorted(counts.items())

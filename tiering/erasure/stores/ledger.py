@@ -1,4 +1,4 @@
-"""The ledger of erasures: who asked and why, every place with what became of it. The person's name is not in it."""
+"""Record erasures in the ledger: who requested them and why, and the outcome per location, but never the name."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from psycopg2.extensions import connection as Connection
 
 from tiering import errors
 from tiering.model import Unit
-from tiering.stores.ledger.units import LEASE_SPACE, audit
+from tiering.stores.ledger.units import LEASE_SPACE, audit, held
 from tiering.stores.postgres.connection import Postgres, execute, fetch, fetch_one
 
 
@@ -29,7 +29,7 @@ class Erasure:
 
 
 def open_erasure(database: Postgres, digest: Callable[[bytes], str], reason: str, asked_by: str) -> Erasure:
-    """Find the person's unfinished erasure, or begin one."""
+    """Return the person's open erasure, or start a new one."""
     with database.transaction("open", "erasure") as connection:
         for row in fetch(
             connection,
@@ -52,10 +52,10 @@ def open_erasure(database: Postgres, digest: Callable[[bytes], str], reason: str
         return erasure
 
 
-def note_found(
+def record_found(
     connection: Connection, erasure: Erasure, place: str, store: str, dataset: str, begin: datetime | None, count: int
 ) -> None:
-    """Remember what was found before it is touched: a run that is killed forgets nothing it has erased."""
+    """Record a location before it is modified, so that the counts survive a killed run."""
     execute(
         connection,
         """INSERT INTO tiering.erasure_place (erasure_id, place, store, dataset, begin_at, row_count)
@@ -67,10 +67,10 @@ def note_found(
     )
 
 
-def note_done(
+def record_done(
     connection: Connection, erasure: Erasure, place: str, details: Mapping[str, Any], state: str = "ERASED"
 ) -> None:
-    """Remember that a place was erased (or `KEPT`), in the caller's transaction."""
+    """Record a location as `ERASED` or `KEPT`, in the caller's transaction."""
     execute(
         connection,
         """UPDATE tiering.erasure_place SET state = %s, details = details || %s::jsonb,
@@ -80,7 +80,7 @@ def note_done(
 
 
 def places(database: Postgres, erasure: Erasure) -> list[dict[str, Any]]:
-    """List the places of an erasure, in order of their names."""
+    """List the locations of an erasure, sorted by store and name."""
     with database.transaction("list places of", "erasure", read_only=True) as connection:
         rows = fetch(
             connection,
@@ -95,7 +95,7 @@ def places(database: Postgres, erasure: Erasure) -> list[dict[str, Any]]:
 def close_erasure(
     database: Postgres, erasure: Erasure, certificate: Mapping[str, Any], sha256: str, actor: str
 ) -> None:
-    """Store the certificate and sign it into the audit chain, together."""
+    """Store the certificate and add its hash to the audit chain, in one transaction."""
     with database.transaction("close", "erasure") as connection:
         done = execute(
             connection,
@@ -113,29 +113,30 @@ def close_erasure(
             audit(connection, actor, "erase", "", None, details)
 
 
-def stop_moves(connection: Connection, dataset: str, begin: datetime | None) -> list[tuple[str, str]]:
-    """Send the unit's open moves back to make and judge their copies anew, and keep them still until the caller's
-    transaction ends.
+def require_no_hold(connection: Connection, unit: Unit) -> None:
+    """Raise HeldError if a hold was placed since the search. No hold can be placed until the transaction ends."""
+    reason = held(connection, unit)
+    if reason:
+        raise errors.HeldError("erase", unit.name, f"under legal hold: {reason}", "Nothing further was changed.")
 
-    Why: they hold, or are about to publish, a copy of the rows as they were.
 
-    Returns:
-        (source, target) of each, as they were.
+def reset_moves(connection: Connection, dataset: str, begin: datetime) -> None:
+    """Reset a unit's open moves to copy and validate again, and block them until the caller's transaction ends.
+
+    These moves hold, or are about to publish, a copy that still contains the person's rows.
 
     Raises:
-        LeaseHeld: a run works on one of them now; the caller waits and tries again.
+        LeaseHeld: a run is working on one of them; the caller waits and retries.
     """
-    stopped = []
-    for move_id, owner, source, target in fetch(
+    for move_id, owner in fetch(
         connection,
-        """SELECT move_id, lease_owner, source, target FROM tiering.move WHERE dataset = %(dataset)s
-             AND (begin_at = %(begin)s OR %(begin)s::timestamptz IS NULL)
+        """SELECT move_id, lease_owner FROM tiering.move WHERE dataset = %s AND begin_at = %s
              AND state IN ('SEALED', 'COPIED', 'VERIFIED', 'QUARANTINED') ORDER BY move_id""",
-        {"dataset": dataset, "begin": begin},
+        (dataset, begin),
     ):
         got = fetch_one(connection, "SELECT pg_try_advisory_xact_lock(%s, %s)", (LEASE_SPACE, move_id))
         if not got or not got[0]:
-            raise errors.LeaseHeld("erase", f"move {move_id}", f"held by {owner}", "It is waited for.")
+            raise errors.LeaseHeld("erase", f"move {move_id}", f"held by {owner}", "Try again when it has finished.")
         execute(
             connection,
             """UPDATE tiering.move SET lease_epoch = lease_epoch + 1, details = details - 'checked',
@@ -144,17 +145,15 @@ def stop_moves(connection: Connection, dataset: str, begin: datetime | None) -> 
                WHERE move_id = %s""",
             (move_id,),
         )
-        stopped.append((source, target))
-    return stopped
 
 
-def forget_unit(connection: Connection, unit: Unit) -> None:
-    """Take a unit out of the ledger that has no rows left, in the caller's transaction."""
+def delete_unit(connection: Connection, unit: Unit) -> None:
+    """Delete an empty unit from the ledger, in the caller's transaction."""
     execute(connection, "DELETE FROM tiering.unit WHERE dataset = %s AND begin_at = %s", (unit.dataset, unit.begin))
 
 
-def forget_trash(connection: Connection, store: str, location: str) -> None:
-    """Note that a superseded copy is gone already, so that the sweep does not look for it."""
+def mark_reclaimed(connection: Connection, store: str, location: str) -> None:
+    """Mark a superseded copy as reclaimed, so that the sweep skips it."""
     execute(
         connection,
         """UPDATE tiering.trash SET reclaimed_at = clock_timestamp()
@@ -164,9 +163,9 @@ def forget_trash(connection: Connection, store: str, location: str) -> None:
 
 
 def recount_unit(connection: Connection, unit: Unit, row_count: int) -> None:
-    """Set how many documents a warm unit has, without the fingerprint of those it had before."""
+    """Set a warm unit's document count and clear its outdated fingerprint."""
     if row_count == 0:
-        forget_unit(connection, unit)
+        delete_unit(connection, unit)
         return
     execute(
         connection,
@@ -178,7 +177,7 @@ def recount_unit(connection: Connection, unit: Unit, row_count: int) -> None:
 
 
 def recount_rehydrated(connection: Connection, location: str, removed: int) -> None:
-    """Take the rows removed off the count of a read copy, if the table is one."""
+    """Subtract the deleted rows from a rehydrated copy's count, if the table is such a copy."""
     execute(
         connection,
         "UPDATE tiering.rehydrated SET row_count = greatest(row_count - %s, 0) WHERE location = %s",

@@ -1,7 +1,7 @@
-"""Find one person's rows in PostgreSQL, take them out, and look through every text for their name.
+"""Find, delete and search for a person's rows in PostgreSQL.
 
-Functions take a connection and join the caller's transaction. Why no statement ever holds the name: it travels as a
-parameter, so neither an error nor a log line of ours can quote it.
+Functions that take a connection run in the caller's transaction. The name is passed only as a parameter or a quoted
+literal, and is never put into an error message or log line.
 """
 
 from __future__ import annotations
@@ -15,44 +15,45 @@ from datetime import datetime
 from psycopg2 import sql
 from psycopg2.extensions import connection as Connection
 
+from tiering.erasure.plan import Spared
 from tiering.model import Dataset
 from tiering.stores.postgres.connection import Postgres, execute, fetch, fetch_one, identifier, mapped
-from tiering.stores.postgres.partitions import regclass
+from tiering.stores.postgres.partitions import exists, regclass
 
 SCHEMAS = ("hot", "warm", "live", "tiering", "tiering_stage", "tier_trash")
-_LOOKED_INTO = ("text", "varchar", "bpchar", "json", "jsonb", "bytea", "name", "uuid", "xml", "citext")
-VACUUMS = 4
-"""Tables that are written anew at once: the server waits for its disk in between."""
+_TEXT_TYPES = ("text", "varchar", "bpchar", "json", "jsonb", "bytea", "name", "uuid", "xml", "citext")
+PARALLEL_VACUUMS = 4
+"""Tables vacuumed in parallel, because each VACUUM spends time waiting for the disk."""
 
 
 @dataclass(frozen=True, slots=True)
 class PersonTable:
-    """A table with a person's column.
+    """A table that has a subject column.
 
     Attributes:
         name: `schema.table`.
-        subject_type: of the column; ends in `[]` in a packed table whose key does not hold the person.
-        is_packed: rows are segments.
-        is_sealed: it has the write fence.
-        time_type: of the dataset's time column; empty without one.
+        subject_type: the column's type; an array in a compressed table whose segments mix several people.
+        is_packed: its rows are compressed segments.
+        is_sealed: it has the trigger that blocks writes.
+        time_type: the type of the dataset's time column; empty if the table lacks it.
     """
 
     name: str
     subject_type: str
-    is_packed: bool
+    is_compressed: bool
     is_sealed: bool
     time_type: str
 
     @property
     def schema(self) -> str:
-        """The schema alone."""
+        """The schema part of the name."""
         return self.name.split(".", 1)[0]
 
 
 def person_tables(connection: Connection, dataset: Dataset, others: Sequence[str]) -> list[PersonTable]:
-    """List every plain table and partition of a dataset that has its person's column, whatever schema it is in.
+    """List a dataset's plain tables and partitions that have the subject column, in all our schemas.
 
-    Of the datasets in `others` a table belongs to the one with the longest name that it begins with.
+    A table belongs to the dataset in `others` whose name is the longest prefix of its own.
     """
     rows = fetch(
         connection,
@@ -68,16 +69,16 @@ def person_tables(connection: Connection, dataset: Dataset, others: Sequence[str
         {"subject": dataset.subject, "time": dataset.time_column, "schemas": list(SCHEMAS)},
     )
     tables = []
-    for schema, table, kind, is_packed, is_sealed, time_type in rows:
+    for schema, table, kind, is_compressed, is_sealed, time_type in rows:
         owners = [name for name in others if table == name or table.startswith(f"{name}_")]
-        is_hypertable = f"{schema}.{table}" == f"warm.{dataset.name}"  # its chunks are tables of their own
+        is_hypertable = f"{schema}.{table}" == f"warm.{dataset.name}"  # its chunks are listed separately
         if schema != "tiering" and max(owners, key=len, default="") == dataset.name and not is_hypertable:
-            tables.append(PersonTable(f"{schema}.{table}", kind, is_packed, is_sealed, time_type))
+            tables.append(PersonTable(f"{schema}.{table}", kind, is_compressed, is_sealed, time_type))
     return tables
 
 
 def is_person(column: str, kind: str, name: str) -> sql.Composed:
-    """Write the condition that a column names the person; exact, whatever the column's type."""
+    """Return the SQL condition that a column of any type equals the person's name."""
     value = sql.Identifier(column)
     if kind.endswith("[]"):
         return sql.SQL("{} = ANY({}::text[])").format(sql.Literal(name), value)
@@ -86,12 +87,14 @@ def is_person(column: str, kind: str, name: str) -> sql.Composed:
     return sql.SQL("{}::text = {}").format(value, sql.Literal(name))
 
 
-def count_by_day(connection: Connection, dataset: Dataset, table: PersonTable, name: str) -> list[tuple[datetime, int]]:
-    """Count the person's rows by hour or day; those outside the calendar count for the year 1.
+def count_by_day(
+    connection: Connection, dataset: Dataset, table: PersonTable, name: str
+) -> list[tuple[datetime | None, int]]:
+    """Count the person's rows per hour or day. Rows without a timestamp within the calendar are counted under None.
 
-    In a packed table whose segments hold many persons, the persons' values are counted.
+    In a compressed table whose segments mix several people, the matching array elements are counted.
     """
-    if table.is_packed:
+    if table.is_compressed:
         when: sql.Composable = sql.SQL("unit_begin")
     elif table.time_type.startswith("timestamp"):
         step = sql.Literal("hour" if dataset.unit.hours else "day")
@@ -107,32 +110,22 @@ def count_by_day(connection: Connection, dataset: Dataset, table: PersonTable, n
         count = sql.SQL("sum(cardinality(array_positions({}::text[], {})))").format(
             sql.Identifier(dataset.subject), sql.Literal(name)
         )
-    elif table.is_packed:
+    elif table.is_compressed:
         count = sql.SQL("sum(row_count)")
-    rows = fetch(
-        connection,
-        sql.SQL("SELECT {}, {}::bigint FROM {} WHERE {} GROUP BY 1").format(
-            when, count, identifier(table.name), is_person(dataset.subject, table.subject_type, name)
-        ),
-    )
-    return [(when, count) for when, count in rows]
+    where = is_person(dataset.subject, table.subject_type, name)
+    statement = sql.SQL("SELECT {}, {}::bigint FROM {} WHERE {} GROUP BY 1")
+    return fetch(connection, statement.format(when, count, identifier(table.name), where))
 
 
-def remove_rows(
-    connection: Connection,
-    dataset: Dataset,
-    table: PersonTable,
-    name: str,
-    spared: Sequence[tuple[datetime, datetime]] = (),
-) -> int:
-    """Take the person's rows out of a table, but for the `[begin, end)` that are spared; return how many.
+def remove_rows(connection: Connection, dataset: Dataset, table: PersonTable, name: str, spared: Spared) -> int:
+    """Delete the person's rows, except in the spared ranges. Return their number.
 
-    The write fence of a sealed table is lifted inside the transaction, behind a lock on the whole table.
+    A sealed table is locked exclusively, and its write-blocking trigger is disabled within the transaction.
     """
     if table.is_sealed:
         execute(connection, sql.SQL("LOCK TABLE {} IN ACCESS EXCLUSIVE MODE").format(identifier(table.name)))
         _fence(connection, table.name, "DISABLE")
-    ts = sql.Identifier("unit_begin" if table.is_packed else dataset.time_column)
+    ts = sql.Identifier("unit_begin" if table.is_compressed else dataset.time_column)
     keep = [
         sql.SQL("NOT coalesce({ts} >= {b} AND {ts} < {e}, false)").format(ts=ts, b=sql.Literal(b), e=sql.Literal(e))
         for b, e in spared
@@ -148,13 +141,13 @@ def _fence(connection: Connection, table: str, verb: str) -> None:
     execute(connection, sql.SQL("ALTER TABLE {} {} TRIGGER sealed_rows").format(identifier(table), sql.SQL(verb)))
 
 
-def forget_statistics(database: Postgres, tables: Sequence[str], parents: Sequence[str]) -> None:
-    """Vacuum tables whose rows were taken out, and sample them and their parents anew: statistics quote values.
+def vacuum_and_analyze(database: Postgres, tables: Sequence[str], parents: Sequence[str]) -> None:
+    """Vacuum the tables that lost rows, and analyze them and their parents, because statistics contain values.
 
-    Why FULL below the hot tier: nobody writes there, and a written-anew file has no old rows in its pages.
+    Outside the hot tier there are no writers, so VACUUM FULL is used, which leaves no old rows in the pages.
     """
-    with ThreadPoolExecutor(VACUUMS) as pool:
-        shares = [tables[first::VACUUMS] for first in range(VACUUMS)]
+    with ThreadPoolExecutor(PARALLEL_VACUUMS) as pool:
+        shares = [tables[first::PARALLEL_VACUUMS] for first in range(PARALLEL_VACUUMS)]
         for _ in pool.map(lambda share: _run_each(database, share, _vacuum), shares):
             pass
     _run_each(database, parents, lambda _: sql.SQL("ANALYZE {}"))
@@ -165,19 +158,19 @@ def _vacuum(table: str) -> sql.SQL:
 
 
 def _run_each(database: Postgres, tables: Sequence[str], statement: Callable[[str], sql.SQL]) -> None:
-    """Run a statement on each table that is still there, outside of any transaction."""
+    """Run a statement outside a transaction on each table that still exists."""
     with closing(database.connect("vacuum")) as connection, mapped("vacuum", "tables of the person"):
         connection.autocommit = True
         execute(connection, "SET lock_timeout = '5s'")
         for table in tables:
-            if _exists(connection, table):
+            if exists(connection, table):
                 execute(connection, statement(table).format(identifier(table)))
 
 
 def clear_statistics(connection: Connection, columns: Sequence[str]) -> None:
-    """Forget the statistics of `schema.table.column`s: of a table without rows, ANALYZE leaves the old ones.
+    """Clear the statistics of each `schema.table.column`, because ANALYZE keeps the old ones for an empty table.
 
-    Before PostgreSQL 18 there is no way to but a superuser's; the proof then names them.
+    Before PostgreSQL 18 only a superuser can do this, so the verification reports the remaining statistics.
     """
     known = fetch_one(connection, "SELECT EXISTS (SELECT FROM pg_proc WHERE proname = 'pg_clear_attribute_stats')")
     for column in columns if known and known[0] else ():
@@ -186,13 +179,8 @@ def clear_statistics(connection: Connection, columns: Sequence[str]) -> None:
             execute(connection, "SELECT pg_clear_attribute_stats(%s, %s, %s, %s)", arguments)
 
 
-def _exists(connection: Connection, table: str) -> bool:
-    row = fetch_one(connection, "SELECT to_regclass(%s) IS NOT NULL", (table,))
-    return bool(row and row[0])
-
-
 def tables_with_text(connection: Connection) -> list[tuple[str, list[str]]]:
-    """List every table of our schemas with those of its columns that can hold a name, arrays of them included."""
+    """List every table in our schemas with its columns that can contain a name, including arrays."""
     rows = fetch(
         connection,
         """SELECT n.nspname || '.' || c.relname, array_agg(a.attname::text ORDER BY a.attnum)
@@ -202,7 +190,7 @@ def tables_with_text(connection: Connection) -> list[tuple[str, list[str]]]:
            WHERE n.nspname = ANY(%s) AND c.relkind IN ('r', 'm')
              AND (coalesce(e.typname, t.typname)::text = ANY(%s) OR coalesce(e.typtype, t.typtype) = 'e')
            GROUP BY 1 ORDER BY 1""",
-        (list(SCHEMAS), list(_LOOKED_INTO)),
+        (list(SCHEMAS), list(_TEXT_TYPES)),
     )
     return [(str(name), list(columns)) for name, columns in rows]
 
@@ -210,7 +198,7 @@ def tables_with_text(connection: Connection) -> list[tuple[str, list[str]]]:
 def mentions(
     connection: Connection, table: str, columns: Sequence[str], name: str, is_weak: bool
 ) -> list[tuple[str, int]]:
-    """Count the values of a table's columns that name the person; columns without one are left out."""
+    """Count the values that mention the person in each column. Columns without any are omitted."""
     types = dict(
         fetch(
             connection,
@@ -225,7 +213,7 @@ def mentions(
 
 
 def _names(column: str, kind: str, name: str, is_weak: bool) -> sql.Composed:
-    """Write the condition that a value names the person: a cheap search first, the expression only where it hits."""
+    """Return the SQL condition for a mention. A cheap substring search guards the regular expression."""
     value, text = sql.Identifier(column), sql.Literal(name)
     if kind.endswith("[]") and is_weak:
         return sql.SQL("{} = ANY({}::text[])").format(text, value)
@@ -239,7 +227,7 @@ def _names(column: str, kind: str, name: str, is_weak: bool) -> sql.Composed:
 
 
 def statistics_mentions(connection: Connection, name: str) -> list[str]:
-    """Name the columns of our schemas whose planner statistics quote the person."""
+    """List the columns in our schemas whose planner statistics contain the name."""
     rows = fetch(
         connection,
         """SELECT schemaname || '.' || tablename || '.' || attname FROM pg_stats WHERE schemaname = ANY(%(schemas)s)

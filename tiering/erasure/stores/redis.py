@@ -1,61 +1,52 @@
-"""One person's keys in Redis, on every node of a cluster: destroy them, and look through all others for the name."""
+"""Find, delete and search for a person's keys in Redis, on every node of a cluster."""
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Collection, Iterator
 from typing import Any
 
 from tiering.stores.redis.heat import HeatCounters
 
-ANSWERS = (b"row:", b"latest:", b"signals:", b"inference:", b"analysis:")
-"""How keys of cached rows and answers begin (tiering/access/plan/keys.py): whose they are is in the key or in the
-value.
-"""
+CACHE_PREFIXES = (b"row:", b"latest:", b"signals:", b"inference:", b"analysis:")
+"""Key prefixes of cached rows and results (tiering/access/plan/keys.py). The owner is in the key or the value."""
 
 TICKETS = "ticket:*:rows"
-"""Answers out of the lake that wait to be collected: packed, so that nobody can tell by their bytes who is in them."""
+"""Pending results of lake queries. They are compressed and cannot be searched, so all of them are deleted."""
 
 
 def count_keys(redis: HeatCounters, keys: Collection[str], is_in: Callable[[bytes], bool]) -> dict[str, int]:
-    """Count a person's keys by their kind: those of `keys` that are there, and cached answers that name the person.
-
-    Nothing where there is no Redis.
-    """
+    """Count by prefix those of `keys` that exist and the cached results that mention the person."""
     if redis.url is None:
         return {}
-    counts: dict[str, int] = {}
-    with redis.asking("look for keys of", "the person") as client:
-        for key in _there(client, keys, is_in):
-            kind = key.split(b":", 1)[0].decode()
-            counts[kind] = counts.get(kind, 0) + 1
-    return counts
+    with redis.asking("find keys of", "the person") as client:
+        return Counter(key.split(b":", 1)[0].decode() for key in _matching_keys(client, keys, is_in))
 
 
-def remove_keys(redis: HeatCounters, keys: Collection[str], is_in: Callable[[bytes], bool]) -> int:
-    """Destroy a person's keys, as `count_keys` finds them, and every answer that waits; return how many there were."""
-    if redis.url is None:
-        return 0
-    with redis.asking("remove keys of", "the person") as client:
-        waiting = client.scan_iter(match=TICKETS, count=1000)
-        return sum(int(client.unlink(key)) for key in [*_there(client, keys, is_in), *waiting])
+def remove_keys(redis: HeatCounters, keys: Collection[str], is_in: Callable[[bytes], bool]) -> None:
+    """Delete the keys that `count_keys` finds, and all pending query results."""
+    if redis.url is not None:
+        with redis.asking("remove keys of", "the person") as client:
+            for key in [*_matching_keys(client, keys, is_in), *client.scan_iter(match=TICKETS, count=1000)]:
+                client.unlink(key)
 
 
-def _there(client: Any, keys: Collection[str], is_in: Callable[[bytes], bool]) -> Iterator[bytes]:
+def _matching_keys(client: Any, keys: Collection[str], is_in: Callable[[bytes], bool]) -> Iterator[bytes]:
     yield from (key.encode() for key in keys if client.exists(key))
     for key in map(_bytes, client.scan_iter(count=1000)):
-        if key.startswith(ANSWERS) and (is_in(key) or any(map(is_in, _values(client, key)))):
+        if key.startswith(CACHE_PREFIXES) and (is_in(key) or any(map(is_in, _values(client, key)))):
             yield key
 
 
 def mentions(redis: HeatCounters, is_in: Callable[[bytes], bool]) -> tuple[int, list[str]]:
-    """Look through every key and value; return how many keys there are, and the kinds of those that name the person.
+    """Scan every key and value. Return the number of keys, and the prefix of each that mentions the person.
 
-    The key itself is not returned: it holds the name.
+    Full keys are not returned, because they can contain the name.
     """
     if redis.url is None:
         return 0, []
     count, kinds = 0, []
-    with redis.asking("look through", "every key") as client:
+    with redis.asking("scan", "every key") as client:
         for key in client.scan_iter(count=1000):
             count += 1
             if is_in(_bytes(key)) or any(is_in(value) for value in _values(client, key)):
