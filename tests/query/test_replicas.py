@@ -100,7 +100,7 @@ def test_a_replica_answers_in_every_state_of_a_move(world: World, caplog: pytest
         for step in (lifecycle.seal, lifecycle.check, lifecycle.copy, lifecycle.verify, lifecycle.commit):
             step(world.stores, move_id, NOW, "test")
             assert rows(world) == expected, step.__name__
-    assert "asking the primary" not in caplog.text
+    assert "falling back to the primary" not in caplog.text
 
 
 def test_what_was_written_before_is_seen_though_the_replica_is_behind(world: World, replica: Server) -> None:

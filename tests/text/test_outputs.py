@@ -325,7 +325,7 @@ def test_an_export_is_loaded_again_as_it_was(name: str, tmp_path: Path) -> None:
 
 
 def test_value_that_csv_cannot_represent_is_refused(tmp_path: Path) -> None:
-    with pytest.raises(errors.BadArgument, match="no form for a column"):
+    with pytest.raises(errors.BadArgument, match="does not support a column"):
         export.write(pa.table({"a": [[1]]}), tmp_path / "rows.csv")
     assert not list(tmp_path.iterdir())
 

@@ -1,0 +1,5 @@
+"""Query the hot, warm and cold tiers with one SQL statement: `tiering query`.
+
+Start with api.py. plan/syntax.py finds the filters to push down, tables.py and documents.py fetch the rows, and
+engine.py combines them in DuckDB.
+"""

@@ -1,14 +1,15 @@
-"""Ask all tiers one question: hot, warm and cold rows as one table per dataset, each row exactly once.
+"""Run one SELECT across the hot, warm and cold tiers. Each dataset is one table that contains each row exactly once.
 
-The hot tier is looked at first, then in one snapshot of the warm database the ledger and the warm rows. A unit that
-moves in between is therefore seen twice or once, never not at all; and a row that is seen twice is dropped at its
-older place by its key. Hot and warm rows come through our own COPY decoder (DuckDB's PostgreSQL scanner turns NaN to
-0 and unbounded numerics to floats); lake files are read by DuckDB, those that the ledger of that snapshot names.
+The hot tier is read first, and then the ledger and the warm rows in one snapshot. A unit that moves in between is
+therefore seen once or twice but never missed, and duplicates are removed by key from the older location. DuckDB reads
+the lake files that the ledger lists in that snapshot. Hot and warm rows go through our own COPY decoder, because
+DuckDB's PostgreSQL scanner turns NaN into 0 and unbounded numerics into floats.
 
-What a typed column cannot hold (numeric NaN, ±infinity, year 294276) is NULL in it and stands in the extra column
-`_exact`, a JSON object of column → PostgreSQL's text; the column appears when the query names it.
-Columns of types that Parquet does not know (jsonb, interval, arrays …) are PostgreSQL's text.
-Does not: write anything but DuckDB's spill files; read anything but the datasets (`duck.lock`).
+A value that its typed column cannot hold (numeric NaN, ±infinity, year 294276) is NULL there and appears in `_exact`,
+a JSON object that maps columns to PostgreSQL's text. That column is present only if the query names it. Types that
+Parquet lacks, such as jsonb, interval and arrays, are returned as PostgreSQL's text.
+
+A query can read only the datasets (`duck.lock`), and writes nothing but DuckDB's spill files.
 """
 
 from __future__ import annotations
@@ -26,10 +27,9 @@ from tiering import errors
 from tiering.lifecycle.columns import read_layout
 from tiering.model import Column, Form, Kind
 from tiering.policy.spans import EPOCH
-from tiering.query import documents as query_documents
-from tiering.query import tables as query_tables
+from tiering.query import documents, tables
 from tiering.query.engine import HALF_TYPED, Bound, Progress, Scan, opened
-from tiering.query.plan.syntax import ONLY_DATA, BadQuery, Filter, Need, demand_data, demand_select, find_needs
+from tiering.query.plan.syntax import ONLY_DATA, BadQuery, Filter, Need, find_needs, require_data_only, require_select
 from tiering.query.replicas import with_replica
 from tiering.query.stores import duck
 from tiering.stores.bson.columns import MD5_COLUMN, RAW_COLUMN, document_columns
@@ -38,10 +38,10 @@ from tiering.stores.opening import Stores
 log = logging.getLogger(__name__)
 
 UNITS_HEATED_MAX = 100
-"""A query over more units than these says nothing about any one of them."""
+"""A query that reads more units than this does not count as an access to any of them."""
 
 ATTEMPTS = 6
-"""How often a dataset is read while units move: a query only fails if one moves during every attempt."""
+"""How often a dataset is read before giving up. A query fails only if a unit moves during every attempt."""
 
 
 def query(
@@ -54,34 +54,34 @@ def query(
     threads: int = 2,
     may_use_replica: bool = False,
 ) -> pa.Table:
-    """Answer one SELECT over the datasets, each a table of its name.
+    """Run one SELECT in which each dataset is a table. Timestamps without a zone are UTC.
 
-    Conditions on the time and on text columns of the key (`ts >= …`, `symbol = …`, IN, BETWEEN) in the WHERE of a
-    SELECT that names a dataset once are applied while fetching; everything else is fetched and then decided.
+    If a dataset occurs once, WHERE conditions on its time column and on text columns of its key (`ts >= …`,
+    `symbol = …`, IN, BETWEEN) are pushed down to the stores. All other conditions are applied after fetching.
 
-    Times without zone are UTC. With `now` the access counts in the datasets' heat, at this instant. Beyond
-    `memory_limit` DuckDB spills to the scratch directory. With `may_use_replica` hot rows may come from a replica that
-    has all that was committed before: for reads that are long, and of which no write depends.
+    With `now`, the query is recorded in the datasets' access counters at that time. Beyond `memory_limit`, DuckDB
+    spills to the scratch directory. `may_use_replica` allows hot rows from a replica that has caught up; use it for
+    long reads that no write depends on.
 
     Raises:
-        BadQuery: the SQL is wrong, not one SELECT, or asks for more than the data: files, hosts, settings.
-        InDeepArchive: rows are asked for that must be restored first; that was asked for, and the error says when.
-        StoreUnavailable: a server is down, or units moved under every one of several looks.
+        BadQuery: the SQL is invalid, is not a single SELECT, or accesses files, hosts or settings.
+        InDeepArchive: some rows must be restored first. The restore was requested, and the error says when to retry.
+        StoreUnavailable: a server is down, or units moved during every attempt.
     """
     with opened(stores, memory_limit, threads) as engine:
-        select = demand_select(_parse(engine, statement))
-        demand_data(select)
+        select = require_select(_parse(engine, statement))
+        require_data_only(select)
         columns_of = _columns_of(stores, select)
         needs = find_needs(select, {name: [c.name for c in columns] for name, columns in columns_of.items()})
         for need in needs:
             scan = replace(_plan_scan(engine, stores, need, columns_of[need.dataset]), now=now)
-            is_read = may_use_replica and scan.dataset.form is not Form.DOCUMENTS
-            begins = _from_replica(engine, stores, scan, progress) if is_read else None
+            try_replica = may_use_replica and scan.dataset.form is not Form.DOCUMENTS
+            begins = _from_replica(engine, stores, scan, progress) if try_replica else None
             if begins is None:
                 begins = _materialise(engine, stores, scan, progress)
             if now:
                 stores.heat.touch(need.dataset, now, begins if len(begins) <= UNITS_HEATED_MAX else (), scan.symbols)
-        duck.lock(engine)  # from here on the statement itself runs; before, only constants of it do
+        duck.lock(engine)  # until here, only the statement's constants have been evaluated
         try:
             with duck.mapped("query", "SQL"):
                 return engine.execute(statement).to_arrow_table()
@@ -101,7 +101,7 @@ def _parse(engine: Any, statement: str) -> dict[str, Any]:
 
 
 def _columns_of(stores: Stores, select: Mapping[str, Any]) -> dict[str, tuple[Column, ...]]:
-    """Describe the datasets that a query names; a document's raw bytes, or their hash, are there if named."""
+    """Return the columns of each dataset in the query. A document's raw bytes and hash are included only if named."""
     candidates = {
         d.name: [d.time_column] for d in stores.policies.datasets if d.state == "moves" and d.form is not Form.FILES
     }
@@ -129,22 +129,20 @@ def _plan_scan(engine: Any, stores: Stores, need: Need, columns: tuple[Column, .
     assert dataset is not None
     wanted = {*need.columns, *dataset.key}
     if need.wants_exact:
-        # `_exact` says of a row what its fetched columns cannot hold, so all that may be special are fetched.
+        # `_exact` covers only fetched columns, so fetch every column that can have such a value.
         wanted |= {c.name for c in columns if c.kind in HALF_TYPED}
     kept = tuple(c for c in columns if c.name in wanted)
     kinds = {c.name: c.kind for c in columns}
     bounds = []
     for condition in need.filters:
-        # Only columns of the key: two rows of one key are then kept or left out together.
-        if condition.column in dataset.key:
-            bound = _evaluate(engine, condition, kinds[condition.column])
-            if bound:
-                bounds.append(bound)
+        # Push down only key columns, so that two versions of a row are either both kept or both filtered out.
+        if condition.column in dataset.key and (bound := _evaluate(engine, condition, kinds[condition.column])):
+            bounds.append(bound)
     return Scan(dataset, kept, tuple(bounds), need.wants_exact)
 
 
 def _evaluate(engine: Any, condition: Filter, kind: Kind) -> Bound | None:
-    """Work out a filter's values as DuckDB would compare them; None where that is not sure."""
+    """Evaluate a filter's constants as DuckDB would compare them. Return None if the pushdown is not safe."""
     values: list[Any] = []
     for node in condition.values:
         value = _constant(engine, node, "epoch_us(CAST(({}) AS TIMESTAMPTZ))" if kind is Kind.TIMESTAMPTZ else "({})")
@@ -168,37 +166,36 @@ def _constant(engine: Any, node: Mapping[str, Any], form: str) -> Any:
             text = engine.execute("SELECT json_deserialize_sql($1::JSON)", [json.dumps(tree)]).fetchone()[0]
             return engine.execute(f"SELECT {form.format(text)}").fetchone()[0]
     except errors.TieringError:
-        return None  # the query itself will say what is wrong with it
+        return None  # running the query will report the error
 
 
 # -- fetching ---------------------------------------------------------------------------------------------------
 
 
 def _from_replica(engine: Any, stores: Stores, scan: Scan, progress: Progress) -> list[datetime] | None:
-    """Fetch a table with its hot rows from a replica; None: the primary is to be asked, which always can be."""
-    with with_replica(stores) as near:
-        if near is None:
+    """Fetch a table with its hot rows from a replica. Return None to fall back to the primary."""
+    with with_replica(stores) as on_replica:
+        if on_replica is None:
             return None
         try:
-            return query_tables.fetch(engine, near, scan, progress)
+            return tables.fetch(engine, on_replica, scan, progress)
         except errors.InDeepArchive:
             raise
-        except errors.TieringError as exc:  # it ended, or what it replayed was in the way
-            log.info("asking the primary dataset=%s cause=%s", scan.dataset.name, exc.cause)
+        except errors.TieringError as exc:  # the replica stopped, or WAL replay conflicted with the read
+            log.info("falling back to the primary dataset=%s cause=%s", scan.dataset.name, exc.cause)
             return None
 
 
 def _materialise(engine: Any, stores: Stores, scan: Scan, progress: Progress) -> list[datetime]:
-    """Fetch a dataset's hot and warm rows and define its view; fetch again when a unit moved meanwhile."""
-    fetch = query_documents.fetch if scan.dataset.form is Form.DOCUMENTS else query_tables.fetch
+    """Fetch a dataset's hot and warm rows and define its view. Retry if a unit moves meanwhile."""
+    fetch = documents.fetch if scan.dataset.form is Form.DOCUMENTS else tables.fetch
     for attempt in range(1, ATTEMPTS + 1):
         try:
             return fetch(engine, stores, scan, progress)
         except errors.NotFound as exc:
-            # A table that the snapshot listed has been renamed by a move: everything is fetched again.
+            # A move has renamed a table that the snapshot listed, so fetch everything again.
             if attempt == ATTEMPTS:
-                raise errors.StoreUnavailable(
-                    "query", scan.dataset.name, f"units kept moving during {ATTEMPTS} looks: {exc.cause}", "Try again."
-                ) from exc
-            log.info("looking again dataset=%s cause=%s", scan.dataset.name, exc.cause)
-    raise AssertionError("the last look returns or raises")
+                cause = f"units moved during each of {ATTEMPTS} attempts: {exc.cause}"
+                raise errors.StoreUnavailable("query", scan.dataset.name, cause, "Try again.") from exc
+            log.info("retrying dataset=%s cause=%s", scan.dataset.name, exc.cause)
+    raise AssertionError("the last attempt returns or raises")

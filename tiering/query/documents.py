@@ -1,7 +1,7 @@
-"""Fetch documents for a query: by their typed columns, each once by `_id`, hot before warm before cold.
+"""Fetch a document dataset's typed columns for a query. For each `_id`, hot wins over warm, and warm over cold.
 
-Hot first, the ledger second, warm third, and the ledger again: a unit that moved meanwhile is looked at anew. Time
-bounds are widened to whole units, so that a document that changed its time within its unit still hides its old copy.
+The read order is hot tier, ledger, warm tier, and the ledger again; if a unit moved meanwhile, the caller retries. Time
+bounds are widened to whole units, so that a document whose timestamp changed within its unit still hides its old copy.
 """
 
 from __future__ import annotations
@@ -29,13 +29,13 @@ from tiering.stores.opening import Stores
 
 
 def fetch(engine: Any, stores: Stores, scan: Scan, progress: Progress) -> list[datetime]:
-    """Fill the engine with a dataset's hot and warm documents and define its view over them and the lake's files.
+    """Load a dataset's hot and warm documents into DuckDB, and define its view over them and the lake files.
 
     Returns:
-        Where the units begin that had to be looked at, beside the hot ones.
+        The start of each warm or cold unit that was read.
 
     Raises:
-        NotFound: a unit moved meanwhile: look again.
+        NotFound: a unit moved meanwhile; retry.
     """
     dataset = scan.dataset
     begin, end = _widened(scan)
@@ -47,7 +47,7 @@ def fetch(engine: Any, stores: Stores, scan: Scan, progress: Progress) -> list[d
     fill(engine, scan, "hot", (), progress)
     fill(engine, scan, "warm", (), progress)
     if stores.ledger.units(dataset.name, fingerprints=False) != before:
-        raise NotFound("query", dataset.name, "units moved while they were read")
+        raise NotFound("query", dataset.name, "units moved while being read")
     cold = [r for r in before if r.tier is Tier.COLD and r.unit.end > begin and r.unit.begin < end]
     if scan.now:
         readable.ask_for_all(stores, cold, scan.now)
@@ -58,7 +58,7 @@ def fetch(engine: Any, stores: Stores, scan: Scan, progress: Progress) -> list[d
 
 
 def _fill_superseded(engine: Any, stores: Stores, scan: Scan, cold: Sequence[UnitRecord]) -> None:
-    """Tell the engine which documents of the files count no more: they went on in another unit."""
+    """Load the `_id`s of the lake's documents that are superseded by a newer version in another unit."""
     with stores.warm.transaction("query", scan.dataset.name, read_only=True) as connection:
         superseded = list_superseded(connection, scan.dataset.name)
     keys_of: dict[datetime, list[bytes]] = {}
@@ -72,7 +72,7 @@ def _fill_superseded(engine: Any, stores: Stores, scan: Scan, cold: Sequence[Uni
 
 
 def _widened(scan: Scan) -> tuple[datetime, datetime]:
-    """The time bounds of the query, out to the edges of units."""
+    """Return the query's time bounds, widened to unit boundaries."""
     begin, end = EARLIEST, LATEST
     for bound in scan.bounds:
         if bound.column == scan.dataset.time_column:

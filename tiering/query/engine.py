@@ -1,7 +1,4 @@
-"""The engine of a query: which rows are fetched into it, and each dataset as a view with every row once.
-
-Does not: know where rows come from (tables.py, documents.py).
-"""
+"""Stage fetched rows in DuckDB, and define each dataset as a deduplicated view over all tiers."""
 
 from __future__ import annotations
 
@@ -43,14 +40,12 @@ _TYPES: dict[Kind, str] = {
     Kind.EXACT_TEXT: "VARCHAR",
 }
 HALF_TYPED = (Kind.DECIMAL, Kind.DATE, Kind.TIMESTAMP, Kind.TIMESTAMPTZ)
-"""Kinds with values that only `_exact` can hold."""
-
-_SQL_OPERATORS = {"=": "=", "<": "<", "<=": "<=", ">": ">", ">=": ">="}
+"""Column kinds that can have values which only `_exact` can hold."""
 
 
 @dataclass(frozen=True, slots=True)
 class Bound:
-    """A filter with its values worked out."""
+    """A pushed-down filter with its constants evaluated."""
 
     column: str
     operator: str
@@ -59,7 +54,7 @@ class Bound:
 
 @dataclass(frozen=True, slots=True)
 class Scan:
-    """What is fetched of one dataset."""
+    """The columns and rows to fetch from one dataset."""
 
     dataset: Dataset
     columns: tuple[Column, ...]
@@ -69,12 +64,12 @@ class Scan:
 
     @property
     def identity(self) -> tuple[str, ...]:
-        """The columns by which a row is known at two places."""
+        """The columns that identify a row across tiers."""
         return ("_id",) if self.dataset.form is Form.DOCUMENTS else self.dataset.key
 
     @property
     def exact_identity(self) -> tuple[str, ...]:
-        """Those of them that may be null because only `_exact` holds the value; never the time, which has a unit."""
+        """The identity columns that are NULL if only `_exact` can hold the value. Never the time, which has a unit."""
         kinds = {column.name: column.kind for column in self.columns}
         time = self.dataset.time_column
         return tuple(name for name in self.identity if name != time and kinds[name] in HALF_TYPED)
@@ -87,17 +82,17 @@ class Scan:
         tests = []
         for bound in self.bounds:
             literals = sql.SQL(", ").join(sql.Literal(value) for value in bound.values)
-            form = "{} IN ({})" if len(bound.values) > 1 else "{} " + _SQL_OPERATORS[bound.operator] + " {}"
+            form = "{} IN ({})" if len(bound.values) > 1 else "{} " + bound.operator + " {}"
             tests.append(sql.SQL(form).format(sql.Identifier(bound.column), literals))
         return sql.SQL(" AND ").join(tests)
 
     @property
     def symbols(self) -> tuple[str, ...]:
-        """The symbols that are asked for by name; empty: all."""
+        """The symbols that the query filters on; empty for all."""
         return tuple(value for b in self.bounds if b.column == "symbol" and b.operator == "=" for value in b.values)
 
     def overlaps(self, begin: datetime | None, end: datetime | None) -> bool:
-        """Tell whether `[begin, end)` can hold a wanted row; None is open."""
+        """Return whether `[begin, end)` can contain a matching row. None means unbounded."""
         for bound in self.bounds:
             if bound.column == self.dataset.time_column:
                 if bound.operator in (">", ">=", "=") and end is not None and end <= min(bound.values):
@@ -109,7 +104,7 @@ class Scan:
 
 @contextmanager
 def opened(stores: Stores, memory_limit: str, threads: int) -> Iterator[Any]:
-    """Open a DuckDB that spills to the scratch directory, for the length of one query."""
+    """Open a DuckDB connection for one query. It spills to the scratch directory."""
     with temporary_directory("tiering-query-", stores.scratch_dir) as spill:
         engine = duck.duckdb_connection(
             stores.objects, memory_limit=memory_limit, threads=threads, extensions=duck.FILES
@@ -117,9 +112,9 @@ def opened(stores: Stores, memory_limit: str, threads: int) -> Iterator[Any]:
         try:
             with duck.mapped("open", "DuckDB"):
                 engine.execute(f"SET temp_directory = {literal(spill)}")
-                # Else a misspelt table is looked up among this module's variables.
+                # Otherwise DuckDB resolves a misspelt table name to a Python variable of this module.
                 engine.execute("SET python_enable_replacements = false")
-                # Else the tiers are read in turn by one thread, and another spins while that waits for the lake.
+                # Otherwise one thread reads the tiers in turn, and another spins while it waits for the lake.
                 engine.execute("SET preserve_insertion_order = false")
             yield engine
         finally:
@@ -127,7 +122,7 @@ def opened(stores: Stores, memory_limit: str, threads: int) -> Iterator[Any]:
 
 
 def fill(engine: Any, scan: Scan, place: str, batches: Iterable[pa.RecordBatch], progress: Progress) -> None:
-    """Put wanted rows into the engine's table `<dataset> <place>`; start it anew."""
+    """Create or replace the DuckDB table `<dataset> <place>` from batches."""
     table = quoted(f"{scan.dataset.name} {place}")
     with duck.mapped("fill", table):
         engine.register("incoming", arrow_schema(scan.columns).empty_table())
@@ -141,11 +136,11 @@ def fill(engine: Any, scan: Scan, place: str, batches: Iterable[pa.RecordBatch],
         engine.unregister("incoming")
         special = engine.execute(f"SELECT count(*) FROM {table} WHERE {EXACT_COLUMN} IS NOT NULL").fetchone()[0]
     if special and not scan.wants_exact:
-        log.warning("values shown as NULL that only _exact can hold: dataset=%s rows=%d", scan.dataset.name, special)
+        log.warning("values shown as NULL are available in _exact: dataset=%s rows=%d", scan.dataset.name, special)
 
 
 def fill_superseded(engine: Any, scan: Scan, groups: Sequence[tuple[pa.Array, datetime, datetime]]) -> None:
-    """Put into the table `<dataset> superseded` which rows of lake files count no more: `_id`s within a range."""
+    """Create the table `<dataset> superseded`: the `_id`s to hide in the lake files, each with a time range."""
     table = quoted(f"{scan.dataset.name} superseded")
     with duck.mapped("fill", table):
         engine.execute(f"CREATE OR REPLACE TEMP TABLE {table} (_id VARCHAR, begins TIMESTAMPTZ, ends TIMESTAMPTZ)")
@@ -155,7 +150,7 @@ def fill_superseded(engine: Any, scan: Scan, groups: Sequence[tuple[pa.Array, da
             engine.unregister("incoming")
 
 
-# -- each row once ----------------------------------------------------------------------------------------------
+# -- deduplication ----------------------------------------------------------------------------------------------
 
 
 def define_view(engine: Any, scan: Scan, files: Sequence[str]) -> None:
@@ -187,7 +182,7 @@ def _unless(scan: Scan, over: Sequence[str]) -> str:
 
 
 def _unless_superseded(engine: Any, scan: Scan, *, is_first: bool) -> str:
-    """Leave out documents that went on in another unit; no test at all where there are none, for speed."""
+    """Return the condition that hides documents superseded in another unit; empty if there are none, for speed."""
     if scan.dataset.form is not Form.DOCUMENTS:
         return ""
     table, time = quoted(f"{scan.dataset.name} superseded"), quoted(scan.dataset.time_column)
@@ -207,7 +202,7 @@ def _same_value(scan: Scan, name: str) -> str:
 
 
 def _parquet(scan: Scan, files: Sequence[str]) -> str:
-    """Read lake files by field id, so that a file older than a column has it as NULL."""
+    """Read lake files by field id, so that a column added after a file was written is NULL (schema evolution)."""
     fields = [(c.field_id, c.name, _duck_type(c)) for c in scan.columns if c.name not in (MD5_COLUMN, RAW_COLUMN)]
     if {MD5_COLUMN, RAW_COLUMN} & {c.name for c in scan.columns}:
         fields.append((RAW_FIELD_ID, RAW_COLUMN, "BLOB"))

@@ -1,8 +1,8 @@
-"""Read hot rows from a replica that lacks nothing which was committed before the query began.
+"""Read hot rows from a replica that has replayed everything committed before the query started.
 
-The ledger, warm rows and the names of lake files still come from the primary, in a snapshot that is taken later. That
-is how two databases are read: a unit that moved in between is seen twice, and dropped at its older place.
-Does not: use a replica that is behind. One could have an older version of a row that has moved since.
+The ledger, warm rows and list of lake files still come from the primary, in a later snapshot. As with two separate
+databases, a unit that moves in between is seen twice and deduplicated. A lagging replica is never used, because it
+could return an old version of a row that has since moved.
 """
 
 from __future__ import annotations
@@ -25,30 +25,27 @@ PAGE_BYTES, HEADER_BYTES = 8192, (24, 40)
 
 @contextmanager
 def with_replica(stores: Stores) -> Iterator[Stores | None]:
-    """Yield the stores with a replica in place of the hot database; None: there is none, or it is behind."""
+    """Yield the stores with a replica as the hot database, or None if there is no replica or it is lagging."""
     replicas, until = find_replicas(stores.hot)
     if not replicas:
         yield None
         return
     with closing(random.choice(replicas)) as replica:  # noqa: S311 - not a secret
-        yield (
-            replace(stores, hot=replica, is_one_database=False)
-            if _reaches(replica, last_end(lsn_number(until)))
-            else None
-        )
+        is_current = _has_replayed(replica, last_end(lsn_number(until)))
+        yield replace(stores, hot=replica, is_one_database=False) if is_current else None
 
 
 def last_end(position: int) -> int:
-    """Say where the last record ends if the next one begins at a position of the log: a page's header may lie between.
+    """Return the LSN at which the last WAL record ends, given the next one's start. A page header can lie between.
 
-    Source: xlog_internal.h of PostgreSQL: headers of 24 bytes, and of 40 at the beginning of a segment.
+    Page headers have 24 bytes, or 40 at the start of a segment. Source: PostgreSQL's xlog_internal.h.
     """
     within = position % PAGE_BYTES
     return position - within if within in HEADER_BYTES else position
 
 
-def _reaches(replica: Postgres, until: int) -> bool:
-    """Wait a moment until it has carried out the primary's log so far."""
+def _has_replayed(replica: Postgres, until: int) -> bool:
+    """Wait briefly for a replica to replay the WAL up to an LSN, and return whether it has."""
     deadline = time.monotonic() + WAIT_SECONDS_MAX
     try:
         while (at := replayed(replica)) is not None and at < until:

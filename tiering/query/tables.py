@@ -1,12 +1,12 @@
-"""Fetch a table's rows for a query: hot ones first, then warm ones in one snapshot with the ledger.
+"""Fetch a table dataset for a query: hot rows first, then warm rows in one snapshot with the ledger.
 
-Many tables are read by one statement: ten years of days are thousands of them, most with a few rows.
+One statement reads many partitions, because ten years of daily units are thousands of mostly small tables.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, nullcontext
 from datetime import datetime
 from itertools import islice
 from typing import Any
@@ -29,28 +29,28 @@ from tiering.stores.postgres import partitions as tables
 from tiering.stores.postgres.connection import Postgres, execute, identifier, mapped, names
 from tiering.stores.warm.rehydrate import list_copies
 
-TABLES_AT_ONCE = 100
-"""Read by one statement: each costs time to plan and two locks, and a server has locks for some thousand tables."""
+TABLES_PER_STATEMENT = 100
+"""Tables per statement. Each costs planning time and two locks, and a server has locks for a few thousand tables."""
 
 
 def fetch(engine: Any, stores: Stores, scan: Scan, progress: Progress) -> list[datetime]:
-    """Fill the engine with a dataset's hot and warm rows and define its view over them and the lake's files.
+    """Load a dataset's hot and warm rows into DuckDB, and define its view over them and the lake files.
 
     Returns:
-        Where the units begin that had to be looked at.
+        The start of each unit that was read.
 
     Raises:
-        NotFound: a table that the snapshot listed was renamed or written anew meanwhile: look again.
+        NotFound: a table in the snapshot was renamed or rewritten meanwhile; retry.
     """
     name = scan.dataset.name
     with _snapshot(stores.hot, name) as hot:
         late = [p for p in [tables.late_partition(name)] if tables.exists(hot, p)]
         attached = [p for p in tables.partitions(hot, tables.hot_parent(name)) if p.begin is not None]
         sealed = [p for p in tables.partitions(hot, tables.sealed_parent(name)) if p.begin is not None]
-        # The hot snapshot exists; only now may the warm one be taken.
-        with _one_or_two(stores, hot, name) as warm:
+        # The warm snapshot must be taken after the hot one, which the queries above have established.
+        with nullcontext(hot) if stores.is_one_database else _snapshot(stores.warm, name) as warm:
             copies = {copy.unit: copy.as_warm for copy in list_copies(warm, name)}
-            # A read copy of the same generation is nearer than the file, and the same rows.
+            # Prefer a rehydrated copy of the same generation: it has the same rows and is faster than the file.
             records = [copies.get(r.unit, r) for r in homes_of(warm, name) if r.tier is not Tier.EXPIRED]
             gone = {record.unit.begin for record in records}
             _fill(engine, scan, hot, "late", [identifier(p) for p in late], progress)
@@ -74,26 +74,17 @@ def fetch(engine: Any, stores: Stores, scan: Scan, progress: Progress) -> list[d
 
 @contextmanager
 def _snapshot(database: Postgres, subject: str) -> Iterator[Connection]:
-    """Open one read-only snapshot for the whole body. A connection of its own: COPY may have to close it."""
+    """Open a read-only snapshot. It uses a dedicated connection, because COPY may have to close it."""
     with closing(database.connect(f"query {subject}")) as connection, mapped("query", subject):
         connection.set_session(isolation_level="REPEATABLE READ", readonly=True)
         yield connection
-
-
-@contextmanager
-def _one_or_two(stores: Stores, hot: Connection, subject: str) -> Iterator[Connection]:
-    if stores.is_one_database:
-        yield hot
-    else:
-        with _snapshot(stores.warm, subject) as warm:
-            yield warm
 
 
 def _relations(stores: Stores, warm: Connection, scan: Scan, records: Sequence[UnitRecord]) -> Iterator[sql.Composable]:
     if not records:
         return
     parent = tables.warm_parent(scan.dataset.name)
-    # All of the dataset's columns: a packed unit is unpacked by them, whichever are then asked for.
+    # Decompressing a unit needs all of the dataset's columns, whichever the query selects.
     described = plan_columns(tables.described_columns(warm, parent))
     align = aligner(warm, parent, scan.columns)
     for record in records:
@@ -110,10 +101,10 @@ def _fill(
 ) -> None:
     def batches() -> Iterator[pa.RecordBatch]:
         waiting = iter(relations)
-        while group := list(islice(waiting, TABLES_AT_ONCE)):
-            # Rolled back, a savepoint lets go of the tables' locks; the snapshot stays that of the transaction.
+        while group := list(islice(waiting, TABLES_PER_STATEMENT)):
+            # Rolling back to the savepoint releases the table locks but keeps the transaction's snapshot.
             execute(connection, "SAVEPOINT before_group")
-            together = _united(connection, group, scan)
+            together = _union(connection, group, scan)
             subject = f"{scan.dataset.name} {place}"
             yield from pgcopy.read_batches(connection, together, scan.columns, subject=subject)
             execute(connection, "ROLLBACK TO SAVEPOINT before_group")
@@ -121,13 +112,13 @@ def _fill(
     fill(engine, scan, place, batches(), progress)
 
 
-def _united(connection: Connection, relations: Sequence[sql.Composable], scan: Scan) -> sql.Composable:
-    """Make one relation of the wanted rows of several.
+def _union(connection: Connection, relations: Sequence[sql.Composable], scan: Scan) -> sql.Composable:
+    """Combine the matching rows of several relations with UNION ALL.
 
-    Each has the condition for itself: text of tables with different collations cannot be compared once united.
+    The filter is applied to each separately, because text with different collations cannot be compared after a union.
     """
     select = sql.SQL("SELECT {} FROM ").format(names([column.name for column in scan.columns]))
     where = sql.SQL(" WHERE {}").format(scan.where) if scan.where else sql.SQL("")
-    # Quoted once: to do it for each table takes as long as to read a small one.
+    # Render this once: quoting it for each table takes as long as reading a small one.
     between = sql.SQL((where + sql.SQL(" UNION ALL ") + select).as_string(connection))
     return sql.SQL("({}{}{}) AS united").format(select, between.join(relations), where)

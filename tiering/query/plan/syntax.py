@@ -1,8 +1,7 @@
-"""Read a query's syntax tree: which datasets it asks for, which of their columns, and which rows surely not.
+"""Analyse a query's syntax tree for the datasets, columns and filters that can be pushed down.
 
-The tree is what DuckDB's `json_serialize_sql` says. Everything found here only narrows what is fetched; the engine
-applies the whole query afterwards, so where the tree is not understood the answer is "all of it".
-Does not: know SQL text, or run anything.
+The tree comes from DuckDB's `json_serialize_sql`. The analysis only narrows what is fetched, and DuckDB still evaluates
+the whole query, so any construct that is not understood safely means "fetch everything".
 """
 
 from __future__ import annotations
@@ -34,19 +33,19 @@ _DATA_FUNCTIONS = (
     "histogram_values", "query_table", "duckdb_columns", "duckdb_functions", "duckdb_keywords", "duckdb_tables",
     "duckdb_types", "duckdb_views", "pragma_table_info", "pg_timezone_names", "icu_calendar_names",
 )  # fmt: skip
-"""Functions that may stand in a FROM: of values, of the tables there are, and of DuckDB's own vocabulary."""
-ONLY_DATA = "A query asks the datasets and nothing else: no files, no other hosts, no settings."
+"""The allowed table functions: value generators, table metadata and DuckDB's own catalogs."""
+ONLY_DATA = "A query can read only the datasets, not files, other hosts or settings."
 
 
 class BadQuery(PermanentError):
-    """The query is wrong, not the stores."""
+    """The query is invalid or not allowed."""
 
 
 @dataclass(frozen=True, slots=True)
 class Filter:
-    """A condition `column operator value` that every wanted row meets; values are constant expressions.
+    """A condition `column operator value` that every result row satisfies. The values are constant expressions.
 
-    With several values the operator is `=` and one of them has to match.
+    Several values mean IN, and the operator is then `=`.
     """
 
     column: str
@@ -56,7 +55,7 @@ class Filter:
 
 @dataclass(frozen=True, slots=True)
 class Need:
-    """What a query needs of one dataset."""
+    """The columns and filters that a query uses on one dataset."""
 
     dataset: str
     columns: tuple[str, ...]
@@ -64,47 +63,40 @@ class Need:
     wants_exact: bool
 
 
-def demand_select(tree: Node) -> Node:
-    """Return the one SELECT of a parsed text.
+def require_select(tree: Node) -> Node:
+    """Return the single SELECT of a parsed text.
 
     Raises:
-        BadQuery: a syntax error, another kind of statement, or more than one.
+        BadQuery: a syntax error, another kind of statement, or not exactly one statement.
     """
+    hint = f"Write exactly one SELECT statement; queries are read-only. {ONLY_DATA}"
     if tree.get("error"):
-        cause = str(tree.get("error_message", "not understood"))
+        cause = str(tree.get("error_message", "syntax error"))
         if tree.get("error_type") == "not implemented":
-            cause = "only SELECT statements are answered"
-        raise BadQuery(
-            "query", "SQL", cause, f"Write one SELECT statement; nothing can be changed through it. {ONLY_DATA}"
-        )
+            cause = "only SELECT statements are supported"
+        raise BadQuery("query", "SQL", cause, hint)
     statements = tree.get("statements", [])
     if len(statements) != 1:
-        raise BadQuery(
-            "query", "SQL", f"{len(statements)} statements", f"Write exactly one SELECT statement. {ONLY_DATA}"
-        )
+        raise BadQuery("query", "SQL", f"found {len(statements)} statements", hint)
     node: Node = statements[0]["node"]
     return node
 
 
-def demand_data(select: Node) -> None:
-    """See that a SELECT calls no function in a FROM that reaches beyond the data, e.g. for files or secrets.
+def require_data_only(select: Node) -> None:
+    """Raise BadQuery if a SELECT calls a table function that could reach beyond the data, such as files or secrets.
 
-    Why beside the engine's own lock: that leaves its spill files and the names of keys readable.
-
-    Raises:
-        BadQuery: it does.
+    DuckDB's own lockdown is not enough: it leaves the spill files and the names of keys readable.
     """
     for node in _walk(select):
         if node.get("type") == "TABLE_FUNCTION":
             name = str(node["function"].get("function_name", "")).lower()
             if name not in _DATA_FUNCTIONS:
-                known = ", ".join(_DATA_FUNCTIONS)
-                hint = f"{ONLY_DATA} Functions that may stand in a FROM: {known}."
-                raise BadQuery("query", "SQL", f"{name or 'this expression'} is not answered in a FROM", hint)
+                hint = f"{ONLY_DATA} The allowed table functions are {', '.join(_DATA_FUNCTIONS)}."
+                raise BadQuery("query", "SQL", f"{name or 'this expression'} is not allowed in FROM", hint)
 
 
 def find_needs(select: Node, columns_of: Mapping[str, Sequence[str]]) -> list[Need]:
-    """Say what a query needs of each dataset that it names. `select` is what `demand_select` returned."""
+    """List what a query needs from each dataset that it names. `select` is the result of `require_select`."""
     tables = [node for node in _walk(select) if node.get("type") == "BASE_TABLE"]
     words = set(_words(select))
     needs = []
@@ -122,7 +114,7 @@ def _is_dataset(table: Node, dataset: str) -> bool:
 
 
 def _wants_all(select: Node, named: Sequence[Node], columns: Sequence[str]) -> bool:
-    """Tell whether columns may be meant that are not spelt out: `*`, a whole row by its table's name, NATURAL."""
+    """Return whether the query can use columns without naming them: `*`, a whole-row reference, NATURAL JOIN."""
     rows = {str(node["alias"] or node["table_name"]).lower() for node in named}
     names = {column.lower() for column in columns}
     for node in _walk(select):
@@ -138,9 +130,9 @@ def _wants_all(select: Node, named: Sequence[Node], columns: Sequence[str]) -> b
 
 
 def _filters(select: Node, table: Node, columns: Sequence[str]) -> Iterator[Filter]:
-    """Yield the conditions on a table that occurs once, from the WHERE of the SELECT that it stands in."""
+    """Yield the filters on a table that occurs once, from the WHERE clause of its own SELECT."""
     home = next(
-        (n for n in _walk(select) if n.get("type") == "SELECT_NODE" and _stands_in(n["from_table"], table)), None
+        (n for n in _walk(select) if n.get("type") == "SELECT_NODE" and _can_push_down(n["from_table"], table)), None
     )
     if home is None or not home.get("where_clause") or table["column_name_alias"] or table["sample"]:
         return
@@ -152,7 +144,7 @@ def _filters(select: Node, table: Node, columns: Sequence[str]) -> Iterator[Filt
         if node.get("class") != "COLUMN_REF":
             return None
         path = [str(part).lower() for part in node["column_names"]]
-        # Unqualified in a join it may be another table's; as an alias of the select list it may be anything.
+        # An unqualified name may belong to another table of a join, or be an alias from the select list.
         is_ours = path[0] == alias if len(path) == 2 else len(path) == 1 and is_alone and path[0] not in renamed
         return next((c for c in columns if c.lower() == path[-1]), None) if is_ours else None
 
@@ -160,15 +152,14 @@ def _filters(select: Node, table: Node, columns: Sequence[str]) -> Iterator[Filt
         yield from _filters_of(condition, column_of)
 
 
-def _stands_in(source: Node, table: Node) -> bool:
-    """Tell whether a FROM holds the table where a WHERE above it may be applied first: alone or in plain joins."""
+def _can_push_down(source: Node, table: Node) -> bool:
+    """Return whether a WHERE can be pushed down to a table in this FROM: it is alone or in ordinary joins."""
     if source is table:
         return True
-    if source.get("type") != "JOIN" or source.get("join_type") not in _JOINS or source.get("ref_type") == "POSITIONAL":
+    is_join = source.get("type") == "JOIN" and source.get("join_type") in _JOINS
+    if not is_join or source.get("ref_type") not in ("REGULAR", "CROSS"):
         return False
-    if source.get("ref_type") not in ("REGULAR", "CROSS"):
-        return False
-    return _stands_in(source["left"], table) or _stands_in(source["right"], table)
+    return _can_push_down(source["left"], table) or _can_push_down(source["right"], table)
 
 
 def _conjuncts(condition: Node) -> Iterator[Node]:
@@ -198,13 +189,13 @@ def _filters_of(condition: Node, column_of: Any) -> Iterator[Filter]:
 
 
 def _compared(column: str | None, operator: str, value: Node) -> Iterator[Filter]:
-    # now() is asked for a moment before the engine asks for its own: that is wider for a lower bound only.
+    # The pushdown evaluates now() slightly before the query does, which is safe only for a lower bound.
     if column and _is_constant(value, with_now=operator in (">", ">=")):
         yield Filter(column, operator, (value,))
 
 
 def _is_constant(node: Node, with_now: bool = False) -> bool:
-    """Tell whether an expression has one value, which does not shrink as time goes on; a subquery never does."""
+    """Return whether an expression is constant or, `with_now`, never decreases over time. A subquery is neither."""
     if any(part.get("class") == "SUBQUERY" for part in _walk(node)):
         return False
     kind = node.get("class")
@@ -233,7 +224,7 @@ def _walk(value: Any) -> Iterator[Node]:
 
 
 def _words(value: Any) -> Iterator[str]:
-    """Yield every string in the tree in lower case: whatever a column is called there, it is among them."""
+    """Yield every string in the tree in lower case, which includes every column name that the query uses."""
     if isinstance(value, str):
         yield value.lower()
     elif isinstance(value, dict):

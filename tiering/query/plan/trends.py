@@ -1,4 +1,4 @@
-"""Sum up rows by the hour: what people say of symbols, what they cost, and whether the two go together."""
+"""Aggregate sentiment and prices by the hour, and correlate the two."""
 
 from __future__ import annotations
 
@@ -11,12 +11,12 @@ from typing import Any
 
 HOUR = timedelta(hours=1)
 HOURS_MIN = 3
-"""Two points always lie on a line."""
+"""The fewest hours for a correlation, because any two points correlate perfectly."""
 
 
 @dataclass(frozen=True, slots=True)
 class SentimentHour:
-    """What was said of a symbol in an hour: the mean score, each by its number of posts, and that number."""
+    """A symbol's sentiment in one hour: the mean score weighted by posts, and the number of posts."""
 
     symbol: str
     hour: datetime
@@ -26,11 +26,11 @@ class SentimentHour:
 
 @dataclass(frozen=True, slots=True)
 class PriceHour:
-    """A symbol's last close in an hour, its change since the hour before that had one, and what was said.
+    """A symbol's last close in one hour, with its change and the matching sentiment.
 
     Attributes:
-        change: as a share, 0.01 is one percent; None in the first hour.
-        score, posts: of the sentiment; None and 0 where nothing was said.
+        change: relative to the previous hour with a close, where 0.01 is one percent; None for the first hour.
+        score, posts: None and 0 if there is no sentiment for this hour.
     """
 
     hour: datetime
@@ -41,13 +41,13 @@ class PriceHour:
 
 
 def sentiment_by_hour(rows: Iterable[Mapping[str, Any]]) -> list[SentimentHour]:
-    """Sum up rows of `symbol`, `ts`, `score` and `post_count`, in the order of symbol and hour."""
+    """Aggregate rows of `symbol`, `ts`, `score` and `post_count`. The result is sorted by symbol and hour."""
     sums: dict[tuple[str, datetime], list[float]] = {}
     for row in rows:
         score, posts = row.get("score"), int(row.get("post_count") or 0)
         if isinstance(score, int | float) and score == score:
             sums_of_hour = sums.setdefault((str(row["symbol"]), hour_of(row["ts"])), [0.0, 0.0, 0.0])
-            weight = max(posts, 1)  # somebody said it, though nobody counted
+            weight = max(posts, 1)  # a score without a post count stands for one post
             sums_of_hour[0] += score * weight
             sums_of_hour[1] += weight
             sums_of_hour[2] += posts
@@ -57,7 +57,7 @@ def sentiment_by_hour(rows: Iterable[Mapping[str, Any]]) -> list[SentimentHour]:
 def price_by_hour(
     bars: Iterable[Mapping[str, Any]], scores: Sequence[SentimentHour], lag: timedelta = timedelta()
 ) -> list[PriceHour]:
-    """Put a symbol's bars, oldest first, beside what was said `lag` earlier."""
+    """Join a symbol's bars, given oldest first, with the sentiment of `lag` earlier."""
     closes = {hour_of(bar["ts"]): bar["close"] for bar in bars if bar["close"] is not None}
     sentiment_by_time = {score_hour.hour + lag: score_hour for score_hour in scores}
     hours: list[PriceHour] = []
@@ -70,7 +70,7 @@ def price_by_hour(
 
 
 def correlated(hours: Sequence[PriceHour]) -> float | None:
-    """Pearson's coefficient of score and change; None: too few hours have both, or one of the two never differs."""
+    """Return the Pearson correlation of score and change; None if there are too few pairs or one side is constant."""
     pairs = [(hour.score, hour.change) for hour in hours if hour.score is not None and hour.change is not None]
     if len(pairs) < HOURS_MIN:
         return None
@@ -81,5 +81,5 @@ def correlated(hours: Sequence[PriceHour]) -> float | None:
 
 
 def hour_of(at: datetime) -> datetime:
-    """The hour that an instant is in."""
+    """Truncate a timestamp to the hour."""
     return at.replace(minute=0, second=0, microsecond=0)

@@ -1,7 +1,6 @@
-"""DuckDB over the lake, offline: its extensions come as wheels and are loaded from there, never downloaded.
+"""Open DuckDB on the lake, offline: its extensions are loaded from installed wheels and never downloaded.
 
-Does not: move data. DuckDB reads the lake for queries; copies are made by `stores/postgres/copy/` and
-`stores/parquet/`, which lose nothing.
+DuckDB only serves queries. Moves use the lossless codecs in `stores/postgres/copy/` and `stores/parquet/`.
 """
 
 from __future__ import annotations
@@ -38,18 +37,13 @@ _BY_CLASS: tuple[tuple[type[duckdb.Error], type[errors.TieringError]], ...] = (
 def duckdb_connection(
     objects: S3Objects, *, memory_limit: str = "300MB", threads: int = 2, extensions: Sequence[str] = TABLES
 ) -> duckdb.DuckDBPyConnection:
-    """Open an in-memory DuckDB that can `iceberg_scan(metadata_location)` in this bucket's object store.
+    """Open an in-memory DuckDB that can run `iceberg_scan(metadata_location)` on this bucket. The caller closes it.
 
-    The caller closes it. It speaks UTC, downloads nothing and keeps no secret on disk.
-
-    Args:
-        objects: the bucket, and how to reach it.
-        memory_limit: e.g. "300MB"; beyond it DuckDB spills.
-        threads: of one query.
-        extensions: `FILES` is enough for `read_parquet`.
+    It uses UTC, stores no secret on disk, and spills beyond `memory_limit`. For `read_parquet` alone, the extensions
+    in `FILES` are enough.
 
     Raises:
-        SettingsError: an extension's wheel is missing or of another version than DuckDB.
+        SettingsError: an extension's wheel is missing or does not match DuckDB's version.
     """
     _check_signatures(tuple(extensions))
     connection = duckdb.connect(
@@ -58,9 +52,9 @@ def duckdb_connection(
     try:
         with mapped("open", "DuckDB"):
             connection.execute("SET TimeZone = 'UTC'")
-            load_extensions(connection, extensions)
-            _forget_environment(connection)
-            create_secret(connection, objects)
+            _load_extensions(connection, extensions)
+            _clear_environment_settings(connection)
+            _create_secret(connection, objects)
     except BaseException:
         connection.close()
         raise
@@ -69,32 +63,26 @@ def duckdb_connection(
 
 @functools.cache
 def _check_signatures(extensions: tuple[str, ...]) -> None:
-    """Have DuckDB check the extensions' signatures, once per process: it reads every byte, half a second for `TABLES`.
+    """Let DuckDB verify the extensions' signatures once per process, because that takes 0.5 s for `TABLES`.
 
-    What was checked stays mapped in the process, and later connections run it without being checked again.
+    The verified libraries stay mapped in the process, so later connections run the same code without a check.
     """
     with duckdb.connect(config=OFFLINE) as connection:
-        load_extensions(connection, extensions)
+        _load_extensions(connection, extensions)
 
 
-def load_extensions(connection: duckdb.DuckDBPyConnection, extensions: Sequence[str] = TABLES) -> None:
-    """Load extensions from the installed wheels; loading twice is harmless.
-
-    Raises:
-        SettingsError: a wheel is missing or of another version than DuckDB.
-    """
-    connection.execute("SET enable_progress_bar = false")  # it would write among what a program prints
+def _load_extensions(connection: duckdb.DuckDBPyConnection, extensions: Sequence[str]) -> None:
+    connection.execute("SET enable_progress_bar = false")  # it would mix with the program's output
     for name in extensions:
         path = str(_extension_path(name)).replace("'", "''")
         with mapped("load extension", name):
             connection.execute(f"LOAD '{path}'")
 
 
-def _forget_environment(connection: duckdb.DuckDBPyConnection) -> None:
-    """Clear what httpfs put into settings from AWS_* and HTTP_PROXY when it was loaded: any SELECT can read a setting.
+def _clear_environment_settings(connection: duckdb.DuckDBPyConnection) -> None:
+    """Clear the settings that httpfs copies from AWS_* and HTTP_PROXY, because any SELECT can read settings.
 
-    Our own key is a secret in DuckDB's sense, whose text no SELECT gives. An address of a proxy with a password in it
-    is one that DuckDB cannot use anyway.
+    Our own key is a DuckDB secret, which no SELECT can reveal. DuckDB cannot use a proxy URL with a password anyway.
     """
     for name in ("s3_access_key_id", "s3_secret_access_key", "s3_session_token"):
         connection.execute(f"SET {name} = ''")
@@ -102,7 +90,7 @@ def _forget_environment(connection: duckdb.DuckDBPyConnection) -> None:
 
 
 def allow(connection: duckdb.DuckDBPyConnection, files: Sequence[str]) -> None:
-    """Name files that can be read after `lock`, beside those named before."""
+    """Add files to those that remain readable after `lock`."""
     with mapped("allow", "lake files"):
         connection.execute(
             "SET allowed_paths = list_concat(current_setting('allowed_paths'), $1::VARCHAR[])", [list(files)]
@@ -110,7 +98,7 @@ def allow(connection: duckdb.DuckDBPyConnection, files: Sequence[str]) -> None:
 
 
 def lock(connection: duckdb.DuckDBPyConnection) -> None:
-    """Close files, hosts, extensions and settings to a connection for good; it still spills to its own directory.
+    """Permanently block access to files, hosts, extensions and settings. Spilling to disk still works.
 
     Source: https://duckdb.org/docs/stable/operations_manual/securing_duckdb/overview
     """
@@ -119,10 +107,10 @@ def lock(connection: duckdb.DuckDBPyConnection) -> None:
         connection.execute("SET lock_configuration = true")
 
 
-def create_secret(connection: duckdb.DuckDBPyConnection, objects: S3Objects) -> None:
+def _create_secret(connection: duckdb.DuckDBPyConnection, objects: S3Objects) -> None:
     """Give DuckDB the object store's address and credentials, in memory only.
 
-    Why by variables: CREATE SECRET takes no parameters, and a key inside the statement could end in an error text.
+    Values go through variables: CREATE SECRET takes no parameters, and a key in the SQL could leak into an error.
     """
     address, keys = urlsplit(objects.endpoint_url), objects.credentials()
     values = {
@@ -152,7 +140,7 @@ def create_secret(connection: duckdb.DuckDBPyConnection, objects: S3Objects) -> 
 
 @contextmanager
 def mapped(operation: str, subject: str) -> Iterator[None]:
-    """Turn DuckDB's exceptions into ours, naming the operation and its subject."""
+    """Map DuckDB's exceptions to `tiering.errors`."""
     try:
         yield
     except duckdb.Error as exc:
