@@ -1,0 +1,1 @@
+"""Generate deterministic sample data for the shipped datasets: `tiering seed`. Start with api.py."""

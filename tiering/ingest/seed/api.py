@@ -1,8 +1,8 @@
-"""Make history: deterministic data of all six classes in all tiers' age ranges; tables are loaded in bulk by COPY.
+"""Generate deterministic sample data for all six data classes, across the age ranges of all tiers.
 
-The same seed, instant and scale make the same rows, whatever is there already; a unit that has rows or has
-left the hot tier is left alone, so seeding twice adds nothing. Market data is made here, the rest in users.py and
-documents.py. Does not: age anything; the flows do.
+The same seed, time and scale always give the same rows. Units that have rows or have left the hot tier are skipped, so
+seeding is idempotent. Everything goes into the hot tier, tables by COPY, and the lifecycle flows move it later.
+Market data is generated here, the rest in users.py and documents.py.
 """
 
 from __future__ import annotations
@@ -20,10 +20,7 @@ from psycopg2 import sql
 from pyarrow import csv
 
 from tiering import errors
-from tiering.ingest.seed import documents as seed_documents
-from tiering.ingest.seed import plan as seeds
-from tiering.ingest.seed import samples as seed_shapes
-from tiering.ingest.seed import users as seed_users
+from tiering.ingest.seed import documents, plan, samples, users
 from tiering.lifecycle import install
 from tiering.lifecycle import moves as lifecycle
 from tiering.model import Dataset, Form, Unit
@@ -32,8 +29,8 @@ from tiering.stores.opening import Stores
 from tiering.stores.postgres import partitions as tables
 from tiering.stores.postgres.connection import execute, identifier, names
 
-SYMBOLS_AT_ONCE = 250
-"""Symbols made in one go: bounds the memory whatever the scale (some 100,000 rows, 20 MB)."""
+SYMBOLS_PER_CHUNK = 250
+"""Symbols per chunk. This bounds memory at any scale, to about 100,000 rows or 20 MB."""
 
 INDICATORS = ("sma_20", "ema_12", "rsi_14", "macd")
 HOURS = 7
@@ -44,10 +41,7 @@ Progress = Callable[[str, int], None]
 
 @dataclass(frozen=True, slots=True)
 class Scale:
-    """How much history: `rows` of market_bars if given, else `days` days (units, of other datasets) per age range.
-
-    Users are as many as symbols, and at least three.
-    """
+    """How much to generate: at least `rows` minute bars if given, or else `days` days or units per age range."""
 
     symbols: int = 20
     days: int = 5
@@ -56,7 +50,7 @@ class Scale:
 
     @property
     def users(self) -> int:
-        """How many users there are."""
+        """The number of users: one per symbol, and at least three."""
         return max(3, self.symbols)
 
 
@@ -73,9 +67,7 @@ class Seeded:
 def seed(
     stores: Stores, now: datetime, scale: Scale, progress: Progress = lambda *_: None, data_class: str | None = None
 ) -> list[Seeded]:
-    """Seed every dataset that has a recipe, and the state tables. The datasets must be installed.
-
-    Ages count back from `now`; the newest row is at most this old.
+    """Seed the state tables and every dataset that has a generator. Ages count back from `now`; no row is newer.
 
     Raises:
         ValueError: the scale is not positive.
@@ -85,43 +77,43 @@ def seed(
         raise ValueError("symbols, days and rows must be at least 1")
     chosen = [
         dataset
-        for name in (*RECIPES, *seed_shapes.SHAPES, *seed_documents.FILES)
+        for name in SEEDABLE
         if (dataset := stores.policies.dataset(name)) and data_class in (None, dataset.policy.name)
     ]
     if data_class in (None, "user_data") and stores.policies.dataset("positions"):
-        seed_users.load_state(stores, now, scale.users, scale.seed)
+        users.load_state(stores, now, scale.users, scale.seed)
     return [seed_dataset(stores, dataset.name, now, scale, progress) for dataset in chosen if dataset.state == "moves"]
 
 
 def units_of(dataset: Dataset, now: datetime, scale: Scale) -> list[Unit]:
-    """List the units that seeding gives rows to, oldest first: those that nothing has been put into yet."""
+    """List the units that seeding would fill in an empty dataset, oldest first."""
     if dataset.name in RECIPES:
         instants = [instant for instant, _ in RECIPES[dataset.name][0](dataset, now, scale)]
         return sorted({Unit(dataset.name, *unit_of(instant, dataset.unit)) for instant in instants})
-    if dataset.name not in (*seed_shapes.SHAPES, *seed_documents.FILES):
+    if dataset.name not in SEEDABLE:
         raise _no_recipe(dataset.name)
-    return [Unit(dataset.name, *bounds) for bounds in seeds.sample_units(dataset, now, scale.days)]
+    return [Unit(dataset.name, *bounds) for bounds in plan.sample_units(dataset, now, scale.days)]
 
 
 def seed_dataset(
     stores: Stores, name: str, now: datetime, scale: Scale, progress: Progress = lambda *_: None
 ) -> Seeded:
-    """Seed one dataset; each unit's rows come in one transaction."""
+    """Seed one dataset, with one transaction per unit."""
     dataset = lifecycle.dataset_named(stores, name)
     if dataset.form is not Form.TABLE:
         return _seed_units(stores, dataset, now, scale, progress)
     if name not in RECIPES:
         raise _no_recipe(name)
-    moments, make = RECIPES[name]
+    periods, make = RECIPES[name]
     by_unit: dict[Unit, list[Any]] = {}
-    for instant, moment in moments(dataset, now, scale):
-        by_unit.setdefault(Unit(name, *unit_of(instant, dataset.unit)), []).append(moment)
+    for instant, period in periods(dataset, now, scale):
+        by_unit.setdefault(Unit(name, *unit_of(instant, dataset.unit)), []).append(period)
     taken = {residence.unit.begin for residence in lifecycle.survey(stores, dataset)[0]}
-    wanted = {unit: own_moments for unit, own_moments in by_unit.items() if unit.begin not in taken}
+    wanted = {unit: unit_periods for unit, unit_periods in by_unit.items() if unit.begin not in taken}
     install.create_units(stores, dataset, [(unit.begin, unit.end) for unit in sorted(wanted)])
     rows = 0
-    for unit, own_moments in sorted(wanted.items()):
-        chunks = (chunk for moment in own_moments for chunk in make(moment, now, scale))
+    for unit, unit_periods in sorted(wanted.items()):
+        chunks = (chunk for period in unit_periods for chunk in make(period, now, scale))
         rows += _load(stores, dataset, unit, chunks, progress)
     return Seeded(name, len(wanted), len(by_unit) - len(wanted), rows)
 
@@ -134,18 +126,17 @@ def _seed_units(stores: Stores, dataset: Dataset, now: datetime, scale: Scale, p
     rows = 0
     for unit in wanted:
         if dataset.form is Form.FILES:
-            added = seed_documents.load_files(stores, dataset, unit, now, scale.seed)
+            added = documents.load_files(stores, dataset, unit, now, scale.seed)
         else:
             counts = (scale.symbols, scale.users)
-            added = seed_documents.load_documents(stores, dataset, unit, now, counts, scale.seed)
+            added = documents.load_documents(stores, dataset, unit, now, counts, scale.seed)
         rows += added
         progress(dataset.name, added)
     return Seeded(dataset.name, len(wanted), len(units) - len(wanted), rows)
 
 
 def _no_recipe(name: str) -> errors.NotFound:
-    known = ", ".join((*RECIPES, *seed_shapes.SHAPES, *seed_documents.FILES))
-    return errors.NotFound("seed", name, "no recipe for it", f"Recipes: {known}.")
+    return errors.NotFound("seed", name, "no generator for this dataset", f"Use one of {', '.join(SEEDABLE)}.")
 
 
 def _load(stores: Stores, dataset: Dataset, unit: Unit, chunks: Iterable[pa.Table], progress: Progress) -> int:
@@ -168,18 +159,18 @@ def _load(stores: Stores, dataset: Dataset, unit: Unit, chunks: Iterable[pa.Tabl
     return rows
 
 
-def _dice(*words: object) -> np.random.Generator:
-    """Make dice of their own for a piece of history, so that it does not depend on what is made beside it."""
+def _rng(*words: object) -> np.random.Generator:
+    """Create a generator seeded by these values alone, so that each chunk is independent of the others."""
     return np.random.Generator(np.random.PCG64(zlib.crc32(repr(words).encode())))
 
 
 def _symbol_chunks(scale: Scale) -> Iterator[list[str]]:
-    for first in range(0, scale.symbols, SYMBOLS_AT_ONCE):
-        yield [f"S{n:05d}" for n in range(first, min(first + SYMBOLS_AT_ONCE, scale.symbols))]
+    for first in range(0, scale.symbols, SYMBOLS_PER_CHUNK):
+        yield [f"S{n:05d}" for n in range(first, min(first + SYMBOLS_PER_CHUNK, scale.symbols))]
 
 
 def _decimals(values: Any, scale: int) -> pa.Array:
-    """Take integers for decimals with `scale` digits behind the point, without a detour over floats."""
+    """Reinterpret integers as decimals with `scale` decimal places, without going through floats."""
     low = np.ascontiguousarray(values, dtype=np.int64)
     words = np.stack((low, low >> 63), axis=1)
     return pa.Array.from_buffers(pa.decimal128(18, scale), len(low), [None, pa.py_buffer(words)])
@@ -205,27 +196,27 @@ def _instants(first: datetime, step: timedelta, count: int, repeats: int) -> pa.
 def _bar_days(dataset: Dataset, now: datetime, scale: Scale) -> list[tuple[datetime, datetime]]:
     days = scale.days
     if scale.rows is not None:
-        days = seeds.days_for_rows(scale.rows, scale.symbols, len(seeds.age_ranges(dataset.policy, now)))
-    return [(day, day) for day in seeds.trading_days(dataset, now, days)]
+        days = plan.days_for_rows(scale.rows, scale.symbols, len(plan.age_ranges(dataset.policy, now)))
+    return [(day, day) for day in plan.trading_days(dataset, now, days)]
 
 
 def _bars(day: datetime, now: datetime, scale: Scale) -> Iterator[pa.Table]:
-    first = datetime.combine(day, seeds.SESSION_BEGIN, UTC)
-    minutes = min(seeds.SESSION_MINUTES, (now - first) // timedelta(minutes=1) + 1)
+    first = datetime.combine(day, plan.SESSION_BEGIN, UTC)
+    minutes = min(plan.SESSION_MINUTES, (now - first) // timedelta(minutes=1) + 1)
     for symbols in _symbol_chunks(scale):
         yield _bars_of(symbols, first, minutes, scale.seed)
 
 
 def _bars_of(symbols: list[str], first: datetime, minutes: int, seed_number: int) -> pa.Table:
-    dice = _dice("bars", seed_number, first.date(), symbols[0])
+    rng = _rng("bars", seed_number, first.date(), symbols[0])
     count = len(symbols) * minutes
-    level = dice.integers(1_000, 40_000, size=(len(symbols), 1))
-    steps = dice.integers(-12, 13, size=(len(symbols), minutes))
+    level = rng.integers(1_000, 40_000, size=(len(symbols), 1))
+    steps = rng.integers(-12, 13, size=(len(symbols), minutes))
     close = np.maximum(level + np.cumsum(steps, axis=1), 100)
     opened = np.concatenate((np.broadcast_to(level, (len(symbols), 1)), close[:, :-1]), axis=1)
-    high = np.maximum(opened, close) + dice.integers(0, 6, size=close.shape)
-    low = np.minimum(opened, close) - dice.integers(0, 6, size=close.shape)
-    volume = dice.integers(0, 2_000, size=close.shape) * 100
+    high = np.maximum(opened, close) + rng.integers(0, 6, size=close.shape)
+    low = np.minimum(opened, close) - rng.integers(0, 6, size=close.shape)
+    volume = rng.integers(0, 2_000, size=close.shape) * 100
     return pa.table(
         {
             "symbol": _repeated(symbols, minutes),
@@ -247,17 +238,17 @@ def _bars_of(symbols: list[str], first: datetime, minutes: int, seed_number: int
 
 
 def _indicator_days(dataset: Dataset, now: datetime, scale: Scale) -> list[tuple[datetime, datetime]]:
-    return [(day, day) for day in seeds.trading_days(dataset, now, scale.days)]
+    return [(day, day) for day in plan.trading_days(dataset, now, scale.days)]
 
 
 def _indicators(day: datetime, now: datetime, scale: Scale) -> Iterator[pa.Table]:
-    first = datetime.combine(day, seeds.SESSION_BEGIN, UTC)
+    first = datetime.combine(day, plan.SESSION_BEGIN, UTC)
     hours = min(HOURS, (now - first) // timedelta(hours=1) + 1)
     for symbols in _symbol_chunks(scale):
-        dice = _dice("indicators", scale.seed, day.date(), symbols[0])
+        rng = _rng("indicators", scale.seed, day.date(), symbols[0])
         count = len(symbols) * len(INDICATORS) * hours
-        value = dice.normal(50, 15, size=count)
-        value[:: 97 * hours] = np.nan  # a window that is not full yet
+        value = rng.normal(50, 15, size=count)
+        value[:: 97 * hours] = np.nan  # an indicator whose window is not full yet
         series = [f"{symbol} {indicator}" for symbol in symbols for indicator in INDICATORS]
         yield pa.table(
             {
@@ -275,17 +266,17 @@ def _indicators(day: datetime, now: datetime, scale: Scale) -> Iterator[pa.Table
 
 
 def _quarters(dataset: Dataset, now: datetime, scale: Scale) -> list[tuple[datetime, tuple[date, datetime]]]:
-    return [(published, (quarter.date(), published)) for quarter, published in seeds.report_dates(dataset, now)]
+    return [(published, (quarter.date(), published)) for quarter, published in plan.report_dates(dataset, now)]
 
 
-def _statements(moment: tuple[date, datetime], now: datetime, scale: Scale) -> Iterator[pa.Table]:
-    quarter, published = moment
+def _statements(period: tuple[date, datetime], now: datetime, scale: Scale) -> Iterator[pa.Table]:
+    quarter, published = period
     for symbols in _symbol_chunks(scale):
-        dice = _dice("statements", scale.seed, quarter, symbols[0])
+        rng = _rng("statements", scale.seed, quarter, symbols[0])
         count = len(symbols)
-        revenue = dice.integers(10**10, 10**15, size=count)
-        income = (revenue * dice.integers(-10, 30, size=count)) // 100
-        assets = revenue * dice.integers(2, 9, size=count)
+        revenue = rng.integers(10**10, 10**15, size=count)
+        income = (revenue * rng.integers(-10, 30, size=count)) // 100
+        assets = revenue * rng.integers(2, 9, size=count)
         yield pa.table(
             {
                 "symbol": pa.array(symbols),
@@ -307,15 +298,15 @@ def _statements(moment: tuple[date, datetime], now: datetime, scale: Scale) -> I
 
 
 def _units(dataset: Dataset, now: datetime, scale: Scale) -> list[tuple[datetime, Unit]]:
-    return [(bounds[0], Unit(dataset.name, *bounds)) for bounds in seeds.sample_units(dataset, now, scale.days)]
+    return [(bounds[0], Unit(dataset.name, *bounds)) for bounds in plan.sample_units(dataset, now, scale.days)]
 
 
 def _activity(unit: Unit, now: datetime, scale: Scale) -> Iterator[pa.Table]:
-    return seed_users.activity(unit, now, scale.users, scale.seed)
+    return users.activity(unit, now, scale.users, scale.seed)
 
 
 def _audit_log(unit: Unit, now: datetime, scale: Scale) -> Iterator[pa.Table]:
-    return seed_users.audit_log(unit, now, scale.users, scale.seed)
+    return users.audit_log(unit, now, scale.users, scale.seed)
 
 
 RECIPES: dict[str, tuple[Callable[..., list[tuple[datetime, Any]]], Callable[..., Iterator[pa.Table]]]] = {
@@ -325,3 +316,6 @@ RECIPES: dict[str, tuple[Callable[..., list[tuple[datetime, Any]]], Callable[...
     "user_activity": (_units, _activity),
     "audit_log": (_units, _audit_log),
 }
+"""Table dataset → a function that lists its periods, and one that generates the rows of a period."""
+
+SEEDABLE = (*RECIPES, *samples.SHAPES, *documents.FILES)

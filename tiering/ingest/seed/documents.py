@@ -1,7 +1,6 @@
-"""Make history of documents and files: into the hot collections and the files bucket, as applications would.
+"""Seed documents and files into the hot collections and the files bucket, as an application would write them.
 
-The same seed makes the same bytes and the same `_id`s, so that whatever was begun is completed and never doubled.
-Does not: decide the shapes (samples.py) or the times (ingest/seed/plan.py).
+The same seed gives the same bytes and `_id`s, so a rerun completes an interrupted run without duplicates.
 """
 
 from __future__ import annotations
@@ -25,24 +24,24 @@ FILES = {
     "report_exports": ("pdf", 2, 60_000),
     "model_artifacts": ("bin", 1, 200_000),
 }
-"""Per dataset of files: their ending, how many a unit gets, and their size in bytes at most."""
+"""File dataset → the extension, the number of files per unit, and their maximum size in bytes."""
 
-DOCUMENTS_AT_ONCE = 1000
+BATCH_DOCUMENTS = 1000
 MS = timedelta(milliseconds=1)
 
 
 def load_documents(
     stores: Stores, dataset: Dataset, unit: Unit, now: datetime, counts: tuple[int, int], seed: int
 ) -> int:
-    """Insert a unit's documents, the newest unit's newest of exactly `now`; return how many were not there.
+    """Insert a unit's missing documents and return their number. The newest document is dated exactly `now`.
 
-    `counts` are those of symbols and users.
+    `counts` is the number of symbols and of users.
     """
     place = places.hot(stores, dataset)
     total = max(1, round(SHAPES[dataset.name][1] * counts[0]))
     inserted = 0
-    for first in range(0, total, DOCUMENTS_AT_ONCE):
-        numbers = range(first, min(first + DOCUMENTS_AT_ONCE, total))
+    for first in range(0, total, BATCH_DOCUMENTS):
+        numbers = range(first, min(first + BATCH_DOCUMENTS, total))
         made = [make_document(dataset, unit, number, now, counts, seed) for number in numbers]
         inserted += place.documents.insert_missing(place.collection, encode_documents(made))
     return inserted
@@ -51,29 +50,29 @@ def load_documents(
 def make_document(
     dataset: Dataset, unit: Unit, number: int, now: datetime, counts: tuple[int, int], seed: int
 ) -> Document:
-    """Make one document of a unit: its dice depend on the seed, the unit and its number alone."""
+    """Generate one document. Its random values depend only on the seed, the unit and its number."""
     name = f"{seed} {unit.name} {number}"
-    dice = Random(name)
+    rng = Random(name)
     end = min(unit.end, now + MS)
-    at = end - MS if number == 0 else unit.begin + dice.randrange(max(1, (end - unit.begin) // MS)) * MS
+    at = end - MS if number == 0 else unit.begin + rng.randrange(max(1, (end - unit.begin) // MS)) * MS
     make, _ = SHAPES[dataset.name]
-    return {"_id": hashlib.sha256(name.encode()).digest()[:12]} | make(Sampler(dice, at, number, *counts))
+    return {"_id": hashlib.sha256(name.encode()).digest()[:12]} | make(Sampler(rng, at, number, *counts))
 
 
 def load_files(stores: Stores, dataset: Dataset, unit: Unit, now: datetime, seed: int) -> int:
-    """Write a unit's objects, and enter them in the ledger with the date that they are of.
+    """Upload a unit's files, and record their intended dates in the ledger.
 
-    Why: an object store dates an object by its arrival. What came from elsewhere is as old as the ledger says, which
-    is where a change of class, that renews the store's date as well, keeps it too.
+    An object store dates an object by its upload and resets that date when the storage class changes, so the ledger
+    holds the age of imported objects.
     """
     kind, count, size_max = FILES[dataset.name]
     records = []
     for number in range(count):
-        dice = Random(f"{seed} {unit.name} {number}")
-        at = min(unit.begin + (unit.end - unit.begin) * dice.random(), now).replace(microsecond=0)
-        key = f"{dataset.prefix}S{dice.randrange(10**5):05d}/{at:%Y%m%d}-{number}.{kind}"
-        data = dice.randbytes(dice.randrange(size_max // 2, size_max))
-        # One that is there was written by a run that died before it could say how old it is.
+        rng = Random(f"{seed} {unit.name} {number}")
+        at = min(unit.begin + (unit.end - unit.begin) * rng.random(), now).replace(microsecond=0)
+        key = f"{dataset.prefix}S{rng.randrange(10**5):05d}/{at:%Y%m%d}-{number}.{kind}"
+        data = rng.randbytes(rng.randrange(size_max // 2, size_max))
+        # If it exists, an earlier run uploaded it and died before recording its date.
         with suppress(errors.AlreadyExists):
             stores.files.put_new(key, BytesIO(data), len(data), hashlib.sha256(data).hexdigest())
         stat = stores.files.stat(key)

@@ -1,7 +1,4 @@
-"""Choose the times that seeded history is of: sample days in every tier's age range, and never too near an edge.
-
-Does not: make rows (ingest/seed/api.py), read a clock or choose by chance.
-"""
+"""Choose the dates of sample data: some in each tier's age range, away from the range's boundaries."""
 
 from __future__ import annotations
 
@@ -19,15 +16,14 @@ SESSION_MINUTES = 390
 """A trading session as minute bars: 14:30 to 21:00 UTC."""
 
 EDGE = timedelta(days=4)
-"""Sample days keep this far from the edge of an age range: a holiday's length, so that what a day is seeded for
-is what happens to it."""
+"""The margin between sample days and a range's boundaries, so that a holiday cannot shift them into another tier."""
 
 BEYOND_RETENTION = timedelta(days=365)
 
 
 @dataclass(frozen=True, slots=True)
 class AgeRange:
-    """The time `[begin, end)` whose rows a policy wants in one place: "hot", "warm", "cold" or "expired"."""
+    """The interval `[begin, end)` whose rows a policy assigns to "hot", "warm", "cold" or "expired"."""
 
     name: str
     begin: datetime
@@ -35,7 +31,7 @@ class AgeRange:
 
 
 def age_ranges(policy: Policy, now: datetime) -> list[AgeRange]:
-    """Cut the past into the policy's age ranges, oldest first; a stage that never happens leaves its range out."""
+    """Divide the past into the policy's age ranges, oldest first. Tiers that the policy never reaches are omitted."""
     now = in_utc(now)
     edges: list[tuple[str, Span | None]] = [
         ("hot", policy.hot_to_warm),
@@ -56,8 +52,8 @@ def age_ranges(policy: Policy, now: datetime) -> list[AgeRange]:
 def trading_days(dataset: Dataset, now: datetime, per_range: int) -> list[datetime]:
     """Choose up to `per_range` trading days (midnights UTC) in each age range, oldest first, each day once.
 
-    The hot range's are its newest ones, and end with the newest day whose session has begun: its last row is the
-    reference that every age is measured against.
+    The hot range gets its newest days, up to the latest day whose session has started. That day's last row is the
+    reference time for all ages.
     """
     chosen: set[datetime] = set()
     for span in age_ranges(dataset.policy, now):
@@ -68,8 +64,8 @@ def trading_days(dataset: Dataset, now: datetime, per_range: int) -> list[dateti
 def sample_units(dataset: Dataset, now: datetime, per_range: int) -> list[tuple[datetime, datetime]]:
     """Choose up to `per_range` units in each age range, oldest first, each once.
 
-    The hot range's are its newest ones and end with that of `now`, whose newest row is of that instant: the
-    reference that every age is measured against. The others lie whole inside their range and not at its edges.
+    The hot range gets its newest units, up to the one that contains `now`, the reference time for all ages. The other
+    units lie entirely inside their range, away from its boundaries.
     """
     now = in_utc(now)
     newest, *older = _ranges(dataset, now)[::-1]
@@ -89,7 +85,7 @@ def sample_units(dataset: Dataset, now: datetime, per_range: int) -> list[tuple[
 
 
 def _ranges(dataset: Dataset, now: datetime) -> list[AgeRange]:
-    """The age ranges of a dataset, oldest first; of files those of their storage classes."""
+    """Return a dataset's age ranges, oldest first. For files, these are the ranges of the storage classes."""
     if dataset.form is not Form.FILES:
         return age_ranges(dataset.policy, now)
     ages = [*(age for _, age in dataset.storage), *filter(None, [dataset.policy.retention])]
@@ -99,12 +95,12 @@ def _ranges(dataset: Dataset, now: datetime) -> list[AgeRange]:
 
 
 def days_for_rows(rows: int, symbols: int, ranges: int) -> int:
-    """Say how many days per age range make at least `rows` minute bars."""
+    """Return how many days per age range give at least `rows` minute bars."""
     return max(1, ceil(rows / (symbols * SESSION_MINUTES * max(1, ranges))))
 
 
 def report_dates(dataset: Dataset, now: datetime) -> list[tuple[datetime, datetime]]:
-    """List (quarter's end, publication) of every quarter published inside the retention and the year before it."""
+    """List the end and publication date of each quarter published within the retention period or the year before."""
     now = in_utc(now)
     oldest = age_ranges(dataset.policy, now)[0].begin
     dates = []
@@ -118,7 +114,7 @@ def report_dates(dataset: Dataset, now: datetime) -> list[tuple[datetime, dateti
 
 
 def is_trading_day(day: datetime) -> bool:
-    """Tell whether markets are open: Monday to Friday."""
+    """Return whether a day is Monday to Friday."""
     return day.weekday() < 5
 
 
@@ -133,7 +129,7 @@ def _newest_days(span: AgeRange, now: datetime, count: int) -> Sequence[datetime
 
 
 def _spread_days(span: AgeRange, count: int) -> Sequence[datetime]:
-    # Two edges: a whole unit must be inside, and the reference clock lags `now` by a weekend.
+    # Twice the margin at the end: the whole unit must fit, and the reference time can lag `now` by a weekend.
     begin, end = span.begin + EDGE, span.end - 2 * EDGE
     if end <= begin:
         begin, end = span.begin, span.end

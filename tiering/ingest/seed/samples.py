@@ -1,9 +1,8 @@
-"""What seeded documents look like: each collection's shape, mixed types and drift as the platform writes them.
+"""Generate sample documents, modelled on the platform's collections with their mixed types and schema drift.
 
-Every function makes one document from dice of its own, so that it depends on nothing made beside it. Fields are
-missing, numbers come as text, integers stand among doubles: moving has to survive all of it.
-Source: the platform's collections; research_reports are few and large, posts many and small.
-Does not: encode or load them (documents.py).
+Fields are missing, numbers appear as strings, and integers appear among doubles, because moves must preserve all that.
+Each document has its own random generator and is independent of the others. Research reports are few and large, and
+posts are many and small.
 """
 
 from __future__ import annotations
@@ -29,9 +28,9 @@ DEPTHS = ("快速", "标准", "深度")
 
 @dataclass(frozen=True, slots=True)
 class Sampler:
-    """Draws a document's values: from its dice, time and number in its unit, and the numbers of symbols and users."""
+    """The inputs of one document: its generator, time and number in its unit, and the counts of symbols and users."""
 
-    dice: Random
+    rng: Random
     at: datetime
     number: int
     symbols: int
@@ -39,56 +38,56 @@ class Sampler:
 
     @property
     def symbol(self) -> str:
-        """One of the symbols."""
-        return f"S{self.dice.randrange(self.symbols):05d}"
+        """A random symbol."""
+        return f"S{self.rng.randrange(self.symbols):05d}"
 
     @property
     def user(self) -> str:
-        """One of the users."""
-        return user_name(self.dice.randrange(self.users))
+        """A random user."""
+        return user_name(self.rng.randrange(self.users))
 
     def text(self, length: int) -> str:
-        """Write some sentences, about so many characters."""
-        words = self.dice.choices(WORDS, k=length // 3 + 1)
+        """Return random text of about `length` characters."""
+        words = self.rng.choices(WORDS, k=length // 3 + 1)
         return "，".join(words[:12]) + "。" + "".join(words[12:])
 
     def name(self) -> str:
-        """Name a company."""
-        return self.dice.choice(NAMES)
+        """Return a random company name."""
+        return self.rng.choice(NAMES)
 
     def chance(self, share: float) -> bool:
-        """Decide at random what is true of a share of all documents."""
-        return self.dice.random() < share
+        """Return True with probability `share`."""
+        return self.rng.random() < share
 
 
 def user_name(number: int) -> str:
-    """Name a seeded user."""
+    """Return the name of a seeded user."""
     return f"user-{number:05d}"
 
 
 def news(draw: Sampler) -> Document:
-    """An article of 1 to 4 KB; market news names no symbol."""
-    scores: list[float | Decimal] = [round(draw.dice.uniform(-1, 1), 3), 0, 1, Decimal("0.25")]
-    score = draw.dice.choice(scores)
+    """An article of 1 to 4 KB. General market news has no symbol."""
+    scores: list[float | Decimal] = [round(draw.rng.uniform(-1, 1), 3), 0, 1, Decimal("0.25")]
+    score = draw.rng.choice(scores)
     article: Document = {
         "symbol": None if draw.chance(0.1) else draw.symbol,
         "title": f"{draw.name()}：{draw.text(40)}",
-        "content": draw.text(draw.dice.randrange(350, 1200)),
+        "content": draw.text(draw.rng.randrange(350, 1200)),
         "summary": draw.text(100),
-        "url": f"https://news.example/{draw.at:%Y/%m/%d}/{draw.dice.randrange(10**9)}.html",
-        "source": draw.dice.choice(("财联社", "新浪财经", "Reuters")),
+        "url": f"https://news.example/{draw.at:%Y/%m/%d}/{draw.rng.randrange(10**9)}.html",
+        "source": draw.rng.choice(("财联社", "新浪财经", "Reuters")),
         "publish_time": draw.at,
-        "category": draw.dice.choice(("company_announcement", "policy_news", "general")),
+        "category": draw.rng.choice(("company_announcement", "policy_news", "general")),
         "sentiment": "positive" if score > 0 else "negative" if score < 0 else "neutral",
-        # The crawler of the early days wrote text.
+        # An early crawler stored the score as a string.
         "sentiment_score": str(score) if draw.number % 13 == 5 else score,
-        "keywords": draw.dice.sample(WORDS, 3),
-        "data_source": draw.dice.choice(("akshare", "tushare", "market_news")),
-        "created_at": draw.at + timedelta(minutes=draw.dice.randrange(120)),
+        "keywords": draw.rng.sample(WORDS, 3),
+        "data_source": draw.rng.choice(("akshare", "tushare", "market_news")),
+        "created_at": draw.at + timedelta(minutes=draw.rng.randrange(120)),
         "version": 1,
     }
     if draw.number % 50 == 7:
-        # A date as text is no date: such a document belongs to no unit, never moves, and is reported.
+        # A document whose date is a string belongs to no unit. It never moves, and is reported.
         article["publish_time"] = draw.at.strftime("%Y-%m-%d %H:%M:%S")
     if draw.chance(0.2):
         del article["sentiment_score"], article["sentiment"]
@@ -96,91 +95,91 @@ def news(draw: Sampler) -> Document:
 
 
 def social_post(draw: Sampler) -> Document:
-    """A post: its author and what others did with it are sub-documents."""
-    likes: Any = draw.dice.choice([draw.dice.randrange(5000), float(draw.dice.randrange(100)), 2**33])
+    """A post, with its author and engagement as subdocuments."""
+    likes: Any = draw.rng.choice([draw.rng.randrange(5000), float(draw.rng.randrange(100)), 2**33])
     return {
-        "message_id": f"m-{draw.at:%Y%m%d%H}-{draw.number}-{draw.dice.randrange(10**6)}",
-        "platform": draw.dice.choice(("weibo", "xueqiu", "twitter")),
+        "message_id": f"m-{draw.at:%Y%m%d%H}-{draw.number}-{draw.rng.randrange(10**6)}",
+        "platform": draw.rng.choice(("weibo", "xueqiu", "twitter")),
         "message_type": "post",
         "symbol": draw.symbol,
-        "content": draw.text(draw.dice.randrange(20, 280)),
+        "content": draw.text(draw.rng.randrange(20, 280)),
         "author": {
             "user_id": draw.user,
-            "username": f"股民{draw.dice.randrange(10**5)}",
+            "username": f"股民{draw.rng.randrange(10**5)}",
             "verified": draw.chance(0.2),
-            "follower_count": draw.dice.randrange(10**6),
-            "influence_score": round(draw.dice.random(), 2),
+            "follower_count": draw.rng.randrange(10**6),
+            "influence_score": round(draw.rng.random(), 2),
         },
         "engagement": {
-            # As the site shows it: eleven thousand.
+            # 11,000 as the site displays it.
             "likes": "1.1万" if draw.number % 17 == 3 else likes,
-            "shares": draw.dice.randrange(500),
-            "comments": draw.dice.randrange(500),
-            "engagement_rate": round(draw.dice.random() / 10, 4),
+            "shares": draw.rng.randrange(500),
+            "comments": draw.rng.randrange(500),
+            "engagement_rate": round(draw.rng.random() / 10, 4),
         },
         "publish_time": draw.at,
-        "sentiment": draw.dice.choice(("positive", "negative", "neutral")),
-        "sentiment_score": round(draw.dice.uniform(-1, 1), 2),
-        "hashtags": draw.dice.sample(WORDS, 2),
+        "sentiment": draw.rng.choice(("positive", "negative", "neutral")),
+        "sentiment_score": round(draw.rng.uniform(-1, 1), 2),
+        "hashtags": draw.rng.sample(WORDS, 2),
         "language": "zh-CN",
     }
 
 
 def social_sentiment(draw: Sampler) -> Document:
-    """What a platform thinks of a symbol in a quarter of an hour."""
+    """A symbol's sentiment on one platform over 15 minutes."""
     return {
         "symbol": draw.symbol,
-        "platform": draw.dice.choice(("weibo", "xueqiu")),
+        "platform": draw.rng.choice(("weibo", "xueqiu")),
         "ts": draw.at,
-        "score": draw.dice.choice([round(draw.dice.uniform(-1, 1), 4), -1, 0]),
-        "post_count": draw.dice.randrange(400),
-        "distribution": {"positive": draw.dice.random(), "negative": draw.dice.random()},
+        "score": draw.rng.choice([round(draw.rng.uniform(-1, 1), 4), -1, 0]),
+        "post_count": draw.rng.randrange(400),
+        "distribution": {"positive": draw.rng.random(), "negative": draw.rng.random()},
     }
 
 
 def analysis_session(draw: Sampler) -> Document:
-    """A session of the analysts: still running ones have no end."""
+    """An analysis session. A running session has no completion time."""
     is_done = draw.chance(0.8)
-    progress: Any = 100 if is_done else round(draw.dice.uniform(0, 99), 1)
+    progress: Any = 100 if is_done else round(draw.rng.uniform(0, 99), 1)
     session: Document = {
         "session_id": f"session-{draw.at:%Y%m%d}-{draw.number:04d}",
         "user_id": draw.user,
         "symbol": draw.symbol,
         "status": "completed" if is_done else "processing",
         "progress": progress,
-        "parameters": {"research_depth": draw.dice.choice(DEPTHS), "analysts": ["market", "news", "fundamentals"]},
+        "parameters": {"research_depth": draw.rng.choice(DEPTHS), "analysts": ["market", "news", "fundamentals"]},
         "created_at": draw.at,
     }
     return session | ({"completed_at": draw.at + timedelta(minutes=7)} if is_done else {})
 
 
 def analysis_result(draw: Sampler) -> Document:
-    """A result: the decision is a sub-document, and its target price has been of every type."""
-    price = round(draw.dice.uniform(5, 500), 2)
+    """An analysis result. Its decision is a subdocument whose target price varies in type."""
+    price = round(draw.rng.uniform(5, 500), 2)
     targets: tuple[Any, ...] = (price, int(price), Decimal(f"{price:.2f}"), None, f"{price}元")
     return {
         "analysis_id": f"{draw.symbol}_{draw.at:%Y%m%d_%H%M%S}",
         "user_id": draw.user,
         "symbol": draw.symbol,
         "stock_name": draw.name(),
-        "market_type": draw.dice.choice(("A股", "港股", "美股")),
+        "market_type": draw.rng.choice(("A股", "港股", "美股")),
         "created_at": draw.at,
         "decision": {
-            "action": draw.dice.choice(ACTIONS),
-            "confidence": draw.dice.choice([round(draw.dice.random(), 2), 1, 0]),
-            "risk_score": round(draw.dice.random(), 2),
+            "action": draw.rng.choice(ACTIONS),
+            "confidence": draw.rng.choice([round(draw.rng.random(), 2), 1, 0]),
+            "risk_score": round(draw.rng.random(), 2),
             "target_price": targets[draw.number % len(targets)],
             "reasoning": draw.text(300),
         },
         "summary": draw.text(400),
-        "tokens_used": draw.dice.randrange(200_000),
-        "performance_metrics": {"seconds": round(draw.dice.uniform(20, 400), 1), "calls": draw.dice.randrange(90)},
+        "tokens_used": draw.rng.randrange(200_000),
+        "performance_metrics": {"seconds": round(draw.rng.uniform(20, 400), 1), "calls": draw.rng.randrange(90)},
     }
 
 
 def research_report(draw: Sampler) -> Document:
     """A report of 20 to 80 KB: sections of Markdown."""
-    size = draw.dice.randrange(6_000, 24_000) // len(SECTIONS)
+    size = draw.rng.randrange(6_000, 24_000) // len(SECTIONS)
     return {
         "report_id": f"report-{draw.at:%Y%m%d}-{draw.number:04d}",
         "user_id": draw.user,
@@ -188,10 +187,10 @@ def research_report(draw: Sampler) -> Document:
         "title": f"{draw.name()}（{draw.symbol}）深度研究",
         "created_at": draw.at,
         "analysts": ["market", "fundamentals", "news"],
-        # A level since the last version, a word before.
-        "research_depth": 3 if draw.chance(0.3) else draw.dice.choice(DEPTHS),
+        # A number in the latest version, and a word in earlier ones.
+        "research_depth": 3 if draw.chance(0.3) else draw.rng.choice(DEPTHS),
         "reports": {name: f"# {name}\n\n{draw.text(size)}" for name in SECTIONS},
-        "tokens_used": draw.dice.randrange(200_000),
+        "tokens_used": draw.rng.randrange(200_000),
     }
 
 
@@ -200,10 +199,10 @@ def trading_signal(draw: Sampler) -> Document:
     prices: tuple[Any, ...] = (Decimal("12.3400"), 12.34, 12, "12.34", {"low": 12.0, "high": 12.5})
     return {
         "symbol": draw.symbol,
-        "action": draw.dice.choice(ACTIONS),
-        "strength": draw.dice.choice([round(draw.dice.random(), 3), 1]),
+        "action": draw.rng.choice(ACTIONS),
+        "strength": draw.rng.choice([round(draw.rng.random(), 3), 1]),
         "price": prices[draw.number % len(prices)],
-        "strategy": draw.dice.choice(("macd_cross", "mean_reversion", "新闻驱动")),
+        "strategy": draw.rng.choice(("macd_cross", "mean_reversion", "新闻驱动")),
         "created_at": draw.at,
     }
 
@@ -217,4 +216,4 @@ SHAPES: dict[str, tuple[Callable[[Sampler], Document], float]] = {
     "research_reports": (research_report, 0.05),
     "trading_signals": (trading_signal, 0.5),
 }
-"""Per collection: its shape, and how many documents a unit gets for each symbol."""
+"""Collection → its generator, and the number of documents per unit and symbol."""
