@@ -9,15 +9,18 @@ from prefect.deployments import run_deployment
 from prefect.events import emit_event
 
 from tiering.model.text import one_line
-from tiering.monitor.plan.alerts import BY_NAME, Standings
-from tiering.monitor.plan.notices import News
+from tiering.monitor.plan.alerts import BY_NAME, AlertStates
+from tiering.monitor.plan.notices import Notification
 
 REPLICATION = "replication/all"
 
 
-def emit_alert_events(news: News, standings: Standings) -> None:
+def emit_alert_events(notification: Notification, states: AlertStates) -> None:
     """Emit `tiering.alert.firing` for each alert that has fired, and `tiering.alert.resolved` for each resolved one."""
-    for event, keys in (("tiering.alert.firing", news.ringing), ("tiering.alert.resolved", news.over)):
+    for event, keys in (
+        ("tiering.alert.firing", notification.firing),
+        ("tiering.alert.resolved", notification.resolved),
+    ):
         for name, of in keys:
             resource = {
                 "prefect.resource.id": f"tiering.alert.{name}",
@@ -25,7 +28,7 @@ def emit_alert_events(news: News, standings: Standings) -> None:
                 "tiering.severity": str(BY_NAME[name].severity),
                 "tiering.of": one_line(of),
             }
-            value = standings[name, of].value if (name, of) in standings else None
+            value = states[name, of].value if (name, of) in states else None
             emit_event(event, resource=resource, payload={"value": value, "text": BY_NAME[name].text})
-    if any(BY_NAME[name].number == "region_lag" for name, _ in (*news.ringing, *news.over)):
+    if any(BY_NAME[name].metric == "region_lag" for name, _ in (*notification.firing, *notification.resolved)):
         run_deployment(REPLICATION, timeout=0, as_subflow=False)

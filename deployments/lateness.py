@@ -23,7 +23,7 @@ from prefect.client.schemas.sorting import FlowRunSort
 from prefect.states import Cancelled
 
 from tiering.errors import StoreUnavailable
-from tiering.model.watched import Look, Series
+from tiering.model.watched import Sample, Series
 
 LATE = timedelta(seconds=60)
 
@@ -44,7 +44,7 @@ def skip_if_superseded(run_id: UUID, now: datetime | None = None) -> bool:
         return newest is not run
 
 
-def count_late_runs() -> Look:
+def count_late_runs() -> Sample:
     """Count the flow runs in the state Late, for the monitor.
 
     Raises:
@@ -53,7 +53,7 @@ def count_late_runs() -> Look:
     late = FlowRunFilter(state=FlowRunFilterState(name=FlowRunFilterStateName(any_=["Late"])))
     try:
         with get_client(sync_client=True) as client:
-            return Look({Series("late_runs"): float(client.count_flow_runs(flow_run_filter=late))})
+            return Sample({Series("late_runs"): float(client.count_flow_runs(flow_run_filter=late))})
     except httpx.HTTPError as exc:
         raise StoreUnavailable("poll", "the Prefect server", str(exc) or type(exc).__name__) from exc
 

@@ -116,11 +116,11 @@ def look_after_logs(now: datetime, late: timedelta) -> list[LogGap]:
 @task(name="look after the monitor", **ONCE)
 def look_after_monitor() -> str:
     """Tell people when nobody looks at the stores any more; return it in words."""
-    from tiering.monitor.liveness import trouble_of
+    from tiering.monitor.liveness import check_monitor
     from tiering.recovery import notify
 
     settings = load_settings()
-    trouble = trouble_of(settings.monitor_url, settings.monitor_login) if settings.monitor_url else ""
+    trouble = check_monitor(settings.monitor_url, settings.monitor_login) if settings.monitor_url else ""
     if trouble:
         first = "`tiering status` shows what runs; `tiering up` starts what does not."
         notify.tell(settings.notify_urls, notify.Notice("MonitorSilent", f"{trouble}. {first}", is_good=False))

@@ -12,10 +12,10 @@ from tests.bench.ground import Ground, lay_out
 from tests.bench.rows import WITH_MONGO, Group, Row, at_most
 from tests.bench.world import DAY, opened
 from tiering.embedded import Stack
-from tiering.monitor.api import watch
-from tiering.monitor.plan.history import LOOKS_MAX
-from tiering.monitor.plan.page import draw_page
-from tiering.monitor.rounds import Rounds
+from tiering.monitor.api import open_targets
+from tiering.monitor.plan.history import POLLS_MAX
+from tiering.monitor.plan.page import render_page
+from tiering.monitor.polling import Poller
 
 LOOKS, EVERY_SECONDS = 100, 0.1
 """Collectors that run less often keep their share of the polls."""
@@ -29,27 +29,27 @@ def run(ground: Ground) -> Iterator[Row]:
         settings = ground.create("watched").model_copy(update={"redis_url": SecretStr(redis.redis.url)})
         with opened(settings, DAY) as (stores, dataset):
             lay_out(stores, dataset)
-        with watch(settings, EVERY_SECONDS) as watched:
-            rounds = Rounds(watched, lambda news, standings: None, dict, tells=True)
-            rounds.look()  # connects
+        with open_targets(settings, EVERY_SECONDS) as targets:
+            poller = Poller(targets)
+            poller.poll()  # connects
             began = time.process_time()
             for _ in range(LOOKS):
                 due = time.monotonic() + EVERY_SECONDS
-                rounds.look()
+                poller.poll()
                 time.sleep(max(0.0, due - time.monotonic()))
             look_ms = (time.process_time() - began) / LOOKS * 1000
         ground.drop("watched")
-    state = rounds.state
-    for number in range(LOOKS_MAX):
-        rounds.history.add(state.now + 15 * number, state.values)
+    state = poller.state
+    for number in range(POLLS_MAX):
+        poller.history.add(state.now + 15 * number, state.values)
     took = []
     for _ in range(9):
         began = time.process_time()
-        page = draw_page(state, rounds.history)
+        page = render_page(state, poller.history)
         took.append((time.process_time() - began) * 1000)
-    note = f"CPU time of {LOOKS} polls of {len(watched)} targets, {len(state.values)} metrics"
+    note = f"CPU time of {LOOKS} polls of {len(targets)} targets, {len(state.values)} metrics"
     yield at_most("monitor.look_cpu_ms", "ms", look_ms, LOOK_MS_MAX, note, None, "")
-    note = f"{len(page.encode()) / 1000:.0f} kB, of {LOOKS_MAX:,} polls"
+    note = f"{len(page.encode()) / 1000:.0f} kB, of {POLLS_MAX:,} polls"
     yield at_most("monitor.page_cpu_ms", "ms", median(took), PAGE_MS_MAX, note, None, "")
 
 

@@ -31,8 +31,8 @@ from tiering.lifecycle.deep_archive import Change
 from tiering.model.backup import StoreName
 from tiering.model.text import one_line
 from tiering.model.watched import Series
-from tiering.monitor.plan.alerts import judge
-from tiering.monitor.plan.notices import News
+from tiering.monitor.plan.alerts import evaluate
+from tiering.monitor.plan.notices import Notification
 from tiering.recovery.recover import Recovered, RecoveryPlan, Step
 from tiering.settings import Settings
 from tiering.stores.ledger.objects import ObjectRecord
@@ -153,9 +153,9 @@ def test_events_carry_text_unchanged() -> None:
 @covers("deployments/events.py:emit_alert_events")
 def test_alert_that_fires_and_resolves_emits_events(prefect: None) -> None:
     values = {Series("silence", text): 400.0 for text in TEXTS.values() if len(text) < 500}
-    standings = judge({}, values, 0.0)
-    emit_alert_events(News(tuple(standings)), standings)
-    emit_alert_events(News(over=(("StoreSilent", "redis"),)), {})
+    standings = evaluate({}, values, 0.0)
+    emit_alert_events(Notification(tuple(standings)), standings)
+    emit_alert_events(Notification(resolved=(("StoreSilent", "redis"),)), {})
 
     def found() -> list[dict[str, str]]:
         wanted = {"filter": {"event": {"prefix": ["tiering.alert."]}}, "limit": 50}
@@ -165,7 +165,7 @@ def test_alert_that_fires_and_resolves_emits_events(prefect: None) -> None:
         return [one for one in told if one["prefect.resource.name"] == "StoreSilent"]  # others are of other tests
 
     wait_until(lambda: len(found()) == len(values) + 1, "the events")
-    ringing = [one for one in found() if one["event"] == "tiering.alert.firing"]
-    assert {one["tiering.of"] for one in ringing} == {one_line(series.of) for series in values}
-    assert {one["tiering.severity"] for one in ringing} == {"critical"}
-    assert not acting("".join(one["tiering.of"] for one in ringing))
+    firing = [one for one in found() if one["event"] == "tiering.alert.firing"]
+    assert {one["tiering.of"] for one in firing} == {one_line(series.of) for series in values}
+    assert {one["tiering.severity"] for one in firing} == {"critical"}
+    assert not acting("".join(one["tiering.of"] for one in firing))

@@ -1,4 +1,4 @@
-"""The doctor on real servers: on healthy ones, and on some that lack what they need."""
+"""The doctor on real servers, healthy and misconfigured."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def remarks(settings: Settings) -> dict[tuple[str, str], Remark]:
     return {(one.server, one.topic): one for one in examine(settings, parse_policies(POLICIES.read_text(), "policies"))}
 
 
-def test_our_own_servers_are_healthy_and_stay_as_they_are(fresh_settings: Settings, redis_url: SecretStr) -> None:
+def test_embedded_servers_are_healthy_and_left_unchanged(fresh_settings: Settings, redis_url: SecretStr) -> None:
     settings = fresh_settings.model_copy(update={"redis_url": redis_url})
     with open_world(settings) as world:
 
@@ -42,7 +42,7 @@ def test_our_own_servers_are_healthy_and_stay_as_they_are(fresh_settings: Settin
 
 
 @pytest.mark.slow
-def test_each_server_that_cannot_is_named_and_the_others_are_looked_at(fresh_settings: Settings) -> None:
+def test_failing_servers_are_reported_and_the_others_are_still_checked(fresh_settings: Settings) -> None:
     nowhere = SecretStr(f"redis://127.0.0.1:{choose_port(set())}/0")
     settings = fresh_settings.model_copy(update={"redis_url": nowhere, "lake_bucket": "not-there"})
     with open_world(fresh_settings) as world, world.stores.hot.transaction("refer", "notes") as connection:
@@ -65,13 +65,13 @@ def test_missing_programs_are_a_limit_with_the_command_that_installs_them(fresh_
 
 
 @pytest.mark.slow
-def test_the_command_says_it_by_its_exit_code(fresh_settings: Settings, tmp_path: Path) -> None:
-    """Before `tiering install`: buckets and servers are there, tables are not, and nothing is wrong with that."""
+def test_exit_code_reports_problems(fresh_settings: Settings, tmp_path: Path) -> None:
+    """Before `tiering install`: buckets and servers are there, tables are not, which is not a problem."""
     command = [sys.executable, "-m", "tiering.cli", "doctor", "--json"]
     done = run_program(command, tmp_path, environment(fresh_settings))
     assert done.returncode == 0, done.stdout + done.stderr
-    told = {one["server"]: one for one in json.loads(done.stdout)["remarks"]}
-    assert told["hot.market_bars"]["text"] == "there is no such table"
+    by_server = {one["server"]: one for one in json.loads(done.stdout)["remarks"]}
+    assert by_server["hot.market_bars"]["text"] == "there is no such table"
     wrong = fresh_settings.model_copy(update={"lake_bucket": "not-there"})
     done = run_program(command, tmp_path, environment(wrong))
     assert done.returncode == 3

@@ -1,4 +1,4 @@
-"""The numbers are right, each alert is rung by its real cause, and a store that hangs keeps nobody waiting."""
+"""The monitor on real servers: metrics are correct, real causes fire the alerts, and hangs are isolated."""
 
 from __future__ import annotations
 
@@ -30,9 +30,9 @@ from tiering.access import PREFS
 from tiering.backup.vault.opening import vault_of
 from tiering.embedded import Stack
 from tiering.model.watched import Series
-from tiering.monitor.api import watch
-from tiering.monitor.liveness import trouble_of
-from tiering.monitor.rounds import Rounds
+from tiering.monitor.api import open_targets
+from tiering.monitor.liveness import check_monitor
+from tiering.monitor.polling import Poller
 from tiering.monitor.stores.silences import list_silences, silence
 from tiering.monitor.web import Server
 from tiering.recovery.evidence import keep, signers_of
@@ -54,7 +54,7 @@ def settings(fresh_settings: Settings, redis: OneRedis, tmp_path: Path) -> Itera
 
 @pytest.fixture(scope="module", autouse=True)
 def neglected(stack: Stack) -> Iterator[str]:
-    """A place for a replica that does not come. Its lag grows while the other tests run."""
+    """A replication slot without a replica. Its lag grows while the other tests run."""
     with stack.postgres.connect("postgres") as connection, connection.cursor() as cursor:
         cursor.execute("SELECT pg_create_physical_replication_slot('neglected', true)")
         yield "postgresql/main, slot neglected"
@@ -62,22 +62,22 @@ def neglected(stack: Stack) -> Iterator[str]:
 
 
 @contextmanager
-def rounds_of(settings: Settings) -> Iterator[Rounds]:
-    """Look as often as it is asked to."""
-    with watch(settings, 0.0) as watched:
-        yield Rounds(watched, lambda news, standings: None, dict, tells=True, answer_seconds=30.0)
+def poller_of(settings: Settings) -> Iterator[Poller]:
+    """Open a poller without a minimum interval."""
+    with open_targets(settings, 0.0) as targets:
+        yield Poller(targets, answer_seconds=30.0)
 
 
-def beyond(rounds: Rounds) -> set[str]:
-    rounds.look()
-    return {name for name, _ in rounds.state.standings}
+def beyond(poller: Poller) -> set[str]:
+    poller.poll()
+    return {name for name, _ in poller.state.alerts}
 
 
-def value(rounds: Rounds, name: str, of: str = "") -> float:
-    return rounds.state.values[Series(name, of)]
+def value(poller: Poller, name: str, of: str = "") -> float:
+    return poller.state.values[Series(name, of)]
 
 
-def test_the_numbers_are_what_the_clients_and_the_server_counted(settings: Settings, redis: OneRedis) -> None:
+def test_metrics_match_the_client_and_server_counters(settings: Settings, redis: OneRedis) -> None:
     async def use() -> float:
         async with client(settings) as access:
             await until_values_are_taken(access)
@@ -94,21 +94,21 @@ def test_the_numbers_are_what_the_clients_and_the_server_counted(settings: Setti
         return sum(reads.get(name, 0) for name in ("hit", "cache", "stale")) / 100
 
     ratio = run(use())
-    with rounds_of(settings) as rounds, Redis(port=redis.port) as bare:
-        rounds.look()
-        assert value(rounds, "cache_hit_ratio") == pytest.approx(ratio)
-        assert value(rounds, "quarantined_units") == 0
-        before = rounds.state.now
+    with poller_of(settings) as poller, Redis(port=redis.port) as bare:
+        poller.poll()
+        assert value(poller, "cache_hit_ratio") == pytest.approx(ratio)
+        assert value(poller, "quarantined_units") == 0
+        before = poller.state.now
         evicted = int(bare.info("stats")["evicted_keys"])
         bare.config_set("maxmemory", int(bare.info("memory")["used_memory"]) + 100_000)
         bare.config_set("maxmemory-policy", "allkeys-lru")
         for number in range(300):
             bare.set(f"filler:{number}", b"x" * 1000)
         least = int(bare.info("stats")["evicted_keys"]) - evicted
-        rounds.look()
-        most = int(bare.info("stats")["evicted_keys"]) - evicted  # a full server goes on while it is asked
-        assert 0 < least <= round(value(rounds, "eviction_rate") * (rounds.state.now - before)) <= most
-        assert value(rounds, "cache_memory_utilization") > 0.85
+        poller.poll()
+        most = int(bare.info("stats")["evicted_keys"]) - evicted  # a full server keeps evicting during the poll
+        assert 0 < least <= round(value(poller, "eviction_rate") * (poller.state.now - before)) <= most
+        assert value(poller, "cache_memory_utilization") > 0.85
 
 
 @pytest.mark.slow
@@ -126,18 +126,18 @@ def test_slow_queries_and_the_p95_are_what_a_client_measured(settings: Settings)
         return sorted(took)
 
     took = run(use())
-    with rounds_of(settings) as rounds:
-        rounds.look()
+    with poller_of(settings) as poller:
+        poller.poll()
         # Both bounds are 3, unless the machine held up another query for a second.
-        assert 3 <= value(rounds, "slow_query_count") <= sum(seconds >= 1 for seconds in took)
+        assert 3 <= value(poller, "slow_query_count") <= sum(seconds >= 1 for seconds in took)
         p95 = max(
-            seconds for series, seconds in rounds.state.values.items() if series.name == "query_execution_time_p95"
+            seconds for series, seconds in poller.state.values.items() if series.name == "query_execution_time_p95"
         )
         assert 0.9 * asked[18] <= p95 <= 1.1 * took[18]
 
 
 @pytest.mark.slow
-def test_each_alert_is_rung_by_its_cause_and_is_over_after_it(settings: Settings, redis: OneRedis) -> None:
+def test_each_alert_is_triggered_by_its_cause_and_resolves(settings: Settings, redis: OneRedis) -> None:
     async def use() -> None:
         async with client(settings) as access:
             for number in range(80):
@@ -162,48 +162,48 @@ def test_each_alert_is_rung_by_its_cause_and_is_over_after_it(settings: Settings
                 await access.hot.fetch("SELECT 1", seconds=60)
             await access.watch.update()
 
-    with rounds_of(settings) as rounds:
-        # This machine's disk may be full, and other tests of this server leave slots that nobody reads.
-        assert not beyond(rounds) - {"StorageFills", "ReplicationLags"}, "quiet when nothing is wrong"
+    with poller_of(settings) as poller:
+        # This machine's disk may be full, and other tests of this server leave unused slots.
+        assert not beyond(poller) - {"StorageFills", "ReplicationLags"}, "quiet when nothing is wrong"
         with ExitStack() as until_end:
             for _ in range(145):
                 until_end.enter_context(closing(psycopg2.connect(settings.hot_pg_url.get_secret_value())))
-            assert "ConnectionPoolFills" in beyond(rounds)
-        wait_until(lambda: "ConnectionPoolFills" not in beyond(rounds), "the connections to end")
+            assert "ConnectionPoolFills" in beyond(poller)
+        wait_until(lambda: "ConnectionPoolFills" not in beyond(poller), "the connections to end")
         run(use())
-        assert {"CacheHitRatioLow", "QueriesSlow", "SlowQueries"} <= beyond(rounds)
+        assert {"CacheHitRatioLow", "QueriesSlow", "SlowQueries"} <= beyond(poller)
         run(fail())
-        assert "ErrorRateHigh" in beyond(rounds)
+        assert "ErrorRateHigh" in beyond(poller)
         with Redis(port=redis.port) as bare:
             bare.config_set("maxmemory", int(bare.info("memory")["used_memory"] * 1.02))
-            assert "CacheMemoryFills" in beyond(rounds)
+            assert "CacheMemoryFills" in beyond(poller)
             bare.config_set("maxmemory", 1 << 30)
-            assert "CacheMemoryFills" not in beyond(rounds)
+            assert "CacheMemoryFills" not in beyond(poller)
         run(do_well())
-        assert not {"CacheHitRatioLow", "QueriesSlow", "ErrorRateHigh"} & beyond(rounds)
-        wait_until(lambda: "SlowQueries" not in beyond(rounds), "their minute to pass")
-        assert len(rounds.state.values) < 100
+        assert not {"CacheHitRatioLow", "QueriesSlow", "ErrorRateHigh"} & beyond(poller)
+        wait_until(lambda: "SlowQueries" not in beyond(poller), "their minute to pass")
+        assert len(poller.state.values) < 100
 
 
 @pytest.mark.slow
-def test_a_store_that_hangs_is_no_data_and_keeps_nobody_waiting(settings: Settings, redis: OneRedis) -> None:
-    with watch(settings, 0.0) as watched:
-        rounds = Rounds(watched, lambda news, standings: None, dict, tells=True, answer_seconds=1.0)
-        rounds.look()
+def test_hung_store_has_no_data_and_delays_no_other(settings: Settings, redis: OneRedis) -> None:
+    with open_targets(settings, 0.0) as targets:
+        poller = Poller(targets, answer_seconds=1.0)
+        poller.poll()
         assert redis.process is not None
         redis.process.send_signal(signal.SIGSTOP)
         try:
-            wait_until(lambda: rounds.look() or "redis" in rounds.state.silent, "its silence to be seen")
-            assert Series("cache_memory_utilization") not in rounds.state.values
-            assert Series("throughput_requests_per_second") not in rounds.state.values, "no data is not zero"
-            assert any(series.name == "connection_pool_utilization" for series in rounds.state.values)
+            wait_until(lambda: poller.poll() or "redis" in poller.state.silent, "its silence to be seen")
+            assert Series("cache_memory_utilization") not in poller.state.values
+            assert Series("throughput_requests_per_second") not in poller.state.values, "no data is not zero"
+            assert any(series.name == "connection_pool_utilization" for series in poller.state.values)
         finally:
             redis.process.send_signal(signal.SIGCONT)
-        wait_until(lambda: rounds.look() or not rounds.state.silent, "its answer")
+        wait_until(lambda: poller.poll() or not poller.state.silent, "its answer")
 
 
-def test_the_page_is_for_who_knows_the_login_and_asks_by_this_name(settings: Settings) -> None:
-    def ask(path: str, **headers: str) -> tuple[int, str]:
+def test_page_requires_the_login_and_a_loopback_host(settings: Settings) -> None:
+    def get(path: str, **headers: str) -> tuple[int, str]:
         asked = urllib.request.Request(f"http://127.0.0.1:{server.server_port}{path}", headers=headers)
         try:
             with urllib.request.urlopen(asked, timeout=30) as answer:
@@ -211,36 +211,36 @@ def test_the_page_is_for_who_knows_the_login_and_asks_by_this_name(settings: Set
         except urllib.error.HTTPError as refused:
             return refused.code, refused.read().decode()
 
-    with rounds_of(settings) as rounds:
-        rounds.look()
-        with Server("127.0.0.1:0", rounds, SecretStr("me:secret")) as server:
+    with poller_of(settings) as poller:
+        poller.poll()
+        with Server("127.0.0.1:0", poller, SecretStr("me:secret")) as server:
             import threading
 
             threading.Thread(target=server.serve_forever, daemon=True).start()
             known = {"Authorization": "Basic bWU6c2VjcmV0"}
-            assert ask("/")[0] == ask("/metrics")[0] == 401
-            assert ask("/", Authorization="Basic bWU6b3RoZXI=")[0] == 401
-            assert ask("/", Host="evil.test", **known)[0] == 421
-            status, page = ask("/", **known)
+            assert get("/")[0] == get("/metrics")[0] == 401
+            assert get("/", Authorization="Basic bWU6b3RoZXI=")[0] == 401
+            assert get("/", Host="evil.test", **known)[0] == 421
+            status, page = get("/", **known)
             assert (status, "tiering" in page) == (200, True)
-            families = {one.name: one for one in text_string_to_metric_families(ask("/metrics", **known)[1])}
+            families = {one.name: one for one in text_string_to_metric_families(get("/metrics", **known)[1])}
             assert families["tiering_connection_pool_utilization"].samples[0].value > 0
             assert sum(len(one.samples) for one in families.values()) < 100
             with pytest.raises(errors.SettingsError, match="in use"):
-                Server(f"127.0.0.1:{server.server_port}", rounds, None)
+                Server(f"127.0.0.1:{server.server_port}", poller, None)
             address = f"http://127.0.0.1:{server.server_port}"
-            assert trouble_of(address, SecretStr("me:secret")) == ""
-            assert "401" in trouble_of(address, None)
-            rounds.state = replace(rounds.state, now=rounds.state.now - 3600)
-            assert "has not looked" in trouble_of(address, SecretStr("me:secret"))
+            assert check_monitor(address, SecretStr("me:secret")) == ""
+            assert "401" in check_monitor(address, None)
+            poller.state = replace(poller.state, now=poller.state.now - 3600)
+            assert "has not polled" in check_monitor(address, SecretStr("me:secret"))
             server.shutdown()
-        assert "does not answer" in trouble_of(address, SecretStr("me:secret"))
-    with pytest.raises(errors.SettingsError, match="no address"):
-        Server("here", rounds, None)
+        assert "is unreachable" in check_monitor(address, SecretStr("me:secret"))
+    with pytest.raises(errors.SettingsError, match="invalid address"):
+        Server("here", poller, None)
 
 
 @pytest.mark.slow
-def test_a_silence_is_kept_where_all_find_it(settings: Settings) -> None:
+def test_silences_are_stored_in_the_database(settings: Settings) -> None:
     now = datetime.now(UTC)
     with closing(Postgres(settings.warm_pg_url, "warm")) as database:
         assert list_silences(database) == {}
@@ -252,7 +252,7 @@ def test_a_silence_is_kept_where_all_find_it(settings: Settings) -> None:
 
 
 @pytest.mark.slow
-def test_how_far_recovery_is_proven_is_shown(settings: Settings) -> None:
+def test_backup_and_drill_ages_are_reported(settings: Settings) -> None:
     now = datetime.now(UTC)
     columns = (
         "backup_id, store, source, kind, incarnation, began_at, ended_at, begins, ends, state, objects, size_bytes"
@@ -266,42 +266,46 @@ def test_how_far_recovery_is_proven_is_shown(settings: Settings) -> None:
     for number, has_passed in enumerate((True, False)):
         report = {"passed": has_passed, "began_at": (now - timedelta(days=3 - number)).isoformat()}
         keep(vault_of(settings), signers_of(settings)[0], f"drill-{number}", report, None)
-    with rounds_of(settings) as rounds:
-        rounds.look()
-        assert value(rounds, "backup_age", "postgresql/main") == pytest.approx(8 * 3600, abs=600)
-        assert value(rounds, "proven_backup_age", "postgresql/main") == pytest.approx(9 * 3600, abs=600)
-        assert value(rounds, "drill_age") == pytest.approx(3 * 86_400, abs=600)
+    with poller_of(settings) as poller:
+        poller.poll()
+        assert value(poller, "backup_age", "postgresql/main") == pytest.approx(8 * 3600, abs=600)
+        assert value(poller, "proven_backup_age", "postgresql/main") == pytest.approx(9 * 3600, abs=600)
+        assert value(poller, "drill_age") == pytest.approx(3 * 86_400, abs=600)
 
 
 @pytest.mark.slow
-@pytest.mark.skipif(os.geteuid() != 0, reason="only root can have a small disk of his own")
-def test_a_full_disk_rings_until_there_is_room(settings: Settings, tmp_path: Path) -> None:
+@pytest.mark.skipif(os.geteuid() != 0, reason="mounting a small disk needs root")
+def test_full_disk_triggers_an_alert_until_space_is_freed(settings: Settings, tmp_path: Path) -> None:
     subprocess.run(["mount", "-t", "tmpfs", "-o", "size=8m", "tmpfs", tmp_path], check=True)
     try:
-        with rounds_of(settings.model_copy(update={"scratch_dir": tmp_path})) as rounds:
+        with poller_of(settings.model_copy(update={"scratch_dir": tmp_path})) as poller:
             key = "StorageFills", str(tmp_path)
-            rounds.look()
-            assert key not in rounds.state.standings
+            poller.poll()
+            assert key not in poller.state.alerts
             (tmp_path / "export").write_bytes(bytes(7 << 20))
-            rounds.look()
-            assert key in rounds.state.standings
+            poller.poll()
+            assert key in poller.state.alerts
             (tmp_path / "export").unlink()
-            rounds.look()
-            assert key not in rounds.state.standings
+            poller.poll()
+            assert key not in poller.state.alerts
     finally:
         subprocess.run(["umount", tmp_path], check=True)
 
 
 @pytest.mark.slow
-def test_a_replica_that_stays_away_rings_until_it_is_there(settings: Settings, stack: Stack, neglected: str) -> None:
-    """Last: by now it has been away for most of its minute."""
-    with rounds_of(settings) as rounds:
-        wait_until(lambda: rounds.look() or ("ReplicationLags", neglected) in rounds.state.standings, "its alert")
+def test_disconnected_replica_triggers_an_alert_until_it_reconnects(
+    settings: Settings, stack: Stack, neglected: str
+) -> None:
+    """Runs last, so that the slot has been inactive for most of the required minute."""
+    with poller_of(settings) as poller:
+        wait_until(lambda: poller.poll() or ("ReplicationLags", neglected) in poller.state.alerts, "its alert")
         url = stack.postgres.url("postgres")
         with closing(psycopg2.connect(url, connection_factory=PhysicalReplicationConnection)) as replica:
             with stack.postgres.connect("postgres") as connection, connection.cursor() as cursor:
                 cursor.execute("SELECT pg_current_wal_lsn()")
                 here = cursor.fetchall()[0][0]
             replica.cursor().start_replication("neglected", REPLICATION_PHYSICAL, here)
-            rounds.look()
-            assert Series("replication_lag", neglected) not in rounds.state.values  # five minutes later it is over
+            poller.poll()
+            assert (
+                Series("replication_lag", neglected) not in poller.state.values
+            )  # the alert resolves five minutes later

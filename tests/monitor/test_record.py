@@ -1,4 +1,4 @@
-"""What the monitor knows goes on after a restart; a file that is lost, torn or of others costs only the pictures."""
+"""The monitor's state survives a restart, and a missing or corrupt file is ignored."""
 
 import math
 import random
@@ -6,10 +6,10 @@ import random
 import pytest
 
 from tiering.model.watched import Series
-from tiering.monitor.plan.alerts import GAP_SECONDS, judge
+from tiering.monitor.plan.alerts import GAP_SECONDS, evaluate
 from tiering.monitor.plan.history import DAY_SECONDS, History
-from tiering.monitor.plan.notices import Told
-from tiering.monitor.record import keep, recall
+from tiering.monitor.plan.notices import Sent
+from tiering.monitor.record import load, save
 
 FULL = ("StorageFills", "/data 盘")
 NOW = 2_000_000.0
@@ -17,34 +17,34 @@ NOW = 2_000_000.0
 
 @pytest.fixture
 def file(tmp_path):
-    """A day and an hour of looks with gaps, and an alert that people were told of."""
-    dice, history, standings = random.Random(3), History(looks_max=8000), {}
+    """A saved state: 25 hours of polls with gaps, and one alert that was notified."""
+    dice, history, states = random.Random(3), History(polls_max=8000), {}
     for number in range(6000):
         at = NOW - (5999 - number) * 15.0
         values = {Series("storage_utilization", FULL[1]): 0.9} | ({Series("late_runs"): 2.0} if number % 7 else {})
         history.add(at, {series: value + dice.random() / 100 for series, value in values.items()})
-        standings = judge(standings, values, at)
-    keep(tmp_path / "day.npz", history, standings, Told({FULL: NOW - 60, ("NoLongerThere", ""): 1.0}))
-    return tmp_path / "day.npz", history, standings
+        states = evaluate(states, values, at)
+    save(tmp_path / "day.npz", history, states, Sent({FULL: NOW - 60, ("NoLongerThere", ""): 1.0}))
+    return tmp_path / "day.npz", history, states
 
 
-def test_all_of_the_last_day_is_known_again(file):
-    path, before, standings = file
+def test_last_day_is_restored(file):
+    path, before, states = file
     after = History()
-    assert recall(path, after, NOW + 30) == (standings, Told({FULL: NOW - 60}))
-    assert standings[FULL].is_ringing
+    assert load(path, after, NOW + 30) == (states, Sent({FULL: NOW - 60}))
+    assert states[FULL].is_firing
     for series in before:
         assert after.since(series, 0) == before.since(series, NOW + 30 - DAY_SECONDS)
     after.add(NOW + 45, {Series("late_runs"): 1.0})
     assert after.since(Series("late_runs"), NOW + 40) == [(NOW + 45, 1.0)]
-    assert not math.isnan(after.drawn(Series("storage_utilization", FULL[1]), 10)[-1][1])
+    assert not math.isnan(after.downsample(Series("storage_utilization", FULL[1]), 10)[-1][1])
 
 
-def test_after_a_long_pause_an_alert_has_to_hold_anew(file):
-    assert recall(file[0], History(), NOW + GAP_SECONDS + 1)[0] == {}
+def test_alert_state_is_dropped_after_a_long_pause(file):
+    assert load(file[0], History(), NOW + GAP_SECONDS + 1)[0] == {}
 
 
-def test_a_file_that_cannot_be_read_is_no_trouble(file):
+def test_unreadable_file_is_ignored(file):
     path, whole = file[0], file[0].read_bytes()
     dice = random.Random(5)
     for _ in range(60):
@@ -53,8 +53,8 @@ def test_a_file_that_cannot_be_read_is_no_trouble(file):
             torn[dice.randrange(min(len(torn), 2000))] = dice.randrange(256)
         path.write_bytes(torn)
         history = History()
-        assert recall(path, history, NOW) == ({}, Told())
+        assert load(path, history, NOW) == ({}, Sent())
         assert len(history) == 0
     path.unlink()
-    assert recall(path, History(), NOW) == ({}, Told())
-    keep(path / "no" / "such" / "place", History(), {}, Told())
+    assert load(path, History(), NOW) == ({}, Sent())
+    save(path / "no" / "such" / "place", History(), {}, Sent())

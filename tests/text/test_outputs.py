@@ -44,10 +44,10 @@ from tiering.model.recovery import Component, Defect, DrillReport, Incident, Mea
 from tiering.model.text import lines, one_line
 from tiering.model.watched import Series
 from tiering.monitor.api import Monitor
-from tiering.monitor.plan.alerts import judge
-from tiering.monitor.plan.notices import News
+from tiering.monitor.plan.alerts import evaluate
+from tiering.monitor.plan.notices import Notification
 from tiering.monitor.plan.page import State
-from tiering.monitor.rounds import Rounds
+from tiering.monitor.polling import Poller
 from tiering.monitor.web import Server
 from tiering.policy.parser import parse_policies
 from tiering.query import export
@@ -272,9 +272,11 @@ def test_text_adds_no_lines_to_a_certificate(text: str) -> None:
 @covers("tiering/monitor/web.py:_answer", "tiering/monitor/web.py:do_GET")
 def test_monitor_page_and_metrics_are_escaped() -> None:
     """Replica names, for example, are external text."""
-    rounds = Rounds([], lambda news, standings: None, dict, tells=True)
+    rounds = Poller([])
     values = {Series("replication_lag", text): 400.0 for text in TEXTS.values()}
-    rounds.state = State(1.0, values, judge(judge({}, values, 0.0), values, 100.0), {}, dict.fromkeys(TEXTS, 1.0), True)
+    rounds.state = State(
+        1.0, values, evaluate(evaluate({}, values, 0.0), values, 100.0), {}, dict.fromkeys(TEXTS, 1.0), True
+    )
     with Server("127.0.0.1:0", rounds, None) as server:
         threading.Thread(target=server.serve_forever, daemon=True).start()
         page, numbers = (
@@ -291,7 +293,7 @@ def test_monitor_page_and_metrics_are_escaped() -> None:
 
 
 @pytest.mark.slow
-@covers("tiering/monitor/api.py:_say")
+@covers("tiering/monitor/api.py:_notify")
 def test_alert_notification_is_escaped(monkeypatch: pytest.MonkeyPatch) -> None:
     for name in ("HOT_PG_URL", "WARM_PG_URL", "S3_URL"):
         monkeypatch.setenv(f"TIERING_{name}", "postgresql://u@127.0.0.1:1/x")
@@ -300,7 +302,7 @@ def test_alert_notification_is_escaped(monkeypatch: pytest.MonkeyPatch) -> None:
         told: list[str] = []
         for text in TEXTS.values():
             values = {Series("silence", text): 400.0}
-            Monitor(told.append)._say(News((("StoreSilent", text),)), judge({}, values, 0.0))
+            Monitor(told.append)._notify(Notification((("StoreSilent", text),)), evaluate({}, values, 0.0))
     assert len(told) == len(posts) == len(TEXTS)
     for text, post in zip(TEXTS.values(), posts, strict=True):
         assert squeezed(lines(text)) in squeezed(post["message"])

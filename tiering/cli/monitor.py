@@ -79,38 +79,38 @@ def health(as_json: Json = False) -> None:
         tiering health
         tiering health --json
     """
-    from tiering.monitor.api import watch
+    from tiering.monitor.api import open_targets
     from tiering.monitor.plan.alerts import BY_NAME
-    from tiering.monitor.plan.metrics import NUMBERS, shown
-    from tiering.monitor.rounds import Rounds
+    from tiering.monitor.plan.metrics import METRICS, shown
+    from tiering.monitor.polling import Poller
     from tiering.settings import load_settings
 
-    with watch(load_settings(), BETWEEN_SECONDS) as watched:
-        rounds = Rounds(watched, lambda news, standings: None, dict, tells=True, answer_seconds=ANSWER_SECONDS)
-        rounds.look()
+    with open_targets(load_settings(), BETWEEN_SECONDS) as targets:
+        poller = Poller(targets, answer_seconds=ANSWER_SECONDS)
+        poller.poll()
         time.sleep(BETWEEN_SECONDS)  # rates need two samples
-        rounds.look()
-        problems = {one.name: one.problem or "it did not answer in time" for one in watched if not one.newest()}
-    state = rounds.state
+        poller.poll()
+        problems = {one.name: one.problem or "it did not answer in time" for one in targets if not one.newest()}
+    state = poller.state
     beyond: dict[tuple[str, str], str] = {}
-    for name, of in state.standings:
-        beyond[BY_NAME[name].number, of] = name
-    found = [(number, series) for number in NUMBERS for series in sorted(state.values) if series.name == number.name]
+    for name, of in state.alerts:
+        beyond[BY_NAME[name].metric, of] = name
+    found = [(metric, series) for metric in METRICS for series in sorted(state.values) if series.name == metric.name]
     rows = [
-        {"number": number.name, "of": series.of, "value": state.values[series], "unit": number.unit}
-        | {"alert": beyond.get((number.name, series.of), "")}
-        for number, series in found
+        {"number": metric.name, "of": series.of, "value": state.values[series], "unit": metric.unit}
+        | {"alert": beyond.get((metric.name, series.of), "")}
+        for metric, series in found
     ]
     shown_rows = [
-        (number.name, series.of, shown(number, state.values[series]), beyond.get((number.name, series.of), ""))
-        for number, series in found
+        (metric.name, series.of, shown(metric, state.values[series]), beyond.get((metric.name, series.of), ""))
+        for metric, series in found
     ]
     tables = [out.Table("", ["metric", "subject", "value", "alert"], shown_rows)]
     if problems:
         tables.append(out.Table("no data", ["store", "reason"], problems.items()))
     out.emit({"numbers": rows, "silent": problems}, as_json, *tables)
     for name in sorted(set(beyond.values())):
-        out.note(f"{name}: {BY_NAME[name].text} {BY_NAME[name].first}")
+        out.note(f"{name}: {BY_NAME[name].text} {BY_NAME[name].remedy}")
     if beyond or problems:
         raise typer.Exit(out.DIFFERENCES)
 
@@ -132,7 +132,7 @@ def list_alerts(as_json: Json = False) -> None:
     rows = []
     for alert in ALERTS:
         until, reason = silences.get(alert.name, (None, ""))
-        when = f"{alert.number} {'<' if alert.is_below else '>'} {shown(BY_NAME[alert.number], alert.limit)}"
+        when = f"{alert.metric} {'<' if alert.is_below else '>'} {shown(BY_NAME[alert.metric], alert.limit)}"
         lasts = f" for {shown_seconds(alert.for_seconds)}" if alert.for_seconds else ""
         rows.append((alert.name, str(alert.severity), when + lasts, until, reason))
     names = ["alert", "severity", "rings_when", "silent_until", "reason"]

@@ -20,7 +20,7 @@ class Series:
 
 
 @dataclass(frozen=True, slots=True)
-class Look:
+class Sample:
     """The metrics collected from one store in one poll.
 
     Attributes:

@@ -1,4 +1,4 @@
-"""The service that watches: it looks at every store, judges the alerts, tells people, and shows a page."""
+"""The monitor service: it polls every store, evaluates the alerts, sends notifications and serves the status page."""
 
 from __future__ import annotations
 
@@ -14,22 +14,25 @@ from functools import partial
 from pathlib import Path
 from types import MappingProxyType
 
+from typing_extensions import override
+
 from tiering.access.plan.calendars import EXCHANGES, sessions_for
 from tiering.backup.sources import sources_of
 from tiering.backup.vault.opening import vault_of
 from tiering.context import load_policies
 from tiering.model.backup import StoreName
-from tiering.model.watched import Look, Series
-from tiering.monitor.cache import CacheLook
-from tiering.monitor.data import look_at_data
+from tiering.model.text import plural
+from tiering.model.watched import Sample, Series
+from tiering.monitor.data import collect_data
 from tiering.monitor.plan import alerts, notices
-from tiering.monitor.polling import Watched
-from tiering.monitor.rounds import Rounds
-from tiering.monitor.stores.host import look_at_disks
-from tiering.monitor.stores.mongo import look_at_mongo
-from tiering.monitor.stores.objects import BucketLook
-from tiering.monitor.stores.postgres import look_at_postgres
-from tiering.monitor.stores.redis import RedisLook
+from tiering.monitor.polling import Notify, Poller, Target
+from tiering.monitor.stores.collectors import (
+    BucketCollector,
+    RedisCollector,
+    collect_disks,
+    collect_mongo,
+    collect_postgres,
+)
 from tiering.monitor.stores.silences import list_silences
 from tiering.monitor.web import Server
 from tiering.recovery import notify
@@ -41,132 +44,118 @@ from tiering.stores.mongo.server.connection import MongoServer
 from tiering.stores.opening import open_stores
 from tiering.stores.postgres.connection import Postgres
 
-LOOK_SECONDS = 15.0
-DATA_LOOKS = 20
-"""The data itself is looked at each twentieth time: its answers change slowly, and cost more."""
+POLL_SECONDS, TIMEOUT_SECONDS = 15.0, 5.0
+REGION_POLLS, DATA_POLLS, DRILL_POLLS = 4, 20, 240
+"""Collectors that cost more and change slowly run at every nth poll: each minute, five minutes and hour."""
 
-REGION_LOOKS = 4
-"""Once a minute."""
-
-DRILL_LOOKS = 240
-"""Once an hour: there are a few drills a month."""
-
-ASK_SECONDS = 5.0
-
-Also = Callable[[notices.News, alerts.Standings], None]
+Collector = Callable[[], Sample]
 
 
 @contextmanager
-def watch(
-    settings: Settings, every_seconds: float, more: Mapping[str, Callable[[], Look]] = MappingProxyType({})
-) -> Iterator[list[Watched]]:
-    """Name every store that the settings name, to be looked at; close the connections at the end.
+def open_targets(
+    settings: Settings, every_seconds: float, more: Mapping[str, Collector] = MappingProxyType({})
+) -> Iterator[list[Target]]:
+    """Open a target for every configured store, and close the connections on exit.
 
-    `more`: what else is looked at, as often as the data.
+    `more` has additional collectors, which run at every `DATA_POLLS`th poll.
     """
     policies = load_policies(settings.policies)
-    looks: dict[str, Callable[[], Look]] = {}
+    collectors: dict[str, Collector] = {}
     with ExitStack() as until_end:
         for source, url in sources_of(settings, StoreName.POSTGRESQL).items():
             database = until_end.enter_context(closing(Postgres(url, name := f"postgresql/{source}")))
-            looks[name] = partial(look_at_postgres, database, name)
+            collectors[name] = partial(collect_postgres, database, name)
         for source, url in sources_of(settings, StoreName.MONGODB).items():
-            server = until_end.enter_context(MongoServer(url, name := f"mongodb/{source}", ASK_SECONDS))
-            looks[name] = partial(look_at_mongo, server, name)
+            server = until_end.enter_context(MongoServer(url, name := f"mongodb/{source}", TIMEOUT_SECONDS))
+            collectors[name] = partial(collect_mongo, server, name)
         if settings.redis_url is not None:
-            looks["redis"] = CacheLook(until_end.enter_context(closing(RedisLook(settings.redis_url, ASK_SECONDS))))
+            collectors["redis"] = until_end.enter_context(closing(RedisCollector(settings.redis_url, TIMEOUT_SECONDS)))
         stores = until_end.enter_context(open_stores(settings, policies))
-        looks["s3"] = BucketLook(stores.objects, "s3")
-        places = [Path.cwd(), settings.journal_dir, settings.scratch_dir or Path(tempfile.gettempdir())]
-        looks["disks"] = partial(look_at_disks, places)
-        found = [Watched(name, look, every_seconds) for name, look in looks.items()]
-        found.append(Watched("data", lambda: look_at_data(stores, datetime.now(UTC)), DATA_LOOKS * every_seconds))
+        collectors["s3"] = BucketCollector(stores.objects, "s3")
+        directories = [Path.cwd(), settings.journal_dir, settings.scratch_dir or Path(tempfile.gettempdir())]
+        collectors["disks"] = partial(collect_disks, directories)
+        targets = [Target(name, collect, every_seconds) for name, collect in collectors.items()]
+        targets.append(Target("data", lambda: collect_data(stores, datetime.now(UTC)), DATA_POLLS * every_seconds))
         if settings.backup_key is not None:
-            found.append(Watched("drills", partial(_look_at_drills, settings), DRILL_LOOKS * every_seconds))
-        found += [Watched(name, look, DATA_LOOKS * every_seconds) for name, look in more.items()]
-        if look_at_copies := open_lag_collector(settings, until_end):
-            found.append(Watched("regions", look_at_copies, REGION_LOOKS * every_seconds))
-        yield found
+            targets.append(Target("drills", partial(_collect_drill_age, settings), DRILL_POLLS * every_seconds))
+        targets += [Target(name, collect, DATA_POLLS * every_seconds) for name, collect in more.items()]
+        if collect_lag := open_lag_collector(settings, until_end):
+            targets.append(Target("regions", collect_lag, REGION_POLLS * every_seconds))
+        yield targets
 
 
-def _look_at_drills(settings: Settings) -> Look:
+def _collect_drill_age(settings: Settings) -> Sample:
     began = newest_passed(vault_of(settings), [signer.public for signer in signers_of(settings)])
-    return Look({Series("drill_age"): (datetime.now(UTC) - began).total_seconds()} if began else {})
-
-
-def silences_of(settings: Settings) -> Callable[[], dict[str, float]]:
-    """Ask the ledger's database for silences, in seconds since 1970."""
-    database = Postgres(settings.warm_pg_url, "silences")
-    return lambda: {alert: until.timestamp() for alert, (until, _) in list_silences(database).items()}
+    return Sample({Series("drill_age"): (datetime.now(UTC) - began).total_seconds()} if began else {})
 
 
 class Monitor(Service):
-    """Looks every LOOK_SECONDS, and serves its page meanwhile.
+    """Polls every POLL_SECONDS and serves the status page.
 
-    Without `has_alerts` people are not told of alerts, only shown; `also` is told of them as well. `more`: see `watch`.
+    Args:
+        report: receives progress messages and every notification.
+        listen: host:port; by default from the settings.
+        has_alerts: False to show alerts without sending notifications.
+        also: an additional receiver of notifications.
+        seconds: exit after this time.
+        more: see `open_targets`.
     """
 
     def __init__(
         self,
-        tell: Tell,
+        report: Tell,
         listen: str = "",
         has_alerts: bool = True,
-        also: Also = lambda news, standings: None,
+        also: Notify = lambda notification, states: None,
         seconds: float = math.inf,
-        every_seconds: float = LOOK_SECONDS,
-        more: Mapping[str, Callable[[], Look]] = MappingProxyType({}),
+        more: Mapping[str, Collector] = MappingProxyType({}),
     ) -> None:
-        self._tell, self._has_alerts, self._also, self._more = tell, has_alerts, also, more
-        self._seconds, self._every = seconds, every_seconds
-        self._settings = load_settings()
+        self._report, self._has_alerts, self._also, self._more = report, has_alerts, also, more
+        self._seconds, self._settings = seconds, load_settings()
         self._listen = listen or self._settings.monitor_listen
-        self.rounds: Rounds | None = None
+        self._poller: Poller | None = None
 
+    @override
     def run(self, stop: threading.Event) -> None:
-        """Look until told to end, or the time is over."""
         settings = self._settings
-        for market in EXCHANGES:  # two seconds of work, once: later it would keep a look waiting
+        for market in EXCHANGES:  # loading the calendars takes two seconds, which would delay a poll
             sessions_for(market, datetime.now(UTC))
-        # Told by a thread of its own: a mail server that hangs must not keep the stores from being looked at.
-        with ThreadPoolExecutor(1, "tell") as teller, watch(settings, self._every, self._more) as watched:
-
-            def tell(news: notices.News, standings: alerts.Standings) -> None:
-                teller.submit(self._say, news, standings)
-
-            self.rounds = Rounds(
-                watched,
-                tell,
-                silences_of(settings),
+        ledger = Postgres(settings.warm_pg_url, "silences")
+        # Notifications have their own thread, so that a mail server that hangs does not delay polling.
+        with ThreadPoolExecutor(1, "notify") as sender, open_targets(settings, POLL_SECONDS, self._more) as targets:
+            self._poller = poller = Poller(
+                targets,
+                lambda notification, states: sender.submit(self._notify, notification, states),
+                lambda: {alert: until.timestamp() for alert, (until, _) in list_silences(ledger).items()},
                 settings.notify_urls is not None and self._has_alerts,
                 file=settings.monitor_file,
             )
-            with Server(self._listen, self.rounds, settings.monitor_login) as server:
+            with Server(self._listen, poller, settings.monitor_login) as server:
                 host, port = server.server_address[:2]
                 threading.Thread(target=server.serve_forever, name="page", daemon=True).start()
-                self._tell(f"watching {len(watched)} stores; http://{str(host)}:{port}")
+                self._report(f"watching {plural(len(targets), 'store')}; http://{str(host)}:{port}")
                 ends_at = time.monotonic() + self._seconds
                 while not stop.is_set() and time.monotonic() < ends_at:
                     began = time.monotonic()
-                    self.rounds.look()
-                    stop.wait(max(0.0, min(began + self._every, ends_at) - time.monotonic()))
+                    poller.poll()
+                    stop.wait(max(0.0, min(began + POLL_SECONDS, ends_at) - time.monotonic()))
                 server.shutdown()
-                self.rounds.keep()
+                poller.save()
 
-    def _say(self, news: notices.News, standings: alerts.Standings) -> None:
-        title, body = notices.written(news, standings)
-        self._tell(f"{title}: {body}")
+    def _notify(self, notification: notices.Notification, states: alerts.AlertStates) -> None:
+        title, body = notices.format_notification(notification, states)
+        self._report(f"{title}: {body}")
         if self._has_alerts:
-            notify.tell(self._settings.notify_urls, notify.Notice(title, body, is_good=not news.ringing))
-            self._also(news, standings)
+            notify.tell(self._settings.notify_urls, notify.Notice(title, body, is_good=not notification.firing))
+            self._also(notification, states)
 
+    @override
     def status(self) -> str:
-        """Say what rings."""
-        ringing = [name for name, one in self._standings().items() if one.is_ringing]
-        return ", ".join(" ".join(filter(None, key)) for key in sorted(ringing)) or "nothing rings"
+        return ", ".join(" ".join(filter(None, key)) for key in self._firing()) or "no alert is firing"
 
+    @override
     def result(self) -> dict[str, object]:
-        """Say what rings."""
-        return {"ringing": sorted(key for key, one in self._standings().items() if one.is_ringing)}
+        return {"ringing": self._firing()}
 
-    def _standings(self) -> alerts.Standings:
-        return self.rounds.state.standings if self.rounds else {}
+    def _firing(self) -> list[alerts.Key]:
+        return alerts.firing(self._poller.state.alerts) if self._poller else []

@@ -1,34 +1,30 @@
-"""Look at the data: how old the newest rows are, what waits for a person, and when it was backed up last."""
+"""Collect metrics about the data: freshness, quarantined units and the age of backups."""
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from datetime import datetime
 
 from psycopg2 import sql
 from psycopg2.extensions import connection as Connection
 
 from tiering.access.plan.calendars import EXCHANGES, sessions_for
-from tiering.access.plan.freshness import Sessions
 from tiering.model import Dataset, Form
-from tiering.model.watched import Look, Series
+from tiering.model.watched import Sample, Series
 from tiering.stores.ledger import catalogue as backup_rows
 from tiering.stores.ledger.survey import paged
 from tiering.stores.opening import Stores
 from tiering.stores.postgres import partitions as tables
 from tiering.stores.postgres.connection import fetch, fetch_one, identifier
 
-SessionsOf = Callable[[str, datetime], Sessions | None]
 
-
-def look_at_data(stores: Stores, now: datetime, sessions_of: SessionsOf = sessions_for) -> Look:
-    """Ask the ledger and the hot tables.
+def collect_data(stores: Stores, now: datetime) -> Sample:
+    """Query the ledger and the hot tier.
 
     Raises:
-        StoreUnavailable: a database does not answer.
+        StoreUnavailable: a database is unreachable.
     """
     values: dict[Series, float] = {}
-    with stores.warm.transaction("look at", "the ledger", read_only=True) as connection:
+    with stores.warm.transaction("inspect", "the ledger", read_only=True) as connection:
         if fetch(connection, "SELECT to_regclass('tiering.move')")[0][0]:
             (count,) = fetch(connection, "SELECT count(*) FROM tiering.move WHERE state = 'QUARANTINED'")[0]
             values[Series("quarantined_units")] = float(count)
@@ -38,16 +34,16 @@ def look_at_data(stores: Stores, now: datetime, sessions_of: SessionsOf = sessio
     for dataset in stores.policies.datasets:
         has_store = dataset.form is Form.TABLE or (dataset.form is Form.DOCUMENTS and stores.hot_documents.is_named)
         if dataset.state == "moves" and has_store and (newest := _newest(stores, dataset)) is not None:
-            values[Series("data_freshness", dataset.name)] = _age(*newest, now, sessions_of)
-    return Look(values)
+            values[Series("data_freshness", dataset.name)] = _age(*newest, now)
+    return Sample(values)
 
 
 def _newest(stores: Stores, dataset: Dataset) -> tuple[datetime, str] | None:
-    """Find a dataset's newest hot row, and the market that it is of."""
+    """Return the time and the market of a dataset's newest hot row."""
     if dataset.form is Form.DOCUMENTS:
         at = stores.hot_documents.newest(dataset.name, dataset.time_column)
         return (at, "") if at else None
-    with stores.hot.transaction("look at", dataset.name, read_only=True) as connection:
+    with stores.hot.transaction("inspect", dataset.name, read_only=True) as connection:
         attached = [part.name for part in tables.partitions(connection, tables.hot_parent(dataset.name))]
         found: tuple[datetime, str] | None = None
         for name in reversed(paged(connection, attached)):
@@ -72,9 +68,9 @@ def _last_row(connection: Connection, table: str, dataset: Dataset) -> tuple[dat
     return (row[0], row[1]) if row else None
 
 
-def _age(newest: datetime, market: str, now: datetime, sessions_of: SessionsOf) -> float:
-    """Count the seconds since a row; of a bar those in which its exchange traded."""
-    sessions = sessions_of(market, now) if market in EXCHANGES else None
+def _age(newest: datetime, market: str, now: datetime) -> float:
+    """Return the age of a row in seconds. For a price bar, only its exchange's trading hours count."""
+    sessions = sessions_for(market, now) if market in EXCHANGES else None
     if sessions is None or newest < sessions.begin:
         return max(0.0, (now - newest).total_seconds())
     return sessions.seconds_between(newest, now)

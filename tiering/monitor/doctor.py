@@ -1,4 +1,4 @@
-"""Look at every server that the settings name, and say what works there. Changes nothing."""
+"""`tiering doctor`: check every configured server and report which features work there. Read-only."""
 
 from __future__ import annotations
 
@@ -18,8 +18,17 @@ from tiering.lifecycle.hot_table import misfits
 from tiering.lifecycle.plan.columns import plan_columns
 from tiering.model import Dataset, Form, Policies
 from tiering.model.backup import StoreName
-from tiering.monitor.plan.doctor import Remark, Verdict, check_bucket, judge_mongo, judge_postgres, judge_redis
-from tiering.monitor.stores.facts import bucket_facts, mongo_facts, postgres_facts, redis_facts
+from tiering.model.servers import BucketFacts
+from tiering.monitor.plan.doctor import (
+    Remark,
+    Verdict,
+    check_bucket,
+    check_mongo,
+    check_postgres,
+    check_redis,
+    summarize,
+)
+from tiering.monitor.stores.facts import mongo_facts, postgres_facts, redis_facts
 from tiering.settings import Settings
 from tiering.stores.objects.s3 import S3Objects
 from tiering.stores.opening import Stores, open_stores
@@ -27,28 +36,28 @@ from tiering.stores.postgres import partitions as tables
 
 
 def examine(settings: Settings, policies: Policies) -> Iterator[Remark]:
-    """Ask servers, buckets and hot tables one after the other; one that does not answer is a remark like others."""
-    kinds = (
+    """Check the servers, buckets and hot tables in turn. An unreachable one is reported as a finding."""
+    kinds: tuple[tuple[StoreName, Callable[[str, SecretStr], Iterable[Remark]], Callable[[], object]], ...] = (
         (StoreName.POSTGRESQL, _postgres, find_postgres_bin),
-        (StoreName.MONGODB, _mongo, find_mongod),
-        (StoreName.REDIS, _redis, find_redis_server),
+        (StoreName.MONGODB, lambda name, url: check_mongo(name, mongo_facts(url, name)), find_mongod),
+        (StoreName.REDIS, lambda name, url: check_redis(name, redis_facts(url)), find_redis_server),
     )
-    for store, judged, find_program in kinds:
+    for store, check, find_program in kinds:
         for source, url in sources_of(settings, store).items():
             name = f"{store}/{source}"
-            yield from _answers(name, partial(judged, name, url))
+            yield from _run_check(name, partial(check, name, url))
             yield from _missing_program(name, find_program)
     with open_stores(settings, policies) as stores:
         uses = {"lake": settings.lake_bucket, "backup": settings.backup_bucket, "files": settings.files_bucket}
         for use, bucket in uses.items():
-            yield from _answers(f"s3/{bucket}", partial(_bucket, use, replace(stores.objects, bucket=bucket)))
+            yield from _run_check(f"s3/{bucket}", partial(_bucket, use, replace(stores.objects, bucket=bucket)))
         moving = [one for one in policies.datasets if one.state == "moves" and one.form is Form.TABLE]
-        yield from _answers("hot tables", partial(_hot_tables, stores, moving))
+        yield from _run_check("hot tables", partial(_hot_tables, stores, moving))
 
 
-def _answers(server: str, ask: Callable[[], Iterable[Remark]]) -> list[Remark]:
+def _run_check(server: str, check: Callable[[], Iterable[Remark]]) -> list[Remark]:
     try:
-        return list(ask())
+        return list(check())
     except errors.TieringError as exc:
         return [Remark(server, "answer", Verdict.PROBLEM, exc.cause, exc.hint)]
 
@@ -66,32 +75,21 @@ def _postgres(name: str, url: SecretStr) -> Iterable[Remark]:
     major, ours = facts.version // 10_000, None
     with suppress(StackError):  # reported by _missing_program
         ours = find_postgres_bin()
-    return judge_postgres(name, replace(facts, programs=major if find_programs(major, ours) else major_of(ours)))
-
-
-def _mongo(name: str, url: SecretStr) -> Iterable[Remark]:
-    return judge_mongo(name, mongo_facts(url, name))
-
-
-def _redis(name: str, url: SecretStr) -> Iterable[Remark]:
-    return judge_redis(name, redis_facts(url))
+    return check_postgres(name, replace(facts, programs=major if find_programs(major, ours) else major_of(ours)))
 
 
 def _bucket(use: str, bucket: S3Objects) -> Iterable[Remark]:
-    return check_bucket(bucket.bucket, use, bucket_facts(bucket))
+    return check_bucket(bucket.bucket, use, BucketFacts(*bucket.describe_bucket()))
 
 
 def _hot_tables(stores: Stores, datasets: Iterable[Dataset]) -> Iterator[Remark]:
-    with stores.hot.transaction("look at", "hot tables", read_only=True) as connection:
+    with stores.hot.transaction("inspect", "hot tables", read_only=True) as connection:
         for dataset in datasets:
             table = tables.hot_parent(dataset.name)
             if not tables.exists(connection, table):
-                remedy = f"Create it, or take {dataset.name} out of the policy file. `tiering install` makes ours."
+                remedy = "Create it (`tiering install` creates the shipped tables), or remove it from the policy."
                 yield Remark(table, "table", Verdict.LIMIT, "there is no such table", remedy)
                 continue
             columns = plan_columns(tables.described_columns(connection, table))
-            found = list(misfits(connection, dataset, columns))
-            for cause, remedy in found:
-                yield Remark(table, "table", Verdict.PROBLEM, cause, remedy)
-            if not found:
-                yield Remark(table, "table", Verdict.OK, "its units can move")
+            problems = misfits(connection, dataset, columns)
+            yield from summarize(table, "table", Verdict.PROBLEM, problems, "its units can move")

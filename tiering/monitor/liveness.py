@@ -1,4 +1,4 @@
-"""Ask whether a monitor still looks at the stores: it cannot tell by itself that it is gone."""
+"""Check from another process that the monitor is still polling: it cannot report its own failure."""
 
 from __future__ import annotations
 
@@ -13,20 +13,20 @@ from pydantic import SecretStr
 
 LATE_SECONDS = 120.0
 ANSWER_SECONDS = 30.0
-_LOOKED_AT = re.compile(r"^tiering_looked_at_seconds (\S+)$", re.MULTILINE)
+_POLLED_AT = re.compile(r"^tiering_looked_at_seconds (\S+)$", re.MULTILINE)
 
 
-def trouble_of(url: str, login: SecretStr | None) -> str:
-    """Say what is wrong with the monitor at an address; empty: nothing."""
-    asked = urllib.request.Request(f"{url.rstrip('/')}/metrics")
+def check_monitor(url: str, login: SecretStr | None) -> str:
+    """Return what is wrong with the monitor at a URL; empty if it is healthy."""
+    request = urllib.request.Request(f"{url.rstrip('/')}/metrics")
     if login:
-        asked.add_header("Authorization", f"Basic {b64encode(login.get_secret_value().encode()).decode()}")
+        request.add_header("Authorization", f"Basic {b64encode(login.get_secret_value().encode()).decode()}")
     try:
-        with urllib.request.urlopen(asked, timeout=ANSWER_SECONDS) as answer:
-            told = _LOOKED_AT.search(answer.read().decode())
+        with urllib.request.urlopen(request, timeout=ANSWER_SECONDS) as response:
+            polled_at = _POLLED_AT.search(response.read().decode())
     except HTTPError as exc:
-        return f"the monitor refuses to answer: {exc.code}"
+        return f"the monitor responded with HTTP {exc.code}"
     except (OSError, HTTPException, ValueError) as exc:
-        return f"the monitor does not answer: {type(exc).__name__}"
-    silent_for = time.time() - float(told[1]) if told else LATE_SECONDS + 1
-    return f"the monitor has not looked at the stores for {silent_for:.0f} s" if silent_for > LATE_SECONDS else ""
+        return f"the monitor is unreachable: {type(exc).__name__}"
+    age = time.time() - float(polled_at[1]) if polled_at else LATE_SECONDS + 1
+    return f"the monitor has not polled the stores for {age:.0f} s" if age > LATE_SECONDS else ""

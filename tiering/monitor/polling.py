@@ -1,69 +1,151 @@
-"""Look at every store again and again, each by a thread of its own: one that hangs keeps nobody waiting."""
+"""The polling loop: collect samples, record them, evaluate the alerts, and decide on notifications."""
 
 from __future__ import annotations
 
 import logging
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from pathlib import Path
 
 from tiering import errors
-from tiering.model.watched import Look
+from tiering.model.watched import Sample, Series
+from tiering.monitor import record
+from tiering.monitor.plan import alerts, notices
+from tiering.monitor.plan.history import History, quantile_of
+from tiering.monitor.plan.metrics import rates
+from tiering.monitor.plan.page import State
 
 log = logging.getLogger(__name__)
 
 LATE_SECONDS = 5.0
-"""A look that is older than two would be, and this, says nothing any more."""
+"""A sample is discarded when it is older than two intervals plus this."""
 
 
-class Watched:
-    """One store, looked at in the background.
+class Target:
+    """One store. It is polled in its own thread, so a store that hangs does not delay the others.
 
     Args:
-        name: for people.
-        look: asks the store.
-        every_seconds: how long a look is good; the next one begins then, unless the last has not come back.
+        name: its name in messages and labels.
+        collect: returns its current metrics.
+        every_seconds: the polling interval. A poll is skipped while the previous one is still running.
     """
 
-    def __init__(self, name: str, look: Callable[[], Look], every_seconds: float) -> None:
+    def __init__(self, name: str, collect: Callable[[], Sample], every_seconds: float) -> None:
         self.name = name
         self.problem = ""
-        self._look, self._every = look, every_seconds
-        self._found = Look()
-        self._began = self._answered = float("-inf")
-        self._first = time.monotonic()
+        self._collect, self._every = collect, every_seconds
+        self._sample = Sample()
+        self._began, self._responded = float("-inf"), time.monotonic()
         self._thread: threading.Thread | None = None
-        self._back = threading.Event()
 
-    def begin_if_due(self) -> None:
-        """Begin a look, unless one is under way or the last is good still."""
-        is_under_way = self._thread is not None and self._thread.is_alive()
-        if not is_under_way and time.monotonic() - self._began >= self._every * 0.9:
+    def start_if_due(self) -> None:
+        """Start a poll, unless one is running or the interval has not passed."""
+        is_running = self._thread is not None and self._thread.is_alive()
+        if not is_running and time.monotonic() - self._began >= self._every * 0.9:
             self._began = time.monotonic()
-            self._back.clear()
-            self._thread = threading.Thread(target=self._ask, name=f"look at {self.name}", daemon=True)
+            self._thread = threading.Thread(target=self._poll, name=f"poll {self.name}", daemon=True)
             self._thread.start()
 
-    def _ask(self) -> None:
+    def _poll(self) -> None:
         try:
-            self._found = self._look()
-            self._answered, self.problem = time.monotonic(), ""
+            self._sample = self._collect()
+            self._responded, self.problem = time.monotonic(), ""
         except errors.TieringError as exc:
             if not self.problem:
                 log.warning("no data: %s", exc)
             self.problem = exc.cause
-        finally:
-            self._back.set()
 
     def wait(self, seconds: float) -> None:
-        """Wait for the look that is under way, at most so long."""
-        self._back.wait(max(0.0, seconds))
+        """Wait at most this long for the running poll."""
+        if self._thread:
+            self._thread.join(max(0.0, seconds))
 
-    def newest(self) -> Look | None:
-        """Return what the last look found; None where it is too old to be true."""
-        return self._found if self.silence < 2 * self._every + LATE_SECONDS else None
+    def newest(self) -> Sample | None:
+        """Return the latest sample; None if it is stale."""
+        return self._sample if self.silence < 2 * self._every + LATE_SECONDS else None
 
     @property
     def silence(self) -> float:
-        """Seconds since the store answered last, or since it was to."""
-        return time.monotonic() - max(self._answered, self._first)
+        """The seconds since the store last responded, or since monitoring started."""
+        return time.monotonic() - self._responded
+
+
+PROBE, PROBE_SECONDS, PROBES_MAX = "storage_latency", 600.0, 100
+SAVE_SECONDS = 300.0
+
+Notify = Callable[[notices.Notification, alerts.AlertStates], object]
+
+
+class Poller:
+    """Polls all targets, and keeps the current state and the history.
+
+    Args:
+        targets: the stores.
+        notify: receives each notification that is due.
+        silences: returns the end of each alert's silence, in Unix time.
+        has_channels: whether notifications go anywhere besides the log.
+        answer_seconds: how long a poll waits for the stores; a later response counts in the next poll.
+        file: where the state is saved across restarts.
+    """
+
+    def __init__(
+        self,
+        targets: Sequence[Target],
+        notify: Notify = lambda notification, states: None,
+        silences: Callable[[], Mapping[str, float]] = dict,
+        has_channels: bool = True,
+        answer_seconds: float = 2.0,
+        file: Path | None = None,
+    ) -> None:
+        self._targets, self._notify, self._silences = targets, notify, silences
+        self._answer_seconds = answer_seconds
+        self._counts: Mapping[Series, float] = {}
+        self._probes = History(PROBES_MAX)
+        self.history = History()
+        self._file, self._saved_at, now = file, time.monotonic(), time.time()
+        states, self._sent = record.load(file, self.history, now) if file else ({}, notices.Sent())
+        self.state = State(now, {}, states, {}, {}, has_channels)
+        self.lock = threading.Lock()
+        """Held while the state and the history change."""
+
+    def poll(self) -> None:
+        """Poll every target that is due, evaluate the alerts, and notify."""
+        deadline = time.monotonic() + self._answer_seconds
+        for target in self._targets:
+            target.start_if_due()
+        for target in self._targets:
+            target.wait(deadline - time.monotonic())
+        now, silenced = time.time(), self.state.silenced
+        samples = [sample for target in self._targets if (sample := target.newest()) is not None]
+        values = {series: value for sample in samples for series, value in sample.values.items()}
+        counts = {series: count for sample in samples for series, count in sample.counts.items()}
+        silent = {target.name: target.silence for target in self._targets if target.problem or not target.newest()}
+        values |= rates(self._counts, counts, now - self.state.now)
+        values |= {Series("silence", name): seconds for name, seconds in silent.items()}
+        self._counts = counts
+        with suppress(errors.TieringError):  # keep the known silences; the database's own target reports the outage
+            silenced = self._silences()
+        with self.lock:
+            self._probes.add(now, {series: value for series, value in values.items() if series.name == PROBE})
+            values |= self._latencies(now)
+            self.history.add(now, values)
+            states = alerts.evaluate(self.state.alerts, values, now)
+            self.state = State(now, values, states, silenced, silent, self.state.has_channels)
+        notification, self._sent = notices.choose_notification(states, self._sent, silenced, now)
+        if notification is not None:
+            self._notify(notification, states)
+        if time.monotonic() - self._saved_at > SAVE_SECONDS:
+            self.save()
+
+    def save(self) -> None:
+        """Save the state, if a file is configured."""
+        self._saved_at = time.monotonic()
+        if self._file:
+            record.save(self._file, self.history, self.state.alerts, self._sent)
+
+    def _latencies(self, now: float) -> dict[Series, float]:
+        """Compute the p95 of the latency probes, of which each poll makes one."""
+        found = {one: quantile_of(self._probes.since(one, now - PROBE_SECONDS), 0.95) for one in self._probes}
+        return {Series("storage_latency_p95", one.of): value for one, value in found.items() if value is not None}

@@ -1,4 +1,4 @@
-"""Keep the day's numbers and what people were told in a file, so that a monitor that is started again goes on."""
+"""Save the last day's metrics, the alert states and the sent notifications, so that they survive a restart."""
 
 from __future__ import annotations
 
@@ -12,42 +12,42 @@ from zipfile import BadZipFile
 
 import numpy as np
 
-from tiering.monitor.plan.alerts import BY_NAME, GAP_SECONDS, Standing, Standings
+from tiering.monitor.plan.alerts import BY_NAME, GAP_SECONDS, AlertState, AlertStates
 from tiering.monitor.plan.history import History
-from tiering.monitor.plan.notices import Told
+from tiering.monitor.plan.notices import Sent
 
 VERSION = 1
 
 
-def keep(file: Path, history: History, standings: Standings, told: Told) -> None:
-    """Replace the file. A disk that is full, or refuses, costs the next start its pictures, and nothing else."""
-    words = {
+def save(file: Path, history: History, states: AlertStates, sent: Sent) -> None:
+    """Replace the file atomically. Write errors are ignored: they only cost the next start its history."""
+    saved = {
         "version": VERSION,
-        "standings": [[*key, one.since, one.seen_at, one.value, one.is_ringing] for key, one in standings.items()],
-        "told": [[*key, at] for key, at in told.at.items()],
+        "standings": [[*key, one.since, one.seen_at, one.value, one.is_firing] for key, one in states.items()],
+        "told": [[*key, at] for key, at in sent.at.items()],
     }
     new = file.with_name(f"{file.name}.new")
     with suppress(OSError):
         with open(new, "wb", opener=partial(os.open, mode=0o600)) as opened:
-            np.savez(opened, allow_pickle=False, words=np.array(json.dumps(words)), **history.columns())
+            np.savez(opened, allow_pickle=False, words=np.array(json.dumps(saved)), **history.columns())
         new.replace(file)
 
 
-def recall(file: Path, history: History, now: float) -> tuple[Standings, Told]:
-    """Fill the history with the last day, and return how alerts stood and what people know; nothing if that is lost."""
+def load(file: Path, history: History, now: float) -> tuple[AlertStates, Sent]:
+    """Fill the history, and return the alert states and sent notifications. An unreadable file counts as empty."""
     try:
         with open(file, "rb") as opened, np.load(opened, allow_pickle=False) as found:
-            words = json.loads(str(found["words"]))
-            standings, told = _standings(words, now), {(name, of): float(at) for name, of, at in words["told"]}
-            if words["version"] == VERSION:
+            saved = json.loads(str(found["words"]))
+            states, sent = _recent_states(saved, now), {(name, of): float(at) for name, of, at in saved["told"]}
+            if saved["version"] == VERSION:
                 history.fill(found, now)
-                return standings, Told({key: at for key, at in told.items() if key[0] in BY_NAME})
+                return states, Sent({key: at for key, at in sent.items() if key[0] in BY_NAME})
     except (OSError, EOFError, BadZipFile, ValueError, KeyError, TypeError):
         pass
-    return {}, Told()
+    return {}, Sent()
 
 
-def _standings(words: Mapping[str, list[list[object]]], now: float) -> Standings:
-    """Leave out what was not looked at for too long: its condition may have been over meanwhile."""
-    found = {(str(name), str(of)): Standing(*rest) for name, of, *rest in words["standings"]}  # type: ignore[arg-type]
+def _recent_states(saved: Mapping[str, list[list[object]]], now: float) -> AlertStates:
+    """Omit the states that are too old: their conditions may have ended in the meantime."""
+    found = {(str(name), str(of)): AlertState(*rest) for name, of, *rest in saved["standings"]}  # type: ignore[arg-type]
     return {key: one for key, one in found.items() if key[0] in BY_NAME and 0 <= now - one.seen_at <= GAP_SECONDS}

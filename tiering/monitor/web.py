@@ -1,4 +1,4 @@
-"""Serve the page for people at `/`, and the same numbers for Prometheus at `/metrics`. Asks no store."""
+"""Serve the status page at `/` and Prometheus metrics at `/metrics`, from the last poll: no store is queried."""
 
 from __future__ import annotations
 
@@ -11,16 +11,16 @@ from http import HTTPStatus
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 from prometheus_client import CollectorRegistry, generate_latest
-from prometheus_client.core import GaugeMetricFamily, Metric
+from prometheus_client.core import GaugeMetricFamily
 from pydantic import SecretStr
 
 from tiering import errors
-from tiering.monitor.plan.metrics import NUMBERS
-from tiering.monitor.plan.page import draw_page
-from tiering.monitor.rounds import Rounds
+from tiering.monitor.plan.metrics import METRICS
+from tiering.monitor.plan.page import render_page
+from tiering.monitor.polling import Poller
 
 SECONDS_MAX = 10.0
-"""A reader that is slower is left."""
+"""The socket timeout for a client."""
 
 SAFE = {
     "Cache-Control": "no-store",
@@ -32,66 +32,64 @@ SAFE = {
 
 
 class Server(ThreadingHTTPServer):
-    """The server of both.
+    """The monitor's HTTP server.
 
     Args:
         listen: host:port.
-        rounds: whose state is shown.
-        login: user:password that readers need; None: whoever reaches the port may read.
+        poller: the source of the state.
+        login: user:password for basic authentication; None for no authentication.
 
     Raises:
-        SettingsError: no address, or it is taken.
+        SettingsError: the address is invalid or in use.
     """
 
     daemon_threads = True
 
-    def __init__(self, listen: str, rounds: Rounds, login: SecretStr | None) -> None:
+    def __init__(self, listen: str, poller: Poller, login: SecretStr | None) -> None:
         host, _, port = listen.rpartition(":")
         if not host or not port.isdigit():
-            raise errors.SettingsError("listen", listen, "no address", "Write host:port, as in 127.0.0.1:9464.")
+            raise errors.SettingsError("listen", listen, "invalid address", "Use host:port, such as 127.0.0.1:9464.")
         try:
-            super().__init__((host.strip("[]"), int(port)), partial(_Handler, rounds, login, host))
+            super().__init__((host.strip("[]"), int(port)), partial(_Handler, poller, login, host))
         except (OSError, OverflowError) as exc:
             hint = "Choose another with --listen or TIERING_MONITOR_LISTEN."
             raise errors.SettingsError("listen", listen, str(exc), hint) from exc
 
     def handle_error(self, request: object, client_address: object) -> None:
-        """Say nothing of readers that went away."""
+        """Ignore clients that disconnect."""
 
 
 class _Handler(BaseHTTPRequestHandler):
     timeout = SECONDS_MAX
     server_version, sys_version = "tiering", ""
 
-    def __init__(self, rounds: Rounds, login: SecretStr | None, host: str, *arguments: object) -> None:
-        self._rounds, self._login, self._host = rounds, login, host
+    def __init__(self, poller: Poller, login: SecretStr | None, host: str, *arguments: object) -> None:
+        self._poller, self._login, self._host = poller, login, host
         super().__init__(*arguments)  # type: ignore[arg-type]
 
-    def do_GET(self) -> None:  # noqa: N802 - its name is given
-        """Answer."""
-        if not self._is_meant():
-            self._answer(HTTPStatus.MISDIRECTED_REQUEST, "text/plain", b"not here\n")
-        elif not self._is_known():
-            self._answer(
-                HTTPStatus.UNAUTHORIZED, "text/plain", b"log in\n", {"WWW-Authenticate": 'Basic realm="tiering"'}
-            )
+    def do_GET(self) -> None:  # noqa: N802 - named by the base class
+        if not self._is_host_allowed():
+            self._answer(HTTPStatus.MISDIRECTED_REQUEST, "text/plain", b"host not allowed\n")
+        elif not self._is_authenticated():
+            challenge = {"WWW-Authenticate": 'Basic realm="tiering"'}
+            self._answer(HTTPStatus.UNAUTHORIZED, "text/plain", b"authentication required\n", challenge)
         elif self.path == "/":
-            with self._rounds.lock:
-                page = draw_page(self._rounds.state, self._rounds.history)
+            with self._poller.lock:
+                page = render_page(self._poller.state, self._poller.history)
             self._answer(HTTPStatus.OK, "text/html; charset=utf-8", page.encode())
         elif self.path == "/metrics":
             registry = CollectorRegistry()
-            registry.register(_Numbers(self._rounds))
+            registry.register(_Exporter(self._poller))
             self._answer(HTTPStatus.OK, "text/plain; version=0.0.4; charset=utf-8", generate_latest(registry))
         else:
-            self._answer(HTTPStatus.NOT_FOUND, "text/plain", b"there are / and /metrics\n")
+            self._answer(HTTPStatus.NOT_FOUND, "text/plain", b"not found; try / or /metrics\n")
 
-    def _is_meant(self) -> bool:
-        """On loopback, refuse names that lead here by somebody else's DNS: a page of his could read ours."""
+    def _is_host_allowed(self) -> bool:
+        """On loopback, reject other host names: they would allow DNS rebinding attacks."""
         name = self.headers.get("Host", "").rpartition(":")[0] or self.headers.get("Host", "")
         return not _is_loopback(self._host) or _is_loopback(name)
 
-    def _is_known(self) -> bool:
+    def _is_authenticated(self) -> bool:
         if self._login is None:
             return True
         wanted = b"Basic " + b64encode(self._login.get_secret_value().encode())
@@ -104,31 +102,31 @@ class _Handler(BaseHTTPRequestHandler):
         self.end_headers()
         self.wfile.write(content)
 
-    def log_message(self, format: str, *arguments: object) -> None:  # noqa: A002 - its name is given
-        """Keep no log of readers."""
+    def log_message(self, format: str, *arguments: object) -> None:  # noqa: A002 - named by the base class
+        """Disable the access log."""
 
 
-class _Numbers:
-    """The numbers of the last look, as prometheus_client wants them."""
+class _Exporter:
+    """A prometheus_client collector for the last poll."""
 
-    def __init__(self, rounds: Rounds) -> None:
-        self._rounds = rounds
+    def __init__(self, poller: Poller) -> None:
+        self._poller = poller
 
-    def collect(self) -> Iterator[Metric]:
-        """Yield each number with all that it belongs to, and the alerts."""
-        with self._rounds.lock:
-            state = self._rounds.state
-        for number in NUMBERS:
-            family = GaugeMetricFamily(f"tiering_{number.name}", number.text, labels=[number.of] if number.of else [])
+    def collect(self) -> Iterator[GaugeMetricFamily]:
+        """Yield every metric with its series, and the alert states."""
+        with self._poller.lock:
+            state = self._poller.state
+        for metric in METRICS:
+            family = GaugeMetricFamily(f"tiering_{metric.name}", metric.text, labels=[metric.of] if metric.of else [])
             for series, value in sorted(state.values.items()):
-                if series.name == number.name:
-                    family.add_metric([series.of] if number.of else [], value)
+                if series.name == metric.name:
+                    family.add_metric([series.of] if metric.of else [], value)
             yield family
-        ringing = GaugeMetricFamily("tiering_alert", "1: it rings.", labels=["alert", "of"])
-        for (name, of), standing in sorted(state.standings.items()):
-            ringing.add_metric([name, of], float(standing.is_ringing))
-        yield ringing
-        yield GaugeMetricFamily("tiering_looked_at_seconds", "When the stores were looked at last.", value=state.now)
+        firing = GaugeMetricFamily("tiering_alert", "1 if the alert is firing.", labels=["alert", "of"])
+        for (name, of), alert_state in sorted(state.alerts.items()):
+            firing.add_metric([name, of], float(alert_state.is_firing))
+        yield firing
+        yield GaugeMetricFamily("tiering_looked_at_seconds", "Unix time of the last poll.", value=state.now)
 
 
 def _is_loopback(host: str) -> bool:

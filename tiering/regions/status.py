@@ -13,7 +13,7 @@ from functools import partial
 
 from tiering import errors
 from tiering.model.regions import Picture, RegionPolicy, Role
-from tiering.model.watched import Look, Series
+from tiering.model.watched import Sample, Series
 from tiering.policy.regions import parse_regions
 from tiering.regions.config import load_places, open_bucket
 from tiering.regions.plan.status import Observation, evaluate_regions
@@ -129,7 +129,7 @@ def _inspect_redis(name: str, redis: RegionRedis, group: ElastiCache | None) -> 
     return Observation(name, role, ledger.read(BEATS), ledger.every, None, problem)
 
 
-def open_lag_collector(settings: Settings, until_end: ExitStack) -> Callable[[], Look] | None:
+def open_lag_collector(settings: Settings, until_end: ExitStack) -> Callable[[], Sample] | None:
     """Open the monitor's collector of replication lag; None if fewer than two regions have stores."""
     policy = parse_regions(read_policies(settings.policies), str(settings.policies))
     if policy is None:
@@ -141,7 +141,7 @@ def open_lag_collector(settings: Settings, until_end: ExitStack) -> Callable[[],
     return lambda: lags_of(poll_regions(policy, probes, datetime.now(UTC)), known)
 
 
-def lags_of(picture: Picture, known: dict[Series, tuple[timedelta, datetime]]) -> Look:
+def lags_of(picture: Picture, known: dict[Series, tuple[timedelta, datetime]]) -> Sample:
     """Convert a status to lag metrics. `known` keeps each last lag and its time: an unreachable replica's lag grows."""
     for copy in (copy for region in picture.regions if region.name != picture.primary for copy in region.copies):
         series = Series("region_lag", f"{copy.region}, {copy.store}")
@@ -150,4 +150,4 @@ def lags_of(picture: Picture, known: dict[Series, tuple[timedelta, datetime]]) -
         elif copy.role is Role.SILENT and picture.primary:
             lag, at = known.setdefault(series, (timedelta(0), picture.at))
             known[series] = lag + picture.at - at, picture.at
-    return Look({series: lag.total_seconds() for series, (lag, at) in known.items() if at == picture.at})
+    return Sample({series: lag.total_seconds() for series, (lag, at) in known.items() if at == picture.at})

@@ -16,8 +16,8 @@ from tests.flows.world import answered, artifact, environment
 from tiering.embedded import Stack
 from tiering.model.regions import Step
 from tiering.model.watched import Series
-from tiering.monitor.plan.alerts import judge
-from tiering.monitor.plan.notices import News
+from tiering.monitor.plan.alerts import evaluate
+from tiering.monitor.plan.notices import Notification
 from tiering.regions.config import read_region_policy
 from tiering.regions.failover import open_candidate, open_failover
 from tiering.settings import Settings, load_settings
@@ -99,13 +99,13 @@ def test_killed_failover_resumes_without_a_second_approval(lost: Settings) -> No
 
 def test_lag_alert_fires_and_starts_the_replication_flow(prefect: None) -> None:
     copy = f"{WEST}, redis/main"
-    assert not judge({}, {Series("region_lag", copy): 9.0}, 0.0)
-    assert judge({}, {Series("region_lag", copy): 12.0}, 0.0).keys() == {("RegionBehind", copy)}
-    standings = judge({}, {Series("region_lag", copy): 31.0}, 0.0)
+    assert not evaluate({}, {Series("region_lag", copy): 9.0}, 0.0)
+    assert evaluate({}, {Series("region_lag", copy): 12.0}, 0.0).keys() == {("RegionBehind", copy)}
+    standings = evaluate({}, {Series("region_lag", copy): 31.0}, 0.0)
     assert standings.keys() == {("RegionBehind", copy), ("RegionFarBehind", copy)}
-    assert all(one.is_ringing for one in standings.values())
+    assert all(one.is_firing for one in standings.values())
     deployment = str(replication.to_deployment("all").apply())
-    emit_alert_events(News(tuple(standings)), standings)
+    emit_alert_events(Notification(tuple(standings)), standings)
     with get_client(sync_client=True) as client:
         body = {"deployments": {"id": {"any_": [deployment]}}}
         assert len(client.request("POST", "/flow_runs/filter", json=body).json()) == 1

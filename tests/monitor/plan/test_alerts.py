@@ -1,88 +1,88 @@
-"""An alert rings when its condition held for long enough, is told with what belongs to it, and is over once."""
+"""Alert evaluation and notifications: durations, gaps, grouping, repeats and silences."""
 
 from tiering.model.watched import Series
-from tiering.monitor.plan.alerts import ALERTS, GAP_SECONDS, judge
+from tiering.monitor.plan.alerts import ALERTS, GAP_SECONDS, evaluate
 from tiering.monitor.plan.metrics import BY_NAME, rates
-from tiering.monitor.plan.notices import GATHER_SECONDS, Told, choose_news, written
+from tiering.monitor.plan.notices import GATHER_SECONDS, Sent, choose_notification, format_notification
 
 POOL = Series("connection_pool_utilization", "postgresql/main")
 KEY = ("ConnectionPoolFills", "postgresql/main")
 
 
-def looks(*values, every=15.0, series=POOL):
-    """Judge one look after the other; None: the store did not answer. Returns after each whether it rings."""
-    standings, found = {}, []
+def polls(*values, every=15.0, series=POOL):
+    """Evaluate a series of polls (None: no response); return whether an alert fires after each."""
+    states, found = {}, []
     for number, value in enumerate(values):
-        standings = judge(standings, {} if value is None else {series: value}, number * every)
-        found.append(any(one.is_ringing for one in standings.values()))
+        states = evaluate(states, {} if value is None else {series: value}, number * every)
+        found.append(any(one.is_firing for one in states.values()))
     return found
 
 
-def test_it_rings_after_its_time_and_not_for_a_moment():
-    assert looks(*[0.9] * 21) == [False] * 20 + [True]
-    assert not any(looks(*[0.9] * 15, 0.5, *[0.9] * 15))
-    assert looks(*[0.9] * 21, 0.69)[-1] is False
-    assert not any(looks(*[0.7] * 30)), "the limit itself is allowed"
+def test_alert_fires_only_after_its_duration():
+    assert polls(*[0.9] * 21) == [False] * 20 + [True]
+    assert not any(polls(*[0.9] * 15, 0.5, *[0.9] * 15))
+    assert polls(*[0.9] * 21, 0.69)[-1] is False
+    assert not any(polls(*[0.7] * 30)), "the limit itself is allowed"
 
 
-def test_what_is_not_known_stands_for_a_while_and_is_never_zero():
+def test_missing_value_keeps_the_alert_state_for_the_gap():
     few = int(GAP_SECONDS // 15) - 1
-    assert looks(*[0.9] * 21, *[None] * few)[-1]
-    assert not looks(*[0.9] * 21, *[None] * (few + 2))[-1]
+    assert polls(*[0.9] * 21, *[None] * few)[-1]
+    assert not polls(*[0.9] * 21, *[None] * (few + 2))[-1]
 
 
-def test_a_ratio_of_little_traffic_says_nothing():
-    for reads, rings in ((0.9, False), (1.0, True)):
-        standings = {}
+def test_ratio_alert_needs_minimum_traffic():
+    for reads, fires in ((0.9, False), (1.0, True)):
+        states = {}
         values = {Series("cache_hit_ratio"): 0.1, Series("cache_reads_per_second"): reads}
         for number in range(30):
-            standings = judge(standings, values, number * 15.0)
-        assert any(one.is_ringing for one in standings.values()) == rings
+            states = evaluate(states, values, number * 15.0)
+        assert any(one.is_firing for one in states.values()) == fires
 
 
-def test_every_alert_is_of_a_number_and_says_what_to_do_first():
+def test_every_alert_has_a_metric_and_a_remedy():
     for alert in ALERTS:
-        assert alert.number in BY_NAME
-        assert alert.first.endswith(".")
+        assert alert.metric in BY_NAME
+        assert alert.remedy.endswith(".")
         assert alert.text.endswith(".")
 
 
-def test_one_notice_for_what_belongs_together_one_more_and_one_when_it_is_over():
-    told, notices = Told(), []
-    standings = {}
+def test_notifications_are_grouped_repeated_and_resolved():
+    sent, notices = Sent(), []
+    states = {}
     other = Series("silence", "redis")
     for number in range(4000):
         now = number * 15.0
         is_bad = 100 <= number < 3500
-        standings = judge(standings, {POOL: 0.9 if is_bad else 0.1, other: 301.0 if is_bad else 0.0}, now)
-        news, told = choose_news(standings, told, {}, now)
-        if news:
-            notices.append((now, news))
+        states = evaluate(states, {POOL: 0.9 if is_bad else 0.1, other: 301.0 if is_bad else 0.0}, now)
+        notification, sent = choose_notification(states, sent, {}, now)
+        if notification:
+            notices.append((now, notification))
     firsts = [now for now, _ in notices]
-    assert notices[0][1].ringing == (("StoreSilent", "redis"),)
+    assert notices[0][1].firing == (("StoreSilent", "redis"),)
     assert firsts[0] == 1500 + GATHER_SECONDS
-    assert notices[1][1].ringing == (KEY,)
-    assert notices[-1][1].over == (KEY, ("StoreSilent", "redis")), "both are over at once"
-    again = [now for now, news in notices if ("StoreSilent", "redis") in news.ringing]
+    assert notices[1][1].firing == (KEY,)
+    assert notices[-1][1].resolved == (KEY, ("StoreSilent", "redis")), "both resolve together"
+    again = [now for now, notification in notices if ("StoreSilent", "redis") in notification.firing]
     assert {round(later - now) for now, later in zip(again, again[1:], strict=False)} == {4 * 3600 + 30}
 
 
-def test_nobody_hears_of_what_is_silenced():
-    standings = judge({}, {Series("silence", "redis"): 400.0}, 0.0)
+def test_silenced_alert_is_notified_only_after_the_silence():
+    states = evaluate({}, {Series("silence", "redis"): 400.0}, 0.0)
     until = 1000.0
-    news, told = None, Told()
+    notification, sent = None, Sent()
     for now in range(0, 2000, 15):
-        news, told = choose_news(standings, told, {"StoreSilent": until}, float(now))
-        if news:
+        notification, sent = choose_notification(states, sent, {"StoreSilent": until}, float(now))
+        if notification:
             break
-    assert news is not None
+    assert notification is not None
     assert until <= now <= until + GATHER_SECONDS + 15
-    title, body = written(news, standings)
+    title, body = format_notification(notification, states)
     assert title == "StoreSilent"
     assert "(redis)" in body
 
 
-def test_a_count_that_fell_began_anew():
+def test_counter_reset_counts_from_zero():
     series = Series("evicted_keys", "redis-1")
     found = rates({series: 100.0}, {series: 30.0, Series("evicted_keys", "redis-2"): 7.0}, 10.0)
     assert found == {Series("eviction_rate"): 3.0}

@@ -1,66 +1,66 @@
-"""What the doctor says of servers that nobody has at hand, from what they say of themselves."""
+"""The doctor's findings for given server facts, including those of managed services."""
 
 from __future__ import annotations
 
 import pytest
 
 from tiering.model.servers import BucketFacts, MongoFacts, PostgresFacts, RedisFacts
-from tiering.monitor.plan.doctor import Verdict, check_bucket, judge_mongo, judge_postgres, judge_redis
+from tiering.monitor.plan.doctor import Verdict, check_bucket, check_mongo, check_postgres, check_redis
 
 HEALTHY = (
-    judge_postgres("pg", PostgresFacts(180001, programs=18)),
-    judge_mongo("mongo", MongoFacts("8.0.4")),
-    judge_redis("redis", RedisFacts("Redis 7.2.5")),
-    judge_redis("redis", RedisFacts("Valkey 9.1.2", eviction="volatile-lru", bytes_max=1 << 30)),
+    check_postgres("pg", PostgresFacts(180001, programs=18)),
+    check_mongo("mongo", MongoFacts("8.0.4")),
+    check_redis("redis", RedisFacts("Redis 7.2.5")),
+    check_redis("redis", RedisFacts("Valkey 9.1.2", eviction="volatile-lru", bytes_max=1 << 30)),
     check_bucket("b", "lake", BucketFacts(True)),
     check_bucket("b", "files", BucketFacts(True, is_versioned=True)),
 )
-SICK = {
-    "PostgreSQL 13": (judge_postgres("pg", PostgresFacts(130014)), Verdict.PROBLEM, "14 is the oldest"),
+UNHEALTHY = {
+    "PostgreSQL 13": (check_postgres("pg", PostgresFacts(130014)), Verdict.PROBLEM, "version 14 or later"),
     "RDS": (
-        judge_postgres("pg", PostgresFacts(170002, provider="Amazon RDS", may_replicate=False, programs=17)),
+        check_postgres("pg", PostgresFacts(170002, provider="Amazon RDS", may_replicate=False, programs=17)),
         Verdict.LIMIT, "Use its snapshots",
     ),
-    "PostgreSQL 16": (judge_postgres("pg", PostgresFacts(160002, programs=16)), Verdict.LIMIT, "are passed over"),
-    "other programs": (judge_postgres("pg", PostgresFacts(170002, programs=18)), Verdict.LIMIT, "PostgreSQL 17"),
+    "PostgreSQL 16": (check_postgres("pg", PostgresFacts(160002, programs=16)), Verdict.LIMIT, "are skipped"),
+    "other programs": (check_postgres("pg", PostgresFacts(170002, programs=18)), Verdict.LIMIT, "PostgreSQL 17"),
     "an unbounded slot": (
-        judge_postgres("pg", PostgresFacts(180001, programs=18, slot_keeps="-1")), Verdict.LIMIT, "max_slot_wal_keep",
+        check_postgres("pg", PostgresFacts(180001, programs=18, slot_keeps="-1")), Verdict.LIMIT, "max_slot_wal_keep",
     ),
-    "a standby": (judge_postgres("pg", PostgresFacts(180001, is_standby=True, programs=18)), Verdict.PROBLEM, "prim"),
+    "a standby": (check_postgres("pg", PostgresFacts(180001, is_standby=True, programs=18)), Verdict.PROBLEM, "prim"),
     "a pooler": (
-        judge_postgres("pg", PostgresFacts(180001, lost=("TimeZone",), programs=18)), Verdict.PROBLEM, "server itself",
+        check_postgres("pg", PostgresFacts(180001, lost=("TimeZone",), programs=18)), Verdict.PROBLEM, "server itself",
     ),
     "LATIN1": (
-        judge_postgres("pg", PostgresFacts(180001, encoding="LATIN1", programs=18)), Verdict.LIMIT, "ENCODING 'UTF8'",
+        check_postgres("pg", PostgresFacts(180001, encoding="LATIN1", programs=18)), Verdict.LIMIT, "ENCODING 'UTF8'",
     ),
-    "a lone mongod": (judge_mongo("mongo", MongoFacts("7.0.1", replica_set="")), Verdict.PROBLEM, "rs.initiate"),
-    "Atlas": (judge_mongo("mongo", MongoFacts("8.0.4", oplog="not allowed")), Verdict.LIMIT, "role `backup`"),
-    "time series": (judge_mongo("mongo", MongoFacts("8.0.4", time_series=("a.b",))), Verdict.LIMIT, "ordinary coll"),
+    "a standalone mongod": (check_mongo("mongo", MongoFacts("7.0.1", replica_set="")), Verdict.PROBLEM, "rs.initiate"),
+    "Atlas": (check_mongo("mongo", MongoFacts("8.0.4", oplog="not allowed")), Verdict.LIMIT, "role `backup`"),
+    "time series": (check_mongo("mongo", MongoFacts("8.0.4", time_series=("a.b",))), Verdict.LIMIT, "ordinary coll"),
     "ElastiCache": (
-        judge_redis("redis", RedisFacts("Redis 7.1.0", missing=("psync", "config"))), Verdict.LIMIT, "provider's snap",
+        check_redis("redis", RedisFacts("Redis 7.1.0", missing=("psync", "config"))), Verdict.LIMIT, "provider's snap",
     ),
-    "fields that end": (
-        judge_redis("redis", RedisFacts("Valkey 9.1.2", ending_fields=3)), Verdict.LIMIT, "end as a whole",
+    "per-field expiry": (
+        check_redis("redis", RedisFacts("Valkey 9.1.2", ending_fields=3)), Verdict.LIMIT, "hashes as a whole",
     ),
     "a full cache": (
-        judge_redis("redis", RedisFacts("Redis 7.1.0", eviction="allkeys-lru", bytes_max=1)), Verdict.LIMIT, "volatile",
+        check_redis("redis", RedisFacts("Redis 7.1.0", eviction="allkeys-lru", bytes_max=1)), Verdict.LIMIT, "volatile",
     ),
     "a locked backup bucket": (
-        check_bucket("b", "backup", BucketFacts(True, True, "30 days")), Verdict.LIMIT, "it goes later",
+        check_bucket("b", "backup", BucketFacts(True, True, "30 days")), Verdict.LIMIT, "can be deleted",
     ),
     "no bucket": (check_bucket("b", "lake", BucketFacts(False)), Verdict.PROBLEM, "tiering install"),
 }  # fmt: skip
 
 
 def test_healthy_servers_need_nothing() -> None:
-    remarks = [remark for judged in HEALTHY for remark in judged]
+    remarks = [remark for findings in HEALTHY for remark in findings]
     assert len(remarks) == 14
     assert {(remark.verdict, remark.remedy) for remark in remarks} == {(Verdict.OK, "")}
 
 
-@pytest.mark.parametrize("case", SICK)
-def test_what_is_wrong_comes_with_what_to_do(case: str) -> None:
-    judged, verdict, remedy = SICK[case]
-    (remark,) = [remark for remark in judged if remark.verdict is not Verdict.OK]
+@pytest.mark.parametrize("case", UNHEALTHY)
+def test_every_finding_has_a_remedy(case: str) -> None:
+    findings, verdict, remedy = UNHEALTHY[case]
+    (remark,) = [remark for remark in findings if remark.verdict is not Verdict.OK]
     assert remark.verdict is verdict
     assert remedy in remark.remedy

@@ -1,4 +1,4 @@
-"""Prometheus judges as the built-in monitor does: random histories, gaps and restarts included, through `promtool`."""
+"""Prometheus (`promtool`) and the built-in monitor agree on random histories with gaps and restarts."""
 
 import json
 import random
@@ -10,23 +10,23 @@ import pytest
 import yaml
 
 from tiering.model.watched import Series
-from tiering.monitor.plan.alerts import ALERTS, GAP_SECONDS, judge
+from tiering.monitor.plan.alerts import ALERTS, GAP_SECONDS, evaluate
 from tiering.monitor.plan.dashboard import write_dashboard
 from tiering.monitor.plan.metrics import BY_NAME
 from tiering.monitor.plan.rules import write_rules
 
 INFRA = Path(__file__).parents[3] / "infra"
 FILE = INFRA / "prometheus" / "alerts.yaml"
-SEED, HISTORIES, LOOKS, EVERY = 20261221, 200, 120, 15
+SEED, HISTORIES, POLLS, EVERY = 20261221, 200, 120, 15
 
 
-def test_the_file_is_what_the_table_says():
+def test_rules_file_is_up_to_date():
     assert FILE.read_text(encoding="utf-8") == write_rules(), (
         "run `tiering alerts rules > infra/prometheus/alerts.yaml`"
     )
 
 
-def test_the_dashboard_has_every_number_once():
+def test_dashboard_has_every_metric_once():
     text = (INFRA / "grafana" / "tiering.json").read_text(encoding="utf-8")
     assert text == write_dashboard(), "run `tiering alerts dashboard > infra/grafana/tiering.json`"
     panels = json.loads(text)["panels"]
@@ -38,9 +38,9 @@ def test_the_dashboard_has_every_number_once():
 
 
 def draw(dice, alert):
-    """Draw a history that crosses the limit now and then, with gaps; None: no look."""
+    """Draw a history that crosses the limit now and then, with gaps; None: no sample."""
     values, value, gap = [], alert.limit, 0
-    for _ in range(LOOKS):
+    for _ in range(POLLS):
         if gap:
             gap -= 1
         elif dice.random() < 0.02:
@@ -57,48 +57,48 @@ def written(values):
 
 @pytest.mark.slow
 @pytest.mark.skipif(shutil.which("promtool") is None, reason="needs promtool (Debian's package prometheus)")
-def test_both_judges_say_the_same(tmp_path):
+def test_prometheus_and_the_monitor_agree(tmp_path):
     print(f"seed {SEED}")
     dice, tests, compared = random.Random(SEED), [], 0
     for _ in range(HISTORIES):
         alert = dice.choice(ALERTS)
         values = draw(dice, alert)
-        of = "one" if BY_NAME[alert.number].of else ""
+        of = "one" if BY_NAME[alert.metric].of else ""
         traffic = [value and alert.traffic and alert.traffic[1] * dice.choice([0.5, 1.0, 2.0]) for value in values]
-        labels = f'{{{BY_NAME[alert.number].of}="one"}}' if of else ""
-        series = [{"series": f"tiering_{alert.number}{labels}", "values": written(values)}]
+        labels = f'{{{BY_NAME[alert.metric].of}="one"}}' if of else ""
+        series = [{"series": f"tiering_{alert.metric}{labels}", "values": written(values)}]
         if alert.traffic:
             series.append({"series": f"tiering_{alert.traffic[0]}", "values": written(traffic)})
-        asked, standings, seen_at = [], {}, None
+        checks, states, seen_at = [], {}, None
         for number, value in enumerate(values):
             now = number * EVERY
-            look = {} if value is None else {Series(alert.number, of): value}
+            polled = {} if value is None else {Series(alert.metric, of): value}
             if value is not None and alert.traffic:
-                look[Series(alert.traffic[0])] = traffic[number]
+                polled[Series(alert.traffic[0])] = traffic[number]
             seen_at = now if value is not None else seen_at
-            standings = judge(standings, look, float(now))
+            states = evaluate(states, polled, float(now))
             # Whether a value that is exactly five minutes old counts, differs between versions of Prometheus.
             if dice.random() < 0.2 and (seen_at is None or now - seen_at < GAP_SECONDS):
-                standing = standings.get((alert.name, of))
+                standing = states.get((alert.name, of))
                 found = [
-                    {"exp_labels": {"severity": str(alert.severity), **({BY_NAME[alert.number].of: of} if of else {})}}
+                    {"exp_labels": {"severity": str(alert.severity), **({BY_NAME[alert.metric].of: of} if of else {})}}
                 ]
-                asked.append((now, alert.name, found if standing and standing.is_ringing else []))
+                checks.append((now, alert.name, found if standing and standing.is_firing else []))
         names = {"exp_annotations": {}}
         tests.append(
             {
                 "interval": f"{EVERY}s",
                 "input_series": series,
                 "alert_rule_test": [
-                    {"eval_time": f"{now}s", "alertname": name, "exp_alerts": [{**one, **names} for one in rung]}
-                    for now, name, rung in asked
+                    {"eval_time": f"{now}s", "alertname": name, "exp_alerts": [{**one, **names} for one in firing]}
+                    for now, name, firing in checks
                 ],
             }
         )
-        compared += len(asked)
+        compared += len(checks)
     rules = yaml.safe_load(FILE.read_text(encoding="utf-8"))
     for rule in rules["groups"][0]["rules"]:
-        del rule["annotations"]  # what is compared is who rings, and when
+        del rule["annotations"]  # what is compared is which alerts fire, and when
     (tmp_path / "alerts.yaml").write_text(yaml.safe_dump(rules))
     file = tmp_path / "tests.yaml"
     file.write_text(yaml.safe_dump({"rule_files": ["alerts.yaml"], "evaluation_interval": f"{EVERY}s", "tests": tests}))

@@ -1,0 +1,1 @@
+"""Metric and alert definitions, their evaluation, and their rendering, without I/O."""

@@ -1,7 +1,7 @@
-"""The alerts, and whether one rings. `infra/prometheus/alerts.yaml` is written from the same table.
+"""The alert rules and their evaluation. `infra/prometheus/alerts.yaml` is generated from the same table.
 
-An alert rings when its condition has held at every look for so long. A store that does not answer says nothing about
-its numbers: what was known of them stands for GAP_SECONDS, and then it is the silence that rings.
+An alert fires when its condition has held at every poll for its duration. If a store stops responding, its last values
+apply for GAP_SECONDS; after that, StoreSilent fires instead.
 """
 
 from __future__ import annotations
@@ -13,13 +13,13 @@ from enum import StrEnum
 from tiering.model.watched import Series
 
 GAP_SECONDS = 300.0
-"""As Prometheus does."""
+"""The same as the lookback delta of Prometheus."""
 
 HOUR, DAY = 3600.0, 86_400.0
 
 
 class Severity(StrEnum):
-    """How soon a person should look."""
+    """How urgently an alert needs attention."""
 
     CRITICAL = "critical"
     WARNING = "warning"
@@ -27,120 +27,120 @@ class Severity(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Alert:
-    """One alert.
+    """An alert rule.
 
     Attributes:
-        name: of the alert, and of its section in docs/runbooks/alerts.md.
-        number: that is judged, for each thing that it belongs to.
-        limit: beyond which the condition holds.
-        for_seconds: it has to hold so long.
-        severity: how soon a person should look.
-        text: what is wrong.
-        first: what to do first.
-        is_below: it rings below the limit, not above.
-        traffic: a number without place, and what it has to reach: without traffic a ratio says nothing.
-        again_seconds: after which a person is told again while it rings.
+        name: also the title of its section in docs/runbooks/alerts.md.
+        metric: the rule is evaluated for each series of this metric.
+        limit: the threshold, which itself is still acceptable.
+        for_seconds: how long the condition must hold before the alert fires.
+        text: the summary.
+        remedy: the first thing to do.
+        is_below: it fires below the threshold instead of above.
+        traffic: an unlabelled metric and its minimum value, because a ratio is meaningless with little traffic.
+        repeat_seconds: the interval between notifications while it keeps firing.
     """
 
     name: str
-    number: str
+    metric: str
     limit: float
     for_seconds: float
     severity: Severity
     text: str
-    first: str
+    remedy: str
     is_below: bool = False
     traffic: tuple[str, float] | None = None
-    again_seconds: float = 4 * HOUR
+    repeat_seconds: float = 4 * HOUR
 
 
 ALERTS = (
     Alert("CacheHitRatioLow", "cache_hit_ratio", 0.8, 300, Severity.CRITICAL,
-          "The cache answers too few reads.",
-          "Was Redis restarted? `tiering warm --any-day` fills it.", is_below=True,
+          "The cache hit ratio is low.",
+          "If Redis was restarted, refill it with `tiering warm --any-day`.", is_below=True,
           traffic=("cache_reads_per_second", 1.0)),
     Alert("QueriesSlow", "query_execution_time_p95", 1.0, 300, Severity.CRITICAL,
-          "More than one query in twenty takes over a second.",
-          "Look who waits for whom: `SELECT pid, pg_blocking_pids(pid), query FROM pg_stat_activity`."),
+          "The p95 query latency is above one second.",
+          "Check for blocked queries: `SELECT pid, pg_blocking_pids(pid), query FROM pg_stat_activity`."),
     Alert("ReplicationLags", "replication_lag", 60.0, 60, Severity.CRITICAL,
           "A replica is more than a minute behind.",
-          "Is the replica up, and is its disk full? Never drop the slot `tiering`: backups hang on it."),
+          "Check that the replica is up and has disk space. Never drop the slot `tiering`: backups depend on it."),
     Alert("RegionFarBehind", "region_lag", 30.0, 0, Severity.CRITICAL,
-          "Another region's copy lacks more than is allowed to be lost.",
-          "`tiering regions` says which, and whether it could take over: docs/runbooks/alerts.md."),
+          "The replication lag to another region exceeds the RPO.",
+          "`tiering regions` shows the store and whether it can take over; see docs/runbooks/alerts.md."),
     Alert("ErrorRateHigh", "error_rate", 0.05, 120, Severity.CRITICAL,
-          "More than one call in twenty fails.",
-          "`tiering health` says which store does not answer; docs/runbooks/server-down.md goes on.",
+          "More than 5% of calls fail.",
+          "`tiering health` shows which store is unreachable; then see docs/runbooks/server-down.md.",
           traffic=("throughput_requests_per_second", 0.2)),
     Alert("StoreSilent", "silence", 300.0, 0, Severity.CRITICAL,
-          "A store has not answered for five minutes.",
-          "`tiering status` shows what runs; `tiering doctor` says why a server refuses."),
+          "A store has not responded for five minutes.",
+          "`tiering status` shows what is running; `tiering doctor` shows why a server refuses connections."),
     Alert("RegionBehind", "region_lag", 10.0, 0, Severity.WARNING,
-          "Another region's copy falls behind.",
-          "Is the line between the regions up? `tiering regions` names every copy.", again_seconds=DAY),
+          "Replication to another region is lagging.",
+          "Check the network link between the regions. `tiering regions` lists every replica.", repeat_seconds=DAY),
     Alert("StorageFills", "storage_utilization", 0.8, 600, Severity.WARNING,
-          "A disk is more than four fifths full.",
-          "See what grows: docs/runbooks/full-disk-or-bucket.md.", again_seconds=DAY),
+          "A disk is more than 80% full.",
+          "Find out what is growing: docs/runbooks/full-disk-or-bucket.md.", repeat_seconds=DAY),
     Alert("ConnectionPoolFills", "connection_pool_utilization", 0.7, 300, Severity.WARNING,
           "A database has few connections left.",
-          "End who is `idle in transaction`: `SELECT pid, application_name, state FROM pg_stat_activity`.",
-          again_seconds=DAY),
+          "Terminate `idle in transaction` sessions: `SELECT pid, application_name, state FROM pg_stat_activity`.",
+          repeat_seconds=DAY),
     Alert("SlowQueries", "slow_query_count", 10.0, 180, Severity.WARNING,
           "More than ten queries a minute take over a second.",
-          "See who waits for whom, as for QueriesSlow.", again_seconds=DAY),
+          "Check for blocked queries, as for QueriesSlow.", repeat_seconds=DAY),
     Alert("CacheMemoryFills", "cache_memory_utilization", 0.85, 600, Severity.WARNING,
           "Redis has little memory left.",
-          "A cache may be full: act only if the hit ratio falls as well.", again_seconds=7 * DAY),
+          "A full cache is normal: act only if the hit ratio also falls.", repeat_seconds=7 * DAY),
 )  # fmt: skip
 BY_NAME = {alert.name: alert for alert in ALERTS}
 
 
 @dataclass(frozen=True, slots=True)
-class Standing:
-    """How long the condition of an alert has held.
+class AlertState:
+    """The state of an alert whose condition holds.
 
     Attributes:
-        since: the look at which it began to hold.
-        seen_at: the last look that had the number.
-        is_ringing: it has held for long enough.
+        since: the time of the first poll at which it held.
+        seen_at: the time of the last poll that had the metric.
+        is_firing: it has held for the alert's duration; otherwise the alert is pending.
     """
 
     since: float
     seen_at: float
     value: float
-    is_ringing: bool
+    is_firing: bool
 
 
-Standings = Mapping[tuple[str, str], Standing]
-"""(Alert, what it belongs to) → how it stands; absent: its condition does not hold."""
+Key = tuple[str, str]
+"""An alert's name and the label of a series."""
+
+AlertStates = Mapping[Key, AlertState]
+"""The pending and firing alerts."""
 
 
-def holds(alert: Alert, value: float, values: Mapping[Series, float]) -> bool:
-    """Tell whether the condition of an alert holds for a value."""
+def firing(states: AlertStates) -> list[Key]:
+    """List the alerts that are firing, sorted."""
+    return sorted(key for key, state in states.items() if state.is_firing)
+
+
+def _holds(alert: Alert, value: float, values: Mapping[Series, float]) -> bool:
     if alert.traffic is not None and values.get(Series(alert.traffic[0]), 0.0) < alert.traffic[1]:
         return False
     return value < alert.limit if alert.is_below else value > alert.limit
 
 
-def judge(before: Standings, values: Mapping[Series, float], now: float) -> dict[tuple[str, str], Standing]:
-    """Say how all alerts stand after a look.
-
-    Args:
-        before: how they stood.
-        values: that the look found.
-        now: its instant, in seconds.
-    """
+def evaluate(before: AlertStates, values: Mapping[Series, float], now: float) -> AlertStates:
+    """Evaluate all rules against the values of a poll at `now` (in seconds), and return the new states."""
     found = {}
     for alert in ALERTS:
         for series, value in values.items():
-            if series.name == alert.number and holds(alert, value, values):
+            if series.name == alert.metric and _holds(alert, value, values):
                 earlier = before.get((alert.name, series.of))
                 since = earlier.since if earlier else now
-                is_ringing = now - since >= alert.for_seconds
-                found[alert.name, series.of] = Standing(since, now, value, is_ringing)
-    for key, standing in before.items():
-        is_unknown = Series(BY_NAME[key[0]].number, key[1]) not in values
-        if is_unknown and now - standing.seen_at <= GAP_SECONDS:
-            is_ringing = now - standing.since >= BY_NAME[key[0]].for_seconds
-            found[key] = replace(standing, is_ringing=is_ringing)
+                is_firing = now - since >= alert.for_seconds
+                found[alert.name, series.of] = AlertState(since, now, value, is_firing)
+    for key, state in before.items():
+        is_unknown = Series(BY_NAME[key[0]].metric, key[1]) not in values
+        if is_unknown and now - state.seen_at <= GAP_SECONDS:
+            is_firing = now - state.since >= BY_NAME[key[0]].for_seconds
+            found[key] = replace(state, is_firing=is_firing)
     return found

@@ -1,4 +1,4 @@
-"""The same numbers as a dashboard for Grafana, with the alerts' limits as lines."""
+"""Generate the Grafana dashboard: one panel for each metric, with the alert thresholds as lines."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import json
 from typing import Any
 
 from tiering.monitor.plan.alerts import ALERTS
-from tiering.monitor.plan.metrics import NUMBERS, Number
+from tiering.monitor.plan.metrics import METRICS, Metric
 
 COLUMNS, HEIGHT = 3, 7
 UNITS = {"share": "percentunit", "seconds": "s", "bytes": "bytes", "per second": "ops", "count": "short"}
@@ -14,11 +14,9 @@ SOURCE = {"type": "prometheus", "uid": "${datasource}"}
 
 
 def write_dashboard() -> str:
-    """Write the dashboard as Grafana imports and provisions it."""
-    ringing = _panel(
-        0, "alerts that ring", "Empty: all is well.", "tiering_alert == 1", "{{alert}} {{of}}", "short", None
-    )
-    panels = [ringing, *(_panel_of(place, number) for place, number in enumerate(NUMBERS, 1))]
+    """Return the dashboard as JSON that Grafana can import or provision."""
+    firing = _panel(0, "firing alerts", "Empty if none.", "tiering_alert == 1", "{{alert}} {{of}}", "short", None)
+    panels = [firing, *(_panel_of(place, metric) for place, metric in enumerate(METRICS, 1))]
     variable = {"name": "datasource", "type": "datasource", "query": "prometheus", "label": "Prometheus"}
     document = {
         "uid": "tiering",
@@ -34,12 +32,12 @@ def write_dashboard() -> str:
     return json.dumps(document, indent=1) + "\n"
 
 
-def _panel_of(place: int, number: Number) -> dict[str, Any]:
-    limit = next((alert.limit for alert in ALERTS if alert.number == number.name), None)
-    legend = f"{{{{{number.of}}}}}" if number.of else number.name.replace("_", " ")
-    unit = "Bps" if number.name == "storage_throughput" else UNITS[number.unit]
-    title = number.name.replace("_", " ")
-    return _panel(place, title, number.text, f"tiering_{number.name}", legend, unit, limit)
+def _panel_of(place: int, metric: Metric) -> dict[str, Any]:
+    limit = next((alert.limit for alert in ALERTS if alert.metric == metric.name), None)
+    legend = f"{{{{{metric.of}}}}}" if metric.of else metric.name.replace("_", " ")
+    unit = "Bps" if metric.name == "storage_throughput" else UNITS[metric.unit]
+    title = metric.name.replace("_", " ")
+    return _panel(place, title, metric.text, f"tiering_{metric.name}", legend, unit, limit)
 
 
 def _panel(

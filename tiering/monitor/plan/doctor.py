@@ -1,23 +1,24 @@
-"""Judge servers by what they say of themselves: what works there, what does not, and what to do.
+"""Evaluate the facts about a server: which features work there, which do not, and the remedy.
 
-Pure, so that it can be tried with what servers say that nobody has at hand (RDS, Aurora, ElastiCache).
+This is pure so that it can be tested with the facts of managed services such as RDS, Aurora and ElastiCache.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from enum import StrEnum
 
 from tiering.model.servers import BucketFacts, MongoFacts, PostgresFacts, RedisFacts
+from tiering.model.text import plural
 
-POSTGRES_MIN, POSTGRES_BACKUP_MIN, POSTGRES_INCREMENT_MIN = 14, 15, 17
+POSTGRES_MIN, POSTGRES_BACKUP_MIN, POSTGRES_INCREMENTAL_MIN = 14, 15, 17
 MONGO_MIN = 6
 REDIS_MIN = (7, 0)
 
 
 class Verdict(StrEnum):
-    """What a remark means for the user; a problem has to be solved first, a limit can be lived with."""
+    """The severity of a finding. A problem must be fixed first; a limit only restricts a feature."""
 
     OK = "ok"
     LIMIT = "limit"
@@ -26,12 +27,12 @@ class Verdict(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Remark:
-    """One thing about one server.
+    """One finding about one server.
 
     Attributes:
-        server: `postgresql/main`, or a bucket or dataset.
-        topic: `version`, `moves`, `backups` …
-        remedy: what to do; empty where nothing is to do.
+        server: such as `postgresql/main`; or a bucket or table.
+        topic: such as `version`, `moves` or `backups`.
+        remedy: empty if no action is needed.
     """
 
     server: str
@@ -41,139 +42,130 @@ class Remark:
     remedy: str = ""
 
 
-def judge_postgres(server: str, facts: PostgresFacts) -> Iterator[Remark]:
-    """Judge a PostgreSQL server: its version, whether units can move there, and whether it can be backed up."""
+def summarize(server: str, topic: str, verdict: Verdict, faults: Iterable[tuple[str, str]], ok: str) -> list[Remark]:
+    """Return a finding for each fault (a text and a remedy), or a single OK finding if there is none."""
+    return [Remark(server, topic, verdict, *fault) for fault in faults] or [Remark(server, topic, Verdict.OK, ok)]
+
+
+def check_postgres(server: str, facts: PostgresFacts) -> Iterator[Remark]:
+    """Check a PostgreSQL server's version, and whether it supports moves and backups."""
     major = facts.version // 10_000
     name = f"PostgreSQL {major}" + (f" with TimescaleDB {facts.timescaledb}" if facts.timescaledb else "")
     if major < POSTGRES_MIN:
-        yield Remark(server, "version", Verdict.PROBLEM, name, f"Upgrade it: {POSTGRES_MIN} is the oldest that works.")
+        yield Remark(server, "version", Verdict.PROBLEM, name, f"Upgrade to version {POSTGRES_MIN} or later.")
         return
     yield Remark(server, "version", Verdict.OK, name)
-    problems = [*_against_moves(facts)]
-    for text, remedy in problems:
-        yield Remark(server, "moves", Verdict.PROBLEM, text, remedy)
-    if not problems:
-        yield Remark(server, "moves", Verdict.OK, "units can move")
+    yield from summarize(server, "moves", Verdict.PROBLEM, _move_problems(facts), "units can move")
     if facts.encoding != "UTF8":
-        text = f"the database stores text as {facts.encoding}, and refuses the letters that this lacks"
-        yield Remark(server, "text", Verdict.LIMIT, text, "Restore a dump of it into one with ENCODING 'UTF8'.")
-    limits = [*_against_backups(facts, major)]
-    for text, remedy in limits:
-        yield Remark(server, "backups", Verdict.LIMIT, text, remedy)
-    if not limits:
-        yield Remark(server, "backups", Verdict.OK, "full, incremental, and every moment between")
+        text = f"the database's encoding is {facts.encoding}, so it rejects characters outside that encoding"
+        yield Remark(server, "text", Verdict.LIMIT, text, "Dump it and restore into a database with ENCODING 'UTF8'.")
+    yield from summarize(server, "backups", Verdict.LIMIT, _backup_limits(facts, major), "full, incremental and PITR")
 
 
-def _against_moves(facts: PostgresFacts) -> Iterator[tuple[str, str]]:
+def _move_problems(facts: PostgresFacts) -> Iterator[tuple[str, str]]:
     if facts.is_standby:
-        yield "it is a standby, which only reads", "Put the primary's address into the URL."
+        yield "it is a read-only standby", "Use the primary's address in the URL."
     if facts.lost:
-        lost = ", ".join(facts.lost)
-        yield (
-            f"a pooler keeps our settings from the server: {lost}",
-            "Give the URL of the server itself: results and locks depend on these settings.",
-        )
+        text = f"a connection pooler drops our session settings: {', '.join(facts.lost)}"
+        yield text, "Connect to the server itself: results and locks depend on these settings."
     if not facts.may_create:
-        yield "our role may not create schemas", "GRANT CREATE ON DATABASE … TO …, as the database's owner."
+        yield "our role cannot create schemas", "As the database's owner, run GRANT CREATE ON DATABASE … TO …."
 
 
-def _against_backups(facts: PostgresFacts, major: int) -> Iterator[tuple[str, str]]:
-    out = "Take `postgresql` out of the policy file's backup strategy."
+def _backup_limits(facts: PostgresFacts, major: int) -> Iterator[tuple[str, str]]:
+    remove = "Remove `postgresql` from the policy file's backup strategy."
     if facts.provider:
-        yield f"{facts.provider} keeps the server's log to itself", f"Use its snapshots. {out}"
+        yield f"{facts.provider} does not give access to the WAL", f"Use its snapshots. {remove}"
         return
     if major < POSTGRES_BACKUP_MIN:
-        yield f"backups need PostgreSQL {POSTGRES_BACKUP_MIN}", f"Upgrade, or use pg_basebackup. {out}"
+        yield f"backups need PostgreSQL {POSTGRES_BACKUP_MIN}", f"Upgrade, or use pg_basebackup. {remove}"
         return
     if not facts.may_replicate:
-        yield "our role may not read the server's log", "ALTER ROLE … REPLICATION, as a superuser."
+        yield "our role cannot stream the WAL", "As a superuser, run ALTER ROLE … REPLICATION."
     if facts.wal_level == "minimal":
         yield "wal_level is minimal", "ALTER SYSTEM SET wal_level = replica, and restart the server."
     if facts.tablespaces:
-        names = ", ".join(facts.tablespaces)
-        yield (
-            f"it has tablespaces of its own: {names}",
-            "Move their tables: ALTER DATABASE … SET TABLESPACE pg_default.",
-        )
-    if major < POSTGRES_INCREMENT_MIN:
-        yield (
-            f"full ones and the log only: increments came with PostgreSQL {POSTGRES_INCREMENT_MIN}",
-            "Nothing has to be done: scheduled increments are passed over.",
-        )
+        text = f"it has additional tablespaces: {', '.join(facts.tablespaces)}"
+        yield text, "Move their tables: ALTER DATABASE … SET TABLESPACE pg_default."
+    if major < POSTGRES_INCREMENTAL_MIN:
+        text = f"full backups and PITR only: incremental backups need PostgreSQL {POSTGRES_INCREMENTAL_MIN}"
+        yield text, "No action is needed: scheduled incremental backups are skipped."
     elif facts.summarize_wal != "on":
-        yield "no increments: summarize_wal is off", "ALTER SYSTEM SET summarize_wal = on; SELECT pg_reload_conf()."
+        text = "no incremental backups: summarize_wal is off"
+        yield text, "ALTER SYSTEM SET summarize_wal = on; SELECT pg_reload_conf()."
     if facts.slot_keeps == "-1":
         yield (
-            "if our log stream stands still, the server keeps its log until the disk is full",
+            "if WAL archiving stalls, the replication slot retains WAL until the disk is full",
             "ALTER SYSTEM SET max_slot_wal_keep_size = '8GB', or what the disk can spare; SELECT pg_reload_conf().",
         )
     if facts.programs != major:
-        found = f"programs of PostgreSQL {facts.programs}" if facts.programs else "no programs of PostgreSQL"
-        yield f"proofs and restores do not run here: {found}", f"Install PostgreSQL {major} on this machine."
+        found = f"PostgreSQL {facts.programs} is installed" if facts.programs else "PostgreSQL is not installed"
+        yield f"backups cannot be verified or restored here: {found}", f"Install PostgreSQL {major} on this machine."
 
 
-def judge_mongo(server: str, facts: MongoFacts) -> Iterator[Remark]:
-    """Judge a MongoDB server."""
+def check_mongo(server: str, facts: MongoFacts) -> Iterator[Remark]:
+    """Check a MongoDB server's version, and whether it supports moves and backups."""
     name, major = f"MongoDB {facts.version}", int(facts.version.split(".")[0])
     if major < MONGO_MIN:
-        yield Remark(server, "version", Verdict.LIMIT, name, f"{MONGO_MIN} is the oldest that this is tested with.")
+        yield Remark(server, "version", Verdict.LIMIT, name, f"The oldest tested version is {MONGO_MIN}.")
     else:
         yield Remark(server, "version", Verdict.OK, name)
     if not facts.replica_set:
-        text = "a server by itself has no transactions and no log: documents do not move, and are not backed up"
-        yield Remark(server, "moves", Verdict.PROBLEM, text, "Start it with --replSet rs0, then rs.initiate().")
+        text = "a standalone server has no transactions and no oplog: documents cannot be moved or backed up"
+        yield Remark(server, "moves", Verdict.PROBLEM, text, "Start it with --replSet rs0, then run rs.initiate().")
         return
     yield Remark(server, "moves", Verdict.OK, "documents can move")
     if facts.oplog:
         remedy = (
             "Grant the role `backup`, or `read` on `local` and `config`. Atlas Flex has no oplog: use its snapshots."
         )
-        yield Remark(server, "backups", Verdict.LIMIT, f"we may not read its log: {facts.oplog}", remedy)
+        yield Remark(server, "backups", Verdict.LIMIT, f"our user cannot read the oplog: {facts.oplog}", remedy)
     elif facts.time_series:
-        text = f"time-series collections keep the whole server from being backed up: {', '.join(facts.time_series)}"
-        remedy = "Keep the series in ordinary collections, or back the server up with its vendor's tool."
+        text = f"time series collections prevent backups of the whole server: {', '.join(facts.time_series)}"
+        remedy = "Store the series in ordinary collections, or back up the server with its vendor's tool."
         yield Remark(server, "backups", Verdict.LIMIT, text, remedy)
     else:
-        yield Remark(server, "backups", Verdict.OK, "full, and every moment since")
+        yield Remark(server, "backups", Verdict.OK, "full and PITR")
 
 
-def judge_redis(server: str, facts: RedisFacts) -> Iterator[Remark]:
-    """Judge a Redis, or what speaks its language."""
-    numbers = tuple(int(part) for part in facts.version.split()[-1].split(".")[:2])
-    if numbers < REDIS_MIN:
-        remedy = f"Upgrade it: {'.'.join(map(str, REDIS_MIN))} is the oldest that works."
+def check_redis(server: str, facts: RedisFacts) -> Iterator[Remark]:
+    """Check a Redis or compatible server's version, and whether it supports sessions and backups."""
+    version = tuple(int(part) for part in facts.version.split()[-1].split(".")[:2])
+    if version < REDIS_MIN:
+        remedy = f"Upgrade to version {'.'.join(map(str, REDIS_MIN))} or later."
         yield Remark(server, "version", Verdict.PROBLEM, facts.version, remedy)
         return
     yield Remark(server, "version", Verdict.OK, facts.version + (", a cluster" if facts.is_cluster else ""))
     if facts.eviction.startswith("allkeys") and facts.bytes_max:
-        remedy = "Set maxmemory-policy to volatile-lru: then it drops only keys that have a time to live."
-        text = f"when it is full, it drops sessions as well as cached values ({facts.eviction})"
+        remedy = "Set maxmemory-policy to volatile-lru, which evicts only keys that have a TTL."
+        text = f"when it is full, it evicts sessions as well as cached values ({facts.eviction})"
         yield Remark(server, "sessions", Verdict.LIMIT, text, remedy)
     else:
-        yield Remark(server, "sessions", Verdict.OK, "kept until they end")
+        yield Remark(server, "sessions", Verdict.OK, "kept until they expire")
     if "psync" in facts.missing:
-        remedy = "Use the provider's snapshots, and take `redis` out of the policy file's backup strategy."
-        yield Remark(server, "backups", Verdict.LIMIT, "this service lets nobody replicate", remedy)
+        remedy = "Use the provider's snapshots, and remove `redis` from the policy file's backup strategy."
+        yield Remark(server, "backups", Verdict.LIMIT, "this service does not allow replication (PSYNC)", remedy)
     elif facts.ending_fields:
-        text = f"Valkey sends its {facts.ending_fields} hashes with fields that end one by one to Valkey only"
-        remedy = "Let these hashes end as a whole (EXPIRE), or use the server's own snapshots."
+        hashes = plural(facts.ending_fields, "hash", "hashes")
+        text = f"it has {hashes} with per-field expiry, which Valkey replicates only to Valkey"
+        remedy = "Expire these hashes as a whole (EXPIRE), or use the server's own snapshots."
         yield Remark(server, "backups", Verdict.LIMIT, text, remedy)
     else:
         yield Remark(server, "backups", Verdict.OK, "snapshots")
 
 
 def check_bucket(bucket: str, use: str, facts: BucketFacts) -> Iterator[Remark]:
-    """Judge a bucket by what it is for: `lake`, `backup` or `files`."""
+    """Check a bucket for its use: `lake`, `backup` or `files`."""
     server = f"s3/{bucket}"
     if not facts.exists:
-        remedy = "`tiering install` creates it, or create it where you create buckets."
+        remedy = "Run `tiering install`, or create the bucket yourself."
         yield Remark(server, use, Verdict.PROBLEM, "there is no such bucket", remedy)
     elif use == "backup" and facts.lock:
-        text = f"everything written there is locked for {facts.lock}, also signs of life and what was merged"
-        remedy = "Nothing has to be done: it goes later, and takes room until then."
+        text = f"Object Lock retains every object for {facts.lock}, including lease renewals and merged WAL ranges"
+        remedy = "No action is needed: they use space until they can be deleted."
         yield Remark(server, use, Verdict.LIMIT, text, remedy)
     elif use == "files" and not facts.is_versioned:
-        remedy = "Switch versioning on: `tiering install` does it."
-        yield Remark(server, use, Verdict.PROBLEM, "it keeps no versions, so a file that changes is lost", remedy)
+        remedy = "Enable versioning, for example with `tiering install`."
+        yield Remark(server, use, Verdict.PROBLEM, "it is not versioned, so an overwritten file is lost", remedy)
     else:
-        yield Remark(server, use, Verdict.OK, "with versions" if facts.is_versioned else "there")
+        yield Remark(server, use, Verdict.OK, "versioned" if facts.is_versioned else "exists")

@@ -1,4 +1,4 @@
-"""A day of looks in a few megabytes: the pictures of the page, and percentiles of what is measured at each look."""
+"""A day of metrics in a few megabytes, for the status page's graphs and the latency percentiles."""
 
 from __future__ import annotations
 
@@ -12,17 +12,17 @@ from numpy.typing import NDArray
 
 from tiering.model.watched import Series
 
-LOOKS_MAX = 5760
-"""A day, at a look each 15 seconds."""
+POLLS_MAX = 5760
+"""One day, at one poll every 15 seconds."""
 
 DAY_SECONDS = 86_400.0
 
 
 class History:
-    """The last looks. What a look did not find is a gap."""
+    """The values of the latest polls. A missing value is stored as NaN."""
 
-    def __init__(self, looks_max: int = LOOKS_MAX) -> None:
-        self._looks_max = looks_max
+    def __init__(self, polls_max: int = POLLS_MAX) -> None:
+        self._polls_max = polls_max
         self._times = array("d")
         self._values: dict[Series, array[float]] = {}
 
@@ -33,14 +33,14 @@ class History:
         return iter(self._values)
 
     def add(self, now: float, values: Mapping[Series, float]) -> None:
-        """Keep a look; the oldest tenth is forgotten when there are too many."""
+        """Add a poll. When the history is full, its oldest tenth is dropped."""
         for series in values.keys() - self._values.keys():
             self._values[series] = array("f", [math.nan]) * len(self._times)
         self._times.append(now)
         for series, kept in self._values.items():
             kept.append(values.get(series, math.nan))
-        if len(self._times) > self._looks_max:
-            oldest = max(1, self._looks_max // 10)
+        if len(self._times) > self._polls_max:
+            oldest = max(1, self._polls_max // 10)
             del self._times[:oldest]
             for series in list(self._values):
                 del self._values[series][:oldest]
@@ -48,7 +48,7 @@ class History:
                     del self._values[series]
 
     def columns(self) -> dict[str, NDArray[Any]]:
-        """Return all of it as arrays, for a file."""
+        """Export the history as arrays."""
         names = [(series.name, series.of) for series in self._values]
         return {
             "times": np.array(self._times),
@@ -57,10 +57,10 @@ class History:
         }
 
     def fill(self, columns: Mapping[str, NDArray[Any]], now: float) -> None:
-        """Begin with what `columns` returned once, as far as it is of the day before `now`.
+        """Replace the history with the result of `columns`, keeping only the day before `now`.
 
         Raises:
-            KeyError, ValueError: these are other arrays.
+            KeyError, ValueError: the arrays are malformed.
         """
         times, values = columns["times"].astype("f8"), columns["values"].astype("f4")
         is_recent = (now - DAY_SECONDS <= times) & (times <= now)
@@ -69,7 +69,7 @@ class History:
         self._times, self._values = array("d", times[is_recent].tobytes()), kept
 
     def since(self, series: Series, begin: float) -> list[tuple[float, float]]:
-        """List the instants and values of a number from an instant on."""
+        """List the times and values of a series from `begin` on."""
         values = self._values.get(series, array("f"))
         pairs = zip(reversed(self._times), reversed(values), strict=False)
         found = []
@@ -80,8 +80,8 @@ class History:
                 found.append((at, value))
         return found[::-1]
 
-    def drawn(self, series: Series, count: int) -> list[tuple[float, float]]:
-        """Thin a number out for a picture: of each stretch of time its highest value."""
+    def downsample(self, series: Series, count: int) -> list[tuple[float, float]]:
+        """Reduce a series to at most `count` points, each the maximum of its interval."""
         if series not in self._values:
             return []
         starts = np.arange(0, len(self._times), max(1, math.ceil(len(self._times) / count)))
@@ -92,6 +92,6 @@ class History:
 
 
 def quantile_of(pairs: list[tuple[float, float]], share: float) -> float | None:
-    """Return the value that this share of the looks did not exceed."""
+    """Return a quantile of the values; None if there are none."""
     values = sorted(value for _, value in pairs)
     return values[min(len(values) - 1, math.ceil(share * len(values)) - 1)] if values else None

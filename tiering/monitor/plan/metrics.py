@@ -1,23 +1,23 @@
-"""The numbers that are watched: what each is called, what it means, and how a person reads its value."""
+"""The metrics: their names, descriptions and formatting."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass
 
 from tiering.model.text import significant
-from tiering.model.watched import Look, Series
+from tiering.model.watched import Series
 
 
 @dataclass(frozen=True, slots=True)
-class Number:
-    """One number.
+class Metric:
+    """The definition of a metric.
 
     Attributes:
-        name: that it has everywhere; `tiering_` goes before it in Prometheus.
+        name: its name; Prometheus gets it with the prefix `tiering_`.
         unit: "share", "seconds", "bytes", "per second" or "count".
-        of: what `Series.of` names; empty: it stands alone.
-        text: what it says, in a sentence.
+        of: the name of its label (`Series.of`); empty if it has none.
+        text: its description.
     """
 
     name: str
@@ -26,38 +26,34 @@ class Number:
     text: str
 
 
-NUMBERS = (
-    Number("cache_hit_ratio", "share", "", "Reads by key that the cache answered, of the last five minutes."),
-    Number("cache_reads_per_second", "per second", "", "Reads by key of all applications, of the last minute."),
-    Number("response_time_p95", "seconds", "path", "Of twenty calls of an application, nineteen were as fast."),
-    Number("throughput_requests_per_second", "per second", "", "Calls of all applications, of the last minute."),
-    Number("error_rate", "share", "", "Calls that failed because a store or the time was missing."),
-    Number(
-        "query_execution_time_p95", "seconds", "database", "Of twenty queries of applications, nineteen were as fast."
-    ),
-    Number("slow_query_count", "count", "", "Queries of applications that took a second or more, in the last minute."),
-    Number("connection_pool_utilization", "share", "database", "Connections in use, of those that the server allows."),
-    Number(
-        "replication_lag", "seconds", "replica", "How far a replica is behind, or for how long it was not heard of."
-    ),
-    Number("region_lag", "seconds", "copy", "How far another region's copy of a store is behind the primary."),
-    Number("cache_memory_utilization", "share", "", "Memory in use, of the fullest Redis master."),
-    Number("eviction_rate", "per second", "", "Keys that Redis gave up for want of memory."),
-    Number("key_expiration_rate", "per second", "", "Keys of Redis whose time was over."),
-    Number("data_freshness", "seconds", "dataset", "Age of the newest row; of bars in trading time."),
-    Number("available_storage_space", "bytes", "disk", "Room that is left."),
-    Number("storage_utilization", "share", "disk", "Room that is taken."),
-    Number("storage_latency_p95", "seconds", "store", "Of twenty small writes or questions, nineteen were as fast."),
-    Number("storage_throughput", "per second", "disk", "Bytes read and written."),
-    Number("disk_io_utilization", "share", "disk", "Part of the time in which the disk had work."),
-    Number("quarantined_units", "count", "", "Units that wait for a person: `tiering explain`."),
-    Number("backup_age", "seconds", "store", "Since the newest backup began that did not fail."),
-    Number("proven_backup_age", "seconds", "store", "Since the newest backup began that a server was started on."),
-    Number("drill_age", "seconds", "", "Since the newest drill of a recovery that passed."),
-    Number("late_runs", "count", "", "Flow runs that should have begun: is there a worker?"),
-    Number("silence", "seconds", "store", "For how long a store has not answered."),
+METRICS = (
+    Metric("cache_hit_ratio", "share", "", "Share of reads by key that the cache served, over five minutes."),
+    Metric("cache_reads_per_second", "per second", "", "Reads by key of all applications, over the last minute."),
+    Metric("response_time_p95", "seconds", "path", "95th percentile of the latency of application calls."),
+    Metric("throughput_requests_per_second", "per second", "", "Calls of all applications, over the last minute."),
+    Metric("error_rate", "share", "", "Share of calls that failed because of an unavailable store or a timeout."),
+    Metric("query_execution_time_p95", "seconds", "database", "95th percentile of application query latency."),
+    Metric("slow_query_count", "count", "", "Application queries that took a second or more, in the last minute."),
+    Metric("connection_pool_utilization", "share", "database", "Share of the server's connections that are in use."),
+    Metric("replication_lag", "seconds", "replica", "Lag of a replica, or the time since it disconnected."),
+    Metric("region_lag", "seconds", "copy", "Replication lag of a store in another region."),
+    Metric("cache_memory_utilization", "share", "", "Memory usage of the fullest Redis master."),
+    Metric("eviction_rate", "per second", "", "Keys that Redis evicted for lack of memory."),
+    Metric("key_expiration_rate", "per second", "", "Redis keys whose TTL expired."),
+    Metric("data_freshness", "seconds", "dataset", "Age of the newest row; for price bars, in trading time."),
+    Metric("available_storage_space", "bytes", "disk", "Free disk space."),
+    Metric("storage_utilization", "share", "disk", "Share of disk space in use."),
+    Metric("storage_latency_p95", "seconds", "store", "95th percentile of the latency of small writes or requests."),
+    Metric("storage_throughput", "per second", "disk", "Bytes read and written."),
+    Metric("disk_io_utilization", "share", "disk", "Share of time in which the disk was busy."),
+    Metric("quarantined_units", "count", "", "Units that need manual action; see `tiering explain`."),
+    Metric("backup_age", "seconds", "store", "Time since the start of the newest backup that did not fail."),
+    Metric("proven_backup_age", "seconds", "store", "Time since the start of the newest test-restored backup."),
+    Metric("drill_age", "seconds", "", "Time since the newest recovery drill that passed."),
+    Metric("late_runs", "count", "", "Flow runs that should have started; check that a worker is running."),
+    Metric("silence", "seconds", "store", "Time since a store last responded."),
 )
-BY_NAME = {number.name: number for number in NUMBERS}
+BY_NAME = {metric.name: metric for metric in METRICS}
 
 RATES = {
     "evicted_keys": "eviction_rate",
@@ -65,47 +61,37 @@ RATES = {
     "disk_bytes": "storage_throughput",
     "disk_busy_seconds": "disk_io_utilization",
 }
-"""What is counted → the number that its growth a second is."""
+"""The metric that each counter's rate is reported as."""
 
-TOGETHER = ("eviction_rate", "key_expiration_rate")
-"""Rates of several servers that are one number."""
+SUMMED = ("eviction_rate", "key_expiration_rate")
+"""Rates that are summed over all servers."""
 
 
 def rates(before: Mapping[Series, float], now: Mapping[Series, float], seconds: float) -> dict[Series, float]:
-    """Turn counts into rates. A count that fell began anew with its server: what it has now came since."""
+    """Convert counters to rates. A counter that decreased was reset by a restart, so it counts from zero."""
     found: dict[Series, float] = {}
     for series, count in now.items():
         if series in before and seconds > 0:
             grown = count - before[series] if count >= before[series] else count
             name = RATES[series.name]
-            rate = Series(name, "" if name in TOGETHER else series.of)
+            rate = Series(name, "" if name in SUMMED else series.of)
             found[rate] = found.get(rate, 0.0) + grown / seconds
     return {series: min(1.0, rate) if BY_NAME[series.name].unit == "share" else rate for series, rate in found.items()}
 
 
-def together(looks: Iterable[Look]) -> Look:
-    """Put the looks at several stores together."""
-    values: dict[Series, float] = {}
-    counts: dict[Series, float] = {}
-    for look in looks:
-        values |= look.values
-        counts |= look.counts
-    return Look(values, counts)
-
-
-def shown(number: Number, value: float) -> str:
-    """Write a value for a person, with its unit."""
-    if number.unit == "share":
+def shown(metric: Metric, value: float) -> str:
+    """Format a value with its unit."""
+    if metric.unit == "share":
         return f"{100 * value:.1f} %"
-    if number.unit == "seconds":
+    if metric.unit == "seconds":
         return shown_seconds(value)
-    if number.unit == "bytes" or number.name == "storage_throughput":
-        return _scaled(value, "B") + ("/s" if number.unit == "per second" else "")
-    return f"{value:,.0f}" if number.unit == "count" else f"{value:,.1f}/s"
+    if metric.unit == "bytes" or metric.name == "storage_throughput":
+        return _scaled(value, "B") + ("/s" if metric.unit == "per second" else "")
+    return f"{value:,.0f}" if metric.unit == "count" else f"{value:,.1f}/s"
 
 
 def shown_seconds(seconds: float) -> str:
-    """Write a length of time in the unit that suits it."""
+    """Format a duration in a suitable unit."""
     if seconds < 1:
         return f"{significant(1000 * seconds)} ms"
     for name, length in (("days", 86_400), ("h", 3600), ("min", 60)):

@@ -1,4 +1,4 @@
-"""The page that shows how everything is: values as text, each with a picture of its day. No script, nothing fetched."""
+"""Render the status page: current values with a graph of the last day. It has no scripts or external resources."""
 
 from __future__ import annotations
 
@@ -7,11 +7,11 @@ from dataclasses import dataclass
 from datetime import UTC, datetime
 from html import escape
 
-from tiering.model.text import one_line
+from tiering.model.text import one_line, plural
 from tiering.model.watched import Series
-from tiering.monitor.plan.alerts import ALERTS, BY_NAME, Standings
+from tiering.monitor.plan.alerts import ALERTS, BY_NAME, AlertStates, firing
 from tiering.monitor.plan.history import History
-from tiering.monitor.plan.metrics import NUMBERS, Number, shown, shown_seconds
+from tiering.monitor.plan.metrics import METRICS, Metric, shown, shown_seconds
 
 POINTS = 96
 WIDTH, HEIGHT = 240, 48
@@ -38,35 +38,35 @@ line{stroke:var(--bad);stroke-dasharray:4 3;vector-effect:non-scaling-stroke}
 
 @dataclass(frozen=True, slots=True)
 class State:
-    """What is known now.
+    """The result of the last poll.
 
     Attributes:
-        now: the instant of the last look, in seconds since 1970.
-        silenced: alert → until when nobody wants to hear of it.
-        silent: store → for how many seconds it has not answered.
-        tells: whether anybody is told of alerts but the log.
+        now: its Unix time.
+        silenced: the end of each alert's silence.
+        silent: for each unreachable store, the seconds since it last responded.
+        has_channels: whether notifications go anywhere besides the log.
     """
 
     now: float
     values: Mapping[Series, float]
-    standings: Standings
+    alerts: AlertStates
     silenced: Mapping[str, float]
     silent: Mapping[str, float]
-    tells: bool
+    has_channels: bool
 
 
-def draw_page(state: State, history: History) -> str:
-    """Write the page."""
-    ringing = {key: standing for key, standing in state.standings.items() if standing.is_ringing}
-    title = f"{len(ringing)} alert{'s' if len(ringing) > 1 else ''}" if ringing else "all is well"
+def render_page(state: State, history: History) -> str:
+    """Return the page as HTML."""
+    count = len(firing(state.alerts))
+    title = plural(count, "alert") if count else "no alerts"
     at = datetime.fromtimestamp(state.now, UTC)
     body = [
-        f'<h1>tiering: <span class="{"bad" if ringing else "good"}">{title}</span></h1>',
-        f'<p class="dim">Looked at {at:%Y-%m-%d %H:%M:%S} UTC; each picture is of the last day.</p>',
-        *_alerts(state, ringing),
+        f'<h1>tiering: <span class="{"bad" if count else "good"}">{title}</span></h1>',
+        f'<p class="dim">Last polled at {at:%Y-%m-%d %H:%M:%S} UTC. Graphs show the last 24 hours.</p>',
+        *_alerts(state),
         *_silent(state.silent),
-        '<h2>Numbers</h2><ul class="grid">',
-        *(card for number, known in _known(state.values) for card in _cards(number, known, state, history)),
+        '<h2>Metrics</h2><ul class="grid">',
+        *(card for metric, known in _known(state.values) for card in _cards(metric, known, state, history)),
         "</ul>",
         *_missing(state.values),
     ]
@@ -75,28 +75,27 @@ def draw_page(state: State, history: History) -> str:
     return f'<!DOCTYPE html><html lang="en"><head>{head}</head><body>{"".join(body)}</body></html>'
 
 
-def _alerts(state: State, ringing: Iterable[tuple[str, str]]) -> Iterable[str]:
-    keys = sorted(ringing)
-    if keys:
+def _alerts(state: State) -> Iterable[str]:
+    if keys := firing(state.alerts):
         yield '<ul class="alerts">'
         for name, of in keys:
-            alert, standing = BY_NAME[name], state.standings[name, of]
-            place, lasts = f" ({_plain(of)})" if of else "", shown_seconds(max(0.0, state.now - standing.since))
+            alert, alert_state = BY_NAME[name], state.alerts[name, of]
+            place, lasts = f" ({_plain(of)})" if of else "", shown_seconds(max(0.0, state.now - alert_state.since))
             is_silenced = state.silenced.get(name, 0.0) > state.now
             yield f'<li><b class="bad">{name}</b>{place} <span class="dim">{alert.severity}, for {lasts}\
-{", silenced" if is_silenced else ""}</span><br>{escape(alert.text)} {_linked(alert.first)}</li>'
+{", silenced" if is_silenced else ""}</span><br>{escape(alert.text)} {_linked(alert.remedy)}</li>'
         yield "</ul>"
-    if not state.tells:
-        yield '<p class="dim">Nobody is told of alerts: set <code>TIERING_NOTIFY_URLS</code>.</p>'
+    if not state.has_channels:
+        yield '<p class="dim">Notifications are off: set <code>TIERING_NOTIFY_URLS</code>.</p>'
 
 
 def _plain(name: str) -> str:
-    """Show a name that somebody else chose as the text that it is."""
+    """Escape an untrusted name."""
     return escape(one_line(name))
 
 
 def _linked(text: str) -> str:
-    """Show what stands between backquotes as code."""
+    """Escape text, and render the parts between backquotes as code."""
     parts = escape(text).split("`")
     return "".join(f"<code>{part}</code>" if at % 2 else part for at, part in enumerate(parts))
 
@@ -106,45 +105,45 @@ def _silent(silent: Mapping[str, float]) -> Iterable[str]:
         yield f'<p><b class="bad">no data</b> from {_plain(store)} for {shown_seconds(seconds)}</p>'
 
 
-def _known(values: Mapping[Series, float]) -> list[tuple[Number, list[Series]]]:
-    """Pair each number with what it is known of, in the order of the table."""
+def _known(values: Mapping[Series, float]) -> list[tuple[Metric, list[Series]]]:
+    """Pair each metric with its series, in the order of the metrics table."""
     by_name: dict[str, list[Series]] = {}
     for series in values:
         by_name.setdefault(series.name, []).append(series)
-    return [(number, sorted(by_name[number.name])) for number in NUMBERS
-            if number.name in by_name and number.name != "silence"]  # fmt: skip
+    return [(metric, sorted(by_name[metric.name])) for metric in METRICS
+            if metric.name in by_name and metric.name != "silence"]  # fmt: skip
 
 
 def _missing(values: Mapping[Series, float]) -> Iterable[str]:
-    """Say which numbers nobody told: they are not zero."""
+    """List the metrics that have no data, so that they are not mistaken for zero."""
     known = {series.name for series in values}
-    if unknown := [number.name.replace("_", " ") for number in NUMBERS if number.name not in known]:
+    if unknown := [metric.name.replace("_", " ") for metric in METRICS if metric.name not in known]:
         yield f'<p class="dim">No data for: {", ".join(unknown)}.</p>'
 
 
-def _cards(number: Number, known: list[Series], state: State, history: History) -> Iterable[str]:
-    """Draw a number; one of many things as a list, which is read faster than as many pictures."""
+def _cards(metric: Metric, known: list[Series], state: State, history: History) -> Iterable[str]:
+    """Render a metric as one graph for each series, or as a table if it has many."""
     if len(known) <= CARDS_MAX:
-        yield from (_card(number, series, state, history) for series in known)
+        yield from (_card(metric, series, state, history) for series in known)
         return
-    rows = "".join(f"<tr><td>{_plain(one.of)}<td>{shown(number, state.values[one])}" for one in known)
-    title = number.name.replace("_", " ")
-    yield f'<li class="many" title="{escape(number.text)}"><span class="dim">{title}</span><table>{rows}</table></li>'
+    rows = "".join(f"<tr><td>{_plain(one.of)}<td>{shown(metric, state.values[one])}" for one in known)
+    title = metric.name.replace("_", " ")
+    yield f'<li class="many" title="{escape(metric.text)}"><span class="dim">{title}</span><table>{rows}</table></li>'
 
 
-def _card(number: Number, series: Series, state: State, history: History) -> str:
-    limits = [alert for alert in ALERTS if alert.number == number.name]
-    is_bad = any((alert.name, series.of) in state.standings for alert in limits)
-    value = shown(number, state.values[series])
+def _card(metric: Metric, series: Series, state: State, history: History) -> str:
+    limits = [alert for alert in ALERTS if alert.metric == metric.name]
+    is_bad = any((alert.name, series.of) in state.alerts for alert in limits)
+    value = shown(metric, state.values[series])
     place = f": {_plain(series.of)}" if series.of else ""
-    limit = f' <span class="dim">limit {shown(number, limits[0].limit)}</span>' if limits else ""
-    picture = _picture(history.drawn(series, POINTS), limits[0].limit if limits else None)
-    return f'<li title="{escape(number.text)}"><span class="dim">{number.name.replace("_", " ")}{place}</span>\
-<b class="{"bad" if is_bad else ""}">{value}</b>{limit}{picture}</li>'
+    limit = f' <span class="dim">limit {shown(metric, limits[0].limit)}</span>' if limits else ""
+    graph = _graph(history.downsample(series, POINTS), limits[0].limit if limits else None)
+    return f'<li title="{escape(metric.text)}"><span class="dim">{metric.name.replace("_", " ")}{place}</span>\
+<b class="{"bad" if is_bad else ""}">{value}</b>{limit}{graph}</li>'
 
 
-def _picture(pairs: Sequence[tuple[float, float]], limit: float | None) -> str:
-    """Draw a line from the lowest value, or zero, to the highest; the limit is dashed where it is in sight."""
+def _graph(pairs: Sequence[tuple[float, float]], limit: float | None) -> str:
+    """Render a line graph from zero to the maximum, with the threshold as a dashed line if it is in range."""
     if len(pairs) < 2:
         return ""
     begin, length = pairs[0][0], (pairs[-1][0] - pairs[0][0]) or 1.0

@@ -1,0 +1,1 @@
+"""Adapters that read metrics and facts from servers, and store alert silences."""

@@ -1,7 +1,4 @@
-"""Ask each kind of server what it is and what it lets us do. Changes nothing there.
-
-Does not: judge the answers (monitor/plan/doctor.py).
-"""
+"""Query servers for their version, settings and our privileges. Read-only; `plan/doctor.py` evaluates the results."""
 
 from __future__ import annotations
 
@@ -12,9 +9,8 @@ from pydantic import SecretStr
 from pymongo.errors import PyMongoError
 
 from tiering import errors
-from tiering.model.servers import BucketFacts, MongoFacts, PostgresFacts, RedisFacts
+from tiering.model.servers import MongoFacts, PostgresFacts, RedisFacts
 from tiering.stores.mongo.server.connection import MongoServer
-from tiering.stores.objects.s3 import S3Objects
 from tiering.stores.postgres.connection import SESSION, Postgres, fetch, fetch_one
 from tiering.stores.redis.errors import connect_redis, redis_mapped
 from tiering.stores.redis.snapshot import count_field_expiry
@@ -26,7 +22,7 @@ _PROVIDERS = {
     "supabase_admin": "Supabase",
     "neon_superuser": "Neon",
 }
-"""Roles that only the provider's servers have."""
+"""Roles that identify a managed service."""
 
 _POSTGRES = """
     SELECT current_setting('server_version_num')::integer, current_setting('server_encoding'), pg_is_in_recovery(),
@@ -39,13 +35,13 @@ _POSTGRES = """
 """
 _COMMANDS = ("psync", "config", "migrate")
 _PINNED = ("TimeZone", "DateStyle", "extra_float_digits", "statement_timeout", "row_security")
-"""Settings of our sessions that show whether any arrive: a pooler may drop them."""
+"""Session settings that reveal a connection pooler that drops them."""
 
 
 def postgres_facts(url: SecretStr, name: str) -> PostgresFacts:
-    """Ask a PostgreSQL server."""
+    """Inspect a PostgreSQL server."""
     database = Postgres(url, name)
-    with closing(database), database.transaction("look at", name, read_only=True) as connection:
+    with closing(database), database.transaction("inspect", name, read_only=True) as connection:
         row = fetch_one(connection, _POSTGRES)
         assert row is not None
         version, encoding, is_standby, may_create, may_replicate, level, summaries, kept, spaces, timescale = row
@@ -60,9 +56,9 @@ def postgres_facts(url: SecretStr, name: str) -> PostgresFacts:
 
 
 def mongo_facts(url: SecretStr, name: str) -> MongoFacts:
-    """Ask a MongoDB server."""
+    """Inspect a MongoDB server."""
     with MongoServer(url, name) as server:
-        told = server.facts()
+        info = server.facts()
         refusal = ""
         try:
             server.oplog().find_one({}, {"ts": 1})
@@ -73,28 +69,23 @@ def mongo_facts(url: SecretStr, name: str) -> MongoFacts:
             for database in server.databases():
                 found = server.database(database).list_collections(filter={"type": "timeseries"})
                 series += [f"{database}.{one['name']}" for one in found if one.get("type") == "timeseries"]
-        return MongoFacts(str(told["version"]), str(told["replica_set"]), refusal, tuple(series))
+        return MongoFacts(str(info["version"]), str(info["replica_set"]), refusal, tuple(series))
 
 
 def redis_facts(url: SecretStr) -> RedisFacts:
-    """Ask a Redis, or any node of its cluster."""
-    with redis_mapped("look at", "Redis"), closing(connect_redis(url)) as client:
+    """Inspect a Redis server, or any node of a cluster."""
+    with redis_mapped("inspect", "Redis"), closing(connect_redis(url)) as client:
         node = client.get_default_node() if hasattr(client, "get_default_node") else None
         where = {"target_nodes": node} if node else {}
-        told = client.info(**where)
+        info = client.info(**where)
         known = client.execute_command("COMMAND INFO", *_COMMANDS, **where)
     if isinstance(known, dict):
         missing = tuple(command for command in _COMMANDS if command not in known)
     else:
         missing = tuple(name for name, found in zip(_COMMANDS, known, strict=True) if not found)
-    name = "Valkey" if told.get("server_name") == "valkey" else "Redis"
-    version = told.get("valkey_version") or told["redis_version"]
+    name = "Valkey" if info.get("server_name") == "valkey" else "Redis"
+    version = info.get("valkey_version") or info["redis_version"]
     return RedisFacts(
-        f"{name} {version}", bool(told.get("cluster_enabled")), str(told.get("maxmemory_policy", "")),
-        int(told.get("maxmemory", 0)), missing, count_field_expiry(told),
+        f"{name} {version}", bool(info.get("cluster_enabled")), str(info.get("maxmemory_policy", "")),
+        int(info.get("maxmemory", 0)), missing, count_field_expiry(info),
     )  # fmt: skip
-
-
-def bucket_facts(bucket: S3Objects) -> BucketFacts:
-    """Ask for a bucket's versions and its default retention."""
-    return BucketFacts(*bucket.describe_bucket())

@@ -1,4 +1,4 @@
-"""Alerts of which nobody wants to hear for a while: kept where every process finds them."""
+"""Alert silences, stored in the ledger's database so that every process sees them."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from datetime import UTC, datetime
 
 from tiering.stores.postgres.connection import Postgres, execute, fetch
 
-# Made when it is needed: installations are older than it.
+# Created on first use, because older installations do not have it.
 _TABLE = """
 CREATE TABLE IF NOT EXISTS tiering.alert_silence (
     alert    text        PRIMARY KEY,
@@ -17,7 +17,7 @@ CREATE TABLE IF NOT EXISTS tiering.alert_silence (
 
 
 def silence(database: Postgres, alert: str, until: datetime, reason: str, actor: str) -> None:
-    """Silence an alert until an instant; one in the past ends its silence."""
+    """Silence an alert until a given time. A time in the past ends the silence."""
     with database.transaction("silence", alert) as connection:
         execute(connection, _TABLE)
         execute(
@@ -30,8 +30,8 @@ def silence(database: Postgres, alert: str, until: datetime, reason: str, actor:
 
 
 def list_silences(database: Postgres) -> dict[str, tuple[datetime, str]]:
-    """Return alert → until when it is silent, and why; only those whose time is not over."""
-    with database.transaction("look at", "silences", read_only=True) as connection:
+    """Return the end and the reason of each active silence, by alert name."""
+    with database.transaction("read", "silences", read_only=True) as connection:
         if not fetch(connection, "SELECT to_regclass('tiering.alert_silence')")[0][0]:
             return {}
         rows = fetch(connection, "SELECT alert, until_at, reason FROM tiering.alert_silence WHERE until_at > now()")
