@@ -1,12 +1,11 @@
-"""The flows that move units through their life: hot → warm → compressed → cold → archived → expired.
+"""The flows that move units through the tiers: hot → warm → compressed → cold → archived → expired.
 
-All five are one order of steps with other transitions: prepare, plan, and for the units that are due, several at once,
-seal → check → copy → verify → commit. Small units take a step together, in one task run; a large one has task runs of
-its own. What is due, and how each step is done, is the library's.
+All five run the same sequence for different transitions: prepare, plan, then seal → check → copy → verify → commit for
+the units that are due, several groups in parallel. Small units share one task run per step; a large unit has its own.
 
-How a run ends: **Failed** when a unit or a dataset failed, naming each (the others were carried on); **Quarantined**,
-which counts as completed, while a unit of its datasets is in quarantine: the flow did its work, the data needs a
-person; else Completed. Units that another run was working on are reported and left to it.
+A run ends as **Failed** if a unit or dataset failed; the message names them, and the others were still moved. It ends
+as **Quarantined**, a completed state, while a unit of its datasets is in quarantine and needs an operator. Otherwise
+it ends as Completed. Units that another run has leased are reported and skipped.
 """
 
 from __future__ import annotations
@@ -29,13 +28,13 @@ from tasks import artifacts, lifecycle, report
 from tasks.lifecycle import Problems
 from tasks.options import open_runner
 from tiering.model import Plan, Receipt, Transition, Unit
-from tiering.model.text import one_line
+from tiering.model.text import one_line, plural
 
 NAMED_MAX = 5
 
 
 def name_run() -> str:
-    """Name a run by what it moves: `warm-to-cold market_data 2026-11-22`."""
+    """Name a run after what it moves: `warm-to-cold market_data 2026-11-22`."""
     given = runtime.flow_run.parameters
     words = [given.get("data_class"), given.get("dataset")]
     subject = one_line("/".join(word for word in words if word)) or "everything"
@@ -50,15 +49,15 @@ def hot_to_warm(
     at: AwareDatetime | None = None,
     dry_run: bool = False,
 ) -> State[None]:
-    """Hand units over to the warm tier, and merge rows that came late for units that left.
+    """Move units to the warm tier, and merge late rows into the units that have left the hot tier.
 
     Args:
-        data_class: only its datasets.
-        dataset: only this one.
-        at: the run's instant, with time zone; default: when the run was scheduled.
-        dry_run: publish the plan and change nothing.
+        data_class: limit the run to the datasets of this data class.
+        dataset: limit the run to this dataset.
+        at: the time to plan for, with a time zone. Defaults to the run's scheduled start.
+        dry_run: publish the plan without changing anything.
     """
-    return _carry_out((Transition.HOT_TO_WARM, Transition.MERGE), data_class, dataset, run_now(at), dry_run)
+    return _run_transitions((Transition.HOT_TO_WARM, Transition.MERGE), data_class, dataset, run_now(at), dry_run)
 
 
 @flow(name="compress", flow_run_name=name_run)
@@ -68,8 +67,8 @@ def compress(
     at: AwareDatetime | None = None,
     dry_run: bool = False,
 ) -> State[None]:
-    """Compress warm units where they are. Parameters as for `hot_to_warm`."""
-    return _carry_out((Transition.COMPRESS,), data_class, dataset, run_now(at), dry_run)
+    """Compress warm units in place. Takes the same parameters as `hot_to_warm`."""
+    return _run_transitions((Transition.COMPRESS,), data_class, dataset, run_now(at), dry_run)
 
 
 @flow(name="warm-to-cold", flow_run_name=name_run)
@@ -79,8 +78,8 @@ def warm_to_cold(
     at: AwareDatetime | None = None,
     dry_run: bool = False,
 ) -> State[None]:
-    """Export warm units to the lake. Parameters as for `hot_to_warm`."""
-    return _carry_out((Transition.WARM_TO_COLD,), data_class, dataset, run_now(at), dry_run)
+    """Export warm units to the lake. Takes the same parameters as `hot_to_warm`."""
+    return _run_transitions((Transition.WARM_TO_COLD,), data_class, dataset, run_now(at), dry_run)
 
 
 @flow(name="archive", flow_run_name=name_run)
@@ -90,8 +89,8 @@ def archive(
     at: AwareDatetime | None = None,
     dry_run: bool = False,
 ) -> State[None]:
-    """Give files and cold objects past their age the storage class that is due. Parameters as for `hot_to_warm`."""
-    return _carry_out((Transition.ARCHIVE,), data_class, dataset, run_now(at), dry_run)
+    """Move files and cold objects to the storage class for their age. Takes the same parameters as `hot_to_warm`."""
+    return _run_transitions((Transition.ARCHIVE,), data_class, dataset, run_now(at), dry_run)
 
 
 @flow(name="expire", flow_run_name=name_run)
@@ -101,44 +100,46 @@ def expire(
     at: AwareDatetime | None = None,
     dry_run: bool = False,
 ) -> State[None]:
-    """Let units past their retention go, unless a hold keeps them. Parameters as for `hot_to_warm`."""
-    return _carry_out((Transition.EXPIRE,), data_class, dataset, run_now(at), dry_run)
+    """Expire units past their retention, unless under legal hold. Takes the same parameters as `hot_to_warm`."""
+    return _run_transitions((Transition.EXPIRE,), data_class, dataset, run_now(at), dry_run)
 
 
 def run_now(at: datetime | None) -> datetime:
-    """Choose the run's one instant: as given, else as scheduled, which stays the same over retries."""
+    """Return the run's `now`: the given time, or else the scheduled start, which does not change across retries."""
     return datetime.fromtimestamp((at or runtime.flow_run.scheduled_start_time).timestamp(), UTC)
 
 
 def owner() -> str:
-    """Name this run in leases and in the audit trail."""
+    """Return the name of this run for leases and the audit trail."""
     return f"{runtime.flow_run.name} ({runtime.flow_run.id})"
 
 
-def _carry_out(
+def _run_transitions(
     transitions: Sequence[Transition], data_class: str | None, dataset: str | None, now: datetime, dry_run: bool
 ) -> State[None]:
-    """Carry out the transitions for each of the datasets, one after the other; a failing one stops no other."""
+    """Run the transitions for each dataset in turn. A dataset that fails does not stop the others."""
     waited = time.time() - runtime.flow_run.scheduled_start_time.timestamp()
-    get_run_logger().info("at %s, begun %.1f s after it was scheduled", now.isoformat(), waited)
+    get_run_logger().info("at %s, started %.1f s after it was scheduled", now.isoformat(), waited)
     problems: Problems = {}
     receipts: list[Receipt] = []
     quarantined: list[str] = []
     for name in lifecycle.choose_datasets(data_class, dataset):
         try:
-            # One run at a time works on a dataset; should the limit be missing, the leases keep runs apart.
+            # One run per dataset at a time. If the concurrency limit is missing, the leases still keep runs apart.
             with nullcontext() if dry_run else concurrency(f"tiering-{name}", lease_duration=60):
                 plan = _plan(name, transitions, now, dry_run)
                 quarantined += report.quarantined(plan)
                 get_run_logger().info("%s: %d due, %d stay", name, len(plan.moves), len(plan.stays))
                 if plan.moves and not dry_run:
                     receipts += _move(plan, now, problems, waited)
-        except Exception as exc:  # the datasets are independent: it is said at the end, and the next one goes on
+        except Exception as exc:  # datasets are independent: report the failure at the end and continue
             problems[name] = str(exc)
             get_run_logger().exception("%s failed", name)
     quarantined += [str(receipt.unit) for receipt in receipts if receipt.state.value == "QUARANTINED"]
     done = sum(receipt.state.value in ("COMMITTED", "RECLAIMED") for receipt in receipts)
-    return _conclude("dry run, nothing was changed" if dry_run else f"{done} units done", problems, quarantined)
+    return _conclude(
+        "dry run, nothing was changed" if dry_run else f"{plural(done, 'unit')} done", problems, quarantined
+    )
 
 
 def _plan(dataset: str, transitions: Sequence[Transition], now: datetime, dry_run: bool) -> Plan:
@@ -151,7 +152,7 @@ def _plan(dataset: str, transitions: Sequence[Transition], now: datetime, dry_ru
 
 
 def _move(plan: Plan, now: datetime, problems: Problems, waited: float) -> list[Receipt]:
-    """Carry the plan's units through their steps, several groups at once; add what fails to `problems`."""
+    """Run the plan's moves, several groups in parallel, and add the failures to `problems`."""
     began = time.monotonic()
     groups = lifecycle.begin_moves(replace(plan, stays=()))
     with open_runner() as runner:
@@ -172,39 +173,38 @@ def _move(plan: Plan, now: datetime, problems: Problems, waited: float) -> list[
 def _submit(
     runner: TaskRunner[Any], groups: Mapping[str, Mapping[int, Unit]], now: datetime
 ) -> dict[PrefectFuture[Any], list[str]]:
-    # The undo window counts from here. A run that was late by days must not leave its copies a window that is over.
+    # The undo window starts now. A run that is days late must not give its superseded copies an expired window.
     began = now if runtime.flow_run.parameters.get("at") else datetime.now(UTC)
     given = {"now": began, "owner": owner()}
-    return {
-        runner.submit(lifecycle.move_units, {"subject": subject, "units": units, **given}): list(
-            map(str, units.values())
-        )
-        for subject, units in groups.items()
-    }
+    futures = {}
+    for subject, units in groups.items():
+        future = runner.submit(lifecycle.move_units, {"subject": subject, "units": units, **given})
+        futures[future] = [str(unit) for unit in units.values()]
+    return futures
 
 
 def _watch(plan: Plan, futures: dict[PrefectFuture[Any], list[str]]) -> Problems:
-    """Wait for all groups, showing progress as they end; return which units failed, and why."""
+    """Wait for all groups, updating the progress artifact, and return the units that failed."""
     log = get_run_logger()
     done, total = 0, len(plan.moves)
     key = artifacts.artifact_key(runtime.flow_run.flow_name, plan.dataset, "progress")
-    progress = artifacts.start_progress(key, f"{plan.dataset}: {total} units")
+    progress = artifacts.start_progress(key, f"{plan.dataset}: {plural(total, 'unit')}")
     problems: Problems = {}
     for future in as_completed(list(futures)):
         future.wait()
         units, result = futures[future], future.state.result(raise_on_failure=False)
-        # An exception is about all of them: the stores or Prefect's server were not there.
+        # An exception applies to the whole group: the stores or the Prefect server were unavailable.
         failed, left = (dict.fromkeys(units, str(result)), {}) if isinstance(result, Exception) else result
         problems |= failed
         for unit, reason in left.items():
-            log.info("%s is left to another run: %s", unit, reason)
+            log.info("%s is leased by another run: %s", unit, reason)
         artifacts.move_progress(progress, done, done + len(units), total)
         done += len(units)
     return problems
 
 
 def _conclude(summary: str, problems: Problems, quarantined: Sequence[str]) -> State[None]:
-    """Choose how the run ends; the first few troubles stand in its message, all of them in the artifacts."""
+    """Build the run's final state. Its message lists the first few problems; the artifacts list all."""
     if quarantined:
         listed = ", ".join(quarantined[:NAMED_MAX]) + (", …" if len(quarantined) > NAMED_MAX else "")
         summary += f"; {len(quarantined)} in quarantine until `tiering release`: {listed}"

@@ -123,7 +123,7 @@ EXCEPTIONS = {
     ("swallows", "deployments/forks.py", "preload"): "logged; each run tells by itself what is wrong",
     ("swallows", "deployments/forks.py", "fork"): "logged; the fork ends with exit code 1",
     ("swallows", "deployments/services.py", "run_once"): "written to the service's log; it is started again",
-    ("swallows", "flows/lifecycle.py", "_carry_out"): "datasets are independent; the run ends as Failed, naming each",
+    ("swallows", "flows/lifecycle.py", "_run_transitions"): "the run ends as Failed, naming each dataset",
     ("swallows", "deployments/demo/story.py", "play"): "prints the traceback and ends with exit code 1",
     ("swallows", "tiering/cli/commands.py", "run"): "_usage_code raises again what it does not know",
     ("swallows", "tiering/stores/postgres/copy/read.py", "read_range"): "handed to the reading thread, which raises it",

@@ -110,7 +110,7 @@ def test_archival_rows_are_in_the_lake_on_return(place: Place) -> None:
             assert await access.tier_of("market_bars", day) is Tier.COLD
             assert await closes(access, day) == [7, 7, 7]
             await access.write("market_bars", rows, mode="archival")
-            with pytest.raises(errors.PermanentError, match="belongs into the lake from"):
+            with pytest.raises(errors.PermanentError, match="is not due for the lake until"):
                 await access.write("market_bars", [bar("A", 1)], mode="archival")
             await access.write("market_bars", [priced(rows[0], 8)])
             with pytest.raises(errors.TimedOut, match="The write continues"):

@@ -92,6 +92,6 @@ def test_explain_shows_why_a_state_table_never_moves(seeded: Run) -> None:
     assert done.returncode == 0, done.stderr
     (note,) = document(done)["notes"]
     assert note["code"] == "state_table"
-    assert "backups carry it" in note["text"]
+    assert "it is backed up" in note["text"]
     planned = document(seeded("plan", "--class", "user_data", "--at", AT, "--json"))
     assert [plan["dataset"] for plan in planned["plans"]] == ["user_activity"]

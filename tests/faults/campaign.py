@@ -1,8 +1,8 @@
-"""A campaign: rounds of movers killed at chosen store calls and at random instants, with late writers at work.
+"""A kill campaign: rounds of movers that are killed at chosen store calls and at random times, during late writes.
 
-It aims at every kind of store call that any run showed, and ends when the kills asked for were made and a mover has
-died before and after each. What is aimed at is the n-th call of a name, so that a repetition does not shift the aim.
-At a call that is too rare to be aimed at, whichever mover makes it dies.
+It targets every kind of store call that any run has made, and ends when the requested number of kills is reached and a
+mover has died both before and after each kind. A target is the n-th call with a given name, so retries of other calls
+do not shift it. A call that is too rare to target kills whichever mover makes it.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ Say = Callable[[str], None]
 
 @dataclass
 class Tally:
-    """The numbers of one work."""
+    """The counters for one kind of work."""
 
     kills: int = 0
     lost: int = 0
@@ -49,15 +49,15 @@ class Tally:
 
 @dataclass
 class Campaign:
-    """Kills to be made and what came of them; one seed makes all choices.
+    """The configuration and results of a campaign. One seed determines all choices.
 
     Attributes:
-        only: kill in this work only; empty for all.
-        covers: go on until every kind was struck.
-        outages_every: let servers die in every so many-th round of a ground.
-        outages_max: of so many kinds of outages then.
-        tell: told of every mover, if given.
-        problems: what must not be; ends the campaign.
+        only: kill only during this work. Empty for all.
+        covers: continue until every kind of call has been hit.
+        outages_every: kill servers in every n-th round of a ground.
+        outages_max: the number of kinds of outage in such a round.
+        tell: an optional callback for each mover.
+        problems: violated invariants. Any entry ends the campaign.
     """
 
     stack: Stack
@@ -86,7 +86,7 @@ class Campaign:
         return self.tallies.setdefault((mode, work), Tally())
 
     def total(self, *, mode: str | None = None, work: str | None = None) -> Tally:
-        """Add up the tallies of a ground, or of a work."""
+        """Sum the tallies of a ground or of a kind of work."""
         total = Tally()
         for (of_mode, of_work), tally in self.tallies.items():
             if mode in (None, of_mode) and work in (None, of_work):
@@ -95,9 +95,9 @@ class Campaign:
         return total
 
     def run(self, kills: int, *, round_kills: int = ROUND_KILLS) -> None:
-        """Make the kills, in rounds that alternate between the grounds, and go on until every kind was struck.
+        """Run rounds on the grounds in turn until the kills are made and every kind of call has been hit.
 
-        Every ground has its first round, also where the kills were made before its turn.
+        Every ground gets at least one round, even if the kills were made before its turn.
         """
         number = 0
         while not self.problems and (
@@ -107,7 +107,7 @@ class Campaign:
             number += 1
             is_known = any(known.mode == kind.mode for known in self.coverage.occurrences)
             if self.kills >= kills and is_known and not self._open(kind.mode):
-                continue  # this ground's kinds are struck; it is the others' turn
+                continue  # all of this ground's kinds are hit; continue with the others
             began, before = time.monotonic(), self.kills
             if self.covers or len(self.grounds) == 1:
                 size = round_kills if self.covers else min(round_kills, kills - self.kills)
@@ -130,7 +130,7 @@ class Campaign:
         return self.coverage.open(mode, self.only or None)
 
     def _fight(self, number: int, kind: GroundKind, kills: int) -> None:
-        """Fight one round on fresh ground, then settle everything and look closely."""
+        """Run one round on a fresh ground, then finish all moves and run the full inspection."""
         shares = self._shares(kind, kills)
         with kind.open(self.stack, self.directory, self.seed * 1000 + number, shares) as ground:
             fought = Round(self, ground, kind)
@@ -144,7 +144,7 @@ class Campaign:
                 self.errors[line[:60]] += 1
 
     def _shares(self, kind: GroundKind, kills: int) -> dict[str, int]:
-        """Divide a round's kills among the works: as many as each has kinds not struck, or as the ground says."""
+        """Divide a round's kills among the kinds of work: by their calls not yet hit, or by the ground's own shares."""
         if self.only:
             return {self.only: kills}
         weights: Mapping[str, int] = kind.works
@@ -158,7 +158,7 @@ class Campaign:
         return shares
 
     def judge(self, mode: str, work: str, verdict: Verdict, when: str) -> None:
-        """Count what an inspection found."""
+        """Record the findings of an inspection."""
         if verdict.is_clean:
             return
         self.tally(mode, work).add(verdict)
@@ -178,9 +178,9 @@ class Round:
         self.dice, self.coverage = campaign.dice, campaign.coverage
 
     def prime(self) -> None:
-        """Let one mover of each work through unharmed, to learn its calls and feed the next ones.
+        """Run one mover per kind of work without a kill, to learn its calls and produce input for the next.
 
-        Before it, aim at what later movers cannot be killed at, because only the first of a ground calls it.
+        Before that, target the calls that only a ground's first mover makes.
         """
         only = self.campaign.only
         for job in self.ground.primes(self.dice):
@@ -195,7 +195,7 @@ class Round:
             self.coverage.usual.setdefault(self.mode, set(self.coverage.occurrences))
 
     def play(self, shares: Mapping[str, int]) -> None:
-        """Kill movers until each work has had its share, the first work first since it feeds the rest."""
+        """Kill movers until each kind of work has had its share, starting with the first, which feeds the others."""
         wanted, misses = Counter(shares), 0
         first = next(iter(shares))
         while +wanted and misses < 40 and not self.campaign.problems:
@@ -203,13 +203,13 @@ class Round:
             work = first if wanted[first] > shares[first] * 2 // 3 else self.dice.choice(works)
             made = self._kill_one(work)
             wanted[work] -= made
-            if not made and misses > 10:  # nothing may be left to do it to; the first work always has something
+            if not made and misses > 10:  # this work may have no input left; the first work always has
                 wanted[work] -= 1
                 wanted[first] += 1
             misses = 0 if made else misses + 1
 
     def _kill_one(self, work: str) -> int:
-        """Send a mover, or two, to its death; look; return the kills made."""
+        """Kill one or two movers, inspect the stores, and return the number of kills."""
         dice, share = self.dice, self.dice.random()
         kind = self.coverage.choose(self.mode, work, dice)
         is_open = kind is not None and not self.coverage.struck[kind]
@@ -236,18 +236,18 @@ class Round:
         return replace(job, at=at, after=kind.phase == AFTER, call=(kind.work, kind.call), owner="aimed")
 
     def _strike(self, work: str, jobs: list[Job], kind: Kind | None = None, delay: float | None = None) -> int:
-        """Send movers, and look; return the kills made."""
+        """Run movers, inspect the stores, and return the number of kills."""
         rare = self.coverage.rare(self.mode)
         outcomes = self._send_all([job if job.statements else replace(job, rare=rare) for job in jobs], delay)
         kills = self._count(work, jobs, outcomes, kind)
         for job, outcome in zip(jobs, outcomes, strict=True):
             if not job.statements and outcome.died_at and rare.has(*outcome.died_at) and not self.campaign.problems:
-                # Who carries on is the likeliest to make that call again, and can die on its other side.
+                # The mover that resumes is the likeliest to repeat that call, and can die on its other side.
                 kills += self._strike(work, [replace(job, at=None, call=None, finish_first=False)])
         return kills
 
     def _count(self, work: str, jobs: list[Job], outcomes: list[Outcome], aimed: Kind | None) -> int:
-        """Note where movers died, and look; return how many did."""
+        """Record where movers died, inspect the stores, and return the number of kills."""
         kills = sum(outcome.ending == "killed" for outcome in outcomes)
         for outcome in outcomes:
             self.coverage.note(aimed, Kind(self.mode, *outcome.died_at) if outcome.died_at else None)
@@ -256,7 +256,7 @@ class Round:
         return kills
 
     def send(self, job: Job) -> Outcome:
-        """Have a job done; by another mover, where one died at a rare call."""
+        """Run a job to completion, with another mover if one dies at a rare call."""
         rare = self.coverage.rare(self.mode)
         (outcome,) = self._send_all([replace(job, rare=rare)], None)
         if outcome.died_at and rare.has(*outcome.died_at):
@@ -271,14 +271,14 @@ class Round:
         for job, outcome in zip(jobs, outcomes, strict=True):
             if self.campaign.tell:
                 self.campaign.tell(f"{outcome.seconds:.2f} s {outcome.ending} at {outcome.died_at} {job}")
-            if not job.statements:  # on the fine wire, calls are counted that have no names of their own
+            if not job.statements:  # statement-level calls have no names of their own
                 self.coverage.learn(self.mode, outcome.calls, job.moves_max)
             if outcome.ending in ("bug", "failed"):
                 self.campaign.find(f"{job} in {self.mode}: {outcome.ending}: {outcome.message}")
         return outcomes
 
     def outages(self) -> None:
-        """Let each kind of outage happen once, under movers of any work."""
+        """Cause each kind of outage once while movers are running."""
         for outage in self.dice.sample(self.all_outages, min(self.campaign.outages_max, len(self.all_outages))):
             began = time.monotonic()
             if self.campaign.problems:

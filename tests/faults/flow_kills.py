@@ -1,9 +1,8 @@
-"""`python -m tests.faults.flow_kills [--kills 300] [--sample] [--seed N]`: workers, the resident process, its forks
-and the pool's command are killed while deployments move history; then every run has to have ended, and every row to be
-there.
+"""`python -m tests.faults.flow_kills [--kills 300] [--sample] [--seed N]`: kill Prefect's processes during moves.
 
-Only `kill -9`, at random moments. After each kill of a worker no process of its runs may be left; at the end no run may
-be unfinished, nothing may be due any more, and what one SELECT over all tiers returns has to be what it was.
+Workers, the fork server, its forks and the work pool's command get SIGKILL at random times while deployments move
+historical data. After a worker is killed, no process of its runs may remain. At the end, every run must have finished,
+no move may be due, and a SELECT over all tiers must return what it did before.
 """
 
 from __future__ import annotations
@@ -48,7 +47,7 @@ DEPLOYMENTS = [
     for name in ("market-data", "news-data", "social-data", "analysis-results", "user-data", "audit-logs")
 ]
 SAMPLE = [name for name in DEPLOYMENTS if name.endswith(("/market-data", "/news-data"))]
-"""Both transitions, of tables and of documents."""
+"""Both transitions, for tables and for documents."""
 ENDED = ("COMPLETED", "FAILED", "CRASHED", "CANCELLED")
 PAUSE_SECONDS_MAX = 1.5
 TOLD_EVERY = 25
@@ -56,14 +55,14 @@ TOLD_EVERY = 25
 
 @dataclass
 class Outcome:
-    """What a campaign found.
+    """The results of a campaign.
 
     Attributes:
-        kills: by who was killed.
-        runs: that were submitted, by how they ended.
-        unseen: processes of runs that went on after their worker's end.
-        hanging: runs that never ended.
-        wrong: what the history lost, doubled or changed.
+        kills: the number of kills by kind of process.
+        runs: the submitted runs by final state.
+        unseen: processes of runs that outlived their worker.
+        hanging: runs that never finished.
+        wrong: data that was lost, duplicated or changed.
     """
 
     kills: Counter[str] = field(default_factory=Counter)
@@ -88,13 +87,13 @@ class Outcome:
 
 
 class Killing(ABC):
-    """Deployments of which some are always under way, and somebody who kills what carries them out."""
+    """Keeps some deployments running at all times and kills the processes that execute them."""
 
     api: Api
     weights: Mapping[str, int]
     is_sample = False
     at_once = 4
-    """Runs under way."""
+    """The number of concurrent runs."""
 
     def __init__(self, seed: int) -> None:
         self.random, self.outcome = random.Random(seed), Outcome()
@@ -102,19 +101,19 @@ class Killing(ABC):
 
     @property
     def deployments(self) -> list[str]:
-        """Those that are run."""
+        """Return the deployments to run."""
         return SAMPLE if self.is_sample else DEPLOYMENTS
 
     @abstractmethod
     def find(self, victim: str) -> int | None:
-        """Find a process of the kind; None where there is none at the moment."""
+        """Find a process of this kind, or return None if there is none right now."""
 
     @abstractmethod
     def restart(self, victim: str) -> None:
-        """Do what whoever watches over servers would do."""
+        """Restart the process, as a supervisor would."""
 
     def carry_out(self, stores: Stores, kills: int) -> Outcome:
-        """Kill while history moves, and judge what became of it."""
+        """Kill processes while the data moves, then check the result."""
         install_history(stores, is_small=self.is_sample)
         before = history.take_inventory(stores).groups
         self.kill_until(kills)
@@ -141,7 +140,7 @@ class Killing(ABC):
         return self.random.choices(list(self.weights), list(self.weights.values()))[0]
 
     def submit(self) -> None:
-        """Keep some runs under way, each of another deployment."""
+        """Keep `at_once` runs in progress, each of a different deployment."""
         self.has_ended()
         rest = [name for name in self.deployments if name not in self.open]
         for name in self.random.sample(rest, max(0, self.at_once - len(self.open))):
@@ -149,7 +148,7 @@ class Killing(ABC):
             self.open[name] = self.api.post(f"/deployments/{deployment['id']}/create_flow_run", state=None)["id"]
 
     def has_ended(self) -> bool:
-        """Note which runs have ended; tell whether all have."""
+        """Record the runs that have finished, and return whether all have."""
         for name, run in list(self.open.items()):
             if (state := self.api.get(f"/flow_runs/{run}")["state"])["type"] in ENDED:
                 self.outcome.runs[state["name"]] += 1
@@ -157,24 +156,24 @@ class Killing(ABC):
         return not self.open
 
     def finish(self) -> None:
-        """Let everything be carried out that was interrupted, and look whether anything still seems to run."""
+        """Rerun everything that was interrupted, and check that no run still appears to be running."""
         wait_until(self.has_ended)
         for name in self.deployments:
             deployment = self.api.get(f"/deployments/name/{name}")
             self.open[name] = self.api.post(f"/deployments/{deployment['id']}/create_flow_run", state=None)["id"]
         wait_until(self.has_ended)
-        with contextlib.suppress(AssertionError):  # schedules go on, too
+        with contextlib.suppress(AssertionError):  # scheduled runs keep starting too
             wait_until(lambda: not self.unfinished())
         self.outcome.hanging += [f"{run['name']} is {run['state_name']}" for run in self.unfinished()]
 
     def unfinished(self) -> list[dict[str, Any]]:
-        """List the runs that seem to be under way."""
+        """List the runs that appear to be in progress."""
         state = {"type": {"any_": ["RUNNING", "PENDING", "CANCELLING"]}}
         return list(self.api.post("/flow_runs/filter", flow_runs={"state": state}))
 
 
 class Campaign(Killing):
-    """One stack with a worker and a resident process."""
+    """One stack with a worker and a fork server."""
 
     weights = WEIGHTS
 
@@ -194,14 +193,14 @@ class Campaign(Killing):
         self.api = Api.of(self.stack)
 
     def note_worker(self) -> None:
-        """Remember the worker's three processes: the command, its keeper and the fork. No run is there yet."""
+        """Record the worker's three processes (command, keeper and fork) before any run exists."""
         command = self.stack.state.process(bringup.WORKER)
         assert command is not None
         wait_until(lambda: len(self.forks()) == 2, "the worker to be a fork of the resident process")
         self.worker = {command.pid, *self.forks()}
 
     def forks(self) -> dict[int, int]:
-        """Find all forks of the stack's resident process, also of one that is no more; with their parents."""
+        """Find all forks of the stack's fork servers, including dead servers, with their parents."""
         resident = self.stack.state.process(bringup.FORK_SERVER)
         found = {}
         for entry in Path("/proc").glob("[0-9]*"):
@@ -242,7 +241,7 @@ class Campaign(Killing):
             self.note_worker()
 
     def reconcile(self) -> None:
-        """Mark what a dead worker left, as `make up` does before it starts the next one."""
+        """Mark a dead worker's runs as crashed, as `make up` does before it starts the next worker."""
 
         async def with_client() -> None:
             async with get_client() as client:
@@ -252,11 +251,11 @@ class Campaign(Killing):
             asyncio.run(with_client())
 
     def say(self, who: str, news: str) -> None:
-        """Say nothing: restarts are many."""
+        """Stay silent, because restarts are frequent."""
 
 
 def kill(process: Process) -> None:
-    """Kill a process, and wait until it is no more: until then it looks as if it lived."""
+    """Kill a process and wait for it to exit; until then it appears to be alive."""
     with contextlib.suppress(ProcessLookupError):
         os.kill(process.pid, signal.SIGKILL)
     wait_until(lambda: not is_running(process))
@@ -277,7 +276,7 @@ def carry_out(kills: int, seed: int, *, is_sample: bool = False) -> Outcome:
 
 
 def main() -> int:
-    """Run it; return the exit code."""
+    """Run the campaign and return the exit code."""
     parser = argparse.ArgumentParser(prog="python -m tests.faults.flow_kills", description=__doc__)
     parser.add_argument("--kills", type=int, default=300)
     parser.add_argument("--sample", action="store_true", help=f"a small history and {len(SAMPLE)} deployments")

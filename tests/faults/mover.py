@@ -1,7 +1,7 @@
-"""A mover: a real process that carries due moves through and may be killed at any store call, or any instant.
+"""A mover: a real process that runs the due moves and can be killed at any store call or at any instant.
 
-Children are forked from a parent that has imported everything and holds no connection they use, because starting
-Python with numba, pyarrow and Great Expectations takes seconds, and a kill should take a fraction of one.
+Movers are forked from a parent that has imported everything and shares no connection with them, because starting
+Python with numba, PyArrow and Great Expectations takes seconds, and one kill should take a fraction of a second.
 """
 
 from __future__ import annotations
@@ -40,31 +40,31 @@ from tiering.stores.opening import Stores, open_stores
 LOG_TAIL = 8_000
 SWEEP = "sweep"
 FINISH = "finish"
-"""What every run does first: look for what others left. What it then carries on counts as that transition's."""
+"""The crash recovery that every run starts with. A move that it resumes is counted under its own transition."""
 
 NOW = datetime(2024, 6, 20, 12, tzinfo=UTC)
 MOVING = [state for state in OPEN_STATES if state is not State.QUARANTINED]
 RUNS_MAX = 150
 IDLE_SECONDS_MAX = 120.0
-"""A mover that does nothing for so long hangs: it tells where, and is killed. Its work may take any time."""
+"""A mover that is idle for this long is hung; it dumps its stacks and is killed. A busy mover has no timeout."""
 PATIENCE_SECONDS = 150
-"""As long as a flow's step tries. MongoDB keeps the transaction of a client that was killed for up to 90 s."""
+"""The total retry time of a flow's step. MongoDB keeps a killed client's transaction open for up to 90 s."""
 
 
 @dataclass(frozen=True)
 class Job:
-    """One child's orders.
+    """What one mover should do.
 
     Attributes:
-        work: a transition, or SWEEP; FINISH only finishes what is open.
-        now: the run's instant.
-        dataset: what to move.
-        at, after: the store call to die at, and whether after its effect; None: at none.
-        call: work and name of the calls that `at` counts; None: all calls.
+        work: a transition, SWEEP, or FINISH to only resume the open moves.
+        now: the run's time.
+        dataset: the dataset to move.
+        at, after: the number of the store call to die at (None for no kill), and whether to die after its effect.
+        call: the work and name of the calls that `at` counts. None counts all calls.
         statements: count SQL statements as calls.
-        finish_first: complete what the one before left, unharmed; else the kill may strike there.
-        moves_max: begin at most so many moves.
-        rare: where to die besides.
+        finish_first: resume the previous mover's moves before arming the kill, which could otherwise hit them.
+        moves_max: the most moves to start.
+        rare: further calls to die at.
     """
 
     work: str
@@ -82,11 +82,11 @@ class Job:
 
 @dataclass(frozen=True)
 class Outcome:
-    """How a child ended: `killed`, `done`, or `failed` or `bug` with a message.
+    """How a mover ended: `killed`, `done`, or `failed` or `bug` with a message.
 
     Attributes:
-        calls: work and name of the store calls it made, as far as it could tell.
-        died_at: work, name and phase of the call it killed itself at.
+        calls: the work and name of each store call that it reported.
+        died_at: the work, name and phase of the call at which it killed itself.
     """
 
     ending: str
@@ -97,7 +97,7 @@ class Outcome:
 
 
 def carry_out(stores: Stores, dataset: Dataset, job: Job, wire: Tripwire, ready: Callable[[], None]) -> None:
-    """Do a job: finish what is open, then begin and carry through what is due."""
+    """Run a job: resume the open moves, then start and run the due ones."""
     on_wire = wired_databases(stores, wire)
     if job.finish_first and job.work != FINISH:
         finish(stores, dataset, job, wire)
@@ -114,7 +114,7 @@ def carry_out(stores: Stores, dataset: Dataset, job: Job, wire: Tripwire, ready:
 
 
 def finish(stores: Stores, dataset: Dataset, job: Job, wire: Tripwire | None = None) -> None:
-    """Carry on what crashed movers left, as every flow's start does; for a sweep's far now, not before its time."""
+    """Resume what crashed movers left, as every flow run does first. A sweep's far-future time is capped at NOW."""
     wire = wire or Tripwire()
     job = replace(job, now=min(job.now, NOW))
     wire.work = FINISH
@@ -131,7 +131,7 @@ def run(stores: Stores, move_ids: list[int], job: Job) -> None:
 
 
 def patiently(act: Callable[[], Any]) -> Any:
-    """Try again after transient errors, as Prefect's retries do: a dead mover's lease ends with its connection."""
+    """Retry transient errors, as Prefect does. A dead mover's lease ends when its connection closes."""
     attempts = Retrying(
         retry=retry_if_exception_type(errors.TransientError),
         wait=wait_random_exponential(multiplier=0.02, max=0.5),
@@ -154,7 +154,7 @@ def due(stores: Stores, dataset: Dataset, job: Job, only: Transition | None = No
 
 
 def _clear_the_way(stores: Stores, dataset: Dataset, job: Job) -> None:
-    """Merge late rows while they keep every unit from the transition that is wanted."""
+    """Merge late rows for as long as they block the wanted transition for every unit."""
     if job.work in (SWEEP, Transition.MERGE):
         return
     for _ in range(20):
@@ -184,7 +184,7 @@ def settle_everything(stores: Stores, dataset: Dataset, job: Job) -> None:
 
 @dataclass
 class Child:
-    """A forked mover and the pipe it speaks through."""
+    """A forked mover and the pipe that it reports through."""
 
     pid: int
     pipe: int
@@ -214,7 +214,7 @@ def _be_child(settings: Settings, policies: Policies, job: Job, write: int, log:
         out = os.open(log, os.O_WRONLY | os.O_CREAT | os.O_APPEND)
         os.dup2(out, 1)
         os.dup2(out, 2)
-        # Only when it hangs: reading the stacks of threads that run can crash it.
+        # Dump stacks only on a hang: reading those of running threads can crash the process.
         faulthandler.register(signal.SIGTERM, file=out, chain=True)
         wire = Tripwire(lambda: _die(write, wire), statements=job.statements, also_at=job.rare.has)
         wire_s3(settings, wire)
@@ -233,7 +233,7 @@ def _be_child(settings: Settings, policies: Policies, job: Job, write: int, log:
 
 
 def _die(write: int, wire: Tripwire) -> None:
-    """Tell the parent where, and end as a power cut would."""
+    """Report the current call to the parent, and exit as abruptly as on a power failure."""
     _say(write, {"dying": wire.struck, "calls": wire.calls})
     kill_self()
 
@@ -243,7 +243,7 @@ def _say(write: int, news: dict[str, Any]) -> None:
 
 
 def await_ready(child: Child) -> None:
-    """Wait until a mover begins with what it was sent for, or has ended."""
+    """Wait until a mover starts its job or exits."""
     while b"ready" not in child.data:
         data = os.read(child.pipe, 1 << 16)
         if not data:
@@ -252,7 +252,7 @@ def await_ready(child: Child) -> None:
 
 
 def wait(child: Child, kill_after: float | None = None) -> Outcome:
-    """Wait for a mover's end; `kill_after` seconds after it got ready, kill it."""
+    """Wait for a mover to exit. Kill it `kill_after` seconds after it became ready, if given."""
     progress = Progress(lambda: [child.pid], idle_seconds_max=IDLE_SECONDS_MAX)
     kill_at: float | None = None
     while True:

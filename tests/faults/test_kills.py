@@ -1,6 +1,6 @@
-"""A sample of `make faults`: real movers killed in every transition, PostgreSQL and S3 killed under them.
+"""A sample of `make faults`: real movers are killed in every transition, and PostgreSQL and S3 are killed too.
 
-And how a whole campaign reaches calls that it cannot aim at: whichever mover makes one dies there, once on either side.
+Also tests how a full campaign covers calls that it cannot target: a mover that makes one dies there, once on each side.
 """
 
 from __future__ import annotations
@@ -19,15 +19,15 @@ from tests.wait import run_program
 
 ROUND_KILLS = 8
 KILLS = 34
-"""Of bars 8 on either ground; of the others one of each work at least."""
+"""Eight on each of the two grounds of bars, and at least one per kind of work on the others."""
 
 ADOPT_KILLS = 5
 MODE, WORK = "one database", "merge"
 
 
 @pytest.mark.slow
-def test_movers_die_and_nothing_is_lost_doubled_or_changed(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    """In a process of its own, since movers are forked from it, and this one may have threads and connections."""
+def test_killed_movers_lose_duplicate_and_change_nothing(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    """Runs in a separate process, because movers are forked from it and this one may have threads and connections."""
     seed, out = choose_seed(), tmp_path / "faults.json"
     arguments = f"--sample --kills {KILLS} --round-kills {ROUND_KILLS} --seed {seed} --out {out}".split()
     done = run_program([sys.executable, "-m", "tests.faults", *arguments], Path(__file__).parents[2])
@@ -55,7 +55,7 @@ def test_a_mover_dies_in_each_transition_of_bars(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_whoever_follows_a_platform_dies_and_every_row_is_there_once(tmp_path: Path) -> None:
+def test_killed_platform_follower_leaves_every_row_exactly_once(tmp_path: Path) -> None:
     seed, out = choose_seed(), tmp_path / "faults.json"
     arguments = f"--kills {ADOPT_KILLS} --seed {seed} --out {out}".split()
     done = run_program([sys.executable, "-m", "tests.faults.adopt_kills", *arguments], Path(__file__).parents[2])
@@ -80,7 +80,7 @@ def primed(*calls: str) -> Coverage:
 
 
 def send(coverage: Coverage, *calls: str) -> tuple[str, str] | None:
-    """Let a mover that is aimed at nothing make calls; return the one it died at, and on which side."""
+    """Let an untargeted mover make calls, and return the call that it died at and on which side."""
     wire = Tripwire(die, also_at=coverage.rare(MODE).has)
     wire.work = WORK
     wire.arm(None)
@@ -92,17 +92,17 @@ def send(coverage: Coverage, *calls: str) -> tuple[str, str] | None:
     return wire.struck[1:] if wire.struck else None
 
 
-def test_nobody_dies_while_the_usual_calls_are_learned() -> None:
+def test_no_mover_dies_while_the_usual_calls_are_learned() -> None:
     assert send(Coverage(), "s3.put", "s3.get") is None
 
 
-def test_a_call_that_is_seen_late_is_struck_once_on_either_side() -> None:
+def test_call_first_seen_late_is_hit_once_on_each_side() -> None:
     coverage = primed("s3.put")
     deaths = [send(coverage, "s3.put", "s3.delete") for _ in range(3)]
     assert deaths == [("s3.delete", BEFORE), ("s3.delete", AFTER), None]
 
 
-def test_a_usual_call_becomes_rare_when_aiming_at_it_fails() -> None:
+def test_usual_call_becomes_rare_when_targeting_it_fails() -> None:
     coverage = primed("s3.put")
     for _ in range(TRIES_UNTIL_RARE):
         assert send(coverage, "s3.put") is None

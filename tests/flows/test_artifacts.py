@@ -71,7 +71,7 @@ def test_commands_in_a_quarantine_artifact_release_the_unit(world: World, fresh_
     typed(plain, fresh_settings)
     assert run(hot_to_warm, dataset="market_bars").name == "Quarantined", "its checkpoint is tried again, and fails"
     typed(forced, fresh_settings)
-    assert run(hot_to_warm, dataset="market_bars").message == "1 units done"
+    assert run(hot_to_warm, dataset="market_bars").message == "1 unit done"
 
 
 def recovery_plan(text: str) -> RecoveryPlan:

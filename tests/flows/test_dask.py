@@ -1,4 +1,4 @@
-"""Fan-out over a Dask cluster by setting: a scheduler and two workers, processes of their own on loopback."""
+"""Fan-out over a Dask cluster: a scheduler and two workers run as separate processes on loopback."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ WAIT_SECONDS_MAX = 120
 def cluster(
     tmp_path: Path, prefect_environment: dict[str, str], fresh_settings: Settings
 ) -> Iterator[distributed.Client]:
-    """Start scheduler and workers with the environment of the flows; yields a client once both workers are there."""
+    """Start the scheduler and the workers with the flows' environment, and yield a client once both are connected."""
     address = f"tcp://127.0.0.1:{choose_port(set())}"
     variables = inherited_environment() | prefect_environment | environment(fresh_settings)
     scheduler = ["scheduler", "--host", address, "--no-dashboard", "--no-show"]
@@ -36,7 +36,7 @@ def cluster(
         for name, arguments in (("scheduler", scheduler), ("worker-1", worker), ("worker-2", worker)):
             command = [sys.executable, "-m", "dask", *arguments]
             process = spawn(Command(name, command, tmp_path / f"{name}.log", variables, PROJECT))
-            ending.callback(stop, process, signal.SIGKILL, 10.0)  # it keeps nothing
+            ending.callback(stop, process, signal.SIGKILL, 10.0)  # it has no state to save
         client = ending.enter_context(distributed.Client(address, timeout=WAIT_SECONDS_MAX, set_as_default=False))
         client.wait_for_workers(2, timeout=WAIT_SECONDS_MAX)
         yield client

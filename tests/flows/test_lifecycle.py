@@ -41,9 +41,9 @@ def test_each_flow_moves_what_is_due_and_shows_it(world: World) -> None:
     assert artifact("hot-to-warm-market-bars-stays")[0]["why"].startswith("young: ")
     assert world.rows() == rows
 
-    assert run(compress, data_class="market_data").message == "1 units done"
-    assert run(expire, data_class="market_data", dataset=BARS).message == "1 units done"
-    assert run(warm_to_cold, dataset=BARS).message == "1 units done"
+    assert run(compress, data_class="market_data").message == "1 unit done"
+    assert run(expire, data_class="market_data", dataset=BARS).message == "1 unit done"
+    assert run(warm_to_cold, dataset=BARS).message == "1 unit done"
     (shown,) = artifact("warm-to-cold-market-bars")
     assert shown["bytes before"] > 0 < shown["bytes after"]
     assert [unit.tier for unit in world.stores.ledger.units(BARS)] == [Tier.EXPIRED, Tier.COLD, Tier.WARM]
@@ -60,21 +60,21 @@ def test_each_flow_moves_what_is_due_and_shows_it(world: World) -> None:
 
 
 @pytest.mark.slow
-def test_classes_of_documents_tables_and_files_live_their_lives_through_the_same_flows(world: World) -> None:
+def test_document_table_and_file_classes_use_the_same_flows(world: World) -> None:
     for name in ("news_data", "user_data", "analysis_results"):
         for dataset in world.stores.policies.of_class(name):
             install.install_dataset(world.stores, dataset)
         seed(world.stores, NOW, Scale(symbols=2, days=1, seed=3), data_class=name)
     for name in ("news_data", "user_data"):
         assert run(hot_to_warm, data_class=name).message == "3 units done"
-        assert run(warm_to_cold, data_class=name).message == "1 units done"
-        assert run(expire, data_class=name).message == "1 units done"
+        assert run(warm_to_cold, data_class=name).message == "1 unit done"
+        assert run(expire, data_class=name).message == "1 unit done"
         assert run(hot_to_warm, data_class=name).message == "0 units done"
     assert {row["state"] for row in artifact("warm-to-cold-user-activity")} == {"COMMITTED"}
     ended = run(archive, dataset="chart_images")
     assert (ended.is_completed(), ended.message) == (True, "3 units done")
     assert run(archive, dataset="chart_images").message == "0 units done"
-    assert run(expire, dataset="chart_images").message == "1 units done"
+    assert run(expire, dataset="chart_images").message == "1 unit done"
 
 
 @pytest.mark.slow
@@ -86,7 +86,7 @@ def test_a_run_is_named_by_what_it_moves(world: World) -> None:
     assert found.name == "warm-to-cold market_data/market_bars 2024-06-20 (dry run)"
 
 
-def test_a_dry_run_needs_no_right_to_write(
+def test_dry_run_needs_no_write_privilege(
     world: World, fresh_settings: Settings, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for days in (30, 800, 0):
@@ -129,9 +129,9 @@ def test_a_bad_unit_is_quarantined_visibly_until_it_is_released(world: World) ->
 
     ended = run(hot_to_warm, dataset=BARS)
     assert (ended.is_completed(), ended.name) == (True, "Quarantined")
-    assert ended.message == f"1 units done; 1 in quarantine until `tiering release`: {unit}"
+    assert ended.message == f"1 unit done; 1 in quarantine until `tiering release`: {unit}"
     told = artifact("quarantine-market-bars-2024-05-21-g1")
-    assert "3 break it" in told
+    assert "3 violations" in told
     assert "symbol=S1" in told
     assert {row["state"] for row in artifact("hot-to-warm-market-bars")} == {"COMMITTED", "QUARANTINED"}
 
@@ -141,11 +141,11 @@ def test_a_bad_unit_is_quarantined_visibly_until_it_is_released(world: World) ->
         f"0 units done; 1 in quarantine until `tiering release`: {unit}",
     )
     lifecycle.release(world.stores, unit, "test", "checked against the exchange")
-    assert run(hot_to_warm, dataset=BARS).message == "1 units done"
+    assert run(hot_to_warm, dataset=BARS).message == "1 unit done"
 
 
 @pytest.mark.slow
-def test_a_failing_unit_fails_the_run_by_name_and_stops_no_other(world: World) -> None:
+def test_failing_unit_is_named_in_the_failed_run_and_stops_no_other(world: World) -> None:
     for days in (30, 31, 32, 0):
         world.insert_day(days_ago(days))
     rows = world.rows()
@@ -160,11 +160,11 @@ def test_a_failing_unit_fails_the_run_by_name_and_stops_no_other(world: World) -
     assert world.rows() == rows
 
 
-def test_a_transient_error_is_tried_again(world: World) -> None:
+def test_transient_error_is_retried(world: World) -> None:
     for days in (30, 0):
         world.insert_day(days_ago(days))
     refuse_unit(world, days_ago(30), "57P03", times=1)
-    assert run(hot_to_warm, dataset=BARS).message == "1 units done"
+    assert run(hot_to_warm, dataset=BARS).message == "1 unit done"
 
 
 @pytest.mark.slow
@@ -176,10 +176,10 @@ def test_a_dataset_that_cannot_be_prepared_stops_no_other(world: World) -> None:
     ended = run(hot_to_warm, data_class="market_data")
     assert ended.is_failed()
     assert ended.message
-    assert ended.message.startswith("1 failed; 1 units done. index_bars: ")
+    assert ended.message.startswith("1 failed; 1 unit done. index_bars: ")
 
 
-def test_two_runs_at_once_move_every_unit_once(world: World) -> None:
+def test_concurrent_runs_move_every_unit_once(world: World) -> None:
     days = range(20, 26)
     for day in (*days, 0):
         world.insert_day(days_ago(day))
@@ -212,18 +212,18 @@ def test_two_runs_at_once_move_every_unit_once(world: World) -> None:
 def test_wrong_parameters_are_refused(world: World, parameters: dict[str, str], told: str) -> None:
     try:
         message = str(run(hot_to_warm, **parameters).result(raise_on_failure=False))
-    except TypeError as exc:  # an unknown name is Python's own affair when a flow is called as a function
+    except TypeError as exc:  # called as a function, a flow gets Python's own error for an unknown argument
         message = str(exc)
     assert told in message
 
 
 @pytest.mark.slow
-def test_the_flow_of_a_late_row_merges_it(world: World) -> None:
+def test_hot_to_warm_merges_a_late_row(world: World) -> None:
     for days in (30, 0):
         world.insert_day(days_ago(days))
     run(hot_to_warm, dataset=BARS)
     world.insert_day(days_ago(30), symbols=1, minutes=1, source="late")
-    assert run(hot_to_warm, dataset=BARS).message == "1 units done"
+    assert run(hot_to_warm, dataset=BARS).message == "1 unit done"
     assert [(transition, state) for _, transition, state in states(world)] == [
         ("hot-to-warm", "COMMITTED"),
         ("merge", "COMMITTED"),

@@ -59,7 +59,7 @@ def test_without_redis_a_run_completes_and_changes_nothing(world: World, monkeyp
     ended = run(placement, dataset=BARS)
     assert (ended.is_completed(), ended.message) == (True, "0 dates changed")
     assert {row["does"] for row in artifact("placement-market-bars")} == {"unknown", "none"}
-    assert run(hot_to_warm, dataset=BARS).message == "1 units done"
+    assert run(hot_to_warm, dataset=BARS).message == "1 unit done"
 
 
 @pytest.mark.slow

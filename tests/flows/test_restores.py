@@ -85,7 +85,7 @@ def events(name: str, count: int) -> list[dict[str, Any]]:
 
 def test_archived_files_are_restored_on_request_and_reported(files: Files, capsys: pytest.CaptureFixture[str]) -> None:
     state = run(archive, dataset="charts")
-    assert (state.name, state.message) == ("Completed", "1 units done")
+    assert (state.name, state.message) == ("Completed", "1 unit done")
     assert files.classes() == {"old1": "DEEP_ARCHIVE", "old2": "DEEP_ARCHIVE", "new": "STANDARD"}
     assert run(archive, dataset="charts").message == "0 units done"
 

@@ -1,4 +1,4 @@
-"""Small units that take their steps together: one that cannot stops itself alone, and the UI names them all."""
+"""Small units are moved as a group: one that fails stops only itself, and the task runs are named after the group."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ BAD, LEASED, BROKEN, HOPELESS = (days_ago(days) for days in (26, 25, 24, 23))
 
 
 def task_runs(flow_run_id: object, count: int) -> list[dict[str, Any]]:
-    """Read the task runs of a flow run, once so many have ended: the server learns of them by events."""
+    """Wait until `count` task runs of a flow run have ended, and return them. The server learns of them by events."""
     found: list[dict[str, Any]] = []
 
     def all_ended() -> bool:
@@ -52,7 +52,7 @@ def spoil(world: World, day: datetime) -> None:
 
 
 @pytest.mark.slow
-def test_in_one_group_each_trouble_is_its_own_units(world: World) -> None:
+def test_problem_of_one_unit_does_not_affect_its_group(world: World) -> None:
     for days in (*DAYS, 0):
         world.insert_day(days_ago(days))
     rows = world.rows()
@@ -75,9 +75,9 @@ def test_in_one_group_each_trouble_is_its_own_units(world: World) -> None:
         ("PLANNED", 1),
         ("QUARANTINED", 1),
     ]
-    assert "3 break it" in artifact("quarantine-market-bars-2024-05-25-g1")
+    assert "3 violations" in artifact("quarantine-market-bars-2024-05-25-g1")
     epochs = dict(ask(world, "SELECT begin_at, lease_epoch FROM tiering.move"))
-    assert epochs[BROKEN] == max(epochs.values()) == 6, "five steps, of which the last was taken twice"
+    assert epochs[BROKEN] == max(epochs.values()) == 6, "five steps, and one retry of the last"
 
     runs = task_runs(state.state_details.flow_run_id, 6)
     assert {one["name"]: one["run_count"] for one in runs} == {
@@ -88,12 +88,12 @@ def test_in_one_group_each_trouble_is_its_own_units(world: World) -> None:
         "verify 6 units of market_bars, 2024-05-24 … 2024-05-31": 1,
         "commit 6 units of market_bars, 2024-05-24 … 2024-05-31": 2,
     }
-    assert run(hot_to_warm, dataset="market_bars").message.startswith("1 units done; 1 in quarantine")
+    assert run(hot_to_warm, dataset="market_bars").message.startswith("1 unit done; 1 in quarantine")
     assert len(world.rows()) == len(rows)
 
 
 @pytest.mark.slow
-def test_a_unit_that_fails_for_good_is_told_by_name_and_its_step_is_seen_as_failed(world: World) -> None:
+def test_permanent_failure_names_the_unit_and_fails_its_task_run(world: World) -> None:
     for days in (*DAYS, 0):
         world.insert_day(days_ago(days))
     rows = world.rows()
@@ -111,7 +111,7 @@ def test_a_unit_that_fails_for_good_is_told_by_name_and_its_step_is_seen_as_fail
     assert world.rows() == rows
 
 
-def test_a_step_outwaits_the_transaction_of_a_killed_run_whatever_the_jitter() -> None:
+def test_step_retries_outlast_the_transaction_of_a_killed_run_despite_jitter() -> None:
     lifetime, looked_for_every = 60, 30  # MongoDB's transactionLifetimeLimitSeconds, and half of it
     shortest = sum(EFFECT["retry_delay_seconds"]) * lower_clamp_multiple(1 + EFFECT["retry_jitter_factor"])
     assert shortest > lifetime + looked_for_every

@@ -1,4 +1,4 @@
-"""A small world of files: a dataset of objects in a real bucket, and ways to look at all of it at once."""
+"""A test fixture: a files dataset in a real bucket, with helpers to write, move and list it."""
 
 from __future__ import annotations
 
@@ -30,14 +30,14 @@ datasets:
 
 @dataclass(frozen=True)
 class Files:
-    """Stores and one dataset of files whose objects were created today; time passes by `after`."""
+    """The stores and one files dataset whose objects were created today. `after` simulates a later time."""
 
     stores: Stores
     dataset: Dataset
     today: datetime
 
     def write(self, name: str, data: bytes = b"chart", **options: object) -> str:
-        """Write as an application does: over what is there. The newest object sets the reference."""
+        """Write or overwrite an object as an application does. The newest object sets the reference clock."""
         bucket = self.stores.files
         answer = bucket._client.put_object(Bucket=bucket.bucket, Key=f"charts/{name}", Body=data, **options)
         return str(answer["VersionId"])
@@ -49,7 +49,7 @@ class Files:
         return lifecycle.begin_moves(self.stores, self.plan(at))
 
     def plan(self, at: datetime) -> Plan:
-        """Plan as if a new object had come at that instant: ages count from the newest."""
+        """Plan as if a new object had arrived at that instant, because ages count from the newest."""
         residences, _ = lifecycle.survey(self.stores, self.dataset)
         return plan_moves(self.dataset, residences, at, at)
 

@@ -1,4 +1,4 @@
-"""The lake's oldest objects down the ladder, and what reading one in deep archive answers: SeaweedFS and moto."""
+"""Moving old lake objects to colder storage classes, and reading from deep archive, on SeaweedFS and moto."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ def with_ladder(world: World, *steps: tuple[StorageClass, Span]) -> World:
 
 @contextmanager
 def cold_world(settings: Settings) -> Iterator[World]:
-    """A world with one old cold unit, one new hot one, and a ladder of which only the first step is due."""
+    """One old cold unit, one new hot unit, and storage classes of which only the first is due."""
     with open_world(settings) as opened:
         world = with_ladder(opened, (IA, Span(months=36)))
         world.insert_day(OLD)
@@ -64,7 +64,7 @@ def world(fresh_settings: Settings) -> Iterator[World]:
 
 @pytest.fixture
 def glacier(fresh_settings: Settings, moto: Moto) -> Iterator[World]:
-    """The same on a store with restores that take time, the old unit in deep archive."""
+    """The same on a store whose restores take time, with the old unit in deep archive."""
     changed = {"s3_url": moto.url, "s3_access_key": SecretStr(ACCESS_KEY), "s3_secret_key": SecretStr(SECRET_KEY)}
     settings = fresh_settings.model_copy(update=changed)
     with open_world(settings) as opened:
@@ -101,7 +101,7 @@ def look(world: World, times: int) -> None:
         world.stores.objects.stat(world.stores.key(unit(world).location))
 
 
-def test_a_cold_object_goes_down_the_ladder(world: World) -> None:
+def test_cold_object_moves_through_the_storage_classes(world: World) -> None:
     rows, location = world.rows(), unit(world).location
     (receipt,) = world.run(Transition.ARCHIVE)
     assert (receipt.state, receipt.row_count) == (State.COMMITTED, 60)
@@ -112,20 +112,20 @@ def test_a_cold_object_goes_down_the_ladder(world: World) -> None:
     deep = with_ladder(world, (IA, Span(months=36)), (DEEP, Span(months=60)))
     deep.run(Transition.ARCHIVE)
     assert (object_class(world), unit(world).storage_class, unit(world).location) == (DEEP, DEEP, location)
-    assert location not in in_lake(world), "outside readers would fail on it"
+    assert location not in in_lake(world), "external readers would fail on it"
     assert fsck(world.stores, world.now).is_clean
     assert len(list(world.stores.objects.versions(world.stores.key(location)))) == 1
     sweep(deep.stores, world.now + timedelta(days=30), "test")
     assert object_class(world) == DEEP
-    # SeaweedFS reads archived objects at once, and nobody has to wait for anything.
-    readable.ask_for(world.stores, unit(world), world.now)
+    # SeaweedFS serves archived objects immediately, without a restore.
+    readable.require_readable(world.stores, unit(world), world.now)
     assert world.rows() == rows
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("done", ["copy", "verify"])
-def test_a_run_that_died_is_carried_on(world: World, done: str) -> None:
-    """The class has changed, and whoever changed it is gone before it was recorded."""
+def test_crashed_archive_move_is_resumed(world: World, done: str) -> None:
+    """The run changed the storage class and crashed before recording it."""
     (move_id,) = world.begin(Transition.ARCHIVE)
     record = lifecycle.seal(world.stores, move_id, world.now, "dead")
     key = world.stores.key(record.source)
@@ -140,7 +140,7 @@ def test_a_run_that_died_is_carried_on(world: World, done: str) -> None:
 
 
 @pytest.mark.slow
-def test_an_object_that_is_not_what_was_recorded_is_quarantined(world: World) -> None:
+def test_object_that_differs_from_the_ledger_is_quarantined(world: World) -> None:
     (move_id,) = world.begin(Transition.ARCHIVE)
     lifecycle.seal(world.stores, move_id, world.now, "test")
     key = world.stores.key(unit(world).location)
@@ -152,7 +152,7 @@ def test_an_object_that_is_not_what_was_recorded_is_quarantined(world: World) ->
 
 
 @pytest.mark.slow
-def test_reading_deep_archive_answers_at_once_and_asks_once(glacier: World) -> None:
+def test_reading_deep_archive_fails_fast_and_requests_one_restore(glacier: World) -> None:
     stores, now = glacier.stores, glacier.now
     with pytest.raises(errors.InDeepArchive, match="deep archive"):
         read(glacier)
@@ -162,7 +162,7 @@ def test_reading_deep_archive_answers_at_once_and_asks_once(glacier: World) -> N
         with pytest.raises(
             errors.InDeepArchive, match=f"restore requested, ready about {expected:%Y-%m-%d %H:%M}Z"
         ) as e:
-            readable.ask_for(stores, unit(glacier), later)
+            readable.require_readable(stores, unit(glacier), later)
         assert (e.value.is_requested, e.value.ready_about) == (True, expected)
     (row,) = restores.find(stores, dataset=glacier.dataset)
     assert (row.restore_state.value, row.asked_at, row.ready_at) == ("REQUESTED", now, expected)
@@ -171,14 +171,14 @@ def test_reading_deep_archive_answers_at_once_and_asks_once(glacier: World) -> N
     (change,) = restores.poll(stores, now + timedelta(hours=12), "test")
     assert change.record.restore_state.value == "AVAILABLE"
     assert change.record.until
-    assert restores.poll(stores, now + timedelta(hours=12), "test") == [], "told once"
-    readable.ask_for(stores, unit(glacier), now + timedelta(hours=13))
+    assert restores.poll(stores, now + timedelta(hours=12), "test") == [], "each change is reported once"
+    readable.require_readable(stores, unit(glacier), now + timedelta(hours=13))
     read(glacier)
     assert len(glacier.cold_rows()) == 60
 
 
 @pytest.mark.slow
-def test_a_range_or_a_prefix_is_asked_for(glacier: World) -> None:
+def test_restore_is_requested_by_range_or_prefix(glacier: World) -> None:
     stores, now = glacier.stores, glacier.now
     look(glacier, LOOKS)
     after = OLD + timedelta(days=1)

@@ -1,4 +1,4 @@
-"""The audit chain on a real server: every writer is in it, and whoever breaks it is found out."""
+"""The audit chain on a real server: it covers every writer, and tampering is detected."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ def write(world: World, count: int, actor: str = "test") -> None:
 
 
 def tamper(world: World, *statements: str) -> None:
-    """Do what only a superuser can: change rows with every trigger off."""
+    """Change rows with all triggers disabled, as only a superuser can."""
     with world.stores.warm.transaction("tamper", "audit") as connection:
         execute(connection, "SET LOCAL session_replication_role = replica")
         for statement in statements:
@@ -60,7 +60,7 @@ def found(world: World) -> list[str]:
     return [finding.subject for finding in check_chain(world.stores)]
 
 
-def test_moves_are_in_the_chain_and_it_holds(world: World) -> None:
+def test_moves_are_recorded_in_an_intact_chain(world: World) -> None:
     for days in (30, 31, 900):
         world.insert_day(days_ago(days))
     world.run()
@@ -76,19 +76,19 @@ def test_moves_are_in_the_chain_and_it_holds(world: World) -> None:
     assert found(world) == []
 
 
-def test_an_edited_row(world: World) -> None:
+def test_edited_row_is_detected(world: World) -> None:
     tamper(world, "UPDATE tiering.audit SET actor = 'nobody' WHERE audit_id = 3")
     assert found(world)[0] == "audit row 3"
 
 
-def test_a_row_deleted_in_the_middle(world: World) -> None:
+def test_row_deleted_in_the_middle_is_detected(world: World) -> None:
     tamper(world, "DELETE FROM tiering.audit WHERE audit_id = 3")
     assert found(world) == ["audit row 3"]
     tamper(world, "DELETE FROM tiering.audit_chain WHERE audit_id = 3")
     assert found(world)[0] == "audit link 3"
 
 
-def test_two_swapped_rows(world: World) -> None:
+def test_swapped_rows_are_detected(world: World) -> None:
     tamper(
         world,
         """UPDATE tiering.audit SET details = CASE audit_id WHEN 3 THEN (SELECT details FROM tiering.audit WHERE
@@ -97,18 +97,18 @@ def test_two_swapped_rows(world: World) -> None:
     assert found(world)[0] == "audit row 3"
 
 
-def test_a_row_put_in_behind_the_triggers_back(world: World) -> None:
+def test_row_inserted_without_the_trigger_is_detected(world: World) -> None:
     tamper(world, "INSERT INTO tiering.audit (actor, action, dataset) VALUES ('nobody', 'look', 'x')")
     assert found(world) == ["audit row 8"]
 
 
-def test_the_tail_cut_off_is_found_by_the_bucket(world: World) -> None:
+def test_truncation_is_detected_by_the_anchors(world: World) -> None:
     note_head(world.stores, NOW)
     write(world, 2)
     note_head(world.stores, NOW)
     tamper(world, "DELETE FROM tiering.audit WHERE audit_id > 5", "DELETE FROM tiering.audit_chain WHERE position > 5")
     assert found(world) == ["audit link 6"]
-    write(world, 5)  # grown over the noted heads with other rows
+    write(world, 5)  # the chain grows past the anchors again, with other rows
     assert "rewritten" in check_chain(world.stores)[0].text
 
 
@@ -124,14 +124,14 @@ def test_the_tail_cut_off_is_found_by_the_bucket(world: World) -> None:
         "INSERT INTO tiering.audit_chain VALUES (99, 99, '')",
     ],
 )
-def test_nobody_changes_trail_or_chain_by_statement(world: World, statement: str) -> None:
+def test_sql_statements_cannot_change_the_trail_or_the_chain(world: World, statement: str) -> None:
     with pytest.raises(errors.AccessDenied), world.stores.warm.transaction("try", "audit") as connection:
         execute(connection, statement)
     assert found(world) == []
 
 
 @pytest.mark.slow
-def test_eight_writers_at_once_make_one_chain(world: World) -> None:
+def test_eight_concurrent_writers_make_one_chain(world: World) -> None:
     with ThreadPoolExecutor(8) as pool:
         list(pool.map(lambda name: write(world, 40, f"writer {name}"), range(8)))
     with world.stores.warm.transaction("count", "audit") as connection:
@@ -140,7 +140,7 @@ def test_eight_writers_at_once_make_one_chain(world: World) -> None:
 
 
 @pytest.mark.slow
-def test_writers_that_hold_other_locks_do_not_meet_in_a_deadlock(world: World) -> None:
+def test_writers_that_hold_other_locks_do_not_deadlock(world: World) -> None:
     """Commits that hold the publish lock or the hold table, as export and expire do, in either order."""
     publish = "SELECT pg_advisory_xact_lock(hashtextextended('tiering.publish.market_bars', 0))"
     share = "LOCK TABLE tiering.hold IN SHARE MODE"
@@ -168,7 +168,7 @@ def test_a_rolled_back_row_leaves_no_gap(world: World) -> None:
 
 
 @pytest.mark.slow
-def test_writers_killed_at_commit_leave_whole_links(world: World, fresh_settings: Settings) -> None:
+def test_writers_killed_at_commit_leave_complete_links(world: World, fresh_settings: Settings) -> None:
     for _ in range(3):
         writers = []
         for _ in range(3):
@@ -190,7 +190,7 @@ def test_writers_killed_at_commit_leave_whole_links(world: World, fresh_settings
 
 
 @pytest.mark.slow
-def test_a_ledger_from_before_there_was_a_chain_is_adopted(world: World) -> None:
+def test_ledger_that_predates_the_chain_is_adopted(world: World) -> None:
     tamper(
         world,
         "DROP TRIGGER audit_is_linked ON tiering.audit",
@@ -215,8 +215,8 @@ def test_a_ledger_from_before_there_was_a_chain_is_adopted(world: World) -> None
 
 
 @pytest.mark.slow
-def test_the_chain_does_not_depend_on_who_writes(world: World) -> None:
-    """Time zone and date style of a session change the text of an instant, and must not change its hash."""
+def test_hashes_do_not_depend_on_session_settings(world: World) -> None:
+    """A session's time zone and date style change the text of a timestamp, but must not change the hash."""
     with world.stores.warm.transaction("write", "audit") as connection:
         execute(connection, "SET LOCAL TimeZone = 'Asia/Shanghai'; SET LOCAL DateStyle = 'German'")
         audit(connection, "abroad", "look", "market_bars", days_ago(3), {"n": 1.5})

@@ -1,4 +1,4 @@
-"""Rows of old units go to the lake at once: as first or next generation, all or nothing, and never twice."""
+"""A backfill writes old rows to the lake immediately, as a first or next generation, atomically and idempotently."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ def write(world: World, *parts: bytes, stores: Stores | None = None) -> Backfill
 
 
 def closes(world: World, day: datetime) -> dict[str, int]:
-    """What a reader of all tiers sees of a day: how many rows have which price."""
+    """Count one day's rows by closing price, across all tiers."""
     end = day + timedelta(days=1)
     statement = f"""SELECT close::VARCHAR AS close, count(*) AS count FROM market_bars
                     WHERE ts >= '{day.isoformat()}' AND ts < '{end.isoformat()}' GROUP BY 1"""
@@ -78,7 +78,7 @@ def test_first_and_next_generation(world: World) -> None:
         (Unit("market_bars", OLD, OLD + timedelta(days=1)),), 5
     )
     assert home(world, OLD) == (Tier.COLD, 1, 5)
-    assert closes(world, OLD) == {"10.5": 5}, "of rows of one key the last counts"
+    assert closes(world, OLD) == {"10.5": 5}, "the last row with a key wins"
     assert write(world, lines(OLD)).changed == 0
     assert home(world, OLD) == (Tier.COLD, 1, 5), "the same call changes nothing"
     assert write(world, lines(OLD, "11", minutes=2)).changed == 2
@@ -87,8 +87,8 @@ def test_first_and_next_generation(world: World) -> None:
 
 
 @pytest.mark.slow
-def test_units_wherever_they_are(world: World) -> None:
-    """Hot, warm and with late rows: all of them end in the lake, each row once."""
+def test_units_in_any_tier_end_up_in_the_lake(world: World) -> None:
+    """Hot units, warm units and units with late rows all end up in the lake, with each row once."""
     hot, warm, late = days_ago(901), days_ago(902), days_ago(903)
     for day in (warm, late):
         world.insert_day(day, symbols=1, minutes=3)
@@ -102,8 +102,8 @@ def test_units_wherever_they_are(world: World) -> None:
 
 
 @pytest.mark.slow
-def test_refused_before_anything_is_written(world: World) -> None:
-    with pytest.raises(errors.PermanentError, match="belongs into the lake from"):
+def test_invalid_backfill_is_rejected_before_any_write(world: World) -> None:
+    with pytest.raises(errors.PermanentError, match="is not due for the lake until"):
         write(world, lines(OLD), lines(days_ago(3)))
     with pytest.raises(errors.SchemaMismatch):
         backfill(world.stores, world.dataset, (*COLUMNS[:-1], "sauce"), [lines(OLD)], NOW, "test")
@@ -111,7 +111,7 @@ def test_refused_before_anything_is_written(world: World) -> None:
 
 
 @pytest.mark.slow
-def test_what_a_checkpoint_refuses_is_seen_and_said(world: World) -> None:
+def test_rows_that_fail_the_checkpoint_are_visible_and_reported(world: World) -> None:
     with pytest.raises(errors.VerificationError, match="tiering release"):
         write(world, lines(OLD, "-1"))
     assert closes(world, OLD) == {"-1": 5}
@@ -125,7 +125,7 @@ def _die(settings: Settings, world: World, day: datetime, at: int, after: bool) 
 
 
 @pytest.mark.slow
-def test_killed_anywhere_all_or_nothing_is_seen(world: World, fresh_settings: Settings) -> None:
+def test_kill_leaves_all_or_none_of_the_rows_visible(world: World, fresh_settings: Settings) -> None:
     wire = Tripwire()
     wire.arm(None)
     write(world, lines(OLD), stores=wired(world.stores, wire))

@@ -1,4 +1,4 @@
-"""Checkpoints on a real PostgreSQL: what breaks a rule is found, named and shown; what does not is let through."""
+"""Checkpoints on a real PostgreSQL: violations are found and reported with samples, and valid rows pass."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ RELATION = sql.SQL("pg_temp.{}").format(sql.Identifier("market_bars"))
 
 @pytest.fixture
 def connection(settings: Settings) -> Iterator[Connection]:
-    """A connection with a temporary table of 500 good bars of one Friday, with neither index nor constraint."""
+    """A connection with a temporary table of 500 valid bars of one Friday, without indexes or constraints."""
     opened = psycopg2.connect(settings.hot_pg_url.get_secret_value())
     try:
         with opened.cursor() as cursor:
@@ -59,7 +59,7 @@ def change(connection: Connection, statement: str) -> None:
         cursor.execute(statement)
 
 
-def judge(connection: Connection, **changed: Any) -> CheckpointReport:
+def validate(connection: Connection, **changed: Any) -> CheckpointReport:
     given: dict[str, Any] = {
         "connection": connection,
         "relation": RELATION,
@@ -77,7 +77,7 @@ ONE_BAR = "WHERE symbol = '600003' AND ts = '2024-01-05T00:07:00Z'"
 
 
 def test_good_bars_pass(connection: Connection) -> None:
-    report = judge(connection)
+    report = validate(connection)
     assert report.passed
     assert report.problem == ""
     assert (report.subject, report.stage, report.expectations) == ("market_bars/2024-01-05/g1", "SEALED", 8)
@@ -114,10 +114,10 @@ def test_one_bad_bar_among_500_fails_its_rule_and_is_shown(
     connection: Connection, change_to: str, expectation: str
 ) -> None:
     change(connection, f"UPDATE market_bars SET {change_to} {ONE_BAR}")
-    report = judge(connection)
+    report = validate(connection)
     assert not report.passed
     failure = {failure.expectation: failure for failure in report.failures}[expectation]
-    assert failure.observed == "1 break it"
+    assert failure.observed == "1 violation"
     assert failure.description in report.problem
     assert len(failure.samples) == 1
     assert "symbol=600003" in failure.samples[0]
@@ -125,42 +125,42 @@ def test_one_bad_bar_among_500_fails_its_rule_and_is_shown(
 
 def test_the_unaffected_rules_still_hold(connection: Connection) -> None:
     change(connection, f"UPDATE market_bars SET volume = -1 {ONE_BAR}")
-    report = judge(connection)
+    report = validate(connection)
     assert [failure.expectation for failure in report.failures] == ["volume_non_negative"]
     assert dict(report.metrics)["prices_positive"] == 0
 
 
-def test_a_missing_value_is_the_tables_affair(connection: Connection) -> None:
+def test_null_outside_the_key_is_not_a_violation(connection: Connection) -> None:
     change(connection, f"UPDATE market_bars SET open = NULL, high = NULL, volume = NULL, amount = NULL {ONE_BAR}")
-    assert judge(connection).passed
+    assert validate(connection).passed
 
 
-def test_five_samples_are_enough_and_long_values_are_cut(connection: Connection) -> None:
+def test_samples_are_limited_to_five_and_long_values_truncated(connection: Connection) -> None:
     change(connection, "UPDATE market_bars SET volume = -1, market = repeat('x', 1000)")
-    (failure,) = judge(connection).failures
-    assert failure.observed == "500 break it"
+    (failure,) = validate(connection).failures
+    assert failure.observed == "500 violations"
     assert len(failure.samples) == 5
     assert all(len(sample) < 400 for sample in failure.samples)
 
 
-def test_an_index_proves_the_key_and_saves_the_grouping(connection: Connection) -> None:
+def test_unique_index_replaces_the_duplicate_scan(connection: Connection) -> None:
     key = ", ".join(BARS.key)
     change(connection, f"CREATE UNIQUE INDEX ON market_bars ({key})")
-    report = judge(connection, has_unique_key=True)
+    report = validate(connection, has_unique_key=True)
     assert report.passed
     assert dict(report.metrics)["key_unique"] == 0
 
 
-def test_several_copies_of_a_row_are_counted_beyond_the_first(connection: Connection) -> None:
+def test_duplicates_are_counted_beyond_the_first_row(connection: Connection) -> None:
     change(connection, f"INSERT INTO market_bars SELECT b.* FROM market_bars b, generate_series(1, 3) {ONE_BAR}")
-    (failure,) = judge(connection).failures
-    assert (failure.expectation, failure.observed) == ("key_unique", "3 break it")
+    (failure,) = validate(connection).failures
+    assert (failure.expectation, failure.observed) == ("key_unique", "3 violations")
     assert failure.samples[0].endswith("rows_of_key=4")
 
 
 def test_an_empty_unit_fails(connection: Connection) -> None:
     change(connection, "DELETE FROM market_bars")
-    assert [failure.expectation for failure in judge(connection).failures] == ["row_count"]
+    assert [failure.expectation for failure in validate(connection).failures] == ["row_count"]
 
 
 @pytest.mark.slow
@@ -175,27 +175,27 @@ def test_an_empty_unit_fails(connection: Connection) -> None:
         ("2024-01-06", 1_000_000, [], 0),
     ],
 )
-def test_far_fewer_rows_than_the_day_before_warn_then_fail_but_not_at_the_weekend(
+def test_low_row_count_warns_then_fails_except_on_weekends(
     connection: Connection, day: str, before: int, failures: list[str], warnings: int
 ) -> None:
     of = unit(day)
     change(connection, f"UPDATE market_bars SET ts = ts + interval '{(of.begin - FRIDAY.begin).days} days'")
-    report = judge(connection, unit=of, row_count_before=before)
+    report = validate(connection, unit=of, row_count_before=before)
     assert [failure.expectation for failure in report.failures] == failures
     assert len(report.warnings) == warnings
 
 
-def test_a_column_that_went_missing_fails_its_rules(connection: Connection) -> None:
+def test_missing_column_fails_its_rules(connection: Connection) -> None:
     change(connection, "ALTER TABLE market_bars DROP COLUMN low")
-    report = judge(connection, columns=[column for column in COLUMNS if column.name != "low"])
+    report = validate(connection, columns=[column for column in COLUMNS if column.name != "low"])
     assert {failure.expectation for failure in report.failures} == {"prices_positive", "low_open_close_high"}
     assert {failure.observed for failure in report.failures} == {"column missing: low"}
 
 
-def test_declared_not_null_is_believed_and_not_counted(connection: Connection) -> None:
+def test_not_null_constraint_replaces_the_null_count(connection: Connection) -> None:
     change(connection, "UPDATE market_bars SET source = NULL")
     believed = [replace(column, nullable=column.name not in BARS.key) for column in COLUMNS]
-    assert "key_not_null" not in {failure.expectation for failure in judge(connection, columns=believed).failures}
+    assert "key_not_null" not in {failure.expectation for failure in validate(connection, columns=believed).failures}
 
 
 def test_names_that_need_quotes_are_quoted(connection: Connection) -> None:
@@ -203,7 +203,7 @@ def test_names_that_need_quotes_are_quoted(connection: Connection) -> None:
     change(connection, "INSERT INTO \"Odd \"\"one%s\" VALUES ('2024-01-05 23:59:59', 'NaN'), ('2024-01-06', 1)")
     odd = dataset(name="odd", time_column="When", key=("When", "select"), suite="")
     columns = [Column("When", "timestamp", Kind.TIMESTAMP), Column("select", "double precision", Kind.FLOAT8)]
-    report = judge(connection, relation=sql.Identifier('Odd "one%s'), dataset=odd, columns=columns)
+    report = validate(connection, relation=sql.Identifier('Odd "one%s'), dataset=odd, columns=columns)
     (failure,) = report.failures
     assert failure.expectation == "inside_unit"
     assert failure.samples == ("When=2024-01-06 00:00:00, select=1",)
@@ -251,13 +251,13 @@ def test_the_other_suites(
     with connection.cursor() as cursor:
         execute_values(cursor, "INSERT INTO other VALUES %s", [(*row, datetime(2024, 1, 5, 9, tzinfo=UTC))])
     of = dataset(name="other", key=("symbol", "ts"), suite=suite)
-    report = judge(connection, relation=sql.Identifier("other"), dataset=of, columns=columns)
+    report = validate(connection, relation=sql.Identifier("other"), dataset=of, columns=columns)
     assert [failure.expectation for failure in report.failures] == [expectation]
 
 
-def test_a_table_that_is_not_there_is_an_error_in_our_words(connection: Connection) -> None:
+def test_missing_table_raises_a_tiering_error(connection: Connection) -> None:
     with pytest.raises(NotFound, match="checkpoint market_bars/2024-01-05/g1"):
-        judge(connection, relation=sql.Identifier("nowhere"))
+        validate(connection, relation=sql.Identifier("nowhere"))
 
 
 # --- metrics of copies ------------------------------------------------------------------------------------------
@@ -289,19 +289,19 @@ def test_a_copy_that_differs_fails(copy: Fingerprint, size_bytes: int, expectati
     assert [failure.expectation for failure in report.failures] == expectations
 
 
-def test_a_number_that_could_not_be_taken_fails() -> None:
+def test_unmeasured_metric_fails() -> None:
     report = check_metrics("unit", "COPIED", [Metric("size", None, 0, None, "there is a size")])
-    assert [failure.observed for failure in report.failures] == ["no number could be taken"]
+    assert [failure.observed for failure in report.failures] == ["could not be measured"]
 
 
-def test_an_expectation_that_breaks_is_a_failure_and_not_a_pass() -> None:
+def test_expectation_that_raises_counts_as_failed() -> None:
     broken = Metric("size", "not a number", 0, 9, "there is a size")  # type: ignore[arg-type]
     (failure,) = check_metrics("unit", "COPIED", [broken]).failures
     assert "itself failed" in failure.observed
 
 
 @pytest.mark.slow
-def test_threads_get_their_own_verdicts() -> None:
+def test_concurrent_threads_get_their_own_results() -> None:
     def verdict(number: int) -> bool:
         return check_metrics("unit", "COPIED", [Metric(f"m{number % 3}", number % 2, 0, 0, "even")]).passed
 

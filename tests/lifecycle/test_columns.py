@@ -1,4 +1,4 @@
-"""Columns that come, go, change their names and widen, between generations of real tables, read back everywhere."""
+"""Schema evolution on real tables: columns are added, dropped, renamed and widened, and every reader follows."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ def world(settings: Settings) -> Iterator[World]:
 
 
 def alter(world: World, *statements: str) -> None:
-    """Change the hot table as a person would; what reads it through the view goes first where PostgreSQL wants that."""
+    """Alter the hot table as a user would, dropping the view first where PostgreSQL requires it."""
     with world.stores.hot.transaction("alter", "by hand") as connection:
         for statement in statements:
             execute(connection, statement)
@@ -74,7 +74,7 @@ def settle_all(world: World) -> None:
 
 
 def in_lake(world: World, settings: Settings, column: str) -> dict[str, list[Any]]:
-    """Read one column of the whole lake, by our query, by DuckDB's Iceberg reader and by pyiceberg."""
+    """Read one column of the whole lake with our query engine, DuckDB's Iceberg reader and PyIceberg."""
     statement = f"SELECT ts, symbol, {column} AS v FROM %s ORDER BY ts, symbol"
     ours = query(world.stores, statement % "market_bars WHERE ts < TIMESTAMPTZ '2022-06-01 00:00:00+00'")
     with_duck = duck.duckdb_connection(world.stores.objects)
@@ -131,7 +131,7 @@ def test_columns_change_and_old_files_are_read_by_field_id(world: World, setting
 
 
 @pytest.mark.slow
-def test_late_rows_merge_into_a_file_with_other_names(world: World) -> None:
+def test_late_rows_merge_into_a_file_with_old_column_names(world: World) -> None:
     insert(world, days_ago(OLD), NAMES, "1, 9, 0.5, s, s, s, 'old', 'NaN', 5")
     settle_all(world)
     alter(
@@ -160,8 +160,8 @@ def test_late_rows_merge_into_a_file_with_other_names(world: World) -> None:
 
 
 @pytest.mark.slow
-def test_warm_units_follow_and_lose_nothing(world: World) -> None:
-    """Two columns that took each other's name, and an added one, while units are warm, packed and half way."""
+def test_warm_units_follow_schema_changes_without_loss(world: World) -> None:
+    """Two columns swap names and one is added, while units are warm, compressed or in the middle of a move."""
     for age in (30, 40, 50):
         insert(world, days_ago(age), NAMES, "1, 9, 0.5, s, s, s, 'a', 2, 7")
     install.install_dataset(world.stores, world.dataset)
@@ -226,7 +226,7 @@ def test_wider_types_are_followed(world: World, settings: Settings) -> None:
     assert fsck(world.stores, NOW, deep=True).findings == ()
 
 
-def test_a_change_that_stored_data_cannot_follow_quarantines_what_it_touches(world: World) -> None:
+def test_incompatible_type_change_quarantines_the_affected_units(world: World) -> None:
     insert(world, days_ago(OLD), NAMES, "1, 9, 0.5, s, s, s, 'a', s, 5")
     install.install_dataset(world.stores, world.dataset)
     world.run(Transition.HOT_TO_WARM)
@@ -235,9 +235,9 @@ def test_a_change_that_stored_data_cannot_follow_quarantines_what_it_touches(wor
     install.install_dataset(world.stores, world.dataset)
     [receipt] = world.run(Transition.HOT_TO_WARM)
     assert receipt.state is State.QUARANTINED
-    assert "column trades was integer and is text. HINT: Give the column its old type back" in receipt.problem
-    assert [r.state for r in world.run(Transition.WARM_TO_COLD)] == [State.COMMITTED], "the older unit goes on"
-    # The hot database's own view is there again, and stands in the way of the type.
+    assert "column trades was integer and is text. HINT: Change the column back to its old type" in receipt.problem
+    assert [r.state for r in world.run(Transition.WARM_TO_COLD)] == [State.COMMITTED], "the older unit still moves"
+    # The hot database's view has been recreated and blocks the type change.
     drop = "DROP VIEW IF EXISTS live.market_bars"
     alter(world, drop, "ALTER TABLE hot.market_bars ALTER COLUMN trades TYPE integer USING trades::integer")
     install.install_dataset(world.stores, world.dataset)
@@ -247,7 +247,7 @@ def test_a_change_that_stored_data_cannot_follow_quarantines_what_it_touches(wor
 
 
 @pytest.mark.slow
-def test_a_restored_table_with_other_numbers_keeps_its_field_ids(world: World) -> None:
+def test_recreated_table_with_other_attnums_keeps_its_field_ids(world: World) -> None:
     settle_all(world)
     before = field_ids(world)
     alter(world, *recreate(swapped=True))
@@ -270,7 +270,7 @@ def test_a_restored_table_that_lacks_a_column_is_refused(world: World) -> None:
 
 
 def recreate(swapped: bool) -> list[str]:
-    """Make the hot table anew, as a restore from a dump would: other numbers, perhaps another order."""
+    """Recreate the hot table as a restore from a dump would: with other attnums, and optionally another order."""
     late = "source text NOT NULL, amount numeric(18, 2)" if swapped else "amount numeric(18, 2), source text NOT NULL"
     return [
         "DROP TABLE hot.market_bars CASCADE",

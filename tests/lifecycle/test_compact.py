@@ -1,4 +1,4 @@
-"""Small lake files joined for readers, apart again the moment that one of them changes."""
+"""Compaction combines small lake files, and is undone as soon as one of their units changes."""
 
 from __future__ import annotations
 
@@ -95,7 +95,9 @@ def test_the_ledger_is_read_as_often_for_two_groups_as_for_one(world: World) -> 
 
 
 @pytest.mark.slow
-def test_a_merge_takes_the_file_apart_and_the_next_run_joins_again(world: World, fresh_settings: Settings) -> None:
+def test_merge_splits_the_compacted_file_and_the_next_run_compacts_again(
+    world: World, fresh_settings: Settings
+) -> None:
     join(world)
     late_row(world, 802)
     [receipt] = world.run(Transition.MERGE)
@@ -110,7 +112,7 @@ def test_a_merge_takes_the_file_apart_and_the_next_run_joins_again(world: World,
 
 
 @pytest.mark.slow
-def test_a_unit_expires_to_the_day(world: World, fresh_settings: Settings) -> None:
+def test_compacted_unit_expires_on_its_own_date(world: World, fresh_settings: Settings) -> None:
     join(world)
     first = days_ago(803) + timedelta(days=1)
     later = first.replace(year=first.year + 10) + timedelta(hours=1)
@@ -127,7 +129,7 @@ def test_a_unit_expires_to_the_day(world: World, fresh_settings: Settings) -> No
 
 
 @pytest.mark.slow
-def test_files_of_different_ages_of_the_table_are_joined(world: World, fresh_settings: Settings) -> None:
+def test_files_with_different_schemas_are_compacted(world: World, fresh_settings: Settings) -> None:
     from tiering.lifecycle import install
 
     with world.stores.hot.transaction("alter", "by hand") as connection:
@@ -151,7 +153,7 @@ def test_files_of_different_ages_of_the_table_are_joined(world: World, fresh_set
 
 
 @pytest.mark.slow
-def test_documents_are_joined_too(fresh_settings: Settings) -> None:
+def test_documents_are_compacted(fresh_settings: Settings) -> None:
     with open_documents(fresh_settings) as world:
         wanted = [article for age in (400, 399, 398) for article in world.news(days_ago(age), 40)]
         world.insert(wanted)
@@ -181,12 +183,12 @@ def test_a_damaged_part_is_refused_and_nothing_changes(world: World) -> None:
 
 
 @pytest.mark.slow
-def test_killed_at_any_moment_the_rows_are_there_once(fresh_settings: Settings, world: World) -> None:
+def test_kill_never_loses_or_duplicates_rows(fresh_settings: Settings, world: World) -> None:
     before = rows(world)
     seed = choose_seed()
     dice = random.Random(seed)
     for _ in range(4):
-        assert not kill_after(dice.uniform(0, 1.5), work_for_ever, fresh_settings)
+        assert not kill_after(dice.uniform(0, 1.5), loop_until_killed, fresh_settings)
         assert in_iceberg(fresh_settings) == 240
         assert rows(world) == before
     join(world)
@@ -196,8 +198,8 @@ def test_killed_at_any_moment_the_rows_are_there_once(fresh_settings: Settings, 
     assert fsck(world.stores, NOW, deep=True).is_clean
 
 
-def work_for_ever(line: Connection, settings: Settings) -> None:
-    """Join by twos and by fours for ever, until somebody ends this process."""
+def loop_until_killed(line: Connection, settings: Settings) -> None:
+    """Compact in groups of two and of four, alternately, until the process is killed."""
     with open_world(settings) as world:
         size = world.stores.ledger.units("market_bars")[0].size_bytes
         line.send(GO)

@@ -1,4 +1,4 @@
-"""What needs an object in deep archive says when it can be had, and goes on once it is there: moto's restores."""
+"""An operation that needs an object in deep archive reports when it will be ready, and resumes then (on moto)."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ REQUESTED = f"cold, restore requested, ready about {READY:%Y-%m-%d %H:%M}Z"
 
 
 def put_back(world: World) -> None:
-    """End the restore of the old unit's object, as its days do."""
+    """Let the restore of the old unit's object expire."""
     objects, key = world.stores.objects, world.stores.key(unit(world).location)
     objects._client.copy_object(
         Bucket=objects.bucket,
@@ -44,11 +44,11 @@ def put_back(world: World) -> None:
     )
 
 
-def test_a_merge_into_deep_archive_waits_for_the_restore_and_then_goes_on(glacier: World) -> None:
+def test_merge_into_deep_archive_resumes_after_the_restore(glacier: World) -> None:
     range_of = (glacier.stores, glacier.dataset, OLD, OLD + timedelta(days=1))
     glacier.insert_day(OLD, symbols=5)
     rows = glacier.rows
-    assert glacier.begin(Transition.MERGE) == [], "nobody pays for a restore unasked"
+    assert glacier.begin(Transition.MERGE) == [], "a restore costs money and is never started implicitly"
     look(glacier, LOOKS)
     assert [b.state for b in rehydrate.rehydrate(*range_of, NOW, parse_span("7d"), "test")] == ["waiting"]
     look(glacier, LOOKS)
@@ -59,19 +59,19 @@ def test_a_merge_into_deep_archive_waits_for_the_restore_and_then_goes_on(glacie
     for _ in range(2):
         with pytest.raises(errors.InDeepArchive, match=REQUESTED) as caught:
             lifecycle.run_move(glacier.stores, move_id, NOW, "test")
-        assert caught.value.ready_about == READY, "asked for once"
+        assert caught.value.ready_about == READY, "requested only once"
     assert unit(glacier).unit.generation == 1
     look(glacier, LOOKS)
     assert lifecycle.run_move(glacier.stores, move_id, READY, "test").state is State.COMMITTED
     assert (unit(glacier).unit.generation, unit(glacier).storage_class) == (2, StorageClass.STANDARD)
     found = rows()
-    assert len(found) == len(set(found)) == 60 + 40 + 60, "the day, what came late, and the day of now"
+    assert len(found) == len(set(found)) == 60 + 40 + 60, "the old day, its late rows, and today"
     assert fsck(glacier.stores, READY, deep=True).is_clean
 
 
 @pytest.fixture
 def people(fresh_settings: Settings, moto: Moto) -> Iterator[People]:
-    """People whose activity of long ago is in deep archive."""
+    """Users whose old activity is in deep archive."""
     changed = {"s3_url": moto.url, "s3_access_key": SecretStr(ACCESS_KEY), "s3_secret_key": SecretStr(SECRET_KEY)}
     with open_people(fresh_settings.model_copy(update=changed)) as opened:
         opened.stores.objects.ensure_bucket(versioned=True)
@@ -91,7 +91,7 @@ def archived(people: People) -> list[UnitRecord]:
     return [u for u in people.stores.ledger.units("user_activity") if u.tier is Tier.COLD]
 
 
-def test_an_erasure_out_of_deep_archive_waits_for_the_restore_and_then_goes_on(people: People) -> None:
+def test_erasure_in_deep_archive_resumes_after_the_restore(people: People) -> None:
     def look_at_all() -> None:
         for record in archived(people):
             for _ in range(LOOKS):

@@ -1,4 +1,4 @@
-"""Files datasets: objects of a real bucket down the ladder of classes, while others write, delete and kill."""
+"""Files datasets: objects in a real bucket change storage class despite concurrent writes, deletes and kills."""
 
 from __future__ import annotations
 
@@ -31,17 +31,17 @@ def files(fresh_settings: Settings) -> Iterator[Files]:
     with open_stores(fresh_settings, policies) as stores:
         install_schemas(stores, tiering.sql.read("rooms"), tiering.sql.read("ledger"))
         dataset = lifecycle.dataset_named(stores, "charts")
-        # What a test writes belongs to one unit: to one day.
+        # All objects of a test must fall into one unit, which is one day.
         wait_until(lambda: f"{datetime.now(UTC):%H:%M}" != "23:59", "the next day")
         yield Files(stores, dataset, unit_of(datetime.now(UTC), dataset.unit)[0])
 
 
 @pytest.mark.slow
-def test_objects_go_down_the_ladder_and_keep_their_age(files: Files, caplog) -> None:
+def test_objects_change_class_and_keep_their_age(files: Files, caplog) -> None:
     for number in range(30):
         files.write(f"a{number}", b"x" * number, Metadata={"desk": "7"})
     assert files.plan(files.after(days=20)).moves == ()
-    # Each run is later; the class is the one that is due by then, from the object's creation and not from its copy.
+    # Each run is later. The due class depends on the object's creation time, not on the time of its last copy.
     steps = [
         (35, StorageClass.STANDARD_IA, Tier.WARM),
         (200, StorageClass.GLACIER_IR, Tier.COLD),
@@ -62,14 +62,14 @@ def test_objects_go_down_the_ladder_and_keep_their_age(files: Files, caplog) -> 
     assert files.stores.files._head("charts/a3")["Metadata"]["desk"] == "7"
 
 
-def test_an_old_unit_goes_to_its_class_at_once(files: Files) -> None:
+def test_old_unit_goes_straight_to_its_class(files: Files) -> None:
     files.write("a")
     files.run(files.after(days=800))
     assert files.classes() == {"a": "DEEP_ARCHIVE"}
 
 
 @pytest.mark.slow
-def test_what_is_written_or_deleted_meanwhile_is_left_alone(files: Files) -> None:
+def test_objects_overwritten_or_deleted_meanwhile_are_skipped(files: Files) -> None:
     for name in ("over", "gone", "kept", "early"):
         files.write(name)
     at = files.after(days=40)
@@ -85,14 +85,14 @@ def test_what_is_written_or_deleted_meanwhile_is_left_alone(files: Files) -> Non
     assert files.classes() == {"early": "STANDARD_IA", "over": "STANDARD", "kept": "STANDARD_IA", "new": "STANDARD"}
     assert files.body("over") == b"a new chart"
     assert {row.key for row in files.rows()} == {"charts/early", "charts/kept"}
-    # Both were created in the time of the unit: it moves again, for them.
+    # Both were created within the unit's range, so the unit moves again for them.
     (receipt,) = files.run(at)
     assert receipt.row_count == 4
     assert set(files.classes().values()) == {"STANDARD_IA"}
     assert files.body("over") == b"a new chart"
 
 
-def test_a_bucket_without_versions_is_refused(files: Files, fresh_settings: Settings) -> None:
+def test_unversioned_bucket_is_rejected(files: Files, fresh_settings: Settings) -> None:
     with open_stores(
         fresh_settings.model_copy(update={"files_bucket": fresh_settings.backup_bucket}), files.stores.policies
     ) as stores:
@@ -102,14 +102,14 @@ def test_a_bucket_without_versions_is_refused(files: Files, fresh_settings: Sett
             other.run(files.after(days=40))
 
 
-def test_expired_objects_go_with_the_sweep_and_not_before(files: Files) -> None:
+def test_expired_objects_are_deleted_only_by_the_sweep(files: Files) -> None:
     for name in ("a", "b", "over"):
         files.write(name)
     at = files.after(days=5 * 366)
     files.run(files.after(days=40))
     (receipt,) = files.run(at)
     assert receipt.transition is Transition.EXPIRE
-    assert len(files.classes()) == 3, "the undo window"
+    assert len(files.classes()) == 3, "still within the undo window"
     assert files.run(at) == []
     kept = files.write("over", b"new")
     assert sweep(files.stores, at, "test") == []
@@ -141,7 +141,7 @@ def test_a_hold_keeps_objects_past_their_retention(files: Files) -> None:
 
 
 def carry_out(line: Connection, settings: Settings, move_id: int, at: datetime) -> None:
-    """One move, in a process of its own."""
+    """Run one move in a separate process."""
     with open_stores(settings, parse_policies(POLICIES, "test")) as stores:
         line.send(GO)
         lifecycle.run_move(stores, move_id, at, "child")
@@ -149,7 +149,7 @@ def carry_out(line: Connection, settings: Settings, move_id: int, at: datetime) 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("share", [0.1, 0.5, 0.9])
-def test_killed_in_the_middle_the_next_run_finishes(files: Files, fresh_settings: Settings, share: float) -> None:
+def test_next_run_finishes_a_killed_move(files: Files, fresh_settings: Settings, share: float) -> None:
     count = 80
     for number in range(count):
         files.write(f"k{number}", b"%d" % number)
@@ -162,7 +162,7 @@ def test_killed_in_the_middle_the_next_run_finishes(files: Files, fresh_settings
         def is_so_far() -> bool:
             is_alive = child.process.is_alive()
             is_there = sum(name != "STANDARD" for name in files.classes().values()) >= share * count
-            assert is_alive or is_there, "it ended before its time"
+            assert is_alive or is_there, "the process exited too early"
             return is_there
 
         wait_until(is_so_far, "the child to change so many")
@@ -183,7 +183,7 @@ def test_killed_in_the_middle_the_next_run_finishes(files: Files, fresh_settings
     assert all(row.created_at < files.after(days=1) for row in files.rows())
 
 
-def test_two_runs_at_once_change_everything_once(files: Files) -> None:
+def test_concurrent_runs_change_each_object_once(files: Files) -> None:
     for number in range(60):
         files.write(f"a{number}")
     at = files.after(days=40)

@@ -1,4 +1,4 @@
-"""Damage that a check of the stores against each other has to find, and quiet where there is none."""
+"""`fsck` finds each kind of damage, and reports nothing for consistent stores."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def overwrite(world: World, record: UnitRecord, data: bytes) -> None:
 
 
 @pytest.mark.slow
-def test_a_sound_world_has_no_findings(world: World) -> None:
+def test_consistent_stores_have_no_findings(world: World) -> None:
     checked = fsck(world.stores, NOW, deep=True)
     assert checked.findings == ()
     assert checked.is_clean
@@ -49,7 +49,7 @@ def test_a_sound_world_has_no_findings(world: World) -> None:
 
 
 @pytest.mark.slow
-def test_a_sound_world_of_two_databases_has_none_either(fresh_two_database_settings: Settings) -> None:
+def test_consistent_stores_with_two_databases_have_no_findings(fresh_two_database_settings: Settings) -> None:
     with open_world(fresh_two_database_settings) as opened:
         for days in (0, 30, 900):
             opened.insert_day(days_ago(days))
@@ -58,7 +58,7 @@ def test_a_sound_world_of_two_databases_has_none_either(fresh_two_database_setti
         assert fsck(opened.stores, NOW, deep=True).findings == ()
 
 
-def test_a_missing_object_and_one_of_another_size(world: World) -> None:
+def test_missing_object_and_wrong_size(world: World) -> None:
     record = cold(world)
     overwrite(world, record, b"PAR1")
     assert codes(world) == {Code.WRONG_SIZE}
@@ -78,7 +78,7 @@ def test_a_flipped_bit_is_found_by_the_deep_check(world: World) -> None:
 
 
 @pytest.mark.slow
-def test_a_warm_partition_that_was_detached_and_one_that_nobody_knows(world: World) -> None:
+def test_detached_and_unknown_warm_partitions(world: World) -> None:
     with world.stores.warm.transaction("break", "a partition") as connection:
         warm = next(r for r in world.stores.ledger.units(world.dataset.name) if r.tier == "warm")
         execute(connection, f"ALTER TABLE warm.market_bars_packed DETACH PARTITION {warm.location}")
@@ -90,7 +90,7 @@ def test_a_warm_partition_that_was_detached_and_one_that_nobody_knows(world: Wor
 
 
 @pytest.mark.slow
-def test_rows_deleted_behind_our_back_are_counted_by_the_deep_check(world: World) -> None:
+def test_deep_check_finds_rows_deleted_externally(world: World) -> None:
     warm = next(r for r in world.stores.ledger.units(world.dataset.name) if r.tier == "warm")
     with world.stores.warm.transaction("break", "a partition") as connection:
         execute(connection, f"ALTER TABLE {warm.location} DISABLE TRIGGER USER")
@@ -100,7 +100,7 @@ def test_rows_deleted_behind_our_back_are_counted_by_the_deep_check(world: World
 
 
 @pytest.mark.slow
-def test_a_file_that_only_iceberg_or_only_the_ledger_knows(world: World) -> None:
+def test_file_only_in_iceberg_or_only_in_the_ledger(world: World) -> None:
     record = cold(world)
     world.stores.lake.publish(world.stores.lake.stage(world.dataset.name, remove=[record.location]))
     assert codes(world) == {Code.NOT_IN_LAKE}

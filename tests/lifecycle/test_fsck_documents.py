@@ -1,4 +1,4 @@
-"""`fsck` on documents: what was moved agrees with the ledger, and what somebody took away is found."""
+"""`fsck` on documents: moved documents match the ledger, and externally deleted ones are found."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def codes(world: DocumentWorld) -> list[tuple[Code, str]]:
 
 
 @pytest.mark.parametrize("is_two", [False, True])
-def test_moved_documents_agree_and_missing_ones_are_found(
+def test_moved_documents_match_the_ledger_and_missing_ones_are_found(
     fresh_settings: Settings, fresh_two_database_settings: Settings, is_two: bool
 ) -> None:
     settings = fresh_two_database_settings if is_two else fresh_settings
@@ -45,8 +45,8 @@ def test_moved_documents_agree_and_missing_ones_are_found(
         assert Code.WRONG_HASH in {code for code, _ in codes(world)}
 
 
-def test_expired_documents_agree_until_somebody_drops_them(fresh_settings: Settings) -> None:
-    """Of a warm unit, of a cold one, and of documents that came when their unit was over."""
+def test_trash_of_expired_documents_is_consistent_until_it_is_dropped(fresh_settings: Settings) -> None:
+    """Covers a warm unit, a cold unit, and documents that arrived after their unit expired."""
     with open_documents(fresh_settings) as world:
         for days in (300, 2500):
             world.insert(world.news(days_ago(days), 5, seed=days))

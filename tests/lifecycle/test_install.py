@@ -1,6 +1,4 @@
-"""Installing beside what users made themselves: what moves as it is, and what is refused by name before anything is
-sealed. And under settings that contradict each other.
-"""
+"""Installing on tables that users created: what can be tiered, and what is rejected before anything is sealed."""
 
 from __future__ import annotations
 
@@ -36,24 +34,24 @@ def world(fresh_settings: Settings) -> Iterator[World]:
         yield opened
 
 
-def test_one_database_spelt_in_two_ways_is_refused(world: World, fresh_settings: Settings) -> None:
+def test_two_urls_for_one_database_are_rejected(world: World, fresh_settings: Settings) -> None:
     url = fresh_settings.hot_pg_url.get_secret_value()
     spelt = SecretStr(url + ("&" if "?" in url else "?") + "application_name=x")
     changed = fresh_settings.model_copy(update={"hot_pg_url": spelt})
     with (
         open_stores(changed, world.stores.policies) as stores,
-        pytest.raises(errors.SettingsError, match=r"TIERING_HOT_PG_URL: names the same database.*HINT: Give both"),
+        pytest.raises(errors.SettingsError, match=r"TIERING_HOT_PG_URL: points to the same database.*HINT: Set both"),
     ):
         install.install_schemas(stores, tiering.sql.read("rooms"), tiering.sql.read("ledger"))
 
 
-def test_two_databases_of_one_server_are_two(fresh_two_database_settings: Settings) -> None:
+def test_two_databases_on_one_server_are_accepted(fresh_two_database_settings: Settings) -> None:
     with open_world(fresh_two_database_settings) as world:
         assert not world.stores.is_one_database
 
 
 def test_partitions_of_another_length_are_left_alone(world: World) -> None:
-    """A unit inside a partition that a user made is not created beside it; the other units are."""
+    """A unit that lies inside a user's partition gets no partition of its own; the other units do."""
     first, last = days_ago(3), days_ago(-1)
     with world.stores.hot.transaction("create", "by hand") as connection:
         execute(
@@ -75,8 +73,8 @@ def test_partitions_of_another_length_are_left_alone(world: World) -> None:
     assert world.rows() == rows
 
 
-def test_a_table_that_others_refer_to_is_refused_before_a_row_moves(world: World) -> None:
-    """With ON DELETE CASCADE the rows of the other table would go when bars move into their partition."""
+def test_table_referenced_by_a_foreign_key_is_rejected_before_any_row_moves(world: World) -> None:
+    """With ON DELETE CASCADE, moving bars into their partition would delete the other table's rows."""
     world.insert_day(days_ago(30))
     with world.stores.hot.transaction("refer", "notes") as connection:
         execute(
@@ -95,7 +93,7 @@ def test_a_table_that_others_refer_to_is_refused_before_a_row_moves(world: World
         assert fetch_one(connection, "SELECT count(*) FROM notes") == (60,)
 
 
-def test_a_list_of_partitions_has_sizes_only_where_they_are_asked_for(world: World) -> None:
+def test_partition_sizes_are_read_only_on_request(world: World) -> None:
     world.insert_day(days_ago(0))
     install.prepare_units(world.stores, world.dataset, NOW)
     parent, unit = tables.hot_parent(world.dataset.name), Unit(world.dataset.name, days_ago(0), days_ago(-1))
@@ -109,7 +107,7 @@ def test_a_list_of_partitions_has_sizes_only_where_they_are_asked_for(world: Wor
 
 
 @pytest.mark.slow
-def test_a_move_reads_the_bounds_of_as_many_partitions_among_many_as_among_few(world: World) -> None:
+def test_number_of_bounds_that_a_move_reads_is_independent_of_the_partition_count(world: World) -> None:
     def read(day: int) -> int:
         world.insert_day(days_ago(day))
         (move_id,) = world.begin(Transition.HOT_TO_WARM)
@@ -134,7 +132,7 @@ OWN = {
 
 
 def create(settings: Settings, **parts: str) -> None:
-    """Make the table of bars as its owner would, before the tiering has seen the database."""
+    """Create the bars table as a user would, before anything is installed in the database."""
     columns = COLUMNS.format(**PLAIN | parts)
     ask(
         settings,
@@ -147,7 +145,7 @@ def create(settings: Settings, **parts: str) -> None:
 
 
 def ask(settings: Settings, statement: str) -> list[tuple[object, ...]]:
-    """Run statements as the owner of the database; return the rows of the last one."""
+    """Run statements as the database's owner, and return the rows of the last one."""
     connection = psycopg2.connect(settings.hot_pg_url.get_secret_value())
     with contextlib.closing(connection), connection, connection.cursor() as cursor:
         cursor.execute(statement)
@@ -156,14 +154,14 @@ def ask(settings: Settings, statement: str) -> list[tuple[object, ...]]:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("identity", ["ALWAYS", "BY DEFAULT"])
-def test_columns_and_keys_of_the_owners(fresh_settings: Settings, identity: str) -> None:
-    """Identity, computed and collated columns and a foreign key live through every tier, and hold nobody up."""
+def test_user_defined_columns_and_keys_survive_every_tier(fresh_settings: Settings, identity: str) -> None:
+    """Identity, generated and collated columns and a foreign key survive every tier and block nothing."""
     create(fresh_settings, **OWN | {"more": OWN["more"].format(identity=identity)})
     with open_world(fresh_settings) as world:
         for days in (800, 30, 29, 0):
             world.insert_day(days_ago(days))
         rows = world.rows()
-        assert len({row[11] for row in rows}) == len(rows), "each has a number of its own"
+        assert len({row[11] for row in rows}) == len(rows), "the identity values are distinct"
         for transition in (Transition.HOT_TO_WARM, Transition.COMPRESS, Transition.WARM_TO_COLD):
             assert world.run(transition), transition
             assert world.rows() == rows, transition
@@ -179,8 +177,8 @@ def test_columns_and_keys_of_the_owners(fresh_settings: Settings, identity: str)
 
 
 @pytest.mark.slow
-def test_partitions_of_the_owners(fresh_settings: Settings) -> None:
-    """One that states no bounds is read before it leaves, and not while everybody waits; one without an end stays."""
+def test_user_created_partitions(fresh_settings: Settings) -> None:
+    """One without a CHECK of its bounds is scanned first, without blocking others. One without an upper bound stays."""
     create(fresh_settings)
     with open_world(fresh_settings) as world:
         for name, begin, end in (
@@ -220,11 +218,11 @@ WATCH = """
     END $$;
     CREATE EVENT TRIGGER begins ON ddl_command_start WHEN TAG IN ('ALTER TABLE') EXECUTE FUNCTION watch();
     CREATE EVENT TRIGGER ends ON ddl_command_end WHEN TAG IN ('ALTER TABLE') EXECUTE FUNCTION watch()"""
-"""Counts how often an ALTER TABLE reads a table while its session keeps everybody from the bars."""
+"""Counts the table scans that ALTER TABLE runs while its session holds an exclusive lock on the bars."""
 
 
 @pytest.mark.slow
-def test_a_partition_of_the_owners_is_not_read_while_everybody_waits(world: World, fresh_settings: Settings) -> None:
+def test_user_created_partition_is_not_scanned_under_an_exclusive_lock(world: World, fresh_settings: Settings) -> None:
     bounds = f"FROM ('{days_ago(30)}') TO ('{days_ago(29)}')"
     ask(fresh_settings, f"CREATE TABLE hot.by_hand PARTITION OF hot.market_bars FOR VALUES {bounds}")
     for days in (30, 0):
@@ -239,8 +237,8 @@ def test_a_partition_of_the_owners_is_not_read_while_everybody_waits(world: Worl
 @pytest.mark.parametrize(
     ("parts", "then", "cause"),
     [
-        ({"time": "timestamp"}, "", "ts is no timestamp with time zone.*ts timestamptz"),
-        ({"time": "date"}, "", "ts is no timestamp with time zone"),
+        ({"time": "timestamp"}, "", "ts is not a timestamp with time zone.*ts timestamptz"),
+        ({"time": "date"}, "", "ts is not a timestamp with time zone"),
         (
             {},
             "CREATE TABLE hot.market_bars_default PARTITION OF hot.market_bars DEFAULT",
@@ -249,11 +247,11 @@ def test_a_partition_of_the_owners_is_not_read_while_everybody_waits(world: Worl
         (
             {"more": ", change numeric(18, 8) GENERATED ALWAYS AS (close - open) VIRTUAL"},
             "",
-            "computes change when it is read.*STORED",
+            "virtual generated columns, which cannot be copied: change.*STORED",
         ),
     ],
 )
-def test_what_cannot_move_is_refused_by_name(
+def test_unsuitable_table_is_rejected_with_the_reason(
     fresh_settings: Settings, parts: dict[str, str], then: str, cause: str
 ) -> None:
     create(fresh_settings, **parts)
@@ -261,12 +259,12 @@ def test_what_cannot_move_is_refused_by_name(
         ask(fresh_settings, then)
     with pytest.raises(errors.SchemaMismatch, match=cause), open_world(fresh_settings):
         pass
-    assert ask(fresh_settings, "SELECT to_regclass('hot.market_bars_sealed')") == [(None,)], "nothing was made"
+    assert ask(fresh_settings, "SELECT to_regclass('hot.market_bars_sealed')") == [(None,)], "nothing was created"
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("encoding", "name_of_source"), [("LATIN1", "Börse"), ("EUC_CN", "东方财富")])
-def test_a_database_of_another_encoding_moves(stack, fresh_settings, encoding, name_of_source):
+def test_database_with_another_encoding_can_be_tiered(stack, fresh_settings, encoding, name_of_source):
     name = f"latin_{secrets.token_hex(3)}"
     with stack.postgres.connect("postgres") as connection, connection.cursor() as cursor:
         locale = "LOCALE_PROVIDER libc LOCALE 'C' TEMPLATE template0"
@@ -287,7 +285,7 @@ def test_a_database_of_another_encoding_moves(stack, fresh_settings, encoding, n
 
 @pytest.fixture(scope="module")
 def followed(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Stack]:
-    """A server whose log can be followed: `wal_level = logical`."""
+    """A server with `wal_level = logical`."""
     with Stack(tmp_path_factory.mktemp("followed"), services={"postgres", "s3"}) as stack:
         with stack.postgres.connect("postgres") as connection, connection.cursor() as cursor:
             cursor.execute("ALTER SYSTEM SET wal_level = logical")
@@ -296,7 +294,7 @@ def followed(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Stack]:
 
 
 def open_followed(stack: Stack, name: str, published: str) -> Settings:
-    """Make a database of bars that somebody follows, and whose owner logs every DELETE."""
+    """Create a database of bars with a logical replication slot and a trigger that logs every DELETE."""
     with stack.postgres.connect("postgres") as connection, connection.cursor() as cursor:
         cursor.execute(f"CREATE DATABASE {name}")
     url = SecretStr(stack.postgres.url(name))
@@ -315,8 +313,8 @@ def open_followed(stack: Stack, name: str, published: str) -> Settings:
     return settings
 
 
-def heard(settings: Settings, name: str) -> Counter[str]:
-    """Count what a follower is told of hot tables: I for INSERT, D for DELETE, T for TRUNCATE."""
+def received(settings: Settings, name: str) -> Counter[str]:
+    """Count the changes to hot tables that a subscriber receives: I for INSERT, D for DELETE, T for TRUNCATE."""
     news = ask(
         settings,
         f"""SELECT data FROM pg_logical_slot_get_binary_changes('{name}', NULL, NULL,
@@ -334,9 +332,10 @@ def heard(settings: Settings, name: str) -> Counter[str]:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("published", ["ALL TABLES", "TABLE hot.market_bars", "TABLES IN SCHEMA hot"])
-def test_rows_that_change_their_table_are_news_to_nobody(followed: Stack, published: str) -> None:
-    """Followers hear of each row once, and the owner's trigger of no DELETE: not while rows that came early find their
-    partition, not when units leave, and not when late rows are merged.
+def test_moving_rows_between_tables_is_invisible_to_subscribers_and_triggers(followed: Stack, published: str) -> None:
+    """Subscribers receive each row once, and the user's DELETE trigger never fires.
+
+    This holds when early rows move into their partition, when units leave, and when late rows are merged.
     """
     name = "f_" + published.split()[-1].replace(".", "_").lower()
     settings = open_followed(followed, name, published)
@@ -348,12 +347,12 @@ def test_rows_that_change_their_table_are_news_to_nobody(followed: Stack, publis
             assert world.run(Transition.HOT_TO_WARM, Transition.MERGE)
             assert world.rows() == rows
         ask(settings, "DELETE FROM hot.market_bars WHERE symbol = 'S1'")
-        assert heard(settings, name) == {"I": told, "D": 40}
+        assert received(settings, name) == {"I": told, "D": 40}
         assert ask(settings, "SELECT count(*) FROM deleted") == [(40,)], "the trigger works as before"
 
 
 @pytest.mark.slow
-def test_a_query_finds_rows_that_leave_a_followed_late_partition_after_its_snapshot(followed: Stack) -> None:
+def test_a_query_finds_rows_that_leave_a_published_late_partition_after_its_snapshot(followed: Stack) -> None:
     settings = open_followed(followed, "f_asked", "TABLE hot.market_bars")
     with open_world(settings) as world, ThreadPoolExecutor() as pool:
         rows = world.insert_day(days_ago(30))

@@ -1,4 +1,4 @@
-"""Engines of other people read what a move wrote, as docs/guides/reading-the-lake.md tells them to."""
+"""External engines can read what a move wrote, as described in docs/guides/reading-the-lake.md."""
 
 from __future__ import annotations
 

@@ -1,26 +1,26 @@
-"""What is imported later is there when it is used."""
+"""A deferred module is imported when it is used."""
 
 from __future__ import annotations
 
 import sys
 
-from tiering.lifecycle.lazy_import import importing_later
+from tiering.lifecycle.lazy_import import deferred_imports
 
-NAME = "colorsys"  # small, and nobody else's
+NAME = "colorsys"  # small, and imported by nothing else
 
 
-def test_a_module_comes_when_something_of_it_is_used() -> None:
+def test_module_is_imported_on_first_attribute_access() -> None:
     sys.modules.pop(NAME, None)
-    with importing_later(NAME):
+    with deferred_imports(NAME):
         import colorsys as seen_by_the_library
     assert NAME not in sys.modules
     assert seen_by_the_library.rgb_to_hsv(0, 0, 0) == (0.0, 0.0, 0)
     assert NAME in sys.modules
 
 
-def test_it_may_be_used_at_once_and_is_the_real_one_for_others() -> None:
+def test_module_is_usable_inside_the_block_and_real_afterwards() -> None:
     sys.modules.pop(NAME, None)
-    with importing_later(NAME, "sys"):
+    with deferred_imports(NAME, "sys"):
         import colorsys as early
 
         assert early.rgb_to_hsv(0, 0, 0) == (0.0, 0.0, 0)

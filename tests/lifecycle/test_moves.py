@@ -1,4 +1,4 @@
-"""The life of units on real servers, in one database and in two: nothing lost, nothing doubled, nothing changed."""
+"""The lifecycle of units on real servers, with one database and with two: no row is lost, duplicated or changed."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def world(request: pytest.FixtureRequest) -> Iterator[World]:
         yield opened
 
 
-def test_a_unit_lives_its_whole_life_and_keeps_every_value(world: World) -> None:
+def test_unit_keeps_every_value_through_all_tiers(world: World) -> None:
     old, young = days_ago(800), days_ago(0)
     world.insert_day(old)
     world.insert_day(young)
@@ -44,7 +44,7 @@ def test_a_unit_lives_its_whole_life_and_keeps_every_value(world: World) -> None
     for transition in (Transition.HOT_TO_WARM, Transition.COMPRESS, Transition.WARM_TO_COLD):
         receipts = world.run(transition)
         if transition is Transition.COMPRESS:
-            assert receipts == [], "past warm_to_cold already: packing it first would be work for nothing"
+            assert receipts == [], "already due for cold, so compressing it first would be wasted work"
             continue
         assert [r.state for r in receipts] == [State.COMMITTED]
         assert receipts[0].row_count == 60
@@ -78,7 +78,7 @@ def test_running_again_changes_nothing(world: World) -> None:
     assert world.rows() == rows
 
 
-def test_packed_units_read_the_same_and_can_be_merged_again(world: World) -> None:
+def test_compressed_units_read_the_same_and_can_be_merged(world: World) -> None:
     day = days_ago(30)
     world.insert_day(day)
     world.insert_day(days_ago(0))
@@ -145,7 +145,7 @@ def test_expiry_leaves_an_audit_row_and_the_sweep_removes_the_bytes(world: World
 
 
 @pytest.mark.slow
-def test_rows_that_come_after_their_unit_expired_are_seen_until_they_expire_too(world: World) -> None:
+def test_late_rows_of_an_expired_unit_are_visible_until_they_expire(world: World) -> None:
     day = days_ago(3660)
     world.insert_day(day)
     world.insert_day(days_ago(0))
@@ -173,7 +173,7 @@ def test_a_hold_stops_expiry_even_when_placed_after_the_plan(world: World) -> No
     assert "held" in {reason.code for stay in stays for reason in stay.reasons}
 
 
-def test_a_bad_unit_is_quarantined_and_the_others_go_on(world: World) -> None:
+def test_bad_unit_is_quarantined_and_the_others_move(world: World) -> None:
     for days in (30, 31):
         world.insert_day(days_ago(days))
     world.insert_day(days_ago(0))
@@ -191,7 +191,7 @@ def test_a_bad_unit_is_quarantined_and_the_others_go_on(world: World) -> None:
 
 
 @pytest.mark.slow
-def test_writing_to_a_sealed_partition_by_name_is_refused_and_to_the_hot_table_is_kept(world: World) -> None:
+def test_sealed_partition_rejects_direct_writes_and_the_hot_table_accepts_them(world: World) -> None:
     day = days_ago(30)
     world.insert_day(day)
     world.insert_day(days_ago(0))
@@ -225,8 +225,8 @@ def test_a_second_run_cannot_take_a_leased_move_and_a_fenced_one_cannot_commit(w
             world.stores.ledger.advance_alone(record, State.SEALED)
 
 
-def test_a_copy_that_fails_verification_is_quarantined_and_made_anew_after_release(world: World) -> None:
-    """Spoil the stage or the lake object between copy and verify: nothing is committed, and release starts over."""
+def test_copy_that_fails_verification_is_quarantined_and_repeated_after_release(world: World) -> None:
+    """Corrupt the stage table or the lake object before verify. Nothing is committed, and a release copies again."""
     world.insert_day(days_ago(900))
     world.insert_day(days_ago(0))
     world.run(Transition.HOT_TO_WARM)

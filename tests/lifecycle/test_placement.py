@@ -1,4 +1,4 @@
-"""Placement on real PostgreSQL and a real Redis Cluster: what is read stays, what is not goes, and all is told."""
+"""Placement on real PostgreSQL and Redis Cluster: units that are read stay longer, others leave sooner."""
 
 from __future__ import annotations
 
@@ -27,12 +27,12 @@ from tiering.stores.redis.heat import HeatCounters, Touch
 
 BARS = "market_bars"
 READ, UNREAD = days_ago(8), days_ago(7)
-"""Units past the policy's 7 days by minutes, and not yet past them by a day."""
+"""One unit that is minutes past the policy's 7 days, and one that is a day short of them."""
 
 
 @pytest.fixture
 def cluster_settings(fresh_settings: Settings, redis_url: SecretStr) -> Settings:
-    """Empty databases, and a cluster that has counted nothing."""
+    """Empty databases, and a cluster without counters."""
     with RedisCluster.from_url(redis_url.get_secret_value()) as cluster:
         cluster.flushall(target_nodes=RedisCluster.PRIMARIES)
     return fresh_settings.model_copy(update={"redis_url": redis_url})
@@ -83,7 +83,7 @@ def audit(world: World) -> list[tuple[Any, ...]]:
         )
 
 
-def test_a_read_unit_is_pinned_and_not_moved_and_an_unread_one_goes_before_its_date(world: World) -> None:
+def test_read_unit_is_pinned_and_unread_unit_moves_early(world: World) -> None:
     assert days(planned(world)) == [READ]
     applied = place(world)
     assert [(d.score.begin, d.verb, d.score.tier) for d in applied.written] == [
@@ -94,7 +94,7 @@ def test_a_read_unit_is_pinned_and_not_moved_and_an_unread_one_goes_before_its_d
     assert days(plan) == [UNREAD]
     reasons = next(stay.reasons for stay in plan.stays if stay.unit.begin == READ)
     (reason,) = [reason for reason in reasons if reason.code == "pinned"]
-    # 7 d and 30 % of it, after the end of the unit.
+    # 7 days plus 30 %, after the end of the unit.
     assert reason.text.startswith("hot-to-warm at 2024-06-22 02:00Z, later than the policy's 2024-06-20 00:00Z: ")
     assert "heat 336.7/day (> 100/day): +60" in reason.text
 
@@ -116,7 +116,7 @@ def test_a_pin_ends_at_the_latest_date_of_the_policy(world: World) -> None:
     assert READ in days(planned(world, at))
 
 
-def test_applied_twice_the_second_time_writes_nothing(world: World) -> None:
+def test_applying_twice_writes_nothing_the_second_time(world: World) -> None:
     assert place(world).shifts_changed == 2
     told = audit(world)
     again = place(world, NOW + timedelta(hours=1))
@@ -134,12 +134,12 @@ def test_applied_twice_the_second_time_writes_nothing(world: World) -> None:
 
 
 @pytest.mark.slow
-def test_what_is_no_longer_read_is_let_go_after_its_residency(world: World) -> None:
+def test_pin_of_a_unit_that_is_no_longer_read_is_lifted_after_its_residency(world: World) -> None:
     place(world)
     (pinned, *_) = pins.list_pins(world.stores.warm, BARS)
     assert (pinned.begin, pinned.transition, pinned.shift_seconds) == (READ, Transition.HOT_TO_WARM, 181_440)
     assert [(term.name, term.contribution) for term in pinned.terms] == [("heat", 60), ("age", 0), ("importance", 0)]
-    # After two days 84 a day are left, above the threshold that a hot unit is left at; after three 42.
+    # After two days the rate is 84 a day, above the threshold for leaving the hot band; after three it is 42.
     for day, does, seen in ((1, "renew", "> 50/day"), (2, "renew", "> 50/day"), (3, "lift", "10 to 50/day")):
         at = NOW + timedelta(days=day)
         decision = next(d for d in place(world, at).outcome.decisions if d.score.begin == READ)
@@ -151,7 +151,7 @@ def test_what_is_no_longer_read_is_let_go_after_its_residency(world: World) -> N
 
 
 @pytest.mark.slow
-def test_two_runs_at_once_begin_one_residency(world: World) -> None:
+def test_concurrent_runs_record_one_pin(world: World) -> None:
     outcomes = [placement.place(world.stores, patient_of(world), world.dataset, NOW) for _ in range(4)]
     with ThreadPoolExecutor(4) as pool:
         applied = list(pool.map(lambda outcome: placement.apply(world.stores, outcome, "test"), outcomes))
@@ -160,7 +160,7 @@ def test_two_runs_at_once_begin_one_residency(world: World) -> None:
     assert len(audit(world)) == 2
 
 
-def test_placing_writes_nothing_and_tells_the_hot_symbols(world: World) -> None:
+def test_scoring_is_read_only_and_returns_the_hot_symbols(world: World) -> None:
     outcome = placement.place(world.stores, patient_of(world), world.dataset, NOW)
     assert len(outcome.changes) == 2
     assert [score.symbol for score in outcome.hot_symbols] == ["AAPL"]
@@ -168,7 +168,7 @@ def test_placing_writes_nothing_and_tells_the_hot_symbols(world: World) -> None:
     assert audit(world) == []
 
 
-def test_without_redis_nothing_is_changed_and_moves_go_on(fresh_settings: Settings) -> None:
+def test_without_redis_nothing_is_pinned_and_moves_continue(fresh_settings: Settings) -> None:
     with open_world(fresh_settings.model_copy(update={"redis_url": None})) as world:
         for day in (READ, UNREAD, days_ago(0)):
             world.insert_day(day)
@@ -182,7 +182,7 @@ def test_without_redis_nothing_is_changed_and_moves_go_on(fresh_settings: Settin
 
 
 @pytest.mark.slow
-def test_a_killed_redis_leaves_pins_standing_until_they_lapse(world: World, stack_directory: Path) -> None:
+def test_pins_outlive_a_killed_redis_until_they_expire(world: World, stack_directory: Path) -> None:
     place(world)
     with Stack(stack_directory / "redis-lost", services={"redis"}) as own:
         heat = HeatCounters(SecretStr(own.redis.url), timeout_seconds=5)
@@ -195,7 +195,7 @@ def test_a_killed_redis_leaves_pins_standing_until_they_lapse(world: World, stac
     assert READ not in days(planned(world, NOW + timedelta(hours=12)))
     lines = placement.lines_of(outcome)
     assert "heat unknown (no counters): +0" in lines[READ]
-    # The pin stands for its residency and a day, then the policy holds again.
+    # The pin lasts for its residency plus a day; then the policy applies again.
     assert READ not in days(planned(world, NOW + timedelta(hours=47)))
     assert READ in days(planned(world, NOW + timedelta(hours=48)))
 
@@ -218,7 +218,7 @@ def test_explanations_name_every_term(world: World) -> None:
 
 
 @pytest.mark.slow
-def test_the_command_shows_every_term_and_applies_only_when_told(
+def test_command_shows_every_term_and_applies_only_on_request(
     world: World, cluster_settings: Settings, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert cluster_settings.redis_url

@@ -1,4 +1,4 @@
-"""Plans as documents: making one writes nothing, a stale one is refused, and applying one twice is as once."""
+"""Saved plans: making one is read-only, a stale one is rejected, and applying one is idempotent."""
 
 from __future__ import annotations
 
@@ -48,16 +48,16 @@ def world(fresh_settings: Settings) -> Iterator[World]:
 
 def sealed(world: World, **changed: Any) -> dict[str, Any]:
     made = plans.make(world.stores, [world.dataset], NOW, **changed)
-    return plans.sealed(made, world.stores.policies.version)
+    return plans.to_document(made, world.stores.policies.version)
 
 
-def resealed(document: dict[str, Any], **changed: Any) -> dict[str, Any]:
+def rehashed(document: dict[str, Any], **changed: Any) -> dict[str, Any]:
     content = {key: value for key, value in (document | changed).items() if key != "sha256"}
     return content | {"sha256": plans._digest(content)}
 
 
 def moved(world: World) -> list[tuple[Any, ...]]:
-    """Everything in the ledger, row versions and all."""
+    """Return the ledger's contents, including row versions."""
     with world.stores.warm.transaction("look", "ledger", read_only=True) as connection:
         tables = ("move", "unit", "trash", "audit", "hold")
         found = [fetch(connection, f"SELECT xmin::text, ctid::text, t::text FROM tiering.{t} t") for t in tables]
@@ -74,8 +74,8 @@ def log_position(world: World) -> str:
     return str(row[0]) if row else ""
 
 
-def demand_no_log(world: World, act: Callable[[], object]) -> None:
-    """The write-ahead log stands still over `act`. The server's own housekeeping writes too: once in a few is proof."""
+def assert_no_wal(world: World, act: Callable[[], object]) -> None:
+    """Assert that `act` writes no WAL. The server's background work also writes, so one quiet attempt suffices."""
     for _ in range(8):
         before = log_position(world)
         act()
@@ -85,8 +85,8 @@ def demand_no_log(world: World, act: Callable[[], object]) -> None:
 
 
 @contextmanager
-def onlooker(stack: Stack, settings: Settings) -> Iterator[Settings]:
-    """Settings whose user may only read, in sessions that the server keeps read-only."""
+def read_only_settings(stack: Stack, settings: Settings) -> Iterator[Settings]:
+    """Settings for a user who can only read, in read-only sessions."""
     name, word = f"onlooker_{secrets.token_hex(4)}", secrets.token_hex(8)
     parts = urlsplit(settings.warm_pg_url.get_secret_value())
     with psycopg2.connect(parts.geturl()) as connection, connection.cursor() as cursor:
@@ -109,11 +109,11 @@ def onlooker(stack: Stack, settings: Settings) -> Iterator[Settings]:
 
 
 @pytest.mark.slow
-def test_planning_works_in_a_session_that_cannot_write_and_writes_nothing(
+def test_planning_works_in_a_read_only_session_and_writes_no_wal(
     world: World, stack: Stack, fresh_settings: Settings, tmp_path: Path
 ) -> None:
     before, things = moved(world), objects(world)
-    with onlooker(stack, fresh_settings) as settings, open_stores(settings, world.stores.policies) as stores:
+    with read_only_settings(stack, fresh_settings) as settings, open_stores(settings, world.stores.policies) as stores:
         with pytest.raises(errors.StoreUnavailable), stores.warm.transaction("write", "something") as connection:
             execute(connection, "CREATE TEMPORARY TABLE scratch (x int)")
 
@@ -122,15 +122,15 @@ def test_planning_works_in_a_session_that_cannot_write_and_writes_nothing(
             assert {move.transition for move in made.plans[0].moves} == {
                 Transition.HOT_TO_WARM, Transition.MERGE, Transition.COMPRESS, Transition.WARM_TO_COLD,
             }  # fmt: skip
-            plans.write(plans.sealed(made, stores.policies.version), tmp_path / "plan.json")
+            plans.write(plans.to_document(made, stores.policies.version), tmp_path / "plan.json")
             assert plans.notes_of(stores, world.dataset) == ()
 
-        demand_no_log(world, act)
+        assert_no_wal(world, act)
     assert (moved(world), objects(world)) == (before, things)
 
 
 @pytest.mark.slow
-def test_a_sealed_plan_is_private_complete_and_read_back(world: World, tmp_path: Path) -> None:
+def test_saved_plan_is_private_complete_and_readable(world: World, tmp_path: Path) -> None:
     path = tmp_path / "plan.json"
     document = sealed(world)
     plans.write(document, path)
@@ -146,7 +146,7 @@ def test_a_sealed_plan_is_private_complete_and_read_back(world: World, tmp_path:
         plans.write(document, tmp_path / "nowhere" / "plan.json")
 
 
-def test_an_applied_plan_moves_exactly_its_units_and_again_nothing(world: World) -> None:
+def test_apply_moves_exactly_the_planned_units_and_is_idempotent(world: World) -> None:
     document, rows = sealed(world), world.rows()
     steps = {(row["begin"], row["transition"]) for row in document["moves"]}
     told: list[tuple[str, int, int]] = []
@@ -162,14 +162,14 @@ def test_an_applied_plan_moves_exactly_its_units_and_again_nothing(world: World)
         again = plans.apply(world.stores, document, later, OWNER)
         assert (again.done_before, again.receipts, again.problems) == (len(steps), (), {})
     assert (moved(world), objects(world)) == (before, things)
-    demand_no_log(world, lambda: plans.apply(world.stores, document, NOW, OWNER))
+    assert_no_wal(world, lambda: plans.apply(world.stores, document, NOW, OWNER))
 
 
 @pytest.mark.slow
-def test_what_was_done_meanwhile_is_left_alone_and_the_rest_goes_on(world: World) -> None:
+def test_apply_skips_moves_finished_meanwhile_and_runs_the_rest(world: World) -> None:
     document = sealed(world)
-    world.run(Transition.HOT_TO_WARM)  # another scheduler was quicker with some
-    begun = world.begin(Transition.MERGE)  # … and died on the way with another
+    world.run(Transition.HOT_TO_WARM)  # another scheduler finishes some moves first
+    begun = world.begin(Transition.MERGE)  # … and crashes during another
     lifecycle.seal(world.stores, begun[0], NOW, "a run that died")
     applied = plans.apply(world.stores, document, NOW, OWNER)
     assert applied.done_before == 2
@@ -189,7 +189,7 @@ def test_a_move_that_was_open_when_the_plan_was_made_is_finished_once(world: Wor
 
 
 @pytest.mark.slow
-def test_two_people_applying_one_plan_do_each_move_once(world: World) -> None:
+def test_concurrent_applies_do_each_move_once(world: World) -> None:
     document, rows = sealed(world), world.rows()
     ended: list[object] = []
 
@@ -250,10 +250,10 @@ def empty_a_unit(world: World) -> None:
     ("change", "told"),
     [
         (merge_first, r"merge of generation 2 comes first"),
-        (empty_a_unit, r"has no rows any more"),
+        (empty_a_unit, r"no longer has rows"),
     ],
 )
-def test_a_plan_whose_units_are_elsewhere_is_refused_and_changes_nothing(
+def test_plan_whose_units_have_moved_is_rejected_and_changes_nothing(
     world: World, change: Callable[[World], None], told: str
 ) -> None:
     document = sealed(world)
@@ -266,7 +266,7 @@ def test_a_plan_whose_units_are_elsewhere_is_refused_and_changes_nothing(
 
 
 @pytest.mark.slow
-def test_a_held_unit_a_leased_one_and_another_generation_refuse_the_plan(world: World) -> None:
+def test_hold_lease_or_new_generation_makes_the_plan_stale(world: World) -> None:
     world.insert_day(days_ago(4000))
     world.run(Transition.HOT_TO_WARM)
     document = sealed(world, transitions=[Transition.EXPIRE])
@@ -280,32 +280,32 @@ def test_a_held_unit_a_leased_one_and_another_generation_refuse_the_plan(world: 
     (merge,) = world.begin(Transition.MERGE)
     with (
         world.stores.ledger.lease(merge, "run 7"),
-        pytest.raises(errors.PermanentError, match="leased: run 7 works on it now"),
+        pytest.raises(errors.PermanentError, match="leased: run 7 is moving it"),
     ):
         plans.apply(world.stores, document, NOW, OWNER)
     lifecycle.run_move(world.stores, merge, NOW, OWNER)
     world.insert_day(days_ago(30), symbols=1, minutes=5, source="later still")
     world.run(Transition.MERGE)
-    stale = resealed(document, ledger_position=10**6)  # as if those merges had been before it
-    with pytest.raises(errors.PermanentError, match="generation 1 is 3 now"):
+    stale = rehashed(document, ledger_position=10**6)  # as if those merges predated the plan
+    with pytest.raises(errors.PermanentError, match="generation changed from 1 to 3"):
         plans.apply(world.stores, stale, NOW, OWNER)
 
 
 @pytest.mark.slow
-def test_an_old_plan_one_of_the_future_and_one_of_another_policy_are_refused(world: World) -> None:
+def test_plan_that_is_old_from_the_future_or_of_another_policy_is_rejected(world: World) -> None:
     document, before = sealed(world), moved(world)
     with pytest.raises(errors.PermanentError, match="more than 24 h old"):
         plans.apply(world.stores, document, NOW + timedelta(hours=24, seconds=1), OWNER)
     with pytest.raises(errors.PermanentError, match="which is after"):
         plans.apply(world.stores, document, NOW - timedelta(seconds=1), OWNER)
     other = replace(world.stores, policies=replace(world.stores.policies, version="another"))
-    with pytest.raises(errors.PermanentError, match="policy file is another one"):
+    with pytest.raises(errors.PermanentError, match="policy file has changed"):
         plans.apply(other, document, NOW, OWNER)
     assert moved(world) == before
 
 
 @pytest.mark.slow
-def test_a_lease_is_seen_while_it_is_held_and_not_longer(world: World) -> None:
+def test_lease_is_reported_only_while_it_is_held(world: World) -> None:
     (merge,) = world.begin(Transition.MERGE)
 
     def owner() -> str:
@@ -321,11 +321,11 @@ def test_a_lease_is_seen_while_it_is_held_and_not_longer(world: World) -> None:
             if stay.unit.begin == days_ago(30)
         ]
         assert [reason.code for reason in stay.reasons] == ["leased"]
-    assert owner() == "", "the ledger remembers the owner, but nobody holds the lock"
+    assert owner() == "", "the ledger still has the owner, but the lock is free"
 
 
 @pytest.mark.slow
-def test_rows_that_cut_into_a_partition_of_another_length_say_so_and_are_not_planned(world: World) -> None:
+def test_rows_overlapping_a_partition_of_another_length_are_reported_and_not_planned(world: World) -> None:
     begin = days_ago(100)
     with world.stores.hot.transaction("create", "a partition") as connection:
         execute(
@@ -333,7 +333,7 @@ def test_rows_that_cut_into_a_partition_of_another_length_say_so_and_are_not_pla
             "CREATE TABLE hot.market_bars_own PARTITION OF hot.market_bars FOR VALUES FROM (%s) TO (%s)",
             (begin + timedelta(hours=12), begin + timedelta(days=3)),
         )
-    world.insert_day(begin)  # its rows of the morning fall beside the partition
+    world.insert_day(begin)  # the morning's rows fall outside the partition
     world.insert_day(begin + timedelta(days=1))
     install.prepare_units(world.stores, world.dataset, NOW)
     plan = lifecycle.plan_dataset(world.stores, world.dataset, NOW)
@@ -342,7 +342,7 @@ def test_rows_that_cut_into_a_partition_of_another_length_say_so_and_are_not_pla
     applied = plans.apply(world.stores, sealed(world), NOW, OWNER)
     assert applied.problems == {}
 
-    # As docs/runbooks/stuck-unit.md has it: room for the rows, of whatever length is free.
+    # The remedy from docs/runbooks/stuck-unit.md: a partition for whatever range is free.
     rows, noon = world.rows(), begin + timedelta(hours=12)
     with world.stores.hot.transaction("make room", "by hand") as connection:
         for statement in (

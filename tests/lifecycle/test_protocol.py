@@ -1,4 +1,4 @@
-"""Two schedulers at once: whatever one did since the other looked, nothing is begun twice or made twice."""
+"""Two concurrent schedulers: whatever one does after the other has read the state, no work is done twice."""
 
 from __future__ import annotations
 
@@ -15,11 +15,12 @@ from tiering import errors
 from tiering.lifecycle import install
 from tiering.lifecycle import moves as lifecycle
 from tiering.lifecycle.sweep import sweep
+from tiering.lifecycle.tables import compress as pack
 from tiering.lifecycle.tables import hot_to_warm as handover
 from tiering.lifecycle.work import Work
 from tiering.model import Plan, State, Transition
 from tiering.settings import Settings
-from tiering.stores.ledger.records import UnitRecord
+from tiering.stores.ledger.records import MoveRecord, UnitRecord
 from tiering.stores.ledger.units import Ledger
 from tiering.stores.postgres import partitions as tables
 from tiering.stores.postgres.connection import execute, fetch
@@ -35,7 +36,7 @@ def world(request: pytest.FixtureRequest) -> Iterator[World]:
 
 
 def planned(world: World, transition: Transition) -> Plan:
-    """What a scheduler would do now."""
+    """Return the plan that a scheduler would make now."""
     install.prepare_units(world.stores, world.dataset, world.now)
     plan = lifecycle.plan_dataset(world.stores, world.dataset, world.now, [transition])
     assert {move.transition for move in plan.moves} == {transition}
@@ -43,7 +44,7 @@ def planned(world: World, transition: Transition) -> Plan:
 
 
 @pytest.mark.slow
-def test_plans_that_somebody_else_carried_out_meanwhile_are_not_begun_again(world: World) -> None:
+def test_moves_finished_by_another_run_are_not_started_again(world: World) -> None:
     for days in (30, 800, 3700, 0):
         world.insert_day(days_ago(days))
     for days, transition in (
@@ -71,15 +72,15 @@ def test_plans_that_somebody_else_carried_out_meanwhile_are_not_begun_again(worl
 
 
 @pytest.mark.slow
-def test_a_unit_that_leaves_while_another_scheduler_prepares_is_not_made_again(world: World) -> None:
-    """The other scheduler has looked, is slow, and acts when the unit is gone and a correction of it waits."""
+def test_unit_that_moves_while_another_scheduler_prepares_is_not_recreated(world: World) -> None:
+    """The slow scheduler acts on an old survey, after the unit has moved and a correction for it has arrived."""
     day = days_ago(30)
     world.insert_day(day)
     world.insert_day(days_ago(0))
     first = Ledger(world.stores.warm)
 
     class Slow(Ledger):
-        """A ledger whose first answer was read before everything else happened."""
+        """A ledger whose first result was read before everything else happened."""
 
         def units(self, dataset: str, *, fingerprints: bool = True) -> list[UnitRecord]:
             found = first.units(dataset, fingerprints=fingerprints)
@@ -95,14 +96,14 @@ def test_a_unit_that_leaves_while_another_scheduler_prepares_is_not_made_again(w
     install.prepare_units(slow, world.dataset, world.now)
     with world.stores.hot.transaction("look", "partitions") as connection:
         attached = {part.begin for part in tables.partitions(connection, tables.hot_parent(world.dataset.name))}
-    assert day not in attached, "its correction would be seen beside the old row, and never merge"
+    assert day not in attached, "the correction would appear beside the old row and never be merged"
     assert [receipt.state for receipt in world.run(Transition.MERGE)] == [State.COMMITTED]
     assert [row[8] for row in world.rows() if row[0] == "S1" and row[3] == day] == [7]
 
 
 @pytest.mark.slow
-def test_a_unit_that_leaves_while_another_scheduler_surveys_is_looked_for_again(world: World) -> None:
-    """Its table is in the catalog's list and, a moment later, has another name: at every statement of the survey."""
+def test_unit_that_moves_during_a_survey_is_still_found(world: World) -> None:
+    """The table is listed in the catalog and then renamed. This is tried at every statement of the survey."""
     world.insert_day(days_ago(0))
     for at in range(1, 9):
         world.insert_day(days_ago(30 + at), minutes=1)
@@ -117,7 +118,7 @@ def test_a_unit_that_leaves_while_another_scheduler_surveys_is_looked_for_again(
 
 
 @pytest.mark.slow
-def test_a_survey_ends_though_a_unit_leaves_at_each_of_its_looks(world: World) -> None:
+def test_survey_terminates_even_if_a_unit_moves_at_each_of_its_reads(world: World) -> None:
     world.insert_day(days_ago(0))
     for days in range(30, 50):
         world.insert_day(days_ago(days), symbols=1, minutes=1)
@@ -127,7 +128,7 @@ def test_a_survey_ends_though_a_unit_leaves_at_each_of_its_looks(world: World) -
             step(world.stores, move_id, world.now, "second")
 
     class Busy(Tripwire):
-        """Another run commits a move whenever the survey begins a transaction."""
+        """Another run commits a move whenever the survey starts a transaction."""
 
         def enter(self, name: str) -> Callable[[], None]:
             if name.endswith(".begin survey") and leaving:
@@ -140,7 +141,7 @@ def test_a_survey_ends_though_a_unit_leaves_at_each_of_its_looks(world: World) -
 
 
 def hand_over(world: World, move_id: int) -> None:
-    """Commit by plain statements, unless the survey has a lock on the table already: then it is not in danger."""
+    """Commit with plain statements, unless the survey has already locked the table and so is safe."""
     with suppress(errors.TransientError), world.stores.ledger.lease(move_id, "second") as record:
         work = Work(world.stores, world.dataset, record, world.now, "second")
         with world.stores.hot.transaction("try", "lock", lock_timeout_ms=50) as connection:
@@ -149,15 +150,15 @@ def hand_over(world: World, move_id: int) -> None:
 
 
 class Crash(BaseException):
-    """Ends a mover like a kill, for a store call deep inside."""
+    """Aborts a mover inside a store call, as a kill would."""
 
 
 def crash() -> None:
     raise Crash
 
 
-def test_a_sweep_takes_the_hot_copy_that_a_crash_left_attached(fresh_two_database_settings: Settings) -> None:
-    """Else the ledger calls it reclaimed, nobody takes it away any more, and it hides every later generation."""
+def test_sweep_drops_the_hot_copy_that_a_crash_left_attached(fresh_two_database_settings: Settings) -> None:
+    """Otherwise the ledger would mark it reclaimed, nothing would remove it, and it would hide later generations."""
     with open_world(fresh_two_database_settings) as world:
         for days in (0, 30, 31):
             world.insert_day(days_ago(days))
@@ -182,8 +183,8 @@ def test_a_sweep_takes_the_hot_copy_that_a_crash_left_attached(fresh_two_databas
 
 
 @pytest.mark.slow
-def test_a_run_that_lost_its_lease_does_not_make_the_copy_again(fresh_two_database_settings: Settings) -> None:
-    """It only seemed dead; the run that took over has verified the stage table of the same name."""
+def test_run_that_lost_its_lease_does_not_copy_again(fresh_two_database_settings: Settings) -> None:
+    """The run only appeared dead, and the one that took over has verified the stage table of the same name."""
     with open_world(fresh_two_database_settings) as world:
         world.insert_day(days_ago(0))
         world.insert_day(days_ago(30))
@@ -199,3 +200,48 @@ def test_a_run_that_lost_its_lease_does_not_make_the_copy_again(fresh_two_databa
         with world.stores.warm.transaction("look", "stage") as connection:
             assert fetch(connection, f"SELECT count(*) FROM {done.target}") == [(60,)]
         assert lifecycle.commit(world.stores, move_id, world.now, "second").state is State.COMMITTED
+
+
+# --- leases -----------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.slow
+def test_run_that_lost_its_lease_does_not_compress_again(world: World) -> None:
+    world.insert_day(days_ago(30))
+    world.insert_day(days_ago(0))
+    world.run(Transition.HOT_TO_WARM)
+    rows = world.rows()
+    (move_id,) = world.begin(Transition.COMPRESS)
+    lifecycle.seal(world.stores, move_id, world.now, "first")
+    with world.stores.ledger.lease(move_id, "first") as record:
+        stale = Work(world.stores, world.dataset, record, world.now, "first")
+    done = lifecycle.copy(world.stores, move_id, world.now, "second")
+    before = oid_of(world, done)
+    with pytest.raises(errors.LeaseHeld, match="lost"):
+        pack.copy(stale)
+    assert oid_of(world, done) == before, "the second run's copy must still be the same table"
+    assert lifecycle.run_move(world.stores, move_id, world.now, "second").state is State.COMMITTED
+    assert world.rows() == rows
+
+
+def oid_of(world: World, record: MoveRecord) -> int:
+    with world.stores.warm.transaction("look", record.target) as connection:
+        ((oid,),) = fetch(connection, "SELECT %s::regclass::oid::bigint", (record.target,))
+    return int(oid)
+
+
+def test_lease_connection_has_keepalives_on_both_ends(world: World) -> None:
+    """The server must release a vanished host's lease within a minute, not after TCP's default of hours."""
+    world.insert_day(days_ago(30))
+    world.insert_day(days_ago(0))
+    (move_id,) = world.begin(Transition.HOT_TO_WARM)
+    with world.stores.ledger.database.connect(f"lease move {move_id}") as connection:
+        idle, interval, count = (
+            int(fetch(connection, f"SHOW tcp_keepalives_{name}")[0][0]) for name in ("idle", "interval", "count")
+        )
+        assert 0 < idle + interval * count <= 60
+        parameters = connection.get_dsn_parameters()
+        ours = [int(parameters[f"keepalives_{name}"]) for name in ("idle", "interval", "count")]
+        assert 0 < ours[0] + ours[1] * ours[2] <= 60
+        assert fetch(connection, "SHOW statement_timeout") == [("2h",)]
+    connection.close()

@@ -1,4 +1,4 @@
-"""Read copies of cold units: seen once by everybody, proved, dropped with every change, gone by themselves."""
+"""Read copies of cold units are verified, never duplicate rows, are dropped on every change, and expire."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ def world(settings: Settings) -> Iterator[World]:
 
 
 def bring(world: World, first: int, last: int, at: datetime = NOW, keep: Span = WEEK) -> list[rehydrate.Rehydrated]:
-    """Bring the days from `first` to before `last` days ago back."""
+    """Rehydrate the days from `first` days ago up to, but not including, `last` days ago."""
     return rehydrate.rehydrate(world.stores, world.dataset, days_ago(first), days_ago(last), at, keep, "test")
 
 
@@ -77,7 +77,7 @@ def everything(world: World) -> list[dict[str, object]]:
     return query(world.stores, "SELECT * FROM market_bars ORDER BY ALL").to_pylist()
 
 
-def test_a_range_comes_back_and_is_seen_once_by_everybody(world: World, settings: Settings) -> None:
+def test_rehydrated_range_is_seen_once_by_every_reader(world: World, settings: Settings) -> None:
     before, pointer = everything(world), world.stores.lake.metadata_location("market_bars")
     done = bring(world, SECOND, THIRD - 1)
     assert [(b.state, b.row_count, b.until) for b in done] == [("copied", 60, NOW + timedelta(days=7))] * 2
@@ -96,7 +96,7 @@ def test_a_range_comes_back_and_is_seen_once_by_everybody(world: World, settings
 
 
 @pytest.mark.slow
-def test_again_extends_and_never_shortens(world: World) -> None:
+def test_repeated_request_extends_and_never_shortens(world: World) -> None:
     bring(world, SECOND, THIRD)
     assert [b.state for b in bring(world, FIRST, THIRD, at=NOW + timedelta(days=2))] == ["copied", "extended"]
     [short] = bring(world, SECOND, THIRD, keep=Span(hours=1))
@@ -104,7 +104,7 @@ def test_again_extends_and_never_shortens(world: World) -> None:
 
 
 @pytest.mark.slow
-def test_it_goes_by_itself(world: World) -> None:
+def test_read_copy_expires(world: World) -> None:
     before = everything(world)
     bring(world, FIRST, THIRD - 1)
     sweep(world.stores, NOW + timedelta(days=6), "test")
@@ -129,7 +129,9 @@ def test_a_merge_drops_the_copy_of_the_old_generation_in_its_own_commit(world: W
             (days_ago(SECOND),),
         )
     late = f"SELECT close::double AS c FROM market_bars WHERE symbol = 'S1' AND ts = TIMESTAMPTZ '{days_ago(SECOND)}'"
-    assert query(world.stores, late).to_pylist() == [{"c": 5.5}], "a late row wins over the copy as over the file"
+    assert query(world.stores, late).to_pylist() == [{"c": 5.5}], (
+        "a late row wins over the read copy, as it does over the file"
+    )
     [receipt] = world.run(Transition.MERGE)
     assert receipt.state is State.COMMITTED
     assert copies(world) == [FIRST, THIRD]
@@ -174,14 +176,14 @@ def test_a_damaged_object_is_refused_and_leaves_nothing(world: World) -> None:
 
 
 @pytest.mark.slow
-def test_an_empty_range_and_a_hot_one(world: World) -> None:
+def test_empty_range_and_hot_range(world: World) -> None:
     with pytest.raises(errors.PermanentError, match="an empty range"):
         bring(world, THIRD, SECOND)
     assert [b.state for b in bring(world, 0, -1)] == ["as it is"]
 
 
 @pytest.mark.slow
-def test_deep_archive_is_asked_for_and_a_later_run_goes_on(glacier: World) -> None:
+def test_deep_archive_restore_is_requested_and_a_later_run_continues(glacier: World) -> None:
     range_of = (glacier.stores, glacier.dataset, OLD, OLD + timedelta(days=1))
     look(glacier, LOOKS)
     [first] = rehydrate.rehydrate(*range_of, NOW, WEEK, "test")
@@ -189,7 +191,7 @@ def test_deep_archive_is_asked_for_and_a_later_run_goes_on(glacier: World) -> No
     assert (first.state, first.ready_about) == ("waiting", ready)
     assert first.text == f"cold, restore requested, ready about {ready:%Y-%m-%d %H:%M}Z"
     [again] = rehydrate.rehydrate(*range_of, NOW + timedelta(hours=1), WEEK, "test")
-    assert (again.state, again.ready_about) == ("waiting", ready), "asked for once"
+    assert (again.state, again.ready_about) == ("waiting", ready), "requested only once"
     assert copies(glacier) == []
     look(glacier, LOOKS)
     [done] = rehydrate.rehydrate(*range_of, ready, WEEK, "test")
@@ -197,12 +199,12 @@ def test_deep_archive_is_asked_for_and_a_later_run_goes_on(glacier: World) -> No
 
 
 @pytest.mark.slow
-def test_killed_at_any_moment_it_leaves_nothing_half_done(settings: Settings, world: World) -> None:
+def test_kill_leaves_no_partial_read_copy(settings: Settings, world: World) -> None:
     before = everything(world)
     seed = choose_seed()
     dice = random.Random(seed)
     for _ in range(5):
-        assert not kill_after(dice.uniform(0, 1.5), work_for_ever, settings)
+        assert not kill_after(dice.uniform(0, 1.5), loop_until_killed, settings)
         assert set(copies(world)) <= {FIRST, SECOND, THIRD}
         assert in_warm(world) == 60 * len(copies(world))
         assert everything(world) == before
@@ -211,8 +213,8 @@ def test_killed_at_any_moment_it_leaves_nothing_half_done(settings: Settings, wo
     assert fsck(world.stores, NOW, deep=True).findings == ()
 
 
-def work_for_ever(line: Connection, settings: Settings) -> None:
-    """Bring everything back and drop it again, until somebody ends this process."""
+def loop_until_killed(line: Connection, settings: Settings) -> None:
+    """Rehydrate and expire everything in a loop until the process is killed."""
     with open_world(settings) as world:
         line.send(GO)
         while True:

@@ -1,4 +1,4 @@
-"""A step over several moves at once: what one of them meets is neither lost nor anybody else's."""
+"""One step over a group of moves: each move's error is kept and does not affect the others."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def take(world: World, ids: list[int], step: Step) -> Outcome:
     return outcome
 
 
-def test_an_unequal_copy_is_still_told_when_the_step_is_tried_again_for_another(
+def test_verification_failure_is_still_reported_when_the_step_is_retried_for_another_move(
     fresh_two_database_settings: Settings,
 ) -> None:
     with open_world(fresh_two_database_settings) as world:

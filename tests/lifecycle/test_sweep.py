@@ -1,4 +1,4 @@
-"""What nobody needs any more goes, and nothing else."""
+"""The sweep destroys what is no longer needed, and nothing else."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def world(fresh_settings: Settings) -> Iterator[World]:
 
 
 def test_partitions_that_stay_empty_are_swept_after_the_grace_period(world: World) -> None:
-    """As a load leaves them that was killed; those of units ahead stay, and those that somebody made by hand."""
+    """A killed load leaves such partitions. Those of future units and those that a user created are kept."""
     days = [(days_ago(day), days_ago(day - 1)) for day in range(60, 30, -1)]
     install.create_units(world.stores, world.dataset, days)
     install.prepare_units(world.stores, world.dataset, NOW)
@@ -53,7 +53,7 @@ def test_partitions_that_stay_empty_are_swept_after_the_grace_period(world: Worl
 
 
 @pytest.mark.slow
-def test_what_cannot_be_dropped_keeps_nothing_else(world: World) -> None:
+def test_table_that_cannot_be_dropped_does_not_stop_the_sweep(world: World) -> None:
     for days in (801, 800, 0):
         world.insert_day(days_ago(days))
     for transition in (Transition.HOT_TO_WARM, Transition.WARM_TO_COLD):

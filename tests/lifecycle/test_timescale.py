@@ -1,5 +1,7 @@
-"""The life of units whose warm tier is TimescaleDB. Runs where the PostgreSQL server here offers the extension;
-the WebAssembly build has one connection and no COPY in, so it cannot carry a move.
+"""The lifecycle of units with TimescaleDB as the warm tier.
+
+Runs only if the PostgreSQL server has the extension. The WebAssembly build cannot run a move, because it has a single
+connection and no COPY FROM.
 """
 
 from __future__ import annotations
@@ -109,7 +111,7 @@ def test_a_unit_goes_cold_in_one_transaction_and_can_be_undone_until_the_sweep(w
     assert world.rows() == rows
 
 
-def test_a_commit_that_fails_leaves_the_chunk_frozen_where_it_was(world: World) -> None:
+def test_failed_commit_leaves_the_chunk_frozen_in_place(world: World) -> None:
     world.insert_day(days_ago(30))
     world.insert_day(days_ago(0))
     world.run(Transition.HOT_TO_WARM)
@@ -141,7 +143,7 @@ def test_a_commit_that_fails_leaves_the_chunk_frozen_where_it_was(world: World) 
     assert world.rows() == rows
 
 
-def test_a_packed_unit_expires_from_the_warm_tier(world: World) -> None:
+def test_compressed_unit_expires_from_the_warm_tier(world: World) -> None:
     world.insert_day(days_ago(30))
     world.insert_day(days_ago(0))
     world.run(Transition.HOT_TO_WARM)
@@ -154,7 +156,7 @@ def test_a_packed_unit_expires_from_the_warm_tier(world: World) -> None:
     assert tiers[days_ago(30)] is Tier.EXPIRED
 
 
-def test_a_crash_between_packing_and_the_ledger_goes_on_from_there(world: World) -> None:
+def test_move_resumes_after_a_crash_between_compression_and_the_ledger_update(world: World) -> None:
     world.insert_day(days_ago(30))
     world.insert_day(days_ago(0))
     world.run(Transition.HOT_TO_WARM)
@@ -167,7 +169,7 @@ def test_a_crash_between_packing_and_the_ledger_goes_on_from_there(world: World)
     assert world.rows() == rows
 
 
-def test_a_partition_that_was_made_before_its_rows_becomes_a_chunk_and_is_read(world: World) -> None:
+def test_partition_created_before_its_rows_becomes_a_readable_chunk(world: World) -> None:
     install.prepare_units(world.stores, world.dataset, days_ago(30))
     rows = world.insert_day(days_ago(30)) + world.insert_day(days_ago(0))
     for transition in (Transition.HOT_TO_WARM, Transition.COMPRESS):

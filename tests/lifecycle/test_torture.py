@@ -1,4 +1,4 @@
-"""Every value that a format likes to bend, through every tier and back, bit for bit."""
+"""Values that file formats tend to alter survive every tier bit for bit."""
 
 from __future__ import annotations
 
@@ -72,7 +72,7 @@ ROWS = (
 
 @contextmanager
 def tortured(settings: Settings) -> Iterator[World]:
-    """Open stores with a dataset of every awkward type, its rows 30 days old and one row of today."""
+    """Open the stores with a dataset of every difficult type, with rows from 30 days ago and one from today."""
     policies = parse_policies(POLICIES.read_text() + DATASET, str(POLICIES))
     with open_stores(settings, policies) as stores:
         install.install_schemas(stores, tiering.sql.read("rooms"), tiering.sql.read("ledger"))
@@ -94,13 +94,13 @@ def tortured(settings: Settings) -> Iterator[World]:
 
 
 def add_young_row(world: World, at: datetime) -> None:
-    """Let time pass: ages count from the newest row."""
+    """Advance the reference clock, which is the time of the newest row."""
     with world.stores.hot.transaction("insert", "a young row") as connection:
         execute(connection, "INSERT INTO hot.torture (id, ts) VALUES (1000, %s)", (at,))
 
 
 def keep_original(world: World) -> None:
-    """Keep the rows in a table of the warm database, carried there by psycopg2's own COPY."""
+    """Save the rows in a table of the warm database, using psycopg2's COPY rather than ours."""
     text = io.BytesIO()
     with world.stores.hot.transaction("keep", "original") as connection, connection.cursor() as cursor:
         cursor.copy_expert("COPY (SELECT * FROM hot.torture WHERE id < 1000) TO STDOUT (FORMAT binary)", text)
@@ -112,7 +112,7 @@ def keep_original(world: World) -> None:
 
 
 def differences(connection: Connection, relation: str) -> list[tuple[object, ...]]:
-    """Compare with the original both ways, by value and by bytes: `=` takes 1.0 for 1.00, and -0 for 0."""
+    """Compare with the original in both directions, by value and by bytes: `=` equates 1.0 with 1.00 and -0 with 0."""
     found = []
     whole = 'SELECT t::text COLLATE "C", float8send(f8), float4send(f4) FROM {} t WHERE id < 1000'
     comparable = "SELECT id, ts, free, fixed, wide, f8, f4, day, instant, span, grid, words, doc, bytes FROM {} "

@@ -1,4 +1,4 @@
-"""A small world for lifecycle tests: real stores, one dataset of bars, and ways to look at all of it at once."""
+"""A fixture for lifecycle tests: real stores and one dataset of bars, with helpers to write, move and read it."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ POLICIES = Path(__file__).parents[2] / "deployments" / "policies.yaml"
 
 @dataclass(frozen=True)
 class World:
-    """Stores, one dataset, one instant."""
+    """The stores, one dataset and a fixed `now`."""
 
     stores: Stores
     dataset: Dataset
@@ -58,12 +58,12 @@ class World:
         return lifecycle.begin_moves(self.stores, plan)
 
     def run(self, *transitions: Transition, at: datetime | None = None) -> list[Receipt]:
-        """Carry every due move of the given transitions through."""
+        """Run every due move of the given transitions."""
         ids = self.begin(*transitions, at=at)
         return [lifecycle.run_move(self.stores, move_id, at or self.now, "test") for move_id in ids]
 
     def rows(self) -> list[tuple[object, ...]]:
-        """Read every row of the dataset from every tier, sorted; a row in two places shows twice."""
+        """Read every row of the dataset from all tiers, sorted. A row that is in two places appears twice."""
         found = []
         for database in {id(d): d for d in (self.stores.hot, self.stores.warm)}.values():
             with database.transaction("read", "all") as connection:
@@ -72,7 +72,7 @@ class World:
         return sorted(found, key=lambda row: tuple(map(str, row)))
 
     def cold_rows(self) -> list[tuple[object, ...]]:
-        """Read every row of the lake, through the ledger's own list of files."""
+        """Read every row of the lake, from the files that the ledger lists."""
         columns = install.install_dataset(self.stores, self.dataset)
         found = []
         for record in self.stores.ledger.units(self.dataset.name):
@@ -85,7 +85,7 @@ class World:
 
 @cache
 def own_policies() -> Policies:
-    """The policies that come along; reading them takes longer than many a test."""
+    """Return the shipped policies. Cached, because parsing them takes longer than many tests."""
     return parse_policies(POLICIES.read_text(), str(POLICIES))
 
 
@@ -102,5 +102,5 @@ def open_world(settings: Settings, dataset: str = "market_bars") -> Iterator[Wor
 
 
 def days_ago(days: int) -> datetime:
-    """The midnight that many days before the world's now."""
+    """Return midnight that many days before `NOW`."""
     return NOW.replace(hour=0) - timedelta(days=days)

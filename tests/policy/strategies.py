@@ -1,4 +1,4 @@
-"""Hypothesis strategies for the nouns."""
+"""Hypothesis strategies for policies, datasets and ledger states."""
 
 from __future__ import annotations
 
@@ -45,13 +45,13 @@ def policies(draw: st.DrawFn) -> Policy:
 
 @st.composite
 def datasets(draw: st.DrawFn) -> Dataset:
-    """Any policy in order with any unit length."""
+    """A valid policy with any unit length."""
     return builders.dataset(policy=draw(policies()), unit=draw(units_of_time))
 
 
 @st.composite
 def residences(draw: st.DrawFn, dataset: Dataset) -> Residence:
-    """One unit in any condition that a ledger can hold."""
+    """One unit in any state that the ledger can hold."""
     begin, end = unit_of(draw(recent_instants), dataset.unit)
     home = builders.residence(
         Unit(dataset.name, begin, end, draw(st.integers(1, 3))),
@@ -65,7 +65,7 @@ def residences(draw: st.DrawFn, dataset: Dataset) -> Residence:
 
 
 def open_moves(home: Residence) -> st.SearchStrategy[Residence]:
-    """The same unit with a move under way that its tier allows."""
+    """The same unit with an open move that its tier allows."""
     possible = {
         Tier.HOT: [Transition.HOT_TO_WARM],
         Tier.WARM: [Transition.MERGE, Transition.COMPRESS, Transition.WARM_TO_COLD, Transition.EXPIRE],

@@ -1,4 +1,4 @@
-"""The owner's backup strategy: as written, refused where it breaks a rule, and what is due by it."""
+"""`backup_strategy:`: the shipped strategy, validation errors, and which backups are due."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ FOUR_HOURLY = HOURLY[::4]
 NOON = datetime(2026, 11, 23, 12, tzinfo=UTC)
 
 
-def test_the_owners_strategy() -> None:
+def test_shipped_strategy() -> None:
     told = {
         one.store: (
             {schedule.kind: [f"{when:%H:%M}" for when in schedule.times] for schedule in one.schedules},
@@ -83,14 +83,16 @@ BREAKS: list[tuple[str, str, Callable[[dict[str, Any]], Any]]] = [
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("key", "said", "break_it"), BREAKS)
-def test_a_rule_that_is_broken_is_named(key: str, said: str, break_it: Callable[[dict[str, Any]], Any]) -> None:
+def test_invalid_strategy_is_rejected_with_key_and_cause(
+    key: str, said: str, break_it: Callable[[dict[str, Any]], Any]
+) -> None:
     document = yaml.safe_load(TEXT)
     break_it(document)
     with pytest.raises(PolicyError, match=f"own.yaml: .*{key}.*{said}"):
         parse_policies(yaml.safe_dump(document), "own.yaml")
 
 
-def test_what_is_due_next_and_what_is_missing() -> None:
+def test_next_and_overdue_backups() -> None:
     strategy = STRATEGY.of(StoreName.POSTGRESQL)
     assert strategy
     grace = timedelta(hours=1)
@@ -106,7 +108,7 @@ def test_what_is_due_next_and_what_is_missing() -> None:
     assert [one.is_overdue for one in nothing] == [True, True]
 
 
-def test_the_longest_pause() -> None:
+def test_longest_interval_between_backups() -> None:
     times = (time(2), time(4), time(9, 30))
     schedule = backups.BackupSchedule(FULL, times)
     assert backups.longest_pause(schedule) == timedelta(hours=16, minutes=30)

@@ -1,4 +1,4 @@
-"""Instants as people type them: a zone is asked for, with both moments that the text can be."""
+"""A timestamp without a time zone is rejected, and the hint offers both local time and UTC."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from tiering.errors import BadArgument
 from tiering.policy.instants import parse_instant
 
 
-def test_the_hint_shows_the_persons_own_offset(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_hint_shows_the_local_utc_offset(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("TZ", "Asia/Shanghai")
     time.tzset()
     try:

@@ -1,4 +1,4 @@
-"""The policy file: what it accepts, and what the lint refuses and how it says so."""
+"""The policy file: what the parser accepts, what it rejects, and its error messages."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def shipped() -> str:
     return (Path(__file__).parents[2] / FILE).read_text()
 
 
-def test_the_owners_document_is_accepted_as_written() -> None:
+def test_specified_policies_are_accepted_as_written() -> None:
     policies = parse_policies(OWNERS, "owner.yaml")
     ages = {p.name: "/".join(str(getattr(p, s) or "–") for s in STAGES) for p in policies.classes}
     assert ages == {
@@ -53,7 +53,7 @@ def test_the_owners_document_is_accepted_as_written() -> None:
     }
 
 
-def test_the_shipped_file_says_what_the_owner_says() -> None:
+def test_shipped_file_matches_the_specified_policies() -> None:
     policies = parse_policies(shipped(), str(FILE))
     assert policies.classes == parse_policies(OWNERS, "owner.yaml").classes
     assert {p.name for p in policies.classes} == set(CLASSES)
@@ -81,7 +81,7 @@ def test_an_override_may_switch_a_stage_off() -> None:
 
 
 @pytest.mark.parametrize("never", [f"'{word}'" for word in NEVER] + ["–", "none", "null", "~", ""])
-def test_a_stage_that_never_comes_has_many_spellings(never: str) -> None:
+def test_disabled_stage_has_several_spellings(never: str) -> None:
     text = f"news_data:\n  hot_to_warm: 1d\n  compression: {never}\n  retention: 5y\n"
     assert parse_policies(text, "p.yaml").classes[0].compression is None
 

@@ -1,4 +1,4 @@
-"""`regions:` of the policy file: what the owner writes is read, what cannot hold is refused with its place."""
+"""`regions:`: a valid section is parsed, and an invalid one is rejected with its key."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ regions:
 """
 
 
-def test_the_owners_words_are_read() -> None:
+def test_valid_section_is_parsed() -> None:
     policy = parse_regions(OWNER, "p.yaml")
     assert policy is not None
     assert policy.names == ("us-east-1", "us-west-2", "eu-west-1")
@@ -31,7 +31,7 @@ def test_the_owners_words_are_read() -> None:
     assert policy.decide is Decide.PERSON
 
 
-def test_a_file_without_regions_means_the_same_as_before() -> None:
+def test_regions_do_not_affect_policy_equality() -> None:
     without = OWNER.partition("regions:")[0]
     assert parse_regions(without, "p.yaml") is None
     assert parse_policies(OWNER, "p.yaml") == parse_policies(without, "p.yaml")
@@ -52,7 +52,7 @@ def test_a_file_without_regions_means_the_same_as_before() -> None:
         ("decide: person", "decides: person", "regions.decides"),
     ],
 )
-def test_what_cannot_hold_is_refused_with_its_place(old: str, new: str, place: str) -> None:
+def test_invalid_value_is_rejected_with_its_key(old: str, new: str, place: str) -> None:
     assert old in OWNER
     with pytest.raises(PolicyError) as refused:
         parse_policies(OWNER.replace(old, new), "p.yaml")

@@ -1,4 +1,4 @@
-"""Calendar lengths: reading, counting back and forth, cutting time into units."""
+"""Calendar spans: parsing, date arithmetic, and the division of time into units."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ def utc(*parts: int) -> datetime:
         ("0d", "0h"),
     ],
 )
-def test_lengths_are_read_as_people_write_them(text: str, canonical: str) -> None:
+def test_common_spellings_are_parsed(text: str, canonical: str) -> None:
     assert str(parse_span(text)) == canonical
 
 
@@ -63,18 +63,18 @@ def test_anything_below_an_hour_is_refused_with_the_reason(text: str) -> None:
 @pytest.mark.parametrize(
     "text", ["", " ", "7", "d", "-7d", "7.5d", "7 fortnights", "P7D", "7d ago", "1001y", "99999999999d"]
 )
-def test_what_is_no_length_is_refused(text: str) -> None:
+def test_invalid_span_is_rejected(text: str) -> None:
     with pytest.raises(PolicyError):
         parse_span(text)
 
 
-def test_a_number_without_unit_is_refused_even_when_it_is_no_text() -> None:
+def test_bare_number_is_rejected() -> None:
     with pytest.raises(PolicyError, match="not a length of time"):
         parse_span(7)  # type: ignore[arg-type]
 
 
 @given(spans)
-def test_the_canonical_text_reads_back_as_the_same_length(span: Span) -> None:
+def test_canonical_text_round_trips(span: Span) -> None:
     assert parse_span(str(span)) == span
 
 
@@ -99,13 +99,13 @@ def test_months_are_calendar_months(instant: datetime, text: str, expected: date
         assert subtract(instant, parse_span(text)) == expected
 
 
-def test_adding_stops_at_the_last_instant() -> None:
+def test_addition_is_clamped_to_the_latest_datetime() -> None:
     assert add(utc(9999, 12, 1), Span(months=2)) == LATEST
     assert add(utc(9999, 12, 1), Span(days=90)) == LATEST
     assert due(utc(9999, 12, 31), Span(months=120)) == LATEST
 
 
-def test_a_month_end_is_due_when_a_month_ago_really_reaches_it() -> None:
+def test_due_date_of_a_month_end() -> None:
     assert due(utc(2023, 1, 31), Span(months=1)) == utc(2023, 3, 1)
     assert due(utc(2024, 2, 29), Span(months=12)) == utc(2025, 3, 1)
     assert due(utc(2024, 1, 15), Span(months=1)) == utc(2024, 2, 15)
@@ -119,7 +119,7 @@ def test_due_is_the_first_instant_that_is_old_enough(end: datetime, span: Span) 
 
 
 @given(instants, instants, spans)
-def test_counting_back_keeps_the_order_of_instants(one: datetime, other: datetime, span: Span) -> None:
+def test_subtraction_preserves_order(one: datetime, other: datetime, span: Span) -> None:
     early, late = sorted((one, other))
     assert subtract(early, span) <= subtract(late, span) <= late
 
@@ -149,12 +149,12 @@ def test_units_are_aligned_in_utc(instant: datetime, text: str, begin: datetime,
     assert unit_of(instant, parse_span(text)) == (begin, end)
 
 
-def test_other_time_zones_are_turned_into_utc() -> None:
+def test_other_time_zones_are_converted_to_utc() -> None:
     shanghai = timezone(timedelta(hours=8))
     assert unit_of(datetime(2024, 1, 6, 7, tzinfo=shanghai), Span(days=1))[0] == utc(2024, 1, 5)
 
 
-def test_an_instant_without_time_zone_is_an_error() -> None:
+def test_naive_datetime_raises() -> None:
     naive = datetime(2024, 1, 5)
     for use in (in_utc, lambda at: subtract(at, Span(days=1)), lambda at: unit_of(at, Span(days=1))):
         with pytest.raises(ValueError, match="no time zone"):
@@ -164,7 +164,7 @@ def test_an_instant_without_time_zone_is_an_error() -> None:
 @pytest.mark.parametrize(
     "unit", [Span(), Span(hours=5), Span(hours=48), Span(months=5), Span(months=18), Span(1, 1, 0)]
 )
-def test_lengths_that_do_not_tile_are_no_units(unit: Span) -> None:
+def test_span_that_does_not_tile_time_is_not_a_unit(unit: Span) -> None:
     assert unit_problem(unit)
     with pytest.raises(ValueError, match="unit"):
         unit_of(utc(2024, 1, 5), unit)
@@ -186,7 +186,7 @@ def test_lengths_that_do_not_tile_are_no_units(unit: Span) -> None:
         ("8d", "7d", False),
     ],
 )
-def test_an_order_of_lengths_holds_in_every_month(one: str, other: str, expected: bool) -> None:
+def test_never_longer_holds_in_every_month(one: str, other: str, expected: bool) -> None:
     assert never_longer(parse_span(one), parse_span(other)) is expected
 
 
@@ -196,7 +196,9 @@ DAYS = st.tuples(st.integers(0, 60), st.integers(1, 9)).map(
 
 
 @given(st.lists(DAYS, max_size=12), DAYS)
-def test_joined_ranges_overlap_what_one_of_them_does(ranges: list[tuple[datetime, datetime]], asked: tuple) -> None:
+def test_merged_ranges_overlap_exactly_what_their_parts_overlap(
+    ranges: list[tuple[datetime, datetime]], asked: tuple
+) -> None:
     covered = joined(ranges)
     assert overlaps(*asked, covered) == any(begin < asked[1] and asked[0] < end for begin, end in ranges)
     assert all(before[1] < after[0] for before, after in zip(covered, covered[1:], strict=False))

@@ -1,4 +1,4 @@
-"""Checkpoint suites: rules are well formed, and row counts are compared only where that is fair."""
+"""Checkpoint suites: rules are well formed, and row counts are compared only where that is meaningful."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ FRIDAY, SATURDAY, SUNDAY = (unit(day) for day in ("2024-01-05", "2024-01-06", "2
 
 
 @pytest.mark.parametrize("suite", [*SUITES, ""])
-def test_every_dataset_has_the_rules_of_any_and_its_own(suite: str) -> None:
+def test_every_dataset_has_the_common_rules_and_those_of_its_suite(suite: str) -> None:
     rules = rules_of(dataset(suite=suite))
     assert [rule.must for rule in rules[:4]] == [Must.ROW_COUNT, Must.NOT_NULL, Must.INSIDE_UNIT, Must.UNIQUE]
     assert rules[4:] == SUITES[suite or "default"]
@@ -25,8 +25,8 @@ def test_every_dataset_has_the_rules_of_any_and_its_own(suite: str) -> None:
     assert all(rule.columns for rule in rules[1:])
 
 
-def test_a_suite_of_documents_names_declared_fields_only() -> None:
-    """A rule about anything else could not be counted, and would quarantine every unit."""
+def test_document_suites_use_only_declared_fields() -> None:
+    """A rule on any other field would get no count, and so quarantine every unit."""
     of_documents = [d for d in parse_policies(FILE.read_text(), str(FILE)).datasets if d.form is Form.DOCUMENTS]
     assert len(of_documents) == 7
     for found in of_documents:
@@ -50,9 +50,7 @@ def test_a_suite_of_documents_names_declared_fields_only() -> None:
         (unit("2024-01-05", length=Span(hours=4)), 100_000, 1),
     ],
 )
-def test_a_unit_is_compared_with_the_one_before_only_where_that_says_something(
-    of: Unit, before: int | None, floor: int
-) -> None:
+def test_row_count_is_compared_only_with_a_comparable_unit(of: Unit, before: int | None, floor: int) -> None:
     assert row_count_floor(of, before) == floor
     assert is_comparable(of, before) is (floor > 1)
 

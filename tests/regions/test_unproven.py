@@ -29,7 +29,7 @@ def test_a_sweep_waits_for_a_mirror_that_lags(fresh_settings: Settings) -> None:
         superseded = {item.location for item in world.stores.ledger.trash("market_bars")}
         assert superseded
 
-        for mirror, why in ((mirrored, "is not in us-west-2 yet"), (away, "us-west-2 does not say")):
+        for mirror, why in ((mirrored, "is not in us-west-2 yet"), (away, "cannot check whether us-west-2 has")):
             stores = replace(world.stores, open_mirrors=lambda mirror=mirror: {"us-west-2": mirror})
             kept = {one.location: one.reason for one in sweep(stores, later, "test")}
             assert kept.keys() >= superseded

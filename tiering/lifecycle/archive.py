@@ -1,7 +1,7 @@
-"""ARCHIVE of the lake: a cold unit's Parquet object goes to a colder storage class, under its own name.
+"""ARCHIVE for the lake: move a cold unit's Parquet object to a colder storage class, under the same key.
 
-In DEEP_ARCHIVE it cannot be read before it was restored, so it leaves the live Iceberg table: an outside reader would
-fail on it. The ledger keeps it, and whoever needs it is told when it can be read (readable.py).
+An object in DEEP_ARCHIVE must be restored before it can be read, so it is removed from the Iceberg table, where it
+would break external readers. The ledger still lists it, and our readers learn when it will be ready (readable.py).
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from tiering.stores.ledger.records import MoveRecord
 
 
 def seal(work: Work) -> MoveRecord:
-    """Record the object and the class it shall have."""
+    """Record the object and its target storage class."""
     unit = work.home(Tier.COLD)
     step = next_class(work.dataset.storage, unit.storage_class, unit.unit.end, work.now)
     wanted = step[0] if step and step[1] <= work.now else unit.storage_class
@@ -34,7 +34,7 @@ def seal(work: Work) -> MoveRecord:
 
 
 def copy(work: Work) -> MoveRecord:
-    """Change the object's class; whoever comes after a crash finds it changed, and goes on."""
+    """Change the object's storage class, unless an earlier attempt already did."""
     objects, key = work.stores.objects, work.stores.key(work.record.source)
     stat = objects.stat(key)
     wanted = StorageClass(work.record.details["storage_class"])
@@ -45,10 +45,10 @@ def copy(work: Work) -> MoveRecord:
 
 
 def verify(work: Work) -> MoveRecord:
-    """Compare what the store says of the object with what the ledger says of the unit.
+    """Compare the object's metadata with the unit's ledger record.
 
     Raises:
-        CorruptCopy: its size or hash is another, or its class is not the one that was asked for.
+        CorruptCopy: the size, hash or storage class is not the expected one.
     """
     unit, wanted = work.home(Tier.COLD), work.record.details["storage_class"]
     stat = work.stores.objects.finish_change(work.record.details["key"])
@@ -59,13 +59,13 @@ def verify(work: Work) -> MoveRecord:
             str(work.unit),
             f"{unit.location} is {stat.storage_class}, {stat.size} bytes, sha256 {stat.sha256}; expected {wanted}, "
             f"{unit.size_bytes} bytes, sha256 {unit.sha256}",
-            "Does the object store know this class? Compare the object with a backup, then `tiering release` the unit.",
+            "Check that the store supports this class, compare the object with a backup, then run `tiering release`.",
         )
     return work.verified()
 
 
 def commit(work: Work) -> MoveRecord:
-    """Record the class; what went into deep archive leaves the live Iceberg table in the same transaction."""
+    """Record the storage class. A deep-archived object is removed from the Iceberg table in the same transaction."""
     stores, name, details = work.stores, work.dataset.name, work.record.details
     unit = work.home(Tier.COLD)
     wanted = StorageClass(details["storage_class"])

@@ -1,13 +1,13 @@
-"""The audit trail's chain: note its head outside of the database, and check it against what was noted."""
+"""Anchor the audit trail's hash chain outside the database, and verify the chain against those anchors."""
 
 from __future__ import annotations
 
 import hashlib
 import io
 import json
-from collections.abc import Iterator
 from contextlib import suppress
 from datetime import datetime
+from itertools import islice
 
 from tiering import errors
 from tiering.lifecycle.plan import audit as chain
@@ -18,24 +18,23 @@ from tiering.stores.ledger import audit
 from tiering.stores.opening import Stores
 
 FINDINGS_MAX = 10
-"""Breaks named at most: behind the first one every other may follow from it."""
-
+"""The most breaks to report: all after the first may be its consequences."""
 
 ANCHOR_KEPT = Span(months=12)
-"""How long an anchor is under object lock, where the bucket has it."""
+"""The object lock period of an anchor, if the bucket supports object lock."""
 
 
 def note_head(stores: Stores, now: datetime) -> chain.Anchor | None:
-    """Note the chain's head as a small object of the lake bucket, once per head; None while there is no chain.
+    """Store the chain's head as a small object in the lake bucket, once per head. Return None if the chain is empty.
 
-    Best effort: where the bucket does not answer, the next run does it, and nothing else waits for it.
+    Best effort: if the bucket is unavailable, the next run writes the anchor.
     """
     head = audit.head(stores.warm)
     if head is None:
         return None
     position, digest, clock = head
     anchor = chain.Anchor(position, digest)
-    # No lock where the bucket was made without: the name alone is then worth as much as the bucket's own rights.
+    # Without object lock, only the bucket's access policy protects the anchor.
     until = add(max(now, clock), ANCHOR_KEPT) if stores.objects.is_lockable() else None
     document = {"position": anchor.position, "sha256": anchor.digest, "noted_at": now.isoformat()}
     data = json.dumps(document).encode()
@@ -47,19 +46,9 @@ def note_head(stores: Stores, now: datetime) -> chain.Anchor | None:
 
 
 def check_chain(stores: Stores) -> list[Finding]:
-    """Compute the whole chain again and compare it with every head that was noted; the first break comes first."""
-    anchors = [a for a in map(chain.anchor_in, _noted(stores)) if a is not None]
-    links = (chain.Link(*link) for link in audit.links(stores.warm))
-    findings: list[Finding] = []
-    for broken in chain.breaks(links, anchors):
-        findings.append(Finding(Code.BROKEN_CHAIN, broken.subject, broken.text))
-        if len(findings) == FINDINGS_MAX:
-            break
-    return findings
-
-
-def _noted(stores: Stores) -> Iterator[str]:
-    # Versions: a lock does not keep anybody from putting a delete mark over an object.
-    for version in stores.objects.versions(chain.ANCHOR_PREFIX):
-        if not version.is_delete_marker:
-            yield version.key
+    """Recompute the whole chain and compare it with every anchor. The earliest break comes first."""
+    # List versions, because object lock does not prevent a delete marker from hiding an anchor.
+    keys = (version.key for version in stores.objects.versions(chain.ANCHOR_PREFIX) if not version.is_delete_marker)
+    anchors = [anchor for anchor in map(chain.anchor_in, keys) if anchor is not None]
+    breaks = chain.breaks((chain.Link(*link) for link in audit.links(stores.warm)), anchors)
+    return [Finding(Code.BROKEN_CHAIN, found.subject, found.text) for found in islice(breaks, FINDINGS_MAX)]

@@ -1,10 +1,9 @@
-"""Write rows of old units into the lake, now: for history that is loaded, and corrections of it.
+"""Backfill: write historical rows, or corrections to them, to the lake immediately.
 
-They take the same steps as all rows, only at once. One transaction puts them where every reader sees them; then
-their units are carried through the moves that lead to the lake (lifecycle/moves.py): sealed, checked, copied to
-Parquet, read back, compared and committed. A unit that has a copy already gets its next generation. Killed before that
-transaction, nothing has happened; killed after it, the next call or the next run of the flows goes on.
-Does not: write rows that are there already, so that a call made twice changes nothing.
+One transaction inserts the rows into the hot table, where every reader sees them. Their units then go through the
+ordinary moves to the lake without waiting for a schedule; a unit that already has a copy gets its next generation. A
+crash before that transaction changes nothing; after it, the next call or flow run continues. Rows that are already
+stored unchanged are skipped, so a backfill is idempotent.
 """
 
 from __future__ import annotations
@@ -21,11 +20,10 @@ from psycopg2 import sql
 from psycopg2.extensions import connection as Connection
 
 from tiering import errors
-from tiering.lifecycle import install, readable
-from tiering.lifecycle import lake_file as export
+from tiering.lifecycle import install, lake_file, readable
 from tiering.lifecycle import moves as lifecycle
 from tiering.lifecycle.columns import record_layout
-from tiering.lifecycle.plan.backfill import demand_old, plan_backfill
+from tiering.lifecycle.plan.backfill import plan_backfill, require_due_for_lake
 from tiering.lifecycle.work import retrying
 from tiering.model import Column, Dataset, State, Tier, Unit
 from tiering.policy.spans import unit_of
@@ -38,21 +36,21 @@ from tiering.stores.postgres import partitions as tables
 from tiering.stores.postgres.connection import execute, fetch, identifier, mapped, names
 
 ATTEMPTS = 60
-"""While another run works on a unit: a minute or so."""
+"""Retries while another run has leased a unit; about a minute in total."""
 
 ROUNDS = 12
-"""Of moves: a unit needs three at most, and others may write late rows meanwhile."""
+"""Planning rounds. A unit needs at most three moves, but other writers may add late rows meanwhile."""
 
 _GIVEN, _THERE = "pg_temp.backfill_given", "pg_temp.backfill_there"
 
 
 @dataclass(frozen=True, slots=True)
 class Backfilled:
-    """What a backfill did.
+    """The result of a backfill.
 
     Attributes:
-        units: that the rows belong to; all of them are in the lake.
-        changed: rows that were not there as they were given.
+        units: the units that the rows belong to, all of them now in the lake.
+        changed: the number of rows that were new or different.
     """
 
     units: tuple[Unit, ...]
@@ -62,18 +60,18 @@ class Backfilled:
 def backfill(
     stores: Stores, dataset: Dataset, columns: tuple[str, ...], lines: Iterable[bytes], now: datetime, owner: str
 ) -> Backfilled:
-    """Write rows into the lake; return when their units are committed there, each object read back.
+    """Write rows to the lake, and return when their units are verified and committed there.
 
-    `lines` are rows as COPY takes them, in parts of any size; of one key the last counts.
+    `lines` holds the rows in COPY text format, in chunks of any size. The last row with a given key wins.
 
     Raises:
-        PermanentError: a unit is not old enough for the lake, or expired; nothing was written.
-        InDeepArchive: a unit must be restored first, which was asked for; nothing was written.
-        VerificationError: a checkpoint refuses the rows; they are written and seen, and their unit is in quarantine.
+        PermanentError: a unit is too young for the lake, or has expired. Nothing was written.
+        InDeepArchive: a unit must be restored first; the restore has been requested. Nothing was written.
+        VerificationError: the rows failed a checkpoint. They are written and visible, and their unit is quarantined.
     """
     with closing(stores.hot.connect(f"backfill {dataset.name}")) as connection, mapped("backfill", dataset.name):
         units = _stage(connection, dataset, columns, lines)
-        demand_old(dataset, units, now)
+        require_due_for_lake(dataset, units, now)
         _run_moves(stores, dataset, units, now, owner, is_first=True)
         _load_copies(stores, connection, dataset, units, now)
         install.create_units(stores, dataset, [(unit.begin, unit.end) for unit in units])
@@ -86,7 +84,7 @@ def backfill(
 def _stage(
     connection: Connection, dataset: Dataset, columns: tuple[str, ...], lines: Iterable[bytes]
 ) -> tuple[Unit, ...]:
-    """Put the rows into a table of this session, typed as they will be; return their units."""
+    """Load the rows into a temporary table with the hot table's types, and return their units."""
     hot = identifier(tables.hot_parent(dataset.name))
     for table in (_GIVEN, _THERE):
         execute(
@@ -106,16 +104,17 @@ def _stage(
             identifier(_GIVEN),
         ),
     )
-    connection.commit()  # no lock may be held while units move
+    connection.commit()  # hold no locks while units move
     if any(instant is None for (instant,) in rows):
-        raise errors.PermanentError("write", dataset.name, f"a row without {dataset.time_column}", "Its key.")
+        hint = "The time column is part of the key."
+        raise errors.PermanentError("write", dataset.name, f"a row without {dataset.time_column}", hint)
     return tuple(Unit(dataset.name, *bounds) for bounds in sorted({unit_of(at, dataset.unit) for (at,) in rows}))
 
 
 def _load_copies(
     stores: Stores, connection: Connection, dataset: Dataset, units: Collection[Unit], now: datetime
 ) -> None:
-    """Bring what the units' copies hold of the time of the given rows, to tell which of these are new."""
+    """Load the stored rows in the time range of the given ones, to find out which of the given rows are new."""
     columns = record_layout(stores, dataset.name).stored
     time = sql.Identifier(dataset.time_column)
     homes = [home for unit in units if (home := stores.ledger.unit(dataset.name, unit.begin))]
@@ -136,7 +135,7 @@ def _read(
     stores: Stores, dataset: Dataset, home: UnitRecord, columns: tuple[Column, ...]
 ) -> Iterator[tuple[tuple[Column, ...], Iterator[pa.RecordBatch]]]:
     if home.tier is Tier.COLD:
-        with export.fetched(stores, home) as file:
+        with lake_file.fetched(stores, home) as file:
             known = columns_in(file, columns)
             yield known, parquet.read_parquet_batches(file, known)
     elif home.tier is Tier.WARM:
@@ -153,7 +152,7 @@ def _within(batch: pa.RecordBatch, time_column: str, first: datetime, last: date
 
 
 def _insert(connection: Connection, dataset: Dataset, columns: tuple[str, ...]) -> int:
-    """Put into the hot table what differs from what is there: late rows of units that left it."""
+    """Upsert the new and changed rows into the hot table. For a unit that has left it, they become late rows."""
     others = [name for name in columns if name not in dataset.key] or list(dataset.key[:1])
     return execute(
         connection,
@@ -190,7 +189,7 @@ def _same(key: Iterable[str], other: str) -> sql.Composed:
 def _run_moves(
     stores: Stores, dataset: Dataset, units: Collection[Unit], now: datetime, owner: str, *, is_first: bool
 ) -> None:
-    """Carry units through their moves until each is in the lake with all its rows; see `plan_backfill`."""
+    """Run moves until each unit is in the lake with all its rows; see `plan_backfill`."""
     attempts = retrying(errors.LeaseHeld, errors.CommitConflict, attempts=ATTEMPTS, pause=0.1)
     for _ in range(ROUNDS):
         residences, _newest = lifecycle.survey(stores, dataset)
@@ -200,7 +199,7 @@ def _run_moves(
         for move_id in lifecycle.begin_moves(stores, plan):
             receipt = attempts(lifecycle.run_move, stores, move_id, now, owner)
             if receipt.state is State.QUARANTINED:
-                hint = f"The rows are kept and seen. Settle that, then `tiering release {receipt.unit.name}`."
+                hint = f"The rows are stored and visible. Fix the cause, then `tiering release {receipt.unit.name}`."
                 raise errors.VerificationError("write", str(receipt.unit), receipt.problem, hint)
-    cause = "its units change faster than they get into the lake"
-    raise errors.CommitConflict("write", dataset.name, cause, "The rows are written and seen; call again.")
+    cause = "its units change faster than they can be moved to the lake"
+    raise errors.CommitConflict("write", dataset.name, cause, "The rows are stored and visible. Retry the call.")

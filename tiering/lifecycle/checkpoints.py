@@ -1,8 +1,7 @@
-"""Judge a unit's rows, or the metrics of a copy, with Great Expectations.
+"""Checkpoints: validate a unit's rows, or the metrics of a copy, with Great Expectations.
 
-One aggregate scan counts what breaks each rule; Great Expectations judges the counts as a frame of one row:
-the same verdict as pushing every expectation down by itself, at a twentieth of its time.
-Does not: decide the rules (`policy/suites.py`), or what becomes of a unit that fails.
+One aggregate scan counts the violations of each rule (policy/suites.py), and Great Expectations evaluates the counts as
+a one-row data frame. This gives the same result as pushing each expectation down separately, 20 times faster.
 """
 
 from __future__ import annotations
@@ -11,14 +10,15 @@ import functools
 import threading
 import time
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 from psycopg2 import sql
 from psycopg2.extensions import connection as Connection
 
-from tiering.lifecycle.lazy_import import importing_later
+from tiering.lifecycle.lazy_import import deferred_imports
 from tiering.model import Column, Dataset, Fingerprint, Kind, Unit
+from tiering.model.text import plural
 from tiering.policy.suites import WARN_BELOW, Must, Rule, is_comparable, row_count_floor, rules_of
 from tiering.stores.postgres.connection import mapped
 
@@ -27,12 +27,12 @@ SAMPLE_TEXT_MAX = 80
 
 
 class CheckpointFailed(Exception):
-    """What has passed on its way to a copy is not good enough to be copied; the checkpoint's report says why."""
+    """Aborts a streaming copy whose rows failed validation. The checkpoint's report has the reason."""
 
 
 @dataclass(frozen=True, slots=True)
 class Metric:
-    """A number and its bounds; None as the number means that it could not be taken, which fails."""
+    """An observed value and its bounds. `observed` is None if it could not be measured, which fails."""
 
     name: str
     observed: int | None
@@ -43,7 +43,7 @@ class Metric:
 
 @dataclass(frozen=True, slots=True)
 class Failure:
-    """An expectation that did not hold: what was seen, and up to five of the rows (as `column=text`)."""
+    """A failed expectation, with the observed value and up to five sample rows as `column=text`."""
 
     expectation: str
     observed: str
@@ -56,13 +56,12 @@ class Failure:
 
 @dataclass(frozen=True, slots=True)
 class CheckpointReport:
-    """The verdict on one unit at one stage, small enough for a task's result and an artifact.
+    """The result of one checkpoint, small enough for a task result and an artifact.
 
     Attributes:
-        subject, stage: what was judged and when: "market_bars/2024-01-05/g1", "SEALED".
-        failures: those that did not hold; empty when it passed.
-        warnings: what is odd but no fault.
-        seconds: the scan and the judging, without importing Great Expectations.
+        subject, stage: what was validated and when, for example "market_bars/2024-01-05/g1" and "sealed".
+        warnings: anomalies that do not fail the checkpoint.
+        seconds: the time to scan and evaluate, excluding the import of Great Expectations.
     """
 
     subject: str
@@ -75,12 +74,12 @@ class CheckpointReport:
 
     @property
     def passed(self) -> bool:
-        """No expectation failed."""
+        """Whether every expectation held."""
         return not self.failures
 
     @property
     def problem(self) -> str:
-        """The failures in one line, for the ledger; empty when it passed."""
+        """The failures on one line, for the ledger. Empty if the checkpoint passed."""
         return "; ".join(str(failure) for failure in self.failures)
 
 
@@ -94,13 +93,10 @@ def run_checkpoint(
     has_unique_key: bool,
     stage: str,
 ) -> CheckpointReport:
-    """Judge the quality of a unit's rows where they lie in PostgreSQL. Reads only, in the caller's transaction.
+    """Validate a unit's rows in PostgreSQL. Read-only, in the caller's transaction.
 
-    A rule about a column that the relation does not have fails. `has_unique_key`: a valid unique index on exactly this
-    relation proves the key unique; else rows are grouped.
-
-    Raises:
-        TieringError: PostgreSQL's error in our words.
+    A rule on a column that the relation lacks fails. `has_unique_key` means that a valid unique index on this relation
+    guarantees the key; otherwise duplicates are found with GROUP BY. Driver errors are raised as TieringError.
     """
     prepare()
     began = time.perf_counter()
@@ -108,7 +104,7 @@ def run_checkpoint(
     with mapped("checkpoint", str(unit)):
         counts = scan.counts(has_unique_key)
         metrics = [_metric(rule, counts[rule.name], unit, row_count_before) for rule in rules_of(dataset)]
-        failed = _judge(metrics)
+        failed = _evaluate(metrics)
         rules = {rule.name: rule for rule in rules_of(dataset)}
         failures = [_rule_failure(scan, rules[metric.name], metric, error) for metric, error in failed]
     warnings = _warnings(unit, counts["row_count"], row_count_before)
@@ -118,16 +114,14 @@ def run_checkpoint(
 def check_counts(
     unit: Unit, dataset: Dataset, counts: Mapping[str, int | None], row_count_before: int | None, stage: str
 ) -> CheckpointReport:
-    """Judge a unit by how many of its rows break each rule, counted elsewhere; a rule without a count fails."""
-    prepare()
-    began = time.perf_counter()
+    """Validate a unit from violation counts that were taken elsewhere. A rule without a count fails."""
     metrics = [_metric(rule, counts.get(rule.name), unit, row_count_before) for rule in rules_of(dataset)]
-    failures = [_failure(metric, error, ()) for metric, error in _judge(metrics)]
-    return _report(str(unit), stage, metrics, failures, began, _warnings(unit, counts["row_count"], row_count_before))
+    report = check_metrics(str(unit), stage, metrics)
+    return replace(report, warnings=_warnings(unit, counts["row_count"], row_count_before))
 
 
 def check_copy(subject: str, stage: str, source: Fingerprint, copy: Fingerprint, size_bytes: int) -> CheckpointReport:
-    """Judge a copy by two accounts of it, each taken from its own bytes."""
+    """Validate a copy by comparing its fingerprint with the source's, each computed from its own data."""
     theirs = {column.name: column for column in copy.columns}
     differing = sum(theirs.get(column.name) != column for column in source.columns)
     differing += len(theirs.keys() - {column.name for column in source.columns})
@@ -137,16 +131,16 @@ def check_copy(subject: str, stage: str, source: Fingerprint, copy: Fingerprint,
         (
             Metric("row_count", copy.row_count, source.row_count, source.row_count, "the copy has the source's rows"),
             Metric("columns_differing", differing, 0, 0, "every column's fingerprint is the source's"),
-            Metric("size_bytes", size_bytes, 1, None, "the copy has bytes"),
+            Metric("size_bytes", size_bytes, 1, None, "the copy is not empty"),
         ),
     )
 
 
 def check_metrics(subject: str, stage: str, metrics: Sequence[Metric]) -> CheckpointReport:
-    """Judge numbers that were taken elsewhere."""
+    """Validate metrics against their bounds."""
     prepare()
     began = time.perf_counter()
-    failures = [_failure(metric, error, ()) for metric, error in _judge(metrics)]
+    failures = [_failure(metric, error, ()) for metric, error in _evaluate(metrics)]
     return _report(subject, stage, metrics, failures, began)
 
 
@@ -184,9 +178,9 @@ def _rule_failure(scan: _Scan, rule: Rule, metric: Metric, error: str) -> Failur
 def _failure(metric: Metric, error: str, samples: tuple[str, ...]) -> Failure:
     if error:
         return Failure(metric.name, error, metric.description, samples)
-    observed = "no number could be taken" if metric.observed is None else f"{metric.observed:,}"
+    observed = "could not be measured" if metric.observed is None else f"{metric.observed:,}"
     if metric.lowest == metric.highest == 0 and metric.observed is not None:
-        observed += " break it"
+        observed = plural(metric.observed, "violation")
     return Failure(metric.name, observed, metric.description, samples)
 
 
@@ -194,7 +188,7 @@ def _warnings(unit: Unit, row_count: int | None, before: int | None) -> tuple[st
     floor = row_count_floor(unit, before, WARN_BELOW)
     if row_count is None or not is_comparable(unit, before) or row_count >= floor:
         return ()
-    return (f"{row_count:,} rows are less than half of the {before:,} in the unit before",)
+    return (f"the row count, {row_count:,}, is less than half of the previous unit's {before:,}",)
 
 
 # --- the scan ---------------------------------------------------------------------------------------------------
@@ -202,7 +196,7 @@ def _warnings(unit: Unit, row_count: int | None, before: int | None) -> tuple[st
 
 @dataclass(frozen=True, slots=True)
 class _Scan:
-    """A unit's table and what there is to know to ask it."""
+    """Builds and runs the validation queries for one unit's relation."""
 
     connection: Connection
     relation: sql.Composable
@@ -211,11 +205,11 @@ class _Scan:
     columns: dict[str, Column]
 
     def counts(self, has_unique_key: bool) -> dict[str, int | None]:
-        """Count the rows that break each rule, all rules in one scan."""
+        """Count the violations of all rules in one scan."""
         rules = rules_of(self.dataset)
         wanted = [sql.SQL("{} AS {}").format(self._aggregate(rule), sql.Identifier(rule.name)) for rule in rules]
         with self.connection.cursor() as cursor:
-            # Plain filtered counts, so that the server may share the scan between parallel workers.
+            # Plain filtered counts, so that PostgreSQL can use a parallel scan.
             cursor.execute(sql.SQL("SELECT {} FROM {}").format(sql.SQL(", ").join(wanted), self.relation))
             counted = cursor.fetchone() or ()
             counts = dict(zip((rule.name for rule in rules), counted, strict=True))
@@ -225,7 +219,7 @@ class _Scan:
         return counts
 
     def samples(self, rule: Rule) -> tuple[str, ...]:
-        """Fetch a few of the rows that break a rule, as text, because any value must survive being shown."""
+        """Fetch a few rows that violate a rule. Values are cast to text, because not all of them convert to Python."""
         if rule.must is Must.ROW_COUNT or self.missing(rule.columns):
             return ()
         if rule.must is Must.UNIQUE:
@@ -233,14 +227,14 @@ class _Scan:
             query = self._duplicates(_texts(names))
         else:
             names = tuple(self.columns)
-            broken = self._broken(rule)
+            broken = self._violation(rule)
             query = sql.SQL("SELECT {} FROM {} WHERE {}").format(_texts(names), self.relation, broken)
         with self.connection.cursor() as cursor:
             cursor.execute(sql.SQL("{} LIMIT {}").format(query, sql.Literal(SAMPLES_MAX)))
             return tuple(_row_text(names, row) for row in cursor.fetchall())
 
     def missing(self, names: Sequence[str]) -> list[str]:
-        """List those of the columns that the relation does not have."""
+        """Return the given column names that the relation lacks."""
         return [name for name in names if name not in self.columns]
 
     def _aggregate(self, rule: Rule) -> sql.Composable:
@@ -249,33 +243,33 @@ class _Scan:
         if self.missing(rule.columns):
             return sql.SQL("NULL::bigint")
         if rule.must is Must.UNIQUE:
-            return sql.SQL("0")  # proven by the index, or counted apart: it would make the scan sort
-        return sql.SQL("count(*) FILTER (WHERE {})").format(self._broken(rule))
+            return sql.SQL("0")  # guaranteed by the index or counted separately; here it would force a sort
+        return sql.SQL("count(*) FILTER (WHERE {})").format(self._violation(rule))
 
-    def _broken(self, rule: Rule) -> sql.Composable:
-        """Write the condition of a row that breaks the rule. NULL compares as unknown, so it breaks none."""
+    def _violation(self, rule: Rule) -> sql.Composable:
+        """Build the condition for a row that violates the rule. Comparisons with NULL are unknown, so NULL passes."""
         if rule.must is Must.BETWEEN:
             low, high, *inner = (sql.Identifier(name) for name in rule.columns)
             parts: list[sql.Composable] = [sql.SQL("{} > {}").format(low, high)]
             parts += [sql.SQL("{c} < {low} OR {c} > {high}").format(c=c, low=low, high=high) for c in inner]
         else:
-            parts = [part for name in rule.columns if (part := self._broken_column(rule.must, self.columns[name]))]
+            parts = [part for name in rule.columns if (part := self._column_violation(rule.must, self.columns[name]))]
         return sql.SQL(" OR ").join(parts) if parts else sql.SQL("false")
 
-    def _broken_column(self, must: Must, column: Column) -> sql.Composable | None:
+    def _column_violation(self, must: Must, column: Column) -> sql.Composable | None:
         name = sql.Identifier(column.name)
         if must is Must.NOT_NULL:
-            # what the table declares needs no counting
+            # A NOT NULL constraint makes the count unnecessary.
             return sql.SQL("{} IS NULL").format(name) if column.nullable else None
         if must is Must.NOT_EMPTY:
             return sql.SQL("{} = ''").format(name)
         if must is Must.INSIDE_UNIT:
             zone = sql.SQL("" if column.kind is Kind.TIMESTAMPTZ else " AT TIME ZONE 'UTC'")
-            # Literals, not parameters: beside parameters, a % in a column's name would be taken for another.
+            # Literals, not parameters: with parameters, psycopg2 would read a % in a column name as a placeholder.
             begin, end = sql.Literal(self.unit.begin), sql.Literal(self.unit.end)
             bounds = "{c} < {begin}::timestamptz{z} OR {c} >= {end}::timestamptz{z}"
             return sql.SQL(bounds).format(c=name, z=zone, begin=begin, end=end)
-        return _broken_number(must, name, column.kind in (Kind.INT2, Kind.INT4, Kind.INT8))
+        return _number_violation(must, name, column.kind in (Kind.INT2, Kind.INT4, Kind.INT8))
 
     def _duplicates(self, wanted: sql.Composable) -> sql.Composed:
         key = sql.SQL(", ").join(sql.Identifier(name) for name in self.dataset.key)
@@ -283,7 +277,7 @@ class _Scan:
         return sql.SQL(grouped).format(wanted, key, self.relation, key)
 
 
-def _broken_number(must: Must, name: sql.Composable, is_integer: bool) -> sql.Composable | None:
+def _number_violation(must: Must, name: sql.Composable, is_integer: bool) -> sql.Composable | None:
     # PostgreSQL sorts NaN above infinity, so one comparison finds both.
     bounds = {Must.SHARE: "{c} < 0 OR {c} > 1", Must.SCORE: "{c} < -1 OR {c} > 1"}
     if must in bounds:
@@ -305,23 +299,20 @@ def _row_text(names: Sequence[str], row: Sequence[str | None]) -> str:
 
 # --- Great Expectations -----------------------------------------------------------------------------------------
 
-_one_at_a_time = threading.RLock()
-"""Great Expectations keeps its context in module state; validation is pure CPU, so a lock costs no time."""
+_context_lock = threading.RLock()
+"""Great Expectations keeps its context in module state. Validation is CPU-bound, so the lock costs no throughput."""
 
 
 def prepare() -> None:
-    """Import Great Expectations and build its context, once per process: 2–3 s of CPU.
-
-    A flow may call it in a thread of its own while it plans and seals.
-    """
-    with _one_at_a_time:
+    """Import Great Expectations and build its context, once per process. Takes 2–3 CPU seconds; thread-safe."""
+    with _context_lock:
         _batches()
 
 
 @functools.cache
 def _batches() -> Any:
-    # Statistics and charts for expectations that no suite of ours has: half of its time, and 80 MB.
-    with importing_later("altair", "scipy.stats"):
+    # Only expectations that no suite uses need these two packages (docs/decisions/0028-deferred-imports.md).
+    with deferred_imports("altair", "scipy.stats"):
         import great_expectations
     from great_expectations.data_context.types.base import ProgressBarsConfig
 
@@ -336,8 +327,7 @@ def _suite(bounds: tuple[tuple[str, int | None, int | None], ...]) -> Any:
     from great_expectations import ExpectationSuite
     from great_expectations.expectations.core.expect_column_max_to_be_between import ExpectColumnMaxToBeBetween
 
-    # The largest of a frame's one row: a third of the time of a per-value expectation, and unlike that one
-    # it fails on an empty value.
+    # The maximum of a one-row frame takes a third of the time of a per-value expectation, and also fails on a null.
     return ExpectationSuite(
         name="metrics",
         expectations=[
@@ -347,10 +337,11 @@ def _suite(bounds: tuple[tuple[str, int | None, int | None], ...]) -> Any:
     )
 
 
-def _judge(metrics: Sequence[Metric]) -> list[tuple[Metric, str]]:
-    """Validate the metrics; return those that failed, each with Great Expectations' own error, if it had one.
+def _evaluate(metrics: Sequence[Metric]) -> list[tuple[Metric, str]]:
+    """Return the metrics that fail, each with the error that Great Expectations raised for it, if any.
 
-    What must be zero is first judged as one sum: each expectation costs milliseconds, and most units break no rule.
+    The metrics that must be zero are first validated as one sum: each expectation takes milliseconds, and most units
+    have no violations.
     """
     zeros = [metric for metric in metrics if metric.lowest == metric.highest == 0]
     broken = [metric.observed for metric in zeros if metric.observed is not None]
@@ -365,7 +356,7 @@ def _validate(metrics: Sequence[Metric]) -> list[tuple[Metric, str]]:
     import pandas
 
     frame = pandas.DataFrame([{metric.name: metric.observed for metric in metrics}])
-    with _one_at_a_time:
+    with _context_lock:
         batch = _batches().get_batch(batch_parameters={"dataframe": frame})
         suite = _suite(tuple((metric.name, metric.lowest, metric.highest) for metric in metrics))
         result = batch.validate(suite, result_format="BOOLEAN_ONLY")
@@ -373,8 +364,8 @@ def _validate(metrics: Sequence[Metric]) -> list[tuple[Metric, str]]:
     failed = []
     for metric in metrics:
         verdict = verdicts.get(metric.name)
-        error = "it was not judged" if verdict is None else _error_of(verdict.exception_info or {})
-        # A missing column has no number at all: that is a finding, not an error of the judge.
+        error = "it was not evaluated" if verdict is None else _error_of(verdict.exception_info or {})
+        # A missing column has no value. That is a validation failure, not an error in Great Expectations.
         error = "" if metric.observed is None else error
         if verdict is None or error or not verdict.success:
             failed.append((metric, error))
@@ -382,7 +373,7 @@ def _validate(metrics: Sequence[Metric]) -> list[tuple[Metric, str]]:
 
 
 def _error_of(info: dict[str, Any]) -> str:
-    """Find an exception that Great Expectations swallowed; it reports one per metric, or a single one."""
+    """Return an exception that Great Expectations caught. It reports either one per metric or a single one."""
     infos = [info] if "raised_exception" in info else [value for value in info.values() if isinstance(value, dict)]
     raised = [str(item.get("exception_message")) for item in infos if item.get("raised_exception")]
     return f"the expectation itself failed: {raised[0]}" if raised else ""

@@ -1,8 +1,7 @@
-"""The columns of a dataset through time: recognised in the hot table, remembered in the ledger, followed everywhere.
+"""Schema evolution: detect changes to a hot table's columns, record them in the ledger and apply them to the copies.
 
-A field id is given once and never again (docs/decisions/0012-field-ids.md), so a lake file of any age is read by it,
-whatever its columns were called when it was written.
-Does not: decide which change is which (lifecycle/plan/columns.py).
+A field id is never reused (docs/decisions/0012-field-ids.md), so a lake file of any age can be read by field id,
+whatever its columns were called when it was written. plan/columns.py classifies the changes.
 """
 
 from __future__ import annotations
@@ -32,8 +31,8 @@ from tiering.stores.postgres import partitions as tables
 from tiering.stores.postgres.connection import execute
 
 HINT = (
-    "Give the column its old type back, or keep the new one under a new name beside it; then `tiering release` the "
-    "units that are in quarantine for it."
+    "Change the column back to its old type, or add the new type as a separate column. Then run `tiering release` "
+    "for the quarantined units."
 )
 
 
@@ -42,10 +41,9 @@ class Layout:
     """A dataset's columns.
 
     Attributes:
-        live: as the hot table declares them now.
-        retired: those that it has lost, which warm and cold copies still have.
-        stored: what warm and cold copies have: the live ones with the types that stored data has, then the retired.
-        problems: changes of type that stored data cannot follow.
+        live: the hot table's current columns.
+        stored: the columns of the warm and cold copies: the live ones with their stored types, then the retired ones.
+        problems: type changes that the stored data cannot follow.
     """
 
     dataset: str
@@ -55,26 +53,22 @@ class Layout:
 
     @property
     def retired(self) -> tuple[Column, ...]:
-        """The columns that the hot table has lost."""
+        """The columns that were dropped from the hot table. Warm and cold copies still have them."""
         return self.stored[len(self.live) :]
 
-    def demand(self) -> tuple[Column, ...]:
-        """Return the live columns.
-
-        Raises:
-            IncompatibleColumns: stored data cannot follow them.
-        """
+    def require_compatible(self) -> tuple[Column, ...]:
+        """Return the live columns, or raise IncompatibleColumns if the stored data cannot follow a type change."""
         if self.problems:
             raise errors.IncompatibleColumns("follow columns of", self.dataset, "; ".join(self.problems), HINT)
         return self.live
 
 
 def read_layout(stores: Stores, dataset: str) -> Layout:
-    """Recognise a dataset's columns without writing anything.
+    """Read a dataset's columns without recording changes.
 
     Raises:
-        NotFound: there is no hot table.
-        SchemaMismatch: the hot table is another one than the ledger knows, and lacks columns of that.
+        NotFound: the hot table does not exist.
+        SchemaMismatch: the hot table was recreated and lacks columns that the ledger knows.
     """
     described, source = _describe(stores, dataset)
     with stores.warm.transaction("read columns of", dataset, read_only=True) as connection:
@@ -83,19 +77,14 @@ def read_layout(stores: Stores, dataset: str) -> Layout:
 
 
 def record_layout(stores: Stores, dataset: str, actor: str = "tiering") -> Layout:
-    """Recognise a dataset's columns and remember them: new field ids are given here, and nowhere else.
-
-    Raises:
-        NotFound: there is no hot table.
-        SchemaMismatch: as `read_layout`.
-    """
+    """Read a dataset's columns and record changes. Only this function assigns field ids. Raises as `read_layout`."""
     described, source = _describe(stores, dataset)
     with stores.warm.transaction("read columns of", dataset, read_only=True) as connection:
         known = known_columns(connection, dataset)
     lineage = _trace(stores, dataset, described, source, *known)
     if known[0] == source and _same(lineage, known[1]):
         return _layout(dataset, described, lineage)
-    with stores.warm.transaction("remember columns of", dataset) as connection:
+    with stores.warm.transaction("record columns of", dataset) as connection:
         execute(connection, "SELECT pg_advisory_xact_lock(hashtextextended(%s, 0))", (f"tiering.columns.{dataset}",))
         known = known_columns(connection, dataset)
         lineage = _trace(stores, dataset, described, source, *known)
@@ -129,7 +118,7 @@ def _trace(
     plain = [(number, name, pg_type) for number, name, pg_type, _ in described]
     field_ids: Mapping[str, int] = {}
     if not known and stores.lake.exists(dataset):
-        # The dataset is older than the ledger's table of columns: the lake has their field ids.
+        # The dataset predates the ledger's column table, so take the field ids from the lake.
         field_ids = stores.lake.field_ids(dataset)
         known = [LakeColumn(field_ids[name], name, kind, number) for number, name, kind in plain if name in field_ids]
         known_source = source
@@ -146,16 +135,16 @@ def _layout(dataset: str, described: Sequence[tuple[int, str, str, bool]], linea
 
 
 def wanted(columns: Sequence[Column]) -> list[Wanted]:
-    """Say what a companion table is to have, of the stored columns."""
+    """Describe the stored columns as the target schema of a companion table."""
     return [Wanted(c.field_id, c.name, c.pg_type, c.nullable) for c in columns]
 
 
 def aligner(
     connection: Connection, parent: str, columns: Sequence[Column]
 ) -> Callable[[sql.Composable], sql.Composable]:
-    """Return what puts a relation of a companion's rows under the given columns, where it has not followed yet.
+    """Return a function that projects a relation of a companion table onto the given columns.
 
-    Between a change of the hot table and the next run, a companion has the old names and types: read by field id.
+    After the hot table changes, a companion keeps the old names and types until the next run, so match by field id.
     """
     tagged = tagged_columns(connection, parent)
     types = {name: pg_type for _, name, pg_type, _ in tables.numbered_columns(connection, parent)}
@@ -177,12 +166,12 @@ def aligner(
     return align
 
 
-def recorded_print(
+def recorded_fingerprint(
     file: IO[bytes], recorded: Fingerprint, columns: Sequence[Column]
 ) -> tuple[Fingerprint, tuple[Column, ...]]:
-    """Give a lake file's recorded fingerprint the names of today; return the columns to compare it by as well.
+    """Translate a lake file's recorded fingerprint to the current column names; also return the columns it covers.
 
-    Left out are columns that nobody knows any more, and reals that became doubles, whose hashes are other ones.
+    Omits columns that are no longer known, and `real` columns widened to `double precision`, whose hashes differ.
     Rewinds the file.
     """
     fields = fields_in(file)

@@ -1,8 +1,8 @@
-"""Join small lake files for those who read them through Iceberg: fewer files to open, the same rows.
+"""Compaction: combine small lake files, so that Iceberg readers open fewer files for the same rows.
 
-A joined file stands in the Iceberg table for its parts; the parts stay in the bucket, each its unit's one
-authoritative copy (docs/decisions/0013-joined-files.md). It is read back in full and its fingerprint compared with
-the sum of its parts' before one transaction publishes it. A crash before that leaves an object for the sweep.
+A compacted file replaces its parts in the Iceberg table. The parts stay in the bucket as their units' authoritative
+copies (docs/decisions/0013-joined-files.md). The file is read back and its fingerprint compared with the sum of the
+parts' before one transaction publishes it. A crash before that leaves an orphan object for the sweep.
 """
 
 from __future__ import annotations
@@ -18,9 +18,9 @@ import pyarrow as pa
 
 from tiering import errors
 from tiering.lifecycle.columns import record_layout
-from tiering.lifecycle.documents.collections import print_file, sum_of
+from tiering.lifecycle.documents.collections import fingerprint_file, sum_of
 from tiering.lifecycle.lake_file import fetched
-from tiering.lifecycle.plan.compact import SMALL_BYTES, TARGET_BYTES, Group, Part, joined_key, plan_groups
+from tiering.lifecycle.plan.compact import SMALL_BYTES, TARGET_BYTES, Group, Part, compacted_key, plan_groups
 from tiering.lifecycle.work import compared_columns, demand_equal
 from tiering.model import Column, Dataset, Fingerprint, Form, Tier, Unit
 from tiering.stores.arrow.types import arrow_schema, columns_in
@@ -39,11 +39,11 @@ log = logging.getLogger(__name__)
 
 @dataclass(frozen=True, slots=True)
 class Joined:
-    """What was joined, or would be in a dry run.
+    """One compacted file, or one that a dry run would write.
 
     Attributes:
-        files: how many became one.
-        bytes_before, bytes_after: theirs, and its; 0 after in a dry run.
+        files: the number of parts.
+        bytes_before, bytes_after: the size of the parts and of the result. The latter is 0 in a dry run.
     """
 
     dataset: str
@@ -65,11 +65,11 @@ def compact(
     target_bytes: int = TARGET_BYTES,
     small_bytes: int = SMALL_BYTES,
 ) -> list[Joined]:
-    """Join a dataset's small lake files. Called again it finds nothing to do.
+    """Compact a dataset's small lake files. Idempotent.
 
     Raises:
-        FingerprintMismatch, CorruptCopy: a file is not what the ledger says; nothing of its group was changed.
-        CommitConflict: units of a group changed meanwhile; the groups before it are joined.
+        FingerprintMismatch, CorruptCopy: a file does not match the ledger; its group was left unchanged.
+        CommitConflict: a unit of a group changed meanwhile; the earlier groups have been compacted.
     """
     if dataset.form is Form.FILES or not stores.lake.exists(dataset.name):
         return []
@@ -80,12 +80,12 @@ def compact(
         return []
     columns = _columns(stores, dataset, actor)
     known = {record.location: record for record in stores.ledger.units(dataset.name, fingerprints=False)}
-    return [_join(stores, dataset, group, known, columns, actor) for group in groups]
+    return [_compact_group(stores, dataset, group, known, columns, actor) for group in groups]
 
 
 def find_groups(stores: Stores, dataset: Dataset, target_bytes: int, small_bytes: int) -> tuple[Group, ...]:
-    """Choose what is to be joined. Writes nothing."""
-    with stores.warm.transaction("list joined files of", dataset.name, read_only=True) as connection:
+    """Choose the groups of files to compact. Read-only."""
+    with stores.warm.transaction("list compacted files of", dataset.name, read_only=True) as connection:
         joined = list_joined(connection, dataset.name)
     in_lake = {file.location for file in stores.lake.files(dataset.name)} | {p for file in joined for p in file.parts}
     cold = [
@@ -111,7 +111,7 @@ def _columns(stores: Stores, dataset: Dataset, actor: str) -> tuple[Column, ...]
     return record_layout(stores, dataset.name, actor).stored
 
 
-def _join(
+def _compact_group(
     stores: Stores,
     dataset: Dataset,
     group: Group,
@@ -126,9 +126,9 @@ def _join(
         rows = _rows(stores, dataset, records, columns, prints)
         order = dataset.sort or dataset.key
         written = parquet.write_parquet(rows, columns, order, file, scratch=stores.scratch_dir)
-        key = joined_key(group, written.sha256)
+        key = compacted_key(group, written.sha256)
         file.seek(0)
-        with suppress(errors.AlreadyExists):  # named by its content: an attempt before this one got so far
+        with suppress(errors.AlreadyExists):  # the key contains the content hash: an earlier attempt uploaded it
             stores.objects.put_new(key, file, written.size_bytes, written.sha256)
     made = JoinedFile(
         dataset.name,
@@ -142,7 +142,7 @@ def _join(
     )
     demand_equal(str(group), sum_of(prints), _read_back(stores, dataset, made, columns))
     _publish(stores, dataset, group, made, actor)
-    log.info("joined files=%d rows=%d bytes=%d into=%s", len(records), made.row_count, made.size_bytes, made.location)
+    log.info("compacted files=%d rows=%d bytes=%d to=%s", len(records), made.row_count, made.size_bytes, made.location)
     return replace(_describe(dataset, group), bytes_after=made.size_bytes, location=made.location)
 
 
@@ -153,21 +153,23 @@ def _rows(
     columns: tuple[Column, ...],
     prints: list[Fingerprint],
 ) -> Iterator[pa.RecordBatch]:
-    """Read the parts one after the other; each is compared with its hash, and leaves its fingerprint in `prints`."""
+    """Read the parts in turn, verifying each one's hash and appending its fingerprint to `prints`."""
     compared = compared_columns(dataset, columns)
     for record in records:
         with fetched(stores, record) as file:
             known = columns_in(file, columns)
-            prints.append(print_file(dataset, _widened(parquet.read_parquet_batches(file, known), columns), compared))
+            prints.append(
+                fingerprint_file(dataset, _widened(parquet.read_parquet_batches(file, known), columns), compared)
+            )
             if prints[-1].row_count != record.row_count:
-                text = f"{prints[-1].row_count} rows, the ledger says {record.row_count}"
-                raise errors.CorruptCopy("join", str(record.unit), text, "Run `tiering fsck --deep`.")
+                text = f"the row count is {prints[-1].row_count}, but the ledger has {record.row_count}"
+                raise errors.CorruptCopy("compact", str(record.unit), text, "Run `tiering fsck --deep`.")
             file.seek(0)
             yield from _widened(parquet.read_parquet_batches(file, known), columns)
 
 
 def _widened(batches: Iterable[pa.RecordBatch], columns: Sequence[Column]) -> Iterator[pa.RecordBatch]:
-    """Give every batch all of the columns: those that are younger than its file are null."""
+    """Add the columns that the file predates to each batch, as nulls."""
     schema = arrow_schema(columns)
     for batch in batches:
         arrays = [
@@ -181,17 +183,19 @@ def _read_back(stores: Stores, dataset: Dataset, made: JoinedFile, columns: tupl
     unit = Unit(made.dataset, made.begin, made.end)
     record = UnitRecord(unit, Tier.COLD, made.location, False, made.row_count, made.size_bytes, sha256=made.sha256)
     with fetched(stores, record) as file:
-        return print_file(dataset, parquet.read_parquet_batches(file, columns), compared_columns(dataset, columns))
+        return fingerprint_file(
+            dataset, parquet.read_parquet_batches(file, columns), compared_columns(dataset, columns)
+        )
 
 
 def _publish(stores: Stores, dataset: Dataset, group: Group, made: JoinedFile, actor: str) -> None:
-    """Show the joined file in the place of its parts, and of the joined files that it replaces, in one transaction."""
-    with stores.warm.transaction("join", str(group), lock_timeout_ms=10 * LOCK_TIMEOUT_MS) as connection:
+    """Replace the parts, and earlier compacted files of them, with the new file in one transaction."""
+    with stores.warm.transaction("compact", str(group), lock_timeout_ms=10 * LOCK_TIMEOUT_MS) as connection:
         lock_publisher(connection, dataset.name)
         homes = list_homes(connection, dataset.name, (group.begin, group.end))
         now = {home.location: home for home in homes if home.tier is Tier.COLD}
         if any(part.location not in now or now[part.location].unit != part.unit for part in group.parts):
-            raise errors.CommitConflict("join", str(group), "a unit changed meanwhile", "Run it again.")
+            raise errors.CommitConflict("compact", str(group), "a unit changed meanwhile", "Run it again.")
         file = LakeFile(made.location, made.size_bytes, made.row_count)
         change_files(connection, stores.lake, dataset.name, add=[file], remove=made.parts)
         put_joined(connection, made)

@@ -1,8 +1,8 @@
-"""Restores of archived objects: ask for them, look how far they are, tell which became readable.
+"""Request and poll restores of objects in deep archive.
 
-A restore takes hours, so nothing here waits: each call looks once, and a schedule calls again. What was asked for
-stands in tiering.object, so that any run can go on where another ended.
-Does not: copy rows back into a tier (rehydration); extend a restore that runs out unless asked again.
+A restore takes hours, so nothing here waits: each call polls once, and a schedule repeats it. Requests are recorded in
+`tiering.object`, so any run can continue them. A restore is extended only when it is requested again. To copy rows
+back into a tier, see rehydrate.py.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from tiering.stores.ports import RestoreState, RestoreStatus
 
 @dataclass(frozen=True, slots=True)
 class Change:
-    """An object whose restore was asked for or came to an end, and where it stands now."""
+    """An object whose restore state has changed, with its previous state."""
 
     record: ObjectRecord
     before: RestoreState
@@ -37,7 +37,7 @@ def find(
     end: datetime | None = None,
     prefix: str = "",
 ) -> list[ObjectRecord]:
-    """List the known objects of a dataset, of units that overlap `[begin, end)`, or under a prefix of their keys."""
+    """List the recorded objects, filtered by dataset, by units that overlap `[begin, end)`, or by key prefix."""
     with stores.warm.transaction("list", "objects", read_only=True) as connection:
         rows = list_objects(connection, dataset=dataset.name if dataset else None, prefix=prefix)
     if begin is None and end is None:
@@ -56,38 +56,37 @@ def find(
 def request(
     stores: Stores, records: Iterable[ObjectRecord], now: datetime, actor: str, *, days: int, speed: str
 ) -> list[ObjectRecord]:
-    """Ask for the restore of those objects that are in deep archive; return them as they stand now.
+    """Request a restore of the objects that are in deep archive, and return their updated records.
 
-    Asked again, objects under way are left to it, and for those that are readable the days begin anew.
-
-    `days` says how long they shall be readable; `speed` is "Standard" or "Bulk".
+    `days` is how long they stay readable, and `speed` is "Standard" or "Bulk". A repeated request leaves a restore in
+    progress alone and restarts the period of a finished one.
 
     Raises:
-        PermanentError: days or speed are not what the store takes.
+        PermanentError: `days` or `speed` is invalid.
     """
     if days < 1 or speed not in RESTORE_HOURS:
-        hint = f"Give one day or more, and {' or '.join(RESTORE_HOURS)}."
-        raise errors.PermanentError("request restore", f"{days} days, {speed}", "not a request", hint)
-    asked = []
+        hint = f"Specify at least one day, and {' or '.join(RESTORE_HOURS)}."
+        raise errors.PermanentError("request restore", f"{days} days, {speed}", "not a valid request", hint)
+    requested = []
     for record in records:
         if known_class(record.storage_class) is not StorageClass.DEEP_ARCHIVE:
             continue
-        after = ask(stores, record, now, days, speed, is_renewed=True)
+        after = request_one(stores, record, now, days, speed, is_renewed=True)
         if after.restore_state is not record.restore_state:
-            with stores.warm.transaction("note restore of", record.location) as connection:
+            with stores.warm.transaction("record restore of", record.location) as connection:
                 details = {"object": record.location, "days": days, "speed": speed, "state": after.restore_state}
                 audit(connection, actor, "restore-object", record.dataset, record.begin, details)
-        asked.append(after)
-    return asked
+        requested.append(after)
+    return requested
 
 
-def ask(
+def request_one(
     stores: Stores, record: ObjectRecord, now: datetime, days: int, speed: str, *, is_renewed: bool = False
 ) -> ObjectRecord:
-    """Ask for one object's restore unless it is under way or done, and record where it stands.
+    """Request one object's restore, unless it is in progress or finished, and record its state.
 
     Returns:
-        The object; `ready_at` is set while it cannot be read, and None when it can.
+        The updated record. `ready_at` is None if the object can be read now.
 
     Raises:
         NotFound: no such object.
@@ -96,7 +95,7 @@ def ask(
     status = bucket.restore_status(record.key)
     if status.state is RestoreState.NONE or (status.state is RestoreState.AVAILABLE and is_renewed):
         status = bucket.request_restore(record.key, days, speed)
-    with stores.warm.transaction("note restore of", record.location) as connection:
+    with stores.warm.transaction("record restore of", record.location) as connection:
         rows = list_objects(connection, bucket=record.bucket, prefix=record.key)
         known = next((row for row in rows if row.key == record.key), None)
         if known is None:
@@ -119,14 +118,14 @@ def _after(known: ObjectRecord, status: RestoreStatus, now: datetime, speed: str
 
 
 def poll(stores: Stores, now: datetime, actor: str, *, dataset: str | None = None) -> list[Change]:
-    """Look once at every restore that is under way or done; return those that changed, each of them to one caller.
+    """Poll every pending or finished restore once, and return those whose state has changed.
 
-    May be run at any time, by two at once, and after any crash.
+    Safe to run concurrently and after a crash; each change is returned to exactly one caller.
     """
     with stores.warm.transaction("list", "restores", read_only=True) as connection:
         waiting = list_objects(connection, dataset=dataset, state=RestoreState.REQUESTED)
         done = list_objects(connection, dataset=dataset, state=RestoreState.AVAILABLE)
-    # Readable ones are looked at when their time is over; a store that names no end keeps them readable.
+    # Finished restores are polled only after they expire. If the store reports no expiry, they stay readable.
     over = [record for record in done if record.until is not None and record.until <= now]
     changes = (_poll_one(stores, record, now, actor) for record in [*waiting, *over])
     return [change for change in changes if change]
@@ -136,11 +135,11 @@ def _poll_one(stores: Stores, record: ObjectRecord, now: datetime, actor: str) -
     try:
         status = bucket_of(stores, record).restore_status(record.key)
     except errors.NotFound:
-        status = RestoreStatus(RestoreState.NONE, None)  # deleted meanwhile: nobody waits for it any more
+        status = RestoreStatus(RestoreState.NONE, None)  # the object was deleted meanwhile
     if status.state is record.restore_state:
         return None
     after = replace(record, restore_state=status.state, ready_at=None, until=status.until)
-    with stores.warm.transaction("note restore of", record.location) as connection:
+    with stores.warm.transaction("record restore of", record.location) as connection:
         if not note_restore(connection, record, after.restore_state, until=after.until):
             return None
         details = {"object": record.location, "state": after.restore_state, "until": after.until}
@@ -149,5 +148,5 @@ def _poll_one(stores: Stores, record: ObjectRecord, now: datetime, actor: str) -
 
 
 def bucket_of(stores: Stores, record: ObjectRecord) -> S3Objects:
-    """Return the store that an object is in."""
+    """Return the bucket that holds an object."""
     return stores.files if record.bucket == stores.files.bucket else stores.objects

@@ -1,9 +1,8 @@
-"""ARCHIVE and EXPIRE of files datasets: objects of a bucket that move between storage classes, unit by unit.
+"""ARCHIVE and EXPIRE for files datasets: move a bucket's objects between storage classes, unit by unit.
 
-A unit is the objects created in its time. The object stays where it is, under its key; its class changes, by a copy
-onto itself that only succeeds while it is the object that was sealed. An object that is overwritten or deleted
-meanwhile is left as it is and forgotten: an overwritten one is a new object, of the unit of its new date.
-Does not: delete an object of a user's (sweep.py does, after retention); wait for restores.
+A unit consists of the objects created in its time range. An object keeps its key; its class is changed by a copy onto
+itself, conditional on the ETag recorded when the unit was sealed. An object that is overwritten or deleted meanwhile is
+skipped: an overwritten object is a new one, in the unit of its new date. Only the sweep deletes expired objects.
 """
 
 from __future__ import annotations
@@ -20,6 +19,7 @@ from tiering import errors
 from tiering.lifecycle.plan.moves import store_to_back_up
 from tiering.lifecycle.plan.storage_class import RANKS, known_class, next_class, tier_of
 from tiering.model import Dataset, Residence, State, StorageClass, Tier, Transition, Unit
+from tiering.model.text import plural
 from tiering.policy.spans import unit_of
 from tiering.stores.ledger import catalogue as backup_rows
 from tiering.stores.ledger.objects import ObjectRecord, forget_objects, list_objects, put_objects
@@ -34,25 +34,25 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 AT_ONCE = 8
-"""Requests under way for one move: a change of class is a round trip, and no work for us."""
+"""Concurrent requests per move. A class change costs a round trip and almost no CPU."""
 
 CHUNK = 400
-"""Objects whose change is recorded together: what a killed run has to look at again."""
+"""Objects recorded per transaction, and so the most work that a crash can repeat."""
 
 ONE_CHUNK_MAX = 1 << 20
-"""Below this SeaweedFS keeps an object in one piece, and lists the etag that it gives."""
+"""SeaweedFS stores smaller objects in one chunk, and then LIST and HEAD report the same ETag."""
 
 BILLED_BYTES_MIN = {StorageClass.STANDARD_IA: 128 << 10, StorageClass.GLACIER_IR: 128 << 10}
-"""AWS bills a smaller object as one of this size."""
+"""The minimum billable object size on AWS."""
 
 T = TypeVar("T")
 R = TypeVar("R")
 
 
 def survey(stores: Stores, dataset: Dataset) -> tuple[list[Residence], datetime | None]:
-    """Find where every unit of a files dataset is now, and when its newest object was created. Reads only.
+    """Return the location of every unit of a files dataset, and the creation time of its newest object. Read-only.
 
-    A unit is in the class of its warmest object, so that one which came back to an older unit moves as well.
+    A unit has the class of its warmest object, so an object that reappears in an older unit is moved too.
     """
     objects = _by_unit(stores, dataset)
     moves = {move.unit.begin: move for move in stores.ledger.moves(dataset.name, OPEN_STATES)}
@@ -84,7 +84,7 @@ def survey(stores: Stores, dataset: Dataset) -> tuple[list[Residence], datetime 
 
 
 def backed_up_at(dataset: Dataset, tier: Tier, saved: Mapping[tuple[str, str], datetime]) -> datetime | None:
-    """Find when the newest backup of what holds a tier's units began; hot and warm may be one server."""
+    """Return the start of the newest backup that covers a tier. Hot and warm may share a server ("main")."""
     store = str(store_to_back_up(dataset, tier))
     return max((began for (name, of), began in saved.items() if name == store and of in ("main", tier)), default=None)
 
@@ -102,7 +102,7 @@ def _residence(
     if record and record.tier is Tier.EXPIRED and (not objects or is_waiting):
         return Residence(unit, Tier.EXPIRED, location, storage_class=record.storage_class)
     if record and record.tier is Tier.EXPIRED:
-        # Objects that came back after the sweep: they expire as a generation of their own.
+        # Objects that reappeared after the sweep expire as a new generation.
         unit = replace(unit, generation=unit.generation + 1)
     storage_class = _warmest(objects) or (record.storage_class if record else StorageClass.STANDARD)
     size = sum(item.size for item in objects)
@@ -111,7 +111,7 @@ def _residence(
 
 
 def _by_unit(stores: Stores, dataset: Dataset) -> dict[datetime, list[ObjectRecord]]:
-    """List the dataset's objects by the begin of their unit, each with the date that its age counts from."""
+    """List the dataset's objects by the start of their unit, each with its original creation time."""
     bucket = stores.files.bucket
     with stores.warm.transaction("list objects of", dataset.name, read_only=True) as connection:
         known = {record.key: record for record in list_objects(connection, dataset=dataset.name, bucket=bucket)}
@@ -127,13 +127,13 @@ def _by_unit(stores: Stores, dataset: Dataset) -> dict[datetime, list[ObjectReco
 
 
 def _is_same(record: ObjectRecord, listed: ObjectStat) -> bool:
-    """Tell an object we know from a new one under its key, by what a listing says.
+    """Return whether a listed object is the recorded one, rather than a new object with the same key.
 
-    A class of its own is no sign: the record of our own change may be lost with the run that made it.
+    A different storage class does not prove a new object: a run may have crashed before it recorded its own change.
     """
     if record.size != listed.size:
         return False
-    # SeaweedFS lists another etag than it gives, for objects of several chunks: a dash. `seal` looks closer.
+    # For multi-chunk objects SeaweedFS lists an ETag with a dash that differs from HEAD's. `seal` checks with HEAD.
     return record.etag == listed.etag or ("-" in listed.etag and record.storage_class == listed.storage_class)
 
 
@@ -144,16 +144,18 @@ def _record(bucket: str, dataset: Dataset, begin: datetime, stat: ObjectStat) ->
 
 
 def seal(work: Work) -> MoveRecord:
-    """Record every object of the unit, as it is now, and the class they shall have."""
+    """Record the unit's current objects and their target storage class."""
     stores, dataset = work.stores, work.dataset
     if not stores.files.is_versioned():
-        # Else an object overwritten in the instant of the copy could be lost, on stores without an atomic condition.
-        hint = f"Enable versioning on bucket {stores.files.bucket}; its objects stay as they are."
-        raise errors.PermanentError("seal", str(work.unit), "the files bucket keeps no versions", hint)
+        # On a store without atomic conditional copies, an object overwritten during the copy could be lost.
+        hint = f"Enable versioning on bucket {stores.files.bucket}; this does not change its objects."
+        raise errors.PermanentError("seal", str(work.unit), "the files bucket is not versioned", hint)
     before = _by_unit(stores, dataset).get(work.unit.begin, [])
     current, wanted = _classes(work, before)
     old = {record.key: record for record in _sealed(work)}
-    records = [record for record in _each(before, lambda listed: _head_of(work, listed, old.get(listed.key))) if record]
+    records = [
+        record for record in _map_parallel(before, lambda listed: _head_of(work, listed, old.get(listed.key))) if record
+    ]
     with stores.warm.transaction("seal", str(work.unit)) as connection:
         forget_objects(connection, stores.files.bucket, old.keys() - {record.key for record in records})
         put_objects(connection, records)
@@ -168,7 +170,7 @@ def seal(work: Work) -> MoveRecord:
 
 
 def _classes(work: Work, objects: Iterable[ObjectRecord]) -> tuple[StorageClass, StorageClass]:
-    """Return the class that the unit is in and the one it shall have: the same where none is due (any more)."""
+    """Return the unit's current and target storage class. They are equal if no change is due."""
     current = _warmest(objects)
     if current is None:
         record = work.stores.ledger.unit(work.dataset.name, work.unit.begin)
@@ -184,9 +186,9 @@ def _warmest(objects: Iterable[ObjectRecord]) -> StorageClass | None:
 
 
 def _head_of(work: Work, listed: ObjectRecord, known: ObjectRecord | None) -> ObjectRecord | None:
-    """Ask for an object's head, whose etag conditions compare with; None if it is gone or another one by now."""
+    """Return the record with the ETag from HEAD, which conditions use. None if the object was deleted or replaced."""
     if listed.size < ONE_CHUNK_MAX and "-" not in listed.etag and (known is None or known.etag == listed.etag):
-        return listed  # the listing tells the same
+        return listed  # HEAD would return the same ETag
     try:
         stat = work.stores.files.stat(listed.key)
     except errors.NotFound:
@@ -198,25 +200,23 @@ def _head_of(work: Work, listed: ObjectRecord, known: ObjectRecord | None) -> Ob
 
 
 def copy(work: Work) -> MoveRecord:
-    """Change the class of every object that is in a warmer one; of those that were begun already, only the rest."""
+    """Change the class of every object that is still in a warmer one. A retry continues with the rest."""
     if work.record.transition is Transition.EXPIRE:
         return work.advance_alone(State.COPIED)
     wanted = StorageClass(work.record.details["storage_class"])
     todo = [r for r in _sealed(work) if RANKS[known_class(r.storage_class)] < RANKS[wanted]]
     least = BILLED_BYTES_MIN.get(wanted, 0)
     if 2 * sum(record.size for record in todo) < least * len(todo):
-        text = (
-            "%s: AWS bills each of these small files as %d KB in %s; they may cost less without that step in `storage`"
-        )
+        text = "%s: AWS bills each of these small files as %d KB in %s; consider removing that class from `storage`"
         log.warning(text, work.unit, least >> 10, wanted)
     for chunk in _chunks(todo):
-        changed = _each(chunk, lambda record: _changed(work, record, wanted))
-        _note(work, chunk, changed)
+        changed = _map_parallel(chunk, lambda record: _changed(work, record, wanted))
+        _update_records(work, chunk, changed)
     return work.advance_alone(State.COPIED, target=work.stores.files.location(work.dataset.prefix))
 
 
 def _changed(work: Work, record: ObjectRecord, wanted: StorageClass) -> ObjectRecord | None:
-    """Change one object's class; None where it is not that object any more."""
+    """Change one object's class. Return None if the object was deleted or replaced."""
     try:
         stat = work.stores.files.change_class(record.key, wanted, record.etag, keep_source=True)
     except (errors.CommitConflict, errors.NotFound):
@@ -225,26 +225,26 @@ def _changed(work: Work, record: ObjectRecord, wanted: StorageClass) -> ObjectRe
 
 
 def verify(work: Work) -> MoveRecord:
-    """Look at every object again: its class, size and etag; then the version it was made of may go.
+    """Check each object's class, size and ETag, and then delete the version that it was copied from.
 
     Raises:
-        FingerprintMismatch: an object has another class than it was given.
+        FingerprintMismatch: an object is not in the target class.
     """
     if work.record.transition is Transition.EXPIRE:
         return work.advance_alone(State.VERIFIED)
     wanted = StorageClass(work.record.details["storage_class"])
     kept: list[ObjectRecord] = []
     for chunk in _chunks(_sealed(work)):
-        checked = _each(chunk, lambda record: _finished(work, record))
-        _note(work, chunk, checked)
+        checked = _map_parallel(chunk, lambda record: _finished(work, record))
+        _update_records(work, chunk, checked)
         kept += [record for record in checked if record]
     wrong = [record for record in kept if RANKS[known_class(record.storage_class)] < RANKS[wanted]]
     if wrong:
         raise errors.FingerprintMismatch(
             "verify",
             str(work.unit),
-            f"{len(wrong)} objects are not {wanted}, {wrong[0].location} among them",
-            "Nothing is lost: they are as they were. Does the object store know this class?",
+            f"{plural(len(wrong), 'object')} not in {wanted}, including {wrong[0].location}",
+            "The objects are unchanged. Check that the object store supports this class.",
         )
     size = sum(record.size for record in kept)
     return work.verified(row_count=len(kept), bytes_after=size)
@@ -259,19 +259,19 @@ def _finished(work: Work, record: ObjectRecord) -> ObjectRecord | None:
 
 
 def commit(work: Work) -> MoveRecord:
-    """Record the unit's class and tier, or the end of its retention.
+    """Record the unit's class and tier, or its expiry.
 
     Raises:
-        HeldError: it would expire, and a legal hold is in force; nothing is changed.
+        HeldError: the unit would expire but is under legal hold; nothing was changed.
     """
-    from tiering.lifecycle.work import demand_no_hold  # with all that steps need; to survey files needs none
+    from tiering.lifecycle.work import require_no_hold  # a slow import, which `survey` must not pay for
 
     record, details = work.record, work.record.details
     location = work.stores.files.location(work.dataset.prefix)
     now_in = StorageClass(details["storage_class"])
     with work.commit() as connection:
         if record.transition is Transition.EXPIRE:
-            demand_no_hold(work, connection)
+            require_no_hold(work, connection)
             was = StorageClass(details["class_before"])
             last = UnitRecord(work.unit, Tier.EXPIRED, location, False, 0, 0, storage_class=was)
             work.stores.ledger.put_unit(connection, last)
@@ -294,8 +294,8 @@ def _sealed(work: Work) -> list[ObjectRecord]:
         )
 
 
-def _note(work: Work, before: Iterable[ObjectRecord], after: Iterable[ObjectRecord | None]) -> None:
-    """Record what objects are now, and forget those that somebody overwrote or deleted."""
+def _update_records(work: Work, before: Iterable[ObjectRecord], after: Iterable[ObjectRecord | None]) -> None:
+    """Update the objects' records, and remove those of objects that were overwritten or deleted."""
     pairs = list(zip(before, after, strict=True))
     changed = [now for was, now in pairs if now and now != was]
     lost = [was.key for was, now in pairs if now is None]
@@ -312,8 +312,8 @@ def _chunks(records: list[ObjectRecord]) -> Iterator[list[ObjectRecord]]:
         yield chunk
 
 
-def _each(items: Iterable[T], action: Callable[[T], R]) -> list[R]:
-    """Do one thing to each item, some at once, in order; the first error ends it."""
+def _map_parallel(items: Iterable[T], action: Callable[[T], R]) -> list[R]:
+    """Apply an action to the items concurrently and return the results in order. The first error cancels the rest."""
     with ThreadPoolExecutor(AT_ONCE, "files") as pool:
         try:
             return list(pool.map(action, items))

@@ -1,6 +1,6 @@
-"""Check the stores against each other: ledger ↔ PostgreSQL ↔ Iceberg ↔ bucket, and the audit chain. Changes nothing.
+"""Read-only consistency check of the ledger, PostgreSQL, Iceberg, the bucket and the audit chain.
 
-What it finds is looked for a second time, so that a move in flight is not taken for damage.
+A finding is reported only if a second pass confirms it, so that a move in progress is not mistaken for damage.
 """
 
 from __future__ import annotations
@@ -15,15 +15,16 @@ from psycopg2 import sql
 
 from tiering import errors
 from tiering.lifecycle.audit import check_chain
-from tiering.lifecycle.columns import read_layout, recorded_print
+from tiering.lifecycle.columns import read_layout, recorded_fingerprint
 from tiering.lifecycle.documents import collections as documents
 from tiering.lifecycle.documents import places
 from tiering.lifecycle.lake_file import fetched
 from tiering.lifecycle.plan.columns import plan_columns
-from tiering.lifecycle.plan.fsck import Code, Finding, lasting
+from tiering.lifecycle.plan.fsck import Code, Finding, confirmed_findings
 from tiering.lifecycle.readable import is_out_of_lake
-from tiering.lifecycle.sweep import STAGE_KINDS
+from tiering.lifecycle.sweep import unused_stage_tables
 from tiering.model import Dataset, Fingerprint, Form, Tier
+from tiering.model.text import plural
 from tiering.policy.spans import subtract
 from tiering.stores.bson.columns import RAW_COLUMN, document_columns
 from tiering.stores.lake.compact import JoinedFile, list_joined
@@ -36,10 +37,10 @@ from tiering.stores.postgres.connection import fetch, fetch_one
 from tiering.stores.warm.rehydrate import list_copies
 
 STALE_AFTER = timedelta(days=1)
-"""A move that nobody advanced for this long is stuck: every schedule would have carried it on."""
+"""A move that has not advanced for this long is stuck: any schedule would have resumed it."""
 
 Progress = Callable[[str, int, int], None]
-"""Called with (what is checked, done, of how many)."""
+"""Called with (dataset, done, total)."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,9 +49,8 @@ class Checked:
 
     Attributes:
         findings: differences and notes, in order.
-        units: looked at, in the ledger.
-        objects: looked at, in the bucket.
-        rows: counted or read again (deep only).
+        units, objects: the number of ledger units and bucket objects that were checked.
+        rows: the number of rows that were counted or read (deep check only).
     """
 
     findings: tuple[Finding, ...]
@@ -60,14 +60,14 @@ class Checked:
 
     @property
     def is_clean(self) -> bool:
-        """Tell whether nothing but notes was found."""
+        """Whether all findings are only notes."""
         return all(finding.is_note for finding in self.findings)
 
 
 def fsck(stores: Stores, now: datetime, *, deep: bool = False, progress: Progress = lambda *_: None) -> Checked:
-    """Check everything; `deep` counts every warm unit's rows and reads every byte and row of the lake again.
+    """Check all datasets. With `deep`, also count every warm unit's rows and read every lake object in full.
 
-    Of a warm copy only the rows are counted: it has no fingerprint in the ledger.
+    Warm copies are only counted, because the ledger has no fingerprint of them.
     """
     moving = [d for d in stores.policies.datasets if d.state == "moves" and d.form is not Form.FILES]
     units = objects = rows = 0
@@ -76,7 +76,7 @@ def fsck(stores: Stores, now: datetime, *, deep: bool = False, progress: Progres
         check = _DatasetCheck(stores, dataset, now)
         findings, counted = check.run()
         if findings:
-            findings = lasting(findings, _DatasetCheck(stores, dataset, now).run()[0])
+            findings = confirmed_findings(findings, _DatasetCheck(stores, dataset, now).run()[0])
         all_findings += findings
         units, objects = units + counted[0], objects + counted[1]
         if deep:
@@ -89,17 +89,17 @@ def fsck(stores: Stores, now: datetime, *, deep: bool = False, progress: Progres
 
 
 class _DatasetCheck:
-    """One check of one dataset."""
+    """One pass over one dataset."""
 
     def __init__(self, stores: Stores, dataset: Dataset, now: datetime) -> None:
         self.stores, self.dataset, self.now = stores, dataset, now
 
     def run(self) -> tuple[list[Finding], tuple[int, int]]:
-        """Return what is found, and how many units and objects were looked at."""
+        """Return the findings, and the number of units and objects checked."""
         name = self.dataset.name
         records = self.stores.ledger.units(name)
         listed = {self.stores.location(o.key): o for o in self.stores.objects.list(f"lake/{name}/")}
-        # What documents lie in has no partitions and no columns that could differ.
+        # Collections have no partitions or columns to compare.
         is_table = self.dataset.form is Form.TABLE
         findings = [
             *(self._tables(records) if is_table else ()),
@@ -120,16 +120,16 @@ class _DatasetCheck:
             copies = {copy.location: copy for copy in list_copies(connection, name)}
         for location in sorted(attached):
             if location not in warm and location not in copies:
-                text = "attached to the warm table, but no unit of the ledger"
+                text = "attached to the warm table, but not a unit in the ledger"
                 yield Finding(Code.UNKNOWN_PARTITION, location, text)
         cold = {record.unit for record in records if record.tier is Tier.COLD}
         for location, copy in copies.items():
             if location not in attached:
-                yield Finding(Code.MISSING_TABLE, str(copy.unit), f"its read copy {location} is not there")
+                yield Finding(Code.MISSING_TABLE, str(copy.unit), f"its read copy {location} is missing")
             elif copy.unit not in cold:
-                yield Finding(Code.TWO_COPIES, str(copy.unit), f"{location} is a copy of what the unit was before")
+                yield Finding(Code.TWO_COPIES, str(copy.unit), f"{location} is an outdated read copy of the unit")
         for record in (record for location, record in warm.items() if location not in attached):
-            text = f"the ledger says its copy is {record.location}, which no reader of the warm table sees"
+            text = f"the ledger points to {record.location}, which is not attached to the warm table"
             yield Finding(Code.MISSING_TABLE, str(record.unit), text)
         with stores.hot.transaction("check", name, read_only=True) as connection:
             hot = [
@@ -151,7 +151,7 @@ class _DatasetCheck:
                 return
         with self.stores.warm.transaction("describe", name, read_only=True) as connection:
             if not tables.exists(connection, tables.warm_parent(name)):
-                if self.stores.ledger.knows(name):  # else it was never installed, which is no difference
+                if self.stores.ledger.knows(name):  # a dataset that was never installed is not an inconsistency
                     yield Finding(Code.SCHEMA_DRIFT, name, f"{tables.warm_parent(name)} does not exist")
                 return
             warm = {n: t for n, t, _ in tables.described_columns(connection, tables.warm_parent(name))}
@@ -178,10 +178,10 @@ class _DatasetCheck:
         named |= {item.location for item in self.stores.ledger.trash(self.dataset.name)}
         named |= {move.target for move in self.stores.ledger.moves(self.dataset.name, OPEN_STATES)}
         for location in sorted(listed.keys() - named):
-            yield Finding(Code.ORPHAN_OBJECT, location, f"{listed[location].size} bytes that nothing names")
+            yield Finding(Code.ORPHAN_OBJECT, location, f"{listed[location].size} bytes that nothing refers to")
 
     def _joined(self) -> list[JoinedFile]:
-        with self.stores.warm.transaction("list joined files of", self.dataset.name, read_only=True) as connection:
+        with self.stores.warm.transaction("list compacted files of", self.dataset.name, read_only=True) as connection:
             return list_joined(connection, self.dataset.name)
 
     def _lake(self, records: list[UnitRecord]) -> Iterator[Finding]:
@@ -191,19 +191,19 @@ class _DatasetCheck:
         joined = {file.location: file for file in self._joined()}
         hidden = {part for file in joined.values() for part in file.parts}
         for location in sorted(joined.keys() - files.keys()):
-            yield Finding(Code.NOT_IN_LAKE, location, "a joined file that is not in the Iceberg table")
+            yield Finding(Code.NOT_IN_LAKE, location, "a compacted file that is not in the Iceberg table")
         for location in sorted(hidden - cold.keys()):
-            yield Finding(Code.LAKE_DIFFERS, location, "a joined file stands for it, and it is no unit's copy")
+            yield Finding(Code.LAKE_DIFFERS, location, "part of a compacted file, but not the copy of any unit")
         for location in sorted(hidden & files.keys()):
-            yield Finding(Code.LAKE_DIFFERS, location, "in the Iceberg table beside the joined file with its rows")
+            yield Finding(Code.LAKE_DIFFERS, location, "in the Iceberg table along with a compacted file of its rows")
         for location in sorted(cold.keys() - files.keys() - hidden):
             yield Finding(Code.NOT_IN_LAKE, str(cold[location].unit), f"{location} is not in the Iceberg table")
         for location in sorted(files.keys() - cold.keys() - joined.keys()):
-            yield Finding(Code.NOT_IN_LEDGER, location, "in the Iceberg table, but no unit's copy")
+            yield Finding(Code.NOT_IN_LEDGER, location, "in the Iceberg table, but not the copy of any unit")
         for location in sorted(files.keys() & cold.keys()):
             file, record = files[location], cold[location]
             if (file.size_bytes, file.row_count) != (record.size_bytes, record.row_count):
-                text = f"{file.row_count} rows in {file.size_bytes} bytes in Iceberg, not as in the ledger"
+                text = f"Iceberg has {plural(file.row_count, 'row')} in {file.size_bytes} bytes, unlike the ledger"
                 yield Finding(Code.LAKE_DIFFERS, str(record.unit), text)
 
     def _moves(self) -> Iterator[Finding]:
@@ -215,7 +215,7 @@ class _DatasetCheck:
                 (self.dataset.name, self.now - STALE_AFTER),
             )
         for move_id, transition, begin, state, changed in rows:
-            text = f"{transition} of {begin:%Y-%m-%d} is {state} since {changed:%Y-%m-%d %H:%M}Z"
+            text = f"{transition} of {begin:%Y-%m-%d} has been {state} since {changed:%Y-%m-%d %H:%M}Z"
             yield Finding(Code.STALE_MOVE, f"move {move_id}", text)
 
     def _trash(self, listed: dict[str, ObjectStat]) -> Iterator[Finding]:
@@ -223,25 +223,25 @@ class _DatasetCheck:
         over = subtract(subtract(self.now, stores.policies.undo_window), stores.policies.grace)
         for item in stores.ledger.trash(self.dataset.name):
             if item.trashed_at < over and not self._is_locked(item):
-                text = f"superseded at {item.trashed_at:%Y-%m-%d %H:%M}Z and still there, {item.size_bytes} bytes"
+                text = f"superseded at {item.trashed_at:%Y-%m-%d %H:%M}Z and not swept yet, {item.size_bytes} bytes"
                 yield Finding(Code.OVERDUE_TRASH, item.location, text)
             if not self._is_there(item, listed):
-                yield Finding(Code.MISSING_TRASH, item.location, "gone before its undo window was over")
+                yield Finding(Code.MISSING_TRASH, item.location, "deleted before its undo window ended")
 
     def _is_there(self, item: TrashRecord, listed: dict[str, ObjectStat]) -> bool:
         if item.store == "lake":
             return item.location in listed
         if item.store == "documents":
-            # A range of a collection may have been empty: that of a unit that was cold has what changed late.
+            # Check only the collection: a cold unit's range holds just the late changes and may have been empty.
             kept, collection, _ = documents.read_trash_location(self.stores, item.location)
             return kept.exists(collection)
         if item.store == "hot":
-            return True  # a crash before the hot copy's own transaction leaves it where it was: TWO_COPIES says so
+            return True  # after a crash the hot copy may still have its old name; TWO_COPIES reports that
         with self.stores.warm.transaction("check", item.location, read_only=True) as connection:
             return tables.exists(connection, item.location)
 
     def _is_locked(self, item: TrashRecord) -> bool:
-        """Tell whether a superseded object may stay because nobody can destroy it yet."""
+        """Return whether object lock prevents the sweep from deleting a superseded object."""
         if item.store != "lake" or not self.dataset.lock:
             return False
         try:
@@ -252,7 +252,7 @@ class _DatasetCheck:
 
 
 def _deep(stores: Stores, dataset: Dataset, damaged: set[str], progress: Progress) -> tuple[list[Finding], int]:
-    """Count the warm copies, read the cold ones; units that are damaged for a reason already found are left out."""
+    """Count the warm copies and read the cold ones. Units that already have a finding are skipped."""
     if dataset.form is Form.TABLE:
         with stores.hot.transaction("describe", dataset.name, read_only=True) as connection:
             if not tables.exists(connection, tables.hot_parent(dataset.name)):
@@ -284,7 +284,7 @@ def _deep_warm(stores: Stores, dataset: Dataset, record: UnitRecord) -> list[Fin
 
 
 def _deep_warm_documents(stores: Stores, dataset: Dataset, record: UnitRecord) -> list[Finding]:
-    """Count a warm unit's documents, unless a move is putting some there or taking some away."""
+    """Count a warm unit's documents, unless an open move may be changing them."""
     if record.unit.begin in {move.unit.begin for move in stores.ledger.moves(dataset.name, OPEN_STATES)}:
         return []
     return _counted(record, places.warm(stores, dataset).count(record.unit))
@@ -293,7 +293,7 @@ def _deep_warm_documents(stores: Stores, dataset: Dataset, record: UnitRecord) -
 def _counted(record: UnitRecord, count: int) -> list[Finding]:
     if count == record.row_count:
         return []
-    return [Finding(Code.WRONG_ROWS, str(record.unit), f"{count} rows, the ledger says {record.row_count}")]
+    return [Finding(Code.WRONG_ROWS, str(record.unit), f"{plural(count, 'row')}, the ledger has {record.row_count:,}")]
 
 
 def _deep_cold(stores: Stores, dataset: Dataset, record: UnitRecord) -> list[Finding]:
@@ -303,7 +303,7 @@ def _deep_cold(stores: Stores, dataset: Dataset, record: UnitRecord) -> list[Fin
         with fetched(stores, record) as file:
             file.seek(0)
             if hashlib.file_digest(file, "sha256").hexdigest() != record.sha256:  # type: ignore[arg-type]
-                return [Finding(Code.WRONG_HASH, unit, f"{record.location} has other bytes than were written")]
+                return [Finding(Code.WRONG_HASH, unit, f"{record.location} differs from what was written")]
             file.seek(0)
             if record.fingerprint is None:
                 return []
@@ -312,36 +312,22 @@ def _deep_cold(stores: Stores, dataset: Dataset, record: UnitRecord) -> list[Fin
         return [Finding(Code.MISSING_OBJECT, unit, exc.cause)]
     except errors.CorruptCopy as exc:
         return [Finding(Code.WRONG_HASH, unit, f"{record.location}: {exc.cause}")]
-    return [Finding(Code.WRONG_PRINT, unit, "; ".join(differences[:3]))] if differences else []
+    return [Finding(Code.WRONG_FINGERPRINT, unit, "; ".join(differences[:3]))] if differences else []
 
 
 def _differences(stores: Stores, dataset: Dataset, expected: Fingerprint, file: IO[bytes]) -> list[str]:
-    """Compare a lake file's rows, or the raw documents in it, with the fingerprint of the ledger."""
+    """Compare a lake file's rows or raw documents with the ledger's fingerprint."""
     if dataset.form is Form.DOCUMENTS:
         columns = tuple(c for c in document_columns(dataset) if c.name == RAW_COLUMN)
-    else:  # a column that came later was not fingerprinted then
-        expected, columns = recorded_print(file, expected, read_layout(stores, dataset.name).stored)
-    return expected.differences(documents.print_file(dataset, parquet.read_parquet_batches(file, columns), columns))
+    else:  # the recorded fingerprint does not cover columns that were added later
+        expected, columns = recorded_fingerprint(file, expected, read_layout(stores, dataset.name).stored)
+    return expected.differences(
+        documents.fingerprint_file(dataset, parquet.read_parquet_batches(file, columns), columns)
+    )
 
 
 def _left_in_stage(stores: Stores) -> list[Finding]:
-    in_use = {
-        tables.stage_table(move.unit, kind)
-        for dataset in stores.policies.datasets
-        for move in stores.ledger.moves(dataset.name, OPEN_STATES)
-        for kind in STAGE_KINDS
-    }
-    findings = []
-    for database in {stores.warm, stores.hot}:
-        with database.transaction("list", "stage tables", read_only=True) as connection:
-            rows = fetch(
-                connection,
-                """SELECT n.nspname || '.' || c.relname FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace
-                   WHERE n.nspname = 'tiering_stage' AND c.relkind IN ('r', 'p') ORDER BY 1""",
-            )
-        findings += [
-            Finding(Code.LEFT_IN_STAGE, name, f"in the {database.name}, and no open move uses it")
-            for (name,) in rows
-            if name not in in_use
-        ]
-    return findings
+    return [
+        Finding(Code.LEFT_IN_STAGE, name, f"in the {database.name}, and no open move uses it")
+        for database, name, _ in unused_stage_tables(stores)
+    ]

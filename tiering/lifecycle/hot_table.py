@@ -1,7 +1,6 @@
-"""What a hot table must be like, told before anything is made or moved.
+"""The requirements for a hot table, checked before anything is created or moved.
 
-Every refusal names the object and what to do about it: a table that does not fit is found out here, and not when its
-first unit has been sealed.
+An unsuitable table is rejected here, with a remedy, rather than after its first unit has been sealed.
 """
 
 from __future__ import annotations
@@ -16,25 +15,21 @@ from tiering.stores.opening import Stores
 from tiering.stores.postgres import partitions as tables
 
 
-def demand_shape(stores: Stores, dataset: Dataset, columns: Sequence[Column]) -> None:
-    """Refuse a hot table that units cannot be taken out of.
-
-    Raises:
-        SchemaMismatch: the first reason, with its remedy.
-    """
-    with stores.hot.transaction("look at", dataset.name, read_only=True) as connection:
+def require_tierable(stores: Stores, dataset: Dataset, columns: Sequence[Column]) -> None:
+    """Raise SchemaMismatch, with the first problem and its remedy, if the hot table cannot be tiered."""
+    with stores.hot.transaction("inspect", dataset.name, read_only=True) as connection:
         for cause, remedy in misfits(connection, dataset, columns):
             raise errors.SchemaMismatch("install", dataset.name, cause, remedy)
 
 
-def refuse_references(connection: Connection, dataset: Dataset) -> None:
-    """Refuse foreign keys to the hot table: what refers to a row would be deleted, or would keep it from moving."""
+def reject_foreign_keys(connection: Connection, dataset: Dataset) -> None:
+    """Reject foreign keys that reference the hot table: a move would cascade to their rows or be blocked by them."""
     for cause, remedy in _references(connection, dataset):
         raise errors.SchemaMismatch("install", dataset.name, cause, remedy)
 
 
 def misfits(connection: Connection, dataset: Dataset, columns: Sequence[Column]) -> Iterator[tuple[str, str]]:
-    """Yield each reason against a hot table, and its remedy."""
+    """Yield each problem with a hot table, and its remedy."""
     parent, late = tables.hot_parent(dataset.name), tables.late_partition(dataset.name)
     kinds = {column.name: column.kind for column in columns}
     missing = {dataset.time_column, *dataset.key, *dataset.fingerprint, *dataset.sort} - set(kinds)
@@ -47,19 +42,19 @@ def misfits(connection: Connection, dataset: Dataset, columns: Sequence[Column])
         cause = f"{parent} is not partitioned by range of {dataset.time_column}"
         yield cause, "Create it with PARTITION BY RANGE on the dataset's time column."
     if kinds[dataset.time_column] is not Kind.TIMESTAMPTZ:
-        cause = f"{dataset.time_column} is no timestamp with time zone, so its units would begin at an unknown hour"
+        cause = f"{dataset.time_column} is not a timestamp with time zone, so unit boundaries would be ambiguous"
         yield cause, f"Create {parent} with {dataset.time_column} timestamptz, and copy the rows into it."
     default = tables.default_partition(connection, parent)
     if default and default != late:
-        remedy = f"ALTER TABLE {default} RENAME TO {late.split('.')[1]}: rows that come late wait there."
-        yield f"{parent} has a default partition of another name, {default}", remedy
+        remedy = f"ALTER TABLE {default} RENAME TO {late.split('.')[1]}: late rows are kept under that name."
+        yield f"{parent} has a default partition with another name, {default}", remedy
     if virtual := tables.virtual_columns(connection, parent):
-        cause = f"{parent} computes {', '.join(virtual)} when it is read, which no copy can keep"
+        cause = f"{parent} has virtual generated columns, which cannot be copied: {', '.join(virtual)}"
         yield cause, "Make it GENERATED ALWAYS AS (…) STORED, or compute it in a view."
 
 
 def _references(connection: Connection, dataset: Dataset) -> Iterator[tuple[str, str]]:
     parent = tables.hot_parent(dataset.name)
     if references := tables.references_to(connection, parent):
-        cause = f"foreign keys refer to {parent}, whose rows move away: {', '.join(references)}"
-        yield cause, "Drop them, and keep the key's columns."
+        cause = f"foreign keys refer to {parent}, whose rows will move to other tiers: {', '.join(references)}"
+        yield cause, "Drop the constraints; their columns can stay."

@@ -1,6 +1,6 @@
-"""Prepare a dataset's tables: companions of the hot table, warm tables, the view over all of them, partitions.
+"""Create what a dataset needs: the hot table's companion tables, the warm tables, the `live` view and partitions.
 
-Idempotent; every run of a flow begins with it, so a new dataset, a new column or a new month needs no ticket.
+Idempotent. Every flow run starts with it, so a new dataset, column or month needs no manual step.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from psycopg2.extensions import connection as Connection
 from tiering import errors
 from tiering.lifecycle.columns import Layout, record_layout, wanted
 from tiering.lifecycle.documents import places
-from tiering.lifecycle.hot_table import demand_shape, refuse_references
+from tiering.lifecycle.hot_table import reject_foreign_keys, require_tierable
 from tiering.lifecycle.survey import late_units
 from tiering.model import Column, Dataset, Form, Unit
 from tiering.policy.spans import joined, overlaps, unit_of
@@ -33,19 +33,19 @@ from tiering.stores.postgres.locks import lock_alone
 log = logging.getLogger(__name__)
 
 UNITS_AHEAD = 2
-"""Partitions kept ready beyond the current unit, so that a late schedule does not fill the late partition."""
+"""Partitions created beyond the current unit, so that a delayed schedule does not fill the late partition."""
 
 INDEXED_FIELDS = ("symbol", "session_id")
 """The document fields that applications filter by (docs/guides/queries.md). They are indexed, as the time is."""
 
 
 def install_schemas(stores: Stores, rooms: str, ledger: str) -> None:
-    """Create schemas, fence and ledger from their DDL texts (tiering/sql). May be called again, also at once.
+    """Run the DDL scripts (tiering/sql) for the schemas, write fence and ledger. Idempotent and safe concurrently.
 
     Raises:
-        SettingsError: hot and warm are said to be two databases, and are one.
+        SettingsError: the hot and warm URLs differ but point to the same database.
     """
-    _demand_two_databases(stores)
+    _require_two_databases(stores)
     for database, scripts in ((stores.warm, (rooms, ledger)), (stores.hot, (rooms,))):
         with database.transaction("install", database.name) as connection:
             execute(connection, "SELECT pg_advisory_xact_lock(hashtextextended('tiering.install', 0))")
@@ -53,22 +53,22 @@ def install_schemas(stores: Stores, rooms: str, ledger: str) -> None:
                 execute(connection, script)
 
 
-def _demand_two_databases(stores: Stores) -> None:
-    """Refuse one database under two spellings: a unit would be pumped from itself, and its one copy retired."""
+def _require_two_databases(stores: Stores) -> None:
+    """Reject two URLs for one database: a unit would be copied onto itself and its only copy retired."""
     if not stores.is_one_database and _identity(stores.hot) == _identity(stores.warm):
         raise errors.SettingsError(
             "install",
             "TIERING_HOT_PG_URL",
-            "names the same database as TIERING_WARM_PG_URL, spelt differently",
-            "Give both the same text.",
+            "points to the same database as TIERING_WARM_PG_URL, but is spelled differently",
+            "Set both to the same value.",
         )
 
 
 def _identity(database: Postgres) -> tuple[object, ...]:
-    """Tell a database from every other, however it was reached.
+    """Identify a database independently of the URL that reaches it.
 
-    Why the start too: a copy of a whole cluster, promoted, has its system identifier. The start alone would do
-    but for servers that do not tell it (PGlite's is the epoch).
+    The system identifier is not enough, because a promoted physical copy shares it. The start time alone would do,
+    except on servers that do not report it (PGlite returns the epoch).
     """
     with database.transaction("install", database.name) as connection:
         row = fetch_one(
@@ -84,11 +84,11 @@ def _identity(database: Postgres) -> tuple[object, ...]:
 
 
 def install_dataset(stores: Stores, dataset: Dataset) -> tuple[Column, ...]:
-    """Create what a dataset's hot table needs around it; return the dataset's columns.
+    """Create or update the objects that a dataset needs, and return its columns.
 
     Raises:
         NotFound: the hot table does not exist.
-        SchemaMismatch: units cannot be taken out of it (hot_table.py), or a column changed its type.
+        SchemaMismatch: the hot table is unsuitable (hot_table.py), or a column changed its type.
     """
     if dataset.form is Form.DOCUMENTS:
         indexed = [field.path for field in dataset.fields if field.name in INDEXED_FIELDS]
@@ -99,7 +99,7 @@ def install_dataset(stores: Stores, dataset: Dataset) -> tuple[Column, ...]:
         return ()
     parent = tables.hot_parent(dataset.name)
     layout = record_layout(stores, dataset.name)
-    demand_shape(stores, dataset, layout.live)
+    require_tierable(stores, dataset, layout.live)
     with stores.hot.transaction("install", dataset.name, lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
         execute(connection, "SELECT pg_advisory_xact_lock(hashtextextended('tiering.install', 0))")
         late, sealed = tables.late_partition(dataset.name), tables.sealed_parent(dataset.name)
@@ -118,11 +118,11 @@ def install_dataset(stores: Stores, dataset: Dataset) -> tuple[Column, ...]:
         execute(connection, "SELECT pg_advisory_xact_lock(hashtextextended('tiering.install', 0))")
         is_new = not tables.exists(connection, tables.warm_parent(dataset.name))
         stores.warm_tables.install(connection, dataset, layout.stored)
-        packed = stores.warm_tables.compressed_types(dataset, layout.stored)
+        compressed = stores.warm_tables.compressed_types(dataset, layout.stored)
         companions = [(tables.warm_parent(dataset.name), wanted(layout.stored))]
         companions += [(table, wanted(layout.stored)) for kind, table in in_stage if kind != "packed"]
-        if packed:
-            types = [replace(w, pg_type=packed[w.name], is_nullable=False) for w in wanted(layout.stored)]
+        if compressed:
+            types = [replace(w, pg_type=compressed[w.name], is_nullable=False) for w in wanted(layout.stored)]
             companions += [(f"{tables.warm_parent(dataset.name)}_packed", types)]
             companions += [(table, types) for kind, table in in_stage if kind == "packed"]
         _follow(connection, dataset, [(table, w) for table, w in companions if tables.exists(connection, table)])
@@ -136,24 +136,24 @@ def install_dataset(stores: Stores, dataset: Dataset) -> tuple[Column, ...]:
 
 
 def _staged(stores: Stores, dataset: Dataset) -> list[tuple[str, str]]:
-    """Name the copies that are being made of a dataset: they become partitions of what follows the hot table."""
+    """List the stage tables of open moves. They will become partitions, so schema changes must reach them too."""
     moves = stores.ledger.moves(dataset.name, OPEN_STATES)
     return [(kind, tables.stage_table(move.unit, kind)) for move in moves for kind in ("rows", "late", "packed")]
 
 
 def prepare_units(stores: Stores, dataset: Dataset, now: datetime) -> list[Unit]:
-    """Create the partitions of units that have rows or soon will; return the units adopted from the late partition.
+    """Create the partitions of units that have rows or soon will. Return the units taken from the late partition.
 
-    Rows in the late partition whose unit has never left the hot tier are not late at all: they came before
-    their partition did. They are moved into it. The late rows of units that did leave stay for the merge.
+    Rows in the late partition whose unit has never left the hot tier merely arrived before their partition existed, and
+    are moved into it. The late rows of units that have left stay there until the merge.
     """
     if dataset.form is not Form.TABLE:
         return []
     with stores.hot.transaction("survey", dataset.name) as connection:
-        refuse_references(connection, dataset)  # again: it may have come since `install`
+        reject_foreign_keys(connection, dataset)  # a foreign key may have been added since `install`
         waiting = late_units(connection, dataset)
         taken = _taken(connection, dataset)
-    # Hot first, ledger second, as in `survey`: a unit that leaves the hot tier in between is then known.
+    # Hot first, ledger second, as in `survey`: a unit that leaves the hot tier in between is found in the ledger.
     gone = {record.unit.begin for record in stores.ledger.units(dataset.name, fingerprints=False)}
     needed = {}
     begin, end = unit_of(now, dataset.unit)
@@ -176,7 +176,7 @@ def create_units(
     begins: Sequence[tuple[datetime, datetime]],
     say: Callable[[str], None] = log.debug,
 ) -> None:
-    """Create hot partitions for the given bounds ahead of a bulk load; those that exist are left alone."""
+    """Create the missing hot partitions for the given bounds, ahead of a bulk load."""
     gone = {record.unit.begin for record in stores.ledger.units(dataset.name, fingerprints=False)}
     with stores.hot.transaction("survey", dataset.name) as connection:
         taken = _taken(connection, dataset)
@@ -187,9 +187,9 @@ def create_units(
 
 
 def _taken(connection: Connection, dataset: Dataset) -> list[tuple[datetime, datetime]]:
-    """List the stretches of time that the hot tier's partitions cover, the sealed ones among them, in order.
+    """Return the time ranges that the hot and sealed partitions cover, in order.
 
-    Why bounds, and not where they begin: partitions that the user made may have another length than a unit.
+    Both bounds matter, because a partition created by the user may not have the unit's length.
     """
     return joined(
         (part.begin, part.end)
@@ -203,8 +203,8 @@ def _create_unit(stores: Stores, dataset: Dataset, unit: Unit) -> None:
     table, parent = tables.hot_partition(unit), tables.hot_parent(dataset.name)
     with stores.hot.transaction("create", str(unit), lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
         lock_alone(connection, parent, tables.late_partition(dataset.name))
-        # The table first, the ledger second: a unit that another scheduler made and moved away since we looked
-        # has left its name free, but then the ledger knows it. Its rows would be seen twice otherwise.
+        # Table first, ledger second: if another scheduler has created and moved this unit since the survey, its name
+        # is free again but the ledger lists it. Recreating it would make its rows appear twice.
         if tables.exists(connection, table) or stores.ledger.unit(dataset.name, unit.begin):
             return
         if has_late_rows(connection, unit, dataset.time_column):
@@ -226,7 +226,7 @@ def _create_parent(connection: Connection, table: str, like: str, dataset: Datas
 
 
 def _follow(connection: Connection, dataset: Dataset, companions: Sequence[tuple[str, Sequence[Wanted]]]) -> None:
-    """Bring companions' columns up to the hot table's, out of the view's way where a type becomes wider."""
+    """Apply the hot table's schema to its companions. Widening a type requires dropping the view first."""
     if any(changes_types(connection, table, columns) for table, columns in companions):
         execute(connection, sql.SQL("DROP VIEW IF EXISTS {}").format(identifier(f"live.{dataset.name}")))
     for table, columns in companions:
@@ -242,19 +242,19 @@ def _create_view(
     warm: Sequence[sql.Composable] = (),
     warm_within: Sequence[sql.Composable] = (),
 ) -> None:
-    """Create `live.<dataset>`: every row of this database once, whatever is being moved.
+    """Create the view `live.<dataset>`, which shows each row of this database once, even during a move.
 
-    Beside it `live.<dataset>_within(begin, end)`: the same rows, without the packed units that begin at other times.
-    A row waiting in the late partition or in a sealed late generation wins over an older copy of its key.
+    The function `live.<dataset>_within(begin, end)` does the same but skips compressed units that start outside the
+    range. A row in the late partition or in a sealed late generation takes precedence over an older one with its key.
     """
     if layout.problems:
-        # The two sides have types that do not go together: what readers have stays, until that is remedied.
-        log.warning("view not renewed dataset=%s problems=%s", dataset.name, "; ".join(layout.problems))
+        # The hot and warm types are incompatible. Keep the existing view until that is fixed.
+        log.warning("view not updated dataset=%s problems=%s", dataset.name, "; ".join(layout.problems))
         return
     view = f"live.{dataset.name}"
     definition, within = (_live_rows(dataset, layout, hot, parts) for parts in (warm, warm_within))
     digest = hashlib.sha256((definition + within).as_string(connection).encode()).hexdigest()[:16]
-    # Replacing waits for every reader of the view, so it is done only when the definition is another one.
+    # Replacing the view waits for all its readers, so do it only if the definition has changed.
     if tables.comment_of(connection, view) != digest:
         columns = [(c.name, c.pg_type) for c in layout.live]
         _replace_view(connection, view, definition, columns)
@@ -280,9 +280,9 @@ def _live_rows(dataset: Dataset, layout: Layout, hot: bool, warm: Sequence[sql.C
 def _replace_function(
     connection: Connection, name: str, definition: sql.Composable, columns: Sequence[tuple[str, str]]
 ) -> None:
-    """Create a function that the planner takes for its text, as it does a view.
+    """Create a SQL function of two timestamps that the planner inlines, as it does a view.
 
-    Why its body is text: the catalog then records no dependency, so the function blocks no change of a table.
+    The body is a string, so the catalog records no dependencies and the function never blocks an ALTER TABLE.
     """
     parameters = sql.SQL("{}(timestamptz, timestamptz)").format(identifier(name))
     execute(connection, sql.SQL("DROP FUNCTION IF EXISTS {}").format(parameters))
@@ -294,9 +294,9 @@ def _replace_function(
 def _replace_view(
     connection: Connection, name: str, definition: sql.Composable, columns: Sequence[tuple[str, str]]
 ) -> None:
-    """Create or replace a view; where a column was renamed, lost or changed type, drop it but keep its grants.
+    """Create or replace a view. If a column was renamed, dropped or retyped, drop the view first and keep its grants.
 
-    Why not always: a drop fails while other views stand upon this one.
+    Dropping is avoided otherwise, because it fails if other views depend on this one.
     """
     grants: list[tuple[str, str, bool]] = []
     if tables.exists(connection, name):

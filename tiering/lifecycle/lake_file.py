@@ -1,8 +1,8 @@
-"""WARM_TO_COLD: write a warm unit as one Parquet object, prove it by reading it back, and publish it.
+"""A unit's Parquet object in the lake: write it, verify it by reading it back, publish it and fetch it.
 
-The object is written once under a name that carries its hash; the ledger knows the name before the bytes
-are sent, so that a sweep never mistakes it for a leftover. Publishing swaps the Iceberg pointer, the ledger
-and the warm partition in one PostgreSQL transaction.
+An object is written once, under a key that contains its hash. The key is recorded in the ledger before the upload, so
+the sweep never mistakes the object for an orphan. Publishing updates the Iceberg pointer, the ledger and the warm
+table in one PostgreSQL transaction.
 """
 
 from __future__ import annotations
@@ -20,9 +20,8 @@ from psycopg2 import sql
 from psycopg2.extensions import connection as Connection
 
 from tiering import errors
-from tiering.lifecycle.plan.lake_names import lake_key
-from tiering.lifecycle.work import Work, both, compared_columns, fingerprint_of, made_at, prove_copy
-from tiering.model import Column, Fingerprint, State, StorageClass, Tier
+from tiering.lifecycle.work import Work, both, compared_columns, fingerprint_of, made_at, verify_copy
+from tiering.model import Column, Fingerprint, Span, State, StorageClass, Tier, Unit
 from tiering.policy.spans import due
 from tiering.policy.suites import unsigned_columns
 from tiering.stores.lake.compact import change_files
@@ -35,8 +34,20 @@ from tiering.stores.postgres import copy as pgcopy
 from tiering.stores.postgres import fingerprint as pghash
 
 
+def lake_key(unit: Unit, length: Span, sha256: str) -> str:
+    """Return the object key of a unit's file: `lake/market_bars/year=2024/month=01/20240105-g1-<hash>.parquet`.
+
+    Any engine understands the Hive-style path. With the hash, a key always means the same content: a repeated write is
+    harmless, and a write whose outcome is unknown can be checked by reading.
+    """
+    path = f"year={unit.begin:%Y}"
+    if length.months < 12:
+        path += f"/month={unit.begin:%m}"
+    return f"lake/{unit.dataset}/{path}/{unit.slug}-g{unit.generation}-{sha256[:16]}.parquet"
+
+
 def warm_relation(work: Work, columns: tuple[Column, ...]) -> sql.Composable:
-    """Return what to read the unit's warm rows from, packed or not."""
+    """Return the SQL relation that yields the unit's warm rows, whether or not they are compressed."""
     unit = work.home(Tier.WARM)
     with work.stores.warm.transaction("find", str(work.unit)) as connection:
         return work.stores.warm_tables.relation(connection, work.dataset, unit, columns)
@@ -52,10 +63,7 @@ def write_object(
     passing: Passing = iter,
     state: State = State.COPIED,
 ) -> MoveRecord:
-    """Write a relation as a Parquet file and upload it under its content's name; advance to COPIED.
-
-    `passing` sees the rows on their way, and nothing is stored if it raises. `state`: as in `write_batches`.
-    """
+    """Export a relation with `write_batches`. The rows go through `passing`; if it raises, nothing is uploaded."""
     with closing(_rows(work, relation, columns)) as batches:
         return write_batches(work, passing(batches), columns, lambda: made_at(state), state)
 
@@ -67,13 +75,13 @@ def write_batches(
     details: Callable[[], Mapping[str, Any]] = dict,
     state: State = State.COPIED,
 ) -> MoveRecord:
-    """Write batches as a Parquet file and upload it under its content's name; advance to COPIED.
+    """Write batches as a Parquet file, upload it under a content-hashed key and advance the move to `state`.
 
-    `details` says what else to record, and is asked when all batches were read. `state` is SEALED where the checkpoint
-    makes the copy that COPIED then finds made.
+    `state` is SEALED when the check step makes the copy. `details` is called after the last batch and returns more
+    details to record.
     """
     stores, dataset, unit = work.stores, work.dataset, work.unit
-    # An unlinked file: the kernel frees it whatever happens to this process.
+    # An unlinked file, which the kernel frees even if this process is killed.
     with tempfile.TemporaryFile(dir=stores.scratch_dir) as file, ThreadPoolExecutor(1) as beside:
         table = beside.submit(stores.lake.ensure_table, dataset.name, columns, dataset.unit, dataset.time_column)
         written = parquet.write_parquet(batches, columns, dataset.sort or dataset.key, file, scratch=stores.scratch_dir)
@@ -82,7 +90,7 @@ def write_batches(
         location = stores.location(key)
         work = work.at(work.advance_alone(State.SEALED, target=location))
         file.seek(0)
-        # The name is the content: if it is taken, an earlier attempt got this far. Verification reads it back.
+        # If the key exists, an earlier attempt uploaded the same content. The verify step reads it back.
         with suppress(errors.AlreadyExists):
             _put(work, key, file, written)
     return work.advance_alone(
@@ -94,7 +102,7 @@ def write_batches(
 
 
 def _put(work: Work, key: str, file: IO[bytes], written: parquet.ParquetReceipt) -> None:
-    """Store the file; that of a locked dataset under object lock until its retention is over."""
+    """Upload the file. For a dataset with `lock`, put it under object lock until its retention ends."""
     objects, retention = work.stores.objects, work.dataset.policy.retention
     until = due(work.unit.end, retention) if work.dataset.lock and retention else None
     if until is None or until <= work.now:
@@ -104,14 +112,14 @@ def _put(work: Work, key: str, file: IO[bytes], written: parquet.ParquetReceipt)
         raise errors.PermanentError(
             "copy",
             str(work.unit),
-            f"dataset {work.dataset.name} is to be under object lock, and bucket {work.stores.lake_bucket} has none",
-            "Create a bucket with object lock, copy the lake into it and set TIERING_LAKE_BUCKET; or take `lock` away.",
+            f"dataset {work.dataset.name} requires object lock, but bucket {work.stores.lake_bucket} does not have it",
+            "Create a bucket with object lock, copy the lake into it and set TIERING_LAKE_BUCKET; or remove `lock`.",
         )
     objects.put_new(key, file, written.size_bytes, written.sha256, locked_until=until)
 
 
 def _rows(work: Work, relation: sql.Composable, columns: tuple[Column, ...]) -> Generator[pa.RecordBatch, None, None]:
-    """Read a relation's rows: over two connections where it is one plain table, which has blocks to share."""
+    """Read a relation's rows. A plain table is split by block range and read over two connections."""
 
     def connect() -> Connection:
         return work.stores.warm.connect(f"export {work.unit}")
@@ -124,7 +132,7 @@ def _rows(work: Work, relation: sql.Composable, columns: tuple[Column, ...]) -> 
 
 
 def verify_object(work: Work, relation: sql.Composable, columns: tuple[Column, ...]) -> Fingerprint:
-    """Compare the object's bytes with what was sent, and its rows with the source's own account of itself."""
+    """Verify the object's hash, and compare its rows with the fingerprint that PostgreSQL computes of the source."""
     subject = str(work.unit)
     compared = compared_columns(work.dataset, columns)
 
@@ -132,42 +140,35 @@ def verify_object(work: Work, relation: sql.Composable, columns: tuple[Column, .
         with fetched(work.stores, written_unit(work)) as file:
             return pghash.fingerprint_batches(parquet.read_parquet_batches(file, compared), compared, work.dataset.key)
 
-    def ask_source() -> Fingerprint:
+    def hash_source() -> Fingerprint:
         with work.stores.warm.transaction("fingerprint", subject, read_only=True) as connection:
             return pghash.hash_sums(connection, relation, compared, work.dataset.key, unsigned_columns(work.dataset))
 
     whole: Fingerprint
-    source, whole = both(ask_source, read_back)
+    source, whole = both(hash_source, read_back)
     copied = pghash.without_counts(whole)
-    if source != copied:  # a difference, to be named; or negative values that somebody let pass
+    if source != copied:  # a real difference, or negative values in a forced move; the full fingerprint decides
         source, copied = fingerprint_of(work.stores.warm, relation, work.dataset, columns, subject), whole
-    prove_copy(subject, source, copied, work.record.bytes_after)
+    verify_copy(subject, source, copied, work.record.bytes_after)
     return whole
 
 
 def written_unit(work: Work) -> UnitRecord:
-    """Describe the object that this move has written, as the ledger will."""
-    record = work.record
-    return UnitRecord(
-        work.unit,
-        Tier.COLD,
-        record.target,
-        False,
-        record.row_count,
-        record.bytes_after,
-        sha256=record.details["sha256"],
-    )
+    """Build the ledger record of the object that this move has written."""
+    move = work.record
+    sha256 = move.details["sha256"]
+    return UnitRecord(work.unit, Tier.COLD, move.target, False, move.row_count, move.bytes_after, sha256=sha256)
 
 
 def publish(work: Work, connection: Connection, replaces: UnitRecord | None) -> MoveRecord:
     """Point the Iceberg table and the ledger at the new object, in the commit's transaction.
 
     Raises:
-        CommitConflict: another commit moved the pointer first; the whole transaction is tried again.
+        CommitConflict: another commit updated the Iceberg pointer first; the caller retries the transaction.
     """
     stores, name, record = work.stores, work.dataset.name, work.record
     file = LakeFile(record.target, record.bytes_after, record.row_count)
-    if replaces is None or replaces.storage_class is StorageClass.DEEP_ARCHIVE:  # then its file is not in the table
+    if replaces is None or replaces.storage_class is StorageClass.DEEP_ARCHIVE:  # such a file is not in the table
         change_files(connection, stores.lake, name, add=[file])
     else:
         change_files(connection, stores.lake, name, add=[file], remove=[replaces.location])
@@ -180,10 +181,10 @@ def publish(work: Work, connection: Connection, replaces: UnitRecord | None) -> 
 
 @contextmanager
 def fetched(stores: Stores, record: UnitRecord) -> Iterator[IO[bytes]]:
-    """Bring a lake object into an unlinked local file and prove that its bytes are the ones written.
+    """Download a lake object into an unlinked temporary file and verify its hash.
 
     Raises:
-        CorruptCopy: the bytes are not those whose size and hash the ledger keeps.
+        CorruptCopy: the size or hash does not match the ledger.
     """
     with tempfile.TemporaryFile(dir=stores.scratch_dir) as file:
         fetch_into(stores.objects, stores.key(record.location), file, record.size_bytes or STORED_BYTES_MAX)
@@ -194,7 +195,7 @@ def fetched(stores: Stores, record: UnitRecord) -> Iterator[IO[bytes]]:
                 "read back",
                 str(record.unit),
                 f"sha256 of {record.location} is not the one recorded",
-                "Every other copy is kept. Restore the object from a backup or an older version.",
+                "All other copies are kept. Restore the object from a backup or an older version.",
             )
         file.seek(0)
         yield file

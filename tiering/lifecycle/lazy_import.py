@@ -1,4 +1,4 @@
-"""Import a library without modules that it asks for and we never use; they come if they are used after all."""
+"""Defer the imports of modules that a library loads eagerly but we never use (docs/decisions/0028)."""
 
 from __future__ import annotations
 
@@ -10,27 +10,27 @@ from types import ModuleType
 from typing import Any
 
 
-class _Later(ModuleType):
-    """Stands for a module until something of it is used."""
+class _Placeholder(ModuleType):
+    """A placeholder that imports the real module on the first attribute access."""
 
     def __getattr__(self, name: str) -> Any:
-        if name.startswith("__"):  # the import system looks at these, and uses nothing
+        if name.startswith("__"):  # the import system's own probes must not trigger the import
             raise AttributeError(name)
-        self.leave()
+        self.unregister()
         return getattr(importlib.import_module(self.__name__), name)
 
-    def leave(self) -> None:
+    def unregister(self) -> None:
         if sys.modules.get(self.__name__) is self:
             del sys.modules[self.__name__]
 
 
 @contextmanager
-def importing_later(*names: str) -> Iterator[None]:
-    """Give imports in the body stand-ins for these modules; whoever imports them afterwards gets the modules."""
-    absent = [_Later(name) for name in names if name not in sys.modules]
+def deferred_imports(*names: str) -> Iterator[None]:
+    """Give imports inside the block placeholders for these modules. Later imports get the real ones."""
+    absent = [_Placeholder(name) for name in names if name not in sys.modules]
     sys.modules.update({module.__name__: module for module in absent})
     try:
         yield
     finally:
         for module in absent:
-            module.leave()
+            module.unregister()

@@ -1,7 +1,7 @@
-"""Place datasets: look where everything is and how hot, decide what is pinned, record it. Moves nothing itself.
+"""Placement: score each dataset and unit by its access frequency (heat), and record the resulting pins.
 
-A pin changes the date of a transition; the lifecycle's plan then finds the unit due later, or sooner. Without heat
-(no Redis, or one that does not answer) nothing is changed, and pins in force lapse on their own date.
+A pin shifts the date of a transition; the next plan then finds the unit due earlier or later. Nothing is moved here.
+Without heat (no Redis, or Redis is down) nothing changes, and existing pins expire on their own dates.
 """
 
 from __future__ import annotations
@@ -22,18 +22,18 @@ from tiering.stores.redis.heat import HeatCounters
 
 log = logging.getLogger(__name__)
 
-Surveyed = tuple[Sequence[Residence], datetime | None]
-"""What `survey` returns: where each unit is, and the time of the newest row."""
+Survey = tuple[Sequence[Residence], datetime | None]
+"""The result of `survey`: each unit's location, and the time of the newest row."""
 
 
 @dataclass(frozen=True, slots=True)
 class Applied:
-    """What a run of placement recorded.
+    """What a placement run recorded.
 
     Attributes:
-        outcome: every decision with its terms.
-        written: of the decisions that change something, those that this run recorded.
-        left: those that another run had changed meanwhile: that one's stand.
+        outcome: every decision, with its terms.
+        written: the changes that this run recorded.
+        left: the changes that were skipped because another run had changed the same pin meanwhile.
     """
 
     outcome: Outcome
@@ -42,27 +42,24 @@ class Applied:
 
     @property
     def shifts_changed(self) -> int:
-        """How many transitions have another date now; renewals have not."""
+        """The number of transitions whose date changed. Renewals do not count."""
         return sum(decision.verb != "renew" for decision in self.written)
 
 
 def read_heat(heat: HeatCounters, dataset: str, now: datetime) -> Heat:
-    """Read a dataset's heat; unknown where Redis is absent, down or refuses us: never an error."""
+    """Read a dataset's heat. If Redis is absent, down or denies access, return unknown heat instead of raising."""
     try:
         return heat.read(dataset, now)
     except errors.TieringError as exc:
-        # Without Redis by choice there is nothing to warn of.
-        log.log(logging.WARNING if heat.url else logging.INFO, "placement of %s knows no heat: %s", dataset, exc)
+        # Running without Redis is a valid configuration and needs no warning.
+        log.log(logging.WARNING if heat.url else logging.INFO, "no heat available for %s: %s", dataset, exc)
         return Heat()
 
 
 def place(
-    stores: Stores, heat: HeatCounters, dataset: Dataset, now: datetime, surveyed: Surveyed | None = None
+    stores: Stores, heat: HeatCounters, dataset: Dataset, now: datetime, surveyed: Survey | None = None
 ) -> Outcome:
-    """Decide about a dataset, its units and symbols. Writes nothing.
-
-    `surveyed` says where each unit is and when the newest row was, if that is known already.
-    """
+    """Score a dataset, its units and its symbols. Read-only. Pass `surveyed` to reuse a survey."""
     residences, newest = surveyed or survey(stores, dataset)
     known = read_heat(heat, dataset.name, now)
     recorded = pins.list_pins(stores.warm, dataset.name)
@@ -70,9 +67,9 @@ def place(
 
 
 def apply(stores: Stores, outcome: Outcome, actor: str) -> Applied:
-    """Record what was decided, and every changed date in the audit trail, in one transaction.
+    """Record the decisions, and an audit entry for each changed date, in one transaction.
 
-    Applied twice, the second time changes nothing: a decision only replaces the one it was made upon.
+    Idempotent: a decision replaces only the pin that it was based on.
     """
     if not outcome.changes:
         return Applied(outcome)
@@ -82,7 +79,7 @@ def apply(stores: Stores, outcome: Outcome, actor: str) -> Applied:
         for decision in outcome.changes:
             assert decision.pin is not None
             (written if pins.put_pin(connection, decision.pin, decision.last) else left).append(decision)
-        # Last, because the audit trail has one end, and everybody else who writes to it waits until we commit.
+        # Last, because appending to the audit chain blocks all other appends until this transaction commits.
         for decision in written:
             if decision.verb != "renew":
                 audit(connection, actor, decision.verb, outcome.dataset, decision.score.begin, _details(decision))
@@ -103,11 +100,11 @@ def _details(decision: Decision) -> dict[str, object]:
 
 
 def lines_of(outcome: Outcome) -> dict[datetime | None, tuple[str, ...]]:
-    """Write an outcome's decisions as lines: each term, the total, and what follows."""
+    """Format an outcome's decisions as lines per unit: each term, the total and the consequence."""
     by_unit: dict[datetime | None, tuple[str, ...]] = {None: (f"heat: {outcome.heat}",)}
     for decision in outcome.decisions:
         score = decision.score
-        judged = f"total {score.total:+d}: {score.tier or 'undecided, heat is unknown'}"
-        lines = (*map(str, score.terms), judged, f"{decision.transition or 'no transition'}: {decision.text}")
+        total = f"total {score.total:+d}: {score.tier or 'undecided, heat is unknown'}"
+        lines = (*map(str, score.terms), total, f"{decision.transition or 'no transition'}: {decision.text}")
         by_unit[score.begin] = (*by_unit.get(score.begin, ()), *lines)
     return by_unit

@@ -1,9 +1,8 @@
-"""Plans as documents: make one with its estimates, seal it, read it back, and carry out exactly its moves.
+"""Saved plans: make a plan with cost estimates, save it, read it back and apply exactly its moves.
 
-Making a plan writes nothing. Applying one is refused when it was altered, is too old, was made under another policy,
-or when any of its units is no longer where the plan saw it; applied again, it finds its moves done and writes nothing.
-The seal has no key: it detects an edit or a damaged file, not an attacker. Who may apply plans may run moves anyway.
-Does not: decide (lifecycle/plan/moves.py), or move anything itself (lifecycle/moves.py).
+Making a plan is read-only. Applying is refused if the plan was edited, is too old or was made under another policy, or
+if one of its units has moved since. Applying it twice is harmless. The checksum is unkeyed: it detects edits and
+damaged files, not attackers, because anyone who can apply a plan can also run moves directly.
 """
 
 from __future__ import annotations
@@ -13,7 +12,7 @@ import json
 import os
 import time
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
-from dataclasses import asdict, dataclass, field
+from dataclasses import asdict, dataclass, field, fields
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
@@ -25,6 +24,7 @@ from tiering.lifecycle.plan.moves import plan_moves
 from tiering.lifecycle.plan.placement import Pins
 from tiering.lifecycle.survey import dataset_named, pins_of, survey
 from tiering.model import Dataset, Form, Move, Plan, Reason, Receipt, Residence, State, Stay, Transition, Unit
+from tiering.model.text import plural
 from tiering.stores.ledger import survey as records
 from tiering.stores.opening import Stores
 from tiering.stores.postgres import partitions as tables
@@ -32,18 +32,18 @@ from tiering.stores.postgres import partitions as tables
 FORMAT = 1
 VALID_FOR = timedelta(hours=24)
 LEARN_FROM = 2000
-"""Finished moves that estimates rest on: the last ones."""
+"""The number of recent finished moves that estimates are based on."""
 
 FINISHED = (State.COMMITTED, State.RECLAIMED)
 AGAIN = "Make a new plan: `tiering plan --out FILE`."
 
 Progress = Callable[[str, int, int], None]
-"""Called with (unit, done, of how many)."""
+"""Called with (unit, done, total)."""
 
 
 @dataclass(frozen=True, slots=True)
 class Surveyed:
-    """A dataset as the plan saw it."""
+    """A dataset's state and plan at planning time."""
 
     dataset: Dataset
     residences: tuple[Residence, ...]
@@ -53,24 +53,24 @@ class Surveyed:
 
     @property
     def moves(self) -> dict[datetime, Move]:
-        """The plan's moves by the unit's begin."""
+        """The plan's moves, by the start of their unit."""
         return {move.unit.begin: move for move in self.plan.moves}
 
     @property
     def stays(self) -> dict[datetime, Stay]:
-        """The units that stay, by their begin."""
+        """The units that do not move, by their start."""
         return {stay.unit.begin: stay for stay in self.plan.stays}
 
 
 @dataclass(frozen=True, slots=True)
 class EstimatedPlans:
-    """Plans of one instant with what they cost.
+    """The plans of several datasets at one instant, with their estimated cost.
 
     Attributes:
-        surveyed: one for each dataset.
-        estimates: of every move, in plan order.
-        position: the ledger's last move when the plan was made.
-        survey_seconds: how long reading took, for reports.
+        surveyed: one entry per dataset.
+        estimates: one per move, in plan order.
+        position: the id of the ledger's last move when the plan was made.
+        survey_seconds: how long the survey took, for reports.
     """
 
     now: datetime
@@ -88,11 +88,11 @@ class EstimatedPlans:
 
 @dataclass(frozen=True, slots=True)
 class Applied:
-    """What applying a plan did.
+    """The result of applying a plan.
 
     Attributes:
-        done_before: moves that were finished already, by an earlier apply or another run.
-        problems: unit → what went wrong; the others were carried on.
+        done_before: the number of moves that an earlier apply or another run had already finished.
+        problems: error messages by unit. The other units were moved.
     """
 
     done_before: int
@@ -103,10 +103,10 @@ class Applied:
 def make(
     stores: Stores, datasets: Iterable[Dataset], now: datetime, transitions: Collection[Transition] | None = None
 ) -> EstimatedPlans:
-    """Plan datasets at `now` and estimate every move. Writes nothing."""
+    """Plan the datasets at `now` and estimate every move. Read-only."""
     began = time.perf_counter()
     with stores.warm.transaction("read", "ledger position", read_only=True) as connection:
-        # Before the survey: a move that is recorded meanwhile is then newer than the plan.
+        # Read before the survey, so that a move recorded meanwhile counts as newer than the plan.
         position = records.position(connection)
         past = records.past_moves(connection, LEARN_FROM)
     surveys = [(dataset, *survey(stores, dataset)) for dataset in datasets]
@@ -138,27 +138,24 @@ def _estimates(estimator: Estimator, surveyed: Surveyed) -> list[Estimate]:
 
 
 def notes_of(stores: Stores, dataset: Dataset) -> tuple[Reason, ...]:
-    """Tell what is true of a dataset's rows that belong to no unit. Writes nothing."""
+    """Report a dataset's rows that belong to no unit. Read-only."""
+    count, text = 0, ""
     if dataset.form is Form.DOCUMENTS:
         place = places.hot(stores, dataset)
         count = place.documents.undated(place.collection, place.time_field)
-        text = f"{count} documents have no date in {place.time_field}, or none of years 1 to 9999"
-        return (Reason("undated", f"{text}; they never age and stay hot"),) if count else ()
-    if dataset.form is not Form.TABLE:
-        return ()
-    with stores.hot.transaction("count", dataset.name, read_only=True) as connection:
-        count = records.undated_rows(connection, tables.late_partition(dataset.name), dataset.time_column)
-    if not count:
-        return ()
-    text = f"{count} rows have a time outside the calendar (infinity, BC, year 9999 on); they never age and stay hot"
-    return (Reason("undated", text),)
+        text = f"{plural(count, 'document')} without a date from year 1 to 9999 in {place.time_field}"
+    elif dataset.form is Form.TABLE:
+        with stores.hot.transaction("count", dataset.name, read_only=True) as connection:
+            count = records.undated_rows(connection, tables.late_partition(dataset.name), dataset.time_column)
+        text = f"{plural(count, 'row')} with a time outside the calendar (infinity, BC, year 9999 or later)"
+    return (Reason("undated", f"{text}; such data never ages and stays hot"),) if count else ()
 
 
 # --- the document -----------------------------------------------------------------------------------------------
 
 
-def sealed(made: EstimatedPlans, policy_version: str) -> dict[str, Any]:
-    """Write a plan as a JSON object that carries the hash of its own content."""
+def to_document(made: EstimatedPlans, policy_version: str) -> dict[str, Any]:
+    """Convert a plan to a JSON object that includes the SHA-256 of its content."""
     homes = {(o.dataset.name, h.unit.begin): h for o in made.surveyed for h in o.residences}
     content = {
         "kind": "tiering-plan",
@@ -178,7 +175,7 @@ def sealed(made: EstimatedPlans, policy_version: str) -> dict[str, Any]:
 
 def _move_row(estimate: Estimate, home: Residence) -> dict[str, Any]:
     move, unit = estimate.move, estimate.move.unit
-    estimated = {key: value for key, value in _slots(estimate).items() if key != "move"}
+    estimated = {item.name: getattr(estimate, item.name) for item in fields(estimate) if item.name != "move"}
     return {
         "dataset": unit.dataset,
         "begin": _text(unit.begin),
@@ -198,10 +195,6 @@ def _move_row(estimate: Estimate, home: Residence) -> dict[str, Any]:
     }
 
 
-def _slots(value: Any) -> dict[str, Any]:
-    return {name: getattr(value, name) for name in value.__slots__}
-
-
 def _text(instant: datetime) -> str:
     return instant.astimezone(UTC).isoformat()
 
@@ -212,10 +205,10 @@ def _digest(content: Mapping[str, Any]) -> str:
 
 
 def write(document: Mapping[str, Any], path: Path) -> None:
-    """Write a sealed plan to a file that only its owner reads; a file of that name is replaced whole.
+    """Save a plan to a file that only its owner can read. An existing file is replaced atomically.
 
     Raises:
-        PermanentError: the file cannot be written there.
+        PermanentError: the file cannot be written.
     """
     beside = path.with_name(f".{path.name}.{os.getpid()}")
     try:
@@ -228,10 +221,10 @@ def write(document: Mapping[str, Any], path: Path) -> None:
 
 
 def read(path: Path) -> dict[str, Any]:
-    """Read a sealed plan and prove its seal.
+    """Read a saved plan and verify its checksum.
 
     Raises:
-        PermanentError: not a plan, of another format, or altered.
+        PermanentError: the file is not a plan, has another format version, or was altered.
     """
     try:
         document = json.loads(path.read_text(encoding="utf-8"))
@@ -239,12 +232,12 @@ def read(path: Path) -> dict[str, Any]:
         cause = (exc.strerror or "unreadable") if isinstance(exc, OSError) else "not a JSON document"
         raise errors.PermanentError("read plan", str(path), cause, AGAIN) from exc
     if not isinstance(document, dict) or document.get("kind") != "tiering-plan":
-        raise errors.PermanentError("read plan", str(path), "not a plan of `tiering plan --out`", AGAIN)
+        raise errors.PermanentError("read plan", str(path), "not a plan saved by `tiering plan --out`", AGAIN)
     if document.get("format") != FORMAT:
         raise errors.PermanentError("read plan", str(path), f"format {document.get('format')}, not {FORMAT}", AGAIN)
     content = {key: value for key, value in document.items() if key != "sha256"}
     if document.get("sha256") != _digest(content):
-        raise errors.PermanentError("apply plan", str(path), "it was altered since it was sealed", AGAIN)
+        raise errors.PermanentError("apply plan", str(path), "it was altered after it was saved", AGAIN)
     return document
 
 
@@ -254,20 +247,20 @@ def read(path: Path) -> dict[str, Any]:
 def apply(
     stores: Stores, document: Mapping[str, Any], now: datetime, owner: str, progress: Progress | None = None
 ) -> Applied:
-    """Carry out exactly the moves of a sealed plan; those that are done already are left alone.
+    """Run exactly the moves of a saved plan, skipping those that are already finished.
 
     Raises:
-        PermanentError: stale: too old, made under another policy, or a unit is elsewhere. Nothing was changed.
-        NotFound: a dataset is not in the policy file any more.
+        PermanentError: the plan is stale (too old, another policy, or a unit has moved). Nothing was changed.
+        NotFound: a dataset is no longer in the policy file.
     """
-    from tiering.lifecycle.moves import run_move  # brings along what carries moves out; to make a plan needs none
+    from tiering.lifecycle.moves import run_move  # a slow import, which making a plan must not pay for
 
     rows: list[dict[str, Any]] = document["moves"]
-    open_rows = _undone(stores, rows, document["ledger_position"])
+    open_rows = _unfinished(stores, rows, document["ledger_position"])
     done_before = len(rows) - len(open_rows)
     if not open_rows:
         return Applied(done_before)
-    _demand_fresh(stores, document, open_rows, now)
+    _require_fresh(stores, document, open_rows, now)
     receipts: list[Receipt] = []
     problems: dict[str, str] = {}
     begun = _begin(stores, open_rows, now, problems)
@@ -281,14 +274,18 @@ def apply(
     return Applied(done_before, tuple(receipts), problems)
 
 
-def _undone(stores: Stores, rows: Sequence[dict[str, Any]], position: int) -> list[dict[str, Any]]:
-    """Leave out the moves that were finished since the plan was made, whoever did them."""
-    by_dataset: dict[str, list[dict[str, Any]]] = {}
+def _by_dataset(rows: Sequence[dict[str, Any]]) -> dict[str, list[dict[str, Any]]]:
+    grouped: dict[str, list[dict[str, Any]]] = {}
     for row in rows:
-        by_dataset.setdefault(row["dataset"], []).append(row)
+        grouped.setdefault(row["dataset"], []).append(row)
+    return grouped
+
+
+def _unfinished(stores: Stores, rows: Sequence[dict[str, Any]], position: int) -> list[dict[str, Any]]:
+    """Drop the moves that any run has finished since the plan was made."""
     done: set[tuple[str, str]] = set()
     with stores.warm.transaction("read", "moves of a plan", read_only=True) as connection:
-        for dataset, own in by_dataset.items():
+        for dataset, own in _by_dataset(rows).items():
             moves = records.moves_of(connection, dataset, [_instant(row["begin"]) for row in own])
             history: dict[datetime, list[tuple[Any, ...]]] = {}
             for move_id, begin, *rest in moves:
@@ -304,25 +301,24 @@ def _undone(stores: Stores, rows: Sequence[dict[str, Any]], position: int) -> li
 def _is_done(row: Mapping[str, Any], history: Sequence[tuple[Any, ...]], position: int) -> bool:
     newer = [entry for entry in history if entry[0] > position]
     older = [entry for entry in history if entry[0] <= position]
-    # A move that was open when the plan was made is the last one before it.
+    # A move that was open when the plan was made is the last one at or before the plan's position.
     mine = newer + (older[-1:] if row["open_at"] else [])
     wanted = (row["generation"], row["transition"])
     return any((generation, step) == wanted and state in FINISHED for _, generation, step, state in mine)
 
 
-def _demand_fresh(stores: Stores, document: Mapping[str, Any], rows: Sequence[dict[str, Any]], now: datetime) -> None:
-    """Raise PermanentError, with everything that is no longer as the plan saw it."""
+def _require_fresh(stores: Stores, document: Mapping[str, Any], rows: Sequence[dict[str, Any]], now: datetime) -> None:
+    """Raise PermanentError, listing the changes, if the plan is stale."""
     made_at = _instant(document["now"])
     if document["policy_version"] != stores.policies.version:
-        cause = f"the policy file is another one: {stores.policies.version}, not {document['policy_version']}"
+        cause = f"the policy file has changed: version {stores.policies.version}, not {document['policy_version']}"
         raise _stale(document, cause)
     if now < made_at:
         raise _stale(document, f"it is for {made_at:%Y-%m-%d %H:%M}Z, which is after {now:%Y-%m-%d %H:%M}Z")
     if now - made_at > VALID_FOR:
-        cause = f"it is of {made_at:%Y-%m-%d %H:%M}Z, more than {VALID_FOR // timedelta(hours=1)} h old"
+        cause = f"it was made for {made_at:%Y-%m-%d %H:%M}Z and is more than {VALID_FOR // timedelta(hours=1)} h old"
         raise _stale(document, cause)
-    changes = [change for name in sorted({row["dataset"] for row in rows}) for change in _changes(
-        stores, name, [row for row in rows if row["dataset"] == name], now)]  # fmt: skip
+    changes = [change for name, own in sorted(_by_dataset(rows).items()) for change in _changes(stores, name, own, now)]
     if changes:
         more = f"; and {len(changes) - 10} more" if len(changes) > 10 else ""
         raise _stale(document, f"{len(changes)} of its units changed: {'; '.join(changes[:10])}{more}")
@@ -339,17 +335,15 @@ def _changes(stores: Stores, name: str, rows: Sequence[dict[str, Any]], now: dat
     homes = {home.unit.begin: home for home in residences}
     verdicts: dict[datetime, Move | Stay] = {move.unit.begin: move for move in plan.moves}
     verdicts |= {stay.unit.begin: stay for stay in plan.stays}
-    changes = (
-        _change(row, homes.get(_instant(row["begin"])), verdicts.get(_instant(row["begin"]))) for row in rows
-    )  # fmt: skip
+    changes = (_change(row, homes.get(_instant(row["begin"])), verdicts.get(_instant(row["begin"]))) for row in rows)
     return [change for change in changes if change]
 
 
 def _change(row: Mapping[str, Any], home: Residence | None, verdict: Move | Stay | None) -> str:
-    """Say in words how a unit differs from what the plan saw; empty when it does not."""
+    """Describe how a unit has changed since the plan was made. Return an empty string if it has not."""
     unit = _unit(row)
     if home is None or verdict is None:
-        return f"{unit.name} has no rows any more"
+        return f"{unit.name} no longer has rows"
     compared = {
         "tier": (row["tier"], str(home.tier)),
         "generation": (row["source_generation"], home.unit.generation),
@@ -358,7 +352,7 @@ def _change(row: Mapping[str, Any], home: Residence | None, verdict: Move | Stay
     }
     for label, (before, after) in compared.items():
         if before != after:
-            return f"{unit.name}: {label} {before} is {after} now"
+            return f"{unit.name}: {label} changed from {before} to {after}"
     if isinstance(verdict, Stay):
         return f"{unit.name}: {row['transition']} is not due, {verdict.reasons[0].code}: {verdict.reasons[0].text}"
     if (verdict.transition, verdict.unit) != (row["transition"], unit):
@@ -369,17 +363,17 @@ def _change(row: Mapping[str, Any], home: Residence | None, verdict: Move | Stay
 def _begin(
     stores: Stores, rows: Sequence[dict[str, Any]], now: datetime, problems: dict[str, str]
 ) -> list[tuple[Move, int]]:
-    """Record the moves; one whose unit another run has begun something else with meanwhile is a problem."""
+    """Record the moves. A unit for which another run has started a different move is added to `problems`."""
     begun: list[tuple[Move, int]] = []
-    for name in dict.fromkeys(row["dataset"] for row in rows):
-        moves = tuple(_move(row) for row in rows if row["dataset"] == name)
+    for name, own in _by_dataset(rows).items():
+        moves = tuple(_move(row) for row in own)
         ids = stores.ledger.open_moves(Plan(name, now, None, moves, ()), stores.policies.version)
         for move, move_id in zip(moves, ids, strict=True):
             record = stores.ledger.move(move_id)
             if (record.transition, record.unit.generation) == (move.transition, move.unit.generation):
                 begun.append((move, move_id))
             else:
-                problems[str(move.unit)] = f"another run began {record} meanwhile; it was left alone"
+                problems[str(move.unit)] = f"another run started {record} meanwhile; the unit was skipped"
     return begun
 
 

@@ -1,10 +1,9 @@
-"""Bring any range of cold rows back as read copies that go again by themselves: partitions of the warm table, or
-collections of documents (`lifecycle/documents/rehydrate.py`).
+"""Rehydration: load cold units into temporary read copies, as warm partitions or as collections (documents/).
 
-The cold object stays the one copy that counts, and stays published. A copy is made in one transaction: read from the
-object, whose hash the ledger knows, proved equal to the ledger's fingerprint, attached and recorded. So a crash
-leaves nothing, and running it again does what is missing. Whoever changes the unit drops its copy in its own commit
-(`forget_copy`), so that no reader of the warm table ever sees a row that counts no more.
+The cold object stays authoritative and published. One transaction loads the hash-checked object, verifies the rows
+against the ledger's fingerprint, attaches the copy and records it, so a crash leaves nothing behind and a rerun does
+only what is missing. A move that changes the unit drops the copy in its own commit (`forget_copy`), so readers of the
+warm table never see a superseded row.
 """
 
 from __future__ import annotations
@@ -17,8 +16,8 @@ from psycopg2.extensions import connection as Connection
 
 from tiering import errors
 from tiering.lifecycle import readable
-from tiering.lifecycle.columns import record_layout, recorded_print
-from tiering.lifecycle.documents import rehydrate as rehydrate_documents
+from tiering.lifecycle.columns import record_layout, recorded_fingerprint
+from tiering.lifecycle.documents import rehydrate as document_copies
 from tiering.lifecycle.lake_file import fetched
 from tiering.lifecycle.plan.rehydrate import RequestedUnit, Verb, plan_rehydration
 from tiering.lifecycle.survey import survey
@@ -52,12 +51,12 @@ LOCK_ATTEMPTS = 5
 
 @dataclass(frozen=True, slots=True)
 class Rehydrated:
-    """What was done for one unit.
+    """The result for one unit.
 
     Attributes:
         state: "copied", "extended", "waiting" (for the restore of its object), or "as it is".
-        until: of the copy.
-        ready_about: when the object can be read, while waiting.
+        until: when the copy expires.
+        ready_about: when the object will be readable, if the state is "waiting".
     """
 
     unit: Unit
@@ -70,13 +69,13 @@ class Rehydrated:
 
 
 def preview(stores: Stores, dataset: Dataset, begin: datetime, end: datetime) -> tuple[RequestedUnit, ...]:
-    """Say what a rehydration of the range would do. Writes nothing.
+    """Return what rehydrating the range would do. Read-only.
 
     Raises:
-        PermanentError: the range is empty, or the dataset is one of files.
+        PermanentError: the range is empty, or this is a files dataset.
     """
     if dataset.form is Form.FILES:
-        hint = "Its objects are read in place; archived ones come back by `tiering objects restore`."
+        hint = "Its objects are read in place. Restore archived ones with `tiering objects restore`."
         raise errors.PermanentError("rehydrate", dataset.name, f"a dataset of {dataset.form}", hint)
     residences, _ = survey(stores, dataset)
     with stores.warm.transaction("list copies of", dataset.name, read_only=True) as connection:
@@ -87,26 +86,26 @@ def preview(stores: Stores, dataset: Dataset, begin: datetime, end: datetime) ->
 def rehydrate(
     stores: Stores, dataset: Dataset, begin: datetime, end: datetime, now: datetime, keep_for: Span, actor: str
 ) -> list[Rehydrated]:
-    """Bring the cold units of `[begin, end)` back as read copies until `now + keep_for`.
+    """Create read copies of the cold units in `[begin, end)` that last until `now + keep_for`.
 
-    Called again, it extends the copies that are there and makes those that are missing.
+    A repeated call extends the existing copies and creates the missing ones.
     """
-    wishes = preview(stores, dataset, begin, end)
-    return [rehydrate_unit(stores, dataset, wish, now, add(now, keep_for), actor) for wish in wishes]
+    requested = preview(stores, dataset, begin, end)
+    return [rehydrate_unit(stores, dataset, request, now, add(now, keep_for), actor) for request in requested]
 
 
 def rehydrate_unit(
-    stores: Stores, dataset: Dataset, wish: RequestedUnit, now: datetime, until: datetime, actor: str
+    stores: Stores, dataset: Dataset, request: RequestedUnit, now: datetime, until: datetime, actor: str
 ) -> Rehydrated:
-    """Carry one wish out: make the copy, extend it, or say what it waits for.
+    """Create or extend one unit's read copy, or report that its object is still being restored.
 
     Raises:
-        FingerprintMismatch, CorruptCopy: the object is not what the ledger says; nothing was changed.
+        FingerprintMismatch, CorruptCopy: the object does not match the ledger; nothing was changed.
     """
-    if wish.verb is Verb.NOTHING:
-        return Rehydrated(wish.unit, "as it is", wish.text)
+    if request.verb is Verb.NOTHING:
+        return Rehydrated(request.unit, "as it is", request.text)
     attempts = retrying(errors.CommitConflict, attempts=LOCK_ATTEMPTS, pause=0.1)
-    done: Rehydrated = attempts(_rehydrate_unit, stores, dataset, wish.unit.begin, now, until, actor)
+    done: Rehydrated = attempts(_rehydrate_unit, stores, dataset, request.unit.begin, now, until, actor)
     log.info("rehydrated unit=%s state=%s rows=%d", done.unit, done.state, done.row_count)
     return done
 
@@ -119,16 +118,16 @@ def _rehydrate_unit(
         raise errors.CommitConflict("rehydrate", f"{dataset.name} {begin}", "the unit moved meanwhile", "Run it again.")
     with stores.warm.transaction("rehydrate", str(record.unit)) as connection:
         lock_copy(connection, dataset.name, begin)
-        is_there = dataset.form is Form.TABLE or rehydrate_documents.has_copy(stores, record.unit)
+        is_there = dataset.form is Form.TABLE or document_copies.has_copy(stores, record.unit)
         kept = extend_copy(connection, record.unit, until) if is_there else None
         if kept is not None:
             return Rehydrated(record.unit, "extended", row_count=record.row_count, until=kept)
     try:
-        # Asked for once, however often this is called; no read hangs on it.
-        readable.ask_for(stores, record, now, speed=RESTORE_SPEED, days=max(1, (until - now).days))
+        # Requests the restore only once, and raises instead of waiting for it.
+        readable.require_readable(stores, record, now, speed=RESTORE_SPEED, days=max(1, (until - now).days))
         copy = _copy(stores, dataset, record, now, until, actor)
     except errors.InDeepArchive as exc:
-        about = f"{exc.ready_about:%Y-%m-%d %H:%M}Z" if exc.ready_about else "a time that the store does not tell"
+        about = f"{exc.ready_about:%Y-%m-%d %H:%M}Z" if exc.ready_about else "an unknown time"
         text = f"cold, restore requested, ready about {about}"
         return Rehydrated(record.unit, "waiting", text, ready_about=exc.ready_about)
     return Rehydrated(copy.unit, "copied", "", copy.row_count, copy.size_bytes, copy.until)
@@ -137,18 +136,18 @@ def _rehydrate_unit(
 def _copy(
     stores: Stores, dataset: Dataset, record: UnitRecord, now: datetime, until: datetime, actor: str
 ) -> CopyRecord:
-    """Make one unit's copy, in one transaction."""
+    """Create one unit's read copy in one transaction."""
     unit, name = record.unit, dataset.name
     if dataset.form is Form.DOCUMENTS:
         with stores.warm.transaction("rehydrate", str(unit), lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
             lock_copies(connection, name, shared=True)
             lock_copy(connection, name, unit.begin)
-            if rehydrate_documents.has_copy(stores, unit):
-                _demand_unchanged(connection, record)
-            # An older generation's, or one that somebody dropped by hand.
-            rehydrate_documents.forget(stores, connection, dataset, unit.begin)
-            _demand_unchanged(connection, record)
-            copy = rehydrate_documents.make(stores, dataset, record, connection, now, until)
+            if document_copies.has_copy(stores, unit):
+                _require_unchanged(connection, record)
+            # Drop the copy of an older generation, or the record of one that was dropped manually.
+            document_copies.forget(stores, connection, dataset, unit.begin)
+            _require_unchanged(connection, record)
+            copy = document_copies.make(stores, dataset, record, connection, now, until)
             _record(connection, copy, actor)
         return copy
     columns = record_layout(stores, name, actor).stored
@@ -156,17 +155,17 @@ def _copy(
         fetched(stores, record) as file,
         stores.warm.transaction("rehydrate", str(unit), lock_timeout_ms=LOCK_TIMEOUT_MS) as connection,
     ):
-        # Seen by nobody before the commit. Two runs at once make one each; the second to come finds the first's.
+        # Invisible until the commit. Two concurrent runs each build a table; the second then finds the first's copy.
         table = tables.stage_table(unit, f"copy{connection.info.backend_pid}")
         tables.create_like(connection, table, tables.warm_parent(name), unit, dataset.time_column)
         known = columns_in(file, columns)
         pgcopy.write_rows(connection, identifier(table), known, parquet.read_parquet_batches(file, known))
         if record.fingerprint is not None:
-            expected, compared = recorded_print(file, record.fingerprint, known)
+            expected, compared = recorded_fingerprint(file, record.fingerprint, known)
             actual = pghash.fingerprint(connection, identifier(table), compared, dataset.key)
             demand_equal(f"{unit} (read copy)", expected, actual)
         lock_copy(connection, name, unit.begin)
-        _demand_unchanged(connection, record)
+        _require_unchanged(connection, record)
         drop_copy(connection, stores.warm_tables, dataset, unit.begin)
         location = stores.warm_tables.put(connection, dataset, unit, table)
         size = stores.warm_tables.size_bytes(connection, dataset, location)
@@ -183,10 +182,10 @@ def _record(connection: Connection, copy: CopyRecord, actor: str) -> None:
     )
 
 
-def _demand_unchanged(connection: Connection, record: UnitRecord) -> None:
-    """Raise CommitConflict if the unit is another than it was, or another run made its copy meanwhile.
+def _require_unchanged(connection: Connection, record: UnitRecord) -> None:
+    """Raise CommitConflict if the unit has changed, or another run has created its copy meanwhile.
 
-    From here on a change of the unit waits for us: both take the lock of the copy first.
+    The caller holds the copy's lock, which a move that changes the unit also takes first.
     """
     unit = record.unit
     is_made = any(copy.unit == unit for copy in list_copies(connection, unit.dataset, unit.begin))
@@ -195,10 +194,10 @@ def _demand_unchanged(connection: Connection, record: UnitRecord) -> None:
 
 
 def expire(stores: Stores, now: datetime, actor: str, *, dry_run: bool = False) -> list[CopyRecord]:
-    """Drop every read copy whose time is over; return them. Called by the sweep.
+    """Drop the expired read copies and return them. Called by the sweep.
 
     Raises:
-        TransientError: readers hold some of them; the others were dropped.
+        TransientError: readers have locked some of the copies; the others were dropped.
     """
     gone: list[CopyRecord] = []
     problem: errors.TransientError | None = None
@@ -211,9 +210,9 @@ def expire(stores: Stores, now: datetime, actor: str, *, dry_run: bool = False) 
                     gone.append(copy)
             except errors.TransientError as exc:
                 problem = problem or exc
-        # Of a dataset that never moved there are none; MongoDB need not even be there.
+        # A dataset that has never moved has no leftovers, and MongoDB may not even be running.
         if dataset.form is Form.DOCUMENTS and dataset.state == "moves" and stores.ledger.knows(dataset.name):
-            rehydrate_documents.sweep_leftovers(stores, dataset, dry_run=dry_run)
+            document_copies.sweep_leftovers(stores, dataset, dry_run=dry_run)
     if problem:
         raise problem
     return gone
@@ -223,7 +222,7 @@ def _expire(stores: Stores, dataset: Dataset, copy: CopyRecord, now: datetime, a
     with stores.warm.transaction("drop copy of", str(copy.unit), lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
         lock_copy(connection, dataset.name, copy.unit.begin)
         if not any(current.until <= now for current in list_copies(connection, dataset.name, copy.unit.begin)):
-            return False  # extended, or gone, since we looked
-        rehydrate_documents.forget(stores, connection, dataset, copy.unit.begin)
+            return False  # extended or dropped since it was listed
+        document_copies.forget(stores, connection, dataset, copy.unit.begin)
         audit(connection, actor, "drop-copy", dataset.name, copy.unit.begin, {"location": copy.location})
         return True

@@ -1,6 +1,6 @@
-"""Look where every unit of a dataset is, and plan what is due. Reads only.
+"""Find where each unit of a dataset is, and plan the moves that are due. Read-only.
 
-Apart from moves.py: whoever only plans need not import what carries a move out.
+Separate from moves.py, so that planning does not import the code that runs moves.
 """
 
 from __future__ import annotations
@@ -30,11 +30,11 @@ from tiering.stores.postgres import partitions as tables
 T = TypeVar("T")
 
 PARTITIONS_AT_ONCE = 1000
-"""Hot partitions looked into in one transaction: it holds their locks to its end, and the server has some thousand."""
+"""Hot partitions probed per transaction. Each stays locked until the end, and the lock table holds a few thousand."""
 
 
 def dataset_named(stores: Stores, name: str) -> Dataset:
-    """Find a dataset that moves by age, or say which there are."""
+    """Return a dataset of the policy file, or raise BadArgument listing the known ones."""
     dataset = stores.policies.dataset(name)
     if dataset is None:
         known = ", ".join(d.name for d in stores.policies.datasets)
@@ -43,9 +43,9 @@ def dataset_named(stores: Stores, name: str) -> Dataset:
 
 
 def survey(stores: Stores, dataset: Dataset) -> tuple[list[Residence], datetime | None]:
-    """Find where every unit of a dataset is now, and the time of its newest row. Reads only.
+    """Return the current location of every unit of a dataset, and the time of its newest row.
 
-    Hot first, ledger second: a unit handed over in between is found at its new place, and never missed.
+    The hot tier is read before the ledger, so a unit that moves in between is found at its new location, never missed.
     """
     if dataset.form is Form.FILES:
         return files.survey(stores, dataset)
@@ -59,7 +59,7 @@ def survey(stores: Stores, dataset: Dataset) -> tuple[list[Residence], datetime 
         leases = lease_owners(connection, dataset.name) if open_moves else {}
         copies = read_copies(connection, dataset.name)
         saved = backup_rows.newest(connection) if dataset.wait_for_backup else {}
-    # Rows may come before their unit's partition does: they lie in the late partition, and are hot all the same.
+    # Rows that arrive before their unit's partition exists are in the late partition, but are still hot.
     location = tables.late_partition(dataset.name)
     by_begin = {unit.begin: Residence(unit, Tier.HOT, location, row_count=count) for unit, count in waiting}
     by_begin |= {r.unit.begin: r for r in hot} | {record.unit.begin: _at_home(record) for record in records}
@@ -76,7 +76,7 @@ def survey(stores: Stores, dataset: Dataset) -> tuple[list[Residence], datetime 
             "hold": holds.get(begin) or holds.get(None) or "",
             "lease_owner": leases.get(move.move_id, "") if move else "",
             "rehydrated_until": copies.get(begin),
-            "overlaps": _cut(home.unit, taken) if home.location == location else "",
+            "overlaps": _first_overlap(home.unit, taken) if home.location == location else "",
             "backed_up_at": files.backed_up_at(dataset, home.tier, saved),
         }
         residences.append(replace(home, **facts) if any(facts.values()) else home)
@@ -98,14 +98,14 @@ def _at_home(record: UnitRecord) -> Residence:
     )
 
 
-def _cut(unit: Unit, taken: Sequence[Unit]) -> str:
-    """Name the first of the taken units, in order and disjoint, that a unit overlaps; empty if none."""
+def _first_overlap(unit: Unit, taken: Sequence[Unit]) -> str:
+    """Return the name of the first unit in `taken` (sorted and disjoint) that `unit` overlaps, or an empty string."""
     at = bisect_right(taken, unit.begin, key=lambda other: other.end)
     return taken[at].name if at < len(taken) and taken[at].begin < unit.end else ""
 
 
 def _survey_hot(stores: Stores, dataset: Dataset) -> tuple[list[Residence], list[tuple[Unit, int]], datetime | None]:
-    """List the hot units, count the late rows by unit, find the newest row."""
+    """Return the hot units, the late row count per unit, and the time of the newest row."""
     with stores.hot.transaction("survey", dataset.name, read_only=True) as connection:
         parents = (tables.hot_parent(dataset.name), tables.sealed_parent(dataset.name))
         parts = [part for parent in parents for part in tables.partitions(connection, parent, with_sizes=True)]
@@ -130,7 +130,7 @@ def late_units(connection: Connection, dataset: Dataset) -> list[tuple[Unit, int
 
 
 def _hot_units(stores: Stores, dataset: Dataset, parts: Sequence[tables.Partition]) -> list[Residence]:
-    """List the hot partitions that hold rows, oldest first; an empty one is no unit yet."""
+    """List the hot partitions that have rows, oldest first. An empty partition is not a unit yet."""
     names, kept = [part.name for part in parts if part.is_bounded and part.size_bytes], set[str]()
     for start in range(0, len(names), PARTITIONS_AT_ONCE):
         kept |= _unless_gone(stores, names[start : start + PARTITIONS_AT_ONCE], filled) or set()
@@ -142,16 +142,16 @@ def _hot_units(stores: Stores, dataset: Dataset, parts: Sequence[tables.Partitio
     return sorted(residences, key=lambda home: home.unit.begin)
 
 
-def _unless_gone(stores: Stores, names: list[str], look: Callable[[Connection, list[str]], T]) -> T | None:
-    """Look into hot tables, again without those that another run has handed over since they were listed.
+def _unless_gone(stores: Stores, names: list[str], query: Callable[[Connection, list[str]], T]) -> T | None:
+    """Query hot tables, retrying without those that another run has moved since they were listed.
 
-    Their units are found in the ledger, which is read later. Why it happens even in one snapshot: names are resolved
-    by the newest catalog.
+    Their units are found in the ledger, which is read later. One snapshot would not help, because PostgreSQL resolves
+    names against the latest catalog.
     """
     while names:
         try:
             with stores.hot.transaction("survey", names[0], read_only=True) as connection:
-                return look(connection, names)
+                return query(connection, names)
         except errors.NotFound:
             with stores.hot.transaction("survey", names[0], read_only=True) as connection:
                 there = tables.existing(connection, names)
@@ -162,7 +162,7 @@ def _unless_gone(stores: Stores, names: list[str], look: Callable[[Connection, l
 
 
 def _with_open_merge(residence: Residence, move: MoveRecord | None) -> Residence:
-    # The late rows of an open move are sealed already: still late, until the move is committed.
+    # An open merge has already sealed its late rows, but they count as late until it commits.
     if move and move.state is not State.QUARANTINED and move.unit.generation > residence.unit.generation:
         return replace(residence, late_count=max(residence.late_count, 1))
     return residence
@@ -171,11 +171,11 @@ def _with_open_merge(residence: Residence, move: MoveRecord | None) -> Residence
 def plan_dataset(
     stores: Stores, dataset: Dataset, now: datetime, transitions: Collection[Transition] | None = None
 ) -> Plan:
-    """Plan a dataset's moves at `now`; only the given transitions if any are given. Writes nothing."""
+    """Plan a dataset's moves at `now`, limited to `transitions` if any are given."""
     residences, newest = survey(stores, dataset)
     return plan_moves(dataset, residences, newest, now, transitions or tuple(Transition), pins_of(stores, dataset, now))
 
 
 def pins_of(stores: Stores, dataset: Dataset, now: datetime) -> Pins:
-    """Read what placement decided about a dataset and is in force at `now`."""
+    """Read the dataset's placement pins that are in force at `now`."""
     return collect(list_pins(stores.warm, dataset.name), stores.policies.placement, now)

@@ -1,11 +1,12 @@
-"""The only module that destroys data: superseded copies after the undo window, leftovers of crashed runs.
+"""The sweep, the only part of the lifecycle that destroys data: superseded copies and leftovers of crashed runs.
 
-Nothing is destroyed because it looks unused. A copy goes when the ledger says it was superseded, the window
-is over, no unit, open move or live Iceberg snapshot names it, and what came after it is in every region; a leftover
-goes when none of these ever named it and it is older than the grace period by the run's clock and by the server's.
+Nothing is destroyed merely because it appears unused. A copy is destroyed when the ledger lists it as superseded, its
+undo window has ended, no unit, open move or live Iceberg snapshot refers to it, and its successor is in every region.
+A leftover is destroyed when nothing refers to it and it is older than the grace period, by both the run's clock and the
+database server's.
 
-Legal holds are looked at again at the very end, behind a lock: each destruction of a superseded copy keeps one
-transaction open in which no hold can be placed. A hold is then either seen, or placed after the destruction.
+Legal holds are checked again under a lock that stays held while a superseded copy is destroyed. A hold is therefore
+either seen, or placed after the destruction.
 """
 
 from __future__ import annotations
@@ -44,15 +45,15 @@ log = logging.getLogger(__name__)
 STAGE_KINDS = ("rows", "late", "packed")
 
 OBJECTS_AT_ONCE = 200
-"""Lake objects destroyed per check of the holds: whoever places a hold waits for so many at most."""
+"""Lake objects deleted per hold check. This bounds how long placing a hold can wait."""
 
 PARTITIONS_AT_ONCE = 50
-"""Empty hot partitions dropped in one transaction: whoever reads or writes the table waits for so many."""
+"""Empty hot partitions dropped per transaction. This bounds how long readers and writers of the table can wait."""
 
 
 @dataclass(frozen=True, slots=True)
 class Swept:
-    """One thing destroyed (or that would be, in a dry run), and why."""
+    """One item that was destroyed, or would be in a dry run, and the reason."""
 
     store: str
     location: str
@@ -61,16 +62,10 @@ class Swept:
 
 
 def sweep(stores: Stores, now: datetime, actor: str, *, dry_run: bool = False) -> list[Swept]:
-    """Destroy what nobody can need any more. May be called again and by two runs at once.
+    """Destroy everything that is no longer needed, and list it. Idempotent and safe to run concurrently.
 
-    Args:
-        stores: where the copies are.
-        now: the run's instant; the undo window and the grace period count back from it.
-        actor: for the audit trail.
-        dry_run: list only.
-
-    Returns:
-        What was destroyed, or would be.
+    The undo window and the grace period count back from `now`. `actor` is recorded in the audit trail. A dry run only
+    lists what would be destroyed.
     """
     jobs: list[Callable[[], list[Swept]]] = []
     for dataset in stores.policies.datasets:
@@ -86,11 +81,11 @@ def sweep(stores: Stores, now: datetime, actor: str, *, dry_run: bool = False) -
     for job in jobs:
         try:
             swept += job()
-        except (TransientError, PermanentError) as exc:  # a reader or a view holds one table: the rest need not wait
+        except (TransientError, PermanentError) as exc:  # a table blocked by a reader or view must not stop the rest
             problem = problem or exc
     try:
         copies = rehydrate.expire(stores, now, actor, dry_run=dry_run)
-        swept += [Swept("warm", copy.location, copy.size_bytes, "its time as a read copy is over") for copy in copies]
+        swept += [Swept("warm", copy.location, copy.size_bytes, "read copy expired") for copy in copies]
     except TransientError as exc:
         problem = problem or exc
     if not dry_run:
@@ -104,13 +99,15 @@ def sweep(stores: Stores, now: datetime, actor: str, *, dry_run: bool = False) -
 def _jobs(
     stores: Stores, dataset: Dataset, now: datetime, actor: str, dry_run: bool
 ) -> list[Callable[[], list[Swept]]]:
-    """List what there is to sweep of a dataset. A hold keeps superseded copies too: they may hold other values."""
+    """List a dataset's sweep jobs. A hold also protects superseded copies, which may contain other values."""
     held = {hold.begin for hold in stores.ledger.holds(dataset.name)}
     over = stores.ledger.trash(dataset.name, before=subtract(now, stores.policies.undo_window))
     over = [item for item in over if not held & {None, item.begin}]
-    unproven = _unproven(stores, dataset, over)
-    kept = [Swept(item.store, item.location, 0, unproven[item.begin]) for item in over if item.begin in unproven]
-    over = [item for item in over if item.begin not in unproven]
+    unreplicated = _unreplicated(stores, dataset, over)
+    kept = [
+        Swept(item.store, item.location, 0, unreplicated[item.begin]) for item in over if item.begin in unreplicated
+    ]
+    over = [item for item in over if item.begin not in unreplicated]
     jobs: list[Callable[[], list[Swept]]] = [lambda: kept] if kept else []
     jobs += [
         functools.partial(_drop_trash, stores, item, actor, dry_run)
@@ -123,11 +120,11 @@ def _jobs(
     return jobs
 
 
-def _unproven(stores: Stores, dataset: Dataset, over: Sequence[TrashRecord]) -> dict[datetime, str]:
-    """Say of which units the lake object that counts is not in every region yet, and where.
+def _unreplicated(stores: Stores, dataset: Dataset, over: Sequence[TrashRecord]) -> dict[datetime, str]:
+    """Return, by unit, why its authoritative lake object is not known to be in every region.
 
-    The catalog reaches another region sooner than the lake's objects: after a failover a unit may point to one that
-    never came. What it superseded is then its only copy.
+    The catalog replicates faster than the lake's objects, so after a failover a unit may point to an object that never
+    arrived. The superseded copy is then its only one.
     """
     mirrors = stores.open_mirrors() if over else {}
     if not mirrors:
@@ -145,7 +142,7 @@ def _unproven(stores: Stores, dataset: Dataset, over: Sequence[TrashRecord]) -> 
                 if not is_proven(stores.objects, mirror, stores.key(record.location)):
                     return f"kept: {record.location} is not in {region} yet"
             except TransientError as exc:
-                return f"kept: {region} does not say whether it has {record.location} ({exc.cause})"
+                return f"kept: cannot check whether {region} has {record.location} ({exc.cause})"
         return ""
 
     with ThreadPoolExecutor(LANES, "sweep") as lanes:
@@ -154,9 +151,9 @@ def _unproven(stores: Stores, dataset: Dataset, over: Sequence[TrashRecord]) -> 
 
 @contextmanager
 def _unheld(stores: Stores, items: Sequence[TrashRecord]) -> Iterator[tuple[Connection, list[TrashRecord]]]:
-    """Give those of the items that no hold covers, and the ledger's transaction, in which none can be placed.
+    """Yield a ledger transaction during which no hold can be placed, and the items that no hold covers.
 
-    Destroy inside the body. Why SHARE: expiries and other sweeps, which only look, need not wait for each other.
+    Destroy them inside the block. The lock mode is SHARE, so that expiries and other sweeps do not block each other.
     """
     with stores.warm.transaction("sweep", items[0].location, lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
         execute(connection, "LOCK TABLE tiering.hold IN SHARE MODE")
@@ -191,7 +188,7 @@ def _drop_documents(stores: Stores, item: TrashRecord) -> None:
 
 
 def _drop_files(stores: Stores, item: TrashRecord, actor: str, dry_run: bool) -> list[Swept]:
-    """Delete the objects of an expired unit, some at a time; what was written over one of them stays."""
+    """Delete the objects of an expired unit in batches. An object that has been overwritten since is kept."""
     unit, bucket = stores.ledger.move(item.move_id).unit, stores.files.bucket
     while not dry_run:
         with _unheld(stores, [item]) as (ledger, free):
@@ -214,7 +211,7 @@ def _drop_files(stores: Stores, item: TrashRecord, actor: str, dry_run: bool) ->
 def _drop_hot(stores: Stores, item: TrashRecord) -> None:
     move = stores.ledger.move(item.move_id)
     with stores.hot.transaction("sweep", item.location, lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
-        # With two databases, a crash after the commit leaves the hot copy attached, under its own name.
+        # With two databases, a crash after the commit leaves the hot copy attached under its original name.
         hot_to_warm.retire_hot(connection, item.dataset, move.source, item.location)
         tables.drop(connection, item.location)
 
@@ -224,14 +221,14 @@ def _sweep_lake(
 ) -> list[Swept]:
     if not dry_run:
         stores.lake.expire_snapshots(dataset.name, older_than=subtract(now, stores.policies.grace))
-    # Order matters: list first, read the references after. What is published in between is then seen.
+    # List the objects before reading the references, so that an object published in between is seen as referenced.
     listed = list(stores.objects.list(f"lake/{dataset.name}/"))
     metadata = list(stores.objects.list(stores.lake.metadata_prefix(dataset.name)))
-    named = _named(stores, dataset)
-    superseded = [t for t in over if t.store == "lake" and t.location not in named]
+    referenced = _referenced(stores, dataset)
+    superseded = [t for t in over if t.store == "lake" and t.location not in referenced]
     old = min(subtract(now, stores.policies.grace), subtract(_server_time(stores.warm), stores.policies.grace))
-    named |= {t.location for t in stores.ledger.trash(dataset.name)}
-    leftovers = [o for o in [*listed, *metadata] if o.modified_at < old and stores.location(o.key) not in named]
+    referenced |= {t.location for t in stores.ledger.trash(dataset.name)}
+    leftovers = [o for o in [*listed, *metadata] if o.modified_at < old and stores.location(o.key) not in referenced]
     clock = min(now, old)
     places = [*(t.location for t in superseded), *(stores.location(o.key) for o in leftovers)]
     kept = _locked(stores, dataset, places, clock)
@@ -249,7 +246,7 @@ def _sweep_lake(
 
 
 def _locked(stores: Stores, dataset: Dataset, places: Iterable[str], clock: datetime) -> dict[str, datetime]:
-    """Say which objects are under lock, and until when. Nobody can destroy them; they go with a later sweep."""
+    """Return the objects that are under object lock, and until when. A later sweep deletes them."""
     if not dataset.lock:
         return {}
     locks = {place: stores.objects.locked_until(stores.key(place)) for place in places}
@@ -257,7 +254,7 @@ def _locked(stores: Stores, dataset: Dataset, places: Iterable[str], clock: date
 
 
 def _delete_superseded(stores: Stores, superseded: Iterable[TrashRecord], actor: str) -> list[TrashRecord]:
-    """Delete lake objects that no hold covers, some at a time; return those."""
+    """Delete the lake objects that no hold covers, in batches, and return them."""
     deleted: list[TrashRecord] = []
     waiting = iter(superseded)
     while items := list(itertools.islice(waiting, OBJECTS_AT_ONCE)):
@@ -271,16 +268,15 @@ def _delete_superseded(stores: Stores, superseded: Iterable[TrashRecord], actor:
     return deleted
 
 
-def _named(stores: Stores, dataset: Dataset) -> set[str]:
-    """List every object that a unit, an open move or a live snapshot names."""
+def _referenced(stores: Stores, dataset: Dataset) -> set[str]:
+    """Return every object that a unit, an open move or a live snapshot refers to."""
     units = {record.location for record in stores.ledger.units(dataset.name, fingerprints=False)}
     moves = {move.target for move in stores.ledger.moves(dataset.name, OPEN_STATES)}
     return units | moves | set(stores.lake.snapshot_files(dataset.name))
 
 
-def _sweep_stage(stores: Stores, dry_run: bool) -> list[Swept]:
-    """Drop stage tables that no open move can use."""
-    swept = []
+def unused_stage_tables(stores: Stores) -> Iterator[tuple[Postgres, str, int]]:
+    """Yield the database, name and size of each stage table that no open move uses."""
     for database in {stores.warm, stores.hot}:
         with database.transaction("list", "stage tables") as connection:
             staged = fetch(
@@ -289,27 +285,31 @@ def _sweep_stage(stores: Stores, dry_run: bool) -> list[Swept]:
                    JOIN pg_namespace n ON n.oid = c.relnamespace
                    WHERE n.nspname = 'tiering_stage' AND c.relkind IN ('r', 'p')""",
             )
-        # Of every dataset, not only those of the policy file: one taken out for a while still has its moves.
+        # Moves of all datasets: one that is temporarily removed from the policy file still has its open moves.
         moves = stores.ledger.moves(None, OPEN_STATES)
         in_use = {tables.stage_table(move.unit, kind) for move in moves for kind in STAGE_KINDS}
-        for name, size in staged:
-            if name not in in_use:
-                if not dry_run:
-                    with database.transaction("sweep", name, lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
-                        tables.drop(connection, name)
-                swept.append(Swept(database.name, name, size, "left by a crashed run"))
+        yield from ((database, name, size) for name, size in sorted(staged) if name not in in_use)
+
+
+def _sweep_stage(stores: Stores, dry_run: bool) -> list[Swept]:
+    swept = []
+    for database, name, size in unused_stage_tables(stores):
+        if not dry_run:
+            with database.transaction("sweep", name, lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
+                tables.drop(connection, name)
+        swept.append(Swept(database.name, name, size, "left by a crashed run"))
     return swept
 
 
 def _sweep_empty(stores: Stores, dataset: Dataset, now: datetime, dry_run: bool) -> list[Swept]:
-    """Drop hot partitions of past units that have no row, and had none when a sweep saw them a grace period ago.
+    """Drop the hot partitions of past units that are empty now and were already empty a grace period ago.
 
-    Loads that were cut short and days without trade leave them. A row that comes later is given its partition again.
+    Aborted loads and days without trading leave them behind. If a row arrives later, the partition is recreated.
     """
     parent, grace_begins = tables.hot_parent(dataset.name), subtract(now, stores.policies.grace)
     with stores.hot.transaction("list empty partitions of", dataset.name, read_only=True) as connection:
         empty = list_empty(connection, parent)
-        # Not those that somebody made by hand, under another name or of another length.
+        # Skip partitions that a user created with another name or length.
         noted_at = {
             part.name: empty[part.name]
             for part in tables.partitions(connection, parent)
@@ -320,45 +320,45 @@ def _sweep_empty(stores: Stores, dataset: Dataset, now: datetime, dry_run: bool)
     if not dry_run:
         new, waiting, over = [name for name, at in noted_at.items() if not at], iter(over), []
         if new:
-            with stores.hot.transaction("note empty partitions of", dataset.name) as connection:
+            with stores.hot.transaction("mark empty partitions of", dataset.name) as connection:
                 note_empty(connection, new, now)
         while names := list(itertools.islice(waiting, PARTITIONS_AT_ONCE)):
             with stores.hot.transaction("sweep", parent, lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
                 over += drop_empty(connection, parent, names)
-    return [Swept("hot", name, 0, "no row came") for name in over]
+    return [Swept("hot", name, 0, "empty partition") for name in over]
 
 
 def _sweep_reads(stores: Stores, now: datetime, dry_run: bool) -> list[Swept]:
-    """Delete logged reads and models of pre-loading after their time, but for what is in use."""
+    """Delete the expired read logs and models of preloading, except for those in use."""
     listed = [stat for prefix in (reads.LOG_PREFIX, reads.MODEL_PREFIX) for stat in stores.objects.list(prefix)]
     old = [stat for stat in listed if stat.modified_at < now - reads.KEPT]
     if not old:
         return []
     try:
         kept = reads.model_objects(stores.objects)
-    except CorruptCopy as exc:  # nobody knows what is in use: the next training writes a new manifest
-        log.warning("kept all models of pre-loading: %s", exc)
+    except CorruptCopy as exc:  # the models in use are unknown until the next training writes a new manifest
+        log.warning("kept all preloading models: %s", exc)
         return []
     old = [stat for stat in old if stat.key not in kept]
     if not dry_run:
         stores.objects.delete([stat.key for stat in old])
-    return [Swept("reads", stores.location(stat.key), stat.size, "nobody learns from it any more") for stat in old]
+    return [Swept("reads", stores.location(stat.key), stat.size, "no longer used for preloading") for stat in old]
 
 
 def _sweep_sessions(stores: Stores, now: datetime, dry_run: bool) -> list[Swept]:
-    """Remove sessions that have ended, by the run's clock and by this machine's. Nobody is given them any more."""
+    """Remove the sessions that have expired by both the run's clock and the system clock. Reads already skip them."""
     if stores.heat.url is None:
         return []
     try:
         count = sessions.remove_ended(stores.heat, min(now.timestamp(), time.time()), dry_run=dry_run)
-    except (TransientError, PermanentError) as exc:  # a cache that is away fails no sweep
-        log.warning("ended sessions stay until the next sweep: %s", exc)
+    except (TransientError, PermanentError) as exc:  # an unavailable cache must not fail the sweep
+        log.warning("expired sessions are kept until the next sweep: %s", exc)
         return []
-    return [Swept("redis", f"{sessions.KEYS} ({count:,})", 0, "they have ended")] if count else []
+    return [Swept("redis", f"{sessions.KEYS} ({count:,})", 0, "sessions expired")] if count else []
 
 
 def _reclaim(ledger: Connection, item: TrashRecord, actor: str) -> None:
-    """Note in the ledger's transaction that a copy is gone; of two sweeps at once, the first notes it."""
+    """Record in the ledger's transaction that a copy is gone. Of two concurrent sweeps, only the first records it."""
     statement = """UPDATE tiering.trash SET reclaimed_at = clock_timestamp()
                    WHERE trash_id = %s AND reclaimed_at IS NULL"""
     if execute(ledger, statement, (item.trash_id,)):
@@ -368,7 +368,7 @@ def _reclaim(ledger: Connection, item: TrashRecord, actor: str) -> None:
 
 
 def _close_moves(stores: Stores) -> None:
-    """Advance moves whose every superseded copy is gone to RECLAIMED."""
+    """Advance a move to RECLAIMED once all the copies that it superseded are gone."""
     with stores.warm.transaction("close", "moves") as connection:
         execute(
             connection,

@@ -45,7 +45,7 @@ def copied_at_check(work: Work) -> MoveRecord | None:
     return work.advance_alone(State.COPIED, details={AT_CHECK: None})
 
 
-def demand_no_hold(work: Work, connection: Connection) -> None:
+def require_no_hold(work: Work, connection: Connection) -> None:
     """Raise HeldError if the unit is under legal hold. A new hold waits until this transaction ends."""
     reason = held(connection, work.unit)
     if reason:
@@ -111,7 +111,7 @@ class Work:
         return self.stores.ledger.advance(connection, self.record, state, **columns)
 
     def advance_alone(self, state: State, **columns: Any) -> MoveRecord:
-        """Advance the move in a transaction of its own."""
+        """Advance the move in its own transaction."""
         return self.stores.ledger.advance_alone(self.record, state, **columns)
 
     def seal_unit(self, unit: UnitRecord) -> MoveRecord:
@@ -138,7 +138,7 @@ class Work:
         """
         if self.dataset.form is Form.DOCUMENTS:
             return document_columns(self.dataset)
-        return self._layout().demand()
+        return self._layout().require_compatible()
 
     def stored_columns(self) -> tuple[Column, ...]:
         """Return the columns of the warm and cold copies, including those dropped from the hot table."""
@@ -206,7 +206,7 @@ def demand_equal(subject: str, source: Fingerprint, copy: Fingerprint) -> None:
         )
 
 
-def prove_copy(subject: str, source: Fingerprint, copy: Fingerprint, size_bytes: int) -> None:
+def verify_copy(subject: str, source: Fingerprint, copy: Fingerprint, size_bytes: int) -> None:
     """Verify a copy by its fingerprint, and record the result as a Great Expectations checkpoint.
 
     Raises:

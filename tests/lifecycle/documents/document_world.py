@@ -1,4 +1,4 @@
-"""A world of documents: a MongoDB dataset installed on empty servers, and what tests do to it and ask of it."""
+"""A test fixture: one MongoDB dataset installed on empty servers, with helpers to write, move and read it."""
 
 from __future__ import annotations
 
@@ -25,14 +25,14 @@ from tiering.settings import Settings
 from tiering.stores.opening import Stores, open_stores
 
 ANCHOR = "anchor"
-"""A document of now: ages are measured against the newest one, so that without it nothing would be old."""
+"""A document dated now. Ages are measured against the newest document, so without it nothing would be old."""
 
 POLICIES = Path(__file__).parents[3] / "deployments" / "policies.yaml"
 
 
 @dataclass
 class DocumentWorld:
-    """Stores, the dataset, and the application's own clients of its collections."""
+    """The stores, the dataset, and the application's own clients for its collections."""
 
     stores: Stores
     dataset: Dataset
@@ -40,7 +40,7 @@ class DocumentWorld:
     warm: Collection[dict[str, Any]]
 
     def news(self, day: datetime, count: int, *, seed: int = 1, first: int = 0) -> list[dict[str, Any]]:
-        """Make articles of a day: mixed types, missing fields, values that are not of their declared type."""
+        """Build one day's articles, with mixed types, missing fields and values that are not of their declared type."""
         dice = random.Random(f"{seed} {day} {first}")
         found = []
         for number in range(first, first + count):
@@ -57,7 +57,7 @@ class DocumentWorld:
         return found
 
     def insert(self, documents: Sequence[dict[str, Any]]) -> None:
-        """Insert as an application does: into the hot collection, whatever their time."""
+        """Insert as an application does: into the hot collection, whatever the documents' time."""
         self.hot.insert_many(documents)
 
     def begin(self, *transitions: Transition, at: datetime = NOW) -> list[int]:
@@ -66,16 +66,16 @@ class DocumentWorld:
         return lifecycle.begin_moves(self.stores, plan)
 
     def run(self, *transitions: Transition, at: datetime = NOW) -> list[Receipt]:
-        """Carry every due move through."""
+        """Run every due move."""
         ids = self.begin(*transitions, at=at)
         return [lifecycle.run_move(self.stores, move_id, at, "test") for move_id in ids]
 
     def left(self, collection: Collection[dict[str, Any]]) -> int:
-        """Count a collection's documents, without the one that keeps the dataset's clock at now."""
+        """Count a collection's documents, excluding the anchor."""
         return collection.count_documents({"_id": {"$ne": ANCHOR}})
 
     def seen(self) -> dict[bytes, list[bytes]]:
-        """Read every document of every tier as a reader of the query does: `_id` → the raw bytes, once each."""
+        """Read all tiers through the query engine, as `_id` → the raw BSON of each occurrence."""
         found: dict[bytes, list[bytes]] = {}
         statement = f"SELECT _raw FROM {self.dataset.name} WHERE _id <> '{ANCHOR}'"
         for row in query(self.stores, statement).to_pylist():
@@ -84,13 +84,13 @@ class DocumentWorld:
 
 
 def raw(documents: Sequence[dict[str, Any]]) -> dict[bytes, list[bytes]]:
-    """Say what a reader must see of documents."""
+    """Return what `seen` must return for these documents."""
     return {bson.BSON.encode({"_id": d["_id"]}): [bson.BSON.encode(d)] for d in documents}
 
 
 @contextmanager
 def open_documents(settings: Settings, name: str = "news", **changed: Any) -> Iterator[DocumentWorld]:
-    """Open stores and install one documents dataset; a second process may open the same."""
+    """Open the stores and install one documents dataset. A second process can open the same one."""
     policies = parse_policies(POLICIES.read_text(), str(POLICIES))
     dataset = policies.dataset(name)
     assert dataset is not None

@@ -1,4 +1,4 @@
-"""Rules over numbers mean the same in PostgreSQL and over a batch of documents; bad documents are quarantined."""
+"""Numeric rules give the same result in SQL and in Arrow, and invalid documents are quarantined."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from tests.builders import unit
 from tests.lifecycle.documents.document_world import open_documents
 from tests.lifecycle.world import days_ago
 from tiering.lifecycle import moves as lifecycle
-from tiering.lifecycle.checkpoints import _broken_number
+from tiering.lifecycle.checkpoints import _number_violation
 from tiering.lifecycle.validate import count_violations
 from tiering.model import State, Transition
 from tiering.policy.suites import Must, Rule
@@ -30,12 +30,12 @@ BROKEN = {
 
 
 @pytest.mark.parametrize("must", BROKEN)
-def test_sql_and_batches_judge_numbers_alike(settings: Settings, must: Must) -> None:
+def test_sql_and_arrow_evaluate_numeric_rules_alike(settings: Settings, must: Must) -> None:
     rule = Rule("numbers", must, ("c",), "as it must")
     expected = [("nan" if value is not None and math.isnan(value) else value) in BROKEN[must] for value in VALUES]
     batches = [pa.record_batch({"c": pa.array([value], pa.float64())}) for value in VALUES]
     assert [bool(count_violations(rule, batch, unit("2024-01-05"))) for batch in batches] == expected
-    condition = _broken_number(must, sql.Identifier("c"), False)
+    condition = _number_violation(must, sql.Identifier("c"), False)
     assert condition is not None
     with psycopg2.connect(settings.warm_pg_url.get_secret_value()) as connection, connection.cursor() as cursor:
         statement = sql.SQL("SELECT coalesce({}, false) FROM (SELECT %s::double precision AS c) one").format(condition)
@@ -48,7 +48,7 @@ def test_sql_and_batches_judge_numbers_alike(settings: Settings, must: Must) -> 
     assert found == expected
 
 
-def test_a_score_off_the_scale_quarantines_its_unit_and_no_other(fresh_settings: Settings) -> None:
+def test_score_out_of_range_quarantines_only_its_unit(fresh_settings: Settings) -> None:
     with open_documents(fresh_settings) as world:
         for days in (20, 21):
             world.insert(world.news(days_ago(days), 12, seed=days))
@@ -61,8 +61,8 @@ def test_a_score_off_the_scale_quarantines_its_unit_and_no_other(fresh_settings:
             (days_ago(21), State.COMMITTED),
         }
         (stopped,) = [r for r in receipts if r.state is State.QUARANTINED]
-        assert stopped.problem.startswith("sentiment_in_range: 1 break it")
+        assert stopped.problem.startswith("sentiment_in_range: 1 violation")
         lifecycle.release(world.stores, stopped.unit, "test", "another scale")
         assert [r.state for r in world.run(Transition.HOT_TO_WARM)] == [State.COMMITTED]
-        # Text where a number is declared is drift: counted, never a reason to stop.
+        # Text in a numeric field is type drift: it is counted but never stops a move.
         assert world.left(world.hot) == 0

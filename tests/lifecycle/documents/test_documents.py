@@ -1,4 +1,4 @@
-"""Documents through their whole life on a real server: each once, unchanged, whoever changes it meanwhile."""
+"""The lifecycle of documents on a real server: each is seen once and unchanged, despite concurrent writes."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ def test_every_document_is_seen_once_and_unchanged_at_every_step(world: Document
 
 
 @pytest.mark.slow
-def test_documents_that_change_while_they_are_copied_stay_and_supersede(world: DocumentWorld) -> None:
+def test_documents_changed_during_the_copy_stay_and_supersede_it(world: DocumentWorld) -> None:
     articles = world.news(days_ago(300), 300)
     world.insert(articles)
     seed = choose_seed()
@@ -72,7 +72,7 @@ def test_documents_that_change_while_they_are_copied_stay_and_supersede(world: D
 
 
 @pytest.mark.slow
-def test_documents_deleted_while_they_are_copied_do_not_come_back(world: DocumentWorld) -> None:
+def test_documents_deleted_during_the_copy_do_not_come_back(world: DocumentWorld) -> None:
     articles = world.news(days_ago(300), 100)
     world.insert(articles)
     for transition, collection in ((Transition.HOT_TO_WARM, world.hot), (Transition.WARM_TO_COLD, world.warm)):
@@ -97,7 +97,7 @@ def test_documents_deleted_while_they_are_copied_do_not_come_back(world: Documen
 
 
 @pytest.mark.slow
-def test_late_documents_are_seen_at_once_and_merged(world: DocumentWorld) -> None:
+def test_late_documents_are_visible_immediately_and_merged(world: DocumentWorld) -> None:
     articles = world.news(days_ago(300), 100)
     world.insert(articles)
     world.run(Transition.HOT_TO_WARM)
@@ -117,7 +117,7 @@ def test_late_documents_are_seen_at_once_and_merged(world: DocumentWorld) -> Non
 
 
 @pytest.mark.slow
-def test_a_crash_before_the_source_was_emptied_is_settled_by_the_next_run(world: DocumentWorld) -> None:
+def test_next_run_retires_the_source_after_a_crash(world: DocumentWorld) -> None:
     articles = world.news(days_ago(3), 100)
     world.insert(articles)
     (move_id,) = world.begin(Transition.HOT_TO_WARM)
@@ -136,7 +136,7 @@ def test_a_crash_before_the_source_was_emptied_is_settled_by_the_next_run(world:
 
 
 @pytest.mark.slow
-def test_expired_documents_are_out_of_sight_at_once_and_destroyed_after_the_undo_window(world: DocumentWorld) -> None:
+def test_expired_documents_are_hidden_immediately_and_destroyed_after_the_undo_window(world: DocumentWorld) -> None:
     old, older = world.news(days_ago(5 * 365 + 10), 50), world.news(days_ago(5 * 365 + 11), 50)
     world.insert([*old, *older])
     world.run(Transition.HOT_TO_WARM)
@@ -150,7 +150,7 @@ def test_expired_documents_are_out_of_sight_at_once_and_destroyed_after_the_undo
     assert raw(late).keys().isdisjoint(world.seen())
     assert world.left(world.warm) == 100
     sweep(world.stores, add(NOW, world.stores.policies.undo_window) + timedelta(minutes=1), "test")
-    assert world.left(world.warm) == 50, "the held unit's"
+    assert world.left(world.warm) == 50, "the held unit's documents remain"
     names = world.stores.hot_documents.collections()
     assert not [name for name in names if name.startswith("trash_")]
 
@@ -164,7 +164,7 @@ def test_concurrent_updates_lose_nothing(world: DocumentWorld) -> None:
     dice = random.Random(seed)
 
     def update() -> None:
-        """Change documents where they are: in hot, else in warm, else as a late one."""
+        """Update documents where they are: in hot, else in warm, else as a late write."""
         while not stop.is_set():
             article = articles[dice.choice(list(articles))]
             fresh = {**article, "title": f"{dice.random()}"}
@@ -190,7 +190,7 @@ def test_concurrent_updates_lose_nothing(world: DocumentWorld) -> None:
 
 
 @pytest.mark.slow
-def test_a_document_comes_back_from_cold_as_it_was(world: DocumentWorld) -> None:
+def test_document_is_read_from_cold_unchanged(world: DocumentWorld) -> None:
     strange = {
         "_id": bson.ObjectId(),
         "publish_time": days_ago(300),
@@ -210,12 +210,12 @@ def test_a_document_comes_back_from_cold_as_it_was(world: DocumentWorld) -> None
 
 @pytest.mark.slow
 @pytest.mark.parametrize("unit", [Span(hours=4), Span(days=1), Span(months=1)], ids=str)
-def test_a_long_history_is_counted_to_the_document_whatever_its_unit(fresh_settings: Settings, unit: Span) -> None:
+def test_long_history_is_counted_exactly_for_any_unit_length(fresh_settings: Settings, unit: Span) -> None:
     seed = choose_seed()
     dice = random.Random(seed)
     times = [days_ago(dice.choice((40, 900))) + timedelta(seconds=dice.randrange(35 * 86_400)) for _ in range(300)]
     with open_documents(fresh_settings, unit=unit) as world:
         world.insert([{"_id": number, "publish_time": at} for number, at in enumerate(times)])
         residences, _ = survey(world.stores, world.dataset)
-    expected = Counter(unit_of(at, unit)[0] for at in [*times, NOW])  # the world has a document of now
+    expected = Counter(unit_of(at, unit)[0] for at in [*times, NOW])  # includes the anchor
     assert {home.unit.begin: home.row_count for home in residences} == expected

@@ -1,4 +1,4 @@
-"""Reading ahead and writing behind: in order, nothing lost, and nothing still being written after an early end."""
+"""Read-ahead and write-behind keep the order, lose nothing, and leave no write in flight after an early exit."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def batches_of(world: DocumentWorld, count: int, each: int) -> list[RawBatch]:
 
 
 def sealed(world: DocumentWorld) -> Work:
-    """Lease the due move as a step does, long enough for a test."""
+    """Lease the due move as a step does, for the duration of a test."""
     (move_id,) = world.begin(Transition.HOT_TO_WARM)
     lifecycle.seal(world.stores, move_id, NOW, "test")
     with world.stores.ledger.lease(move_id, "test") as record:
@@ -44,7 +44,7 @@ def writing(work: Work) -> Callable[[RawBatch], RawBatch]:
     return lambda batch: documents.put(work, documents.warm_of(work), batch)
 
 
-def test_a_source_is_read_one_batch_ahead_and_no_further() -> None:
+def test_source_is_prefetched_by_exactly_one_batch() -> None:
     taken, third = [], threading.Event()
 
     def source() -> Iterator[RawBatch]:
@@ -57,22 +57,22 @@ def test_a_source_is_read_one_batch_ahead_and_no_further() -> None:
     passed = read_ahead(source())
     assert len(next(passed)) == 1
     assert len(next(passed)) == 2
-    assert third.wait(10), "the next one is read while this one is in use"
+    assert third.wait(10), "the next batch is read while this one is in use"
     assert taken == [0, 1, 2]
     assert [len(batch) for batch in passed] == [3, 4]
 
 
-def test_two_sources_are_read_at_the_same_time_and_each_to_its_end() -> None:
+def test_two_sources_are_read_concurrently_and_completely() -> None:
     both = threading.Barrier(2, timeout=10)
 
     def source(*items: int) -> Iterator[int]:
-        both.wait()  # broken if one had to end before the other begins
+        both.wait()  # the barrier breaks unless both are read at the same time
         yield from items
 
     assert sorted(read_ahead(source(1, 3, 5, 7), source(2))) == [1, 2, 3, 5, 7]
 
 
-def test_an_error_of_the_source_comes_where_its_batch_would() -> None:
+def test_source_error_is_raised_in_place_of_its_batch() -> None:
     def source() -> Iterator[RawBatch]:
         yield RawBatch.from_documents([b"\5\0\0\0\0"])
         raise errors.StoreUnavailable("read", "news", "gone")
@@ -84,7 +84,7 @@ def test_an_error_of_the_source_comes_where_its_batch_would() -> None:
 
 
 @pytest.mark.slow
-def test_nothing_is_being_written_any_more_when_a_copy_ends_early(world: DocumentWorld) -> None:
+def test_no_write_is_in_flight_after_an_early_exit(world: DocumentWorld) -> None:
     batches = batches_of(world, 3, 200)
     work = sealed(world)
     with world.stores.ledger.lease(work.record.move_id, "test") as record:
@@ -97,11 +97,11 @@ def test_nothing_is_being_written_any_more_when_a_copy_ends_early(world: Documen
 
         with pytest.raises(errors.StoreUnavailable):
             list(write_behind(writing(work), source()))
-        assert world.warm.count_documents({}) == 400, "what was being written is written, and nothing comes later"
+        assert world.warm.count_documents({}) == 400, "the write in flight finished, and no other started"
 
 
 @pytest.mark.slow
-def test_a_run_that_lost_its_lease_writes_nothing_more(world: DocumentWorld) -> None:
+def test_run_that_lost_its_lease_stops_writing(world: DocumentWorld) -> None:
     batches = batches_of(world, 3, 50)
     work = sealed(world)
     with world.stores.ledger.lease(work.record.move_id, "another"), pytest.raises(errors.LeaseHeld):
@@ -110,7 +110,7 @@ def test_a_run_that_lost_its_lease_writes_nothing_more(world: DocumentWorld) -> 
 
 
 @pytest.mark.slow
-def test_batches_come_back_in_their_order_and_all_of_them_move(world: DocumentWorld) -> None:
+def test_all_batches_are_written_in_order(world: DocumentWorld) -> None:
     batches = batches_of(world, 5, 40)
     work = sealed(world)
     with world.stores.ledger.lease(work.record.move_id, "test") as record:

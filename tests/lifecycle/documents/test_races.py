@@ -1,4 +1,4 @@
-"""Documents that change while moves of their own and of other units are under way, in the orders that hurt."""
+"""Race conditions between changes to documents and the moves of their own and other units."""
 
 from __future__ import annotations
 
@@ -31,13 +31,13 @@ def world(fresh_settings: Settings) -> Iterator[DocumentWorld]:
 
 
 def unsettled(world: DocumentWorld, move_id: int) -> None:
-    """Leave a committed move as a run that dies at the last moment does: settled, but not noted so."""
+    """Simulate a crash after a committed move's source was retired but before that was recorded."""
     with world.stores.ledger.lease(move_id, "died") as leased:
         world.stores.ledger.advance_alone(leased, State.COMMITTED, details={"unsettled": True})
 
 
 @pytest.mark.slow
-def test_a_merge_that_was_not_noted_as_settled_takes_nothing_from_its_unit_once_that_is_cold(
+def test_retiring_an_old_merge_removes_nothing_from_its_unit_once_that_is_cold(
     world: DocumentWorld,
 ) -> None:
     articles = world.news(days_ago(300), 20)
@@ -48,11 +48,11 @@ def test_a_merge_that_was_not_noted_as_settled_takes_nothing_from_its_unit_once_
     (merge,) = world.begin(Transition.MERGE)
     lifecycle.run_move(world.stores, merge, NOW, "test")
     unsettled(world, merge)
-    # Another scheduler looked for what is unsettled before, and moves the unit on.
+    # Another scheduler has already checked for unretired sources, and now moves the unit on.
     (move_id,) = world.begin(Transition.WARM_TO_COLD)
     for step in STEPS[:3]:
         step(world.stores, move_id, NOW, "second")
-    assert world.stores.ledger.move(merge).details.get("unsettled") is None, "settled before the unit moves on"
+    assert world.stores.ledger.move(merge).details.get("unsettled") is None, "retired before the unit moves on"
     unsettled(world, merge)
     articles[0]["title"] = "changed in the warm collection while it was copied"
     world.warm.replace_one({"_id": articles[0]["_id"]}, articles[0])
@@ -64,7 +64,7 @@ def test_a_merge_that_was_not_noted_as_settled_takes_nothing_from_its_unit_once_
 
 
 @pytest.mark.slow
-def test_the_next_merge_waits_until_the_one_before_is_settled(world: DocumentWorld) -> None:
+def test_merge_waits_until_the_previous_source_is_retired(world: DocumentWorld) -> None:
     articles = world.news(days_ago(300), 5)
     world.insert(articles)
     world.run(Transition.HOT_TO_WARM)
@@ -76,12 +76,12 @@ def test_the_next_merge_waits_until_the_one_before_is_settled(world: DocumentWor
     articles[0]["title"] = "newer"
     world.insert(articles[:1])
     assert [r.state for r in world.run(Transition.MERGE)] == [State.COMMITTED]
-    assert world.seen() == raw(articles), "no older copy of it may come to light"
+    assert world.seen() == raw(articles), "no older version may reappear"
     assert world.left(world.hot) == world.left(world.warm) == 0
 
 
 @pytest.mark.slow
-def test_of_two_versions_beside_a_cold_one_the_hot_one_counts_after_the_merge_too(world: DocumentWorld) -> None:
+def test_hot_version_wins_over_warm_and_cold_after_the_merge(world: DocumentWorld) -> None:
     articles = world.news(days_ago(300), 5)
     world.insert(articles)
     world.run(Transition.HOT_TO_WARM)
@@ -101,7 +101,7 @@ def test_of_two_versions_beside_a_cold_one_the_hot_one_counts_after_the_merge_to
 
 
 @pytest.mark.slow
-def test_what_a_killed_run_still_holds_is_not_taken_for_gone(world: DocumentWorld) -> None:
+def test_documents_locked_by_a_killed_run_are_not_treated_as_removed(world: DocumentWorld) -> None:
     articles = world.news(days_ago(300), 5)
     world.insert(articles)
     world.run(Transition.HOT_TO_WARM)
@@ -125,7 +125,7 @@ def test_what_a_killed_run_still_holds_is_not_taken_for_gone(world: DocumentWorl
 
 
 class Stalled:
-    """A place whose reader is overtaken by others after the first batch."""
+    """A collection whose reader is overtaken by other runs after the first batch."""
 
     def __init__(self, inner: Any, meanwhile: Any) -> None:
         self._inner, self._meanwhile = inner, meanwhile
@@ -140,7 +140,7 @@ class Stalled:
 
 
 @pytest.mark.parametrize("transition", [Transition.MERGE, Transition.HOT_TO_WARM])
-def test_a_slow_run_does_not_put_an_old_version_over_one_that_another_unit_has_by_now(
+def test_slow_run_does_not_overwrite_a_newer_version_in_another_unit(
     world: DocumentWorld, transition: Transition
 ) -> None:
     here, there = world.news(days_ago(20), 3), world.news(days_ago(19), 3)
@@ -156,7 +156,7 @@ def test_a_slow_run_does_not_put_an_old_version_over_one_that_another_unit_has_b
     wanderer = here[-1]
 
     def overtake() -> None:
-        """Give a document that was just read another unit's time, and let others bring it there."""
+        """Give a document that was just read the time of another unit, and let another run move it there."""
         wanderer["publish_time"] += timedelta(days=1)
         world.hot.replace_one({"_id": wanderer["_id"]}, wanderer)
         if transition is Transition.MERGE:
@@ -177,7 +177,7 @@ def test_a_slow_run_does_not_put_an_old_version_over_one_that_another_unit_has_b
     assert {r.tier for r in world.stores.ledger.units("news")} == {Tier.WARM}
 
 
-def test_a_document_that_left_for_another_unit_does_not_stop_the_one_it_was_copied_for(world: DocumentWorld) -> None:
+def test_document_that_left_for_another_unit_does_not_block_the_first(world: DocumentWorld) -> None:
     here, there = world.news(days_ago(20), 3), world.news(days_ago(19), 3)
     world.insert([*here, *there])
     first, second = world.begin(Transition.HOT_TO_WARM)
@@ -194,13 +194,13 @@ def test_a_document_that_left_for_another_unit_does_not_stop_the_one_it_was_copi
 
 
 @pytest.mark.slow
-def test_a_document_that_went_on_in_another_unit_is_seen_there_and_only_there(world: DocumentWorld) -> None:
-    """Its old version goes cold while the new one is hot; both are cold in the end, and readers of the lake see one."""
+def test_document_that_moved_to_another_unit_is_visible_only_there(world: DocumentWorld) -> None:
+    """The old version goes cold while the new one is hot. In the end both are cold, and lake readers see one."""
     first, second = world.news(days_ago(300), 40), world.news(days_ago(290), 10)
     moved, alone = first[3], world.news(days_ago(310), 1)[0]
     world.insert([*first, *second, alone])
     world.run(Transition.HOT_TO_WARM)
-    for article in (moved, alone):  # somebody corrects its date: written anew, the old one being warm
+    for article in (moved, alone):  # the date is corrected by a new write while the old version is warm
         article["publish_time"] = days_ago(1) + timedelta(hours=1)
         article["title"] = "with its right date"
         world.insert([article])
@@ -209,7 +209,7 @@ def test_a_document_that_went_on_in_another_unit_is_seen_there_and_only_there(wo
     assert {receipt.state for receipt in world.run(Transition.WARM_TO_COLD)} == {State.COMMITTED}
     assert world.seen() == everything
     of_the_day = f"SELECT count(*) AS n FROM news WHERE publish_time < TIMESTAMPTZ '{days_ago(299)}'"
-    assert query(world.stores, of_the_day).to_pylist() == [{"n": 39}], "not as it was before, either"
+    assert query(world.stores, of_the_day).to_pylist() == [{"n": 39}], "the old version is hidden too"
     later = NOW + timedelta(days=400)
     world.hot.update_one({"_id": ANCHOR}, {"$set": {"publish_time": later}})
     merged = world.run(Transition.MERGE, at=later)

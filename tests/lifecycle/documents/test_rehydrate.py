@@ -1,4 +1,4 @@
-"""Cold documents come back for a while: byte for byte, all of a unit or nothing, and leave by themselves."""
+"""Read copies of cold documents are byte-identical, atomic per unit, and expire automatically."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ def server(world: DocumentWorld) -> Database[dict[str, Any]]:
 
 
 def there(world: DocumentWorld) -> dict[str, int]:
-    """Count the documents of each collection that a reader may find, by name."""
+    """Count the documents in each collection that is visible to readers, by name."""
     names = [name for name in server(world).list_collection_names() if "rehydrated_" in name]
     return {name: server(world)[name].count_documents({}) for name in names}
 
@@ -65,7 +65,7 @@ def recorded(world: DocumentWorld) -> set[str]:
         return {copy.location for copy in list_copies(connection, "news")}
 
 
-def test_documents_come_back_as_they_were_once_for_all(world: DocumentWorld) -> None:
+def test_rehydrated_documents_are_unchanged_and_not_duplicated(world: DocumentWorld) -> None:
     seen = world.seen()
     assert [brought.state for brought in bring(world)] == ["copied", "copied"]
     assert set(there(world).values()) == {60}
@@ -74,13 +74,13 @@ def test_documents_come_back_as_they_were_once_for_all(world: DocumentWorld) -> 
     begin, end = days_ago(OLDER), days_ago(OLD - 1)
     found = [bytes(d) for name in recorded(world) for b in place.read(name, field, begin, end) for d in b.documents()]
     assert sorted(found) == sorted(row for rows in seen.values() for row in rows)
-    assert world.seen() == seen, "a copy is no second document"
-    assert world.run() == [], "and makes nothing due"
+    assert world.seen() == seen, "a read copy does not duplicate documents"
+    assert world.run() == [], "a read copy makes no move due"
     assert [brought.state for brought in bring(world)] == ["extended", "extended"]
     assert fsck(world.stores, NOW, deep=True).findings == ()
 
 
-def test_copies_go_when_their_time_is_over(world: DocumentWorld) -> None:
+def test_expired_read_copies_are_dropped(world: DocumentWorld) -> None:
     bring(world)
     sweep(world.stores, NOW + timedelta(days=6), "test")
     assert set(there(world).values()) == {60}
@@ -89,7 +89,7 @@ def test_copies_go_when_their_time_is_over(world: DocumentWorld) -> None:
     assert recorded(world) == set()
 
 
-def test_a_copy_that_somebody_dropped_is_made_again(world: DocumentWorld) -> None:
+def test_manually_dropped_read_copy_is_recreated(world: DocumentWorld) -> None:
     bring(world)
     lost = sorted(recorded(world))[0]
     server(world)[lost].drop()
@@ -97,18 +97,18 @@ def test_a_copy_that_somebody_dropped_is_made_again(world: DocumentWorld) -> Non
     assert set(there(world).values()) == {60}
 
 
-def test_a_unit_that_changes_takes_its_copy_with_it(world: DocumentWorld) -> None:
+def test_read_copy_is_dropped_when_its_unit_changes(world: DocumentWorld) -> None:
     bring(world)
     late = world.news(days_ago(OLD), 5, seed=9, first=1000)
     world.insert(late)
     [merged] = world.run(Transition.MERGE)
     assert merged.state is State.COMMITTED
-    assert list(there(world).values()) == [60], "that of the other unit"
+    assert list(there(world).values()) == [60], "the other unit's copy remains"
     assert sorted(brought.row_count for brought in bring(world)) == [60, 65]
     assert raw(late).items() <= world.seen().items()
 
 
-def test_a_damaged_object_leaves_nothing(world: DocumentWorld) -> None:
+def test_damaged_object_leaves_no_read_copy(world: DocumentWorld) -> None:
     [record, _] = world.stores.ledger.units("news")
     client, key = world.stores.objects._client, world.stores.key(record.location)
     body = bytearray(client.get_object(Bucket=world.stores.lake_bucket, Key=key)["Body"].read())
@@ -119,12 +119,12 @@ def test_a_damaged_object_leaves_nothing(world: DocumentWorld) -> None:
     assert {name for name in there(world) if name.startswith("rehydrated_")} == set()
 
 
-def test_killed_at_any_moment_nothing_half_done_is_seen(settings: Settings, world: DocumentWorld) -> None:
+def test_kill_never_exposes_a_partial_read_copy(settings: Settings, world: DocumentWorld) -> None:
     before = world.seen()
     seed = choose_seed()
     dice = random.Random(seed)
     for _ in range(5):
-        assert not kill_after(dice.uniform(0, 1.5), work_for_ever, settings)
+        assert not kill_after(dice.uniform(0, 1.5), loop_until_killed, settings)
         whole = {name: count for name, count in there(world).items() if name.startswith("rehydrated_")}
         assert set(whole.values()) <= {60}
         assert world.seen() == before
@@ -134,8 +134,8 @@ def test_killed_at_any_moment_nothing_half_done_is_seen(settings: Settings, worl
     assert set(there(world).values()) == {60}
 
 
-def work_for_ever(line: Connection, settings: Settings) -> None:
-    """Bring everything back and drop it again, until somebody ends this process."""
+def loop_until_killed(line: Connection, settings: Settings) -> None:
+    """Rehydrate and expire everything in a loop until the process is killed."""
     with open_documents(settings) as world:
         line.send(GO)
         while True:

@@ -1,4 +1,4 @@
-"""Every BSON value that bends elsewhere, through every tier and back, byte for byte; and what others read of it."""
+"""BSON edge cases survive every tier byte for byte, and other engines read them correctly."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ from tiering.stores.parquet.file import read_parquet_batches, write_parquet
 
 KINDS = (Kind.TEXT, Kind.FLOAT8, Kind.INT8, Kind.BOOL, Kind.TIMESTAMPTZ, Kind.UUID, Kind.EXACT_TEXT)
 FIELDS = tuple(Field(f"as_{kind.value}", "v", kind) for kind in KINDS)
-"""The one value `v` under every type there is: where it is of another, its column is null and `_exact` says it."""
+"""The field `v` declared with every type. If its value has another type, the column is null and `_exact` has it."""
 
 AT_MS = int(days_ago(300).timestamp() * 1000)
 
@@ -51,7 +51,7 @@ def opened(request: pytest.FixtureRequest) -> Iterator[tuple[DocumentWorld, Sett
 
 
 def tortured(seed: int) -> list[bytes]:
-    """Make a document of each value that the server keeps, the time under the dataset's own name."""
+    """Build one document per value that the server accepts, with the dataset's time field."""
     names = list(STORED)
     random.Random(seed).shuffle(names)
     return [
@@ -67,7 +67,7 @@ def tortured(seed: int) -> list[bytes]:
 
 
 def held(collection: Collection[Any]) -> list[bytes]:
-    """Read what the server itself holds, undecoded."""
+    """Read the raw documents that the server holds."""
     options = bson.CodecOptions(document_class=RawBSONDocument)
     found = collection.with_options(codec_options=options).find({"_id": {"$ne": ANCHOR}})
     return sorted(bytes(body.raw) for body in found)
@@ -85,7 +85,7 @@ def insert(world: DocumentWorld, bodies: list[bytes]) -> None:
 
 
 @pytest.mark.slow
-def test_long_documents_are_told_apart_in_less_memory_than_they_take(opened: tuple[DocumentWorld, Settings]) -> None:
+def test_long_documents_are_deduplicated_in_less_memory_than_their_size(opened: tuple[DocumentWorld, Settings]) -> None:
     world, _ = opened
     world.insert([{"_id": f"long {n}", "publish_time": days_ago(3), "text": str(n) * 4_000_000} for n in range(30)])
     asked = "SELECT count(DISTINCT _md5) AS n FROM news WHERE _id LIKE 'long %'"
@@ -98,7 +98,7 @@ def test_torture_values_come_back_from_every_tier_byte_for_byte(opened: tuple[Do
     seed = choose_seed()
     bodies = tortured(seed)
     insert(world, bodies)
-    assert held(world.hot) == sorted(bodies), "the server keeps them as they are"
+    assert held(world.hot) == sorted(bodies), "the server stores them unchanged"
     for transition in (Transition.HOT_TO_WARM, Transition.WARM_TO_COLD):
         assert seen(world) == sorted(bodies)
         assert [r.state for r in world.run(transition)] == [State.COMMITTED]
@@ -119,7 +119,7 @@ def test_torture_values_come_back_from_every_tier_byte_for_byte(opened: tuple[Do
 
 
 def others_read_the_same(world: DocumentWorld, settings: Settings, bodies: list[bytes]) -> None:
-    """Read the lake with DuckDB and pyiceberg: the documents' bytes, and the typed columns that they give."""
+    """Read the lake with DuckDB and PyIceberg: both the raw documents and the typed columns."""
     rows, _ = typed(RawBatch.from_documents(bodies), world.dataset)
     names = [name for name in rows.schema.names if name != "_raw"]
     expected = bits(pa.Table.from_batches([rows]), names)
@@ -133,7 +133,7 @@ def others_read_the_same(world: DocumentWorld, settings: Settings, bodies: list[
 
 
 def bits(table: pa.Table, names: list[str]) -> Counter[tuple[Any, ...]]:
-    """Write rows so that NaN equals itself, -0 is not 0, and far dates are no problem."""
+    """Represent rows so that NaN equals itself, -0 differs from 0, and extreme dates do not overflow."""
     columns = []
     for name in names:
         column = table[name].combine_chunks()
@@ -148,13 +148,11 @@ def bits(table: pa.Table, names: list[str]) -> Counter[tuple[Any, ...]]:
 
 
 @pytest.mark.slow
-def test_even_what_mongod_refuses_comes_back_from_a_lake_file(
-    opened: tuple[DocumentWorld, Settings], tmp_path: Path
-) -> None:
+def test_values_that_mongod_rejects_survive_a_lake_file(opened: tuple[DocumentWorld, Settings], tmp_path: Path) -> None:
     world, _ = opened
     bodies = torture(KEPT | RAW_ONLY, AT_MS)
     rows, untyped = typed(RawBatch.from_bytes(b"".join(bodies)), world.dataset)
-    assert untyped, "some are of no declared type"
+    assert untyped, "some values match no declared type"
     columns, file = document_columns(world.dataset), tmp_path / "torture.parquet"
     written = write_parquet([rows], columns, world.dataset.sort or world.dataset.key, file)
     assert written.row_count == len(bodies)
@@ -166,7 +164,7 @@ def test_even_what_mongod_refuses_comes_back_from_a_lake_file(
 
 
 @pytest.mark.slow
-def test_a_nul_in_a_text_is_found_by_everybody(opened: tuple[DocumentWorld, Settings]) -> None:
+def test_every_reader_finds_text_that_contains_nul(opened: tuple[DocumentWorld, Settings]) -> None:
     world, settings = opened
     insert(world, tortured(1))
     for transition in (Transition.HOT_TO_WARM, Transition.WARM_TO_COLD):

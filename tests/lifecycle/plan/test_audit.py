@@ -1,4 +1,4 @@
-"""The chain of the audit trail, computed again: what was done to it shows, and where."""
+"""Recomputing the audit chain detects and locates each kind of tampering."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ def chain(*contents: str) -> list[Link]:
     return made
 
 
-def test_a_chain_that_holds() -> None:
+def test_intact_chain_has_no_breaks() -> None:
     links = chain("a", "b", "c")
     anchors = [Anchor(2, links[1].digest.hex()), Anchor(3, links[2].digest.hex())]
     assert list(breaks(links, anchors)) == []
@@ -26,7 +26,7 @@ def test_a_chain_that_holds() -> None:
 
 
 @given(st.lists(st.text(), min_size=1, max_size=20), st.data())
-def test_one_changed_row_is_named_first(contents: list[str], data: st.DataObject) -> None:
+def test_changed_row_is_reported_first(contents: list[str], data: st.DataObject) -> None:
     links = chain(*contents)
     at = data.draw(st.integers(0, len(links) - 1))
     links[at] = replace(links[at], content=contents[at] + "!")
@@ -34,7 +34,7 @@ def test_one_changed_row_is_named_first(contents: list[str], data: st.DataObject
 
 
 @given(st.lists(st.text(), min_size=2, max_size=20, unique=True), st.data())
-def test_two_swapped_rows(contents: list[str], data: st.DataObject) -> None:
+def test_swapped_rows_are_detected(contents: list[str], data: st.DataObject) -> None:
     links = chain(*contents)
     at = data.draw(st.integers(0, len(links) - 2))
     one, two = links[at], links[at + 1]
@@ -42,7 +42,7 @@ def test_two_swapped_rows(contents: list[str], data: st.DataObject) -> None:
     assert next(breaks(links, [])).subject == f"audit row {101 + at}"
 
 
-def test_rows_and_links_that_are_gone() -> None:
+def test_deleted_rows_and_links_are_detected() -> None:
     links = chain("a", "b", "c", "d")
     gone = [links[0], replace(links[1], content=None), *links[2:]]
     assert [b.subject for b in breaks(gone, [])] == ["audit row 102"]
@@ -51,7 +51,7 @@ def test_rows_and_links_that_are_gone() -> None:
     assert [b.subject for b in breaks(unlinked, [])] == ["audit row 900"]
 
 
-def test_a_tail_cut_off_and_a_chain_computed_anew_show_by_the_anchors_alone() -> None:
+def test_only_anchors_detect_a_truncated_or_recomputed_chain() -> None:
     links = chain("a", "b", "c")
     noted = [Anchor(3, links[2].digest.hex())]
     assert list(breaks(links[:2], [])) == []
@@ -59,7 +59,7 @@ def test_a_tail_cut_off_and_a_chain_computed_anew_show_by_the_anchors_alone() ->
     assert [b.subject for b in breaks(chain("a", "B", "c"), noted)] == ["audit row 103"]
 
 
-def test_an_anchor_is_its_name() -> None:
+def test_anchor_round_trips_through_its_key() -> None:
     anchor = Anchor(7, "ab" * 32)
     assert anchor_in(anchor.key) == anchor
     assert anchor_in("audit/head/readme.txt") is None

@@ -41,7 +41,7 @@ from tiering.model import EXACT_COLUMN, Kind, LakeColumn
         ("my_schema.mood", Kind.EXACT_TEXT, 0, 0),
     ],
 )
-def test_a_type_has_its_kind(pg_type: str, kind: Kind, precision: int, scale: int) -> None:
+def test_each_type_maps_to_its_kind(pg_type: str, kind: Kind, precision: int, scale: int) -> None:
     (column,) = plan_columns([("c", pg_type, False)])
     assert (column.kind, column.precision, column.scale) == (kind, precision, scale)
     assert column.pg_type == pg_type
@@ -53,7 +53,7 @@ def test_field_ids_count_from_one_in_table_order() -> None:
 
 
 @pytest.mark.parametrize("names", [[], ["a", "a"], [EXACT_COLUMN]])
-def test_names_that_the_lake_cannot_carry_are_refused(names: list[str]) -> None:
+def test_duplicate_and_reserved_names_are_rejected(names: list[str]) -> None:
     with pytest.raises(SchemaMismatch):
         plan_columns([(name, "text", False) for name in names])
 
@@ -66,19 +66,19 @@ def traced(*described: tuple[int, str, str], same: bool = True) -> list[tuple[in
     return [(c.field_id, c.name, c.pg_type, c.is_live) for c in found.columns]
 
 
-def test_a_column_dropped_in_the_middle_shifts_nobody() -> None:
+def test_dropping_a_column_keeps_the_other_field_ids() -> None:
     found = traced((1, "a", "integer"), (3, "c", "numeric(18,2)"), (4, "d", "date"))
     assert found == [(1, "a", "integer", True), (3, "c", "numeric(18,2)", True), (4, "d", "date", True),
                      (2, "b", "text", False)]  # fmt: skip
 
 
-def test_a_rename_keeps_the_id_and_a_returning_name_gets_a_new_one() -> None:
+def test_rename_keeps_the_field_id_and_a_reused_name_gets_a_new_one() -> None:
     found = traced((1, "b", "integer"), (3, "c", "numeric(18,2)"), (4, "a", "integer"))
     assert found == [(1, "b", "integer", True), (3, "c", "numeric(18,2)", True), (4, "a", "integer", True),
                      (2, "b_f2", "text", False)]  # fmt: skip
 
 
-def test_columns_that_took_each_others_name_keep_their_ids() -> None:
+def test_columns_that_swap_names_keep_their_field_ids() -> None:
     assert [c[:2] for c in traced((1, "b", "integer"), (2, "a", "text"), (3, "c", "numeric(18,2)"))] == [
         (1, "b"),
         (2, "a"),
@@ -86,7 +86,7 @@ def test_columns_that_took_each_others_name_keep_their_ids() -> None:
     ]
 
 
-def test_in_another_table_names_decide_and_all_must_be_there() -> None:
+def test_recreated_table_is_matched_by_name_and_must_have_all_columns() -> None:
     found = traced((1, "c", "numeric(18,2)"), (2, "a", "integer"), (3, "b", "text"), (4, "d", "date"), same=False)
     assert [c[:2] for c in found] == [(3, "c"), (1, "a"), (2, "b"), (4, "d")]
     with pytest.raises(SchemaMismatch, match="lacks b"):
@@ -110,7 +110,7 @@ def test_in_another_table_names_decide_and_all_must_be_there() -> None:
         ("integer", "text", False),
     ],
 )
-def test_only_changes_that_lose_nothing_anywhere_are_followed(old: str, new: str, is_followed: bool) -> None:
+def test_only_lossless_type_changes_are_allowed(old: str, new: str, is_followed: bool) -> None:
     assert follows(old, new) is is_followed
     known = [LakeColumn(1, "a", old, 1)]
     found = trace_columns("bars", [(1, "a", new)], known, is_same_table=True)

@@ -1,4 +1,4 @@
-"""Which files are joined: small neighbours of one partition, up to the target, and none twice."""
+"""Compaction planning: consecutive small files of one partition, up to the target size, and none twice."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 
-from tiering.lifecycle.plan.compact import Part, joined_key, plan_groups
+from tiering.lifecycle.plan.compact import Part, compacted_key, plan_groups
 from tiering.model import Unit
 
 START = datetime(2024, 1, 29, tzinfo=UTC)
@@ -18,11 +18,11 @@ def days(count: int, size: int = 10) -> list[Part]:
 
 
 @pytest.mark.parametrize(("partition", "sizes"), [("month", [3, 3]), ("day", []), ("year", [6]), ("", [6])])
-def test_groups_keep_to_the_partition(partition: str, sizes: list[int]) -> None:
+def test_groups_stay_within_a_partition(partition: str, sizes: list[int]) -> None:
     assert [len(group.parts) for group in plan_groups(days(6), partition, [])] == sizes
 
 
-def test_groups_end_at_the_target() -> None:
+def test_groups_end_at_the_target_size() -> None:
     assert [len(group.parts) for group in plan_groups(days(7), "", [], target_bytes=30)] == [3, 3]
 
 
@@ -34,7 +34,7 @@ def test_large_files_and_lone_ones_are_left_alone() -> None:
     assert plan_groups(parts[:2], "", [], small_bytes=100) == ()
 
 
-def test_what_is_joined_already_is_done_until_a_part_is_another() -> None:
+def test_compacted_group_is_skipped_until_a_part_changes() -> None:
     parts = days(3)
     joined = [[part.location for part in parts]]
     assert plan_groups(parts, "month", joined) == ()
@@ -42,7 +42,7 @@ def test_what_is_joined_already_is_done_until_a_part_is_another() -> None:
     assert len(plan_groups(parts, "month", joined)) == 1
 
 
-def test_a_joined_file_is_named_by_its_ends_and_its_content() -> None:
+def test_compacted_file_is_named_by_its_range_and_hash() -> None:
     [group] = plan_groups(days(3), "month", [])
-    assert joined_key(group, "0123456789abcdef0123") == "lake/bars/joined/20240129-20240131-0123456789abcdef.parquet"
+    assert compacted_key(group, "0123456789abcdef0123") == "lake/bars/joined/20240129-20240131-0123456789abcdef.parquet"
     assert (group.begin, group.end) == (START, START + timedelta(days=3))

@@ -1,4 +1,4 @@
-"""Estimates: what is learnt from past moves, what stands in before there are any, and that the money adds up."""
+"""Estimates use past moves, fall back to defaults, and add up to the plan's totals."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def sample(step: Transition, size: int, seconds: float, after: int = 0, of: str 
         (residence("2016-01-05", Tier.COLD), ("STANDARD", ""), 0.0, 0.024),
     ],
 )
-def test_places_sizes_and_money_of_each_transition(
+def test_tier_size_and_cost_of_each_transition(
     home: Residence, places: tuple[str, str], shrunk: float, once: float
 ) -> None:
     found = estimate(replace(home, size_bytes=GIB))
@@ -54,7 +54,7 @@ def test_places_sizes_and_money_of_each_transition(
     assert found.once == pytest.approx(once)
 
 
-def test_before_any_history_a_stated_default_stands_in() -> None:
+def test_default_is_used_and_stated_without_history() -> None:
     cold = estimate(residence("2024-01-05", Tier.WARM, size_bytes=50_000_000))
     assert cold.seconds == 5.0
     assert "no past move" in cold.basis
@@ -63,7 +63,7 @@ def test_before_any_history_a_stated_default_stands_in() -> None:
     assert estimate(residence("2026-06-20", size_bytes=50_000_000), two).seconds == 5.0
 
 
-def test_seconds_locks_and_sizes_are_learnt_from_the_larger_moves() -> None:
+def test_durations_and_sizes_come_from_the_larger_past_moves() -> None:
     step = Transition.WARM_TO_COLD
     small = [sample(step, 1_000, 0.5, 900) for _ in range(3)]
     large = [sample(step, 40_000_000, 2.0, 8_000_000) for _ in range(4)]
@@ -73,10 +73,10 @@ def test_seconds_locks_and_sizes_are_learnt_from_the_larger_moves() -> None:
     assert found.lock_seconds == 1.0
     assert found.basis == "7 past moves of market_bars"
     tiny = estimate(residence("2024-01-05", Tier.WARM, size_bytes=10), by)
-    assert tiny.seconds == 0.5, "no move is quicker than the quickest"
+    assert tiny.seconds == 0.5, "no estimate is below the fastest past move"
 
 
-def test_another_dataset_s_past_is_better_than_none() -> None:
+def test_history_of_other_datasets_is_the_fallback() -> None:
     by = Estimator(PRICES, learn([sample(Transition.WARM_TO_COLD, 10_000_000, 1.0, of="index_bars")]))
     found = estimate(residence("2024-01-05", Tier.WARM, size_bytes=20_000_000), by)
     assert (found.seconds, found.basis) == (2.0, "1 past move of other datasets")
@@ -91,14 +91,14 @@ def test_files_pay_a_request_for_every_object() -> None:
     assert (found.place_before, found.place_after) == ("STANDARD", "STANDARD_IA")
 
 
-def test_what_has_no_price_costs_nothing_and_breaks_nothing() -> None:
+def test_missing_prices_count_as_zero() -> None:
     found = estimate(residence("2024-01-05", Tier.WARM), Estimator(Prices()))
     assert (found.month_before, found.month_after, found.once) == (0.0, 0.0, 0.0)
 
 
 @pytest.mark.slow
 @given(ledgers())
-def test_the_sums_are_those_of_the_units(ledger: tuple[Dataset, list[Residence]]) -> None:
+def test_totals_are_the_sums_of_the_units(ledger: tuple[Dataset, list[Residence]]) -> None:
     of, homes = ledger
     moves = plan_moves(of, homes, NOW, NOW).moves
     by_begin = {home.unit.begin: home for home in homes}

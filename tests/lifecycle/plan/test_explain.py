@@ -1,4 +1,4 @@
-"""Reasons and their dates: storage classes, leases, overlaps, pins; and that a date given is the date of a change."""
+"""Why a unit stays (storage classes, leases, overlaps, pins), and that each stated date is when its status changes."""
 
 from __future__ import annotations
 
@@ -41,7 +41,9 @@ CHARTS = dataset(
         ("2016-01-05", StorageClass.STANDARD_IA, Transition.EXPIRE),
     ],
 )
-def test_cold_units_go_down_the_storage_classes(day: str, at_class: StorageClass, expected: Transition | None) -> None:
+def test_cold_units_move_to_colder_storage_classes(
+    day: str, at_class: StorageClass, expected: Transition | None
+) -> None:
     found = plan_one(residence(day, Tier.COLD, storage_class=at_class), of=dataset(storage=LADDER))
     assert (found.transition if isinstance(found, Move) else None) is expected
 
@@ -77,7 +79,7 @@ def test_a_leased_unit_stays_and_names_the_run() -> None:
     assert isinstance(plan_one(replace(home, lease_owner="")), Move)
 
 
-def test_a_unit_that_cuts_into_another_says_so() -> None:
+def test_overlapping_unit_reports_the_overlap() -> None:
     stay = plan_one(residence("2024-01-05", overlaps="market_bars/2024-01-01"))
     assert isinstance(stay, Stay)
     assert stay.reasons[0].code == "overlap"
@@ -88,7 +90,7 @@ def pin(days: int, step: Transition, until: datetime, begin: datetime | None = N
     return Pin("market_bars", begin, step, days * 86400, (), NOW - timedelta(days=1), until)
 
 
-def test_a_pin_gives_another_date_and_is_told() -> None:
+def test_pin_shifts_the_date_and_is_reported() -> None:
     home, week = residence("2026-06-23"), NOW + timedelta(days=7)
     pins = collect([pin(3, Transition.HOT_TO_WARM, week)], Placement(), NOW)
     (stay,) = plan_moves(BARS, [home], NOW, NOW, pins=pins).stays
@@ -100,7 +102,7 @@ def test_a_pin_gives_another_date_and_is_told() -> None:
     assert plan_moves(BARS, [residence("2026-06-26")], NOW, NOW, pins=earlier).moves
 
 
-def test_a_pin_that_lapses_before_its_date_counts_only_so_long() -> None:
+def test_pin_applies_only_until_it_expires() -> None:
     soon = NOW + timedelta(hours=36)
     pins = collect([pin(3, Transition.HOT_TO_WARM, soon)], Placement(), NOW)
     (stay,) = plan_moves(BARS, [residence("2026-06-23")], NOW, NOW, pins=pins).stays
@@ -109,7 +111,7 @@ def test_a_pin_that_lapses_before_its_date_counts_only_so_long() -> None:
 
 @st.composite
 def worlds(draw: st.DrawFn) -> tuple[Dataset, list[Residence], datetime, list[Pin]]:
-    """Units in every condition there is, with pins, storage classes, leases and read copies."""
+    """Units in every possible state, with pins, storage classes, leases and read copies."""
     of, homes = draw(ledgers(units_max=6))
     now = draw(recent_instants)
     ladder = [(name, Span(months=months)) for name, months in zip(list(StorageClass)[1:], (3, 9, 30), strict=True)]
@@ -147,7 +149,7 @@ def worlds(draw: st.DrawFn) -> tuple[Dataset, list[Residence], datetime, list[Pi
 
 @pytest.mark.slow
 @given(worlds())
-def test_whatever_stays_has_reasons_and_its_dates_are_those_of_changes(
+def test_every_stay_has_reasons_whose_dates_mark_a_change(
     world: tuple[Dataset, list[Residence], datetime, list[Pin]],
 ) -> None:
     of, homes, now, pins = world
@@ -176,7 +178,7 @@ def test_whatever_stays_has_reasons_and_its_dates_are_those_of_changes(
                 assert isinstance(then, Move) or reason not in then.reasons, (reason, then)
 
 
-def test_an_archive_goes_to_the_coldest_class_that_is_due_and_then_rests() -> None:
+def test_archive_goes_straight_to_the_coldest_due_class() -> None:
     of = dataset(storage=LADDER)
     homes = apply(
         plan_moves(of, [residence("2020-01-05", Tier.COLD)], NOW, NOW), [residence("2020-01-05", Tier.COLD)], of
@@ -196,8 +198,8 @@ SAVED = dataset(wait_for_backup=True)
         ("2016-01-05", Tier.COLD, Transition.EXPIRE),
     ],
 )
-def test_a_unit_stays_until_a_backup_holds_it(day: str, tier: Tier, step: Transition) -> None:
-    """A backup that began before the copy was written may lack it, and one that began with it does not."""
+def test_unit_waits_until_a_backup_contains_it(day: str, tier: Tier, step: Transition) -> None:
+    """A backup that started before the copy was written may lack it; one that started at the same time has it."""
     written = None if tier is Tier.HOT else datetime(2026, 6, 30, 9, tzinfo=UTC)
     home = residence(day, tier, is_compressed=True, written_at=written)
     at = written or home.unit.end
@@ -210,15 +212,15 @@ def test_a_unit_stays_until_a_backup_holds_it(day: str, tier: Tier, step: Transi
     move = plan_one(replace(home, backed_up_at=at), of=SAVED)
     assert isinstance(move, Move)
     assert move.transition is step
-    assert isinstance(plan_one(home), Move), "nobody else waits"
+    assert isinstance(plan_one(home), Move), "other datasets do not wait"
 
 
 @pytest.mark.parametrize("home", [residence("2024-01-05", Tier.WARM, late_count=3), residence("2026-06-01", Tier.WARM)])
-def test_what_leaves_nothing_behind_waits_for_no_backup(home: Residence) -> None:
-    """A merge and a compression stay in their store."""
+def test_merge_and_compression_do_not_wait_for_a_backup(home: Residence) -> None:
+    """Neither takes the unit out of its store."""
     assert isinstance(plan_one(home, of=SAVED), Move)
 
 
-def test_a_move_that_was_begun_is_carried_on_without_a_backup() -> None:
+def test_open_move_resumes_without_a_backup() -> None:
     home = residence("2024-01-05", Tier.WARM, move_state=State.COPIED, move_transition=Transition.WARM_TO_COLD)
     assert isinstance(plan_one(home, of=SAVED), Move)

@@ -1,4 +1,4 @@
-"""The planner: what is due, what stays and why, and that plans applied come to rest."""
+"""The planner: what is due, what stays and why, and that repeated planning converges."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def plan_one(home: Residence, now: datetime = NOW, newest: datetime | None = NOW
 
 
 def apply(plan: Plan, homes: Sequence[Residence], of: Dataset = BARS) -> list[Residence]:
-    """Carry a plan out on paper."""
+    """Simulate applying a plan."""
     by_name = {home.unit.name: home for home in homes}
     for move in plan.moves:
         home = by_name[move.unit.name]
@@ -44,7 +44,7 @@ def apply(plan: Plan, homes: Sequence[Residence], of: Dataset = BARS) -> list[Re
 
 
 def far_along(homes: Sequence[Residence]) -> dict[str, int]:
-    """How far each unit has come on its one-way road."""
+    """Return each unit's progress through the tiers, which can only increase."""
     order = [Tier.HOT, Tier.WARM, Tier.COLD, Tier.EXPIRED]
     return {home.unit.name: order.index(home.tier) for home in homes}
 
@@ -64,7 +64,7 @@ def far_along(homes: Sequence[Residence]) -> dict[str, int]:
         ("2016-01-05", {"tier": Tier.COLD, "late_count": 3}, Transition.MERGE),
     ],
 )
-def test_the_transition_that_is_due(day: str, home: dict[str, object], expected: Transition) -> None:
+def test_due_transition_is_planned(day: str, home: dict[str, object], expected: Transition) -> None:
     move = plan_one(residence(day, **home))  # type: ignore[arg-type]
     assert isinstance(move, Move)
     assert move.transition is expected
@@ -85,16 +85,14 @@ def test_the_transition_that_is_due(day: str, home: dict[str, object], expected:
         ("2016-01-05", {"tier": Tier.WARM, "move_state": State.QUARANTINED}, "quarantined", None),
     ],
 )
-def test_what_stays_says_why_and_until_when(
-    day: str, home: dict[str, object], code: str, until: datetime | None
-) -> None:
+def test_stay_has_a_reason_and_a_date(day: str, home: dict[str, object], code: str, until: datetime | None) -> None:
     stay = plan_one(residence(day, **home))  # type: ignore[arg-type]
     assert isinstance(stay, Stay)
     assert (stay.reasons[0].code, stay.reasons[0].until) == (code, until)
     assert str(home.get("quarantine", "")) in stay.reasons[0].text
 
 
-def test_a_unit_is_as_old_as_its_end() -> None:
+def test_age_counts_from_the_end_of_the_unit() -> None:
     home = residence("2026-06-23")
     early, exact = datetime(2026, 6, 30, 23, 59, tzinfo=UTC), datetime(2026, 7, 1, tzinfo=UTC)
     assert isinstance(plan_one(home, early, early), Stay)
@@ -107,7 +105,7 @@ def test_a_stalled_feed_does_not_age_anything_out() -> None:
     assert stay.reasons[0].code == "newest"
 
 
-def test_rows_of_the_future_do_not_turn_the_clock() -> None:
+def test_future_rows_do_not_advance_the_reference_clock() -> None:
     assert isinstance(plan_one(residence("2026-06-29"), newest=datetime(2999, 1, 1, tzinfo=UTC)), Stay)
 
 
@@ -143,21 +141,21 @@ def test_a_held_unit_still_goes_cold() -> None:
     assert move.transition is Transition.WARM_TO_COLD
 
 
-def test_a_hold_is_told_before_it_matters() -> None:
+def test_hold_is_reported_before_the_expiry_is_due() -> None:
     stay = plan_one(residence("2025-01-05", Tier.WARM, is_compressed=True, hold="case 12"))
     assert isinstance(stay, Stay)
     assert [reason.code for reason in stay.reasons] == ["held", "young"]
 
 
 @pytest.mark.parametrize("state", OPEN)
-def test_an_open_move_is_carried_on_whatever_its_age(state: State) -> None:
+def test_open_move_is_resumed_regardless_of_age(state: State) -> None:
     home = residence("2026-06-30", Tier.WARM, move_state=state, move_transition=Transition.WARM_TO_COLD)
     move = plan_one(home)
     assert isinstance(move, Move)
     assert move.transition is Transition.WARM_TO_COLD
 
 
-def test_a_hold_stops_an_expiry_that_is_under_way() -> None:
+def test_hold_stops_an_open_expiry() -> None:
     home = residence(
         "2016-01-05", Tier.COLD, move_state=State.SEALED, move_transition=Transition.EXPIRE, hold="case 12"
     )
@@ -180,7 +178,7 @@ def test_one_transition_can_be_planned_alone() -> None:
     assert [stay.reasons[0].code for stay in plan.stays] == ["other_transition", "young"]
 
 
-def test_an_open_move_of_another_kind_is_named() -> None:
+def test_open_move_of_another_transition_is_reported() -> None:
     home = residence("2026-06-20", move_state=State.COPIED, move_transition=Transition.HOT_TO_WARM)
     plan = plan_moves(BARS, [home], NOW, NOW, Transition.COMPRESS)
     assert plan.stays[0].reasons[0].code == "moving"
@@ -192,7 +190,7 @@ def test_moves_come_oldest_first() -> None:
     assert [move.unit.slug for move in plan.moves] == ["20231231", "20240105", "20240107"]
 
 
-def test_a_move_says_since_when_it_is_due_and_how_big_it_is() -> None:
+def test_move_has_its_due_date_and_size() -> None:
     move = plan_one(residence("2024-01-05", Tier.COLD, late_count=5))
     assert isinstance(move, Move)
     assert (move.row_count, move.due_at) == (100_005, None)
@@ -201,14 +199,14 @@ def test_a_move_says_since_when_it_is_due_and_how_big_it_is() -> None:
     assert (move.row_count, move.due_at) == (100_000, datetime(2024, 1, 13, tzinfo=UTC))
 
 
-def test_wrong_input_is_an_error() -> None:
+def test_invalid_input_raises() -> None:
     with pytest.raises(ValueError, match="no time zone"):
         plan_moves(BARS, [], NOW, datetime(2026, 7, 1))
-    with pytest.raises(ValueError, match="no unit of market_bars"):
+    with pytest.raises(ValueError, match="not a unit of market_bars"):
         plan_moves(BARS, [residence(unit("2024-01-05", dataset="news"))], NOW, NOW)
 
 
-def test_two_homes_for_one_unit_stop_everything() -> None:
+def test_duplicate_residence_of_a_unit_fails_the_plan() -> None:
     with pytest.raises(VerificationError, match="planned twice"):
         plan_moves(BARS, [residence("2024-01-05"), residence("2024-01-05", Tier.COLD)], NOW, NOW)
 
@@ -223,7 +221,7 @@ def test_two_homes_for_one_unit_stop_everything() -> None:
         lambda plan: replace(plan, moves=(), stays=(Stay(plan.moves[0].unit, Tier.HOT, ()),)),
     ],
 )
-def test_the_check_of_a_plan_finds_a_broken_one(broken: object) -> None:
+def test_check_plan_detects_an_invalid_plan(broken: object) -> None:
     homes = [residence("2024-01-05")]
     plan = plan_moves(BARS, homes, NOW, NOW)
     with pytest.raises(VerificationError):
@@ -263,20 +261,20 @@ def test_held_units_never_expire_and_young_ones_never_move(
 
 @pytest.mark.slow
 @given(ledgers(), recent_instants)
-def test_applying_plans_at_one_instant_comes_to_rest(ledger: tuple[Dataset, list[Residence]], now: datetime) -> None:
+def test_repeated_planning_at_one_instant_converges(ledger: tuple[Dataset, list[Residence]], now: datetime) -> None:
     of, homes = ledger
     rounds = 0
     while (plan := plan_moves(of, homes, now, now)).moves:
         before, homes = far_along(homes), apply(plan, homes)
         assert all(far_along(homes)[name] >= place for name, place in before.items())
         rounds += 1
-        assert rounds <= 6, "an open move, hot-to-warm, merge, compress or cold, expire: no road is longer"
+        assert rounds <= 6, "the longest path is open move, hot-to-warm, merge, compress or cold, expire"
     assert plan_moves(of, homes, now, now) == plan
 
 
 @pytest.mark.slow
 @given(ledgers(), recent_instants, st.data())
-def test_a_plan_interrupted_anywhere_comes_to_the_same_rest(
+def test_interrupted_plan_converges_to_the_same_state(
     ledger: tuple[Dataset, list[Residence]], now: datetime, data: st.DataObject
 ) -> None:
     of, homes = ledger
@@ -293,7 +291,9 @@ def test_a_plan_interrupted_anywhere_comes_to_the_same_rest(
 
 @pytest.mark.slow
 @given(ledgers(), recent_instants, later)
-def test_later_never_takes_a_move_back(ledger: tuple[Dataset, list[Residence]], now: datetime, more: timedelta) -> None:
+def test_planning_later_never_retracts_a_move(
+    ledger: tuple[Dataset, list[Residence]], now: datetime, more: timedelta
+) -> None:
     of, homes = ledger
     order = [Transition.HOT_TO_WARM, Transition.MERGE, Transition.COMPRESS, Transition.WARM_TO_COLD, Transition.EXPIRE]
     first = {move.unit.name: move.transition for move in plan_moves(of, homes, now, now).moves}
@@ -304,7 +304,7 @@ def test_later_never_takes_a_move_back(ledger: tuple[Dataset, list[Residence]], 
 
 @pytest.mark.slow
 @given(ledgers(), recent_instants)
-def test_a_date_that_is_given_is_the_date_it_moves(ledger: tuple[Dataset, list[Residence]], now: datetime) -> None:
+def test_unit_moves_on_the_stated_date(ledger: tuple[Dataset, list[Residence]], now: datetime) -> None:
     of, homes = ledger
     for stay in plan_moves(of, homes, now, now).stays:
         for reason in stay.reasons:
@@ -317,7 +317,7 @@ def test_a_date_that_is_given_is_the_date_it_moves(ledger: tuple[Dataset, list[R
             assert stay.unit.name in {move.unit.name for move in day.moves}
 
 
-def test_an_expiry_begun_under_another_policy_is_not_carried_on() -> None:
+def test_expiry_started_under_another_policy_is_not_resumed() -> None:
     home = residence("2024-01-05", Tier.COLD, move_state=State.PLANNED, move_transition=Transition.EXPIRE)
     plan = plan_moves(dataset(), [home], NOW, NOW)
     assert plan.moves == ()

@@ -1,4 +1,4 @@
-"""Placement, pure: thresholds to the instant, bounds that hold whatever is pinned, and decisions that do not flap."""
+"""Placement decisions: exact thresholds, bounds that hold for any pin, and no flapping."""
 
 from __future__ import annotations
 
@@ -93,7 +93,7 @@ def of_unit(outcome: Outcome, unit: Unit = UNIT) -> Decision:
         (9.99, Tier.HOT, Tier.COLD),
     ],
 )
-def test_heat_is_judged_at_its_thresholds_and_left_later_than_entered(per_day: float, held: str, tier: Tier) -> None:
+def test_heat_thresholds_have_hysteresis(per_day: float, held: str, tier: Tier) -> None:
     assert heat_term(per_day, LONG_AGO, NOW, held).tier == tier
 
 
@@ -107,16 +107,16 @@ def test_heat_is_judged_at_its_thresholds_and_left_later_than_entered(per_day: f
         (NOW + DAY, Tier.HOT),
     ],
 )
-def test_age_is_judged_at_seven_days_and_two_calendar_years(end: datetime, tier: Tier) -> None:
+def test_age_thresholds_are_seven_days_and_two_calendar_years(end: datetime, tier: Tier) -> None:
     assert age_term(end, NOW).tier == tier
 
 
-def test_importance_is_as_declared_and_all_weights_are_a_hundred() -> None:
+def test_importance_is_as_declared_and_weights_total_100() -> None:
     assert [importance_term(importance).contribution for importance in Importance] == [20, 0, -20]
     assert sum(WEIGHTS.values()) == 100
 
 
-def test_what_was_not_watched_long_enough_is_not_called_cold_but_may_be_called_hot() -> None:
+def test_short_observation_can_be_hot_but_not_cold() -> None:
     since = NOW - timedelta(days=7) + timedelta(seconds=1)
     assert (heat_term(3, since, NOW).tier, heat_term(3, since, NOW).contribution) == ("", 0)
     assert heat_term(3, NOW - timedelta(days=7), NOW).tier == Tier.COLD
@@ -127,7 +127,7 @@ def test_what_was_not_watched_long_enough_is_not_called_cold_but_may_be_called_h
 # -- decisions -------------------------------------------------------------------------------------------------
 
 
-def test_a_hot_unit_is_pinned_longer_and_every_term_is_told() -> None:
+def test_hot_unit_is_pinned_longer_and_every_term_is_reported() -> None:
     decision = of_unit(place(Heat(LONG_AGO, 500, {UNIT.begin: 500}), [builders.residence(UNIT)]))
     assert [(t.name, t.tier, t.contribution) for t in decision.score.terms] == [
         ("heat", "hot", 60), ("age", "hot", 20), ("importance", "warm", 0)
@@ -145,7 +145,7 @@ def test_a_hot_unit_is_pinned_longer_and_every_term_is_told() -> None:
     assert "heat 500.0/day (> 100/day): +60; age 5.5 d (< 7d): +20; importance important" in reason.text
 
 
-def test_a_unit_that_nobody_reads_goes_cold_sooner() -> None:
+def test_unread_unit_goes_cold_sooner() -> None:
     unit = builders.unit("2025-03-01")
     heat = Heat(LONG_AGO, 500, {UNIT.begin: 500})
     decision = of_unit(place(heat, [builders.residence(unit, Tier.WARM)]), unit)
@@ -157,7 +157,7 @@ def test_a_unit_that_nobody_reads_goes_cold_sooner() -> None:
     assert in_force.warm_to_cold == Span(months=16, days=24, hours=9)  # 0.7 of 24 months: 16.8
 
 
-def test_a_unit_is_surely_hot_until_heat_may_send_it_on() -> None:
+def test_hot_until_is_the_earliest_date_a_pin_allows() -> None:
     noon = datetime(2026, 3, 2, 12, tzinfo=UTC)
     bars = builders.dataset(unit=Span(days=1))
     assert bars.policy.hot_to_warm == Span(days=7)
@@ -167,7 +167,7 @@ def test_a_unit_is_surely_hot_until_heat_may_send_it_on() -> None:
     assert hot_until(ageless, Placement(), noon) == LATEST
 
 
-def test_only_units_whose_date_can_change_are_judged() -> None:
+def test_only_units_whose_date_can_change_get_a_decision() -> None:
     young, old, cold, moving = (builders.unit(day) for day in ("2025-08-01", "2023-06-01", "2023-05-01", "2025-03-01"))
     homes = [
         builders.residence(young, Tier.WARM),
@@ -183,16 +183,16 @@ def test_only_units_whose_date_can_change_are_judged() -> None:
     assert all(decision.score.begin != cold.begin for decision in outcome.decisions)
 
 
-def test_where_only_the_dataset_is_counted_one_pin_holds_for_all_its_units() -> None:
+def test_without_unit_counters_one_pin_covers_the_dataset() -> None:
     outcome = place(Heat(LONG_AGO, 500), [builders.residence(UNIT)])
     assert [(d.pin.begin, d.pin.transition) for d in outcome.changes if d.pin] == [(None, HOT), (None, COLD)]
-    assert of_unit(outcome).text == "the dataset is judged as a whole"
+    assert of_unit(outcome).text == "the dataset is scored as a whole"
     pins = collect([d.pin for d in outcome.changes if d.pin], Placement(), NOW)
     assert shifted(builders.MARKET_DATA, pins, UNIT).hot_to_warm == Span(days=9, hours=19)
     assert shifted(builders.MARKET_DATA, pins, UNIT).warm_to_cold == scaled(Span(months=24), 0.4)
 
 
-def test_a_units_own_pin_goes_before_the_datasets() -> None:
+def test_unit_pin_takes_precedence_over_dataset_pin() -> None:
     pins = collect([pin(HOT, 86400, None), pin(HOT, 0)], Placement(), NOW)
     assert shifted(builders.MARKET_DATA, pins, UNIT) == builders.MARKET_DATA
     assert shifted(builders.MARKET_DATA, pins, builders.unit("2026-06-24")).hot_to_warm == Span(days=8)
@@ -228,23 +228,23 @@ def test_a_dataset_without_rows_is_not_placed() -> None:
         (5, NOW - 1000 * DAY, Importance.ARCHIVE, Tier.COLD),
     ],
 )
-def test_the_table_of_the_documentation(per_day: float, end: datetime, importance: Importance, tier: Tier) -> None:
+def test_table_in_the_documentation_matches(per_day: float, end: datetime, importance: Importance, tier: Tier) -> None:
     heat = Heat(LONG_AGO, per_day)
     dataset = builders.dataset(importance=importance)
     outcome = plan_placement(dataset, Placement(), [], end, heat, [], max(end, NOW))
-    # The dataset's own age is counted to its newest row, the reference; the age term is judged apart.
+    # The dataset's age counts to its newest row, the reference clock. The age term is tested separately.
     score = replace(outcome.decisions[0].score, terms=(*outcome.decisions[0].score.terms[:1], age_term(end, NOW),
                                                        importance_term(importance)))  # fmt: skip
     assert score.tier is tier
 
 
-def test_hot_symbols_are_those_that_belong_hot_hottest_first() -> None:
+def test_hot_symbols_are_listed_hottest_first() -> None:
     heat = Heat(LONG_AGO, 900, {}, {"AAPL": 200.0, "MSFT": 600.0, "ZZZ": 4.0, "TSLA": 60.0})
     assert [score.symbol for score in place(heat).hot_symbols] == ["MSFT", "AAPL"]
     assert place(heat, dataset=builders.dataset(key=("ts", "market"))).hot_symbols == ()
 
 
-def test_a_pin_is_renewed_before_it_lapses_and_then_no_date_changes() -> None:
+def test_pin_is_renewed_before_it_expires_without_changing_a_date() -> None:
     heat, homes = Heat(LONG_AGO, 500, {UNIT.begin: 500}), [builders.residence(UNIT)]
     (first,) = place(heat, homes).changes
     assert first.pin
@@ -260,12 +260,12 @@ def test_a_pin_is_renewed_before_it_lapses_and_then_no_date_changes() -> None:
 # -- bounds ----------------------------------------------------------------------------------------------------
 
 
-def test_a_share_of_an_age_is_calendar_where_it_can_be() -> None:
+def test_scaling_keeps_calendar_months_where_possible() -> None:
     assert scaled(Span(months=24), 0.5) == Span(months=36)
     assert scaled(Span(months=24), -0.5) == Span(months=12)
     assert scaled(Span(days=7), 0.5) == Span(days=10, hours=12)
     assert scaled(Span(days=7), -0.5) == Span(days=3, hours=12)
-    assert scaled(Span(hours=1), -0.5) == Span(days=0, hours=1)  # to whole hours, towards the age itself
+    assert scaled(Span(hours=1), -0.5) == Span(days=0, hours=1)  # rounded to whole hours, towards the original
     assert scaled(Span(hours=4), -0.4) == Span(hours=3)
     assert scaled(Span(months=3), 0.25) == Span(months=3, days=22, hours=19)
 
@@ -283,7 +283,7 @@ shares = st.floats(0, 0.99)
          instant=datetime(2010, 2, 1, tzinfo=UTC), length=Span(hours=1), hot=3600, cold=0, share=0.0625,
          scope=(False, False))  # fmt: skip
 @settings(max_examples=500, deadline=None)
-def test_whatever_is_pinned_bounds_retention_and_order_hold(
+def test_bounds_retention_and_order_hold_for_any_pin(
     policy: Policy, instant: datetime, length: Span, hot: int, cold: int, share: float, scope: tuple[bool, bool]
 ) -> None:
     unit = builders.unit(instant, length=length)
@@ -301,7 +301,7 @@ def test_whatever_is_pinned_bounds_retention_and_order_hold(
         assert (age is None) == (moved is None)
         if age and moved:
             earliest, latest = bounds(age, placement)
-            # In February a month may end before the share of it that is counted in days: the age itself is in bounds.
+            # February can be shorter than a fraction of a month counted in days, so the original age is in bounds.
             assert min(at(earliest), at(age)) <= at(moved) <= max(at(latest), at(age))
     if policy.hot_to_warm and found.hot_to_warm and share:
         was_at, is_at = due(unit.end, policy.hot_to_warm), due(unit.end, found.hot_to_warm)
@@ -324,7 +324,7 @@ def test_without_pins_in_force_the_policy_is_untouched(policy: Policy, instant: 
 
 @given(age=strategies.spans, share=st.floats(-0.99, 0.99), end=strategies.recent_instants)
 @settings(max_examples=300)
-def test_a_scaled_age_lies_between_the_age_and_its_share(age: Span, share: float, end: datetime) -> None:
+def test_scaled_age_lies_between_the_original_and_the_exact_product(age: Span, share: float, end: datetime) -> None:
     found = scaled(age, share)
     assert min(found.months, found.days, found.hours) >= 0
     if share >= 0:
@@ -333,7 +333,7 @@ def test_a_scaled_age_lies_between_the_age_and_its_share(age: Span, share: float
     assert abs(nominal_seconds(found) - nominal) <= 3601
 
 
-# -- nothing flaps ---------------------------------------------------------------------------------------------
+# -- flapping --------------------------------------------------------------------------------------------------
 
 rates = st.one_of(
     st.floats(0, 400),
@@ -357,7 +357,7 @@ def test_a_noisy_trace_changes_a_date_at_most_once_per_residency(
     for hours, rate in trace:
         now += timedelta(hours=hours)
         if (standing := stored.get(begin)) and standing.until <= now and log[-1][1]:
-            log.append((standing.until, 0))  # lapsed in between
+            log.append((standing.until, 0))  # expired in between
         heat = Heat() if rate is None else Heat(LONG_AGO, rate, {home.unit.begin: rate} if by_unit else {})
         outcome = place(heat, [home], list(stored.values()), now, dataset, placement)
         for decision in outcome.changes:
@@ -372,7 +372,7 @@ def test_a_noisy_trace_changes_a_date_at_most_once_per_residency(
         assert add(one, placement.residency) <= other, log
 
 
-def test_noise_around_a_threshold_changes_nothing_at_all_once_pinned() -> None:
+def test_noise_around_a_threshold_does_not_change_a_pin() -> None:
     stored: list[Pin] = []
     verbs = []
     for hour in range(24 * 4):
@@ -386,7 +386,7 @@ def test_noise_around_a_threshold_changes_nothing_at_all_once_pinned() -> None:
     assert set(verbs[1:]) == {"keep", "renew"}
 
 
-def test_ten_thousand_units_are_judged_within_a_second_of_cpu() -> None:
+def test_ten_thousand_units_are_scored_quickly() -> None:
     from time import process_time
 
     begin = builders.unit("2000-01-01").begin

@@ -1,4 +1,4 @@
-"""What a request for a range does to every unit that it touches."""
+"""Rehydration planning: the action for each unit in a range."""
 
 from __future__ import annotations
 
@@ -21,14 +21,14 @@ def home(day: int, tier: Tier, generation: int = 1) -> Residence:
     return Residence(Unit("bars", at(day), at(day + 1), generation), tier, "somewhere")
 
 
-def test_every_unit_that_is_touched_is_decided() -> None:
+def test_every_overlapping_unit_gets_an_action() -> None:
     homes = [home(0, Tier.COLD), home(1, Tier.COLD, 2), home(2, Tier.COLD), home(3, Tier.WARM), home(4, Tier.COLD)]
     units = plan_rehydration(homes, {at(1): 1, at(2): 1}, at(0.5), at(4))
     assert [unit.verb for unit in units] == [Verb.COPY, Verb.COPY, Verb.EXTEND, Verb.NOTHING]
     assert [unit.text for unit in units[1:]] == ["has an older copy", "has a copy of this generation", "is warm"]
 
 
-def test_the_end_is_not_in_the_range() -> None:
+def test_end_of_the_range_is_exclusive() -> None:
     assert [
         unit.unit.begin for unit in plan_rehydration([home(0, Tier.COLD), home(1, Tier.COLD)], {}, at(0), at(1))
     ] == [at(0)]

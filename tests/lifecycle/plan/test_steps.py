@@ -1,4 +1,4 @@
-"""Which units take their steps together, and what such a group is called."""
+"""Grouping a plan's units, and naming the groups."""
 
 from __future__ import annotations
 
@@ -32,14 +32,14 @@ def test_each_unit_is_in_one_group_in_order_and_no_group_is_too_large(sizes: lis
         assert len(group) == 1 or sum(one.size_bytes for one in group) <= BYTES_MAX
 
 
-def test_small_units_share_their_steps_and_every_lane_has_some() -> None:
+def test_small_units_are_grouped_and_spread_over_the_lanes() -> None:
     assert [len(group) for group in group_moves([move(day) for day in range(80)], 2)] == [40, 40]
     assert [len(group) for group in group_moves([move(day) for day in range(20)], 2)] == [10, 10]
     assert [len(group) for group in group_moves([move(day) for day in range(5)], 2)] == [5]
     assert group_moves([], 2) == []
 
 
-def test_a_large_unit_has_steps_of_its_own() -> None:
+def test_large_unit_forms_its_own_group() -> None:
     moves = [move(0), move(1, rows=ROWS_MAX + 1), move(2), move(3), move(4, size=BYTES_MAX + 1)]
     assert [len(group) for group in group_moves(moves, 1)] == [1, 1, 2, 1]
 

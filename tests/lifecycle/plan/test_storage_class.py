@@ -1,4 +1,4 @@
-"""The ladder of storage classes: which rung is next, and from when."""
+"""Choosing the next storage class and its due date."""
 
 from __future__ import annotations
 
@@ -29,17 +29,17 @@ END = datetime(2024, 1, 1, tzinfo=UTC)
         (timedelta(days=800), DEEP, None),
     ],
 )
-def test_the_coldest_class_that_is_due_or_the_next_and_its_date(
+def test_coldest_due_class_is_chosen_or_else_the_next(
     age: timedelta, current: StorageClass, expected: tuple[StorageClass, datetime] | None
 ) -> None:
     assert storage.next_class(LADDER, current, END, END + age) == expected
 
 
-def test_without_a_reference_nothing_has_an_age() -> None:
+def test_nothing_is_due_without_a_reference_clock() -> None:
     assert storage.next_class(LADDER, StorageClass.STANDARD, END, None) == (IA, datetime(2024, 2, 1, tzinfo=UTC))
 
 
-def test_without_a_ladder_nothing_moves() -> None:
+def test_nothing_moves_without_storage_classes() -> None:
     assert storage.next_class((), StorageClass.STANDARD, END, END + timedelta(days=9999)) is None
 
 
@@ -48,7 +48,7 @@ MONTHS = st.lists(st.integers(1, 120), min_size=3, max_size=3, unique=True).map(
 
 
 @given(end=INSTANTS, reference=INSTANTS, months=MONTHS, current=st.sampled_from(StorageClass))
-def test_never_warmer_never_early_and_never_twice(
+def test_class_change_is_never_to_a_warmer_class_early_or_repeated(
     end: datetime, reference: datetime, months: list[int], current: StorageClass
 ) -> None:
     ladder = tuple(zip((IA, IR, DEEP), (Span(months=m) for m in months), strict=True))
@@ -84,6 +84,6 @@ def test_every_class_has_a_tier(name: str, known: StorageClass, tier: Tier) -> N
     assert storage.tier_of(known) is tier
 
 
-def test_a_restore_is_promised_a_date() -> None:
+def test_restore_has_an_expected_completion_time() -> None:
     assert storage.ready_about(END, "Standard") == END + timedelta(hours=12)
     assert storage.ready_about(END, "Bulk") == END + timedelta(hours=48)

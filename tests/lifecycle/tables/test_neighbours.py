@@ -1,4 +1,4 @@
-"""Applications whose statements meet a change of partitions: none fails, misses a row or waits behind a reader."""
+"""Application statements during partition changes do not fail, miss rows or queue behind a reader."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def count_waiting(world):
 
 @contextmanager
 def closed_gate(world):
-    """Hold up whoever calls gate() until the end of the body."""
+    """Block every caller of gate() until the end of the block."""
     run(world, GATE)
     with closing(world.stores.hot.connect()) as keeper:
         execute(keeper, "SELECT pg_advisory_lock(7)")
@@ -59,7 +59,7 @@ def closed_gate(world):
     ],
     ids=["insert", "select", "update", "delete"],
 )
-def test_a_statement_that_comes_while_its_partition_is_made(world, statement, rows):
+def test_statement_while_its_partition_is_being_created(world, statement, rows):
     with ThreadPoolExecutor() as pool, closed_gate(world):
         run(
             world,
@@ -76,12 +76,12 @@ def test_a_statement_that_comes_while_its_partition_is_made(world, statement, ro
     assert used.result() == rows
 
 
-def test_a_question_that_is_being_planned_while_late_rows_are_sealed(world):
+def test_query_being_planned_while_late_rows_are_sealed(world):
     world.insert_day(days_ago(0))
     world.run(Transition.HOT_TO_WARM)
     run(world, BAR)
     (move_id,) = world.begin(Transition.MERGE)
-    # The planner calls gate() when it has planned the first part: it knows the partitions then, and has read no row.
+    # The planner calls gate() after planning the first part, when it has listed the partitions but read no row.
     question = "(SELECT 1 FROM live.market_bars OFFSET 0) UNION ALL (SELECT 1 WHERE NOT gate() OFFSET 0)"
     with ThreadPoolExecutor() as pool, closed_gate(world):
         answer = pool.submit(run, world, question)
@@ -95,7 +95,7 @@ def test_a_question_that_is_being_planned_while_late_rows_are_sealed(world):
 @pytest.mark.parametrize(
     ("has_partition", "read"), [(False, "live.market_bars"), (False, "hot.market_bars_late"), (True, "hot.market_bars")]
 )
-def test_an_open_reader_delays_the_move_and_no_writer(world, has_partition, read):
+def test_open_reader_delays_the_move_but_no_writer(world, has_partition, read):
     world.insert_day(days_ago(0))
     if has_partition:
         install.prepare_units(world.stores, world.dataset, NOW)

@@ -1,4 +1,4 @@
-"""A warm unit is judged while it is copied: a look at its rows misses nothing that the server would find in them."""
+"""A warm unit is validated during its export, and the Arrow precheck misses nothing that the SQL checkpoint finds."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from tiering.stores.postgres.connection import execute
 
 SEED = 20240105
 FRIDAY = unit("2024-01-05")
-TABLE = sql.Identifier("pg_temp", "judged")
+TABLE = sql.Identifier("pg_temp", "validated")
 BARS = """symbol text, market text, timeframe text, ts timestamptz, open numeric(18, 8), high numeric(18, 8),
           low numeric(18, 8), close numeric(18, 8), volume bigint, amount numeric(18, 2), source text"""
 ONE_BAR = "WHERE symbol = '600003' AND ts = '2024-01-05T00:07:00Z'"
@@ -38,22 +38,22 @@ def connection(settings: Settings) -> Iterator[Connection]:
     opened.close()
 
 
-def judge(connection: Connection, of: Dataset) -> tuple[Precheck, bool]:
-    """Look at the table's rows as they are copied; give also whether they pass before the server."""
+def validate(connection: Connection, of: Dataset) -> tuple[Precheck, bool]:
+    """Run the precheck over the table's rows, and also return whether they pass the SQL checkpoint."""
     with connection.cursor() as cursor:
         cursor.execute("SELECT pg_my_temp_schema()::regnamespace::text")
         (schema,) = cursor.fetchone() or ("",)
-    columns = plan_columns(tables.described_columns(connection, f"{schema}.judged"))
-    look = Precheck(of, FRIDAY, columns)
-    for _ in look.passing(pgcopy.read_batches(connection, TABLE, columns, rows_per_batch=100)):
+    columns = plan_columns(tables.described_columns(connection, f"{schema}.validated"))
+    precheck = Precheck(of, FRIDAY, columns)
+    for _ in precheck.passing(pgcopy.read_batches(connection, TABLE, columns, rows_per_batch=100)):
         pass
-    return look, run_checkpoint(connection, TABLE, of, FRIDAY, columns, None, True, "sealed").passed
+    return precheck, run_checkpoint(connection, TABLE, of, FRIDAY, columns, None, True, "sealed").passed
 
 
 def fill(connection: Connection) -> None:
     with connection.cursor() as cursor:
-        cursor.execute(f"CREATE TEMPORARY TABLE judged ({BARS})")
-        execute_values(cursor, "INSERT INTO judged VALUES %s", bars(500, SEED))
+        cursor.execute(f"CREATE TEMPORARY TABLE validated ({BARS})")
+        execute_values(cursor, "INSERT INTO validated VALUES %s", bars(500, SEED))
 
 
 @pytest.mark.slow
@@ -67,20 +67,20 @@ def fill(connection: Connection) -> None:
         "ts = '2024-01-05T00:00:00Z'",
     ],
 )
-def test_good_bars_are_good_at_a_look(connection: Connection, change: str) -> None:
+def test_valid_bars_pass_the_precheck(connection: Connection, change: str) -> None:
     fill(connection)
-    look, passed = judge(connection, dataset())
-    assert look.is_clean
+    precheck, passed = validate(connection, dataset())
+    assert precheck.is_clean
     assert passed
-    assert look.row_count == 500
-    report = look.report()
+    assert precheck.row_count == 500
+    report = precheck.report()
     assert report.passed
     assert dict(report.metrics)["row_count"] == 500
     with connection.cursor() as cursor:
-        cursor.execute(f"UPDATE judged SET {change} {ONE_BAR}")
-    look, passed = judge(connection, dataset())
+        cursor.execute(f"UPDATE validated SET {change} {ONE_BAR}")
+    precheck, passed = validate(connection, dataset())
     assert passed
-    assert look.is_clean
+    assert precheck.is_clean
 
 
 @pytest.mark.slow
@@ -108,36 +108,38 @@ def test_good_bars_are_good_at_a_look(connection: Connection, change: str) -> No
         "ts = '294276-12-31T00:00:00Z'",
     ],
 )
-def test_one_bad_bar_among_500_is_odd(connection: Connection, change: str) -> None:
+def test_precheck_finds_one_bad_bar_among_500(connection: Connection, change: str) -> None:
     fill(connection)
     with connection.cursor() as cursor:
-        cursor.execute(f"UPDATE judged SET {change} {ONE_BAR}")
-    look, passed = judge(connection, dataset())
+        cursor.execute(f"UPDATE validated SET {change} {ONE_BAR}")
+    precheck, passed = validate(connection, dataset())
     assert not passed
-    assert not look.is_clean
+    assert not precheck.is_clean
 
 
 AMOUNTS = "symbol text, report_type text, revenue {0}, net_income {0}, total_equity {0}, total_assets {0}, ts date"
 
 
 KINDS = ("integer", "float8", "real", "numeric(18, 2)", "numeric(30, 2)", "numeric")
-JUDGED = (((1, -2, -3, 0), True), ((1, -2, -3, -1), False), ((1, "NaN", 3, 1), False))
+CASES = (((1, -2, -3, 0), True), ((1, -2, -3, -1), False), ((1, "NaN", 3, 1), False))
 
 
 @pytest.mark.parametrize(
     ("kind", "amounts", "is_good"),
-    [(kind, *judged) for kind in KINDS for judged in JUDGED if kind != "integer" or "NaN" not in judged[0]],
+    [(kind, *validated) for kind in KINDS for validated in CASES if kind != "integer" or "NaN" not in validated[0]],
 )
-def test_numbers_of_every_kind(connection: Connection, kind: str, amounts: tuple[object, ...], is_good: bool) -> None:
+def test_precheck_of_each_numeric_type(
+    connection: Connection, kind: str, amounts: tuple[object, ...], is_good: bool
+) -> None:
     of = dataset(key=("symbol", "ts"), suite="financial_statements")
     with connection.cursor() as cursor:
-        cursor.execute(f"CREATE TEMPORARY TABLE judged ({AMOUNTS.format(kind)})")
+        cursor.execute(f"CREATE TEMPORARY TABLE validated ({AMOUNTS.format(kind)})")
         row = ("600000", "annual", *amounts, "2024-01-05")
-        cursor.execute("INSERT INTO judged VALUES (%s, %s, %s, %s, %s, %s, %s)", row)
-    look, passed = judge(connection, of)
+        cursor.execute("INSERT INTO validated VALUES (%s, %s, %s, %s, %s, %s, %s)", row)
+    precheck, passed = validate(connection, of)
     assert passed == is_good
-    # Numbers wider than a word are the server's to judge, good ones too.
-    assert look.is_clean == (is_good and kind not in ("numeric(30, 2)", "numeric"))
+    # Decimals wider than 64 bits always go to the SQL checkpoint, even if they are valid.
+    assert precheck.is_clean == (is_good and kind not in ("numeric(30, 2)", "numeric"))
 
 
 @pytest.fixture
@@ -156,7 +158,7 @@ def seal(world: World) -> int:
 
 
 def spoil(world: World, change: str) -> None:
-    """Change a bar of the warm unit, past its fence."""
+    """Change a bar of the warm unit, bypassing its write fence."""
     (unit_record,) = world.stores.ledger.units(world.dataset.name)
     with world.stores.warm.transaction("spoil", unit_record.location) as connection:
         execute(connection, f"ALTER TABLE {unit_record.location} DISABLE TRIGGER USER")
@@ -167,7 +169,7 @@ def stored(world: World) -> list[str]:
     return [stat.key for stat in world.stores.objects.list("lake/market_bars/") if stat.key.endswith(".parquet")]
 
 
-def test_the_checkpoint_makes_the_copy_that_counts(world: World) -> None:
+def test_check_step_writes_the_object_that_is_committed(world: World) -> None:
     rows, move_id = world.rows(), seal(world)
     record, report = lifecycle.check(world.stores, move_id, world.now, "test")
     assert report is not None
@@ -182,7 +184,7 @@ def test_the_checkpoint_makes_the_copy_that_counts(world: World) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("change", ["low = high + 1", "low = -low"])
-def test_a_bad_unit_is_not_stored_until_somebody_says_so(world: World, change: str) -> None:
+def test_bad_unit_is_not_uploaded_until_it_is_forced(world: World, change: str) -> None:
     spoil(world, change)
     rows, move_id = world.rows(), seal(world)
     record, report = lifecycle.check(world.stores, move_id, world.now, "test")
@@ -206,7 +208,7 @@ def test_a_bad_unit_is_not_stored_until_somebody_says_so(world: World, change: s
         ("source = 'tesu'", "market"),
     ],
 )
-def test_a_source_that_changes_after_the_check_is_found(world: World, change: str, named: str) -> None:
+def test_source_change_after_the_check_fails_verification(world: World, change: str, named: str) -> None:
     move_id = seal(world)
     lifecycle.check(world.stores, move_id, world.now, "test")
     lifecycle.copy(world.stores, move_id, world.now, "test")
@@ -216,8 +218,8 @@ def test_a_source_that_changes_after_the_check_is_found(world: World, change: st
 
 
 @pytest.mark.slow
-def test_a_move_that_was_only_checked_is_carried_on(world: World) -> None:
-    """As versions left it whose checkpoint made no copy."""
+def test_move_checked_without_a_copy_is_resumed(world: World) -> None:
+    """Earlier versions, whose check step made no copy, left moves in this state."""
     rows, move_id = world.rows(), seal(world)
     with world.stores.warm.transaction("note", "a check") as connection:
         assert execute(

@@ -62,7 +62,7 @@ def plan(
         made = plans.make(stores, select_datasets(stores.policies, dataset, data_class), now)
         version = stores.policies.version
     if out_file:
-        plans.write(plans.sealed(made, version), out_file)
+        plans.write(plans.to_document(made, version), out_file)
     document: dict[str, Any] = {"now": now, "policy_version": version, "plans": made.plans}
     document |= {"estimates": made.estimates, "totals": made.totals, "ledger_position": made.position}
     tables = () if as_json else _plan_tables(made)

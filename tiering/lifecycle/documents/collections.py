@@ -1,10 +1,12 @@
-"""Documents: what the moves of MongoDB datasets share. Where their documents are, and which of them count.
+"""What the moves of MongoDB datasets share: copying, verifying and retiring documents.
 
-MongoDB and the ledger share no transaction, and nobody can fence writers off. So a copy is made while the source
-lives on; the ledger's commit makes it authoritative; then exactly those source documents are removed whose bytes are
-still the copy's. A document that changed meanwhile stays, supersedes the copy for every reader, and joins it by the
-next merge. A document counts once, by `_id`: hot before warm before cold; warm documents count in the ranges of units
-that are warm, and in those of cold units, where they changed while they were copied.
+MongoDB and the ledger have no common transaction, and writes cannot be blocked. The copy is therefore made while the
+source stays writable, and the ledger's commit makes it authoritative. Afterwards, only the source documents that are
+still byte-identical to the copy are removed. A document that changed meanwhile stays, supersedes the copy for every
+reader, and is applied by the next merge.
+
+Readers see each `_id` once, preferring hot to warm to cold. Warm documents are visible in the ranges of warm units, and
+in those of cold units, where they are documents that changed during the export.
 """
 
 from __future__ import annotations
@@ -20,10 +22,11 @@ import pyarrow as pa
 from psycopg2.extensions import connection as Connection
 
 from tiering import errors
-from tiering.lifecycle import lake_file as export
+from tiering.lifecycle import lake_file
 from tiering.lifecycle.documents.places import Place, hot, warm
-from tiering.lifecycle.work import Work, made_at, prove_copy
+from tiering.lifecycle.work import Work, made_at, verify_copy
 from tiering.model import Column, Dataset, Fingerprint, Form, State, Transition, Unit
+from tiering.model.text import plural
 from tiering.stores.bson.batches import RawBatch, digests, ids, print_of, sum_of_ids
 from tiering.stores.bson.columns import RAW_COLUMN, document_columns
 from tiering.stores.bson.typed import typed
@@ -35,22 +38,22 @@ from tiering.stores.parquet import file as parquet
 from tiering.stores.postgres import fingerprint as pghash
 
 RECOPIES_MAX = 3
-"""How often a copy is made anew because documents were deleted under it, before a person has to look."""
+"""How often a copy is repeated because source documents were deleted meanwhile, before the move fails."""
 
 
 def trash_of(work: Work) -> Place:
-    """A collection of this move's own, for documents that its effects supersede, until the undo window is over."""
+    """Return the move's trash collection, which keeps superseded documents until the undo window ends."""
     place = hot_of(work) if work.record.transition is Transition.EXPIRE else warm_of(work)
     return Place(place.documents, f"trash_{work.dataset.name}_{work.record.move_id}", place.time_field)
 
 
 def hot_of(work: Work) -> Place:
-    """The hot collection of the move's dataset."""
+    """Return the hot collection of the move's dataset."""
     return hot(work.stores, work.dataset)
 
 
 def warm_of(work: Work) -> Place:
-    """The warm collection of the move's dataset."""
+    """Return the warm collection of the move's dataset."""
     return warm(work.stores, work.dataset)
 
 
@@ -59,10 +62,10 @@ def warm_of(work: Work) -> Place:
 
 @contextmanager
 def fenced(work: Work) -> Iterator[None]:
-    """Let nobody take the move over while an effect on a server without our transactions is under way.
+    """Prevent a takeover of the move's lease during a write to MongoDB, which our transactions do not cover.
 
     Raises:
-        LeaseHeld: somebody took it over before; nothing was done.
+        LeaseHeld: another run has already taken over; nothing was written.
     """
     with work.stores.warm.transaction("fence", str(work.record)) as connection:
         work.stores.ledger.demand_lease(connection, work.record)
@@ -70,7 +73,7 @@ def fenced(work: Work) -> Iterator[None]:
 
 
 class Tally:
-    """Counts and fingerprints documents on their way from a source to a copy, each `_id` once."""
+    """Counts and fingerprints the documents that are copied, each `_id` once."""
 
     def __init__(self) -> None:
         self._prints: list[Fingerprint] = []
@@ -78,38 +81,38 @@ class Tally:
         self.size_bytes = 0
 
     def passing(self, batches: Iterable[RawBatch]) -> Iterator[RawBatch]:
-        """Pass batches on, each `_id` once, and take note of them."""
-        for batch in each_once(batches):
+        """Yield the batches without repeated `_id`s, and add them to the tally."""
+        for batch in deduplicated(batches):
             self.note(batch)
             yield batch
 
     def note(self, batch: RawBatch) -> None:
-        """Take note of documents that were not noted before."""
+        """Add documents that are not in the tally yet."""
         self._prints.append(print_of([batch]))
         self._ids += sum_of_ids(ids(batch))
         self.size_bytes += batch.size_bytes
 
     @property
     def fingerprint(self) -> Fingerprint:
-        """The fingerprint of everything that has passed."""
+        """The fingerprint of all documents so far."""
         return sum_of(self._prints)
 
     def details(self, state: State) -> dict[str, Any]:
-        """Say what the ledger keeps of a copy that was made when its move reached the state."""
+        """Return the move details that describe the copy, given the state that the move advances to."""
         fingerprint = self.fingerprint
-        prints = {"print": fingerprint_to_json(fingerprint), "ids": _ids_print(fingerprint.row_count, self._ids)}
+        prints = {"print": fingerprint_to_json(fingerprint), "ids": _ids_digest(fingerprint.row_count, self._ids)}
         return prints | made_at(state)
 
 
-def _ids_print(count: int, total: int) -> str:
+def _ids_digest(count: int, total: int) -> str:
     return f"{count}-{total % (1 << 128):032x}"
 
 
-def each_once(batches: Iterable[RawBatch]) -> Iterator[RawBatch]:
-    """Leave out what comes again by its `_id`.
+def deduplicated(batches: Iterable[RawBatch]) -> Iterator[RawBatch]:
+    """Drop documents whose `_id` has already been seen.
 
-    Why: a cursor gives a document twice whose time is changed ahead of it. The first version is copied; the other
-    is not what the copy has, so it stays and supersedes.
+    A cursor returns a document twice if its time is changed to a later one during the scan. The first version is
+    copied; the second differs from the copy, so it stays in the source and supersedes it.
     """
     seen: set[bytes] = set()
     for whole in batches:
@@ -119,13 +122,13 @@ def each_once(batches: Iterable[RawBatch]) -> Iterator[RawBatch]:
 
 
 def unseen(batch: RawBatch, seen: Set[bytes]) -> RawBatch:
-    """Leave out the documents whose `_id`s are in a set."""
+    """Drop the documents whose `_id` is in `seen`."""
     kept = [index for index, identity in enumerate(ids(batch)) if identity not in seen] if seen else []
     return batch if not seen or len(kept) == len(batch) else batch.take(kept)
 
 
 def sum_of(prints: Iterable[Fingerprint]) -> Fingerprint:
-    """Add fingerprints of parts, column by column, to that of the whole: they do not depend on order."""
+    """Sum the fingerprints of parts, column by column. Fingerprints do not depend on row order."""
     total, *others = [*prints] or [print_of([])]
     for part in others:
         columns = tuple(
@@ -136,44 +139,44 @@ def sum_of(prints: Iterable[Fingerprint]) -> Fingerprint:
     return total
 
 
-def copied_print(work: Work) -> Fingerprint:
-    """The fingerprint taken while the copy was made, from the bytes as the source sent them."""
+def copied_fingerprint(work: Work) -> Fingerprint:
+    """Return the fingerprint that was computed during the copy, from the bytes that the source sent."""
     fingerprint = fingerprint_from_json(work.record.details["print"])
     assert fingerprint is not None, "recorded by every copy"
     return fingerprint
 
 
 def raw_of(column: pa.Array) -> RawBatch:
-    """Take a lake file's raw documents as a batch, without copying them."""
+    """View a lake file's raw BSON column as a batch, without copying."""
     _, offsets, data = column.buffers()
     ends = np.frombuffer(offsets, np.int32)[column.offset : column.offset + len(column) + 1].astype(np.int64)
     return RawBatch(memoryview(data), ends)
 
 
-def print_file(dataset: Dataset, batches: Iterable[pa.RecordBatch], columns: tuple[Column, ...]) -> Fingerprint:
-    """Fingerprint what was read of a lake file: its raw documents, or these columns of its rows."""
+def fingerprint_file(dataset: Dataset, batches: Iterable[pa.RecordBatch], columns: tuple[Column, ...]) -> Fingerprint:
+    """Fingerprint the batches of a lake file: its raw documents or, for a table, the given columns."""
     if dataset.form is Form.DOCUMENTS:
         return print_of(raw_of(batch.column(RAW_COLUMN)) for batch in batches)
     return pghash.fingerprint_batches(batches, columns, dataset.key)
 
 
 def file_batches(stores: Stores, dataset: Dataset, record: UnitRecord) -> Iterator[RawBatch]:
-    """Read the documents of a lake file as the raw bytes they were, the file's bytes proven first."""
+    """Verify a lake file's hash and read its documents as raw BSON."""
     columns = tuple(c for c in document_columns(dataset) if c.name == RAW_COLUMN)
-    with export.fetched(stores, record) as file:
+    with lake_file.fetched(stores, record) as file:
         for batch in parquet.read_parquet_batches(file, columns):
             yield raw_of(batch.column(RAW_COLUMN))
 
 
 def put(work: Work, place: Place, batch: RawBatch) -> RawBatch:
-    """Write hot documents to a place; others of the same `_id` go to the move's trash. May be called again.
+    """Write hot documents to a collection, moving other versions of them to the move's trash. Idempotent.
 
-    Why not overwrite: a run that was taken over must not be able to put an older document over a newer one. The
-    fence holds while a document is exchanged, and readers find it in its source meanwhile.
+    Documents are never overwritten, because a run that has lost its lease must not replace a newer version with an
+    older one. The lease is fenced during the exchange, and readers find the document in its source meanwhile.
 
     Returns:
-        The documents that are there now: all but those that changed in their source meanwhile where the place has
-        another version. That may be the newer one: its time was changed, and another unit's move brought it.
+        The documents that the collection now has. A document is omitted if it has changed in the source and the
+        collection has another version, which may be newer: its time changed and another unit's move copied it.
     """
     with fenced(work):
         if place.documents.insert_missing(place.collection, batch) == len(batch):
@@ -181,7 +184,7 @@ def put(work: Work, place: Place, batch: RawBatch) -> RawBatch:
         others = _others(place.documents.find(place.collection, ids(batch)), batch)
         if not len(others):
             return batch
-        # Asked for only now: what the source still has is newer than what the place had before.
+        # Read the source only now: what it still has is newer than what the target had before.
         source = hot_of(work)
         now = source.documents.find(source.collection, ids(others))
         outdated = {*ids(others)} - {*ids(now)} | {*ids(_others(now, batch))}
@@ -192,7 +195,7 @@ def put(work: Work, place: Place, batch: RawBatch) -> RawBatch:
 
 
 def _others(present: RawBatch, batch: RawBatch) -> RawBatch:
-    """Choose the documents that are not in the batch as they are."""
+    """Return the documents of `present` that have no byte-identical match in the batch."""
     new = {bytes(row) for row in digests(batch)}
     return present.take(np.array([i for i, row in enumerate(digests(present)) if bytes(row) not in new], int))
 
@@ -201,8 +204,8 @@ def displace(work: Work, place: Place, older: RawBatch) -> None:
     """Move superseded documents of the warm collection to the move's trash.
 
     Raises:
-        CommitConflict: some are still there. The transaction of a run that was killed holds what it was about to
-            remove for up to 90 s; going on would make the older document visible again.
+        CommitConflict: some could not be removed. A killed run's transaction holds its locks for up to 90 s, and
+            continuing would make the older version visible again.
     """
     if not len(older):
         return
@@ -211,29 +214,27 @@ def displace(work: Work, place: Place, older: RawBatch) -> None:
     place.documents.remove_unchanged(place.collection, older, place.time_field)
     if len(place.documents.find(place.collection, ids(older))):
         raise errors.CommitConflict(
-            "put aside", str(work.unit), "another transaction holds documents that are superseded", "Run it again."
+            "supersede", str(work.unit), "another transaction has locked the superseded documents", "Run it again."
         )
 
 
-def prove_written(work: Work, written: Iterable[RawBatch]) -> None:
-    """Compare a copy, read back in full, with what its source sent.
+def verify_written(work: Work, written: Iterable[RawBatch]) -> None:
+    """Compare a copy, read back in full, with what its source sent. Raises FingerprintMismatch if they differ."""
+    verify_copy(
+        str(work.unit), copied_fingerprint(work), sum_of(print_of([b]) for b in written), work.record.bytes_after
+    )
+
+
+def verify_file(work: Work) -> None:
+    """Read the move's lake file back and verify its hash, its documents, and that its typed columns match them.
 
     Raises:
-        FingerprintMismatch: they differ; both are kept.
-    """
-    prove_copy(str(work.unit), copied_print(work), sum_of(print_of([b]) for b in written), work.record.bytes_after)
-
-
-def prove_file(work: Work) -> None:
-    """Read a written lake file back: its bytes, its documents, and that its typed columns say what they say.
-
-    Raises:
-        FingerprintMismatch, CorruptCopy: the file is not what was written.
+        FingerprintMismatch, CorruptCopy: the file differs from what was written.
     """
     columns = document_columns(work.dataset)
 
     def documents() -> Iterator[RawBatch]:
-        with export.fetched(work.stores, export.written_unit(work)) as file:
+        with lake_file.fetched(work.stores, lake_file.written_unit(work)) as file:
             for batch in parquet.read_parquet_batches(file, columns):
                 raw = raw_of(batch.column(RAW_COLUMN))
                 again, _ = typed(raw, work.dataset)
@@ -243,11 +244,11 @@ def prove_file(work: Work) -> None:
                     )
                 yield raw
 
-    prove_written(work, documents())
+    verify_written(work, documents())
 
 
 def _bits(batch: pa.RecordBatch) -> pa.RecordBatch:
-    """Show doubles as the integers of their bits: NaN is then itself, and -0 is not 0."""
+    """View doubles as 64-bit integers, so that NaN equals itself and -0 differs from 0."""
     arrays = [a.view(pa.int64()) if pa.types.is_float64(a.type) else a for a in batch.columns]
     return pa.RecordBatch.from_arrays(arrays, batch.schema.names)
 
@@ -255,14 +256,14 @@ def _bits(batch: pa.RecordBatch) -> pa.RecordBatch:
 def recopy_if_outdated(
     work: Work, source: Place, copied: Callable[[Work], set[bytes]], steps: Sequence[Callable[[Work], MoveRecord]]
 ) -> Work:
-    """Return the work whose copy holds nothing that its source has lost; copy and verify again where it does.
+    """Repeat `steps` (copy and verify) while the copy has documents that are no longer in the source.
 
     Raises:
-        CopyOutdated: documents kept vanishing.
+        CopyOutdated: documents were deleted during every attempt.
     """
     for attempt in range(RECOPIES_MAX + 1):
         try:
-            demand_nothing_vanished(work, source, copied)
+            require_nothing_deleted(work, source, copied)
             break
         except CopyOutdated:
             if attempt == RECOPIES_MAX:
@@ -275,7 +276,7 @@ def recopy_if_outdated(
 
 def file_ids(work: Work) -> set[bytes]:
     """Read the `_id`s of the documents in the file that the move has written."""
-    written = export.written_unit(work)
+    written = lake_file.written_unit(work)
     return {identity for batch in file_batches(work.stores, work.dataset, written) for identity in ids(batch)}
 
 
@@ -286,35 +287,35 @@ def trash_superseded(work: Work, connection: Connection) -> None:
         work.trash(connection, "documents", trash_location(trash, "warm"))
 
 
-def demand_nothing_vanished(work: Work, place: Place, copied: Callable[[Work], set[bytes]]) -> None:
-    """Raise CopyOutdated if documents that were copied are gone from the source, or have left the unit.
+def require_nothing_deleted(work: Work, place: Place, copied: Callable[[Work], set[bytes]]) -> None:
+    """Raise CopyOutdated if copied documents were deleted from the source or have left the unit.
 
-    Mostly the source has exactly the `_id`s that were copied, which their sum of hashes says; else they are compared.
+    Usually the sum of hashes shows that the source has exactly the copied `_id`s; otherwise the sets are compared.
     """
     present = place.ids(work.unit)
-    if work.record.details.get("ids") == _ids_print(len(present), sum_of_ids(present)):
+    if work.record.details.get("ids") == _ids_digest(len(present), sum_of_ids(present)):
         return
     vanished = len(copied(work) - present)
     if vanished:
         raise CopyOutdated(
             "commit",
             str(work.unit),
-            f"{vanished} documents were deleted, or given another time, while they were copied",
-            "The copy is made anew.",
+            f"{plural(vanished, 'document')} left the unit during the copy (deleted, or given another time)",
+            "The unit will be copied again.",
         )
 
 
 class CopyOutdated(errors.TransientError):
-    """The source lost documents that the copy has: committing it would bring them back."""
+    """The copy has documents that were deleted from the source; committing it would resurrect them."""
 
 
 # -- after the commit -------------------------------------------------------------------------------------------
 
 
 def retire_source(work: Work) -> None:
-    """Remove from the sources what the committed copy holds unchanged. May be called again, after any crash.
+    """Remove the source documents that the committed copy holds unchanged. Idempotent.
 
-    Nothing else moves the unit until this is done: its next move is not sealed before.
+    The unit's next move is not sealed until this has finished.
     """
     if not work.record.details.get("unsettled"):
         return
@@ -323,14 +324,14 @@ def retire_source(work: Work) -> None:
             with fenced(work):
                 place.documents.remove_unchanged(place.collection, batch, place.time_field)
     if work.record.details.get("key"):
-        _note_superseded(work)
+        _record_superseded(work)
     work.advance_alone(work.record.state, details={"unsettled": None})
 
 
-def _note_superseded(work: Work) -> None:
-    """Record which documents of a file went on with a time outside of its unit: no merge of the unit would meet them.
+def _record_superseded(work: Work) -> None:
+    """Record the file's documents whose time has changed to outside the unit, which no merge of the unit would find.
 
-    Once is enough: what is in no collection now can only come back as a document of its own.
+    Doing this once is enough: a document that is in no collection now can only return as a new document.
     """
     for batch in _copy_batches(work):
         for place in (hot_of(work), warm_of(work)):
@@ -342,7 +343,7 @@ def _note_superseded(work: Work) -> None:
 
 
 def _keys_outside_unit(work: Work, left: RawBatch) -> list[bytes]:
-    """Name those documents that are of another unit now, or of none."""
+    """Return the `_id`s of the documents that now belong to another unit, or to none."""
     if not len(left):
         return []
     unit, times = work.unit, typed(left, work.dataset)[0].column(work.dataset.time_column).to_pylist()
@@ -351,9 +352,9 @@ def _keys_outside_unit(work: Work, left: RawBatch) -> list[bytes]:
 
 
 def _to_remove(work: Work, place: Place) -> Iterator[RawBatch]:
-    """Read those documents of the copy that may be in a source still."""
+    """Read the documents of the copy that may still be in a source."""
     if work.record.transition in (Transition.HOT_TO_WARM, Transition.WARM_TO_COLD):
-        yield from _copy_batches(work)  # all of them, unless an earlier attempt got somewhere
+        yield from _copy_batches(work)  # all of them, unless an earlier attempt removed some
         return
     present = place.ids(work.unit)
     for batch in _copy_batches(work) if present else ():
@@ -363,7 +364,7 @@ def _to_remove(work: Work, place: Place) -> Iterator[RawBatch]:
 
 
 def _places_to_empty(work: Work) -> list[Place]:
-    """Name the collections to remove from, by what the move did: its unit may have gone on by now."""
+    """Return the collections to remove from. This depends on the move, because its unit may have moved on since."""
     if work.record.transition is Transition.WARM_TO_COLD:
         return [warm_of(work)]
     is_cold_merge = work.record.transition is Transition.MERGE and work.record.details.get("key")
@@ -371,23 +372,23 @@ def _places_to_empty(work: Work) -> list[Place]:
 
 
 def _copy_batches(work: Work) -> Iterator[RawBatch]:
-    """Read what the move made, wherever that is."""
+    """Read the copy that the move made: a lake file, the trash collection or the warm range."""
     record = work.record
     if record.details.get("key"):
-        return file_batches(work.stores, work.dataset, export.written_unit(work))
+        return file_batches(work.stores, work.dataset, lake_file.written_unit(work))
     if record.transition is Transition.EXPIRE:
         return trash_of(work).read(work.unit)
     return warm_of(work).read(work.unit)
 
 
 def trash_location(place: Place, side: str, unit: Unit | None = None) -> str:
-    """Name documents for the trash: a whole collection, or a unit's range of one."""
+    """Build the trash location of a whole collection, or of a unit's range in it."""
     bounds = f"@{unit.begin.isoformat()}/{unit.end.isoformat()}" if unit else ""
     return f"{side}:{place.collection}{bounds}"
 
 
 def read_trash_location(stores: Stores, location: str) -> tuple[Documents, str, tuple[datetime, datetime] | None]:
-    """Read what `trash_location` wrote: the store, the collection, and which range of it; None: all of it."""
+    """Parse a `trash_location` into the store, the collection and the range (None for the whole collection)."""
     side, _, rest = location.partition(":")
     collection, _, bounds = rest.partition("@")
     begin, _, end = bounds.partition("/")

@@ -6,7 +6,7 @@ from psycopg2.extensions import connection as Connection
 
 from tiering.lifecycle.documents import collections as documents
 from tiering.lifecycle.documents import rehydrate
-from tiering.lifecycle.work import Work, demand_no_hold, retire_object
+from tiering.lifecycle.work import Work, require_no_hold, retire_object
 from tiering.model import State, Tier
 from tiering.stores.ledger.records import MoveRecord, UnitRecord, fingerprint_to_json
 from tiering.stores.ledger.superseded import clear_superseded
@@ -46,7 +46,7 @@ def commit(work: Work) -> MoveRecord:
         HeldError: the unit is under legal hold; nothing was changed.
     """
     with work.commit() as connection:
-        demand_no_hold(work, connection)
+        require_no_hold(work, connection)
         unit = work.home()
         if unit.tier is Tier.COLD:
             rehydrate.forget(work.stores, connection, work.dataset, work.unit.begin)

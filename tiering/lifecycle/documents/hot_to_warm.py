@@ -45,7 +45,7 @@ def _copy(work: Work, validator: Validator | None) -> MoveRecord:
     begun = work.at(work.advance_alone(State.SEALED, target=target.collection))
     tally, state = documents.Tally(), State.SEALED if validator else State.COPIED
     with closing(read_ahead(source.read(unit))) as batches:
-        unique = documents.each_once(batches)
+        unique = documents.deduplicated(batches)
         read = validator.passing(unique) if validator else unique
         for batch in write_behind(lambda part: documents.put(begun, target, part), read):
             tally.note(batch)
@@ -77,10 +77,10 @@ def verify(work: Work) -> MoveRecord:
     place = documents.warm_of(work)
     for attempt in range(documents.RECOPIES_MAX + 1):
         try:
-            documents.prove_written(work, place.read_at_once(work.unit))
+            documents.verify_written(work, place.read_parallel(work.unit))
             break
         except errors.FingerprintMismatch:
-            is_fewer = place.count(work.unit) < documents.copied_print(work).row_count
+            is_fewer = place.count(work.unit) < documents.copied_fingerprint(work).row_count
             if not is_fewer or attempt == documents.RECOPIES_MAX:
                 raise
             work = work.at(work.advance_alone(State.SEALED))

@@ -34,12 +34,12 @@ def copy(work: Work) -> MoveRecord:
     """Write the late documents over those of a warm unit, or write the next file of a cold unit."""
     old = work.home(Tier.WARM, Tier.COLD)
     if old.tier is Tier.COLD:
-        readable.ask_for(work.stores, old, work.now)
+        readable.require_readable(work.stores, old, work.now)
         return warm_to_cold.write_file(work, _merged(work, old))
     source, target = documents.hot_of(work), documents.warm_of(work)
     work = work.at(work.advance_alone(State.SEALED, target=target.collection))
     for batch in source.read(work.unit):
-        _prove_batch(work, target, documents.put(work, target, batch))
+        _verify_batch(work, target, documents.put(work, target, batch))
     return work.advance_alone(State.COPIED)
 
 
@@ -98,7 +98,7 @@ def _merged(work: Work, old: UnitRecord) -> Iterator[RawBatch]:
         yield documents.unseen(batch, seen)
 
 
-def _prove_batch(work: Work, target: places.Place, batch: RawBatch) -> None:
+def _verify_batch(work: Work, target: places.Place, batch: RawBatch) -> None:
     """Read back a batch that was just written. The source may change, so it cannot be compared later."""
     back = target.documents.find(target.collection, ids(batch))
     if print_of([back]) != print_of([batch]):

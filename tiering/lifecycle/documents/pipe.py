@@ -1,7 +1,7 @@
-"""Documents on their way from one collection to another: read, judged and written at the same time.
+"""Pipelining for document copies: read, validate and write concurrently.
 
-The server works for one connection while we work on what another has sent: by turns, each would wait for the other.
-And it reads for two connections nearly as fast as for one.
+The server works on one connection's request while the client processes another's reply, so neither waits for the
+other. The server also reads on two connections at nearly the speed of one each.
 """
 
 from __future__ import annotations
@@ -17,9 +17,9 @@ T = TypeVar("T")
 
 
 def read_ahead(*sources: Iterable[T]) -> Generator[T, None, None]:
-    """Read the next batch of each source on a thread of its own while others are in use; no more, for the memory.
+    """Prefetch one batch per source on background threads. One batch is the limit, to bound memory.
 
-    The batches of one source come in their order; those of several by turns.
+    Each source's batches keep their order; the sources are interleaved.
     """
     with ThreadPoolExecutor(len(sources), thread_name_prefix="read") as pool:
         coming = [(lane, pool.submit(next, lane, None)) for lane in map(iter, sources)]
@@ -31,22 +31,18 @@ def read_ahead(*sources: Iterable[T]) -> Generator[T, None, None]:
 
 
 def write_behind(write: Callable[[RawBatch], T], batches: Iterable[RawBatch]) -> Iterator[T]:
-    """Write every batch, in their order, on a thread of its own while the next one is got.
+    """Write the batches in order on a background thread while the next is produced, and yield `write`'s results.
 
-    Whatever ends this early, nothing is being written any more when it has ended: a copy is taken back, or made
-    anew, only after that.
-
-    Returns:
-        What `write` says of each.
+    No write is in flight once the generator has exited, for any reason, so the caller can then remove or repeat a copy.
     """
     with ThreadPoolExecutor(1, thread_name_prefix="write") as pool:
-        under_way: Future[T] | None = None
+        in_flight: Future[T] | None = None
         for batch in batches:
-            before = under_way
+            before = in_flight
             if before:
-                before.result()  # one at a time: the next is not begun when this one failed
-            under_way = pool.submit(write, batch)
+                before.result()  # do not start the next write if this one failed
+            in_flight = pool.submit(write, batch)
             if before:
                 yield before.result()
-        if under_way:
-            yield under_way.result()
+        if in_flight:
+            yield in_flight.result()

@@ -1,6 +1,6 @@
-"""Where a dataset's documents are, and which units they belong to. Reads only.
+"""Locate a dataset's MongoDB collections and survey the units in them. Read-only.
 
-Apart from collections.py: whoever only looks need not import what copies them.
+Separate from collections.py, so that readers and the planner do not import the copy code.
 """
 
 from __future__ import annotations
@@ -22,23 +22,23 @@ if TYPE_CHECKING:
     from tiering.stores.bson.batches import RawBatch
 
 COUNTED_AT_ONCE = timedelta(days=10)
-"""By one question: one for each unit would be thousands, and one for all a single scan of any length."""
+"""The range of one count query. One query per unit would mean thousands; a single one would be an unbounded scan."""
 
 
 @dataclass(frozen=True, slots=True)
 class Place:
-    """A collection of a dataset: in which server, under which name, and the field that says a document's time."""
+    """A dataset's collection: its server, its name and its time field."""
 
     documents: Documents
     collection: str
     time_field: str
 
     def read(self, unit: Unit) -> Iterator[RawBatch]:
-        """Read the unit's documents in batches of raw bytes."""
+        """Read the unit's documents in batches of raw BSON."""
         return self.documents.read(self.collection, self.time_field, unit.begin, unit.end)
 
-    def read_at_once(self, unit: Unit) -> Iterator[RawBatch]:
-        """As `read`, in no order: both halves of the unit's time at once."""
+    def read_parallel(self, unit: Unit) -> Iterator[RawBatch]:
+        """Like `read`, but unordered: the two halves of the unit's range are read in parallel."""
         return read_ahead(*(self.documents.read(self.collection, self.time_field, *half) for half in _halves(unit)))
 
     def count(self, unit: Unit) -> int:
@@ -57,19 +57,19 @@ def _halves(unit: Unit) -> tuple[tuple[datetime, datetime], tuple[datetime, date
 
 
 def hot(stores: Stores, dataset: Dataset) -> Place:
-    """The collection that applications write: named as the dataset."""
+    """Return the collection that applications write to. It has the dataset's name."""
     return Place(stores.hot_documents, dataset.name, dataset.time_column)
 
 
 def warm(stores: Stores, dataset: Dataset) -> Place:
-    """The collection of the warm tier, in its own server or beside the hot one."""
+    """Return the warm tier's collection, which may be on the same server as the hot one."""
     return Place(stores.warm_documents, f"warm_{dataset.name}", dataset.time_column)
 
 
 def survey_hot(stores: Stores, dataset: Dataset) -> tuple[list[Residence], list[tuple[Unit, int]], datetime | None]:
-    """List the units that have documents in the hot collection, the documents waiting per unit, and the newest time.
+    """Return the units with hot documents, the number of documents waiting per unit, and the newest timestamp.
 
-    Of units that went cold the documents left in the warm collection wait as well: they changed while copied.
+    For a cold unit, documents still in the warm collection also count as waiting: they changed during the export.
     """
     place = hot(stores, dataset)
     newest = place.documents.newest(place.collection, place.time_field)
@@ -89,7 +89,7 @@ def survey_hot(stores: Stores, dataset: Dataset) -> tuple[list[Residence], list[
 
 
 def _count_by_unit(place: Place, dataset: Dataset, until: datetime = LATEST) -> Counter[Unit]:
-    """Count the documents of each unit that has any, oldest first; times without any are jumped by the index."""
+    """Count the documents of each non-empty unit, oldest first. Gaps are skipped through the index."""
     counts = Counter[Unit]()
     at = place.documents.first_at_or_after(place.collection, place.time_field, None)
     while at is not None and at < until:

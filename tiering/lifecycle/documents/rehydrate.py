@@ -1,8 +1,8 @@
-"""Read copies of cold documents: a collection per unit, `rehydrated_<dataset>_<begin>_g<generation>`, that goes again.
+"""Temporary read copies of cold documents: one collection per unit, `rehydrated_<dataset>_<begin>_g<generation>`.
 
-It is written under another name, read back and compared with the ledger's fingerprint, and only then given its name,
-in one step: whoever sees the collection sees all of it. Where a crash left one that the ledger does not name, the sweep
-removes it. `tiering query` goes on reading the cold object, so that a copy is never seen as a second document.
+The collection is written under a staging name, verified against the ledger's fingerprint and renamed atomically, so a
+reader never sees it incomplete. The sweep drops collections that a crash left unrecorded. `tiering query` keeps reading
+the cold object, so a read copy never produces duplicates.
 """
 
 from __future__ import annotations
@@ -23,32 +23,32 @@ from tiering.stores.opening import Stores
 from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS
 from tiering.stores.warm.rehydrate import CopyRecord, forget_copy, list_copies, lock_copies, lock_copy, take_record
 
-PREFIX, BEING_MADE = "rehydrated_", "stage_rehydrated_"
+PREFIX, STAGE_PREFIX = "rehydrated_", "stage_rehydrated_"
 
 
 def collection_of(unit: Unit) -> str:
-    """Name the collection of a unit's read copy."""
+    """Return the collection name of a unit's read copy."""
     return f"{PREFIX}{unit.dataset}_{unit.slug}_g{unit.generation}"
 
 
 def has_copy(stores: Stores, unit: Unit) -> bool:
-    """Tell whether the collection is there: somebody may have dropped it by hand."""
+    """Return whether the collection exists. It may have been dropped manually."""
     return stores.warm_documents.exists(collection_of(unit))
 
 
 def make(
     stores: Stores, dataset: Dataset, record: UnitRecord, connection: Connection, now: datetime, until: datetime
 ) -> CopyRecord:
-    """Write a unit's documents into their collection, as the bytes they were.
+    """Write a unit's documents, byte for byte, to its read copy.
 
-    Nobody else makes or drops this copy until the caller's transaction ends, which records it.
+    No other run can create or drop this copy until the caller's transaction, which records it, ends.
 
     Raises:
-        FingerprintMismatch, CorruptCopy: the object, or what the server took, is not what the ledger says.
+        FingerprintMismatch, CorruptCopy: the object or the written collection does not match the ledger.
     """
     server, unit = stores.warm_documents, record.unit
     name = collection_of(unit)
-    stage = name.replace(PREFIX, BEING_MADE, 1)
+    stage = name.replace(PREFIX, STAGE_PREFIX, 1)
     for leftover in (stage, name):
         server.drop(leftover)
     server.prepare(stage, dataset.time_column)
@@ -57,16 +57,16 @@ def make(
     if record.fingerprint is not None:
         written = documents.sum_of(print_of([b]) for b in server.read(stage, dataset.time_column, unit.begin, unit.end))
         demand_equal(f"{unit} (read copy)", record.fingerprint, written)
-    if server.exists(stage):  # of no documents there is no collection
+    if server.exists(stage):  # an empty unit has no collection
         server.rename(stage, name)
     size = server.size_bytes(name, record.row_count)
     return CopyRecord(unit, name, record.row_count, size, now, until)
 
 
 def forget(stores: Stores, connection: Connection, dataset: Dataset, begin: datetime) -> bool:
-    """Drop a unit's read copy, whatever its form, because the unit changes; tell whether there was one.
+    """Drop the read copy of a unit that is changing, whether table or collection, and return whether there was one.
 
-    The collection goes before the commit: a copy that is recorded and not there is made anew when it is asked for.
+    A collection is dropped before the commit. A copy that is recorded but missing is recreated on the next request.
     """
     if dataset.form is not Form.DOCUMENTS:
         return forget_copy(connection, stores.warm_tables, dataset, begin)
@@ -78,9 +78,9 @@ def forget(stores: Stores, connection: Connection, dataset: Dataset, begin: date
 
 
 def sweep_leftovers(stores: Stores, dataset: Dataset, *, dry_run: bool = False) -> list[str]:
-    """Drop the collections that a crash left behind; return their names.
+    """Drop the collections that a crash left behind, and return their names.
 
-    None are looked for while a copy is being made: the next sweep does.
+    Does nothing while a read copy is being made; the next sweep catches up.
     """
     with (
         suppress(errors.CommitConflict, errors.LeaseHeld),
@@ -96,5 +96,5 @@ def sweep_leftovers(stores: Stores, dataset: Dataset, *, dry_run: bool = False) 
 
 
 def _collections(server: Documents, dataset: Dataset) -> list[str]:
-    starts = tuple(f"{prefix}{dataset.name}_" for prefix in (PREFIX, BEING_MADE))
+    starts = tuple(f"{prefix}{dataset.name}_" for prefix in (PREFIX, STAGE_PREFIX))
     return [name for name in server.collections() if name.startswith(starts)]

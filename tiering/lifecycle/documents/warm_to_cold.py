@@ -72,7 +72,7 @@ def write_file(work: Work, batches: Iterable[RawBatch], validator: Validator | N
 
 def verify(work: Work) -> MoveRecord:
     """Read the whole object back and compare it with what was copied."""
-    documents.prove_file(work)
+    documents.verify_file(work)
     return work.verified(details={"fingerprint": work.record.details["print"]})
 
 

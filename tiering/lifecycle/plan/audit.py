@@ -1,9 +1,7 @@
-"""The audit trail's hash chain: compute it again from the rows, and name what does not fit.
+"""Recompute the audit trail's hash chain and report where it is broken.
 
-Each link's hash covers the hash before it and the row's content (tiering/sql/ledger.sql writes the same). Anchors are
-heads of the chain that were noted outside of the database: they alone show a tail that was cut off, or a chain that
-was computed anew.
-Does not: read a store (stores/ledger/audit.py).
+Each link's hash covers the previous hash and the row's content, as in tiering/sql/ledger.sql. An anchor is a head of
+the chain that was stored outside the database. Only anchors can reveal a truncated or recomputed chain.
 """
 
 from __future__ import annotations
@@ -20,11 +18,11 @@ _ANCHOR = re.compile(re.escape(ANCHOR_PREFIX) + r"(\d{20})-([0-9a-f]{64})\.json"
 
 @dataclass(frozen=True, slots=True)
 class Link:
-    """One link as stored, beside its row.
+    """A stored link and its audit row.
 
     Attributes:
-        position: 1, 2, 3 …; None: a row that no link covers.
-        content: the row's canonical text; None: the row is gone.
+        position: counts from 1. None for a row that has no link.
+        content: the row's canonical text. None if the row was deleted.
     """
 
     position: int | None
@@ -35,27 +33,27 @@ class Link:
 
 @dataclass(frozen=True, slots=True, order=True)
 class Anchor:
-    """A head of the chain, as noted in the bucket."""
+    """A head of the chain, as stored in the bucket."""
 
     position: int
     digest: str
 
     @property
     def key(self) -> str:
-        """Name its object: the name alone says everything."""
+        """The anchor's object key, which contains all of its data."""
         return f"{ANCHOR_PREFIX}{self.position:020d}-{self.digest}.json"
 
 
 @dataclass(frozen=True, slots=True)
 class Break:
-    """One place where the chain does not hold."""
+    """A place where the chain is broken."""
 
     subject: str
     text: str
 
 
 def anchor_in(key: str) -> Anchor | None:
-    """Read an anchor's key; None for any other key."""
+    """Parse an anchor's object key. Return None for any other key."""
     match = _ANCHOR.fullmatch(key)
     return Anchor(int(match[1]), match[2]) if match else None
 
@@ -66,28 +64,28 @@ def follow(previous: bytes, content: str) -> bytes:
 
 
 def breaks(links: Iterable[Link], anchors: Iterable[Anchor]) -> Iterator[Break]:
-    """Yield every break, the first broken row first; nothing when the chain holds.
+    """Yield every break in chain order; an intact chain yields nothing.
 
-    Rows without a link stand at the end of `links`.
+    Rows without a link must come last in `links`.
     """
-    noted: dict[int, set[str]] = {}
+    anchored: dict[int, set[str]] = {}
     for anchor in anchors:
-        noted.setdefault(anchor.position, set()).add(anchor.digest)
+        anchored.setdefault(anchor.position, set()).add(anchor.digest)
     previous, last = b"", 0
     for link in links:
         row = f"audit row {link.audit_id}"
         if link.position is None:
-            yield Break(row, "is in no link of the chain: it was put in behind the trigger's back, or its link is gone")
+            yield Break(row, "has no link in the chain: the trigger was bypassed, or the link was deleted")
             continue
         if link.position != last + 1:
-            yield Break(f"audit link {last + 1}", f"the chain goes on at link {link.position}: links were taken out")
+            yield Break(f"audit link {last + 1}", f"the chain continues at link {link.position}: links were deleted")
         elif link.content is None:
             yield Break(row, f"link {link.position} covers it, but the row is gone")
         elif follow(previous, link.content) != link.digest:
-            yield Break(row, f"its content, or its place in the chain, is not what link {link.position} was made of")
-        if noted.pop(link.position, {link.digest.hex()}) - {link.digest.hex()}:
-            yield Break(row, f"the head noted in the bucket at link {link.position} is another one: rewritten since")
+            yield Break(row, f"its content or its position does not match the hash of link {link.position}")
+        if anchored.pop(link.position, {link.digest.hex()}) - {link.digest.hex()}:
+            yield Break(row, f"link {link.position} differs from its anchor in the bucket: the chain was rewritten")
         previous, last = link.digest, link.position
-    if noted:
-        text = f"the chain ends at link {last}, the bucket has noted link {max(noted)}: its end was cut off"
+    if anchored:
+        text = f"the chain ends at link {last}, but the bucket has an anchor at link {max(anchored)}: it was truncated"
         yield Break(f"audit link {last + 1}", text)

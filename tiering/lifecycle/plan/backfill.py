@@ -1,6 +1,6 @@
-"""Decide how rows of old units get into the lake now, whatever the schedules would do later.
+"""Plan the moves that take backfilled units to the lake immediately, without waiting for a schedule.
 
-Does not: move anything; shorten an age. A unit that the policy keeps out of the lake is refused.
+A backfill never shortens an age: a unit that the policy still keeps out of the lake is rejected.
 """
 
 from __future__ import annotations
@@ -15,33 +15,33 @@ from tiering.model import Dataset, Form, Move, Plan, Residence, Tier, Transition
 from tiering.policy.spans import due
 
 
-def demand_old(dataset: Dataset, units: Collection[Unit], now: datetime) -> None:
-    """Refuse units that do not belong into the lake at `now`.
+def require_due_for_lake(dataset: Dataset, units: Collection[Unit], now: datetime) -> None:
+    """Reject units that do not belong in the lake at `now`.
 
     Raises:
-        PermanentError: the dataset has no tables to move, its policy no lake, or a unit is too young.
+        PermanentError: the dataset is not a table that moves to the lake, or a unit is too young.
     """
     span, hint = dataset.policy.warm_to_cold, "Write them with mode='real_time' or 'analytical'."
     if dataset.form is not Form.TABLE or dataset.state != "moves" or span is None:
-        raise errors.PermanentError("write", dataset.name, "its rows never go to the lake as a table", hint)
+        raise errors.PermanentError("write", dataset.name, "it is not a table that moves to the lake", hint)
     if dataset.wait_for_backup:
         cause = "its units wait for a backup before they leave their store"
         raise errors.PermanentError("write", dataset.name, cause, f"{hint} The schedules take them to the lake.")
     young = [unit for unit in sorted(units) if due(unit.end, span) > now]
     if young:
-        cause = f"{young[0].name} belongs into the lake from {due(young[0].end, span):%Y-%m-%d %H:%M}Z on"
+        cause = f"{young[0].name} is not due for the lake until {due(young[0].end, span):%Y-%m-%d %H:%M}Z"
         raise errors.PermanentError("write", dataset.name, cause, hint)
 
 
 def plan_backfill(
     dataset: Dataset, residences: Sequence[Residence], units: Collection[Unit], now: datetime, *, is_first: bool
 ) -> Plan:
-    """Plan the next move of each of the units that is not in the lake yet, with all its rows.
+    """Plan the next move of each unit that is not yet in the lake with all its rows.
 
-    `is_first`, before rows are written: only what was begun or came late, and stands between two tables.
+    With `is_first`, before the rows are written, plan only the units that have an open move or late rows.
 
     Raises:
-        PermanentError: a unit is expired or about to be, or stands in another's way.
+        PermanentError: a unit has expired, is expiring, or overlaps another.
         VerificationError: a unit is in quarantine.
     """
     begins = {unit.begin for unit in units}
@@ -54,13 +54,13 @@ def plan_backfill(
 
 def _next_move(home: Residence) -> Move | None:
     if home.quarantine:
-        hint = f"Its rows are kept and seen. Settle that, then `tiering release {home.unit.name}`."
+        hint = f"Its rows are stored and visible. Fix the cause, then `tiering release {home.unit.name}`."
         raise errors.VerificationError("write", str(home.unit), f"in quarantine: {home.quarantine}", hint)
     if home.tier is Tier.EXPIRED or home.move_transition is Transition.EXPIRE:
-        raise errors.PermanentError("write", str(home.unit), "its retention is over", "It takes no rows any more.")
+        raise errors.PermanentError("write", str(home.unit), "its retention is over", "It no longer accepts rows.")
     if home.overlaps:
         hint = "See docs/runbooks/stuck-unit.md."
-        raise errors.PermanentError("write", str(home.unit), f"its range cuts into {home.overlaps}", hint)
+        raise errors.PermanentError("write", str(home.unit), f"its range overlaps {home.overlaps}", hint)
     if home.move_state in OPEN and home.move_transition is not None:
         return Move(home.unit, home.move_transition, home.row_count, home.size_bytes)
     if home.tier is Tier.HOT:

@@ -1,7 +1,4 @@
-"""Choose how the lake carries each PostgreSQL column. Pure.
-
-Does not: ask a database; `stores/` describes the table and hands the description in.
-"""
+"""Map PostgreSQL columns to lake types, and classify schema changes."""
 
 from __future__ import annotations
 
@@ -13,7 +10,7 @@ from tiering.errors import SchemaMismatch
 from tiering.model import EXACT_COLUMN, Column, Kind, LakeColumn
 
 DECIMAL_DIGITS_MAX = 38
-"""The widest decimal that Parquet readers and Iceberg agree on."""
+"""The widest decimal that both Parquet readers and Iceberg support."""
 
 _PLAIN = {
     "boolean": Kind.BOOL,
@@ -38,15 +35,11 @@ def plan_columns(
 ) -> tuple[Column, ...]:
     """Choose a kind for each (name, `format_type()` text, is NOT NULL), in table order.
 
-    Whatever has no exact typed form in Parquet travels as PostgreSQL's own text.
-
-    Args:
-        described: the table.
-        field_ids: by name, as the ledger remembers them; without it they count from 1, which is right for a table
-            that nobody remembers anything of.
+    A type without an exact Parquet equivalent is stored as PostgreSQL's text representation. `field_ids` are the
+    ledger's ids by column name; without them, ids count from 1, which is right for a table without history.
 
     Raises:
-        SchemaMismatch: no columns, a name twice, or a name that the lake needs for itself.
+        SchemaMismatch: there are no columns, or a name is duplicated or reserved by the lake.
     """
     names = [name for name, _, _ in described]
     if not names:
@@ -84,11 +77,11 @@ def _choose_kind(pg_type: str) -> tuple[Kind, int, int]:
 
 @dataclass(frozen=True, slots=True)
 class Lineage:
-    """The columns of a dataset through time: live ones in the hot table's order, then the retired ones.
+    """All columns that a dataset has ever had: the live ones in the hot table's order, then the retired ones.
 
     Attributes:
-        columns: each with the type that warm and cold copies have.
-        problems: changes that stored data cannot follow, in words; such a column keeps its old type here.
+        columns: each with the type that the warm and cold copies have.
+        problems: descriptions of the changes that stored data cannot follow. Such a column keeps its old type here.
     """
 
     columns: tuple[LakeColumn, ...]
@@ -103,25 +96,26 @@ def trace_columns(
     is_same_table: bool,
     highest_id: int = 0,
 ) -> Lineage:
-    """Recognise the hot table's columns again and give field ids to new ones.
+    """Match the hot table's columns with the known ones, and assign field ids to new columns.
 
-    In the table that the ledger knows, a column is its attnum: a new name is a rename, an attnum that is gone is a
-    drop, and one that was dropped never returns. In another table (restored from a dump, made anew) attnums mean
-    nothing, so names decide, and all of them must be there: what is missing may have been renamed or dropped.
+    In the table that the ledger knows, a column is identified by its attnum: a new name is a rename, a missing attnum
+    is a drop, and a dropped column never returns. In a recreated table (restored from a dump, for example), attnums are
+    meaningless, so columns are matched by name. All names must then be present, because a missing column could have
+    been either renamed or dropped.
 
     Args:
-        dataset: for the error's text.
-        described: (attnum, name, type) of the hot table, in order.
-        known: what the ledger remembers.
-        is_same_table: the known attnums are of this table.
-        highest_id: of any field id ever given away, where the ledger does not know it.
+        dataset: the dataset's name, for errors.
+        described: (attnum, name, type) of each column of the hot table, in order.
+        known: the columns in the ledger.
+        is_same_table: whether the known attnums belong to this table.
+        highest_id: the highest field id ever assigned, if the ledger does not have it.
 
     Raises:
-        SchemaMismatch: another table, which lacks columns.
+        SchemaMismatch: the table was recreated and lacks columns.
     """
     live = {(c.attnum if is_same_table else c.name): c for c in known if c.is_live}
     if not is_same_table:
-        _demand_all(dataset, {name for _, name, _ in described}, [c.name for c in known if c.is_live])
+        _require_all(dataset, {name for _, name, _ in described}, [c.name for c in known if c.is_live])
     taken = max([highest_id, *(c.field_id for c in known)], default=0)
     columns: list[LakeColumn] = []
     problems: list[str] = []
@@ -138,16 +132,16 @@ def trace_columns(
     return Lineage((*columns, *_retired(columns, known, live.values())), tuple(problems))
 
 
-def _demand_all(dataset: str, present: set[str], names: Sequence[str]) -> None:
+def _require_all(dataset: str, present: set[str], names: Sequence[str]) -> None:
     missing = [name for name in names if name not in present]
     if missing:
-        cause = f"the hot table is another one than before and lacks {', '.join(missing)}"
+        cause = f"the hot table was recreated and lacks {', '.join(missing)}"
         hint = "Give the columns their old names until one run has seen the table; then rename or drop them."
-        raise SchemaMismatch("recognise columns of", dataset, cause, hint)
+        raise SchemaMismatch("match columns of", dataset, cause, hint)
 
 
 def _retired(live: Sequence[LakeColumn], known: Sequence[LakeColumn], lost: Iterable[LakeColumn]) -> list[LakeColumn]:
-    """List the columns that the hot table has lost; one whose name is taken again steps aside."""
+    """List the columns that were dropped from the hot table. One whose name has been reused gets a suffix."""
     names = {c.name for c in live}
     gone = [c for c in known if not c.is_live] + [replace(c, is_live=False) for c in lost]
     return [
@@ -157,9 +151,9 @@ def _retired(live: Sequence[LakeColumn], known: Sequence[LakeColumn], lost: Iter
 
 
 def follows(old: str, new: str) -> bool:
-    """Tell whether data stored as one PostgreSQL type can be read as another without loss, in every tier.
+    """Return whether data stored as one PostgreSQL type can be read as another without loss, in every tier.
 
-    What Iceberg promotes (int to bigint, a decimal of more digits, real to double), and lengths that only grow.
+    Allowed are Iceberg's type promotions (int to bigint, a wider decimal, real to double) and longer text limits.
     Source: https://iceberg.apache.org/spec/#schema-evolution
     """
     if old == new:

@@ -1,7 +1,4 @@
-"""Decide which small lake files are joined. Pure: no I/O, clock, randomness or logging.
-
-Does not: know which partitions a lake table has; the caller says how long a file may stretch.
-"""
+"""Choose which small lake files to compact."""
 
 from __future__ import annotations
 
@@ -12,17 +9,17 @@ from datetime import datetime
 from tiering.model import Unit
 
 TARGET_BYTES = 128 << 20
-"""A joined file is about this large: between the 64 and 256 MiB at which readers of Parquet do best."""
+"""The target size of a compacted file. Parquet readers perform best between 64 and 256 MiB."""
 
 SMALL_BYTES = 32 << 20
-"""A file of this size or more is left alone: joining it would win little."""
+"""Files of this size or larger are not compacted, because the gain would be small."""
 
 INPUTS_MIN = 2
 
 
 @dataclass(frozen=True, slots=True)
 class Part:
-    """One cold unit's object, as far as joining goes."""
+    """A cold unit's object, as an input to compaction."""
 
     unit: Unit
     location: str
@@ -38,17 +35,17 @@ class Group:
 
     @property
     def begin(self) -> datetime:
-        """Of the first part."""
+        """The start of the first part."""
         return self.parts[0].unit.begin
 
     @property
     def end(self) -> datetime:
-        """Of the last part."""
+        """The end of the last part."""
         return self.parts[-1].unit.end
 
     @property
     def size_bytes(self) -> int:
-        """Of all parts together; the joined file is somewhat smaller."""
+        """The total size of the parts. The compacted file is somewhat smaller."""
         return sum(part.size_bytes for part in self.parts)
 
     def __str__(self) -> str:
@@ -63,14 +60,14 @@ def plan_groups(
     target_bytes: int = TARGET_BYTES,
     small_bytes: int = SMALL_BYTES,
 ) -> tuple[Group, ...]:
-    """Group small neighbours within a partition of the lake table up to the target size.
+    """Group consecutive small files within each partition of the lake table, up to the target size.
 
     Args:
-        parts: of a dataset's cold units that Iceberg readers see.
-        partition: of the lake table: "day", "month", "year", or "" for none.
-        joined: the locations that each joined file of now stands for. A group that is exactly one of them is done.
-        target_bytes: a group grows no further.
-        small_bytes: a file of this size or more joins none.
+        parts: the dataset's cold units that are visible to Iceberg readers.
+        partition: the table's partitioning: "day", "month", "year", or "" for none.
+        joined: the parts of each existing compacted file. A group that equals one of these is skipped.
+        target_bytes: the maximum size of a group.
+        small_bytes: files of this size or larger are left alone.
     """
     groups: list[list[Part]] = []
     open_group: list[Part] = []
@@ -91,13 +88,13 @@ def plan_groups(
 
 
 def _place(unit: Unit, partition: str) -> tuple[int, ...]:
-    """Name the partition that a unit lies in; without partitions, files are kept within a year all the same."""
+    """Return the partition of a unit. In an unpartitioned table, a file still covers at most one year."""
     begin = unit.begin
     parts = {"day": (begin.year, begin.month, begin.day), "month": (begin.year, begin.month)}
     return parts.get(partition, (begin.year,))
 
 
-def joined_key(group: Group, sha256: str) -> str:
-    """Return the object key of a joined file: `lake/posts/joined/20240105-20240131-<hash>.parquet`."""
+def compacted_key(group: Group, sha256: str) -> str:
+    """Return the object key of a compacted file: `lake/posts/joined/20240105-20240131-<hash>.parquet`."""
     first, last = group.parts[0].unit, group.parts[-1].unit
     return f"lake/{first.dataset}/joined/{first.slug}-{last.slug}-{sha256[:16]}.parquet"

@@ -1,7 +1,7 @@
-"""Estimate what a plan costs: rows, bytes, seconds, lock time, and money per tier. Pure; prices are the policy file's.
+"""Estimate a plan's cost: rows, bytes, duration, lock time, and money per tier at the policy file's prices.
 
-Seconds are learnt from moves of the same dataset and transition, else of the same transition, else a stated default.
-Does not: know how a move is done, or promise anything: every estimate says what it rests on.
+Durations come from past moves of the same dataset and transition, else of the same transition, else from a default.
+Every estimate states its basis.
 """
 
 from __future__ import annotations
@@ -13,37 +13,38 @@ from statistics import median
 
 from tiering.lifecycle.plan.moves import next_storage
 from tiering.model import Dataset, Form, Move, Prices, Residence, Tier, Transition
+from tiering.model.text import plural
 
 GIB = 1024**3
 
 DEFAULT_BYTES_PER_SECOND = 10_000_000.0
-"""Of transitions that read rows, before there is any history."""
+"""The assumed throughput of a transition that reads rows, when there is no history."""
 
 DEFAULT_SECONDS = 0.1
-"""A move that changes only metadata, and the least that any takes, before there is any history."""
+"""The assumed duration of a metadata-only move, and the minimum for any move, when there is no history."""
 
 DEFAULT_LOCK_SECONDS = 0.01
 SHRINKS = {Transition.COMPRESS: 0.25, Transition.WARM_TO_COLD: 0.3, Transition.EXPIRE: 0.0}
-"""Size afterwards as a share of the size before, until history tells; other transitions keep it."""
+"""The assumed ratio of the size after to the size before, when there is no history. It is 1 for other transitions."""
 
 PUBLISHED_OBJECTS = 4
-"""Requests of one commit to the lake beside the data file: table metadata, manifest list, manifest, and its check."""
+"""The requests of a lake commit besides the data file: table metadata, manifest list, manifest and its check."""
 
 COPYING = (Transition.MERGE, Transition.COMPRESS, Transition.WARM_TO_COLD)
-"""Transitions that read every row. HOT_TO_WARM does too, where hot and warm are two databases."""
+"""The transitions that read every row. HOT_TO_WARM also does if hot and warm are separate databases."""
 
 
 @dataclass(frozen=True, slots=True)
-class Experience:
-    """What the past says of one transition: the medians of the moves that were large for it.
+class History:
+    """Statistics of one transition's past moves. Rates are medians over the larger half of them.
 
     Attributes:
-        basis: what it was learnt from, in words.
-        bytes_per_second: None where time does not depend on size, or nothing is known.
-        seconds_min: what the quickest took.
-        lock_seconds: seal and commit, which hold locks.
-        shrink: size afterwards by size before.
-        is_default: nothing was learnt; the constants above stand in.
+        basis: a description of the moves that were used.
+        bytes_per_second: None if the duration does not depend on the size, or is unknown.
+        seconds_min: the duration of the fastest move.
+        lock_seconds: the duration of seal and commit, which hold locks.
+        shrink: the ratio of the size after to the size before.
+        is_default: there is no history, so these are the defaults above.
     """
 
     basis: str
@@ -67,14 +68,14 @@ class Sample:
 
 @dataclass(frozen=True, slots=True)
 class Estimate:
-    """What one move will cost and save.
+    """The estimated cost and savings of one move.
 
     Attributes:
-        seconds: of one worker, from seal to commit.
-        lock_seconds: while writers of its table may have to wait.
-        place_before, place_after: tier or storage class, as prices name them; "" when gone.
-        month_before, month_after: storage of this unit for a month.
-        once: requests, paid once.
+        seconds: the duration on one worker, from seal to commit.
+        lock_seconds: how long writers of the table may be blocked.
+        place_before, place_after: the tier or storage class, as named in the prices. Empty after an expiry.
+        month_before, month_after: the unit's monthly storage cost.
+        once: the one-time cost of requests.
     """
 
     move: Move
@@ -105,7 +106,7 @@ class PlaceTotal:
 
 @dataclass(frozen=True, slots=True)
 class Totals:
-    """The sums of a plan. `seconds` is of one worker; several share it."""
+    """The totals of a plan. `seconds` assumes one worker."""
 
     moves: int
     row_count: int
@@ -120,24 +121,24 @@ class Totals:
     places: tuple[PlaceTotal, ...] = field(default=())
 
 
-def learn(samples: Iterable[Sample]) -> dict[tuple[str, Transition], Experience]:
-    """Learn from finished moves, per dataset and transition, and per transition under the dataset ""."""
+def learn(samples: Iterable[Sample]) -> dict[tuple[str, Transition], History]:
+    """Compute statistics per dataset and transition, and per transition across datasets (under the name "")."""
     groups: dict[tuple[str, Transition], list[Sample]] = {}
     for sample in samples:
         for dataset in (sample.dataset, ""):
             groups.setdefault((dataset, sample.transition), []).append(sample)
-    return {key: _experience(key[0], group) for key, group in groups.items()}
+    return {key: _history(key[0], group) for key, group in groups.items()}
 
 
-def _experience(dataset: str, samples: Sequence[Sample]) -> Experience:
-    # Of small moves the fixed cost is all: their rate says nothing about big ones.
+def _history(dataset: str, samples: Sequence[Sample]) -> History:
+    # Small moves are dominated by fixed costs, so their rate does not predict that of large ones.
     large = sorted(samples, key=lambda sample: sample.size_before)[len(samples) // 2 :]
     rates = [s.size_before / _seconds(s) for s in large if s.size_before and _seconds(s)]
     shrinks = [s.size_after / s.size_before for s in large if s.size_before and s.size_after]
     locks = [s.stage_seconds.get("seal", 0.0) + s.stage_seconds.get("commit", 0.0) for s in samples]
     step, count = samples[0].transition, len(samples)
-    return Experience(
-        basis=f"{count} past move{'' if count == 1 else 's'} of {dataset or 'other datasets'}",
+    return History(
+        basis=f"{plural(count, 'past move')} of {dataset or 'other datasets'}",
         bytes_per_second=median(rates) if rates else None,
         seconds_min=min(_seconds(s) for s in samples),
         lock_seconds=median(locks),
@@ -151,20 +152,20 @@ def _seconds(sample: Sample) -> float:
 
 @dataclass(frozen=True, slots=True)
 class Estimator:
-    """All that estimates of one run share.
+    """Estimates the moves of one run.
 
     Attributes:
-        past: as `learn` made it.
-        is_one_database: handing a unit over to the warm tier then reads no row.
+        past: the result of `learn`.
+        is_one_database: if true, HOT_TO_WARM of a table copies no rows.
     """
 
     prices: Prices
-    past: Mapping[tuple[str, Transition], Experience] = field(default_factory=dict)
+    past: Mapping[tuple[str, Transition], History] = field(default_factory=dict)
     is_one_database: bool = True
 
     def estimate(self, dataset: Dataset, home: Residence, move: Move, reference: datetime | None) -> Estimate:
-        """Estimate one move of a unit, planned against the reference clock."""
-        known = self._experience(dataset, move.transition)
+        """Estimate one move. `reference` is the plan's reference clock."""
+        known = self._history(dataset, move.transition)
         after = self._size_after(dataset, home, move, known)
         is_flat = known.bytes_per_second is None or not self._copies(dataset, move)
         basis = known.basis
@@ -189,11 +190,11 @@ class Estimator:
         )
 
     def month(self, place: str, size_bytes: int) -> float:
-        """Price the storage of so many bytes for a month; what has no price in the policy file costs nothing."""
+        """Return the monthly storage cost of some bytes. A tier or class without a price costs nothing."""
         return dict(self.prices.gib_month).get(place, 0.0) * size_bytes / GIB if place else 0.0
 
     def total(self, units: Iterable[tuple[Dataset, Residence]], estimates: Sequence[Estimate]) -> Totals:
-        """Add up a plan: its moves, and every unit by place before and after, the ones that stay as well."""
+        """Sum a plan's moves, and all units (including those that stay) by tier or class before and after it."""
         changed = {(e.move.unit.dataset, e.move.unit.begin): e for e in estimates}
         sums: dict[str, list[int]] = {}
         for dataset, home in units:
@@ -223,11 +224,11 @@ class Estimator:
             places=places,
         )
 
-    def _experience(self, dataset: Dataset, step: Transition) -> Experience:
+    def _history(self, dataset: Dataset, step: Transition) -> History:
         for name in (dataset.name, ""):
             if experience := self.past.get((name, step)):
                 return experience
-        return Experience(
+        return History(
             "no past move: ",
             DEFAULT_BYTES_PER_SECOND,
             DEFAULT_SECONDS,
@@ -241,7 +242,7 @@ class Estimator:
             return dataset.form is not Form.TABLE or not self.is_one_database
         return move.transition in COPYING
 
-    def _size_after(self, dataset: Dataset, home: Residence, move: Move, known: Experience) -> int:
+    def _size_after(self, dataset: Dataset, home: Residence, move: Move, known: History) -> int:
         if move.transition is Transition.MERGE and home.row_count:
             return home.size_bytes * move.row_count // home.row_count
         if move.transition in (Transition.ARCHIVE, Transition.EXPIRE, Transition.MERGE):
@@ -262,7 +263,7 @@ class Estimator:
 
 
 def place_of(dataset: Dataset, home: Residence) -> str:
-    """Name the tier or storage class that a unit is paid for; empty when it is gone."""
+    """Return the tier or storage class that a unit is billed in, or an empty string if it has expired."""
     if home.tier is Tier.EXPIRED:
         return ""
     return str(home.storage_class) if home.tier is Tier.COLD or dataset.form is Form.FILES else str(home.tier)

@@ -1,6 +1,6 @@
-"""Explain a unit: every rule that applies to it, with the value it is judged on, the threshold, and the date.
+"""Explain a unit: list each policy rule that applies to it, with the unit's age, the threshold and the due date.
 
-Does not: decide anything: the plan does, and these are its own rules written out.
+This only describes the rules that moves.py applies; it decides nothing.
 """
 
 from __future__ import annotations
@@ -18,14 +18,14 @@ _RANK = {Tier.HOT: 0, Tier.WARM: 1, Tier.COLD: 2, Tier.EXPIRED: 3}
 
 @dataclass(frozen=True, slots=True)
 class Rule:
-    """One stage of the policy, judged on one unit.
+    """One stage of the policy, evaluated for one unit.
 
     Attributes:
-        target: the storage class of an ARCHIVE, else empty.
-        value: the unit's age now: from its end to the reference clock.
+        target: the storage class of an ARCHIVE, otherwise empty.
+        value: the unit's age, from its end to the reference clock.
         threshold: the age in force, after pins.
-        policy: the age as the policy file has it; differs from the threshold where a pin shifts it.
-        verdict: "done", "due", "waits", "held" or "later" (reached, but another step comes first).
+        policy: the age in the policy file. It differs from the threshold if a pin shifts it.
+        verdict: "done", "due", "waits", "held" or "later" (due, but another transition comes first).
     """
 
     transition: Transition
@@ -40,10 +40,10 @@ class Rule:
 def rules_of(
     dataset: Dataset, home: Residence, pins: Pins, reference: datetime | None, coming: Transition | None
 ) -> tuple[Rule, ...]:
-    """Write out the rules of a unit, in the order of its life.
+    """List a unit's rules in lifecycle order.
 
-    `reference` is the clock that ages are measured against, None when the dataset has no row; `coming` is what the plan
-    has for the unit.
+    `reference` is the clock that ages are measured against, or None if the dataset has no rows. `coming` is the
+    transition that is planned for the unit.
     """
     plain, policy = dataset.policy, shifted(dataset.policy, pins, home.unit)
     stages = [
@@ -69,14 +69,14 @@ def rules_of(
 
 
 def pins_on(home: Residence, pins: Pins) -> tuple[Pin, ...]:
-    """List the pins that govern a unit, its own before the dataset's, with the terms that decided them."""
+    """List the pins that govern a unit. Its own pins take precedence over the dataset's."""
     governing = (pins.find(home.unit, step) for step in SHIFTED)
     return tuple(pin for pin in governing if pin)
 
 
 def _age(end: datetime, reference: datetime | None) -> str:
     if reference is None:
-        return "unknown: the dataset has no row"
+        return "unknown: the dataset has no rows"
     if reference < end:
         return "not over yet"
     hours = (reference - end) // timedelta(hours=1)

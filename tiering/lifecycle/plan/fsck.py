@@ -1,7 +1,4 @@
-"""What a check of the stores against each other may find, and what to do about each of it.
-
-Does not: look at a store (lifecycle/fsck.py).
-"""
+"""The findings of `tiering fsck` and their remedies."""
 
 from __future__ import annotations
 
@@ -20,7 +17,7 @@ class Code(StrEnum):
     WRONG_SIZE = "wrong_size"
     WRONG_HASH = "wrong_hash"
     WRONG_ROWS = "wrong_rows"
-    WRONG_PRINT = "wrong_fingerprint"
+    WRONG_FINGERPRINT = "wrong_fingerprint"
     NOT_IN_LAKE = "not_in_lake"
     NOT_IN_LEDGER = "not_in_ledger"
     LAKE_DIFFERS = "lake_differs"
@@ -34,27 +31,27 @@ class Code(StrEnum):
 
 
 NOTES = frozenset({Code.ORPHAN_OBJECT, Code.LEFT_IN_STAGE})
-"""Findings that are no difference: a crash leaves such things behind, and the sweep takes them after the grace."""
+"""Findings that are not inconsistencies: a crash leaves these behind, and the sweep removes them."""
 
 REMEDIES: dict[Code, str] = {
     Code.MISSING_TABLE: "Restore the table from a backup under this name, then run `tiering fsck` again.",
-    Code.UNKNOWN_PARTITION: "Detach it if it was attached by hand; its rows are read, but never move.",
-    Code.TWO_COPIES: "Run the transition again: it settles the hot copy, `tiering run hot-to-warm`.",
+    Code.UNKNOWN_PARTITION: "Detach it if it was attached manually; its rows are visible but will never move.",
+    Code.TWO_COPIES: "Run `tiering run hot-to-warm` again; it retires the hot copy.",
     Code.MISSING_OBJECT: "Restore the object from the backup bucket or a bucket version.",
-    Code.WRONG_SIZE: "Restore the object from a bucket version; its name carries the hash it must have.",
-    Code.WRONG_HASH: "Restore the object from a bucket version; its name carries the hash it must have.",
-    Code.WRONG_ROWS: "Find out who changed the copy; the source's trash may still be in its undo window.",
-    Code.WRONG_PRINT: "Restore the object from a bucket version; its name carries the hash it must have.",
-    Code.NOT_IN_LAKE: "Only the ledger knows the file, other engines miss it: add it to the Iceberg table again.",
-    Code.NOT_IN_LEDGER: "Other engines read a file that is no unit: remove it from the Iceberg table.",
-    Code.LAKE_DIFFERS: "The Iceberg table says other bytes or rows of this file than the ledger: look which is true.",
-    Code.SCHEMA_DRIFT: "Run `tiering install`; a type that changed needs a new column instead.",
-    Code.STALE_MOVE: "Run its transition again: it goes on from where it stopped; `tiering explain` says why not.",
-    Code.OVERDUE_TRASH: "Run the sweep: `tiering sweep`.",
-    Code.MISSING_TRASH: "Nothing is lost, but the undo is: somebody dropped the superseded copy before its time.",
-    Code.ORPHAN_OBJECT: "None needed: the sweep takes it after the grace period.",
-    Code.LEFT_IN_STAGE: "None needed: the sweep takes it.",
-    Code.BROKEN_CHAIN: "Somebody changed the audit trail behind its triggers: compare it with a backup from before.",
+    Code.WRONG_SIZE: "Restore the object from a bucket version; its key contains the expected hash.",
+    Code.WRONG_HASH: "Restore the object from a bucket version; its key contains the expected hash.",
+    Code.WRONG_ROWS: "Find out who changed the copy; its source may still be in the trash, within the undo window.",
+    Code.WRONG_FINGERPRINT: "Restore the object from a bucket version; its key contains the expected hash.",
+    Code.NOT_IN_LAKE: "Other engines cannot see this file. Add it to the Iceberg table again.",
+    Code.NOT_IN_LEDGER: "Other engines read a file that belongs to no unit. Remove it from the Iceberg table.",
+    Code.LAKE_DIFFERS: "Iceberg and the ledger disagree on this file's size or row count. Check which is correct.",
+    Code.SCHEMA_DRIFT: "Run `tiering install`; an incompatible type change needs a new column instead.",
+    Code.STALE_MOVE: "Run its transition again to resume it; if it does not resume, `tiering explain` shows why.",
+    Code.OVERDUE_TRASH: "Run `tiering sweep`.",
+    Code.MISSING_TRASH: "No data is lost, but the move cannot be undone: the superseded copy was dropped early.",
+    Code.ORPHAN_OBJECT: "None needed: the sweep deletes it after the grace period.",
+    Code.LEFT_IN_STAGE: "None needed: the sweep drops it.",
+    Code.BROKEN_CHAIN: "The audit trail was changed, bypassing its triggers. Compare it with an earlier backup.",
 }
 
 
@@ -68,16 +65,16 @@ class Finding:
 
     @property
     def is_note(self) -> bool:
-        """Tell whether it is only worth a note."""
+        """Whether the finding is informational only."""
         return self.code in NOTES
 
     @property
     def remedy(self) -> str:
-        """Say what to do."""
+        """What the operator should do."""
         return REMEDIES[self.code]
 
 
-def lasting(first: Iterable[Finding], second: Iterable[Finding]) -> list[Finding]:
-    """Keep what two checks agree on: a difference that a move in progress caused is gone the second time."""
+def confirmed_findings(first: Iterable[Finding], second: Iterable[Finding]) -> list[Finding]:
+    """Keep the findings that both passes report. One caused by a move in progress is gone in the second pass."""
     again = {(finding.code, finding.subject) for finding in second}
     return sorted(finding for finding in first if (finding.code, finding.subject) in again)

@@ -1,8 +1,7 @@
-"""Decide what moves, and say of everything else why it stays.
+"""The planner: decide which units move, and give a reason for every unit that stays.
 
-Age is measured against the reference clock, min(now, newest row): a stalled feed or a wrong clock must not age
-everything out. It is judged on a unit's true end: a unit moves when even its youngest possible row is old enough.
-Does not: read a clock, or know how a move is done.
+Age is measured against the reference clock, min(now, newest row), so that a stalled feed or a wrong clock cannot age
+out all data. It counts from a unit's end: a unit moves only when its youngest possible row is old enough.
 """
 
 from __future__ import annotations
@@ -31,23 +30,24 @@ from tiering.model import (
     Transition,
 )
 from tiering.model.backup import StoreName
+from tiering.model.text import plural
 from tiering.policy.spans import due, in_utc, subtract
 
 OPEN = (State.PLANNED, State.SEALED, State.COPIED, State.VERIFIED)
-"""A move in one of these is carried on; a COMMITTED one only waits for the sweep and blocks nothing."""
+"""A move in one of these states is resumed. A COMMITTED move only waits for the sweep and blocks nothing."""
 
 LEAVES = (Transition.HOT_TO_WARM, Transition.WARM_TO_COLD, Transition.EXPIRE)
-"""After these the store that a unit was in has no copy of it any more."""
+"""The transitions after which the unit's previous store no longer has a copy of it."""
 
 
 @dataclass(frozen=True, slots=True)
 class _Clock:
-    """The two clocks of a plan. Without any row there is no reference, and nothing has an age."""
+    """The two clocks of a plan. A dataset without rows has no reference clock, and so no ages."""
 
     now: datetime
     reference: datetime | None
     cutoffs: dict[Span, datetime] = field(default_factory=dict)
-    """Remembered, because ten thousand units ask for the same few."""
+    """Cached, because thousands of units use the same few spans."""
 
     def is_past(self, end: datetime, span: Span | None) -> bool:
         if span is None or self.reference is None:
@@ -59,7 +59,7 @@ class _Clock:
 
 @dataclass(frozen=True, slots=True)
 class _Case:
-    """One unit to be judged: where it is, the ages in force for it, and the clocks."""
+    """One unit to decide on: its location, the ages in force for it, and the clocks."""
 
     dataset: Dataset
     home: Residence
@@ -79,19 +79,19 @@ def plan_moves(
     transitions: Collection[Transition] = tuple(Transition),
     pins: Pins = NO_PINS,
 ) -> Plan:
-    """Plan at most one move per unit, oldest first; every other unit stays with its reasons.
+    """Plan at most one move per unit, oldest first. Every other unit gets a `Stay` with its reasons.
 
     Args:
-        dataset: with the policy in force.
-        residences: where each unit is now, in any order.
-        newest_row_at: time of the dataset's newest row in any tier; None when it has no row.
-        now: the run's instant.
-        transitions: plan only these; a unit due for another stays with the reason `other_transition`.
-        pins: what placement decided, as `placement.collect` gathers it for `now`.
+        dataset: the dataset and its policy.
+        residences: the current location of each unit, in any order.
+        newest_row_at: the time of the dataset's newest row in any tier, or None if it has no rows.
+        now: the time to plan for.
+        transitions: plan only these. A unit that is due for another stays with the reason `other_transition`.
+        pins: the placement pins in force at `now`, from `placement.collect`.
 
     Raises:
-        ValueError: an instant without time zone, or a residence of another dataset.
-        VerificationError: the plan breaks one of its own promises (`check_plan`): a bug, nothing may move.
+        ValueError: a timestamp has no time zone, or a residence belongs to another dataset.
+        VerificationError: the plan violates an invariant (`check_plan`). This is a bug, and nothing may move.
     """
     now = in_utc(now)
     reference = None if newest_row_at is None else min(now, in_utc(newest_row_at))
@@ -100,9 +100,9 @@ def plan_moves(
     stays: list[Stay] = []
     for home in sorted(residences, key=lambda item: (item.unit.begin, item.unit.end)):
         if home.unit.dataset != dataset.name:
-            raise ValueError(f"{home.unit} is no unit of {dataset.name}")
+            raise ValueError(f"{home.unit} is not a unit of {dataset.name}")
         case = _Case(dataset, home, _policy(dataset, home, pins), pins, clock)
-        verdict = _judge(case, transitions)
+        verdict = _decide(case, transitions)
         if isinstance(verdict, Move):
             moves.append(verdict)
         else:
@@ -113,38 +113,38 @@ def plan_moves(
 
 
 def _policy(dataset: Dataset, home: Residence, pins: Pins) -> Policy:
-    """Return the ages in force for a unit. Pins shift nothing that is still before a cold one."""
+    """Return the ages in force for a unit. Pins do not affect cold units or files."""
     is_shifted = home.tier in (Tier.HOT, Tier.WARM) and dataset.form is not Form.FILES
     return shifted(dataset.policy, pins, home.unit) if is_shifted else dataset.policy
 
 
-def _judge(case: _Case, only: Collection[Transition]) -> Move | tuple[Reason, ...]:
+def _decide(case: _Case, only: Collection[Transition]) -> Move | tuple[Reason, ...]:
     dataset, home = case.dataset, case.home
     if dataset.state != "moves":
         return (resting_reason(dataset),)
     if home.lease_owner and home.move_transition is not None:
-        text = f"{home.lease_owner} works on it now: {home.move_transition} at {home.move_state}"
-        return (Reason("leased", f"{text}; should that run die, the next one carries it on"),)
+        text = f"{home.lease_owner} is moving it: {home.move_transition} at {home.move_state}"
+        return (Reason("leased", f"{text}; if that run dies, the next one resumes the move"),)
     if home.move_state is State.QUARANTINED or home.quarantine:
-        hint = "release it once that is settled: tiering release"
+        hint = "fix the cause, then run: tiering release"
         return (Reason("quarantined", f"{home.quarantine or 'a checkpoint failed'}; {hint} {home.unit.name}"),)
     if home.move_state in OPEN and home.move_transition is not None:
-        return _carry_on(case, home.move_transition, only)
+        return _resume(case, home.move_transition, only)
     if home.overlaps:
-        text = f"its rows lie in the late partition, and its range cuts into {home.overlaps}, which has another length"
-        return (Reason("overlap", f"{text}; docs/runbooks/stuck-unit.md says how to make room for it"),)
+        text = f"its rows are in the late partition, and its range overlaps {home.overlaps}, which has another length"
+        return (Reason("overlap", f"{text}; see docs/runbooks/stuck-unit.md"),)
     step = _next_transition(case)
     if step is None:
         return _reasons(case)
-    if step in LEAVES and (reason := _unsaved(case, step)):
+    if step in LEAVES and (reason := _awaits_backup(case, step)):
         return (reason,)
     if step not in only:
         return (Reason("other_transition", f"{step} comes first; this plan is for {_listed(only)}", case.clock.now),)
     return _move(case, step)
 
 
-def _unsaved(case: _Case, step: Transition) -> Reason | None:
-    """Say what a unit that is due waits for, where its dataset asks that a backup of its store holds it first."""
+def _awaits_backup(case: _Case, step: Transition) -> Reason | None:
+    """Return why a due unit must wait, if its dataset has `wait_for_backup` and no backup contains it yet."""
     home = case.home
     if not case.dataset.wait_for_backup or home.tier is Tier.EXPIRED:
         return None
@@ -158,15 +158,15 @@ def _unsaved(case: _Case, step: Transition) -> Reason | None:
 
 
 def store_to_back_up(dataset: Dataset, tier: Tier) -> StoreName:
-    """Name what is backed up when a unit of this dataset and tier is to be in a backup; the lake's has files too."""
+    """Return the store whose backups contain the dataset's units in this tier. The lake's backup includes files."""
     is_object = tier is Tier.COLD or dataset.form is Form.FILES
     return StoreName.LAKE if is_object else StoreName(dataset.hot)
 
 
 def resting_reason(dataset: Dataset) -> Reason:
-    """Say why a dataset that does not move by age is left alone."""
+    """Return the reason why a dataset does not move by age."""
     if dataset.state == "state":
-        return Reason("state_table", f"{dataset.name} is a state table: it never moves by age; backups carry it")
+        return Reason("state_table", f"{dataset.name} is a state table: it is backed up, but never moves by age")
     return Reason("not_in_policy", f"{dataset.name} is {dataset.state} in the policy file: nothing moves it")
 
 
@@ -174,13 +174,13 @@ def _listed(only: Collection[Transition]) -> str:
     return only if isinstance(only, str) else ", ".join(only)
 
 
-def _carry_on(case: _Case, step: Transition, only: Collection[Transition]) -> Move | tuple[Reason, ...]:
+def _resume(case: _Case, step: Transition, only: Collection[Transition]) -> Move | tuple[Reason, ...]:
     state = case.home.move_state
     if step is Transition.EXPIRE and case.home.hold:
         return (_held(case.home), Reason("moving", f"{step} stopped at {state} by the hold"))
     if step is Transition.EXPIRE and not case.is_due(case.policy.retention):
-        # Begun under another policy or a wrong date: an expiry is judged again before it is carried on.
-        return (Reason("moving", f"{step} stands at {state}, but the policy in force does not allow it"),)
+        # It may have started under another policy or a wrong date, so an expiry is re-evaluated before it resumes.
+        return (Reason("moving", f"{step} is open at {state}, but the policy in force does not allow it"),)
     if step not in only:
         fence = "" if state is State.PLANNED else ", its copy fenced against writes"
         text = f"{step} is open at {state}{fence}; this plan is for {_listed(only)}"
@@ -197,13 +197,13 @@ def _next_transition(case: _Case) -> Transition | None:
             return None
         return Transition.EXPIRE if is_over else Transition.ARCHIVE if case.is_due(_class_age(case)) else None
     if home.tier is Tier.HOT:
-        # Past retention too: only a sealed, counted copy may expire, so a hot unit goes warm first.
+        # Even past its retention: only a sealed, counted copy may expire, so a hot unit moves to warm first.
         return Transition.HOT_TO_WARM if case.is_due(policy.hot_to_warm) else None
     if home.tier is Tier.EXPIRED:
-        # Rows that came after the end of their unit's retention follow it.
+        # Rows that arrived after their unit expired are expired too.
         return Transition.EXPIRE if home.late_count and is_over else None
-    if home.late_count and not _is_out_of_reach(home):
-        # Before expiry as well: else the late rows of an expired unit would outlive it.
+    if home.late_count and not _needs_restore(home):
+        # Merge even before an expiry, or the late rows would outlive their unit.
         return Transition.MERGE
     if is_over:
         return Transition.EXPIRE
@@ -214,13 +214,13 @@ def _next_transition(case: _Case) -> Transition | None:
     return Transition.COMPRESS if not home.is_compressed and case.is_due(policy.compression) else None
 
 
-def _is_out_of_reach(home: Residence) -> bool:
-    """Tell whether the unit's object must be restored before it can be read."""
+def _needs_restore(home: Residence) -> bool:
+    """Return whether the unit's object must be restored before it can be read."""
     return home.storage_class is StorageClass.DEEP_ARCHIVE and home.tier is Tier.COLD and not home.rehydrated_until
 
 
 def next_storage(dataset: Dataset, home: Residence, reference: datetime | None) -> tuple[StorageClass, Span] | None:
-    """Return the storage class that a unit's objects go to next, and its age; None where there is none."""
+    """Return the unit's next storage class and its age, or None if there is none."""
     if not dataset.storage:
         return None
     upcoming = next_class(dataset.storage, home.storage_class, home.unit.end, reference)
@@ -257,14 +257,14 @@ def _ages(case: _Case) -> dict[Transition, Span | None]:
 
 
 def _reasons(case: _Case) -> tuple[Reason, ...]:
-    """Say why nothing is due: the next step and its date, and all that stands in the way or shifts it."""
+    """Explain why nothing is due: the next transition, its date, and whatever blocks or shifts it."""
     home = case.home
     reasons = [_held(home)] if home.hold else []
     if home.tier is Tier.EXPIRED:
-        late = f"; {home.late_count} late rows wait in the hot tier" if home.late_count else ""
+        late = f"; {plural(home.late_count, 'late row')} waiting in the hot tier" if home.late_count else ""
         return (*reasons, Reason("expired", f"its retention is over{late}"))
-    if home.late_count and _is_out_of_reach(home):
-        text = f"{home.late_count} late rows wait: its object is in deep archive and must be restored to be merged"
+    if home.late_count and _needs_restore(home):
+        text = f"{plural(home.late_count, 'late row')} waiting: the merge needs its object restored from deep archive"
         reasons.append(Reason("deep_archive", f"{text}: tiering rehydrate"))
     if coming := _next_step(case):
         reasons.append(_waiting(*coming, case))
@@ -276,7 +276,7 @@ def _reasons(case: _Case) -> tuple[Reason, ...]:
 
 
 def _next_step(case: _Case) -> tuple[datetime, Transition] | None:
-    """Find the next step and its date, reckoning with pins that lapse before it comes."""
+    """Return the next transition and its date, allowing for pins that expire before then."""
     start: datetime | None = None
     while True:
         end, steps = case.home.unit.end, _later_stages(case)
@@ -301,7 +301,7 @@ def _pins(case: _Case) -> list[Pin]:
 
 
 def _later_stages(case: _Case) -> list[tuple[Transition, Span]]:
-    """List the steps that are still before a unit, with their ages; a held one does not expire."""
+    """List the transitions still ahead of a unit, with their ages. A unit under legal hold does not expire."""
     ages, home = _ages(case), case.home
     if case.dataset.form is Form.FILES or home.tier is Tier.COLD:
         steps = [Transition.ARCHIVE, Transition.EXPIRE]
@@ -318,29 +318,29 @@ def _later_stages(case: _Case) -> list[tuple[Transition, Span]]:
 def _waiting(at: datetime, step: Transition, case: _Case) -> Reason:
     clock = case.clock
     if clock.reference is None:
-        return Reason("no_rows", f"the dataset has no row to measure age against; {step} at {at:%Y-%m-%d %H:%M}Z", at)
+        return Reason("no_rows", f"the dataset has no rows to measure age against; {step} at {at:%Y-%m-%d %H:%M}Z", at)
     if case.home.unit.begin > clock.now:
         return Reason("future", f"its rows are dated after now and do not age; {step} at {at:%Y-%m-%d %H:%M}Z", at)
     if at <= clock.now:
-        text = f"the newest row is of {clock.reference:%Y-%m-%d %H:%M}Z; {step} once a row of {at:%Y-%m-%d %H:%M}Z came"
+        text = f"the newest row is from {clock.reference:%Y-%m-%d %H:%M}Z; {step} once rows reach {at:%Y-%m-%d %H:%M}Z"
         return Reason("newest", text, at)
     return Reason("young", f"{step} at {at:%Y-%m-%d %H:%M}Z", at)
 
 
 def _circumstances(case: _Case) -> list[Reason]:
-    """Tell what else is true of a unit that waits: pins, a read copy, a storage class that is slow to read."""
+    """List the other facts about a waiting unit: pins, a read copy, deep archive."""
     home, reasons = case.home, []
     for step, _ in _later_stages(case):
         pin = case.pins.find(home.unit, step) if step in SHIFTED else None
         reason = pin_reason(case.dataset.policy, case.pins, home.unit, step) if pin else None
         if pin and reason and reason.until:
-            # The earlier of its two ends: the transition comes, or the pin lapses.
+            # The reason ends when the transition is due or the pin expires, whichever is earlier.
             reasons.append(replace(reason, until=min(reason.until, pin.until)))
     if home.rehydrated_until and home.rehydrated_until > case.clock.now:
         text = f"a read copy is in the warm tier until {home.rehydrated_until:%Y-%m-%d %H:%M}Z"
         reasons.append(Reason("rehydrated", text, home.rehydrated_until))
     if home.storage_class is StorageClass.DEEP_ARCHIVE and not home.late_count:
-        reasons.append(Reason("deep_archive", "reading it takes a restore of hours: tiering rehydrate"))
+        reasons.append(Reason("deep_archive", "reading it needs a restore, which takes hours: tiering rehydrate"))
     return reasons
 
 
@@ -349,10 +349,10 @@ def _held(home: Residence) -> Reason:
 
 
 def check_plan(plan: Plan, dataset: Dataset, residences: Sequence[Residence], pins: Pins = NO_PINS) -> None:
-    """Check a plan against what it promises, by other means than it was made.
+    """Check a plan's invariants, independently of the logic that produced it.
 
     Raises:
-        VerificationError: names the unit and the broken promise.
+        VerificationError: names the unit and the violated invariant.
     """
     by_begin = {residence.unit.begin: residence for residence in residences}
     named = [move.unit.begin for move in plan.moves] + [stay.unit.begin for stay in plan.stays]

@@ -1,13 +1,12 @@
-"""Decide from heat, age and importance which transitions come earlier or later than the policy's date, and explain it.
+"""Score units by heat, age and importance, and shift their transitions earlier or later than the policy's date.
 
-Three terms, 100 points in all, each +1, 0 or -1 times its weight (docs/guides/placement.md). A total of `PROMOTE` or
-more keeps a unit where it is for longer, of `DEMOTE` or less sends it on sooner: by `shift_max * total / 100` of the
-transition's age. The policy's limits always hold: a shift never leaves [age * (1 - shift_max), age * (1 + shift_max)],
-never touches retention, and never puts stages out of order; all three are judged on the unit's own dates.
+Each of the three terms contributes +1, 0 or -1 times its weight; the weights total 100 (docs/guides/placement.md). A
+total of at least `PROMOTE` delays a transition, and one of at most `DEMOTE` advances it, by `shift_max * total / 100`
+of its age. A shifted age stays within [age * (1 - shift_max), age * (1 + shift_max)], retention is never shifted, and
+stages stay in order. These limits are evaluated on each unit's own dates.
 
-Why decisions do not alternate: a heat band is entered at one threshold and left at another, a factor `HYSTERESIS` away;
-and a decision stands for the policy's `residency`, whatever the heat does.
-Does not: know where heat is counted (stores/redis/heat.py) or pins are kept (stores/ledger/placement.py).
+Two mechanisms prevent flapping: the thresholds for entering and leaving a heat band differ by the factor `HYSTERESIS`,
+and a decision stays in force for the policy's `residency`, however the heat changes.
 """
 
 from __future__ import annotations
@@ -35,28 +34,29 @@ from tiering.model import (
     Transition,
     Unit,
 )
+from tiering.model.text import plural
 from tiering.policy.spans import LATEST, add, due, subtract, unit_of
 
 HOT_ABOVE, COLD_BELOW = 100.0, 10.0
-"""Accesses a day; exactly 100 and exactly 10 are warm."""
+"""Accesses per day. Exactly 100 and exactly 10 are warm."""
 
 HYSTERESIS = 2.0
-"""A heat band is left at its threshold divided (hot) or multiplied (cold) by this. Why so wide: read only in trading
-hours, a steady dataset's decayed rate swings by a third in a day."""
+"""A heat band is left at its threshold divided (hot) or multiplied (cold) by this factor. It is wide because the
+decayed rate of a dataset that is read only in trading hours swings by a third each day."""
 
 YOUNG, OLD = Span(days=7), Span(months=24)
-"""Ages below 7 days are hot, from 2 years on cold."""
+"""Ages below 7 days are hot; ages of 2 years or more are cold."""
 
 WEIGHTS = {"heat": 60, "age": 20, "importance": 20}
 PROMOTE, DEMOTE = 40, -40
 OBSERVED_MIN = timedelta(days=7)
-"""Nothing is called cold before it was watched for so long: counters that begin at zero look cold to everybody."""
+"""The minimum observation period before anything is cold, because new counters start at zero."""
 
 MONTH_SECONDS = 2_629_746
-"""A twelfth of the Gregorian mean year: only to express a share of an age that has months."""
+"""A twelfth of the mean Gregorian year. Used only for fractions of an age that has months."""
 
-STANDS = Span(days=1)
-"""A pin lapses so long after its residency, unless a run of placement renews it: which it does after half of this."""
+PIN_LIFETIME = Span(days=1)
+"""A pin expires this long after its residency ends, unless a placement run renews it, which it does at half time."""
 
 SYMBOLS_MAX = 1000
 SHIFTED = (Transition.HOT_TO_WARM, Transition.WARM_TO_COLD)
@@ -66,7 +66,7 @@ _MOVING = (State.PLANNED, State.SEALED, State.COPIED, State.VERIFIED, State.QUAR
 
 @dataclass(frozen=True, slots=True)
 class Score:
-    """Where a dataset (begin None), a unit or a symbol should be, with every term that says so."""
+    """The recommended tier of a dataset (`begin` is None), a unit or a symbol, with the terms behind it."""
 
     dataset: str
     begin: datetime | None
@@ -75,7 +75,7 @@ class Score:
 
     @property
     def is_known(self) -> bool:
-        """Tell whether heat is known; without it nothing is decided."""
+        """Whether the heat is known. Without it, nothing is decided."""
         return all(term.tier for term in self.terms)
 
     @property
@@ -85,7 +85,7 @@ class Score:
 
     @property
     def tier(self) -> Tier | None:
-        """The tier it recommends; None while heat is unknown."""
+        """The recommended tier, or None if the heat is unknown."""
         if not self.is_known:
             return None
         return Tier.HOT if self.total >= PROMOTE else Tier.COLD if self.total <= DEMOTE else Tier.WARM
@@ -96,13 +96,13 @@ class Score:
 
 @dataclass(frozen=True, slots=True)
 class Decision:
-    """What placement does about one transition of one subject.
+    """The placement decision for one transition of a dataset or unit.
 
     Attributes:
-        transition: the one whose date is judged; None where none is left to judge.
-        verb: "pin", "change", "lift", "renew"; "keep" (a pin stands), "wait" (residency), "none", "unknown".
-        pin: to be recorded; None when nothing is to be written.
-        last: the recorded decision that it replaces.
+        transition: None if there is no transition left to shift.
+        verb: "pin", "change", "lift", "renew", "keep" (a pin stays), "wait" (residency), "none" or "unknown".
+        pin: the pin to record, or None if nothing changes.
+        last: the recorded pin that it replaces.
     """
 
     score: Score
@@ -118,9 +118,9 @@ class Outcome:
     """A dataset's placement at one instant.
 
     Attributes:
-        heat: what is known of it, in words.
-        decisions: the dataset's, then its units', oldest first.
-        hot_symbols: scores of the symbols that belong into the cache, hottest first.
+        heat: a description of the known heat.
+        decisions: those for the dataset, then those for its units, oldest first.
+        hot_symbols: the scores of the symbols that belong in the cache, hottest first.
     """
 
     dataset: str
@@ -131,19 +131,19 @@ class Outcome:
 
     @property
     def changes(self) -> tuple[Decision, ...]:
-        """The decisions that write something."""
+        """The decisions that record a pin."""
         return tuple(decision for decision in self.decisions if decision.pin)
 
 
 @dataclass(frozen=True, slots=True)
 class Pins:
-    """The pins of one dataset that are in force at one instant, found by unit; made by `collect`."""
+    """A dataset's pins in force at one instant, indexed by unit. Built by `collect`."""
 
     shift_max: float = 0.0
     by_begin: Mapping[datetime | None, tuple[Pin, ...]] = field(default_factory=dict)
 
     def find(self, unit: Unit, transition: Transition) -> Pin | None:
-        """Find the pin that governs a unit's transition: its own, else the dataset's."""
+        """Return the pin that governs a unit's transition: its own, or else the dataset's."""
         for begin in (unit.begin, None):
             for pin in self.by_begin.get(begin, ()):
                 if pin.transition is transition:
@@ -155,7 +155,7 @@ NO_PINS = Pins()
 
 
 def collect(pins: Iterable[Pin], placement: Placement, now: datetime) -> Pins:
-    """Gather the pins in force at `now`; the others have lapsed. Symbols' pins concern no unit."""
+    """Index the pins in force at `now`. Pins of symbols do not apply to units and are skipped."""
     by_begin: dict[datetime | None, tuple[Pin, ...]] = {}
     for pin in pins:
         if now < pin.until and not pin.symbol:
@@ -164,10 +164,10 @@ def collect(pins: Iterable[Pin], placement: Placement, now: datetime) -> Pins:
 
 
 def shifted(policy: Policy, pins: Pins, unit: Unit) -> Policy:
-    """Return the ages in force for one unit: the policy's, moved by its pins inside their bounds.
+    """Return the ages in force for one unit: the policy's, shifted by its pins within their bounds.
 
-    Retention stays. Compression is not shifted itself and follows, so that the order of stages holds. Where the
-    calendar leaves no room for both order and bounds, the policy holds as it is written.
+    Retention is never shifted. Compression moves only as far as is needed to keep the stages in order. If the order and
+    the bounds cannot both be satisfied on the unit's dates, the policy applies unchanged.
     """
     moved = {step: pins.find(unit, step) for step in SHIFTED} if pins.by_begin else {}
     if not any(pin and pin.shift_seconds for pin in moved.values()):
@@ -181,17 +181,17 @@ def shifted(policy: Policy, pins: Pins, unit: Unit) -> Policy:
         cold = hot
         if due(end, cold) > due(end, scaled(policy.warm_to_cold or cold, limit)):
             return policy
-    packed = policy.compression
-    if packed and hot and due(end, packed) < due(end, hot):
-        packed = hot
-    return replace(policy, hot_to_warm=hot, warm_to_cold=cold, compression=packed and _sooner(packed, cold, end))
+    compress = policy.compression
+    if compress and hot and due(end, compress) < due(end, hot):
+        compress = hot
+    return replace(policy, hot_to_warm=hot, warm_to_cold=cold, compression=compress and _sooner(compress, cold, end))
 
 
 @lru_cache(maxsize=4096)
 def scaled(age: Span, share: float | Fraction) -> Span:
-    """Lengthen (or, negative, shorten) an age by a share of it, to whole hours, rounded towards the age itself.
+    """Lengthen an age by a fraction of itself (shorten it if negative), rounded to whole hours towards the original.
 
-    Whole months stay calendar months: half of 2y is 1y. A part of a month counts by the mean year.
+    Whole months stay calendar months, so half of 2y is 1y. A fraction of a month is based on the mean year.
     """
     if not share:
         return age
@@ -208,16 +208,16 @@ def bounds(age: Span, placement: Placement) -> tuple[Span, Span]:
 
 
 def hot_until(dataset: Dataset, placement: Placement, at: datetime) -> datetime:
-    """Tell from when on the unit of an instant may leave the hot tier at any moment."""
+    """Return the earliest time at which the unit that contains `at` may leave the hot tier."""
     if dataset.policy.hot_to_warm is None:
         return LATEST
     return due(unit_of(at, dataset.unit)[1], bounds(dataset.policy.hot_to_warm, placement)[0])
 
 
 def _within(age: Span | None, pin: Pin | None, shift_max: float, end: datetime) -> Span | None:
-    """Shift an age by a pin; what would leave the bounds on this unit's dates stops at them.
+    """Shift an age by a pin, clamped to the bounds on this unit's dates.
 
-    Why also at the age itself: 0.94 of a month, counted by the mean year, is longer than a February.
+    It is also clamped to the original age, because 0.94 of a mean month is longer than February.
     """
     if age is None or pin is None or not pin.shift_seconds:
         return age
@@ -237,12 +237,12 @@ def _sooner(one: Span | None, other: Span | None, end: datetime) -> Span | None:
 
 
 def nominal_seconds(age: Span) -> int:
-    """Measure an age by the mean year: only for shares of it, never for dates."""
+    """Convert an age to seconds using the mean year. Only for fractions of the age, never for dates."""
     return age.months * MONTH_SECONDS + age.days * 86400 + age.hours * 3600
 
 
 def pin_reason(policy: Policy, pins: Pins, unit: Unit, transition: Transition) -> Reason | None:
-    """Say why a unit's transition has another date than the policy's; None when it has not."""
+    """Explain why a unit's transition is not on the policy's date. Return None if it is."""
     pin = pins.find(unit, transition)
     plain, moved = age_of(policy, transition), age_of(shifted(policy, pins, unit), transition)
     if pin is None or plain is None or moved is None or plain == moved:
@@ -252,7 +252,7 @@ def pin_reason(policy: Policy, pins: Pins, unit: Unit, transition: Transition) -
     text = (
         f"{transition} at {comes:%Y-%m-%d %H:%M}Z, {way} than the policy's {was:%Y-%m-%d %H:%M}Z: "
         f"{'; '.join(map(str, pin.terms))}; decided {pin.decided_at:%Y-%m-%d %H:%M}Z, "
-        f"lapses {pin.until:%Y-%m-%d %H:%M}Z unless renewed"
+        f"expires {pin.until:%Y-%m-%d %H:%M}Z unless renewed"
     )
     return Reason("pinned", text, comes)
 
@@ -263,7 +263,7 @@ def age_of(policy: Policy, transition: Transition) -> Span | None:
 
 
 def heat_term(per_day: float, since: datetime | None, now: datetime, held: str = "") -> Term:
-    """Judge accesses per day. `held` is the band of the decision that stands: it is left later than it is entered."""
+    """Score accesses per day. `held` is the band of the decision in force, to which hysteresis applies."""
     weight, value = WEIGHTS["heat"], f"{per_day:.1f}/day"
     if since is None:
         return Term("heat", "unknown", "no counters", "", weight, 0)
@@ -280,7 +280,7 @@ def heat_term(per_day: float, since: datetime | None, now: datetime, held: str =
 
 
 def age_term(end: datetime, reference: datetime) -> Term:
-    """Judge the age of what ended at `end`; exactly 7 d is warm, exactly 2 y is cold."""
+    """Score the age of data that ended at `end`. Exactly 7 days is warm, exactly 2 years is cold."""
     weight, days = WEIGHTS["age"], (reference - end) / timedelta(days=1)
     value = f"{days:.1f} d"
     if end > subtract(reference, YOUNG):
@@ -291,7 +291,7 @@ def age_term(end: datetime, reference: datetime) -> Term:
 
 
 def importance_term(importance: Importance) -> Term:
-    """Judge what the policy file says about the dataset."""
+    """Score the importance that the policy file declares for the dataset."""
     tier, points = {
         Importance.CRITICAL: (Tier.HOT, 1),
         Importance.IMPORTANT: (Tier.WARM, 0),
@@ -309,16 +309,16 @@ def plan_placement(
     pins: Iterable[Pin],
     now: datetime,
 ) -> Outcome:
-    """Judge a dataset, its units and its symbols.
+    """Score a dataset, its units and its symbols, and decide on their pins.
 
-    Counters that tell units decide unit by unit; where only the dataset is counted, one decision holds for all. `pins`
-    are all recorded decisions, lapsed ones too: residency counts from them.
+    With per-unit counters, each unit gets its own decision; otherwise one decision covers the dataset. `pins` must
+    include the expired pins, because residency is counted from them too.
     """
     if newest_row_at is None:
         return Outcome(dataset.name, now, "no rows: nothing to place", ())
     scorer = _Scorer(dataset, placement, heat, min(now, newest_row_at), now, {(p.begin, p.transition): p for p in pins})
-    decisions = [scorer.judge_dataset(step, newest_row_at) for step in SHIFTED if age_of(dataset.policy, step)]
-    decisions += [scorer.judge_unit(home) for home in sorted(residences, key=lambda r: r.unit) if home.tier in _NEXT]
+    decisions = [scorer.decide_dataset(step, newest_row_at) for step in SHIFTED if age_of(dataset.policy, step)]
+    decisions += [scorer.decide_unit(home) for home in sorted(residences, key=lambda r: r.unit) if home.tier in _NEXT]
     return Outcome(dataset.name, now, _known(heat), tuple(decisions), scorer.hot_symbols(newest_row_at))
 
 
@@ -326,12 +326,12 @@ def _known(heat: Heat) -> str:
     if heat.since is None:
         return "no heat known: nothing is changed"
     counted = f"{heat.dataset:.1f} accesses a day, counted since {heat.since:%Y-%m-%d %H:%M}Z"
-    return f"{counted}, {len(heat.units)} units and {len(heat.symbols)} symbols told apart"
+    return f"{counted}, with counters for {plural(len(heat.units), 'unit')} and {plural(len(heat.symbols), 'symbol')}"
 
 
 @dataclass(frozen=True, slots=True)
 class _Scorer:
-    """Scores the units of one dataset, with what all of its decisions share."""
+    """Scores one dataset and its units, holding the inputs that all decisions share."""
 
     dataset: Dataset
     placement: Placement
@@ -350,17 +350,17 @@ class _Scorer:
         )
         return Score(self.dataset.name, begin, symbol, terms)
 
-    def judge_dataset(self, step: Transition, newest: datetime) -> Decision:
+    def decide_dataset(self, step: Transition, newest: datetime) -> Decision:
         last = self.last.get((None, step))
         score = self.score(self.heat.dataset, min(newest, self.now), last, None)
         if self.heat.units:
-            return self._decide(score, step, last, 0, "its units are judged one by one")
+            return self._decide(score, step, last, 0, "its units are scored individually")
         return self._decide(score, step, last, self._wanted(score, step))
 
-    def judge_unit(self, home: Residence) -> Decision:
+    def decide_unit(self, home: Residence) -> Decision:
         step, begin = _NEXT[home.tier], home.unit.begin
         last, age = self.last.get((begin, step)), age_of(self.dataset.policy, step)
-        # Where only the dataset is counted, that is what is known of each unit.
+        # Without per-unit counters, each unit gets the dataset's rate.
         per_day = self.heat.units.get(begin, 0.0) if self.heat.units else self.heat.dataset
         score = self.score(per_day, home.unit.end, last, begin)
         if age is None:
@@ -375,7 +375,7 @@ class _Scorer:
                 score, step, "none", f"{step} was due by {due(home.unit.end, latest):%Y-%m-%d} at the latest"
             )
         if not self.heat.units:
-            return self._decide(score, step, last, 0, "the dataset is judged as a whole")
+            return self._decide(score, step, last, 0, "the dataset is scored as a whole")
         return self._decide(score, step, last, self._wanted(score, step))
 
     def hot_symbols(self, newest: datetime) -> tuple[Score, ...]:
@@ -395,7 +395,7 @@ class _Scorer:
         if not score.is_known:
             return Decision(score, step, "unknown", "heat is unknown: nothing is changed")
         current = last.shift_seconds if last and self.now < last.until else 0
-        until = add(add(self.now, self.placement.residency), STANDS)
+        until = add(add(self.now, self.placement.residency), PIN_LIFETIME)
         if wanted == current:
             if not (last and wanted):
                 return Decision(score, step, "none", why or "as the policy says")
@@ -414,12 +414,12 @@ class _Scorer:
 
 
 def _changed_at(last: Pin, now: datetime) -> datetime:
-    """Find when the shift in force last changed: when it was decided, or when it lapsed."""
+    """Return when the effective shift last changed: when the pin was decided, or when it expired."""
     return last.until if last.shift_seconds and last.until <= now else last.decided_at
 
 
 def describe(shift_seconds: int) -> str:
-    """Write a shift for people: `2d 19h later`."""
+    """Format a shift, for example `2d 19h later`."""
     if not shift_seconds:
         return "as the policy says"
     days, hours = divmod(abs(shift_seconds) // 3600, 24)

@@ -1,7 +1,4 @@
-"""Decide what a request for a range brings back: which cold units get a read copy, which have one. Pure.
-
-Does not: know stores; read a clock.
-"""
+"""Plan a rehydration: which cold units of a range need a read copy, and which already have one."""
 
 from __future__ import annotations
 
@@ -15,7 +12,7 @@ from tiering.model import Residence, Tier, Unit
 
 
 class Verb(StrEnum):
-    """What is to be done for one unit of the range."""
+    """The action for one unit of the range."""
 
     COPY = "copy"
     EXTEND = "extend"
@@ -24,7 +21,7 @@ class Verb(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class RequestedUnit:
-    """One unit of the range: what is to be done for it, and why."""
+    """One unit of the range, with its action and the reason."""
 
     unit: Unit
     verb: Verb
@@ -34,15 +31,15 @@ class RequestedUnit:
 def plan_rehydration(
     residences: Sequence[Residence], copies: Mapping[datetime, int], begin: datetime, end: datetime
 ) -> tuple[RequestedUnit, ...]:
-    """Choose what to do for every unit that `[begin, end)` touches: whole units are copied, never parts.
+    """Choose the action for every unit that overlaps `[begin, end)`. Units are always copied whole.
 
-    `copies`: begin of a unit → generation of the read copy that it has.
+    `copies` maps the start of a unit to the generation of its existing read copy.
 
     Raises:
         PermanentError: the range is empty.
     """
     if begin >= end:
-        raise PermanentError("rehydrate", f"{begin} … {end}", "an empty range", "The end has to come after the begin.")
+        raise PermanentError("rehydrate", f"{begin} … {end}", "an empty range", "The end must be after the start.")
     actions = []
     for home in residences:
         unit = home.unit

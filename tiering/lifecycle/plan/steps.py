@@ -1,7 +1,4 @@
-"""The steps of a move, and which of a plan's units take them together.
-
-Does not: know how a step is taken (lifecycle/steps.py).
-"""
+"""The steps of a move, and the grouping of a plan's units into groups that take them together."""
 
 from __future__ import annotations
 
@@ -12,7 +9,7 @@ from tiering.model import Move, Unit
 
 
 class Step(StrEnum):
-    """What is done with a move, in this order; the checkpoint stands between the fence and the copy."""
+    """The steps of a move, in order."""
 
     SEAL = "seal"
     CHECK = "check"
@@ -24,18 +21,16 @@ class Step(StrEnum):
 UNITS_MAX = 40
 ROWS_MAX = 400_000
 BYTES_MAX = 128 << 20
-"""A group that is no larger ends each of its steps in a few seconds: progress shows, and little is left half done."""
+"""A group within these limits finishes each step in seconds, so progress is visible and a crash loses little work."""
 
 SHARED_FROM = 8
-"""Fewer units than this for each lane are not worth the task runs of a group of their own."""
+"""Groups are not made smaller than this just to fill the lanes: the extra task runs would cost more than they save."""
 
 
 def group_moves(moves: Sequence[Move], lanes: int) -> list[tuple[Move, ...]]:
-    """Cut a plan into groups of neighbours, in its order; a unit that is large enough by itself stays alone.
+    """Split one dataset's moves into groups of consecutive units. A large unit forms a group by itself.
 
-    Args:
-        moves: of one dataset.
-        lanes: how many groups are worked on at once: each is given something to do, where there is enough.
+    `lanes` is the number of groups that run in parallel. Each lane gets a group if there are enough units.
     """
     units_max = min(UNITS_MAX, max(SHARED_FROM, -(-len(moves) // lanes)))
     groups: list[tuple[Move, ...]] = []
@@ -51,7 +46,7 @@ def group_moves(moves: Sequence[Move], lanes: int) -> list[tuple[Move, ...]]:
 
 
 def name_units(units: Iterable[Unit]) -> str:
-    """Name units of one dataset, in their order: `market_bars/2024-01-03`, or how many, and from which to which."""
+    """Name ordered units of one dataset: `market_bars/2024-01-03`, or their count with the first and the last."""
     first, *others = units
     if not others:
         return first.name

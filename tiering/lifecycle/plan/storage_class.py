@@ -1,7 +1,4 @@
-"""Which storage class an object belongs in by its age, and how long a restore takes.
-
-Does not: know objects; a unit's end and the reference instant are all it looks at.
-"""
+"""Choose an S3 storage class by age, and estimate how long a restore takes."""
 
 from __future__ import annotations
 
@@ -14,30 +11,27 @@ from tiering.policy.spans import due, subtract
 Ladder = Sequence[tuple[StorageClass, Span]]
 
 RANKS = {name: rank for rank, name in enumerate(StorageClass)}
-"""How cold a class is: 0 for STANDARD."""
+"""The classes from warmest (STANDARD, 0) to coldest."""
 
 RESTORE_HOURS = {"Standard": 12, "Bulk": 48}
-"""How long a restore from DEEP_ARCHIVE takes at most. Source: Amazon S3 User Guide, archive retrieval options."""
+"""The maximum duration of a restore from DEEP_ARCHIVE. Source: Amazon S3 User Guide, archive retrieval options."""
 
 RESTORE_DAYS = 7
-"""How long a restored object stays readable unless somebody says otherwise."""
+"""How long a restored object stays readable by default."""
 
 
 def next_class(
     ladder: Ladder, current: StorageClass, end: datetime, reference: datetime | None
 ) -> tuple[StorageClass, datetime] | None:
-    """Choose the class that objects go to next, and the instant from which they may.
+    """Return the next storage class and its due date, or None if there is no colder class.
+
+    If several classes are due, the coldest is chosen, because each change costs one request per object.
 
     Args:
-        ladder: (class, age) in order, as a dataset's `storage` has it.
-        current: the class they are in.
-        end: of their unit; ages count from there.
-        reference: the newest instant of the dataset; None: nothing has an age.
-
-    Returns:
-        The coldest class whose age is past (its date then lies at or before the reference): each change costs a
-        request for every object, so none is made that the next would undo. Else the next colder class, and its
-        date; None where there is none.
+        ladder: (class, age) pairs in order, from the dataset's `storage`.
+        current: the objects' current class.
+        end: the end of their unit, where ages start.
+        reference: the dataset's reference clock. If None, nothing is due.
     """
     colder = [(name, span) for name, span in ladder if RANKS[name] > RANKS[current]]
     if not colder:
@@ -48,22 +42,19 @@ def next_class(
 
 
 def tier_of(storage_class: StorageClass) -> Tier:
-    """Name the tier of files in a class: STANDARD is hot, STANDARD_IA warm, what is colder cold."""
+    """Return the tier of files in a storage class: STANDARD is hot, STANDARD_IA is warm, the rest are cold."""
     return {StorageClass.STANDARD: Tier.HOT, StorageClass.STANDARD_IA: Tier.WARM}.get(storage_class, Tier.COLD)
 
 
 def known_class(name: str) -> StorageClass:
-    """Read a class as the object store spells it; the ladder's nearest for those that are not on it.
+    """Map an S3 storage class name to the nearest supported class.
 
-    Why: buckets hold objects that others put there as INTELLIGENT_TIERING, ONEZONE_IA or GLACIER.
+    Other tools may have stored objects as INTELLIGENT_TIERING, ONEZONE_IA or GLACIER.
     """
-    if name in RANKS:
-        return StorageClass(name)
-    return {"GLACIER": StorageClass.DEEP_ARCHIVE, "ONEZONE_IA": StorageClass.STANDARD_IA}.get(
-        name, StorageClass.STANDARD
-    )
+    nearest = {"GLACIER": StorageClass.DEEP_ARCHIVE, "ONEZONE_IA": StorageClass.STANDARD_IA}
+    return StorageClass(name) if name in RANKS else nearest.get(name, StorageClass.STANDARD)
 
 
 def ready_about(asked_at: datetime, speed: str) -> datetime:
-    """Say when a restore is done at the latest, by what the store promises."""
+    """Return the time by which the store promises to finish a restore."""
     return asked_at + timedelta(hours=RESTORE_HOURS[speed])

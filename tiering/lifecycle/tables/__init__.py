@@ -1,0 +1,1 @@
+"""The transitions of PostgreSQL tables. Each module has one function per step of a move."""

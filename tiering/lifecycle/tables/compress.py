@@ -1,6 +1,6 @@
-"""COMPRESS: replace a warm unit's rows by their packed form, behind the same view.
+"""COMPRESS: replace a warm unit's rows with their compressed form, behind the same view.
 
-Reversible: a merge reads the packed copy as rows and puts an unpacked one in its place.
+A later merge reverses this: it reads the compressed copy as rows and replaces it with an uncompressed one.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from tiering.stores.postgres import partitions as tables
 
 
 def seal(work: Work) -> MoveRecord:
-    """Record the source. Warm copies are fenced from birth."""
+    """Record the source. A warm partition has rejected writes since it was created."""
     unit = work.home(Tier.WARM)
     with work.stores.warm.transaction("measure", str(work.unit)) as connection:
         size = tables.size_bytes(connection, unit.location) or unit.size_bytes
@@ -21,43 +21,40 @@ def seal(work: Work) -> MoveRecord:
 
 
 def copy(work: Work) -> MoveRecord:
-    """Write the packed copy: beside the rows, or in their place where the engine compresses in place.
+    """Write the compressed copy, either beside the rows or in place, depending on the engine.
 
-    The rows' fingerprint is taken first, because in place there is no source left to read afterwards. In place
-    the comparison is part of the transaction: a difference rolls it back, and the rows are as they were.
+    The rows are fingerprinted first, because compressing in place leaves no source to read afterwards. In that case the
+    comparison runs in the same transaction, so a difference rolls the compression back.
     """
     unit, columns = work.home(Tier.WARM), work.stored_columns()
     warm, dataset, subject = work.stores.warm_tables, work.dataset, str(work.unit)
     compared = compared_columns(dataset, columns)
-    with work.stores.warm.transaction("pack", subject) as connection:
+    with work.stores.warm.transaction("compress", subject) as connection:
         work.stores.ledger.demand_lease(connection, work.record)
         rows = warm.relation(connection, dataset, unit, columns)
         source = pghash.fingerprint(connection, rows, compared, dataset.key)
-        packed = warm.compress(connection, dataset, unit, work.unit, columns)
-        if packed == unit.location:
-            relation = warm.compressed_relation(connection, dataset, work.unit, packed, columns)
+        target = warm.compress(connection, dataset, unit, work.unit, columns)
+        if target == unit.location:
+            relation = warm.compressed_relation(connection, dataset, work.unit, target, columns)
             demand_equal(subject, source, pghash.fingerprint(connection, relation, compared, dataset.key))
-        size = warm.size_bytes(connection, dataset, packed)
-    return work.advance_alone(
-        State.COPIED, target=packed, bytes_after=size, details={"rows": fingerprint_to_json(source)}
-    )
+        size = warm.size_bytes(connection, dataset, target)
+    details = {"rows": fingerprint_to_json(source)}
+    return work.advance_alone(State.COPIED, target=target, bytes_after=size, details=details)
 
 
 def verify(work: Work) -> MoveRecord:
-    """Compare the rows, as they were before packing, with what the packed copy unpacks to."""
+    """Compare the decompressed copy with the fingerprint that was taken before compression."""
     columns, subject, stores = work.stored_columns(), str(work.unit), work.stores
     with stores.warm.transaction("find", subject) as connection:
-        packed = stores.warm_tables.compressed_relation(
-            connection, work.dataset, work.unit, work.record.target, columns
-        )
+        copy = stores.warm_tables.compressed_relation(connection, work.dataset, work.unit, work.record.target, columns)
     source = fingerprint_from_json(work.record.details["rows"])
     assert source is not None, "written by copy"
-    demand_equal(subject, source, fingerprint_of(stores.warm, packed, work.dataset, columns, subject))
+    demand_equal(subject, source, fingerprint_of(stores.warm, copy, work.dataset, columns, subject))
     return work.advance_alone(State.VERIFIED, row_count=source.row_count)
 
 
 def commit(work: Work) -> MoveRecord:
-    """Swap the packed copy in."""
+    """Replace the rows with the compressed copy."""
     unit = work.home(Tier.WARM)
     with work.commit() as connection:
         trash = tables.trash_table(work.unit, work.record.move_id, "rows")
@@ -67,9 +64,7 @@ def commit(work: Work) -> MoveRecord:
         if left:
             work.trash(connection, "warm", left, unit.size_bytes)
         record = work.record
-        work.stores.ledger.put_unit(
-            connection,
-            UnitRecord(work.unit, Tier.WARM, location, True, record.row_count, record.bytes_after),
-        )
+        compressed = UnitRecord(work.unit, Tier.WARM, location, True, record.row_count, record.bytes_after)
+        work.stores.ledger.put_unit(connection, compressed)
         work.audit(connection, "compress", before=record.bytes_before, after=record.bytes_after)
         return work.advance(connection, State.COMMITTED, target=location)

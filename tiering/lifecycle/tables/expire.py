@@ -8,7 +8,7 @@ from __future__ import annotations
 from psycopg2.extensions import connection as Connection
 
 from tiering.lifecycle.tables import hot_to_warm, merge
-from tiering.lifecycle.work import Work, demand_no_hold, retire_object
+from tiering.lifecycle.work import Work, require_no_hold, retire_object
 from tiering.model import State, Tier
 from tiering.stores.ledger.records import MoveRecord, UnitRecord
 from tiering.stores.postgres import partitions as tables
@@ -38,7 +38,7 @@ def commit(work: Work) -> MoveRecord:
         HeldError: the unit is under legal hold; nothing was changed.
     """
     with work.commit() as connection:
-        demand_no_hold(work, connection)
+        require_no_hold(work, connection)
         unit = work.home()
         if unit.tier is Tier.EXPIRED:
             _retire_late(work, connection)

@@ -12,7 +12,7 @@ from psycopg2.extensions import connection as Connection
 from tiering import errors
 from tiering.lifecycle.checkpoints import CheckpointReport, run_checkpoint
 from tiering.lifecycle.install import create_units
-from tiering.lifecycle.work import Work, both, fingerprint_of, prove_copy
+from tiering.lifecycle.work import Work, both, fingerprint_of, verify_copy
 from tiering.model import State, Tier, Transition
 from tiering.stores.ledger.records import MoveRecord, UnitRecord
 from tiering.stores.postgres import copy as pgcopy
@@ -27,7 +27,7 @@ def seal(work: Work) -> MoveRecord:
     Waits for writes in progress. Rows that arrive afterwards go to the late partition.
     """
     work.columns()  # raises on an incompatible type change before anything has moved
-    _state_bounds(work)
+    _add_bounds_constraint(work)
     sealed = _fence(work)
     if sealed is None:
         # Rows that arrived before their partition existed can be planned before it is created.
@@ -40,7 +40,7 @@ def seal(work: Work) -> MoveRecord:
     return work.advance_alone(State.SEALED, source=sealed.name, bytes_before=sealed.size_bytes)
 
 
-def _state_bounds(work: Work) -> None:
+def _add_bounds_constraint(work: Work) -> None:
     """Give the partition a validated CHECK of its bounds, so that attaching it needs no scan. Users' may lack one."""
     hot, subject = work.stores.hot, f"bounds of {work.unit}"
     with hot.transaction("state", subject, lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
@@ -113,7 +113,7 @@ def verify(work: Work) -> MoveRecord:
         lambda: fingerprint_of(work.stores.hot, identifier(work.record.source), work.dataset, columns, subject),
         lambda: fingerprint_of(work.stores.warm, identifier(work.record.target), work.dataset, columns, subject),
     )
-    prove_copy(subject, source, target, work.record.bytes_before)
+    verify_copy(subject, source, target, work.record.bytes_before)
     return work.verified(row_count=source.row_count)
 
 

@@ -10,10 +10,10 @@ from psycopg2 import sql
 from psycopg2.extensions import connection as Connection
 
 from tiering.lifecycle import lake_file, readable
-from tiering.lifecycle.columns import recorded_print
+from tiering.lifecycle.columns import recorded_fingerprint
 from tiering.lifecycle.tables import hot_to_warm
 from tiering.lifecycle.tables.hot_to_warm import check as check
-from tiering.lifecycle.work import Work, demand_equal, fingerprint_of, prove_copy
+from tiering.lifecycle.work import Work, demand_equal, fingerprint_of, verify_copy
 from tiering.model import Column, Fingerprint, State, Tier
 from tiering.stores.arrow.types import columns_in
 from tiering.stores.ledger.records import MoveRecord, UnitRecord, fingerprint_to_json
@@ -52,7 +52,7 @@ def copy(work: Work) -> MoveRecord:
     stage = tables.stage_table(work.unit, "rows")
     hot_to_warm.create_stage(work, stage)
     if old.tier is Tier.COLD:
-        readable.ask_for(work.stores, old, work.now)
+        readable.require_readable(work.stores, old, work.now)
         _load_cold(work, old, stage, stored)
     with work.stores.warm.transaction("merge", str(work.unit)) as connection:
         if old.tier is Tier.WARM:
@@ -83,7 +83,7 @@ def verify(work: Work) -> MoveRecord:
             relation = work.stores.warm_tables.relation(connection, work.dataset, old, stored)
         before = _fingerprint(work, relation, late, stored, is_late=False)
     replaced = _fingerprint(work, identifier(stage), late, columns, is_late=True)
-    prove_copy(f"{subject} (late rows)", source, replaced, work.record.bytes_before)
+    verify_copy(f"{subject} (late rows)", source, replaced, work.record.bytes_before)
     if before is not None:
         kept = _fingerprint(work, identifier(stage), late, stored, is_late=False)
         demand_equal(f"{subject} (older rows)", before, kept)
@@ -138,7 +138,7 @@ def _load_cold(work: Work, old: UnitRecord, stage: str, columns: tuple[Column, .
     with lake_file.fetched(stores, old) as file, stores.warm.transaction("load", str(old.unit)) as writing:
         known = columns_in(file, columns)  # the file may predate some columns
         if old.fingerprint is not None:
-            expected, compared = recorded_print(file, old.fingerprint, known)
+            expected, compared = recorded_fingerprint(file, old.fingerprint, known)
         pgcopy.write_rows(writing, identifier(stage), known, parquet.read_parquet_batches(file, known))
     if expected is not None:
         with stores.warm.transaction("fingerprint", str(old.unit), read_only=True) as connection:

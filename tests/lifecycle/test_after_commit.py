@@ -1,4 +1,4 @@
-"""What reviewers found and was mended: each of these failed before."""
+"""Races after a commit: retiring the source, and the sweep against holds, readers and late runs."""
 
 from __future__ import annotations
 
@@ -10,20 +10,18 @@ from datetime import UTC, datetime, timedelta
 import pytest
 
 from tests.fakes import Tripwire, wired
-from tests.lifecycle.test_faults_named import begin_cold, demand_clear, with_settings
+from tests.lifecycle.test_store_failures import assert_clear, with_settings
 from tests.lifecycle.world import World, days_ago, open_world
-from tests.stores.faulty_proxy import Fault, FaultyProxy, http_answer
 from tiering import errors
 from tiering.lifecycle import moves as lifecycle
 from tiering.lifecycle.lake_file import fetched
 from tiering.lifecycle.sweep import Swept, sweep
-from tiering.lifecycle.tables import compress as pack
 from tiering.lifecycle.tables import hot_to_warm as handover
 from tiering.lifecycle.work import Work
 from tiering.model import State, Transition
 from tiering.policy.spans import add
 from tiering.settings import Settings
-from tiering.stores.ledger.records import MoveRecord, TrashRecord, UnitRecord
+from tiering.stores.ledger.records import TrashRecord, UnitRecord
 from tiering.stores.postgres import partitions as tables
 from tiering.stores.postgres.connection import execute, fetch
 
@@ -36,15 +34,15 @@ def world(fresh_settings: Settings) -> Iterator[World]:
 
 @pytest.fixture
 def two(fresh_two_database_settings: Settings) -> Iterator[World]:
-    """A world of two databases."""
+    """A fixture with separate hot and warm databases."""
     with open_world(fresh_two_database_settings) as opened:
         yield opened
 
 
 def after_window(world: World, since: datetime | None = None) -> datetime:
-    """The first minute in which a sweep may take what was superseded at an instant, by default the real now.
+    """Return the first minute in which a sweep may destroy what was superseded at `since`.
 
-    Snapshots of the lake are as old as they really are, whatever the run's now was.
+    The default is the wall clock, because Iceberg snapshots have their real age whatever the run's `now` was.
     """
     return add(since or datetime.now(UTC), world.stores.policies.undo_window) + timedelta(minutes=1)
 
@@ -53,11 +51,11 @@ def waiting(world: World) -> list[TrashRecord]:
     return world.stores.ledger.trash(world.dataset.name)
 
 
-# --- holds beside a sweep ---------------------------------------------------------------------------------------
+# --- holds during a sweep ---------------------------------------------------------------------------------------
 
 
 def superseded(world: World, store: str) -> datetime:
-    """Let one copy be superseded in a store, where it waits to be swept; return its unit's begin."""
+    """Supersede one copy in a store, so that it waits for the sweep, and return the start of its unit."""
     day = days_ago(3660 if store == "lake" else 30)
     world.insert_day(day)
     world.insert_day(days_ago(0))
@@ -83,7 +81,7 @@ def is_there(world: World, item: TrashRecord) -> bool:
 
 
 def sweep_struck(world: World, call: str, strike: Callable[[], None], *, at: int = 1, after: bool) -> list[Swept]:
-    """Sweep, and let something happen at the `at`-th store call of a name."""
+    """Run a sweep, and call `strike` at the `at`-th store call with the given name."""
     wire = Tripwire(strike)
     wire.arm(at, after=after, name=("", call))
     swept = sweep(wired(world.stores, wire), after_window(world), "test")
@@ -96,7 +94,7 @@ def sweep_struck(world: World, call: str, strike: Callable[[], None], *, at: int
     ("mode", "store"),
     [("fresh_settings", "warm"), ("fresh_settings", "lake"), ("fresh_two_database_settings", "hot")],
 )
-def test_a_hold_placed_between_a_sweep_s_look_and_its_destruction_is_seen(
+def test_hold_placed_between_listing_and_destruction_is_respected(
     request: pytest.FixtureRequest, mode: str, store: str
 ) -> None:
     with open_world(request.getfixturevalue(mode)) as world:
@@ -138,7 +136,7 @@ def test_a_hold_placed_while_a_copy_is_being_destroyed_waits_until_it_is_gone(wo
         refused.append(caught.value)
         placing.start()
 
-    # Leftovers of crashed runs, which nobody can hold, are deleted by a call before this one.
+    # An earlier call deletes the leftovers of crashed runs, which holds do not cover.
     swept = sweep_struck(world, "objects.delete", try_to_hold, at=2, after=False)
     assert item.location in {one.location for one in swept}
     placing.join()
@@ -149,11 +147,11 @@ def test_a_hold_placed_while_a_copy_is_being_destroyed_waits_until_it_is_gone(wo
     assert told == [("hold",), ("reclaim",)]
 
 
-# --- settling ---------------------------------------------------------------------------------------------------
+# --- retiring the source ----------------------------------------------------------------------------------------
 
 
 def verified(world: World, days: int) -> int:
-    """Bring one unit's hand-over to the point where only its commit is missing."""
+    """Run one unit's move to warm up to, but not including, its commit."""
     world.insert_day(days_ago(days))
     (move_id,) = world.begin(Transition.HOT_TO_WARM)
     for step in (lifecycle.seal, lifecycle.check, lifecycle.copy, lifecycle.verify):
@@ -162,7 +160,7 @@ def verified(world: World, days: int) -> int:
 
 
 @pytest.mark.slow
-def test_a_conflict_while_settling_does_not_repeat_the_commit(two: World) -> None:
+def test_conflict_while_retiring_the_source_does_not_repeat_the_commit(two: World) -> None:
     two.insert_day(days_ago(0))
     move_id = verified(two, 30)
     rows = two.rows()
@@ -181,7 +179,7 @@ def test_a_conflict_while_settling_does_not_repeat_the_commit(two: World) -> Non
 
 
 @pytest.mark.slow
-def test_a_run_looks_once_for_what_a_crash_left_however_many_moves_were_committed(two: World) -> None:
+def test_crash_recovery_takes_one_query_however_many_moves_were_committed(two: World) -> None:
     two.insert_day(days_ago(0))
     statements = []
     for days in ([30], range(31, 36)):
@@ -197,8 +195,8 @@ def test_a_run_looks_once_for_what_a_crash_left_however_many_moves_were_committe
 
 @pytest.mark.slow
 @pytest.mark.parametrize("at", [1, 2, 3])
-def test_two_movers_settle_the_same_move_at_once(two: World, at: int) -> None:
-    """The second comes after each statement of the first, and either waits in vain or finds it done."""
+def test_two_movers_retire_the_same_source_concurrently(two: World, at: int) -> None:
+    """The second runs after each statement of the first, and either times out on the lock or finds the work done."""
     two.insert_day(days_ago(0))
     move_id = verified(two, 30)
     with two.stores.ledger.lease(move_id, "first") as leased:
@@ -227,8 +225,8 @@ def test_two_movers_settle_the_same_move_at_once(two: World, at: int) -> None:
 
 
 @pytest.mark.slow
-def test_the_undo_window_of_a_late_run_counts_from_its_own_now(world: World) -> None:
-    """The move was planned long ago, by a run that died; what it supersedes is superseded only when it commits."""
+def test_undo_window_counts_from_the_run_that_commits(world: World) -> None:
+    """A run planned the move long ago and crashed. The old copy is superseded only when the move commits."""
     world.insert_day(days_ago(30))
     world.insert_day(days_ago(0))
     world.run(Transition.HOT_TO_WARM)
@@ -242,7 +240,7 @@ def test_the_undo_window_of_a_late_run_counts_from_its_own_now(world: World) -> 
 
 
 @pytest.mark.slow
-def test_a_table_that_a_reader_holds_does_not_keep_the_rest_from_being_swept(world: World) -> None:
+def test_table_locked_by_a_reader_does_not_stop_the_sweep(world: World) -> None:
     for days in (30, 31, 32, 0):
         world.insert_day(days_ago(days))
     world.run(Transition.HOT_TO_WARM)
@@ -256,85 +254,16 @@ def test_a_table_that_a_reader_holds_does_not_keep_the_rest_from_being_swept(wor
     assert [swept.location for swept in sweep(world.stores, after_window(world), "test")] == [read.location]
 
 
-# --- leases -----------------------------------------------------------------------------------------------------
-
-
 @pytest.mark.slow
-def test_a_run_that_lost_its_lease_does_not_pack_again(world: World) -> None:
-    world.insert_day(days_ago(30))
-    world.insert_day(days_ago(0))
-    world.run(Transition.HOT_TO_WARM)
-    rows = world.rows()
-    (move_id,) = world.begin(Transition.COMPRESS)
-    lifecycle.seal(world.stores, move_id, world.now, "first")
-    with world.stores.ledger.lease(move_id, "first") as record:
-        stale = Work(world.stores, world.dataset, record, world.now, "first")
-    done = lifecycle.copy(world.stores, move_id, world.now, "second")
-    before = oid_of(world, done)
-    with pytest.raises(errors.LeaseHeld, match="lost"):
-        pack.copy(stale)
-    assert oid_of(world, done) == before, "the second run's copy must be the same table still"
-    assert lifecycle.run_move(world.stores, move_id, world.now, "second").state is State.COMMITTED
-    assert world.rows() == rows
-
-
-def oid_of(world: World, record: MoveRecord) -> int:
-    with world.stores.warm.transaction("look", record.target) as connection:
-        ((oid,),) = fetch(connection, "SELECT %s::regclass::oid::bigint", (record.target,))
-    return int(oid)
-
-
-def test_a_lease_s_connection_is_watched_from_both_ends(world: World) -> None:
-    """The lease of a host that vanished ends when the server notices: within a minute, not with TCP's own hours."""
-    world.insert_day(days_ago(30))
-    world.insert_day(days_ago(0))
-    (move_id,) = world.begin(Transition.HOT_TO_WARM)
-    with world.stores.ledger.database.connect(f"lease move {move_id}") as connection:
-        idle, interval, count = (
-            int(fetch(connection, f"SHOW tcp_keepalives_{name}")[0][0]) for name in ("idle", "interval", "count")
-        )
-        assert 0 < idle + interval * count <= 60
-        parameters = connection.get_dsn_parameters()
-        ours = [int(parameters[f"keepalives_{name}"]) for name in ("idle", "interval", "count")]
-        assert 0 < ours[0] + ours[1] * ours[2] <= 60
-        assert fetch(connection, "SHOW statement_timeout") == [("2h",)]
-    connection.close()
-
-
-# --- a wrong bucket ---------------------------------------------------------------------------------------------
-
-
-@pytest.mark.slow
-def test_a_bucket_that_does_not_exist(world: World, fresh_settings: Settings) -> None:
-    """SeaweedFS makes a bucket that is written to; S3 itself answers so."""
-    move_id, rows = begin_cold(world)
-    proxy = FaultyProxy(fresh_settings.s3_url)
-    answer = http_answer("404 Not Found", "NoSuchBucket", "The specified bucket does not exist")
-    try:
-        with (
-            with_settings(world, fresh_settings, s3_url=proxy.url) as stores,
-            proxy.fault(Fault("up", 0, answer)),
-            pytest.raises(errors.NotFound) as caught,
-        ):
-            lifecycle.run_move(stores, move_id, world.now, "test")
-    finally:
-        proxy.close()
-    demand_clear(caught.value, fresh_settings.lake_bucket, "TIERING_LAKE_BUCKET")
-    assert world.rows() == rows
-    assert lifecycle.run_move(world.stores, move_id, world.now, "test").state is State.COMMITTED
-    assert world.rows() == rows
-
-
-@pytest.mark.slow
-def test_another_bucket_than_the_one_the_units_are_in(world: World, fresh_settings: Settings) -> None:
-    """Nothing is looked for under a name that only seems to be a key, and nothing counts as destroyed."""
+def test_bucket_other_than_the_one_in_the_ledger_is_rejected(world: World, fresh_settings: Settings) -> None:
+    """A location in another bucket is never treated as a key in this one, and nothing is recorded as destroyed."""
     superseded(world, "lake")
     (item,) = waiting(world)
     other = fresh_settings.backup_bucket
     with with_settings(world, fresh_settings, lake_bucket=other) as stores:
         with pytest.raises(errors.NotFound) as caught:
             sweep(stores, after_window(world), "test")
-        demand_clear(caught.value, item.location, other, "TIERING_LAKE_BUCKET")
+        assert_clear(caught.value, item.location, other, "TIERING_LAKE_BUCKET")
         (unit,) = (u for u in stores.ledger.units(world.dataset.name) if u.tier == "expired")
         with pytest.raises(errors.NotFound, match="TIERING_LAKE_BUCKET"), fetched(stores, at(unit, item.location)):
             pass

@@ -1,4 +1,4 @@
-"""Faults that have a name: each is told as a clear error with operation, subject and remedy, and loses nothing."""
+"""Store failures during a move: each raises an error with operation, subject and remedy, and no data is lost."""
 
 from __future__ import annotations
 
@@ -34,12 +34,12 @@ def world(fresh_settings: Settings) -> Iterator[World]:
 
 
 def with_settings(world: World, settings: Settings, **changed: object) -> AbstractContextManager[Stores]:
-    """Open the same world's stores with some settings changed."""
+    """Open the same stores with some settings changed."""
     return open_stores(settings.model_copy(update=changed), world.stores.policies)
 
 
-def demand_clear(error: errors.TieringError, *words: str) -> None:
-    """An error is clear when it names what was done, to what, and what to do next; and shows no password."""
+def assert_clear(error: errors.TieringError, *words: str) -> None:
+    """Assert that an error names the operation, the subject and a remedy, and contains no password."""
     text = str(error)
     assert error.operation
     assert error.subject
@@ -57,28 +57,28 @@ def begin(world: World, transition: Transition = Transition.HOT_TO_WARM) -> int:
 
 
 def begin_cold(world: World) -> tuple[int, list[tuple[object, ...]]]:
-    """Bring one old unit to warm and begin its way to the lake."""
+    """Move one old unit to warm and record its move to the lake."""
     world.insert_day(days_ago(800))
     world.insert_day(days_ago(0))
     world.run(Transition.HOT_TO_WARM)
     return begin(world, Transition.WARM_TO_COLD), world.rows()
 
 
-# --- servers that cannot be reached or refuse -------------------------------------------------------------------
+# --- servers that are unreachable or deny access ----------------------------------------------------------------
 
 
-def test_postgres_that_is_not_there(world: World, fresh_settings: Settings) -> None:
+def test_unreachable_postgres(world: World, fresh_settings: Settings) -> None:
     nobody = SecretStr("postgresql://tiering:very-secret@127.0.0.1:1/trading")
     with (
         with_settings(world, fresh_settings, hot_pg_url=nobody, warm_pg_url=nobody) as stores,
         pytest.raises(errors.StoreUnavailable) as caught,
     ):
         lifecycle.plan_dataset(stores, world.dataset, world.now)
-    demand_clear(caught.value, "market_bars", "stack status")
+    assert_clear(caught.value, "market_bars", "stack status")
     assert "very-secret" not in str(caught.value)
 
 
-def test_a_wrong_password_of_postgres(world: World, fresh_settings: Settings) -> None:
+def test_wrong_postgres_password(world: World, fresh_settings: Settings) -> None:
     right = fresh_settings.hot_pg_url.get_secret_value()
     head, _, tail = right.partition("@")
     wrong = SecretStr(f"{head.rpartition(':')[0]}:very-secret@{tail}")
@@ -87,7 +87,7 @@ def test_a_wrong_password_of_postgres(world: World, fresh_settings: Settings) ->
         pytest.raises(errors.AccessDenied) as caught,
     ):
         lifecycle.plan_dataset(stores, world.dataset, world.now)
-    demand_clear(caught.value, "PG_URL")
+    assert_clear(caught.value, "PG_URL")
     assert "very-secret" not in str(caught.value)
 
 
@@ -99,20 +99,20 @@ def test_a_wrong_password_of_postgres(world: World, fresh_settings: Settings) ->
         ({"s3_secret_key": SecretStr("very-secret")}, errors.AccessDenied),
     ],
 )
-def test_an_object_store_that_is_away_or_refuses(
+def test_unreachable_object_store_or_denied_access(
     world: World, fresh_settings: Settings, changed: dict[str, object], error: type[errors.TieringError]
 ) -> None:
     move_id, rows = begin_cold(world)
     with with_settings(world, fresh_settings, **changed) as stores, pytest.raises(error) as caught:
         lifecycle.run_move(stores, move_id, world.now, "test")
-    demand_clear(caught.value)
+    assert_clear(caught.value)
     assert "very-secret" not in str(caught.value)
     assert world.rows() == rows
     assert lifecycle.run_move(world.stores, move_id, world.now, "test").state is State.COMMITTED
     assert world.rows() == rows
 
 
-# --- an object store that fails half way ------------------------------------------------------------------------
+# --- an object store that fails during a step -------------------------------------------------------------------
 
 
 FULL = http_answer("507 Insufficient Storage", "QuotaExceeded", "bucket is full")
@@ -126,12 +126,12 @@ ILL = http_answer("500 Internal Server Error", "InternalError", "try later")
         (Fault("up", 0, ILL), errors.StoreUnavailable),
         (Fault("up", 0, FULL), errors.StoreFull),
         (Fault("up", 300), errors.StoreUnavailable),
-        # A PUT whose answer is lost is sent again and finds itself done: never a permanent failure.
+        # A PUT whose response is lost is retried and finds its object, so the failure is never permanent.
         (Fault("down", 100), None),
     ],
     ids=["500", "full bucket", "cut on the way there", "cut on the way back"],
 )
-def test_an_object_store_that_fails_in_every_step_of_an_export(
+def test_object_store_failure_in_each_step_of_an_export(
     world: World, fresh_settings: Settings, fault: Fault, expected: type[errors.TieringError] | None
 ) -> None:
     move_id, rows = begin_cold(world)
@@ -144,7 +144,7 @@ def test_an_object_store_that_fails_in_every_step_of_an_export(
                     error = error_of(lambda step=step: step(stores, move_id, world.now, "test"))
                 assert error or not expected, step
                 if error:
-                    demand_clear(error)
+                    assert_clear(error)
                 if not expected:
                     assert error is None or isinstance(error, errors.TransientError), error
                 if expected and step is lifecycle.check:
@@ -159,7 +159,7 @@ def test_an_object_store_that_fails_in_every_step_of_an_export(
 
 
 def error_of(act: Callable[[], object]) -> errors.TieringError | None:
-    """Return the error that an act ends with, None if it succeeds; any other exception is a bug."""
+    """Return the TieringError that a call raises, or None if it succeeds. Any other exception is a bug."""
     try:
         act()
     except errors.TieringError as exc:
@@ -201,11 +201,11 @@ def test_a_column_added_to_the_source_is_followed(mode: str, request: pytest.Fix
         assert {file.row_count for file in world.stores.lake.files("market_bars")} == {61, 1}
 
 
-# --- two at once, and a server that restarts --------------------------------------------------------------------
+# --- concurrent runs, and a server restart ----------------------------------------------------------------------
 
 
 @pytest.mark.slow
-def test_two_runs_at_once_share_the_moves_and_do_each_once(world: World) -> None:
+def test_concurrent_runs_share_the_moves_and_do_each_once(world: World) -> None:
     for day in range(30, 36):
         world.insert_day(days_ago(day))
     world.insert_day(days_ago(0))
@@ -222,7 +222,7 @@ def test_two_runs_at_once_share_the_moves_and_do_each_once(world: World) -> None
             wait_until(prepared, what="the other run lets go of the tables")
             plan = lifecycle.plan_dataset(world.stores, world.dataset, world.now, [Transition.HOT_TO_WARM])
             for move_id in lifecycle.begin_moves(world.stores, plan):
-                with suppress(errors.TransientError):  # the other run has this one
+                with suppress(errors.TransientError):  # the other run has leased this move
                     lifecycle.run_move(world.stores, move_id, world.now, owner)
         except Exception as exc:  # noqa: BLE001 - a thread's error must reach the test
             problems.append(exc)
@@ -240,7 +240,7 @@ def test_two_runs_at_once_share_the_moves_and_do_each_once(world: World) -> None
 
 @pytest.fixture
 def own_stack() -> Iterator[Stack]:
-    """A PostgreSQL and an S3 of this test's own, to be killed."""
+    """A PostgreSQL and an S3 server that this test may kill."""
     with TemporaryDirectory(prefix="tiering-named-") as directory:
         Path(directory).chmod(0o711)
         with Stack(Path(directory) / "stack", services={"postgres", "s3"}) as stack:
@@ -248,8 +248,8 @@ def own_stack() -> Iterator[Stack]:
 
 
 @pytest.mark.slow
-def test_postgres_that_restarts_in_the_middle_of_a_step(own_stack: Stack) -> None:
-    """Killed at the fourth store call of each step, and up again before the next: the step fails or goes on."""
+def test_postgres_restart_during_a_step(own_stack: Stack) -> None:
+    """The server is killed at the fourth store call of each step and restarted. The step fails or completes."""
     with open_world(own_stack.settings()) as world:
         move_id, rows = begin_cold(world)
         for step in (lifecycle.seal, lifecycle.check, lifecycle.copy, lifecycle.verify, lifecycle.commit):
@@ -268,7 +268,7 @@ def test_postgres_that_restarts_in_the_middle_of_a_step(own_stack: Stack) -> Non
         assert world.rows() == rows
 
 
-# --- a server that changes under way ----------------------------------------------------------------------------
+# --- a server that changes during a move ------------------------------------------------------------------------
 
 
 FULL_DISK = """
@@ -305,10 +305,10 @@ CHANGES: dict[str, tuple[str, str, type[errors.TieringError] | None, str]] = {
 
 
 @pytest.mark.slow
-def test_a_server_that_changes_under_way_is_named_with_the_remedy_and_the_move_goes_on(
+def test_server_change_during_a_move_is_reported_with_a_remedy_and_the_move_resumes(
     stack: Stack, fresh_settings: Settings
 ) -> None:
-    """Before each step of an export the server changes in every way; once it is as it was, the step is done."""
+    """Each change is made before each step of an export. Once it is reverted, the step succeeds."""
     admin = fresh_settings.hot_pg_url.get_secret_value()
     database, port = admin.rpartition("/")[2], stack.port("postgres")
 
@@ -333,10 +333,34 @@ def test_a_server_that_changes_under_way_is_named_with_the_remedy_and_the_move_g
                         assert error is None or isinstance(error, errors.TransientError), (name, step, error)
                         continue
                     assert isinstance(error, expected), (name, step, error)
-                    demand_clear(error, remedy, f"PostgreSQL at 127.0.0.1:{port}")
+                    assert_clear(error, remedy, f"PostgreSQL at 127.0.0.1:{port}")
                 step(world.stores, move_id, world.now, "test")
                 assert world.rows() == rows
             assert lifecycle.receipt(world.stores, move_id).state is State.COMMITTED
     finally:
         say(f"ALTER DATABASE {database} OWNER TO tiering; REASSIGN OWNED BY {database} TO tiering")
         say(f"DROP OWNED BY {database}; DROP ROLE {database}")
+
+
+# --- a wrong bucket ---------------------------------------------------------------------------------------------
+
+
+@pytest.mark.slow
+def test_missing_bucket_is_reported(world: World, fresh_settings: Settings) -> None:
+    """SeaweedFS creates a bucket on the first write, so this simulates the response of S3."""
+    move_id, rows = begin_cold(world)
+    proxy = FaultyProxy(fresh_settings.s3_url)
+    answer = http_answer("404 Not Found", "NoSuchBucket", "The specified bucket does not exist")
+    try:
+        with (
+            with_settings(world, fresh_settings, s3_url=proxy.url) as stores,
+            proxy.fault(Fault("up", 0, answer)),
+            pytest.raises(errors.NotFound) as caught,
+        ):
+            lifecycle.run_move(stores, move_id, world.now, "test")
+    finally:
+        proxy.close()
+    assert_clear(caught.value, fresh_settings.lake_bucket, "TIERING_LAKE_BUCKET")
+    assert world.rows() == rows
+    assert lifecycle.run_move(world.stores, move_id, world.now, "test").state is State.COMMITTED
+    assert world.rows() == rows
