@@ -24,8 +24,7 @@ from tiering.erasure.stores import ledger as erasures
 from tiering.erasure.stores.ledger import Erasure
 from tiering.lifecycle.documents import rehydrate as rehydrate_documents
 from tiering.lifecycle.documents.collections import raw_of
-from tiering.lifecycle.lake_file import fetched
-from tiering.lifecycle.plan.lake_names import lake_key
+from tiering.lifecycle.lake_file import fetched, lake_key
 from tiering.lifecycle.readable import is_out_of_lake
 from tiering.lifecycle.work import demand_equal
 from tiering.model import Column, Dataset, Fingerprint, Form, Tier, Unit

@@ -22,7 +22,7 @@ from tests.bench.rows import Group, Row, alternate, lower
 from tests.bench.world import DATASET, DAY, NOW, OWNER, begin, carry_out, opened
 from tiering.embedded.binaries import find_postgres_bin
 from tiering.lifecycle.columns import record_layout
-from tiering.lifecycle.plan.lake_names import lake_key
+from tiering.lifecycle.lake_file import lake_key
 from tiering.model import EXACT_COLUMN, Dataset, Tier, Transition, Unit
 from tiering.policy.spans import unit_of
 from tiering.query.api import query
