@@ -186,8 +186,8 @@ def _entry(fields: Fields, position: Position, wall: datetime | None, transactio
 
 
 def _transaction(fields: Fields) -> bytes:
-    # A large insertMany is logged in pieces that look like a transaction's but are applied separately. Source:
-    # mongodb/mongo, src/mongo/db/repl/oplog_entry.idl, kApplyOpsAppliedSeparately.
+    # A large insertMany is logged in pieces that look like a transaction's but are applied separately.
+    # Source: mongodb/mongo, src/mongo/db/repl/oplog_entry.idl, kApplyOpsAppliedSeparately.
     stands_alone = fields.get(b"multiOpType", b"")[1:5] == b"\1\0\0\0"
     if stands_alone or b"lsid" not in fields or b"txnNumber" not in fields:
         return b""
