@@ -286,7 +286,7 @@ CHANGES: dict[str, tuple[str, str, type[errors.TieringError] | None, str]] = {
         f"ALTER DATABASE {{db}} SET default_transaction_read_only = on; {END_SESSIONS}",
         f"SET default_transaction_read_only = off; ALTER DATABASE {{db}} RESET ALL; {END_SESSIONS}",
         errors.StoreUnavailable,
-        "only reads",
+        "is read-only",
     ),
     "out of room": (
         FULL_DISK,
