@@ -132,7 +132,7 @@ class _Search:
         sha256 = reference.sha256 or self._known_hash(key, reference.size)
         is_over = False
         try:
-            data = self._whole(key)
+            data = self._fetch(key)
             if _fits(data, reference.size, sha256):
                 return _Located(reference, "present")
             is_over = True
@@ -144,7 +144,7 @@ class _Search:
             return _Located(reference, "present")  # only a restore from deep archive, which takes days, could tell more
         for version in self.target.versions_of(key):
             if not version.is_delete_marker and self._is_right(key, version.version_id, reference.size, sha256):
-                return _Located(reference, "version", partial(self._version, key, version.version_id), is_over)
+                return _Located(reference, "version", partial(self._fetch, key, version.version_id), is_over)
         for vault_version, table in self._copies(key):
             if _says(vault_version, reference.size, sha256):
                 try:
@@ -159,7 +159,7 @@ class _Search:
         """Return the right bytes of an object of the metadata."""
         located = self.find(Reference(location))
         if located.where == "present":
-            return self._whole(self.target.key(location))
+            return self._fetch(self.target.key(location))
         if located.data is None:
             raise NotFound("read", location, "it is neither in the bucket nor in the vault")
         return located.data()
@@ -200,19 +200,14 @@ class _Search:
                 self._opened.append((entry.backup, table, by_key))
         return self._opened
 
-    def _whole(self, key: str) -> bytes:
-        body = io.BytesIO()
-        self.target.fetch(key, body)
-        return body.getvalue()
-
-    def _version(self, key: str, version_id: str) -> bytes:
+    def _fetch(self, key: str, version_id: str = "") -> bytes:
         body = io.BytesIO()
         self.target.fetch(key, body, version_id)
         return body.getvalue()
 
     def _is_right(self, key: str, version_id: str, size: int, sha256: str) -> bool:
         try:
-            return _fits(self._version(key, version_id), size, sha256)
+            return _fits(self._fetch(key, version_id), size, sha256)
         except (CorruptCopy, NotFound, InDeepArchive):
             return False
 

@@ -21,14 +21,13 @@ from itertools import takewhile
 from pydantic import SecretStr
 
 from tiering.backup.catalogue import Catalogue
-from tiering.backup.mongo.restore import reach_of
+from tiering.backup.mongo.restore import reach_of, read_range
 from tiering.backup.mongo.take import ensure_incarnation
 from tiering.backup.mongo.window import read_window
 from tiering.backup.plan.wal import choose_run
 from tiering.backup.stores.mongo.oplog import Following, RawEntry
 from tiering.errors import AlreadyExists, CommitConflict, CorruptCopy, StoreUnavailable, TransientError
 from tiering.model.backup import BackupState, StoreName
-from tiering.stores.limits import LOG_RATIO_MAX
 from tiering.stores.mongo.server.connection import RECOVERY, MongoServer
 from tiering.stores.mongo.server.entries import Position, joined, merged, parse, wall_of_raw
 
@@ -150,13 +149,13 @@ def merge(catalogue: Catalogue, source: str, incarnation: str, count: int = SMAL
     if not run:
         return 0
     with ThreadPoolExecutor(_READERS, "oplog") as pool:
-        entries = merged(pool.map(lambda span: catalogue.vault.read(span.stored.name, ratio=LOG_RATIO_MAX), run))
+        entries = merged(pool.map(lambda span: read_range(catalogue, span), run))
     ends = max((span.ends for span in run), key=Position.parse)
     if any((span.begins, span.ends) == (run[0].begins, ends) for span in run):
         return 0  # the others lie within it (archives of SecantusDB), and its name is taken
     data = joined(entries)
     made = catalogue.put_log(StoreName.MONGODB, source, incarnation, 0, run[0].begins, ends, data)
-    if catalogue.vault.read(made.stored.name, ratio=LOG_RATIO_MAX) != data:
+    if read_range(catalogue, made) != data:
         raise CorruptCopy("merge", made.stored.name, "it is not what was stored", "Nothing was discarded.")
     catalogue.vault.discard([span.stored.name for span in run if span.stored.name != made.stored.name])
     return len(run)
@@ -220,7 +219,7 @@ class _Archiver:
         if not ranges:
             return self._resume_backup(incarnation)
         newest = max(ranges, key=lambda span: Position.parse(span.ends))
-        entries = merged([self.catalogue.vault.read(newest.stored.name, ratio=LOG_RATIO_MAX)])
+        entries = merged([read_range(self.catalogue, newest)])
         if not entries:
             raise CorruptCopy("read", newest.stored.name, "the last range of the archive is empty")
         at = entries[-1][0]

@@ -269,6 +269,11 @@ def read_log(catalogue: Catalogue, plan: Plan) -> Iterator[list[RawEntry]]:
         yield [(position, raw) for position, raw in entries if begins < position <= plan.until]
 
 
+def read_range(catalogue: Catalogue, span: LogRange) -> bytes:
+    """Read the raw entries of an archived oplog range."""
+    return catalogue.vault.read(span.stored.name, ratio=LOG_RATIO_MAX)
+
+
 def read_newest(catalogue: Catalogue, ranges: Sequence[LogRange]) -> list[RawEntry]:
     """Read the newest range of those that were listed; if it was merged since then, the newest there is now.
 
@@ -277,7 +282,7 @@ def read_newest(catalogue: Catalogue, ranges: Sequence[LogRange]) -> list[RawEnt
     """
     last = max(ranges, key=lambda span: Position.parse(span.ends))
     try:
-        return merged([catalogue.vault.read(last.stored.name, ratio=LOG_RATIO_MAX)])
+        return merged([read_range(catalogue, last)])
     except NotFound:
         if _successor(catalogue, last, {last.stored.name}) is None:
             raise
@@ -298,7 +303,7 @@ def _is_around(outer: LogRange, inner: LogRange) -> bool:
 def _checked(catalogue: Catalogue, span: LogRange, plan: Plan) -> bytes:
     begins, ends = Position.parse(span.begins), Position.parse(span.ends)
     try:
-        data = catalogue.vault.read(span.stored.name, ratio=LOG_RATIO_MAX)
+        data = read_range(catalogue, span)
     except NotFound:
         others = [other for other in plan.ranges if other.stored.name != span.stored.name]
         successor = _successor(catalogue, span, {span.stored.name, *(other.stored.name for other in others)})
@@ -306,7 +311,7 @@ def _checked(catalogue: Catalogue, span: LogRange, plan: Plan) -> bytes:
             return b""  # it was listed between being merged and being discarded: what it became is in the plan as well
         if successor is None:
             raise
-        entries = merged([catalogue.vault.read(successor.stored.name, ratio=LOG_RATIO_MAX)])
+        entries = merged([read_range(catalogue, successor)])
         return joined([entry for entry in entries if begins <= entry[0] < ends])
     if any(not begins <= position < ends for position, _ in merged([data])):
         raise CorruptCopy("read", span.stored.name, "an entry is not of the range that the name tells")

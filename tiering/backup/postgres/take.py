@@ -138,7 +138,7 @@ def _stretch(manifest: Manifest, here: ServerPosition, backup_id: str) -> Stretc
     is_same = manifest.system_id in ("", here.system_id)
     if not is_same or len(manifest.ranges) != 1 or manifest.ranges[0].timeline != here.timeline:
         raise VerificationError("back up", backup_id, "the server changed its history meanwhile", "Back up again.")
-    return Stretch(here.timeline, manifest.ranges[0].begins, manifest.ranges[0].ends)
+    return manifest.ranges[0]
 
 
 def _await_log(

@@ -7,6 +7,7 @@ was asked and has nothing behind; everything else ends the recovery, which can b
 from __future__ import annotations
 
 import time
+from contextlib import suppress
 from pathlib import Path
 
 from tiering.backup.catalogue import Catalogue
@@ -27,14 +28,11 @@ def fetch(catalogue: Catalogue, source: str, name: str, path: Path) -> bool:
     Raises:
         TieringError: it cannot be told, or it is damaged, or there is a hole.
     """
-    for attempt in range(1, ATTEMPTS + 1):
-        try:
+    for attempt in range(1, ATTEMPTS):
+        with suppress(TransientError):
             return _fetch(catalogue, source, name, path)
-        except TransientError:
-            if attempt == ATTEMPTS:
-                raise
-            time.sleep(_PAUSE_SECONDS * attempt)
-    raise AssertionError("unreachable")
+        time.sleep(_PAUSE_SECONDS * attempt)
+    return _fetch(catalogue, source, name, path)
 
 
 def _fetch(catalogue: Catalogue, source: str, name: str, path: Path) -> bool:

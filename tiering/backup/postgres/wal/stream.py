@@ -37,6 +37,7 @@ from tiering.backup.stores.postgres.wal import (
 )
 from tiering.errors import AlreadyExists, NotFound, PermanentError, TieringError, TransientError
 from tiering.model.backup import lsn_text
+from tiering.service import Tell
 
 log = logging.getLogger(__name__)
 
@@ -49,9 +50,6 @@ _PUTS = 4
 _WAITING_MAX = 12
 _CONFIRM_SECONDS = 5.0
 _RETRY_SECONDS = 0.5
-
-Tell = Callable[[str], None]
-"""Told, in a sentence, of what a person should know."""
 
 
 @dataclass

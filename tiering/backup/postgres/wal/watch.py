@@ -17,10 +17,10 @@ from pydantic import SecretStr
 from tiering.backup.catalogue import Catalogue
 from tiering.backup.plan.wal import LogReport, Stretch, merge_spans
 from tiering.backup.postgres.wal import archive as wal_archive
-from tiering.backup.postgres.wal.stream import Tell
 from tiering.backup.stores.postgres.wal import WalServer, WalStream
 from tiering.errors import TieringError
 from tiering.model.backup import LogRange, lsn_text
+from tiering.service import Tell
 
 log = logging.getLogger(__name__)
 
@@ -88,7 +88,6 @@ class Watch:
     tell: Tell = log.warning
     take_full: Callable[[], object] | None = None
     patience_seconds: float = PATIENCE_SECONDS
-    last: LogCheck | None = field(default=None, init=False)
     _told: set[str] = field(default_factory=set, init=False)
 
     def run(self, stop: threading.Event) -> None:
@@ -103,7 +102,6 @@ class Watch:
     def check(self, stop: threading.Event | None = None) -> LogCheck:
         """Check once, and act, unless told to stop meanwhile."""
         checked = check_log(self.catalogue, self.url, self.source, self.patience_seconds, stop)
-        self.last = checked
         if stop is not None and stop.is_set():
             return checked
         for problem in checked.problems:

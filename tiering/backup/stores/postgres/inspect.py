@@ -7,6 +7,7 @@ plain SQL: does walking an index in its order find as many rows, in order, as re
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from contextlib import closing
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -76,9 +77,8 @@ def inspect(url_of: Callable[[str], SecretStr], facts: Mapping[str, Any]) -> Fin
     """
     findings = Findings()
     with mapped("prove", "restored server"):
-        with psycopg2.connect(url_of("template1").get_secret_value()) as connection:
+        with closing(psycopg2.connect(url_of("template1").get_secret_value())) as connection:
             present = {str(name) for (name,) in fetch(connection, "SELECT datname FROM pg_database WHERE datallowconn")}
-        connection.close()
         # The newest moment may know databases that were made or dropped since; the catalogue's must be whole.
         for name in sorted(present - {"template0"}):
             _inspect_database(url_of(name), name, findings, facts.get("extensions", {}).get(name, {}))
@@ -89,21 +89,15 @@ def inspect(url_of: Callable[[str], SecretStr], facts: Mapping[str, Any]) -> Fin
 
 def reached(url: SecretStr) -> tuple[int, str]:
     """Return up to where a server replayed its log, and which system it is."""
-    with mapped("prove", "restored server"):
-        connection = psycopg2.connect(url.get_secret_value())
-        try:
-            [(replayed, system_id)] = fetch(
-                connection,
-                "SELECT pg_last_wal_replay_lsn()::text, system_identifier::text FROM pg_control_system()",
-            )
-        finally:
-            connection.close()
+    query = "SELECT pg_last_wal_replay_lsn()::text, system_identifier::text FROM pg_control_system()"
+    with mapped("prove", "restored server"), closing(psycopg2.connect(url.get_secret_value())) as connection:
+        [(replayed, system_id)] = fetch(connection, query)
     return lsn_number(replayed or "0/0"), str(system_id)
 
 
 def _inspect_database(url: SecretStr, name: str, findings: Findings, extensions: Mapping[str, str]) -> None:
-    connection = psycopg2.connect(url.get_secret_value(), options="-c statement_timeout=0 -c TimeZone=UTC")
-    try:
+    options = "-c statement_timeout=0 -c TimeZone=UTC"
+    with closing(psycopg2.connect(url.get_secret_value(), options=options)) as connection:
         connection.autocommit = True
         findings.databases += 1
         installable = {
@@ -120,8 +114,6 @@ def _inspect_database(url: SecretStr, name: str, findings: Findings, extensions:
         for schema, table in fetch(connection, _OURS):
             counted = sql.SQL("SELECT count(*) FROM {}").format(sql.Identifier(schema, table))
             findings.ours[f"{name}.{schema}.{table}"] = int(fetch(connection, counted)[0][0])
-    finally:
-        connection.close()
 
 
 def _read_relations(connection: Any, database: str, findings: Findings) -> None:

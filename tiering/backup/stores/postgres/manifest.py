@@ -14,6 +14,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from tiering.backup.plan.wal import Stretch
 from tiering.errors import CorruptCopy, PermanentError
 from tiering.model.backup import lsn_number
 from tiering.stores.limits import parse_json
@@ -42,15 +43,6 @@ class HashedFile(NamedTuple):
     crc32c: int
 
 
-@dataclass(frozen=True, slots=True)
-class WalRange:
-    """Log that the backup needs, half-open."""
-
-    timeline: int
-    begins: int
-    ends: int
-
-
 @dataclass(frozen=True)
 class Manifest:
     """A manifest whose own checksum was right.
@@ -62,7 +54,7 @@ class Manifest:
 
     system_id: str
     files: Mapping[str, ManifestFile]
-    ranges: tuple[WalRange, ...]
+    ranges: tuple[Stretch, ...]
 
     @property
     def size_bytes(self) -> int:
@@ -81,7 +73,7 @@ def parse_manifest(data: bytes, subject: str) -> Manifest:
     try:
         files = {file.path: file for file in map(lambda entry: _file(entry, subject), manifest["Files"])}
         ranges = tuple(
-            WalRange(int(span["Timeline"]), lsn_number(span["Start-LSN"]), lsn_number(span["End-LSN"]))
+            Stretch(int(span["Timeline"]), lsn_number(span["Start-LSN"]), lsn_number(span["End-LSN"]))
             for span in manifest["WAL-Ranges"]
         )
     except (ValueError, KeyError, TypeError, AttributeError) as exc:

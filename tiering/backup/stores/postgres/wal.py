@@ -11,7 +11,7 @@ import re
 import select
 import struct
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from dataclasses import dataclass
 from datetime import datetime
 from pathlib import Path
@@ -150,14 +150,10 @@ class WalServer:
     @contextmanager
     def connected(self, operation: str) -> Iterator[Any]:
         """Open a connection in autocommit."""
-        with mapped(operation, "server"):
-            options = {"application_name": "tiering log", "connect_timeout": 10, "options": _OPTIONS}
-            connection = psycopg2.connect(**(_dsn(self._url) | options))
-            try:
-                connection.autocommit = True
-                yield connection
-            finally:
-                connection.close()
+        options = {"application_name": "tiering log", "connect_timeout": 10, "options": _OPTIONS}
+        with mapped(operation, "server"), closing(psycopg2.connect(**(_dsn(self._url) | options))) as connection:
+            connection.autocommit = True
+            yield connection
 
     def _ask(self, operation: str, statement: str) -> Any:
         """Return the one value that a statement gives."""
@@ -251,14 +247,9 @@ class WalServer:
         return facts
 
     def _extensions(self, database: str) -> dict[str, str]:
-        with mapped("look at extensions", database):
-            connection = psycopg2.connect(
-                **(_dsn(self._url) | {"dbname": database, "connect_timeout": 10, "options": _OPTIONS})
-            )
-            try:
-                rows = fetch(connection, "SELECT extname, extversion FROM pg_extension ORDER BY 1")
-            finally:
-                connection.close()
+        dsn = _dsn(self._url) | {"dbname": database, "connect_timeout": 10, "options": _OPTIONS}
+        with mapped("list extensions of", database), closing(psycopg2.connect(**dsn)) as connection:
+            rows = fetch(connection, "SELECT extname, extversion FROM pg_extension ORDER BY 1")
         return {str(name): str(version) for name, version in rows}
 
 
