@@ -1,7 +1,7 @@
-"""The flows of backups: take and prove one, let go what the strategy no longer keeps, look after the logs.
+"""The backup flows: take and verify backups, expire old ones, and check the WAL and oplog archives.
 
-A backup that is not proven ends its run as **Failed**, so that the UI says so, and emits `tiering.backup.failed`; it
-stays in the catalogue, as what it is.
+If a backup fails verification, the run ends as **Failed** and emits `tiering.backup.failed`. The backup stays in the
+catalogue with its state.
 """
 
 from __future__ import annotations
@@ -15,6 +15,7 @@ from pydantic import AwareDatetime
 from flows.lifecycle import name_run, owner, run_now
 from tasks import backup as tasks
 from tiering.model.backup import BackupKind, StoreName
+from tiering.model.text import plural
 
 LATE = timedelta(seconds=15)
 
@@ -28,15 +29,15 @@ def backup(
     if_changed: bool = False,
     at: AwareDatetime | None = None,
 ) -> State[None]:
-    """Back up every server of a store, read each backup back, start a server on it, and mark it PROVEN.
+    """Back up every server of a store, read each backup back, and verify it by a test restore.
 
     Args:
-        store: what to back up.
-        kind: how much of it.
-        source: only this server: main, hot or warm.
-        proof: start a server on it.
-        if_changed: of files and the configuration: only if it would differ from the newest one.
-        at: the run's instant, with time zone; default: when the run was scheduled.
+        store: the store to back up.
+        kind: the kind of backup.
+        source: back up only this server: main, hot or warm.
+        proof: verify each backup by a test restore, and mark it PROVEN.
+        if_changed: for files and the configuration, skip the backup if it would equal the newest one.
+        at: the run's reference time, with time zone; by default its scheduled time.
     """
     now = run_now(at)
     sources = [source] if source else tasks.list_sources(store)
@@ -47,32 +48,32 @@ def backup(
     tasks.mirror()
     if problems:
         return Failed(message="; ".join(problems))
-    return Completed(message=f"{len(proven)} backups of {store} proven")
+    return Completed(message=f"{plural(len(proven), 'backup')} of {store} proven")
 
 
 @flow(name="backup-retention", flow_run_name=name_run)
 def backup_retention(at: AwareDatetime | None = None, dry_run: bool = False) -> State[None]:
-    """Let go the backups and the log that the owner's strategy no longer keeps; say why for every backup.
+    """Expire the backups, WAL and oplog that the retention rules no longer keep, and report the reason for each backup.
 
     Args:
-        at: the run's instant, with time zone; default: when the run was scheduled.
-        dry_run: say what would go, and let go nothing.
+        at: the run's reference time, with time zone; by default its scheduled time.
+        dry_run: report what would expire, and delete nothing.
     """
     found = tasks.retain(run_now(at), owner(), dry_run)
     tasks.show_retention(found, dry_run)
     tasks.mirror()
-    gone = sum(len(one.plan.removed) for one in found)
-    return Completed(message=f"{gone} backups {'would go' if dry_run else 'gone'}")
+    expired = sum(len(one.plan.removed) for one in found)
+    return Completed(message=f"{plural(expired, 'backup')} {'would expire' if dry_run else 'expired'}")
 
 
 @flow(name="log-gaps", flow_run_name=name_run)
 def log_gaps(at: AwareDatetime | None = None) -> State[None]:
-    """Look whether every log is whole and keeps up; a hole ends the run as Failed and emits `tiering.log.gap`.
+    """Check the WAL and oplog archives for gaps and lag. A problem fails the run and emits `tiering.log.gap`.
 
-    So does a monitor that is gone, which people are told of: it cannot tell them by itself.
+    The run also fails and sends a notification if the monitor has stopped, which the monitor cannot report itself.
 
     Args:
-        at: the run's instant, with time zone; default: when the run was scheduled.
+        at: the run's reference time, with time zone; by default its scheduled time.
     """
     gaps = tasks.look_after_logs(run_now(at), LATE)
     if gaps:
@@ -82,4 +83,4 @@ def log_gaps(at: AwareDatetime | None = None) -> State[None]:
         problems.append(trouble)
     if problems:
         return Failed(message="; ".join(problems))
-    return Completed(message="no gap in the log of any server that has a backup")
+    return Completed(message="no gap in the WAL or oplog archive of any server that has a backup")

@@ -1,4 +1,4 @@
-"""Backups as Prefect tasks, and what a run shows of them."""
+"""The Prefect tasks for backups, and the artifacts and events that they publish."""
 
 from __future__ import annotations
 
@@ -15,6 +15,7 @@ from tasks.artifacts import artifact_key, publish_table
 from tasks.options import CHAIN, EFFECT, PLAN
 from tiering.errors import LeaseHeld, TieringError, Unsupported
 from tiering.model.backup import BackupKind, CatalogueEntry, StoreName
+from tiering.model.text import plural
 from tiering.settings import load_settings
 
 if TYPE_CHECKING:
@@ -22,14 +23,14 @@ if TYPE_CHECKING:
     from tiering.backup.retention import Retained
 
 ONCE: dict[str, Any] = {"cache_policy": NO_CACHE}
-"""For a proof: that it succeeds at the second attempt would be no proof."""
+"""No retries for a test restore: one that passes only on the second attempt is not trustworthy."""
 
 FAILED_EVENT, GAP_EVENT = "tiering.backup.failed", "tiering.log.gap"
 
 
 @task(name="sources of backups", **PLAN)
 def list_sources(store: StoreName) -> list[str]:
-    """Name the servers of a store."""
+    """Return the source names of a store."""
     from tiering.backup.sources import sources_of
 
     return list(sources_of(load_settings(), store))
@@ -37,7 +38,7 @@ def list_sources(store: StoreName) -> list[str]:
 
 @task(name="back up", task_run_name="back up {store}/{source} {kind}", **EFFECT)
 def take(store: StoreName, kind: BackupKind, source: str, now: datetime, if_changed: bool) -> str | None:
-    """Take one backup, and name it; None: nothing changed, and that was asked."""
+    """Take a backup and return its id, or None if `if_changed` is set and nothing has changed."""
     from tiering.backup import api as kit
 
     logging.getLogger("tiering").setLevel(logging.INFO)
@@ -49,7 +50,7 @@ def take(store: StoreName, kind: BackupKind, source: str, now: datetime, if_chan
 
 @task(name="verify backup", task_run_name="verify {backup_id}", **PLAN)
 def verify(backup_id: str, now: datetime) -> None:
-    """Read every byte of a backup."""
+    """Read back every byte of a backup."""
     from tiering.backup import api as kit
 
     _, catalogue = kit.opened()
@@ -59,7 +60,7 @@ def verify(backup_id: str, now: datetime) -> None:
 
 @task(name="prove backup", task_run_name="prove {backup_id}", **ONCE)
 def prove(backup_id: str, now: datetime) -> CatalogueEntry:
-    """Start a server of its own on a backup, look, and return what the catalogue says then."""
+    """Verify a backup by a test restore, and return its updated catalogue entry."""
     from tiering.backup import api as kit
 
     settings, catalogue = kit.opened()
@@ -68,13 +69,13 @@ def prove(backup_id: str, now: datetime) -> CatalogueEntry:
     return catalogue.entry(backup_id)
 
 
-@task(name="back up and prove", task_run_name="secure {store}/{source} {kind}", **CHAIN)
+@task(name="back up and prove", task_run_name="back up and verify {store}/{source} {kind}", **CHAIN)
 def secure(
     store: StoreName, kind: BackupKind, source: str, now: datetime, proof: bool, if_changed: bool
 ) -> tuple[CatalogueEntry | None, str]:
-    """Take, read back and prove one backup; return it, or what went wrong.
+    """Take a backup, read it back and test-restore it. Return its catalogue entry, or an error message.
 
-    Neither, if another run is at it, or the server has no such backups.
+    Neither is returned if another run holds the lease, or the server does not support this kind of backup.
     """
     try:
         if (backup_id := take(store, kind, source, now, if_changed)) is None:
@@ -90,7 +91,7 @@ def secure(
 
 @task(name="mirror the catalogue", **EFFECT)
 def mirror() -> int:
-    """Write the catalogue into PostgreSQL; return the number of backups."""
+    """Copy the catalogue to PostgreSQL, and return the number of backups."""
     from tiering.backup import api as kit
 
     return kit.mirror(*kit.opened())
@@ -98,7 +99,7 @@ def mirror() -> int:
 
 @task(name="retention of backups", **EFFECT)
 def retain(now: datetime, owner: str, dry_run: bool) -> list[Retained]:
-    """Let go what the owner's strategy no longer keeps, or only say so."""
+    """Expire the backups that the retention rules no longer keep. With `dry_run`, only report them."""
     from tiering.backup import api as kit
 
     logging.getLogger("tiering").setLevel(logging.INFO)
@@ -107,7 +108,7 @@ def retain(now: datetime, owner: str, dry_run: bool) -> list[Retained]:
 
 @task(name="look after the logs", **PLAN)
 def look_after_logs(now: datetime, late: timedelta) -> list[LogGap]:
-    """Find holes in the logs, and logs that do not keep up."""
+    """Check the WAL and oplog archives for gaps and lag."""
     from tiering.backup import api as kit
 
     return kit.log_problems(*kit.opened(), now, late)
@@ -115,20 +116,20 @@ def look_after_logs(now: datetime, late: timedelta) -> list[LogGap]:
 
 @task(name="look after the monitor", **ONCE)
 def look_after_monitor() -> str:
-    """Tell people when nobody looks at the stores any more; return it in words."""
+    """Send a notification if the monitor has stopped, and return the problem, or "" if there is none."""
     from tiering.monitor.liveness import check_monitor
     from tiering.recovery import notify
 
     settings = load_settings()
     trouble = check_monitor(settings.monitor_url, settings.monitor_login) if settings.monitor_url else ""
     if trouble:
-        first = "`tiering status` shows what runs; `tiering up` starts what does not."
+        first = "`tiering status` shows what is running, and `tiering up` starts what is not."
         notify.tell(settings.notify_urls, notify.Notice("MonitorSilent", f"{trouble}. {first}", is_good=False))
     return trouble
 
 
 def show_backups(entries: Sequence[CatalogueEntry]) -> None:
-    """Publish what was backed up, and how far it is trusted."""
+    """Publish a table of the backups and their verification states."""
     rows = [
         {
             "backup": entry.backup.backup_id,
@@ -136,22 +137,22 @@ def show_backups(entries: Sequence[CatalogueEntry]) -> None:
             "state": entry.state.value,
             "bytes": entry.backup.size_bytes,
             "stored": entry.backup.stored_bytes,
-            "rests on": entry.backup.parent_id or "",
+            "parent": entry.backup.parent_id or "",
             "problem": entry.problem,
         }
         for entry in entries
     ]
     store = entries[0].backup.store if entries else "none"
-    publish_table(rows, artifact_key("backup", store), f"{len(rows)} backups of {store}.")
+    publish_table(rows, artifact_key("backup", store), f"{plural(len(rows), 'backup')} of {store}.")
 
 
 def show_retention(found: Sequence[Retained], dry_run: bool) -> None:
-    """Publish for every backup why it is kept or went."""
+    """Publish a table that shows why each backup is kept or expires."""
     rows = [
         {
             "source": f"{one.plan.store}/{one.plan.source}",
             "backup": verdict.entry.backup.backup_id,
-            "verdict": "kept" if verdict.is_kept else "would go" if dry_run else "gone",
+            "verdict": "kept" if verdict.is_kept else "would expire" if dry_run else "expired",
             "why": "; ".join(verdict.reasons),
         }
         for one in found
@@ -161,20 +162,21 @@ def show_retention(found: Sequence[Retained], dry_run: bool) -> None:
     freed = sum(one.freed_bytes for one in found)
     problems = "; ".join(f"{one.plan.store}/{one.plan.source}: {one.plan.refused or one.skipped}"
                          for one in found if one.plan.refused or one.skipped)  # fmt: skip
-    text = f"{sum(row['verdict'] != 'kept' for row in rows)} backups go, {freed:,} bytes freed. {problems}".strip()
+    expired = plural(sum(row["verdict"] != "kept" for row in rows), "backup")
+    text = f"{expired} {'would expire' if dry_run else 'expired'}, {plural(freed, 'byte')} freed. {problems}".strip()
     publish_table(rows, artifact_key("backup-retention"), text)
 
 
 def tell_failed(store: StoreName, source: str, problem: str) -> str:
-    """Emit an event that automations send on to people; return the problem with whose it is."""
+    """Emit the event that automations turn into a notification, and return the problem prefixed with its source."""
     emit_event(FAILED_EVENT, {"prefect.resource.id": f"tiering.backup.{store}.{source}"}, payload={"problem": problem})
     return f"{store}/{source}: {problem}"
 
 
 def tell_gaps(gaps: Sequence[LogGap]) -> None:
-    """Emit an event for each source whose log is not whole, and publish all of them."""
+    """Emit an event for each archive problem, and publish a table of them."""
     for gap in gaps:
         resource = {"prefect.resource.id": f"tiering.log.{gap.store}.{gap.source}"}
         emit_event(GAP_EVENT, resource, payload={"problem": gap.text})
     rows = [{"source": f"{gap.store}/{gap.source}", "problem": gap.text} for gap in gaps]
-    publish_table(rows, artifact_key("log-gaps"), f"{len(rows)} problems with logs.")
+    publish_table(rows, artifact_key("log-gaps"), f"{plural(len(rows), 'problem')} with the WAL and oplog archives.")

@@ -1,4 +1,4 @@
-"""A PostgreSQL server whose log streams into a vault, a journal of what it acknowledged, and ways to lose it."""
+"""A PostgreSQL server that streams its WAL to a vault, a journal of acknowledged commits, and ways to lose it."""
 
 from __future__ import annotations
 
@@ -33,15 +33,15 @@ from tiering.stores.ports import ObjectStore
 
 KEY, OTHER_KEY = (SecretStr(b64encode(bytes([number]) * 32).decode()) for number in (1, 2))
 DATABASE = "trading"
-"""Its user's own schema is first on the path: a table `journal` would be taken for the access client's."""
+"""The user's own schema is first in search_path, so a table `journal` would be mistaken for the access client's."""
 SOURCE = "main"
-# Making thousands of small files is what a restore of a small server spends its time on.
+# Restoring a small server is dominated by creating thousands of small files.
 MEMORY = Path("/dev/shm") if Path("/dev/shm").is_dir() else None
 
 
 @dataclass(frozen=True)
 class Entry:
-    """One acknowledged transaction: it inserted row `row`, alone."""
+    """An acknowledged transaction that inserted only the row `row`."""
 
     row: int
     xid: int
@@ -108,7 +108,7 @@ class PgWorld:
 
     @contextmanager
     def streaming(self) -> Iterator[Receiver]:
-        """Stream the log while the body runs; what was received is stored at its end."""
+        """Stream WAL while the body runs. All received WAL is stored on exit."""
         receiver, stop = Receiver(self.catalogue, self.url, SOURCE, tell=self.told.append), threading.Event()
         thread = threading.Thread(target=receiver.run, args=(stop,))
         thread.start()
@@ -121,7 +121,7 @@ class PgWorld:
             thread.join()
 
     def await_stored(self, receiver: Receiver) -> None:
-        """Wait until the bucket has all that the server has now."""
+        """Wait until the server's current WAL is archived."""
         flushed = WalServer(self.url).flushed()
         wait_until(lambda: receiver.progress.stored >= flushed, what="the log is stored")
 
@@ -129,12 +129,12 @@ class PgWorld:
         return restore_postgres.restore(self.catalogue, target, into, SOURCE, self.tools)
 
     def rows_at(self, target: Target) -> set[int]:
-        """Restore a moment, start a server on it, and read which rows it has."""
+        """Restore to a target, start a server on the result, and return its rows."""
         with self.scratch.directory() as private:
             return self.rows_in(self.restore(target, private / "data"))
 
     def rows_in(self, restored: RestoredDirectory) -> set[int]:
-        """Start a server on a restored directory, and read which rows it has."""
+        """Start a server on a restored directory, and return its rows."""
         with self.scratch.start(restored.directory, "tiering") as server:
             check_reached(restored, server)
             connection = psycopg2.connect(server.url(DATABASE).get_secret_value())
@@ -146,12 +146,12 @@ class PgWorld:
                 connection.close()
 
     def lose(self) -> None:
-        """Lose the server as a machine is lost: killed, and its whole data directory gone."""
+        """Simulate the loss of the machine: kill the server, and delete its data directory."""
         self.stack.kill("postgres")
         shutil.rmtree(self.data)
 
     def come_back(self, target: Target | None = None) -> RestoredDirectory:
-        """Restore into the place of the lost server, and start it there."""
+        """Restore into the lost server's data directory, and start it."""
         restored = self.restore(target or Target(TargetKind.LATEST), self.data)
         give_away([self.data, *self.data.rglob("*")])
         self.stack.restart("postgres")
@@ -160,10 +160,10 @@ class PgWorld:
 
 @contextmanager
 def open_world(directory: Path, objects: ObjectStore) -> Iterator[PgWorld]:
-    """Start a server of its own, with an empty journal."""
+    """Start a dedicated server with an empty journal."""
     with Stack(directory / "stack", services={"postgres"}) as stack:
         world = PgWorld(stack, Catalogue(Vault(objects, Keyring(KEY))), LocalScratchPostgres(MEMORY))
-        # Nobody else commits between two of the test's transactions.
+        # No other process may commit between two of the test's transactions.
         world.execute("ALTER SYSTEM SET autovacuum = off")
         world.execute("SELECT pg_reload_conf()")
         world.execute("CREATE TABLE entries (id bigint PRIMARY KEY, made timestamptz DEFAULT clock_timestamp())")
@@ -171,5 +171,5 @@ def open_world(directory: Path, objects: ObjectStore) -> Iterator[PgWorld]:
 
 
 def lsn(entry: Entry) -> int:
-    """Return up to where the log was written once the transaction was acknowledged."""
+    """Return the server's LSN after the transaction was acknowledged."""
     return lsn_number(entry.flushed)

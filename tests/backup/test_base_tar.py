@@ -1,4 +1,4 @@
-"""Unpacking a base backup: every file as it was, or an error; `tarfile` writes what is read here."""
+"""Extracting a base backup yields every file unchanged, or an error. `tarfile` writes the test input."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def sha256_of(data: bytes) -> str:
 
 
 def crc32c_of(data: bytes) -> str:
-    """Write it as PostgreSQL on a little-endian machine does."""
+    """Encode it as PostgreSQL does on a little-endian machine."""
     return google_crc32c.value(data).to_bytes(4, "little").hex()
 
 
@@ -51,7 +51,7 @@ def tar_of(contents: dict[str, bytes], *others: tarfile.TarInfo) -> bytes:
 
 
 def archive_of(contents: dict[str, bytes], *others: tarfile.TarInfo) -> bytes:
-    """Write a stream as PostgreSQL does: directories before what is in them."""
+    """Write a stream as PostgreSQL does, with directories before their contents."""
     body = io.BytesIO()
     with tarfile.open(fileobj=body, mode="w", format=tarfile.USTAR_FORMAT) as archive:
         for folder in sorted({str(parent) for path in contents for parent in Path(path).parents} - {"."}):
@@ -67,7 +67,7 @@ def archive_of(contents: dict[str, bytes], *others: tarfile.TarInfo) -> bytes:
     return body.getvalue()
 
 
-def test_every_file_is_as_it_was(tmp_path: Path) -> None:
+def test_every_file_is_extracted_unchanged(tmp_path: Path) -> None:
     print(f"seed {SEED}")
     unpack(io.BytesIO(tar_of(files())), manifest_of(files()), tmp_path, "backup")
     there = {path.relative_to(tmp_path).as_posix(): path for path in tmp_path.rglob("*") if path.is_file()}
@@ -88,23 +88,23 @@ def link() -> tarfile.TarInfo:
         (tar_of(files())[:-9000], "ends in the middle"),
         (tar_of(files())[: 512 * 3], "ends in the middle"),
         (b"", "ends in the middle"),
-        (random.Random(SEED).randbytes(9000), "no tar stream"),
+        (random.Random(SEED).randbytes(9000), "not a PostgreSQL tar stream"),
         (tar_of(files(), link()), "neither file nor directory"),
-        (tar_of(files(), tarfile.TarInfo("../out")), "leads out"),
-        (tar_of(files(), tarfile.TarInfo("/out")), "leads out"),
+        (tar_of(files(), tarfile.TarInfo("../out")), "points outside"),
+        (tar_of(files(), tarfile.TarInfo("/out")), "points outside"),
         (tar_of(files(), tarfile.TarInfo("more")), "more is not in the manifest"),
-        (tar_of({**files(), "global/é": b"y"}), "not the one that was kept apart"),
+        (tar_of({**files(), "global/é": b"y"}), "differs from the separate copy"),
     ],
     ids=["cut", "cut early", "empty", "noise", "link", "out", "root", "more", "changed"],
 )
-def test_anything_else_is_refused(tmp_path: Path, stream: bytes, said: str) -> None:
+def test_malformed_backup_is_refused(tmp_path: Path, stream: bytes, said: str) -> None:
     with pytest.raises(errors.CorruptCopy, match=said):
         unpack(io.BytesIO(stream), manifest_of(files()), tmp_path / "in", "backup")
     assert not (tmp_path / "out").exists()
 
 
 def backed_up(stream: bytes, manifest: bytes, size: int = 100 * 512) -> tuple[bytes, bytes]:
-    """Return what is stored of a server's stream, and the manifest that is kept apart."""
+    """Return the stored form of a server's stream, and the separately stored manifest."""
     told: list[int] = []
     tar, data = HashedTar(told.append, "backup"), memoryview(stream)
     kept = b"".join(tar.keep(data[at : at + size]) for at in range(0, len(data), size))
@@ -114,7 +114,7 @@ def backed_up(stream: bytes, manifest: bytes, size: int = 100 * 512) -> tuple[by
 
 
 @pytest.mark.parametrize("size", [512, 1 << 18, 1 << 20, 1 << 30])
-def test_what_the_server_hashed_by_crc32c_is_stored_with_sha256(tmp_path: Path, size: int) -> None:
+def test_crc32c_manifest_is_stored_with_sha256(tmp_path: Path, size: int) -> None:
     stored, manifest = backed_up(archive_of(files()), manifest_of(files(), "CRC32C"), size)
     with tarfile.open(fileobj=io.BytesIO(stored)) as archive:
         assert archive.getnames()[-1] == NAME
@@ -135,6 +135,6 @@ def test_what_the_server_hashed_by_crc32c_is_stored_with_sha256(tmp_path: Path, 
     ],
     ids=["changed", "missing", "manifest", "cut", "cut in a block", "none"],
 )
-def test_what_did_not_arrive_as_it_was_read_is_no_backup(stream: bytes, manifest: bytes, said: str) -> None:
+def test_stream_that_differs_from_the_manifest_is_refused(stream: bytes, manifest: bytes, said: str) -> None:
     with pytest.raises(errors.CorruptCopy, match=said):
         backed_up(stream, manifest)

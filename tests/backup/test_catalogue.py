@@ -1,4 +1,4 @@
-"""The catalogue of backups: in the bucket alone, last record last, one publisher; one bad record hides no other."""
+"""The catalogue needs only the bucket, commits by its last record, has one publisher, and isolates bad records."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ def opened(objects: ObjectStore, key: str = KEY, life: timedelta = LIFE) -> Cata
 
 
 def patient(objects: ObjectStore) -> Catalogue:
-    """Who thinks nobody dead that a busy machine holds up for a few seconds."""
+    """A catalogue whose leases survive a stall of a few seconds on a busy machine."""
     return opened(objects, life=timedelta(minutes=2))
 
 
@@ -69,7 +69,7 @@ def upload(
     return replace(empty, objects=stored, facts={"version": 180003, "wal": ["a", 1]})
 
 
-def test_a_backup_is_what_it_was_for_whoever_has_bucket_and_key(catalogue: Catalogue, objects: ObjectStore) -> None:
+def test_bucket_and_key_are_enough_to_read_a_backup(catalogue: Catalogue, objects: ObjectStore) -> None:
     backup = upload(catalogue)
     assert catalogue.entries() == []
     catalogue.publish(backup)
@@ -82,12 +82,12 @@ def test_a_backup_is_what_it_was_for_whoever_has_bucket_and_key(catalogue: Catal
     assert opened(objects).vault.fetch(entry.backup.objects[0]) == b"pages" * 100
 
 
-def test_a_half_uploaded_backup_is_not_there(catalogue: Catalogue) -> None:
+def test_partly_uploaded_backup_does_not_exist(catalogue: Catalogue) -> None:
     backup = upload(catalogue)
     with pytest.raises(errors.NotFound, match="HINT: `tiering backups`"):
         catalogue.entry(backup.backup_id)
     catalogue.vault.discard([backup.objects[0].name])
-    with pytest.raises(errors.NotFound, match="does not have this object"):
+    with pytest.raises(errors.NotFound, match="missing from the bucket"):
         catalogue.publish(backup)
     assert catalogue.entries() == []
     child = upload(catalogue, kind=BackupKind.INCREMENTAL, parent=backup.backup_id)
@@ -95,7 +95,7 @@ def test_a_half_uploaded_backup_is_not_there(catalogue: Catalogue) -> None:
         catalogue.publish(child)
 
 
-def test_trust_grows_check_by_check_and_falls_with_a_failure(catalogue: Catalogue) -> None:
+def test_state_advances_with_each_check_and_drops_on_failure(catalogue: Catalogue) -> None:
     backup = upload(catalogue)
     catalogue.publish(backup)
 
@@ -117,8 +117,8 @@ def test_trust_grows_check_by_check_and_falls_with_a_failure(catalogue: Catalogu
         catalogue.mark(backup, BackupState.UPLOADED, second, {})
 
 
-def test_a_check_that_could_not_be_made_condemns_no_backup(tmp_path: Path) -> None:
-    """Else a time series in the log, say, would take every backup before it away from those who restore."""
+def test_inconclusive_check_does_not_fail_the_backup(tmp_path: Path) -> None:
+    """Otherwise a time series in the oplog, for example, would make every earlier backup unusable."""
     catalogue = opened(DirectoryObjects(tmp_path))
     backup = upload(catalogue)
     catalogue.publish(backup)
@@ -131,10 +131,10 @@ def test_a_check_that_could_not_be_made_condemns_no_backup(tmp_path: Path) -> No
     assert catalogue.entry(backup.backup_id).state is BackupState.FAILED
 
 
-def test_a_lost_key_is_said_and_one_lost_record_hides_no_other(objects: ObjectStore, catalogue: Catalogue) -> None:
+def test_missing_key_is_reported_and_one_lost_record_hides_no_other(objects: ObjectStore, catalogue: Catalogue) -> None:
     old = upload(catalogue, NOW)
     catalogue.publish(old)
-    with pytest.raises(errors.KeyMissing, match="HINT: Put the lost key") as caught:
+    with pytest.raises(errors.KeyMissing, match="HINT: Retrieve the key") as caught:
         opened(objects, OTHER).entries()
     assert KEY not in str(caught.value)
     turned = opened(objects, f"{OTHER},{KEY}")
@@ -149,7 +149,7 @@ def test_a_lost_key_is_said_and_one_lost_record_hides_no_other(objects: ObjectSt
         opened(objects, OTHER).entry(old.backup_id)
 
 
-def test_a_flipped_record_fails_its_backup_only(tmp_path: Path) -> None:
+def test_corrupt_record_fails_only_its_backup(tmp_path: Path) -> None:
     catalogue = opened(DirectoryObjects(tmp_path))
     for day in range(2):
         catalogue.publish(upload(catalogue, NOW + timedelta(days=day)))
@@ -162,7 +162,7 @@ def test_a_flipped_record_fails_its_backup_only(tmp_path: Path) -> None:
     assert states == [BackupState.FAILED, BackupState.UPLOADED]
 
 
-def test_logs_are_known_by_their_names_in_order(catalogue: Catalogue, objects: ObjectStore) -> None:
+def test_ranges_are_listed_by_name_in_order(catalogue: Catalogue, objects: ObjectStore) -> None:
     spans = [("0/28", "0/FF000000"), ("0/FF000000", "1/0"), ("1/0", "1/28")]
     for number in random.Random(SEED).sample(range(3), 3):
         catalogue.put_log(PG, "main", "7410", 1, *spans[number], b"x" * number)
@@ -179,7 +179,7 @@ def test_logs_are_known_by_their_names_in_order(catalogue: Catalogue, objects: O
 
 
 @pytest.mark.slow
-def test_what_the_log_covers_is_told_without_a_value_for_each_stretch(catalogue: Catalogue) -> None:
+def test_covered_coalesces_adjacent_ranges(catalogue: Catalogue) -> None:
     spans = [(1, at, at + 1) for at in (*range(20), *range(21, 30))] + [
         (1, 3, 9),
         (1, 25, 40),
@@ -193,14 +193,14 @@ def test_what_the_log_covers_is_told_without_a_value_for_each_stretch(catalogue:
     assert len(covered) == 7
 
 
-def test_a_stretch_of_log_is_written_once(catalogue: Catalogue) -> None:
+def test_range_is_written_once(catalogue: Catalogue) -> None:
     first = catalogue.put_log(PG, "main", "7410", 1, "0/28", "0/30", b"once")
     assert catalogue.put_log(PG, "main", "7410", 1, "0/28", "0/30", b"once") == first
     with pytest.raises(errors.AlreadyExists):
         catalogue.put_log(PG, "main", "7410", 1, "0/28", "0/30", b"else")
 
 
-def test_positions_sort_as_texts() -> None:
+def test_encoded_positions_sort_as_strings() -> None:
     print(f"seed {SEED}")
     choice = random.Random(SEED)
     for make in (
@@ -219,9 +219,9 @@ def test_positions_sort_as_texts() -> None:
             encode_position(wrong)
 
 
-def test_of_two_backups_at_once_one_is_refused(catalogue: Catalogue, objects: ObjectStore) -> None:
+def test_second_concurrent_backup_is_refused(catalogue: Catalogue, objects: ObjectStore) -> None:
     with catalogue.lease(PG, "main", "the first", NOW):
-        with pytest.raises(errors.LeaseHeld, match="the first is at it since 2026"):
+        with pytest.raises(errors.LeaseHeld, match="the first has held it since 2026"):
             patient(objects).lease(PG, "main", "the second", NOW).__enter__()
         with opened(objects).lease(PG, "warm", "of something else", NOW):
             pass
@@ -234,7 +234,7 @@ def test_of_two_backups_at_once_one_is_refused(catalogue: Catalogue, objects: Ob
     assert len(catalogue.entries()) == 2
 
 
-def test_of_many_at_once_one_has_it(catalogue: Catalogue, objects: ObjectStore) -> None:
+def test_one_of_many_contenders_gets_the_lease(catalogue: Catalogue, objects: ObjectStore) -> None:
     start, done, won, lost = threading.Barrier(8, timeout=60), threading.Barrier(8, timeout=60), [], []
 
     def contend(number: int) -> None:
@@ -257,7 +257,7 @@ def test_of_many_at_once_one_has_it(catalogue: Catalogue, objects: ObjectStore) 
 
 
 @pytest.mark.slow
-def test_signs_of_life_keep_a_lease_and_leave_little(catalogue: Catalogue, objects: ObjectStore) -> None:
+def test_renewals_keep_a_lease_and_leave_few_objects(catalogue: Catalogue, objects: ObjectStore) -> None:
     def beats() -> list[str]:
         return [stat.key for stat in catalogue.vault.names("lease/") if "/beat-" in stat.key]
 
@@ -276,7 +276,7 @@ def _hold_and_die(objects: ObjectStore, ready: object) -> None:
 
 
 @pytest.mark.slow
-def test_the_lease_of_a_killed_process_is_free_soon(catalogue: Catalogue, objects: ObjectStore) -> None:
+def test_lease_of_a_killed_process_expires_soon(catalogue: Catalogue, objects: ObjectStore) -> None:
     context = multiprocessing.get_context("spawn")
     ready = context.Event()
     process = context.Process(target=_hold_and_die, args=(objects, ready))
@@ -297,8 +297,8 @@ def test_the_lease_of_a_killed_process_is_free_soon(catalogue: Catalogue, object
     wait_until(takes)
 
 
-def test_who_was_thought_dead_publishes_nothing(catalogue: Catalogue, objects: ObjectStore) -> None:
-    """The holder stalls without dying; its successor takes over, whatever the clocks; only one publishes."""
+def test_holder_of_an_expired_lease_cannot_publish(catalogue: Catalogue, objects: ObjectStore) -> None:
+    """The holder stalls and a successor takes over. Only one of them publishes, whatever their clocks show."""
     what = f"{PG}/main"
     lease = backup_lease.take(catalogue.vault, what, "stalled", NOW, timedelta(days=1))
     stalled = lease.__enter__()
@@ -306,16 +306,16 @@ def test_who_was_thought_dead_publishes_nothing(catalogue: Catalogue, objects: O
     early, late = upload(catalogue), upload(catalogue)
     impatient = Catalogue(opened(objects).vault, expires_after=timedelta(seconds=-5))
     with impatient.lease(PG, "main", "successor", NOW):
-        with pytest.raises(errors.LeaseHeld, match="took the lease over"):
+        with pytest.raises(errors.LeaseHeld, match="another process took it over"):
             stalled.check()
-        with pytest.raises(errors.LeaseHeld, match="took the lease over"):
+        with pytest.raises(errors.LeaseHeld, match="another process took it over"):
             catalogue.publish(early)
         impatient.publish(late)
     lease.__exit__(None, None, None)
     assert [entry.backup for entry in catalogue.entries()] == [late]
 
 
-def test_spent_epochs_are_litter_but_the_newest_is_not(catalogue: Catalogue) -> None:
+def test_past_epochs_are_leftovers_but_the_newest_is_not(catalogue: Catalogue) -> None:
     for _ in range(3):
         with catalogue.lease(PG, "main", secrets.token_hex(4), NOW):
             pass
@@ -329,8 +329,8 @@ def test_spent_epochs_are_litter_but_the_newest_is_not(catalogue: Catalogue) -> 
 
 
 @pytest.mark.slow
-def test_a_bucket_that_locks_all_that_is_written_still_takes_turns() -> None:
-    """Whoever crashed leaves signs of life that cannot be deleted; what nobody needs goes when its lock ends."""
+def test_leases_work_in_a_bucket_with_object_lock() -> None:
+    """A crashed holder leaves renewal records that cannot be deleted until their lock expires."""
     with Moto() as moto:
         objects = S3Objects(moto.url, "locked", SecretStr(ACCESS_KEY), SecretStr(SECRET_KEY))
         objects.ensure_bucket(lockable=True)
@@ -346,7 +346,7 @@ def test_a_bucket_that_locks_all_that_is_written_still_takes_turns() -> None:
         with opened(objects, life=timedelta(0)).lease(PG, "main", "the next", NOW):
             stored = catalogue.vault.put("spare", b"")
         catalogue.vault.discard([stored.name])
-        assert objects.stat(stored.name), "it is locked, and goes later"
+        assert objects.stat(stored.name), "it is locked, so it is deleted later"
         for second in range(1, 5):
             entry = bson.encode({"op": "n", "ts": bson.Timestamp(second, 0)})
             catalogue.put_log(MONGO, "main", "one", 0, f"{second},0", f"{second + 1},0", entry)

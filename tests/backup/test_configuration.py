@@ -1,4 +1,4 @@
-"""The configuration: everything that the project owns is in it, no secret is, and equal means equal."""
+"""Configuration backups contain all of the project's configuration and no secret, and are taken only on change."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ ROOT = POLICIES.parents[1]
 NOW = datetime(2026, 11, 23, 1, 30, tzinfo=UTC)
 
 
-def test_all_of_it_comes_back_and_a_change_is_seen(fresh_settings: Settings, tmp_path: Path) -> None:
+def test_configuration_is_restored_and_changes_are_detected(fresh_settings: Settings, tmp_path: Path) -> None:
     key = SecretStr(b64encode(b"k" * 32).decode())
     catalogue = Catalogue(Vault(DirectoryObjects(tmp_path / "bucket"), Keyring(key)))
     empty = tmp_path / "empty.rdb"

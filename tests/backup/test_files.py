@@ -1,4 +1,4 @@
-"""Directories: what comes back is what was there; equal parts are stored once; nothing is written outside."""
+"""Directory snapshots restore exactly, deduplicate their chunks, and never write outside the destination."""
 
 from __future__ import annotations
 
@@ -76,7 +76,7 @@ def looks(root: Path) -> dict[str, tuple[object, ...]]:
     return found
 
 
-def test_a_tree_comes_back_as_it_was_and_is_proven(catalogue: Catalogue, tree: Path, tmp_path: Path) -> None:
+def test_tree_is_restored_unchanged_and_proven(catalogue: Catalogue, tree: Path, tmp_path: Path) -> None:
     backup = take(catalogue, tree)
     assert backup.facts["skipped"] == 1
     assert ApplicationDataBackups(catalogue).verify(backup, NOW)["bytes"] == backup.size_bytes
@@ -94,7 +94,9 @@ def test_a_tree_comes_back_as_it_was_and_is_proven(catalogue: Catalogue, tree: P
 
 
 @pytest.mark.slow
-def test_what_is_equal_is_stored_once_and_names_tell_nothing(catalogue: Catalogue, tree: Path, tmp_path: Path) -> None:
+def test_chunks_are_deduplicated_and_their_names_reveal_nothing(
+    catalogue: Catalogue, tree: Path, tmp_path: Path
+) -> None:
     first = take(catalogue, tree)
     again = take(catalogue, tree, NOW + timedelta(days=1))
     assert again.facts["new_bytes"] == 0
@@ -110,10 +112,10 @@ def test_what_is_equal_is_stored_once_and_names_tell_nothing(catalogue: Catalogu
     assert not any("chart" in name or "history" in name for name in names)
     other = Catalogue(Vault(DirectoryObjects(tmp_path / "o"), Keyring(SecretStr(b64encode(b"o" * 32).decode()))))
     chunks = {stored.name for stored in take(other, tree).objects} & set(names)
-    assert not chunks  # another key, other names: who has the contents cannot tell that they are here
+    assert not chunks  # names depend on the key, so knowing the contents does not reveal that they are stored
 
 
-def test_configuration_is_kept_when_it_changed(catalogue: Catalogue, tmp_path: Path) -> None:
+def test_configuration_is_backed_up_only_when_changed(catalogue: Catalogue, tmp_path: Path) -> None:
     file = tmp_path / "policies.yaml"
     file.write_text("a: 1\n")
 
@@ -139,7 +141,7 @@ def test_configuration_is_kept_when_it_changed(catalogue: Catalogue, tmp_path: P
 
 
 @pytest.mark.slow
-def test_a_file_that_changes_while_it_is_read_is_read_again_or_named(catalogue: Catalogue, tree: Path) -> None:
+def test_changing_file_is_read_again_or_reported_as_torn(catalogue: Catalogue, tree: Path) -> None:
     target = tree / "history.db"
     body = target.read_bytes()
 
@@ -178,20 +180,20 @@ def test_nothing_is_written_outside_of_the_directory(tmp_path: Path) -> None:
     for path in ("../a", "/a", "a/../../b", "a//b", "", "x/y", "a\0b", "."):
         with TreeWriter(tmp_path / "into") as writer:
             writer.add(Node("", "dir", 0o700, 0, 0, 0))
-            with pytest.raises(errors.CorruptCopy, match="no place"):
+            with pytest.raises(errors.CorruptCopy, match="not a valid path"):
                 writer.add(replace(plain, path=path))
     with TreeWriter(tmp_path / "through") as writer:
         writer.add(Node("", "dir", 0o700, 0, 0, 0))
         writer.add(Node("link", LINK, 0o777, 0, 0, 0, target=str(tmp_path)))
-        with pytest.raises(errors.CorruptCopy, match="no place"):
+        with pytest.raises(errors.CorruptCopy, match="not a valid path"):
             writer.add(replace(plain, path="link/a"))
-        with pytest.raises(errors.CorruptCopy, match="no place"):
+        with pytest.raises(errors.CorruptCopy, match="not a valid path"):
             writer.add(replace(plain, path="link"))
         for number, target in enumerate(("..", "a/../..", "d/..", "/", "../through/a")):
             writer.add(Node(f"bad{number}", LINK, 0o777, 0, 0, 0, target=target))
         writer.add(Node("d", "dir", 0o700, 0, 0, 0))
         writer.add(Node("d/good", LINK, 0o777, 0, 0, 0, target="../d/x"))
-        # Somebody swaps a directory for a link while it is being written.
+        # A directory is replaced by a symbolic link during the restore.
         writer.add(Node("e", "dir", 0o700, 0, 0, 0))
         (tmp_path / "through" / "e").rmdir()
         (tmp_path / "through" / "e").symlink_to(tmp_path)
@@ -205,7 +207,7 @@ def test_nothing_is_written_outside_of_the_directory(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_a_spoiled_part_is_found_and_stored_anew_by_the_next(catalogue: Catalogue, tree: Path, tmp_path: Path) -> None:
+def test_corrupt_chunk_is_detected_and_stored_again(catalogue: Catalogue, tree: Path, tmp_path: Path) -> None:
     first = take(catalogue, tree)
     victim = tmp_path / "bucket" / first.objects[-2].name
     body = bytearray(victim.read_bytes())
@@ -223,7 +225,7 @@ def test_a_spoiled_part_is_found_and_stored_anew_by_the_next(catalogue: Catalogu
 
 
 @pytest.mark.slow
-def test_parts_go_when_the_last_backup_that_rests_on_them_does(catalogue: Catalogue, tree: Path) -> None:
+def test_chunks_are_deleted_with_the_last_backup_that_references_them(catalogue: Catalogue, tree: Path) -> None:
     strategy = BackupStrategy(
         (Strategy(FILES, (BackupSchedule(BackupKind.FULL, (NOW.time(),)),), {BackupKind.FULL: timedelta(days=90)}),)
     )

@@ -1,4 +1,4 @@
-"""Increments of tables that were cut short and grew again: PostgreSQL itself leaves blocks out of some."""
+"""Incremental backups of tables that were truncated and grew again, from which PostgreSQL may omit blocks."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ LIMIT, BLOCK = True, False
 
 @pytest.fixture
 def world() -> Iterator[PgWorld]:
-    """On a file system that lists the newest file first, where there is one: there the server is wrong each time."""
+    """Use a file system that lists the newest file first, if available: there the server bug always occurs."""
     ground = Path(tempfile.mkdtemp(prefix="tiering-inc-", dir=MEMORY))
     ground.chmod(0o711)
     bucket = ground / "bucket"
@@ -40,11 +40,11 @@ def fill(world: PgWorld, first: int, count: int) -> None:
     world.execute(
         "INSERT INTO shrinks SELECT n, repeat('x', 1000) FROM generate_series(%s, %s) n", first, count + first - 1
     )
-    world.execute("CHECKPOINT")  # with it ends a summary
+    world.execute("CHECKPOINT")  # a checkpoint ends a WAL summary
 
 
 @pytest.mark.slow
-def test_no_row_is_lost_and_none_comes_back_where_a_table_was_cut_and_grew_again(world: PgWorld) -> None:
+def test_truncated_and_regrown_table_is_restored_exactly(world: PgWorld) -> None:
     world.execute("CREATE TABLE shrinks (id int, filler text)")
     fill(world, 0, 700)
     full = world.backup()
@@ -66,7 +66,7 @@ def test_no_row_is_lost_and_none_comes_back_where_a_table_was_cut_and_grew_again
     assert [row for (row,) in rows] == [*range(100), *range(1000, 1300)]
 
 
-def test_an_ordinary_increment_is_checked_and_kept(world: PgWorld) -> None:
+def test_ordinary_incremental_backup_is_checked_and_kept(world: PgWorld) -> None:
     full = world.backup()
     world.insert(0, 3)
     taken = world.backup(BackupKind.INCREMENTAL)
@@ -77,7 +77,7 @@ def incremental(length: int, *blocks: int) -> bytes:
     return struct.pack(f"<III{len(blocks)}I", 0xD3AE1F0D, len(blocks), length, *blocks) + b"pages"
 
 
-def test_files_that_lack_a_block_are_named() -> None:
+def test_files_that_lack_a_block_are_reported() -> None:
     sent = SentBlocks()
     for name, data in {
         "base/5/INCREMENTAL.11": incremental(9, 1, 7, 8),
@@ -85,22 +85,22 @@ def test_files_that_lack_a_block_are_named() -> None:
         "base/5/INCREMENTAL.13.1": incremental(3, 0),
         "global/INCREMENTAL.14": incremental(2),
     }.items():
-        for place in range(len(data)):  # in pieces as small as can be
+        for place in range(len(data)):  # one byte at a time
             sent.keep(name, memoryview(data[place : place + 1]))
     needed = {
-        (5, 11): {7, 8, 9},  # the file has no ninth
+        (5, 11): {7, 8, 9},  # the file has no block 9
         (5, 12): {1, 8},
         (5, 13): {PAGES, PAGES + 2},
         (0, 14): {1},
-        (5, 15): {3},  # it was sent whole
+        (5, 15): {3},  # it was sent in full
     }
     assert list(sent.missing(needed, PAGES)) == [
         "base/5/INCREMENTAL.12", "base/5/INCREMENTAL.13.1", "global/INCREMENTAL.14",
     ]  # fmt: skip
-    with pytest.raises(CorruptCopy, match="no file of an increment"):
+    with pytest.raises(CorruptCopy, match="not an incremental file"):
         sent.keep("base/5/INCREMENTAL.16", memoryview(bytes(12)))
 
 
-def test_blocks_count_from_the_last_cut_on() -> None:
+def test_only_blocks_since_the_last_truncation_count() -> None:
     rows = [(5, 1, 9, BLOCK), (5, 1, 6, LIMIT), (5, 1, 7, BLOCK), (5, 2, 4, BLOCK), (5, 1, 5, LIMIT), (5, 1, 8, BLOCK)]
     assert regrown_blocks(rows) == {(5, 1): {8}, (5, 2): {4}}

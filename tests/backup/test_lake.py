@@ -1,4 +1,4 @@
-"""The lake: catalog and bucket come to one moment, from what survived and from the vault, or not at all."""
+"""The lake bucket is restored to match its catalog, from surviving objects and the vault, or not at all."""
 
 from __future__ import annotations
 
@@ -82,7 +82,7 @@ def is_sound(world: World) -> bool:
     return not [one for one in fsck(world.stores, world.now, deep=True).findings if not one.is_note]
 
 
-def test_a_lost_bucket_comes_back_to_its_catalog(catalogue: Catalogue, world: World) -> None:
+def test_lost_bucket_is_restored_to_match_its_catalog(catalogue: Catalogue, world: World) -> None:
     first = take(catalogue, world)
     cool(world, OLDER)
     second = take(catalogue, world)
@@ -103,15 +103,15 @@ def test_a_lost_bucket_comes_back_to_its_catalog(catalogue: Catalogue, world: Wo
 
 
 @pytest.mark.slow
-def test_what_survived_is_used_and_what_is_wrong_needs_approval(catalogue: Catalogue, world: World) -> None:
+def test_surviving_objects_are_used_and_overwriting_needs_approval(catalogue: Catalogue, world: World) -> None:
     cool(world, OLDER)
     take(catalogue, world)
     expected, objects = world.rows(), world.stores.objects
     deleted, spoiled = data_keys(world)
-    objects._client.delete_object(Bucket=objects.bucket, Key=deleted)  # a marker over it
+    objects._client.delete_object(Bucket=objects.bucket, Key=deleted)  # adds a delete marker
     objects.put_over(spoiled, b"something else")
     before = [version.version_id for version in objects.versions()]
-    with pytest.raises(errors.HeldError, match="1 objects have other bytes"):
+    with pytest.raises(errors.HeldError, match="found 1 object with wrong contents"):
         restore(catalogue, world)
     assert [version.version_id for version in objects.versions()] == before
     done = restore(catalogue, world, is_approved=True)
@@ -121,19 +121,19 @@ def test_what_survived_is_used_and_what_is_wrong_needs_approval(catalogue: Catal
 
 
 @pytest.mark.slow
-def test_an_object_that_is_nowhere_refuses_all(catalogue: Catalogue, world: World) -> None:
+def test_one_unrecoverable_object_refuses_the_whole_restore(catalogue: Catalogue, world: World) -> None:
     take(catalogue, world)
     cool(world, OLDER)
     objects = world.stores.objects
     old, new = sorted(data_keys(world), key=lambda key: "g1" in key and str(OLDER.day) in key)
     objects.delete([old, new])
-    with pytest.raises(errors.NotFound, match="1 objects are in no place"):
+    with pytest.raises(errors.NotFound, match="no copy was found of 1 object:"):
         restore(catalogue, world)
     assert data_keys(world) == []
 
 
 @pytest.mark.slow
-def test_a_spoiled_copy_is_found_and_read_again_by_the_next(catalogue: Catalogue, world: World, tmp_path: Path) -> None:
+def test_corrupt_copy_is_detected_and_copied_again(catalogue: Catalogue, world: World, tmp_path: Path) -> None:
     first = take(catalogue, world)
     for stored in first.objects[1:]:
         path = tmp_path / "bucket" / stored.name
@@ -153,7 +153,7 @@ def test_a_spoiled_copy_is_found_and_read_again_by_the_next(catalogue: Catalogue
 
 
 @pytest.mark.slow
-def test_buckets_come_back_on_another_object_store(catalogue: Catalogue, world: World, tmp_path: Path) -> None:
+def test_buckets_are_restored_to_another_object_store(catalogue: Catalogue, world: World, tmp_path: Path) -> None:
     files = world.stores.files
     files.put_new("charts/a.png", io.BytesIO(b"chart"), 5, hashlib.sha256(b"chart").hexdigest())
     backup = take(catalogue, world)
@@ -176,7 +176,7 @@ def test_buckets_come_back_on_another_object_store(catalogue: Catalogue, world: 
 
 @pytest.mark.slow
 def test_an_expiry_waits_for_a_backup_of_the_lake(catalogue: Catalogue, world: World) -> None:
-    """A backup from before the unit went cold does not do; one that failed its proof does not either."""
+    """A backup from before the unit went cold does not count, and neither does one that failed its test restore."""
     waiting = replace(world.dataset, wait_for_backup=True)
     far = world.now + timedelta(days=3653)
 
@@ -201,8 +201,8 @@ def test_an_expiry_waits_for_a_backup_of_the_lake(catalogue: Catalogue, world: W
 
 
 @pytest.mark.slow
-def test_what_went_into_an_archive_keeps_its_copy(catalogue: Catalogue) -> None:
-    """Written in parts, an object has another etag once it was copied, and can be read no more."""
+def test_object_moved_to_an_archive_class_keeps_its_copy(catalogue: Catalogue) -> None:
+    """The move changes the ETag of a multipart object, and the object can no longer be read."""
     with Moto() as moto:
         files = S3Objects(moto.url, "files", SecretStr(ACCESS_KEY), SecretStr(SECRET_KEY), whole_bytes_max=PART_BYTES)
         files.ensure_bucket(versioned=True)
@@ -232,7 +232,7 @@ class Deleting(S3Objects):
         super().fetch(key, file, version_id)
 
 
-def test_what_is_deleted_while_it_is_backed_up_is_no_part_of_it(catalogue: Catalogue, fresh_settings: Settings) -> None:
+def test_object_deleted_during_the_backup_is_excluded(catalogue: Catalogue, fresh_settings: Settings) -> None:
     of = fresh_settings
     files = Deleting(of.s3_url, of.files_bucket, of.s3_access_key, of.s3_secret_key)
     for name in ("a", "b", "c"):

@@ -1,4 +1,4 @@
-"""MongoDB: backup, archive and restore on real servers, and what must be refused or noticed."""
+"""MongoDB backup, oplog archiving and restore on real servers, including what must be refused or detected."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ def servers(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Stack, S
 
 @pytest.fixture
 def source(servers: tuple[Stack, Stack]) -> SecretStr:
-    """The server to back up, empty and of a new history."""
+    """The server to back up: empty, and with a new incarnation."""
     return _emptied(servers[0])
 
 
@@ -80,7 +80,7 @@ def test_every_restored_entry_is_exact_on_both_sides(servers: tuple[Stack, Stack
 
 
 @pytest.mark.slow
-def test_a_backup_is_proven_where_its_key_is(source: SecretStr, catalogue: Catalogue, tmp_path: Path) -> None:
+def test_backup_is_proven_only_with_its_key(source: SecretStr, catalogue: Catalogue, tmp_path: Path) -> None:
     client: Client = MongoClient(source.get_secret_value())
     client["trading"]["a/b %"].insert_many([{"_id": i, "x": "y" * 50} for i in range(500)])
     client["trading"]["a/b %"].create_index([("x", 1)], unique=False, sparse=True)
@@ -95,10 +95,10 @@ def test_a_backup_is_proven_where_its_key_is(source: SecretStr, catalogue: Catal
     for check in (MongoBackups(keyless).verify, MongoBackups(keyless).prove):
         with pytest.raises(errors.KeyMissing):
             check(backup, now())
-    assert catalogue.entry(backup.backup_id).state is BackupState.PROVEN, "it says nothing of the backup"
+    assert catalogue.entry(backup.backup_id).state is BackupState.PROVEN, "a missing key does not fail the backup"
 
 
-def test_what_cannot_be_exact_is_refused(source: SecretStr, into: SecretStr, catalogue: Catalogue) -> None:
+def test_inexact_restore_is_refused(source: SecretStr, into: SecretStr, catalogue: Catalogue) -> None:
     client: Client = MongoClient(source.get_secret_value())
     with Archiver(catalogue, source) as archiver:
         client["trading"]["t"].insert_one({"_id": 1})
@@ -114,12 +114,12 @@ def test_what_cannot_be_exact_is_refused(source: SecretStr, into: SecretStr, cat
     assert not MongoServer(into).databases()
     done = restore_mongo.restore(catalogue, str(end.preceding), into, now=now())
     assert done.documents == 2
-    with pytest.raises(errors.HeldError, match="collections on it"):
+    with pytest.raises(errors.HeldError, match="it has \\d+ collections?, including"):
         restore_mongo.restore(catalogue, "latest", into, now=now())
 
 
 @pytest.mark.slow
-def test_a_log_that_rolled_over_is_a_gap_told_aloud_and_not_crossed(
+def test_oplog_rollover_is_reported_as_a_gap_that_no_restore_crosses(
     source: SecretStr, into: SecretStr, catalogue: Catalogue
 ) -> None:
     client: Client = MongoClient(source.get_secret_value())
@@ -128,11 +128,11 @@ def test_a_log_that_rolled_over_is_a_gap_told_aloud_and_not_crossed(
         client["trading"]["t"].insert_one({"_id": 1})
         wait_until(lambda: archiver.told, what="something is archived")
     newest = max(catalogue.logs(StoreName.MONGODB, "main"), key=lambda one: one.ends)
-    # As if the server had forgotten what was archived last: the archive ends with an entry it does not have.
+    # Simulate a rollover: the archive ends with an entry that the server does not have.
     entry = bson.encode({"op": "n", "ns": "", "o": {}, "ts": _timestamp(Position.parse(newest.ends).following)})
     begins, ends = Position.parse(newest.ends), Position.parse(newest.ends).following.following
     catalogue.put_log(StoreName.MONGODB, "main", newest.incarnation, 0, str(begins), str(ends), entry)
-    # In the same second the server would give the next document that very position.
+    # Within the same second the server would assign that position to the next document.
     wait_until(lambda: now().timestamp() > ends.seconds + 1, what="the next second")
     with Archiver(catalogue, source) as archiver:
         client["trading"]["t"].insert_one({"_id": 2})
@@ -144,7 +144,7 @@ def test_a_log_that_rolled_over_is_a_gap_told_aloud_and_not_crossed(
     assert restore_mongo.restore(catalogue, again.ends, into, now=now()).documents == 2
 
 
-def test_another_entry_at_the_archived_position_is_a_gap_that_no_restore_crosses(
+def test_different_entry_at_the_archived_position_is_a_gap_that_no_restore_crosses(
     source: SecretStr, into: SecretStr, catalogue: Catalogue
 ) -> None:
     backup = backup_mongo.backup(catalogue, source, "main", now())
@@ -158,13 +158,13 @@ def test_another_entry_at_the_archived_position_is_a_gap_that_no_restore_crosses
             server.collection("trading.t").insert_many([{"_id": 2}, {"_id": 3}])
             server.collection("trading.t").insert_one({"_id": 4})
             wait_until(lambda: archiver.has(server.now()), what="the archive goes on")
-    assert [gap.reason for gap in archiver.gaps] == ["the oplog has another entry there"]
+    assert [gap.reason for gap in archiver.gaps] == ["the oplog has a different entry there"]
     with pytest.raises(errors.NotFound, match="gap"):
         restore_mongo.restore(catalogue, "latest", into, now=now())
 
 
 @pytest.mark.slow
-def test_a_restored_server_begins_another_history(source: SecretStr, into: SecretStr, catalogue: Catalogue) -> None:
+def test_restored_server_starts_a_new_incarnation(source: SecretStr, into: SecretStr, catalogue: Catalogue) -> None:
     client: Client = MongoClient(source.get_secret_value())
     client["trading"]["t"].insert_one({"_id": 1})
     first = backup_mongo.backup(catalogue, source, "main", now())
@@ -185,7 +185,7 @@ def test_a_restored_server_begins_another_history(source: SecretStr, into: Secre
     assert differences(state_of(client), state_of(MongoClient(into.get_secret_value()))) == []
 
 
-def test_two_backups_at_once_and_a_rename_are_refused(source: SecretStr, catalogue: Catalogue) -> None:
+def test_concurrent_backup_and_rename_are_refused(source: SecretStr, catalogue: Catalogue) -> None:
     client: Client = MongoClient(source.get_secret_value())
     client["trading"]["t"].insert_one({"_id": 1})
     with catalogue.lease(StoreName.MONGODB, "main", "another", now()), pytest.raises(errors.LeaseHeld):
@@ -229,7 +229,7 @@ def test_a_flipped_byte_anywhere_is_found_before_anything_is_written(
 
 
 @pytest.mark.slow
-def test_the_archive_goes_on_behind_a_killed_server(
+def test_archiving_resumes_after_the_server_is_killed(
     servers: tuple[Stack, Stack], source: SecretStr, into: SecretStr, catalogue: Catalogue
 ) -> None:
     backup_mongo.backup(catalogue, source, "main", now())
@@ -250,7 +250,7 @@ def test_the_archive_goes_on_behind_a_killed_server(
 
 
 @pytest.mark.slow
-def test_of_a_server_that_is_gone_seconds_are_lost_at_most(catalogue: Catalogue, tmp_path: Path) -> None:
+def test_losing_the_server_loses_at_most_seconds(catalogue: Catalogue, tmp_path: Path) -> None:
     print(f"seed {SEED}")
     losses = mongo_rpo.run(catalogue, tmp_path / "servers", SEED, kills=1)
     assert losses.kills == 1
@@ -296,7 +296,7 @@ def test_entries_that_a_current_replica_set_does_not_write_are_replayed(into: Se
 
 
 def replay_all(url: SecretStr, entries: list[dict[str, Any]], *dumped: Shape) -> Client:
-    """Carry entries out after a dump of empty collections; return a client of that server."""
+    """Replay entries after a dump of empty collections, and return a client of that server."""
     stamped = [(Position(5, n), bson.encode(entry | {"ts": Timestamp(5, n)})) for n, entry in enumerate(entries, 1)]
     with MongoServer(url) as server:
         replay = Replay(server)
@@ -307,12 +307,12 @@ def replay_all(url: SecretStr, entries: list[dict[str, Any]], *dumped: Shape) ->
     return MongoClient(url.get_secret_value())
 
 
-def test_what_a_server_made_for_its_own_users_is_not_made_in_another(into: SecretStr) -> None:
+def test_user_and_role_entries_are_not_replayed(into: SecretStr) -> None:
     with replay_all(into, [{"op": "c", "ns": "admin.$cmd", "o": {"create": "system.roles"}}]) as client:
         assert "system.roles" not in client["admin"].list_collection_names()
 
 
-def test_an_index_that_was_dumped_while_it_was_built_in_vain_is_not_made(into: SecretStr) -> None:
+def test_index_from_an_aborted_build_is_not_created(into: SecretStr) -> None:
     index = {"v": 2, "key": {"a": 1}, "name": "a_1", "unique": True}
     entries: list[dict[str, Any]] = [
         *({"op": "i", "ns": "t.c", "o": {"_id": number, "a": 1}} for number in (1, 2)),
@@ -322,7 +322,7 @@ def test_an_index_that_was_dumped_while_it_was_built_in_vain_is_not_made(into: S
         assert (client["t"]["c"].count_documents({}), list(client["t"]["c"].index_information())) == (2, ["_id_"])
 
 
-def test_a_time_series_in_the_log_is_refused_by_name_and_up_to_it_all_is_restored(into: SecretStr) -> None:
+def test_time_series_in_the_oplog_is_refused_and_earlier_entries_are_restored(into: SecretStr) -> None:
     made = {"create": "system.buckets.ticks", "timeseries": {"timeField": "at"}, "clusteredIndex": True}
     entries = [
         {"op": "i", "ns": "t.c", "o": {"_id": 1}, "ts": Timestamp(5, 1)},
@@ -330,17 +330,15 @@ def test_a_time_series_in_the_log_is_refused_by_name_and_up_to_it_all_is_restore
     ]
     with MongoServer(into) as server:
         replay = Replay(server)
-        with pytest.raises(errors.Unsupported, match=r"t\.system\.buckets\.ticks at 5,2: a time series .* --to 5,1"):
+        with pytest.raises(errors.Unsupported, match=r"t\.system\.buckets\.ticks at 5,2: .* a time series .* --to 5,1"):
             replay.apply([(Position(5, e["ts"].inc), bson.encode(e)) for e in entries], may_be_newer=False)
         replay.finish()
         assert replay.differences() == []
 
 
 @pytest.mark.parametrize("tells_removals", [False, True])
-def test_a_capped_collection_has_its_last_documents_whatever_was_pushed_out(
-    into: SecretStr, tells_removals: bool
-) -> None:
-    """The log of a dump's time begins with documents that were gone when the dump was read."""
+def test_capped_collection_keeps_its_newest_documents_despite_evictions(into: SecretStr, tells_removals: bool) -> None:
+    """The oplog of a dump starts with documents that had been evicted when the dump was read."""
 
     def entries(first: int, last: int) -> Iterator[tuple[Position, bytes]]:
         for number in range(first, last + 1):
@@ -365,7 +363,7 @@ def test_a_capped_collection_has_its_last_documents_whatever_was_pushed_out(
             server.collection("t.recent").drop()
 
 
-def test_entries_carried_out_on_documents_that_are_newer_end_alike() -> None:
+def test_replay_on_newer_documents_converges() -> None:
     states: list[dict[str, Any]] = [
         {"_id": 1, "a": {"b": 1}, "list": [1, 2, 3]},
         {"_id": 1, "a": {"b": 2}, "list": [1, 2, 3, 4]},
@@ -389,7 +387,7 @@ def test_entries_carried_out_on_documents_that_are_newer_end_alike() -> None:
         assert bson.decode(exact) == states[-1], number
 
 
-def test_small_ranges_become_one_and_a_restore_under_way_goes_on(source: SecretStr, catalogue: Catalogue) -> None:
+def test_small_ranges_are_merged_and_a_running_restore_continues(source: SecretStr, catalogue: Catalogue) -> None:
     client: Client = MongoClient(source.get_secret_value())
     backup = backup_mongo.backup(catalogue, source, "main", now())
     with Archiver(catalogue, source) as archiver:
@@ -406,11 +404,11 @@ def test_small_ranges_become_one_and_a_restore_under_way_goes_on(source: SecretS
     assert oplog.merge(catalogue, "main", backup.incarnation, count=2) == 0
     anew = restore_mongo.prepare(catalogue, restore_mongo.Target(), "main")
     assert (len(anew.ranges), anew.until) == (2, plan.until)
-    # Who listed them between being merged and being discarded saw both.
+    # A listing between the merge and the deletion shows both.
     both = replace(plan, ranges=(anew.ranges[0], *plan.ranges))
     for one in (plan, anew, both):
         assert [entry for entries in restore_mongo.read_log(catalogue, one) for entry in entries] == before
-    # Who saw the last but one as the newest finds what there is now.
+    # A reader that took the second newest range for the newest finds the current one.
     assert restore_mongo.read_newest(catalogue, listed[:-1]) == restore_mongo.read_newest(catalogue, listed)
     catalogue.vault.discard([anew.ranges[0].stored.name])
     for one in (plan, anew, both):
@@ -420,7 +418,7 @@ def test_small_ranges_become_one_and_a_restore_under_way_goes_on(source: SecretS
         restore_mongo.read_newest(catalogue, listed[:-1])
 
 
-def test_what_is_archived_late_or_twice_is_put_in_its_place() -> None:
+def test_late_or_duplicate_ranges_are_replayed_in_order() -> None:
     def entry(second: int, text: str) -> bytes:
         return bson.encode({"ts": Timestamp(second, 1), "op": "n", "o": {"t": text}})
 

@@ -1,4 +1,4 @@
-"""Backups of servers of the major versions before ours, with the programs that their packages bring."""
+"""Backups of older PostgreSQL major versions, using the programs from their packages."""
 
 from __future__ import annotations
 
@@ -53,13 +53,13 @@ def test_a_backup_is_proven_and_restored_to_the_row(world: PgWorld) -> None:
     assert world.rows_at(parse_target(entries[4].at.isoformat())) == set(range(15))
 
 
-def test_increments_where_the_server_has_them(world: PgWorld) -> None:
-    with pytest.raises(errors.PermanentError, match=r"came with 17|summarize_wal, which is off"):
+def test_incremental_backup_is_refused_where_the_server_cannot_take_one(world: PgWorld) -> None:
+    with pytest.raises(errors.PermanentError, match=r"added in 17|summarize_wal, which is off"):
         world.backup(BackupKind.INCREMENTAL)
 
 
 def test_a_restored_directory_starts_without_the_limits_and_with_the_libraries_of_its_server(tmp_path: Path) -> None:
-    """Both were said outside the directory. A scratch server has 40 connections."""
+    """Both were configured outside the data directory. A scratch server allows 40 connections."""
     with older_postgres(15, MEMORY, "--max_connections=500", "--shared_preload_libraries=auto_explain") as url:
         world = world_of(url, tmp_path)
         world.backup()
@@ -74,7 +74,7 @@ def test_a_restored_directory_starts_without_the_limits_and_with_the_libraries_o
             assert cursor.fetchall() == [("auto_explain",)]
 
 
-def test_a_library_that_this_machine_lacks_condemns_no_backup(tmp_path: Path) -> None:
+def test_missing_library_does_not_fail_the_backup(tmp_path: Path) -> None:
     with older_postgres(15, MEMORY) as url:
         world = world_of(url, tmp_path)
         world.execute("ALTER SYSTEM SET shared_preload_libraries = elsewhere")

@@ -1,4 +1,4 @@
-"""Backups of PostgreSQL on a real server: every kind of moment exactly, and never an earlier one in silence."""
+"""PostgreSQL backups on a real server: every kind of recovery target is reached exactly, or the restore is refused."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ LATEST = Target(TargetKind.LATEST)
 
 @dataclass(frozen=True)
 class History:
-    """A server that was backed up twice and wrote before, between and after."""
+    """A server with two backups, and with writes before, between and after them."""
 
     world: PgWorld
     bucket: Path
@@ -52,7 +52,7 @@ class History:
 @pytest.fixture(scope="module")
 def ground() -> Iterator[Path]:
     directory = Path(tempfile.mkdtemp(prefix="tiering-pgb-"))
-    directory.chmod(0o711)  # PostgreSQL runs as nobody below root
+    directory.chmod(0o711)  # under root, PostgreSQL runs as the user nobody
     yield directory
     shutil.rmtree(directory, ignore_errors=True)
 
@@ -64,7 +64,7 @@ def history(ground: Path) -> Iterator[History]:
     with open_world(ground, DirectoryObjects(bucket)) as world, world.streaming() as receiver:
         entries = world.insert(0, 10)
         full = world.backup(BackupKind.INCREMENTAL)
-        assert full.kind is BackupKind.FULL, "an increment had nothing to rest on"
+        assert full.kind is BackupKind.FULL, "the incremental backup had no parent"
         entries += world.insert(10, 20)
         world.execute("SELECT pg_create_restore_point('between')")
         entries += world.insert(30, 10)
@@ -78,7 +78,7 @@ def at(entry: Entry) -> str:
     return entry.at.isoformat()
 
 
-def test_every_kind_of_moment_is_exact_on_both_sides(history: History) -> None:
+def test_every_kind_of_target_is_exact_on_both_sides(history: History) -> None:
     world, entries = history.world, history.entries
     choice = random.Random(SEED)
     early, late = entries[choice.randrange(11, 28)], entries[choice.randrange(41, 58)]
@@ -97,17 +97,17 @@ def test_every_kind_of_moment_is_exact_on_both_sides(history: History) -> None:
 
 
 @pytest.mark.slow
-def test_a_joined_increment_assumes_nothing_to_be_visible(history: History, ground: Path) -> None:
-    """PostgreSQL does not tell increments which bits of its visibility maps were cleared."""
+def test_combined_incremental_backup_has_no_visibility_maps(history: History, ground: Path) -> None:
+    """PostgreSQL's incremental backups miss cleared visibility map bits."""
     restored = history.world.restore(LATEST, ground / "maps")
     assert len(restored.moment.links) == 2
     assert [*history.world.stack.directory.rglob("[0-9]*_vm")]
     assert not [*restored.directory.rglob("[0-9]*_vm")]
 
 
-def test_programs_of_another_major_version_judge_nothing(history: History) -> None:
+def test_programs_of_another_major_version_do_not_fail_the_backup(history: History) -> None:
     world, newer = history.world, replace(history.full, facts={**history.full.facts, "server_version": 990004})
-    with pytest.raises(errors.SettingsError, match=r"is of PostgreSQL 99, and the programs in .* are of \d\d"):
+    with pytest.raises(errors.SettingsError, match=r"needs PostgreSQL 99, but the programs in .* are of \d\d"):
         world.backups.prove(newer, datetime.now(UTC))
     assert world.catalogue.entry(newer.backup_id).state is not BackupState.FAILED
 
@@ -124,11 +124,11 @@ def test_the_operator_is_shown_the_commits_beside_the_boundary(history: History,
 
 
 @pytest.mark.slow
-def test_moments_that_cannot_be_had_are_refused_with_the_reason(history: History, ground: Path) -> None:
+def test_unreachable_targets_are_refused_with_the_reason(history: History, ground: Path) -> None:
     late = datetime.now(UTC) + timedelta(hours=1)
     for text, why in (
-        (late.isoformat(), "the log that can be restored ends at"),
-        ("FF/0", "the log that can be restored ends at"),
+        (late.isoformat(), "the recoverable WAL ends at"),
+        ("FF/0", "the recoverable WAL ends at"),
         (at(history.entries[5]), "before the oldest backup"),
         (history.full.begins, "before the oldest backup"),
         ("xid:4000000000", "knows nothing of it"),
@@ -147,7 +147,7 @@ def test_moments_that_cannot_be_had_are_refused_with_the_reason(history: History
     assert not (ground / "refused").exists()
 
 
-def test_a_proof_starts_a_server_and_looks_everywhere(history: History) -> None:
+def test_prove_starts_a_server_and_checks_every_relation(history: History) -> None:
     world = history.world
     world.backups.verify(history.full, datetime.now(UTC))
     assert world.catalogue.entry(history.full.backup_id).state is BackupState.VERIFIED
@@ -161,14 +161,14 @@ def test_a_proof_starts_a_server_and_looks_everywhere(history: History) -> None:
 
 
 @pytest.mark.slow
-def test_a_backup_that_was_condemned_by_mistake_is_proven_again(history: History) -> None:
+def test_backup_marked_failed_by_mistake_can_be_proven_again(history: History) -> None:
     world = history.world
     world.catalogue.mark(history.full, BackupState.FAILED, datetime.now(UTC), {}, "by mistake")
     world.backups.prove(history.full, datetime.now(UTC))
     assert world.catalogue.entry(history.full.backup_id).state is BackupState.PROVEN
 
 
-def test_two_backups_at_once_are_refused(history: History) -> None:
+def test_concurrent_backups_are_refused(history: History) -> None:
     catalogue, now = history.world.catalogue, datetime.now(UTC)
     with (
         catalogue.lease(StoreName.POSTGRESQL, SOURCE, "another", now),
@@ -193,7 +193,7 @@ def test_a_flipped_byte_of_any_stored_object_is_found_before_a_server_starts(his
         place = choice.randrange(len(whole))
         file.chmod(0o600)
         file.write_bytes(whole[:place] + bytes([whole[place] ^ 1 << choice.randrange(8)]) + whole[place + 1 :])
-        # A flip in the key's id looks like a key that is lost; one in a record leaves the older backup, which works.
+        # A flip in the key id looks like a missing key. One in a record leaves the older backup, which works.
         if "UPLOADED" in name:
             assert [entry.state for entry in Catalogue(catalogue.vault).entries()][-1] is BackupState.FAILED
         else:
@@ -203,14 +203,14 @@ def test_a_flipped_byte_of_any_stored_object_is_found_before_a_server_starts(his
     restore(Catalogue(catalogue.vault), LATEST, ground / "whole", SOURCE, history.world.tools)
 
 
-def test_without_the_key_nothing_is_opened(history: History, ground: Path) -> None:
+def test_nothing_is_decrypted_without_the_key(history: History, ground: Path) -> None:
     stranger = Catalogue(Vault(DirectoryObjects(history.bucket), Keyring(OTHER_KEY)))
     with pytest.raises(errors.KeyMissing, match="TIERING_BACKUP_KEY"):
         restore(stranger, LATEST, ground / "stranger", SOURCE, history.world.tools)
 
 
 class Outage(DirectoryObjects):
-    """A bucket that answers so many reads, and then no more."""
+    """A bucket that fails after a given number of reads."""
 
     left = 10**9
 
@@ -222,7 +222,7 @@ class Outage(DirectoryObjects):
 
 
 @pytest.mark.slow
-def test_an_outage_while_restoring_is_loud_at_every_read(history: History, ground: Path) -> None:
+def test_outage_at_any_read_fails_the_restore(history: History, ground: Path) -> None:
     bucket = Outage(history.bucket)
     catalogue = Catalogue(Vault(bucket, Keyring(KEY)))
     restore(catalogue, LATEST, ground / "counted", SOURCE, history.world.tools)
@@ -236,16 +236,16 @@ def test_an_outage_while_restoring_is_loud_at_every_read(history: History, groun
 
 
 @pytest.mark.slow
-def test_a_hole_in_the_log_is_never_a_short_recovery_and_asks_for_a_full_backup(history: History, ground: Path) -> None:
+def test_wal_gap_never_shortens_a_recovery_and_triggers_a_full_backup(history: History, ground: Path) -> None:
     copy = ground / "holed"
     shutil.copytree(history.bucket, copy)
     world = PgWorld(history.world.stack, Catalogue(Vault(DirectoryObjects(copy), Keyring(KEY))), LocalScratchPostgres())
     after = [one for one in world.catalogue.logs(StoreName.POSTGRESQL, SOURCE) if one.ends > history.increment.ends]
     victim = after[len(after) // 2]
     (copy / victim.stored.name).unlink()
-    with pytest.raises(errors.NotFound, match="hole"):
+    with pytest.raises(errors.NotFound, match="has a gap"):
         world.restore(LATEST, ground / "hole")
-    with pytest.raises(errors.NotFound, match="the log that can be restored ends at"):
+    with pytest.raises(errors.NotFound, match="the recoverable WAL ends at"):
         world.restore(parse_target(at(history.entries[-1])), ground / "hole")
     world.restore(parse_target(victim.begins, inclusive=False), ground / "before-hole")
     found = check_log(world.catalogue, world.url, SOURCE, patience_seconds=0)
@@ -272,7 +272,7 @@ def test_archive_command_never_replaces_and_small_objects_are_merged(history: Hi
     data = bytearray(copy.read_bytes())
     data[5000] ^= 1
     copy.write_bytes(data)
-    with pytest.raises(errors.AlreadyExists, match="other bytes"):
+    with pytest.raises(errors.AlreadyExists, match="different bytes"):
         push(catalogue, SOURCE, copy)
     shutil.copy(segment, copy.with_name("00000001000000FF00000001"))
     with pytest.raises(errors.CorruptCopy):
@@ -291,14 +291,14 @@ def test_archive_command_never_replaces_and_small_objects_are_merged(history: Hi
 
 
 @pytest.mark.slow
-def test_a_file_that_is_not_there_is_told_from_one_that_cannot_be_had(history: History, ground: Path) -> None:
+def test_fetch_distinguishes_the_end_of_the_archive_from_a_failure(history: History, ground: Path) -> None:
     catalogue = history.world.catalogue
     target = ground / "fetched"
     assert fetch(catalogue, SOURCE, "000000010000000000000003", target)
     assert target.stat().st_size == 16 << 20
     assert not fetch(catalogue, SOURCE, "0000000100000FFF00000003", target)
     assert not fetch(catalogue, SOURCE, "00000002.history", target)
-    with pytest.raises(errors.NotFound, match="hole"):
+    with pytest.raises(errors.NotFound, match="has a gap"):
         fetch(catalogue, SOURCE, "000000010000000000000000", target)
     outage = Outage(history.bucket)
     outage.left = 0
@@ -307,7 +307,7 @@ def test_a_file_that_is_not_there_is_told_from_one_that_cannot_be_had(history: H
 
 
 @pytest.mark.slow
-def test_damaged_pages_of_the_server_are_named_and_no_backup_is_kept(history: History) -> None:
+def test_damaged_pages_are_reported_and_no_backup_is_published(history: History) -> None:
     world = history.world
     world.execute("CREATE TABLE damaged AS SELECT * FROM generate_series(1, 9000) i")
     world.execute("CHECKPOINT")
@@ -318,18 +318,18 @@ def test_damaged_pages_of_the_server_are_named_and_no_backup_is_kept(history: Hi
     before = len(world.catalogue.entries())
     with pytest.raises(errors.PermanentError, match=f'verification failed in file "./{path}", block 2') as caught:
         world.backup()
-    assert "Older backups stay good" in caught.value.hint
+    assert "Older backups are not affected" in caught.value.hint
     assert len(world.catalogue.entries()) == before
     world.execute("DROP TABLE damaged")
 
 
-def test_a_server_that_falls_silent_keeps_nobody_waiting(history: History) -> None:
+def test_stalled_server_does_not_block_closing_the_backup(history: History) -> None:
     world, room = history.world, np.empty(2 * history.full.size_bytes, np.uint8)
     with ThreadPoolExecutor(1) as pool, base_backup(world.url, "silent") as stream:
         [(pid,)] = world.execute("SELECT pid FROM pg_stat_activity WHERE query LIKE 'BASE_BACKUP%%silent%%'")
         os.kill(int(str(pid)), signal.SIGSTOP)
         try:
-            reading = pool.submit(stream.readinto, room.data)  # more than has been sent: only an end ends it
+            reading = pool.submit(stream.readinto, room.data)  # more than was sent, so it blocks until closed
             stream.close()
             with pytest.raises((errors.StoreUnavailable, ValueError)):
                 reading.result(timeout=60)
@@ -338,7 +338,7 @@ def test_a_server_that_falls_silent_keeps_nobody_waiting(history: History) -> No
 
 
 @pytest.mark.slow
-def test_a_lost_machine_comes_back_from_the_bucket_and_its_log_goes_on() -> None:
+def test_lost_machine_is_restored_from_the_bucket_and_archiving_continues() -> None:
     directory = Path(tempfile.mkdtemp(prefix="tiering-pgl-"))
     directory.chmod(0o711)
     try:
@@ -385,7 +385,7 @@ def lose_twice(world: PgWorld) -> None:
 
 
 def lose_slot(world: PgWorld) -> None:
-    """Let the server forget the slot and recycle log that nobody stored."""
+    """Drop the slot, and make the server recycle WAL that was not archived."""
     name = str(world.execute("SELECT pg_walfile_name(pg_current_wal_lsn())")[0][0])
     WalServer(world.url).drop_slot("tiering")
 

@@ -1,4 +1,4 @@
-"""Redis: a set of snapshots taken over the wire comes back on other servers, and a spoiled one never does."""
+"""Redis snapshots taken over the network restore on other servers, and corrupt ones are refused."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ KEYS = 1000
 
 @pytest.fixture(scope="module")
 def cluster() -> Iterator[Stack]:
-    """A cluster of the module's own: its slots are moved and its masters asked for snapshots."""
+    """A dedicated cluster, because these tests migrate its slots and request snapshots from its masters."""
     with (
         tempfile.TemporaryDirectory(prefix="tiering-redis-") as directory,
         Stack(Path(directory), services={"redis"}) as stack,
@@ -51,7 +51,7 @@ def catalogue(tmp_path: Path) -> Catalogue:
 
 
 def fill(client: Any, count: int) -> None:
-    """Write values of every kind, some to expire much later."""
+    """Write values of every type, some with a long TTL."""
     print(f"seed {SEED}")
     dice = random.Random(SEED)
     for number in range(count):
@@ -74,7 +74,7 @@ def backup_of(catalogue: Catalogue, stack: Stack) -> Backup:
 
 
 def contents(client: Any) -> dict[bytes, tuple[object, bool]]:
-    """Read every key, by value, and whether it is to expire."""
+    """Read every key's value, and whether it has a TTL."""
     readers = {
         b"string": client.get,
         b"list": lambda key: tuple(client.lrange(key, 0, -1)),
@@ -87,7 +87,7 @@ def contents(client: Any) -> dict[bytes, tuple[object, bool]]:
     }
 
 
-def test_a_cluster_comes_back_on_other_nodes_and_is_proven(cluster: Stack, catalogue: Catalogue) -> None:
+def test_cluster_is_restored_on_other_nodes_and_proven(cluster: Stack, catalogue: Catalogue) -> None:
     backup = backup_of(catalogue, cluster)
     assert RedisBackups(catalogue).verify(backup, datetime.now(UTC))["bytes"] == backup.size_bytes
     assert RedisBackups(catalogue).prove(backup, datetime.now(UTC))["keys"] == KEYS
@@ -102,22 +102,22 @@ def test_a_cluster_comes_back_on_other_nodes_and_is_proven(cluster: Stack, catal
 
 
 @pytest.mark.slow
-def test_a_cluster_is_restored_into_a_running_one_of_another_shape(cluster: Stack, catalogue: Catalogue) -> None:
+def test_cluster_is_restored_into_a_running_one_with_another_topology(cluster: Stack, catalogue: Catalogue) -> None:
     backup = backup_of(catalogue, cluster)
     expected = contents(RedisCluster.from_url(cluster.redis.url))
     with tempfile.TemporaryDirectory() as directory, Stack(Path(directory), services={"redis"}) as other:
         into = SecretStr(other.redis.url)
         assert restore_redis.restore(catalogue, backup, into, scratch_redis) == KEYS
         assert contents(RedisCluster.from_url(other.redis.url)) == expected
-        with pytest.raises(errors.HeldError, match=f"{KEYS} keys live there"):
+        with pytest.raises(errors.HeldError, match=f"the destination has {KEYS:,} keys"):
             restore_redis.restore(catalogue, backup, into, scratch_redis)
         assert restore_redis.restore(catalogue, backup, into, scratch_redis, is_approved=True) == KEYS
 
 
 @pytest.mark.slow
-def test_one_server_without_slots(catalogue: Catalogue, tmp_path: Path) -> None:
+def test_standalone_server_is_restored(catalogue: Catalogue, tmp_path: Path) -> None:
     empty = tmp_path / "empty.rdb"
-    empty.write_bytes(b"REDIS0009\xff" + bytes(8))  # a checksum of zero is none
+    empty.write_bytes(b"REDIS0009\xff" + bytes(8))  # a zero checksum disables the check
     with scratch_redis([empty], []) as [url], scratch_redis([empty], []) as [other]:
         backup = backup_redis.backup(catalogue, url, "single", datetime.now(UTC))
         assert RedisBackups(catalogue).prove(backup, datetime.now(UTC))["keys"] == 0
@@ -127,13 +127,13 @@ def test_one_server_without_slots(catalogue: Catalogue, tmp_path: Path) -> None:
         assert len(contents(Redis.from_url(other.get_secret_value()))) == 100
 
 
-def test_slots_on_their_way_are_refused(cluster: Stack, catalogue: Catalogue) -> None:
+def test_migrating_slots_are_refused(cluster: Stack, catalogue: Catalogue) -> None:
     first, second = (cluster.redis.connect(node) for node in ("redis-1", "redis-2"))
     ids = [str(node.execute_command("CLUSTER MYID")) for node in (first, second)]
     second.execute_command("CLUSTER SETSLOT", 7, "IMPORTING", ids[0])
     first.execute_command("CLUSTER SETSLOT", 7, "MIGRATING", ids[1])
     try:
-        with pytest.raises(errors.CommitConflict, match=r"on their way between masters: \[7"):
+        with pytest.raises(errors.CommitConflict, match=r"migrating between masters: \[7"):
             backup_of(catalogue, cluster)
         assert catalogue.entries() == []
     finally:
@@ -142,16 +142,16 @@ def test_slots_on_their_way_are_refused(cluster: Stack, catalogue: Catalogue) ->
     backup_of(catalogue, cluster)
 
 
-def test_a_change_of_masters_meanwhile_is_refused(cluster: Stack, catalogue: Catalogue) -> None:
+def test_change_of_masters_during_the_backup_is_refused(cluster: Stack, catalogue: Catalogue) -> None:
     def bump(_: int, master: str) -> None:
         cluster.redis.connect("redis-1").execute_command("CLUSTER BUMPEPOCH")
 
-    with pytest.raises(errors.CommitConflict, match="changed meanwhile"):
+    with pytest.raises(errors.CommitConflict, match="changed during the backup"):
         backup_redis.backup(catalogue, SecretStr(cluster.redis.url), "main", datetime.now(UTC), bump)
     assert catalogue.entries() == []
 
 
-def test_a_wrong_map_fails_the_proof(cluster: Stack, catalogue: Catalogue) -> None:
+def test_wrong_slot_map_fails_the_test_restore(cluster: Stack, catalogue: Catalogue) -> None:
     backup = backup_of(catalogue, cluster)
     masters = [dict(one) for one in backup.facts["masters"]]  # type: ignore[attr-defined]
     masters[0]["slots"], masters[1]["slots"] = masters[1]["slots"], masters[0]["slots"]
@@ -200,13 +200,13 @@ def test_a_server_that_dies_while_it_sends_leaves_no_backup(catalogue: Catalogue
         wait_until(lambda: not catalogue.entries())
 
 
-def test_a_wrong_password_is_said_and_not_shown(cluster: Stack) -> None:
+def test_wrong_password_is_reported_but_not_shown(cluster: Stack) -> None:
     url = cluster.redis.url.replace(cluster.redis.url.split(":")[2].split("@")[0], "very-secret")
     with pytest.raises(errors.AccessDenied) as caught:
         read_topology(SecretStr(url))
     assert "very-secret" not in str(caught.value)
 
 
-def test_a_cluster_that_is_not_there_is_told_as_such() -> None:
+def test_unreachable_cluster_is_reported() -> None:
     with pytest.raises(errors.StoreUnavailable, match="connecting to 127.0.0.1:1"):
         count_keys(SecretStr("redis://127.0.0.1:1"))

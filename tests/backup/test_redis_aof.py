@@ -1,4 +1,4 @@
-"""Redis: append-only files taken while the server writes and rewrites them come back whole, or are refused."""
+"""Append-only files copied while Redis writes and rewrites them restore completely, or are refused."""
 
 from __future__ import annotations
 
@@ -29,13 +29,13 @@ from tiering.model.backup import BackupKind, BackupState, StoreName
 
 __all__ = ["catalogue", "cluster"]
 
-EMPTY = b"REDIS0009\xff" + bytes(8)  # a checksum of zero is none
+EMPTY = b"REDIS0009\xff" + bytes(8)  # a zero checksum disables the check
 ROUNDS = 5
 
 
 @pytest.fixture
 def single(tmp_path: Path) -> Iterator[SecretStr]:
-    """One server that keeps append-only files, and cluster it is none."""
+    """A standalone server with AOF enabled."""
     empty = tmp_path / "empty.rdb"
     empty.write_bytes(EMPTY)
     with scratch_redis([empty], []) as [url]:
@@ -51,7 +51,7 @@ def quiet(client: Redis) -> bool:
 
 
 @pytest.mark.slow
-def test_a_cluster_comes_back_from_its_append_only_files(cluster, catalogue: Catalogue) -> None:  # type: ignore[no-untyped-def]  # noqa: F811
+def test_cluster_is_restored_from_its_append_only_files(cluster, catalogue: Catalogue) -> None:  # type: ignore[no-untyped-def]  # noqa: F811
     backup = backup_redis.backup(
         catalogue, SecretStr(cluster.redis.url), "main", datetime.now(UTC), kind=BackupKind.AOF
     )
@@ -65,14 +65,14 @@ def test_a_cluster_comes_back_from_its_append_only_files(cluster, catalogue: Cat
 
 
 @pytest.mark.slow
-def test_rewrites_and_writes_meanwhile_cut_it_between_two_commands(single: SecretStr, catalogue: Catalogue) -> None:  # noqa: F811
+def test_backup_during_writes_and_rewrites_ends_between_two_commands(single: SecretStr, catalogue: Catalogue) -> None:  # noqa: F811
     client = Redis.from_url(single.get_secret_value())
     client.config_set("auto-aof-rewrite-percentage", 10)
     client.config_set("auto-aof-rewrite-min-size", "64kb")
     with writing(single) as acknowledged:
         for _ in range(ROUNDS):
             least = acknowledged()
-            with suppress(ResponseError):  # one is under way
+            with suppress(ResponseError):  # a rewrite is already running
                 client.bgrewriteaof()
             backup = backup_redis.backup(catalogue, single, "single", datetime.now(UTC), kind=BackupKind.AOF)
             with restore_redis.load(catalogue, backup, scratch_redis) as copy:
@@ -107,7 +107,7 @@ def writing(url: SecretStr):  # type: ignore[no-untyped-def]
         thread.join()
 
 
-def test_a_rewrite_without_end_is_refused(single: SecretStr) -> None:
+def test_endless_rewrite_is_refused(single: SecretStr) -> None:
     client = Redis.from_url(single.get_secret_value())
     fill(client, 300)
     client.config_set("rdb-key-save-delay", 1_000_000)  # microseconds for each key
@@ -119,26 +119,26 @@ def test_a_rewrite_without_end_is_refused(single: SecretStr) -> None:
     client.client_kill_filter(_type="replica")
 
 
-def test_what_is_elsewhere_or_off_is_said(single: SecretStr, catalogue: Catalogue, tmp_path: Path) -> None:  # noqa: F811
+def test_remote_or_disabled_aof_is_reported(single: SecretStr, catalogue: Catalogue, tmp_path: Path) -> None:  # noqa: F811
     client = Redis.from_url(single.get_secret_value())
     client.set("a", 1)
     home = Path(client.config_get("dir")["dir"])
     folder = home / client.config_get("appenddirname")["appenddirname"]
     aside = folder.rename(tmp_path / "aside")
-    with pytest.raises(errors.PermanentError, match="HINT: Run this on the server's own machine"):
+    with pytest.raises(errors.PermanentError, match="HINT: Run this on the server's machine"):
         backup_redis.backup(catalogue, single, "single", datetime.now(UTC), kind=BackupKind.AOF)
     folder.mkdir()
-    for file in aside.iterdir():  # of another server by the same path
+    for file in aside.iterdir():  # another server's files at the same path
         (folder / file.name).write_bytes(file.read_bytes() if "manifest" in file.name else b"")
     with pytest.raises(errors.PermanentError, match="another server's"):
         backup_redis.backup(catalogue, single, "single", datetime.now(UTC), kind=BackupKind.AOF)
     client.config_set("appendonly", "no")
-    with pytest.raises(errors.PermanentError, match="keeps no append-only file"):
+    with pytest.raises(errors.PermanentError, match="has no append-only file"):
         backup_redis.backup(catalogue, single, "single", datetime.now(UTC), kind=BackupKind.AOF)
     assert catalogue.entries(StoreName.REDIS) == []
 
 
-def test_a_cut_file_does_not_start_and_fails_the_proof(single: SecretStr, catalogue: Catalogue, tmp_path: Path) -> None:  # noqa: F811
+def test_truncated_file_fails_the_test_restore(single: SecretStr, catalogue: Catalogue, tmp_path: Path) -> None:  # noqa: F811
     client = Redis.from_url(single.get_secret_value())
     fill(client, 50)
     backup = backup_redis.backup(catalogue, single, "single", datetime.now(UTC), kind=BackupKind.AOF)

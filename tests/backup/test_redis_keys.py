@@ -1,4 +1,4 @@
-"""Keys copied from one Redis to another, also to one of a version that does not take the first one's dumps."""
+"""Copying keys between Redis servers, including to a version that rejects the source's dump format."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ def start(tmp_path: Path) -> Iterator[Start]:
 
 
 def fill(client: Redis) -> None:
-    """Write values of every type, small and larger than one part, with and without an end."""
+    """Write values of every type, smaller and larger than one batch, with and without a TTL."""
     choice = random.Random(SEED)
     print(f"seed {SEED}")
     for size in (1, 3, 2 * PART + 5):
@@ -74,7 +74,7 @@ def fill(client: Redis) -> None:
 
 
 def contents(client: Any, names: Iterable[bytes] = ()) -> dict[bytes, Any]:
-    """Read values as a client sees them, all that a server has if none are named."""
+    """Read values as a client sees them; by default those of all keys."""
 
     def value(key: bytes) -> Any:
         kind = client.type(key)
@@ -129,7 +129,7 @@ def test_every_value_arrives_in_a_cluster(start: Start, redis_url: SecretStr) ->
 def test_a_server_of_another_version(start: Start) -> None:
     program = shutil.which("redis-server")
     if program is None:
-        pytest.skip("there is no redis-server on PATH, and the embedded one takes its own dumps")
+        pytest.skip("there is no redis-server on PATH, and the embedded one accepts its own dumps")
     source, target = start(find_redis_server()), start(Path(program))
     fill(source)
     keys.copy_keys(url(source), url(target))
@@ -137,5 +137,5 @@ def test_a_server_of_another_version(start: Start) -> None:
     source.hset("ends", mapping={"a": 1})
     source.execute_command("HPEXPIREAT", "ends", LATER, "FIELDS", 1, "a")
     if int(target.info("server")["redis_version"].split(".")[0]) < 8:
-        with pytest.raises(errors.PermanentError, match="ends: .* a hash whose fields end one by one"):
+        with pytest.raises(errors.PermanentError, match="ends: .* per-field expiry in hashes"):
             keys.copy_keys(url(source), url(target))

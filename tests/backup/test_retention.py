@@ -1,4 +1,4 @@
-"""Retention carried out: what the plan says goes, killed anywhere and run again, and never beside a backup."""
+"""Applying retention: it deletes what the plan says, resumes after a kill, and never runs during a backup."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ from tiering.stores.postgres.connection import Postgres, execute, fetch
 SEED = 20261123
 KEY = b64encode(b"k" * 32).decode()
 PG = StoreName.POSTGRESQL
-# Names begin in January 2026; by the bucket's clock everything was made now.
+# The backup ids date from January 2026, but by the bucket's clock every object is new.
 HISTORY = 26
 
 
@@ -41,7 +41,7 @@ def opened(objects: ObjectStore, *, patient: bool = True) -> Catalogue:
 
 
 def short_history() -> History:
-    """A history of few objects in which something goes: two proven fulls with children, all old, and two newer."""
+    """A small history in which something expires: two old proven full backups with children, and two newer ones."""
     start = datetime.now(UTC) - timedelta(days=60)
     strategy = next(h.strategy for h in map(make_history, range(100)) if h.strategy.store is PG)
     kept = {BackupKind.FULL: timedelta(days=30), BackupKind.INCREMENTAL: timedelta(days=7)}
@@ -57,7 +57,7 @@ def short_history() -> History:
 
 
 def fill(catalogue: Catalogue, history: History) -> History:
-    """Put a history into a bucket; the bucket's clock says that its log is of now."""
+    """Store a history in a bucket. By the bucket's clock, its archived ranges are new."""
     made = []
     for entry in history.entries:
         backup = entry.backup
@@ -90,7 +90,7 @@ def objects(request: pytest.FixtureRequest, tmp_path: Path) -> ObjectStore:
     return S3Objects(settings.s3_url, settings.backup_bucket, settings.s3_access_key, settings.s3_secret_key)
 
 
-def test_a_dry_run_says_why_and_changes_nothing_and_applied_it_is_so(objects: ObjectStore) -> None:
+def test_dry_run_gives_reasons_changes_nothing_and_matches_the_real_run(objects: ObjectStore) -> None:
     catalogue = opened(objects)
     history = fill(catalogue, short_history())
     before = left(catalogue)
@@ -110,8 +110,8 @@ def test_a_dry_run_says_why_and_changes_nothing_and_applied_it_is_so(objects: Ob
 
 
 @pytest.mark.slow
-def test_expectations_evidence_and_history_of_drills_stay(objects: ObjectStore) -> None:
-    """However old: recoveries read the first, auditors the others."""
+def test_primary_descriptions_and_drill_evidence_are_kept(objects: ObjectStore) -> None:
+    """They are kept at any age: recoveries need the descriptions, and auditors the rest."""
     catalogue = opened(objects)
     history = fill(catalogue, short_history())
     names = ["expected/20200101T000000000000Z.json", "evidence/20200101T000000Z-tier1.json", "history/main/00000002"]
@@ -126,7 +126,7 @@ def test_expectations_evidence_and_history_of_drills_stay(objects: ObjectStore) 
 
 
 @pytest.mark.slow
-def test_a_source_that_is_being_backed_up_is_left_alone(objects: ObjectStore) -> None:
+def test_source_that_is_being_backed_up_is_skipped(objects: ObjectStore) -> None:
     catalogue = opened(objects)
     history = fill(catalogue, short_history())
     before = left(catalogue)
@@ -136,7 +136,7 @@ def test_a_source_that_is_being_backed_up_is_left_alone(objects: ObjectStore) ->
     assert left(catalogue) == before
 
 
-def test_a_machine_whose_clock_ran_ahead_destroys_nothing(tmp_path: Path) -> None:
+def test_machine_whose_clock_is_ahead_deletes_nothing(tmp_path: Path) -> None:
     catalogue = opened(DirectoryObjects(tmp_path))
     history = fill(catalogue, short_history())
     newest = replace(history.entries[-1].backup, backup_id="20990101T000000Z-full-000000", objects=())
@@ -156,7 +156,7 @@ def _retain_and_die(root: Path, history: History, at: int, after: bool) -> None:
 
 
 @pytest.mark.slow
-def test_killed_at_every_call_and_run_again_it_ends_the_same(tmp_path: Path) -> None:
+def test_run_killed_at_any_call_resumes_to_the_same_result(tmp_path: Path) -> None:
     print(f"seed {SEED}")
     choice = random.Random(SEED)
     history = short_history()
@@ -184,7 +184,7 @@ def test_killed_at_every_call_and_run_again_it_ends_the_same(tmp_path: Path) -> 
         assert left(resumed) == wanted, f"killed at call {at} of {calls}"
 
 
-def test_the_mirror_in_postgresql_says_what_the_bucket_says(fresh_settings: Settings, tmp_path: Path) -> None:
+def test_mirror_in_postgresql_matches_the_bucket(fresh_settings: Settings, tmp_path: Path) -> None:
     catalogue = opened(DirectoryObjects(tmp_path))
     history = fill(catalogue, short_history())
     database = Postgres(fresh_settings.warm_pg_url, "warm PostgreSQL")

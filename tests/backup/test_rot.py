@@ -1,4 +1,4 @@
-"""Bit rot: a byte flipped in any kind of stored object ends a restore with an error; nothing else does."""
+"""Bit rot: a flipped byte in any kind of stored object fails a restore, and intact objects do not."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The vault: what was sealed comes back, and nothing else ever does."""
+"""The vault returns exactly what was encrypted, or an error."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def open_vault(directory: Path, keys: str = KEY) -> Vault:
 
 @pytest.mark.parametrize("size", [0, 1, FRAME_BYTES - 1, FRAME_BYTES, FRAME_BYTES + 1, 2 * FRAME_BYTES])
 @pytest.mark.parametrize("kind", ["zeros", "noise"])
-def test_what_was_put_is_read(tmp_path: Path, size: int, kind: str) -> None:
+def test_object_round_trips(tmp_path: Path, size: int, kind: str) -> None:
     data = bytes(size) if kind == "zeros" else random.Random(SEED).randbytes(size)
     vault = open_vault(tmp_path)
     stored = vault.put("a/b", data)
@@ -41,14 +41,14 @@ def test_what_was_put_is_read(tmp_path: Path, size: int, kind: str) -> None:
 
 
 class Stuttering(DirectoryObjects):
-    """Gets every object twice, as from a client that sends it again after the first answer was lost."""
+    """Receives every object twice, as from a client that retries after a lost response."""
 
     def put_new(self, *args: Any, **more: Any) -> None:
         super().put_new(*args, **more)
         super().put_new(*args, **more)
 
 
-def test_a_lost_answer_is_no_other_object_of_that_name(tmp_path: Path) -> None:
+def test_retry_after_a_lost_response_is_not_a_conflict(tmp_path: Path) -> None:
     vault = Vault(Stuttering(tmp_path), Keyring(SecretStr(KEY)))
     assert vault.fetch(vault.put("x", b"data")) == b"data"
     with pytest.raises(errors.AlreadyExists):
@@ -56,7 +56,7 @@ def test_a_lost_answer_is_no_other_object_of_that_name(tmp_path: Path) -> None:
 
 
 class Busy(DirectoryObjects):
-    """Asks to come again before it takes anything, as S3 does when two write at once, or too much comes."""
+    """Requests a retry before accepting anything, as S3 does on concurrent writes or when throttling."""
 
     def put_new(self, key: str, *arguments: Any, **more: Any) -> None:
         asked = self.root / "asked"
@@ -66,7 +66,7 @@ class Busy(DirectoryObjects):
         super().put_new(key, *arguments, **more)
 
 
-def test_a_busy_bucket_does_not_end_a_backup(tmp_path: Path) -> None:
+def test_busy_bucket_does_not_fail_a_backup(tmp_path: Path) -> None:
     vault = Vault(Busy(tmp_path), Keyring(SecretStr(KEY)))
     vault.put("a", b"bytes")
     assert vault.read("a") == b"bytes"
@@ -83,7 +83,7 @@ def test_a_long_stream_is_kept_in_parts_and_read_as_one(tmp_path: Path) -> None:
         assert stream.read() == data
 
 
-def test_each_frame_is_packed_in_the_way_that_makes_less_of_it(tmp_path: Path) -> None:
+def test_each_frame_uses_the_better_compression_method(tmp_path: Path) -> None:
     dice, vault = random.Random(SEED), open_vault(tmp_path)
     index = np.arange(FRAME_BYTES // 16, dtype=">u8").repeat(2).tobytes()
     words = [dice.randbytes(4).hex() for _ in range(999)]
@@ -97,7 +97,7 @@ def test_each_frame_is_packed_in_the_way_that_makes_less_of_it(tmp_path: Path) -
         assert stream.read() == index + text
 
 
-def test_every_flipped_byte_and_every_cut_is_found(tmp_path: Path) -> None:
+def test_every_flipped_byte_and_truncation_is_detected(tmp_path: Path) -> None:
     print(f"seed {SEED}")
     choice = random.Random(SEED)
     vault = open_vault(tmp_path)
@@ -109,20 +109,20 @@ def test_every_flipped_byte_and_every_cut_is_found(tmp_path: Path) -> None:
     path.chmod(0o600)
     for bad in spoiled:
         path.write_bytes(bad)
-        # A flip in the key's id looks like a key that is lost: as loud, and nothing is opened.
+        # A flip in the key id looks like a missing key, which also fails without returning plaintext.
         with pytest.raises((errors.CorruptCopy, errors.KeyMissing)):
             vault.fetch(stored)
     path.write_bytes(whole)
     assert vault.fetch(stored) == b"close to nothing " * 20
 
 
-def test_what_the_first_builds_recorded_is_good(tmp_path: Path) -> None:
+def test_plaintext_hashes_of_early_builds_are_accepted(tmp_path: Path) -> None:
     vault = open_vault(tmp_path)
     stored = vault.put("x", b"plain")
     assert vault.fetch(replace(stored, sha256=sha256(b"plain").hexdigest())) == b"plain"
 
 
-def test_objects_cannot_be_exchanged_for_one_another(tmp_path: Path) -> None:
+def test_objects_cannot_be_swapped(tmp_path: Path) -> None:
     vault = open_vault(tmp_path)
     vault.put("one", b"1")
     vault.put("two", b"2")
@@ -132,7 +132,7 @@ def test_objects_cannot_be_exchanged_for_one_another(tmp_path: Path) -> None:
         vault.read("two")
 
 
-def test_frames_cannot_be_left_out_or_exchanged(tmp_path: Path) -> None:
+def test_frames_cannot_be_omitted_or_reordered(tmp_path: Path) -> None:
     vault = open_vault(tmp_path)
     vault.put("x", random.Random(SEED).randbytes(3 * FRAME_BYTES))
     path = tmp_path / "x"
@@ -145,7 +145,7 @@ def test_frames_cannot_be_left_out_or_exchanged(tmp_path: Path) -> None:
             vault.read("x")
 
 
-def test_an_older_object_of_the_same_name_is_not_taken(tmp_path: Path) -> None:
+def test_older_object_with_the_same_name_is_rejected(tmp_path: Path) -> None:
     first, second = open_vault(tmp_path / "a"), open_vault(tmp_path / "b")
     stored = first.put("x", b"now")
     second.put("x", b"old")
@@ -156,12 +156,12 @@ def test_an_older_object_of_the_same_name_is_not_taken(tmp_path: Path) -> None:
         first.fetch(stored)
 
 
-def test_keys_are_turned_over_and_a_lost_one_is_named(tmp_path: Path) -> None:
+def test_keys_can_be_rotated_and_a_missing_one_is_named(tmp_path: Path) -> None:
     open_vault(tmp_path).put("old", b"1")
     turned = open_vault(tmp_path, f"{OTHER},{KEY}")
     turned.put("new", b"2")
     assert (turned.read("old"), turned.read("new")) == (b"1", b"2")
-    with pytest.raises(errors.KeyMissing, match="HINT: Put the lost key") as caught:
+    with pytest.raises(errors.KeyMissing, match="HINT: Retrieve the key") as caught:
         open_vault(tmp_path, OTHER).read("old")
     assert KEY not in str(caught.value)
     assert OTHER not in str(caught.value)
@@ -175,6 +175,6 @@ def test_a_bad_key_is_refused_before_anything_is_stored(tmp_path: Path, keys: st
     assert not keys.strip(" ,") or keys not in str(caught.value)
 
 
-def test_nothing_readable_is_stored(tmp_path: Path) -> None:
+def test_no_plaintext_is_stored(tmp_path: Path) -> None:
     open_vault(tmp_path).put("x", b"canary" * 1000)
     assert b"canary" not in (tmp_path / "x").read_bytes()

@@ -1,4 +1,4 @@
-"""The flows of backups: taken, read back, proven, mirrored and shown; kept or let go for reasons; a failure is loud."""
+"""The backup flows: backups are taken, verified, mirrored and published, and a failure fails the run."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ FILES, FULL = StoreName.APPLICATION_DATA, BackupKind.FULL
 
 @pytest.fixture
 def catalogue(prefect: None, fresh_settings: Settings, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Catalogue:
-    """A bucket of its own, and application data of two files."""
+    """A dedicated bucket, and application data with two files."""
     settings = fresh_settings.model_copy(update={"app_data_dir": tmp_path / "data"})
     (tmp_path / "data").mkdir()
     for number in range(2):
@@ -67,7 +67,7 @@ def test_a_backup_is_taken_proven_mirrored_and_shown(catalogue: Catalogue, fresh
 
 
 @pytest.mark.slow
-def test_on_change_nothing_is_taken_until_something_changed(catalogue: Catalogue, tmp_path: Path) -> None:
+def test_if_changed_takes_no_backup_until_something_changes(catalogue: Catalogue, tmp_path: Path) -> None:
     for text, count in (("one", 1), ("one", 1), ("other", 2)):
         (tmp_path / "data" / "0.txt").write_text(text)
         state = backup(FILES, FULL, if_changed=True, return_state=True)
@@ -76,7 +76,7 @@ def test_on_change_nothing_is_taken_until_something_changed(catalogue: Catalogue
 
 
 @pytest.mark.slow
-def test_what_cannot_be_backed_up_ends_as_failed(catalogue: Catalogue, tmp_path: Path) -> None:
+def test_failed_backup_fails_the_run(catalogue: Catalogue, tmp_path: Path) -> None:
     for path in (tmp_path / "data").iterdir():
         path.unlink()
     (tmp_path / "data").rmdir()
@@ -87,9 +87,7 @@ def test_what_cannot_be_backed_up_ends_as_failed(catalogue: Catalogue, tmp_path:
 
 
 @pytest.mark.slow
-def test_a_log_is_looked_after_once_there_is_a_backup_for_it_to_go_on_from(
-    catalogue: Catalogue, fresh_settings: Settings
-) -> None:
+def test_archive_is_checked_once_there_is_a_backup(catalogue: Catalogue, fresh_settings: Settings) -> None:
     state = log_gaps(return_state=True)
     assert state.is_completed(), state.message
     assert fresh_settings.hot_mongo_url
@@ -101,9 +99,7 @@ def test_a_log_is_looked_after_once_there_is_a_backup_for_it_to_go_on_from(
 
 
 @pytest.mark.slow
-def test_backups_that_vanished_from_the_bucket_are_no_new_installation(
-    catalogue: Catalogue, fresh_settings: Settings
-) -> None:
+def test_backups_that_vanished_from_the_bucket_are_reported(catalogue: Catalogue, fresh_settings: Settings) -> None:
     assert fresh_settings.hot_mongo_url
     backup_mongo.backup(catalogue, fresh_settings.hot_mongo_url, "main", datetime.now(UTC))
     with closing(Postgres(fresh_settings.warm_pg_url, "warm PostgreSQL")) as database:

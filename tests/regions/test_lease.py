@@ -227,7 +227,7 @@ def test_backup_lease_of_an_earlier_release_is_respected(lease: RegionLease) -> 
     lease.witness.put(place + HELD, held)
     lease.witness.put(f"{place}beat-{0:010d}", b"")
     take = take_backup_lease(lease.witness, "postgresql/main", "the next", NOW, timedelta(hours=1))
-    with pytest.raises(errors.LeaseHeld, match=r"full backup is at it since 2026-12-21T01:00:00"):
+    with pytest.raises(errors.LeaseHeld, match=r"full backup has held it since 2026-12-21T01:00:00"):
         take.__enter__()
     lease.witness.put(place + CLOSED, b'{"token": "00ff"}')
     with take_backup_lease(lease.witness, "postgresql/main", "the next", NOW, timedelta(hours=1)) as taken:

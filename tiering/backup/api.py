@@ -1,4 +1,4 @@
-"""What commands and tasks do with backups of any store; `backups_of` chooses how each is done."""
+"""The entry points for commands and tasks. `backups_of` selects the implementation for a store."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ FILES = (StoreName.APPLICATION_DATA, StoreName.CONFIGURATION)
 
 @dataclass(frozen=True, slots=True)
 class LogGap:
-    """A hole in a source's log, or that it needs a full backup."""
+    """A problem with a source's archived WAL or oplog: a gap, lag, or the need for a full backup."""
 
     store: StoreName
     source: str
@@ -62,21 +62,13 @@ def backups_of(catalogue: Catalogue, store: StoreName, source: str, scratch_dir:
 
 
 def opened() -> tuple[Settings, Catalogue]:
-    """Read the settings and open the catalogue.
-
-    Raises:
-        SettingsError: there is no key.
-    """
+    """Load the settings and open the catalogue; raise SettingsError if no encryption key is set."""
     settings = load_settings()
     return settings, Catalogue(vault_of(settings))
 
 
 def strategy_of(settings: Settings) -> BackupStrategy:
-    """Read the owner's strategy.
-
-    Raises:
-        PolicyError: the file cannot be read, or breaks a rule.
-    """
+    """Read the backup strategy from the policy file; raise PolicyError if the file is unreadable or invalid."""
     return schedule.parse_strategy(read_policies(settings.policies), str(settings.policies))
 
 
@@ -84,19 +76,19 @@ def take(
     settings: Settings, catalogue: Catalogue, store: StoreName, kind: BackupKind, source: str, now: datetime,
     progress: Progress = no_progress,
 ) -> Backup:  # fmt: skip
-    """Take one backup of one server.
+    """Take a backup of one source.
 
     Raises:
-        LeaseHeld: one is being taken now.
-        PermanentError: this store has no backups of that kind, or no such source.
+        LeaseHeld: another backup of this source is running.
+        PermanentError: the source does not exist, or the store does not support this kind of backup.
     """
     if kind not in schedule.KINDS[store]:
         known = ", ".join(schedule.KINDS[store])
-        raise errors.PermanentError("back up", str(store), f"it has no {kind} backups", f"It has: {known}.")
+        raise errors.PermanentError("back up", str(store), f"it has no {kind} backups", f"Supported kinds: {known}.")
     sources = sources_of(settings, store)
     if source not in sources:
-        known = ", ".join(sources) or f"none: the settings name no {store}"
-        raise errors.NotFound("back up", f"{store}/{source}", "no such source", f"There is {known}.")
+        known = ", ".join(sources) or f"none, because {store} is not configured"
+        raise errors.NotFound("back up", f"{store}/{source}", "no such source", f"Sources: {known}.")
     return backups_of(catalogue, store, source).take(settings, sources[source], kind, now, progress)
 
 
@@ -122,19 +114,19 @@ def retain(
     settings: Settings, catalogue: Catalogue, now: datetime, owner: str, *, apply: bool, store: StoreName | None = None,
     progress: Callable[[int], None] = lambda _: None,
 ) -> list[retention.Retained]:  # fmt: skip
-    """Judge, or let go, what the owner's strategy no longer keeps; see `retention.retain`."""
+    """Apply the retention rules of the policy file. Without `apply`, only report what would expire."""
     strategy = strategy_of(settings)
     return retention.retain(catalogue, strategy, now, owner, apply=apply, store=store, progress=progress)
 
 
 def mirror(settings: Settings, catalogue: Catalogue) -> int:
-    """Write the catalogue into the warm database, to be asked in SQL."""
+    """Copy the catalogue to the warm database for SQL queries, and return the number of backups."""
     with closing(Postgres(settings.warm_pg_url, "warm PostgreSQL")) as database:
         return catalogues.mirror(catalogue, database)
 
 
 def gaps_of(catalogue: Catalogue, entries: list[CatalogueEntry]) -> list[LogGap]:
-    """Find holes in the log of every source, from the bucket alone."""
+    """Find the gaps in the archived WAL and oplog of every source, without contacting the servers."""
     newest = {(entry.backup.store, entry.backup.source): entry.backup for entry in entries}
     return [
         LogGap(store, source, text)
@@ -144,11 +136,9 @@ def gaps_of(catalogue: Catalogue, entries: list[CatalogueEntry]) -> list[LogGap]
 
 
 def log_problems(settings: Settings, catalogue: Catalogue, now: datetime, late: timedelta) -> list[LogGap]:
-    """Look whether each continuous log is whole and keeps up with its server.
+    """Check that every WAL and oplog archive has no gaps and is at most `late` behind its server.
 
-    A server that never had a backup is left out: there is nothing yet that its log could go on from.
-
-    `late` says how far a log may be behind.
+    Servers that have never been backed up are skipped, because their archive has no backup to start from.
     """
     logged = [strategy.store for strategy in strategy_of(settings).stores if strategy.log_window is not None]
     return [
@@ -166,12 +156,12 @@ def _log_problems(
     if entries := catalogue.entries(store, source):
         return backups_of(catalogue, store, source).check_archive(entries[-1].backup, url, now, late)
     if began := _remembered(settings).get((str(store), source)):
-        return [f"the bucket has no backup of it any more; PostgreSQL knows of one of {began:%F %TZ}"]
+        return [f"the bucket has no backup of it any more, but PostgreSQL lists one from {began:%F %TZ}"]
     return []
 
 
 def _remembered(settings: Settings) -> dict[tuple[str, str], datetime]:
-    """Return when the newest backup of each source began, by PostgreSQL's mirror; nothing where it cannot be asked."""
+    """Return the start time of each source's newest backup from the catalogue's mirror, if that is reachable."""
     with (
         suppress(errors.TieringError),
         closing(Postgres(settings.warm_pg_url, "warm PostgreSQL")) as database,

@@ -1,15 +1,15 @@
-"""The catalogue: which backups exist, how far each is trusted, and which stretches of log there are.
+"""The catalogue of backups, their verification states, and the archived WAL and oplog ranges.
 
-The bucket is the truth and suffices: a machine with the bucket and the key knows everything. A backup exists once its
-UPLOADED record does, which is written last; whatever lies in the bucket without one is a leftover.
+The catalogue lives in the bucket, so the bucket and the key are all that a restore needs. A backup exists once its
+UPLOADED record does, which is written last. Objects without such a record are leftovers.
 
-    catalogue/<store>/<source>/<backup id>/UPLOADED                     the whole of `Backup`
+    catalogue/<store>/<source>/<backup id>/UPLOADED                     the serialised `Backup`
     catalogue/<store>/<source>/<backup id>/<STATE>-<UTC time>           one check: VERIFIED, PROVEN or FAILED
-    catalogue/<store>/<source>/<backup id>/REMOVED                      retention gave it up: it is gone for everybody
-    log/<store>/<source>/<incarnation>/<timeline>/<begins>-<ends>       one stretch of log
-    lease/…                                                             who backs up what; see `backup/lease.py`
+    catalogue/<store>/<source>/<backup id>/REMOVED                      the backup has expired and is hidden
+    log/<store>/<source>/<incarnation>/<timeline>/<begins>-<ends>       one WAL or oplog range
+    lease/…                                                             running backups; see `lease.py`
 
-Why records apart from the objects: listing them costs one request for a thousand records, however large the backups.
+Records are kept apart from the data, so that one request lists a thousand of them however large the backups are.
 """
 
 from __future__ import annotations
@@ -56,20 +56,20 @@ from tiering.stores.ports import ObjectStat
 from tiering.stores.postgres.connection import Postgres
 
 Progress = Callable[[int, str], None]
-"""Told of bytes, or of entries of a log, and of what they belong to."""
+"""Receives a number of bytes or oplog entries processed, and the name of what they belong to."""
 
 RECORDS = "catalogue/"
 UPLOADED = "UPLOADED"
 REMOVED = "REMOVED"
 _NOT_ITS_FAULT = (TransientError, KeyMissing, AccessDenied, SettingsError, StoreFull, Unsupported)
-"""What stops a check and says nothing of the backup: an outage, a key, a right or a room that is not here, or what came
-later in the log and cannot be replayed: up to there the backup is good."""
+"""Errors that abort a check without showing that the backup is bad: an outage, a missing key or permission, a full
+disk, or a later oplog entry that cannot be replayed."""
 
 _ID_TIME = "%Y%m%dT%H%M%SZ"
 _RECORD_TIME = "%Y%m%dT%H%M%S.%fZ"
 _RANKS = {BackupState.VERIFIED: 0, BackupState.PROVEN: 1, BackupState.FAILED: 2}
 _READERS = 16
-_HINT = "`tiering backups` shows what there is."
+_HINT = "`tiering backups` lists the backups."
 
 
 def no_progress(*_: object) -> None:
@@ -78,7 +78,7 @@ def no_progress(*_: object) -> None:
 
 @dataclass(frozen=True, slots=True)
 class Record:
-    """The outcome of one check of a backup, as its object's name tells it."""
+    """The outcome of one check of a backup, parsed from the record's name."""
 
     state: BackupState
     at: datetime
@@ -87,7 +87,7 @@ class Record:
 
 @dataclass(frozen=True, slots=True)
 class Listed:
-    """A backup as the names of its records tell it: nothing of it was read yet."""
+    """A backup as described by the names of its records, before any of them is read."""
 
     store: StoreName
     source: str
@@ -98,26 +98,26 @@ class Listed:
 
     @property
     def exists(self) -> bool:
-        """Say whether it was published, and not removed."""
+        """Whether the backup is published and has not expired."""
         return self.is_uploaded and not self.is_removed
 
     @property
     def place(self) -> str:
-        """Return where its records are."""
+        """The key prefix of the backup's records."""
         return _place(self.store, self.source, self.backup_id)
 
     @property
     def prefix(self) -> str:
-        """Return where its objects are."""
+        """The key prefix of the backup's data."""
         return f"backups/{self.store}/{self.source}/{self.backup_id}/"
 
 
 @dataclass(frozen=True)
 class Catalogue:
-    """Backups and logs of one bucket. Safe to share between threads.
+    """The backups and the WAL and oplog archives in one bucket. Thread-safe.
 
     Attributes:
-        expires_after: how long a lease outlives the last sign of life of its holder.
+        expires_after: how long a lease lasts after its last renewal.
     """
 
     vault: Vault
@@ -126,14 +126,14 @@ class Catalogue:
     _read: dict[str, Backup] = field(default_factory=dict, init=False, repr=False, compare=False)
 
     def publish(self, backup: Backup) -> None:
-        """Make a backup exist: write its record, after everything else of it.
+        """Commit a backup by writing its record, after all its objects have been stored.
 
-        Under a lease of its store and source, the lease is closed first: of two who believe to hold it one publishes.
+        If this process holds the source's lease, the lease's epoch is closed first, so a former holder cannot publish.
 
         Raises:
-            LeaseHeld: somebody else took the lease over meanwhile; the backup does not exist.
-            NotFound: an object of it is not in the bucket, or its parent is not in the catalogue.
-            AlreadyExists: there is such a backup, with other contents.
+            LeaseHeld: another process took the lease over; the backup was not published.
+            NotFound: one of its objects is not in the bucket, or its parent is not in the catalogue.
+            AlreadyExists: a different backup has the same id.
         """
         self._check_complete(backup)
         if lease := self._held.get((backup.store, backup.source)):
@@ -142,9 +142,9 @@ class Catalogue:
 
     @contextmanager
     def checking(self, backup: Backup, state: BackupState, now: datetime) -> Iterator[dict[str, object]]:
-        """Mark a backup with a state and what the body notes of its check; with FAILED, where that finds it wrong.
+        """Run a check, and record `state` with the details that the body fills in, or FAILED if the body raises.
 
-        Where the check could not be made, nothing is marked: it says nothing of the backup.
+        Nothing is recorded for errors that do not show the backup to be bad (`_INCONCLUSIVE`).
         """
         began, noted = time.monotonic(), dict[str, object]()
         try:
@@ -162,7 +162,7 @@ class Catalogue:
     def mark(
         self, backup: Backup, state: BackupState, at: datetime, details: Mapping[str, object], problem: str = ""
     ) -> None:
-        """Record a check of a backup; several over time are kept, each written once.
+        """Record a check of a backup. Earlier records are kept.
 
         Raises:
             AlreadyExists: another check ended in the same microsecond with the same state.
@@ -174,12 +174,10 @@ class Catalogue:
         self._put_once(name, json.dumps(record, sort_keys=True).encode())
 
     def entries(self, store: StoreName | None = None, source: str | None = None) -> list[CatalogueEntry]:
-        """Return every backup, the oldest first.
-
-        One whose record cannot be read counts as FAILED, with the reason: the others must stay of use.
+        """Return all backups, oldest first. One with an unreadable record is returned as FAILED, with the reason.
 
         Raises:
-            KeyMissing: there are backups, and the key of every one of them is missing.
+            KeyMissing: there are backups, but none of them can be decrypted with the configured keys.
         """
         uploaded = [listed for listed in self.listed(store, source) if listed.exists]
         with ThreadPoolExecutor(_READERS, "catalogue") as pool:
@@ -193,7 +191,7 @@ class Catalogue:
         """Return one backup.
 
         Raises:
-            NotFound: there is none of that name.
+            NotFound: no backup has this id.
             CorruptCopy, KeyMissing: its record cannot be read.
         """
         for listed in self.listed():
@@ -202,7 +200,7 @@ class Catalogue:
         raise NotFound("find", backup_id, "no such backup in the catalogue", _HINT)
 
     def usable(self, store: StoreName, source: str, at: datetime | None = None) -> list[CatalogueEntry]:
-        """Return the backups of a source, begun at `at` or before, that no check found wanting; the oldest first.
+        """Return the backups that started at or before `at` and are not FAILED, oldest first.
 
         Raises:
             NotFound: there is none.
@@ -210,12 +208,12 @@ class Catalogue:
         entries = [entry for entry in self.entries(store, source) if at is None or entry.backup.began_at <= at]
         usable = [entry for entry in entries if entry.state is not BackupState.FAILED]
         if not usable:
-            cause = entries[-1].problem if entries else "there is no backup" + (f" of {at} or before" if at else "")
+            cause = entries[-1].problem if entries else "there is no backup" + (f" from {at} or before" if at else "")
             raise NotFound("find", f"{store}/{source}", cause, _HINT)
         return usable
 
     def listed(self, store: StoreName | None = None, source: str | None = None) -> list[Listed]:
-        """Return what the names of records tell, in one listing: also backups removed or not readable."""
+        """List backups by the names of their records, including expired and unreadable ones."""
         prefix = RECORDS + (f"{store}/" + (f"{source}/" if source else "") if store else "")
         names_by_backup: dict[tuple[str, str, str], list[str]] = {}
         for stat in self.vault.names(prefix):
@@ -225,7 +223,7 @@ class Catalogue:
         return [_listed(StoreName(key[0]), key[1], key[2], names) for key, names in names_by_backup.items()]
 
     def checks(self, backup: Backup) -> list[dict[str, object]]:
-        """Return every check of a backup with its details, in order of time."""
+        """Return the records of all checks of a backup, oldest first."""
         listing = self.listed(backup.store, backup.source)
         records = [record for listed in listing if listed.backup_id == backup.backup_id for record in listed.records]
         return [self._check(record) for record in records]
@@ -240,10 +238,10 @@ class Catalogue:
         ends: str,
         data: bytes,
     ) -> LogRange:
-        """Store a stretch of log; a second time with the same bytes is no error.
+        """Store a WAL or oplog range. Idempotent for the same bytes.
 
         Raises:
-            AlreadyExists: this stretch was stored with other bytes.
+            AlreadyExists: the range is stored with different bytes.
         """
         place = _log_place(store, source, incarnation)
         name = f"{place}{timeline:08x}/{encode_position(begins)}-{encode_position(ends)}"
@@ -252,20 +250,20 @@ class Catalogue:
         return LogRange(store, source, incarnation, timeline, begins, ends, stored, stat.modified_at)
 
     def logs(self, store: StoreName, source: str, incarnation: str | None = None) -> list[LogRange]:
-        """Return the stretches of log in order of incarnation, timeline and position, from their names alone.
+        """List the archived ranges, ordered by incarnation, timeline and position.
 
-        Their `stored` knows neither size nor hash of the plain bytes: read with `vault.read(name)`, which checks all.
+        Only names are read, so `stored` has no plaintext size or hash. `vault.read(name)` authenticates the contents.
         """
         return [_log_range(store, source, stat) for stat in self.vault.names(_log_place(store, source, incarnation))]
 
     def logs_from(self, store: StoreName, source: str, incarnation: str, timeline: int, begins: str) -> list[LogRange]:
-        """Return as `logs` those of one timeline that begin at a position or behind it, without listing the others."""
+        """Like `logs`, but list only the ranges of one timeline that start at or after a position."""
         place = f"{_log_place(store, source, incarnation)}{timeline:08x}/"
         stats = self.vault.names(place, after=place + encode_position(begins))
         return [_log_range(store, source, stat) for stat in stats]
 
     def covered(self, store: StoreName, source: str, incarnation: str) -> list[LogRange]:
-        """Return as `logs`, with stretches that follow one another as one: to find holes by, not to read."""
+        """Like `logs`, but coalesce adjacent ranges. The results serve to find gaps and cannot be read."""
         runs: list[tuple[str, ObjectStat]] = []
         for stat in self.vault.names(_log_place(store, source, incarnation)):
             begins, _, ends = stat.key.rpartition("-")
@@ -278,15 +276,15 @@ class Catalogue:
 
     @contextmanager
     def lease(self, store: StoreName, source: str, owner: str, now: datetime) -> Iterator[Lease]:
-        """Be the only one to do this, e.g. to back up `source`; renewed by a thread until the end.
+        """Hold the exclusive lease on a source, which a thread renews until exit.
 
         Raises:
-            LeaseHeld: somebody else is at it and gave a sign of life lately.
+            LeaseHeld: another process holds it.
         """
         key = (store, source)
         with take(self.vault, f"{store}/{source}", owner, now, self.expires_after) as lease:
             if key in self._held:
-                raise LeaseHeld("lease", f"{store}/{source}", "this process holds it already", "Wait for it to end.")
+                raise LeaseHeld("lease", f"{store}/{source}", "this process already holds it", "Wait for its release.")
             self._held[key] = lease
             try:
                 yield lease
@@ -294,7 +292,7 @@ class Catalogue:
                 del self._held[key]
 
     def mark_removed(self, listed: Listed, reason: str, now: datetime) -> None:
-        """Write the mark that a backup is removed: from here on nobody sees it; its objects go after."""
+        """Mark a backup as expired, which hides it from all readers. Its objects are deleted afterwards."""
         record = {"reason": reason, "at": now.isoformat()}
         try:
             self.vault.put(listed.place + REMOVED, json.dumps(record, sort_keys=True).encode())
@@ -315,7 +313,7 @@ class Catalogue:
             return CatalogueEntry(_unreadable(listed), BackupState.FAILED, None, f"record cannot be read: {exc}"), exc
 
     def _judged(self, backup: Backup, records: tuple[Record, ...]) -> CatalogueEntry:
-        """Return the furthest state; a failure overrides it, until a server was started on the backup again."""
+        """Return the highest state reached. A failure overrides it until a later test restore succeeds."""
         state, proven_at, problem = BackupState.UPLOADED, None, ""
         for record in records:
             if record.state is BackupState.PROVEN:
@@ -330,23 +328,23 @@ class Catalogue:
     def _check(self, record: Record) -> dict[str, object]:
         check = parse_json(self.vault.read(record.name), "read", record.name)
         if not isinstance(check, dict) or not {"details", "problem"} <= check.keys():
-            raise CorruptCopy("read", record.name, "it is no record of a check", _HINT)
+            raise CorruptCopy("read", record.name, "it is not the record of a check", _HINT)
         return check
 
     def _check_complete(self, backup: Backup) -> None:
         sizes = {stat.key: stat.size for stat in self.vault.names(backup.prefix)}
         for stored in backup.objects:
             if stored.name.startswith(backup.prefix) and sizes.get(stored.name) != stored.stored_bytes:
-                hint = "Nothing was published; back up again."
-                raise NotFound("publish", stored.name, "the bucket does not have this object of the backup", hint)
+                hint = "Nothing was published. Repeat the backup."
+                raise NotFound("publish", stored.name, "this object of the backup is missing from the bucket", hint)
         if backup.parent_id:
             siblings = self.listed(backup.store, backup.source)
             if not any(listed.backup_id == backup.parent_id and not listed.is_removed for listed in siblings):
                 hint = "Take a full backup."
-                raise NotFound("publish", backup.backup_id, f"its parent {backup.parent_id} is not there", hint)
+                raise NotFound("publish", backup.backup_id, f"its parent {backup.parent_id} is missing", hint)
 
     def _put_once(self, name: str, data: bytes) -> StoredObject:
-        """Store an object; finding the same bytes there is no error: the answer to an earlier try was lost."""
+        """Store an object, and accept an existing one with the same bytes: an earlier response may have been lost."""
         try:
             return self.vault.put(name, data)
         except AlreadyExists:
@@ -357,19 +355,19 @@ class Catalogue:
 
 
 def new_backup_id(kind: BackupKind, now: datetime) -> str:
-    """Name a backup: `20261123T020000Z-full-0a1b2c`."""
+    """Generate a backup id such as `20261123T020000Z-full-0a1b2c`."""
     return f"{now.astimezone(UTC):{_ID_TIME}}-{kind}-{secrets.token_hex(3)}"
 
 
 def mirror(catalogue: Catalogue, database: Postgres) -> int:
-    """Write the catalogue into PostgreSQL, to be asked in SQL; return the number of backups."""
+    """Copy the catalogue to PostgreSQL for SQL queries, and return the number of backups."""
     entries = catalogue.entries()
     backup_rows.mirror(database, entries)
     return len(entries)
 
 
 def began_at(backup_id: str) -> datetime:
-    """Read the time out of a backup's name."""
+    """Parse the start time from a backup id."""
     return datetime.strptime(backup_id.split("-")[0], _ID_TIME).replace(tzinfo=UTC)
 
 
@@ -401,7 +399,7 @@ def _listed(store: StoreName, source: str, backup_id: str, names: list[str]) -> 
 
 
 def _unreadable(listed: Listed) -> Backup:
-    """Describe a backup whose record cannot be read, by its name alone."""
+    """Build a placeholder from the id of a backup whose record cannot be read."""
     begun = began_at(listed.backup_id)
     kind = BackupKind(listed.backup_id.split("-")[1])
     return Backup(listed.backup_id, listed.store, listed.source, kind, None, "", begun, begun, "", "", ())
@@ -413,7 +411,7 @@ def _to_json(backup: Backup) -> bytes:
 
 
 def _stored(fields: Mapping[str, Any], name: str) -> StoredObject:
-    """Read what is said of an object; the vault opens none that is larger."""
+    """Parse the description of an object, and reject sizes that the vault would not read."""
     stored = StoredObject(**fields)
     for size, most in (
         (stored.stored_bytes, STORED_BYTES_MAX),
@@ -425,7 +423,7 @@ def _stored(fields: Mapping[str, Any], name: str) -> StoredObject:
 
 
 def _from_json(data: bytes, name: str) -> Backup:
-    hint = "It was written by another version of this program; use that one."
+    hint = "It was written by another version of this program. Use that version."
     record = parse_json(data, "read", name, hint)
     try:
         record["store"], record["kind"] = StoreName(record["store"]), BackupKind(record["kind"])
@@ -434,4 +432,4 @@ def _from_json(data: bytes, name: str) -> Backup:
         record["objects"] = tuple(_stored(stored, name) for stored in record["objects"])
         return Backup(**record)
     except (ValueError, TypeError, KeyError, AttributeError) as exc:
-        raise CorruptCopy("read", name, f"the record is not understood ({exc})", hint) from exc
+        raise CorruptCopy("read", name, f"the record cannot be parsed ({exc})", hint) from exc

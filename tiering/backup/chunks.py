@@ -1,11 +1,11 @@
-"""Parts of backups that several of them share: named by a keyed hash of their contents, stored once, never changed.
+"""Deduplicated chunks that backups share. They are immutable, and named by a keyed hash of their contents.
 
     chunks/<store>/<source>/<two digits>/<hash>[.<n>]
 
-The hash needs the vault's key, so a name tells nobody what is in it. Parts that nothing rests on any more go with
-retention (`backup/retention.py`), under the lease that backups of the same source take.
+The hash is keyed with the vault's key, so a name reveals nothing about the contents. Retention deletes unreferenced
+chunks under the lease that backups of the same source take.
 
-A part that was found spoiled is never counted on again: the next backup stores it anew, as `.<n>`.
+A chunk that was found corrupt is never reused: the next backup stores it again with the suffix `.<n>`.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ _AHEAD = 3
 
 @dataclass(frozen=True, slots=True)
 class Piece:
-    """A stretch of a chunk: `length` bytes from `begin` of the chunk of this number in a backup's table."""
+    """A byte range of a chunk. `chunk` is an index into the backup's chunk table."""
 
     chunk: int
     begin: int
@@ -41,22 +41,22 @@ class Piece:
 
 
 def place_of(store: StoreName, source: str) -> str:
-    """Return where the chunks of a source are."""
+    """Return the key prefix of a source's chunks."""
     return f"{CHUNKS}{store}/{source}/"
 
 
 def spoiled(catalogue: Catalogue, entries: Iterable[CatalogueEntry]) -> set[str]:
-    """Name the chunks that a check found spoiled."""
+    """Return the names of the chunks that a check found corrupt."""
     failed = [entry.backup for entry in entries if entry.problem or entry.state is BackupState.FAILED]
     details = [cast("dict[str, object]", check["details"]) for backup in failed for check in catalogue.checks(backup)]
     return {str(name) for detail in details for name in cast("list[str]", detail.get("spoiled", []))}
 
 
 def read_back(vault: Vault, backup: Backup, noted: dict[str, object]) -> None:
-    """Read every part of a backup and compare it with the record; note how much it was, and which are spoiled.
+    """Read and check every object of a backup, and record the byte count and any corrupt objects in `details`.
 
     Raises:
-        CorruptCopy: some are.
+        CorruptCopy: objects are corrupt or missing.
     """
     problems: dict[str, str] = {}
 
@@ -71,12 +71,12 @@ def read_back(vault: Vault, backup: Backup, noted: dict[str, object]) -> None:
         noted.update(objects=len(backup.objects), bytes=sum(pool.map(read, backup.objects)))
     if problems:
         noted.update(spoiled=sorted(problems))
-        cause = f"{len(problems)} of {len(backup.objects)} parts: {next(iter(problems.values()))}"
-        raise CorruptCopy("verify", backup.backup_id, cause, "Take a backup now; older ones: `tiering backups`.")
+        cause = f"{len(problems)} of {len(backup.objects)} parts are damaged: {next(iter(problems.values()))}"
+        raise CorruptCopy("verify", backup.backup_id, cause, "Take a backup now. `tiering backups` lists older ones.")
 
 
 class ChunkWriter:
-    """Stores streams as chunks, those only that are not there yet. Call it under the source's lease."""
+    """Splits streams into chunks and stores the new ones. The caller must hold the source's lease."""
 
     def __init__(self, vault: Vault, place: str, avoid: set[str]) -> None:
         self._vault, self._place, self._avoid = vault, place, avoid
@@ -87,7 +87,7 @@ class ChunkWriter:
         self.new_bytes = 0
 
     def put(self, blocks: Iterable[bytes]) -> None:
-        """Append a stream to the table, several chunks at a time."""
+        """Store a stream, several chunks at a time, and append its chunks to the table."""
         with ThreadPoolExecutor(THREADS, "chunks") as pool:
             waiting: deque[Future[StoredObject]] = deque()
             for chunk in cut(blocks, self._gear):
@@ -98,7 +98,7 @@ class ChunkWriter:
                 self._add(future.result())
 
     def locate(self, stretches: Sequence[tuple[int, int]]) -> list[tuple[Piece, ...]]:
-        """Say where many stretches are, given in ascending order of their beginnings."""
+        """Map (offset, length) ranges of the stream, sorted by offset, to pieces of chunks."""
         located: list[tuple[Piece, ...]] = []
         number = 0
         for begin, length in stretches:
@@ -130,20 +130,20 @@ class ChunkWriter:
         if name not in self._there:
             try:
                 stored = self._vault.put(name, chunk)
-            except AlreadyExists:  # a lost answer, or the same chunk twice at once
+            except AlreadyExists:  # a lost response, or two threads storing the same chunk
                 self._there[name] = next(self._vault.names(name)).size
             else:
                 self._there[name] = stored.stored_bytes
                 self.new_bytes += stored.stored_bytes
                 return stored
-        return StoredObject(name, len(chunk), self._there[name], "")  # its name already says what must be in it
+        return StoredObject(name, len(chunk), self._there[name], "")  # no hash: the name identifies the contents
 
 
 @dataclass
 class ChunkReader:
-    """Reads pieces of a backup's chunks, a few chunks ahead; every chunk is checked before anything of it is given.
+    """Reads pieces of a backup's chunks, with read-ahead. A chunk is authenticated before any of it is returned.
 
-    Raises while reading: CorruptCopy, NotFound, KeyMissing.
+    Reading raises CorruptCopy, NotFound or KeyMissing.
     """
 
     vault: Vault
@@ -158,13 +158,13 @@ class ChunkReader:
         self._pool.shutdown(wait=False, cancel_futures=True)
 
     def read(self, pieces: Iterable[Piece]) -> Iterator[bytes]:
-        """Yield the bytes of pieces, one after another."""
+        """Yield the bytes of each piece in order."""
         for piece in pieces:
             if not 0 <= piece.chunk < len(self.table):
                 raise CorruptCopy("read", "chunks", f"a piece is in chunk {piece.chunk} of {len(self.table)}")
             chunk = self._chunk(piece.chunk)
             if min(piece.begin, piece.length) < 0 or piece.begin + piece.length > len(chunk):
-                raise CorruptCopy("read", self.table[piece.chunk].name, "a piece of it ends behind it")
+                raise CorruptCopy("read", self.table[piece.chunk].name, "a piece extends beyond the chunk")
             yield chunk[piece.begin : piece.begin + piece.length]
 
     def _chunk(self, number: int) -> bytes:
@@ -180,7 +180,7 @@ class ChunkReader:
 def put_list(
     vault: Vault, prefix: str, table: Sequence[StoredObject], lines: Iterable[object]
 ) -> tuple[StoredObject, ...]:
-    """Store the list of a backup: the names of its chunks, then a line of JSON for each thing in it."""
+    """Store a backup's listing: the names of its chunks, then one line of JSON for each file or object."""
     body = io.BytesIO()
     body.write(json.dumps([stored.name for stored in table]).encode())
     for line in lines:
@@ -190,11 +190,7 @@ def put_list(
 
 
 def read_list(vault: Vault, backup: Backup) -> tuple[list[StoredObject], list[Any]]:
-    """Read the table of chunks and the lines of a backup's list.
-
-    Raises:
-        CorruptCopy: it is not what was stored.
-    """
+    """Read a backup's listing as its chunk table and its parsed lines; raise CorruptCopy if it is damaged."""
     count = str(backup.facts.get("list_objects"))
     if not count.isdecimal() or int(count) > len(backup.objects):
         raise CorruptCopy("read", backup.backup_id, f"its list has {count} objects of {len(backup.objects)}")
@@ -203,12 +199,12 @@ def read_list(vault: Vault, backup: Backup) -> tuple[list[StoredObject], list[An
     names, *parsed = (parse_json(line, "read", backup.backup_id) for line in (head, *lines))
     known = {stored.name: stored for stored in backup.objects}
     if not isinstance(names, list):
-        raise CorruptCopy("read", backup.backup_id, "its list does not begin with the names of its chunks")
+        raise CorruptCopy("read", backup.backup_id, "its list does not start with the names of its chunks")
     if missing := [name for name in names if str(name) not in known]:
-        raise CorruptCopy("read", backup.backup_id, f"its list names {missing[0]}, which it does not have")
+        raise CorruptCopy("read", backup.backup_id, f"its list names {missing[0]}, which is not part of the backup")
     return [known[name] for name in names], parsed
 
 
 def once(objects: Iterable[StoredObject]) -> tuple[StoredObject, ...]:
-    """List each object once, in the order of first use."""
+    """Remove duplicate objects, keeping the order of first use."""
     return tuple({stored.name: stored for stored in objects}.values())

@@ -1,8 +1,8 @@
-"""Leases in the vault: of two who want to back up the same thing at once, one is refused.
+"""Leases in the vault, which prevent concurrent backups of the same source.
 
-To take over from a holder without a sign of life, its epoch (`stores/epochs.py`) is closed first; the holder closes it,
-too, before it publishes. So of a holder that was thought dead and its successor only one publishes, whatever their
-clocks say (fencing).
+A successor closes the epoch (`stores/epochs.py`) of an expired lease before it takes over, and the holder closes the
+same epoch before it publishes. Only one of them can succeed, whatever their clocks show. This fences off a holder that
+was wrongly presumed dead.
 """
 
 from __future__ import annotations
@@ -20,18 +20,18 @@ from tiering.stores.epochs import CLOSED, HELD, Epochs, Records
 EXPIRES_AFTER = timedelta(minutes=2)
 _BEATS_PER_LIFE = 4
 _BEAT_MIN = timedelta(milliseconds=100)
-_HINT = "Wait for it to end; after its death it is free within minutes."
-_TAKEN_OVER = "somebody took the lease over, no sign of life having been seen"
+_HINT = "Wait for the holder to finish. If it has died, the lease expires within minutes."
+_TAKEN_OVER = "the lease expired, and another process took it over"
 
 
 @dataclass
 class Lease:
-    """The right to do something alone, for as long as signs of life are seen.
+    """An exclusive lease that lasts as long as it is renewed.
 
     Attributes:
-        epochs: of what it is for, e.g. a store and source.
-        owner: in words, for those who are refused.
-        epoch: counts the holders.
+        epochs: the epochs of the leased resource, such as one source of a store.
+        owner: a description of the holder, shown to processes that are refused.
+        epoch: increases with every holder.
     """
 
     epochs: Epochs
@@ -44,11 +44,11 @@ class Lease:
     _lock: threading.Lock = field(default_factory=threading.Lock, repr=False)
 
     def check(self) -> None:
-        """Make sure that nobody took it over.
+        """Check that the lease is still held.
 
         Raises:
-            LeaseHeld: somebody did.
-            PermanentError: signs of life cannot be written.
+            LeaseHeld: another process took it over.
+            PermanentError: it cannot be renewed.
         """
         if self._trouble:
             raise self._trouble
@@ -57,14 +57,14 @@ class Lease:
             raise self.epochs.refusal(_TAKEN_OVER)
 
     def taken_at(self) -> datetime:
-        """Ask the bucket when it was taken, by the bucket's clock."""
+        """Return when the lease was acquired, by the bucket's clock."""
         return next(self.epochs.records.names(self.epochs.place(self.epoch) + HELD)).modified_at
 
     def close_epoch(self) -> None:
-        """Close the epoch as its holder, before the one thing that must not be done twice; open a new one if needed.
+        """Close the epoch before an action that only one holder may take. If it is closed already, enter the next.
 
         Raises:
-            LeaseHeld: somebody else closed it.
+            LeaseHeld: another process closed it.
         """
         with self._lock:
             if not self._is_open:
@@ -75,15 +75,15 @@ class Lease:
             self._is_open = False
 
     def release(self) -> None:
-        """Let the next one have it; if the bucket is away, they wait for the lease to expire."""
+        """Release the lease. If the bucket is unreachable, the next holder has to wait for it to expire."""
         with self._lock:
             if self._is_open:
                 with suppress(TransientError):
                     self.epochs.close(self.epoch, self.token)
             self._is_open = False
 
-    def keep(self, stop: threading.Event, every: timedelta) -> None:
-        """Give signs of life until told to stop; the one before is taken away. For a thread of its own."""
+    def renew(self, stop: threading.Event, every: timedelta) -> None:
+        """Renew the lease until `stop` is set, deleting each previous renewal record. Runs in its own thread."""
         number, last = 0, ""
         while not stop.wait(every.total_seconds()):
             with self._lock:
@@ -105,17 +105,17 @@ class Lease:
 
 @contextmanager
 def take(records: Records, subject: str, owner: str, now: datetime, expires_after: timedelta) -> Iterator[Lease]:
-    """Take the lease of `subject`, renew it by a thread, and release it at the end.
+    """Acquire the lease on `subject`, renew it in a thread, and release it on exit.
 
     Raises:
-        LeaseHeld: somebody else has it and gave a sign of life within `expires_after`.
+        LeaseHeld: another process holds it and has renewed it within `expires_after`.
     """
     epochs = Epochs(records, subject, _HINT)
     lease = Lease(epochs, owner, now, _free_epoch(epochs, expires_after))
     epochs.enter(lease.epoch, owner, now, lease.token)
     stop = threading.Event()
     every = max(expires_after / _BEATS_PER_LIFE, _BEAT_MIN)
-    thread = threading.Thread(target=lease.keep, args=(stop, every), daemon=True)
+    thread = threading.Thread(target=lease.renew, args=(stop, every), daemon=True)
     thread.start()
     try:
         yield lease
@@ -126,13 +126,13 @@ def take(records: Records, subject: str, owner: str, now: datetime, expires_afte
 
 
 def _free_epoch(epochs: Epochs, expires_after: timedelta) -> int:
-    """Return the number that the next holder takes; close the epoch of one that is dead."""
+    """Return the epoch for the next holder, closing that of an expired lease first."""
     epoch, objects = epochs.newest()
     if objects and CLOSED not in objects:
         signs = epochs.state(epoch)
         silent_for = signs.silent_for()
         if silent_for is not None and CLOSED not in signs.objects and silent_for < expires_after:
             holder = epochs.read(epoch, HELD)
-            raise epochs.refusal(f"{holder.get('owner')} is at it since {holder.get('since')}")
+            raise epochs.refusal(f"{holder.get('owner')} has held it since {holder.get('since')}")
         epochs.close(epoch, "")
     return epoch + 1

@@ -1,4 +1,4 @@
-"""Take the full backup that follows the migration of an embedded MongoDB directory: its oplog starts anew."""
+"""Take a full backup after an embedded MongoDB directory has been migrated, because its oplog starts anew."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ def back_up_migrated(stack: Stack, env: Path, report: Report) -> None:
             try:
                 report("mongo", f"took and verified full backup {_back_up(file)}")
             except TieringError as exc:
-                report("mongo", f"there is no backup of the migrated data yet; the next `up` tries again: {exc}")
+                report("mongo", f"the migrated data has no backup yet; the next `up` retries: {exc}")
             else:
                 record_backup(one.state)
 

@@ -1,8 +1,8 @@
-"""The only module that destroys backups: what retention gave up, and what crashed backups left behind.
+"""Delete expired backups and the leftovers of crashed ones. No other module deletes backups.
 
-The plan is written down before anything goes: a backup's mark REMOVED hides it from everybody, then its objects go,
-then its records, the mark last. Killed anywhere and run again, it goes on where it was. A source that is being backed
-up now is left alone: the same lease is taken for both.
+A backup is first marked REMOVED, which hides it. Then its data is deleted, then its records, and the mark last, so a
+run that is killed at any point can be resumed. Retention takes the same lease as a backup, and skips a source that is
+being backed up.
 """
 
 from __future__ import annotations
@@ -24,19 +24,19 @@ from tiering.stores.epochs import past_epoch_names
 log = logging.getLogger(__name__)
 
 LEFTOVER_AFTER = timedelta(days=2)
-"""Longer than any backup lasts: what has no record after it, will have none."""
+"""Longer than any backup takes: objects that have no record by then will never get one."""
 
 _AT_ONCE = 500
 
 
 @dataclass(frozen=True, slots=True)
 class Retained:
-    """What retention did, or would do, with one source.
+    """What retention did, or would do, for one source.
 
     Attributes:
-        plan: backup by backup and stretch by stretch of log, with reasons.
-        leftovers: objects of backups that never came to exist.
-        skipped: why not, where something was in the way.
+        plan: the decision and its reasons for each backup and each WAL or oplog range.
+        leftovers: objects of backups that were never published, and unreferenced chunks.
+        skipped: why the plan was not applied, if it was not.
     """
 
     plan: RetentionPlan
@@ -63,12 +63,9 @@ def retain(
     store: StoreName | None = None,
     progress: Callable[[int], None] = lambda _: None,
 ) -> list[Retained]:
-    """Judge every source by the owner's strategy, and let go what may go; may be called at any time and twice.
+    """Evaluate the retention rules for every source in the catalogue, and with `apply` delete what has expired.
 
-    A store that the strategy does not name keeps everything. Without `apply` it is only said.
-
-    Returns:
-        One account for each source that has a backup or log.
+    Idempotent, and safe to run at any time. A store that the strategy does not mention keeps everything.
     """
     sweep = _Sweep(catalogue, now, progress)
     accounts = []
@@ -81,7 +78,7 @@ def retain(
 
 
 def _sources(catalogue: Catalogue, store: StoreName) -> list[str]:
-    """Name the sources that the bucket knows of a store."""
+    """Return the names of a store's sources in the catalogue."""
     return sorted({listed.source for listed in catalogue.listed(store)})
 
 
@@ -108,7 +105,7 @@ def _judge(sweep: _Sweep, strategy: StoreStrategy, source: str) -> Retained:
 
 
 def _forks(sweep: _Sweep, store: StoreName, source: str) -> dict[tuple[str, int], str]:
-    """Read where PostgreSQL's timelines began out of their history files."""
+    """Read from the history files where each PostgreSQL timeline branched off."""
     if store is not StoreName.POSTGRESQL:
         return {}
     incarnations = {span.incarnation for span in sweep.catalogue.logs(store, source)}
@@ -120,18 +117,18 @@ def _forks(sweep: _Sweep, store: StoreName, source: str) -> dict[tuple[str, int]
 
 
 def _leftovers(sweep: _Sweep, store: StoreName, source: str) -> Iterable[str]:
-    """Name the objects of backups that were begun long ago and have no record."""
+    """Yield the objects of old backups that were never published."""
     known = {listed.backup_id for listed in sweep.catalogue.listed(store, source) if listed.exists}
     before = sweep.now - LEFTOVER_AFTER
     for stat in sweep.catalogue.vault.names(f"backups/{store}/{source}/"):
         backup_id = stat.key.split("/")[3]
-        # Old by the name, which the one who backed up gave it, and by the bucket's own clock.
+        # It must be old both by its id, which has the client's time, and by the bucket's clock.
         if backup_id not in known and began_at(backup_id) < before and stat.modified_at < before:
             yield stat.key
 
 
 def _unshared(sweep: _Sweep, store: StoreName, source: str, kept: Sequence[CatalogueEntry]) -> Iterable[str]:
-    """Name the chunks that no kept backup rests on; none while a record cannot be read: it may rest on any."""
+    """Yield the chunks that no kept backup references; none while a record is unreadable, as it may reference any."""
     if any(not entry.backup.objects for entry in kept):
         return
     in_use = {stored.name for entry in kept for stored in entry.backup.objects}
@@ -149,7 +146,7 @@ def _carry_out(sweep: _Sweep, judged: Retained) -> Retained:
         listed = by_id[verdict.entry.backup.backup_id]
         sweep.catalogue.mark_removed(listed, "; ".join(verdict.reasons), sweep.now)
         freed += _destroy(sweep, listed)
-        log.info("%s is gone: %s", listed.backup_id, "; ".join(verdict.reasons))
+        log.info("expired %s: %s", listed.backup_id, "; ".join(verdict.reasons))
     freed += sum(verdict.log.stored.stored_bytes for verdict in plan.removed_logs)
     _discard(sweep, [verdict.log.stored.name for verdict in plan.removed_logs])
     _discard(sweep, judged.leftovers)
@@ -157,7 +154,7 @@ def _carry_out(sweep: _Sweep, judged: Retained) -> Retained:
 
 
 def _destroy(sweep: _Sweep, listed: Listed) -> int:
-    """Destroy a backup that is marked REMOVED: objects, records, the mark."""
+    """Delete a backup that is marked REMOVED: first its data, then its records, then the mark."""
     vault = sweep.catalogue.vault
     objects = list(vault.names(listed.prefix))
     _discard(sweep, [stat.key for stat in objects])

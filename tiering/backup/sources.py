@@ -1,4 +1,4 @@
-"""Which servers the settings name, by store: the one place that decides what `main`, `hot` and `warm` mean."""
+"""Resolve the configured servers of each store to the source names `main`, `hot` and `warm`."""
 
 from __future__ import annotations
 
@@ -13,13 +13,13 @@ from tiering.settings import Settings
 
 MAIN = "main"
 NOWHERE = SecretStr("")
-"""The URL of what is backed up and is no server."""
+"""The URL of a source that is not a server."""
 
 
 def sources_of(settings: Settings, store: StoreName) -> dict[str, SecretStr]:
-    """Name the servers of a store: `main`, or `hot` and `warm` where these are two; none where the settings name none.
+    """Return a store's servers by source name: `main`, or `hot` and `warm` if the tiers use separate servers.
 
-    What is no server has one source, without a URL.
+    A store that is not configured has no source. One that is not a server has a single source with an empty URL.
     """
     if store is StoreName.POSTGRESQL:
         from tiering.backup.stores.postgres.wal import places_of as postgres_places
@@ -39,7 +39,7 @@ def sources_of(settings: Settings, store: StoreName) -> dict[str, SecretStr]:
 def servers_of(
     hot: SecretStr | None, warm: SecretStr | None, places_of: Callable[[SecretStr], frozenset[str]]
 ) -> dict[str, SecretStr]:
-    """Compare by host and port: the database, the user and a port that is the default say nothing of the server."""
+    """Return one source if both URLs have the same host and port, and otherwise two. Database and user are ignored."""
     if hot is None:
         return {}
     if warm is None or places_of(hot) & places_of(warm):
@@ -48,11 +48,11 @@ def servers_of(
 
 
 def choose_source(settings: Settings, store: StoreName, source: str | None) -> tuple[str, SecretStr]:
-    """Choose one of the servers of a store by its name; where there is one, it needs none.
+    """Select a server by its source name, which is optional if the store has only one.
 
     Raises:
-        SettingsError: the settings name none.
-        BadArgument: there are two and none was named, or there is none of that name.
+        SettingsError: the store is not configured.
+        BadArgument: the name is unknown, or is missing although there are two servers.
     """
     sources = sources_of(settings, store)
     if not sources:
@@ -60,8 +60,8 @@ def choose_source(settings: Settings, store: StoreName, source: str | None) -> t
     if source is None and len(sources) == 1:
         return next(iter(sources.items()))
     if source not in sources:
-        cause = "there are several" if source is None else "there is none of that name"
-        raise BadArgument("choose", f"the {store} server", cause, f"Name one by --source: {', '.join(sources)}.")
+        cause = "there are several" if source is None else "no server has that name"
+        raise BadArgument("choose", f"the {store} server", cause, f"Select one with --source: {', '.join(sources)}.")
     return source, sources[source]
 
 

@@ -14,7 +14,7 @@ from tests.stores.bson.bson_torture import STORED, torture
 
 CHANGES = {}
 LONG = "x" * 500
-"""Of a short document MongoDB logs the new one whole, and no difference."""
+"""For a short document MongoDB logs the whole replacement instead of a diff."""
 
 
 def change(function):
@@ -173,7 +173,7 @@ def values_that_python_cannot_hold(database):
 
 @change
 def empty_timestamps(database):
-    """One that is inserted becomes the time of the server; one that is set stays."""
+    """The server replaces an empty timestamp on insert, but not on update."""
     database.c.insert_many(rows(2))
     database.c.update_one({"_id": 0}, {"$set": {"seen": Timestamp(0, 0)}})
     database.create_collection("between")
@@ -203,6 +203,6 @@ def contents(database):
 
 
 def _said(options):
-    """Leave out what only repeats a default."""
+    """Drop the options that only repeat a default."""
     defaults = {"validationLevel": "strict", "validationAction": "error", "hidden": False}
     return {name: value for name, value in options.items() if defaults.get(name) != value}

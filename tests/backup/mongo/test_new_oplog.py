@@ -88,7 +88,7 @@ def assert_restorable_but_for_the_gap(catalogue, into, before, lost):
         backups.recover(edge, into.get_secret_value(), is_approved=True)
 
 
-def test_the_archiver_goes_on_when_its_url_leads_to_a_new_replica_set(fresh_settings, urls, tmp_path, monkeypatch):
+def test_archiver_continues_when_its_url_points_to_a_new_replica_set(fresh_settings, urls, tmp_path, monkeypatch):
     catalogue, messages, stop = Catalogue(vault_of(fresh_settings)), [], threading.Event()
     with Stack(tmp_path / "old", {"mongo"}) as old, ThreadPoolExecutor() as pool, ExitStack() as until_end:
         url = SecretStr(old.mongo.url("trading"))
@@ -120,7 +120,7 @@ def test_the_archiver_goes_on_when_its_url_leads_to_a_new_replica_set(fresh_sett
     assert_restorable_but_for_the_gap(catalogue, urls[1], before, lost)
 
 
-def test_a_copy_that_keeps_the_name_of_the_history_leaves_a_gap_too(urls, catalogue):
+def test_copy_with_the_same_incarnation_also_leaves_a_gap(urls, catalogue):
     old_url, new_url = urls
     for url in urls:
         with MongoServer(url) as server:

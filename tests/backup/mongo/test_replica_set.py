@@ -1,4 +1,4 @@
-"""One replica set over two regions: looked at, backed up, fenced, switched and lost."""
+"""A replica set that spans two regions: status, backup, fencing, switchover and loss of a region."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def url_of(ports, user="tiering"):
 
 
 class ReplicaSet:
-    """Two members in the east, and one in the west that is never elected by itself."""
+    """Two members in the east, and one in the west that is never elected automatically."""
 
     def __init__(self, mongod, directory, until_end):
         self.mongod, self.directory, self.until_end = mongod, directory, until_end
@@ -82,7 +82,7 @@ class ReplicaSet:
 
     @contextmanager
     def behind(self, ports):
-        """Keep members from carrying out what the primary writes."""
+        """Stop members from applying the primary's writes."""
         with ExitStack() as locked:
             for port in ports:
                 member = self.members([port]).most_advanced()
@@ -103,7 +103,7 @@ def regions(mongod, tmp_path_factory):
         yield ReplicaSet(mongod, tmp_path_factory.mktemp("members"), until_end)
 
 
-def test_a_region_tells_what_its_own_members_have(regions):
+def test_region_reports_the_position_of_its_own_members(regions):
     beat = first_beat("test", datetime(2026, 1, 1, tzinfo=UTC))
     with regions.behind(regions.ports[2:]), closing(Documents(url_of(regions.ports), NAME)) as documents:
         MongoBeats(NAME, documents).append([beat])
@@ -112,7 +112,7 @@ def test_a_region_tells_what_its_own_members_have(regions):
     wait_until(lambda: inspect_mongo(NAME, regions.west).beats == [beat])
 
 
-def test_a_missing_right_is_told_before_it_is_needed_and_without_values(regions):
+def test_missing_privilege_is_reported_early_and_without_values(regions):
     plain = regions.members(regions.ports[2:], "plain")
     assert "clusterManager" in inspect_mongo(NAME, plain).problem
     with pytest.raises(errors.AccessDenied) as refused:
@@ -120,7 +120,7 @@ def test_a_missing_right_is_told_before_it_is_needed_and_without_values(regions)
     assert refused.value.cause == "not authorized on admin to execute command replSetFreeze"
 
 
-def test_a_backup_ends_behind_all_that_it_saw_while_the_majority_lags(regions, catalogue):
+def test_backup_ends_after_everything_it_read_while_the_majority_lags(regions, catalogue):
     backup(catalogue, url_of(regions.ports, "plain"), "main", datetime.now(UTC))
     with ThreadPoolExecutor() as pool:
         with regions.behind([port for port in regions.ports if port != regions.client.primary[1]]):
@@ -129,18 +129,18 @@ def test_a_backup_ends_behind_all_that_it_saw_while_the_majority_lags(regions, c
                 written = position_of(session.operation_time)
             taking = pool.submit(backup, catalogue, url_of(regions.ports), "main", datetime.now(UTC))
             with suppress(TimeoutError):
-                taking.result(3)  # time for one that does not wait to end too early
+                taking.result(3)  # long enough for a backup that does not wait to finish too early
         assert Position.parse(taking.result().ends) >= written
 
 
-def test_the_log_is_the_primarys_whatever_the_url_prefers(regions):
+def test_oplog_is_read_from_the_primary_regardless_of_read_preference(regions):
     url = SecretStr(f"{url_of(regions.ports).get_secret_value()}&readPreference=secondary")
     with MongoServer(url) as server, server.oplog().find() as entries:
         next(entries)
         assert entries.address == regions.client.primary
 
 
-def test_a_backup_has_all_of_its_log_though_its_cursor_stays_with_a_primary_that_was_replaced(regions, catalogue):
+def test_backup_has_its_whole_oplog_when_the_cursor_stays_on_a_former_primary(regions, catalogue):
     regions.client.zulu.command("insert", "last", documents=[{}], writeConcern={"w": 3})
     old = regions.client.primary[1]
     (new,) = set(regions.ports[:2]) - {old}
@@ -166,11 +166,11 @@ def test_a_backup_has_all_of_its_log_though_its_cursor_stays_with_a_primary_that
             regions.client.zulu.command("insert", "last", documents=[{"_id": "the end"}], writeConcern={"w": 2})
             elected.set()
             with suppress(TimeoutError):
-                taking.result(15)  # time for one that does not wait to find the new primary, and to end too early
+                taking.result(15)  # long enough for a backup that does not wait to find the new primary and finish
         assert any(b"the end" in entry for part in read_window(catalogue.vault, taking.result()) for _, entry in part)
 
 
-def test_who_may_not_read_the_log_is_told_the_role_for_it(regions, catalogue):
+def test_user_without_oplog_access_is_told_the_required_role(regions, catalogue):
     roles = {"roles": ["readWriteAnyDatabase"], "writeConcern": {"w": 3}}
     regions.client.admin.command("createUser", "writer", pwd="of-a-test", **roles)
     with pytest.raises(errors.AccessDenied, match="the `backup` role"):
@@ -187,7 +187,7 @@ def test_a_fence_holds_until_it_is_lifted(regions):
     wait_until(lambda: regions.east.most_advanced().is_primary)
 
 
-def test_a_switch_and_the_way_back_lose_nothing_that_one_member_acknowledged(regions):
+def test_switchover_and_switchback_lose_no_write_acknowledged_by_one_member(regions):
     acknowledged, stopping = set(), threading.Event()
 
     def write():
@@ -214,7 +214,7 @@ def test_a_switch_and_the_way_back_lose_nothing_that_one_member_acknowledged(reg
     assert acknowledged <= set(regions.client.trading.orders.distinct("_id"))
 
 
-def test_the_minority_takes_over_from_a_lost_region_which_comes_back_as_a_copy(regions):
+def test_minority_takes_over_and_the_lost_region_rejoins_as_a_replica(regions):
     regions.client.trading.command("insert", "fills", documents=[{"_id": 1}], writeConcern={"w": 3})
     for port in regions.ports[:2]:
         regions.kill(port)

@@ -1,4 +1,4 @@
-"""Whatever was done to a MongoDB comes back exactly: out of its log and out of a dump."""
+"""Every kind of MongoDB change is restored exactly, both from the oplog and from a dump."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ pytestmark = pytest.mark.slow
 
 
 @pytest.mark.parametrize("name", CHANGES)
-def test_it_comes_back(urls, catalogue, name):
+def test_change_is_restored_exactly(urls, catalogue, name):
     source_url, target_url = urls
     with MongoServer(source_url) as source, MongoServer(target_url) as target:
         clear(source)
@@ -42,7 +42,7 @@ def test_it_comes_back(urls, catalogue, name):
             assert contents(target.database("trading")) == expected, way
 
 
-def test_the_log_of_a_long_dump_is_stored_while_the_dump_goes_on(urls, catalogue):
+def test_oplog_is_stored_during_a_long_dump(urls, catalogue):
     with MongoServer(urls[0]) as source, MongoServer(urls[1]) as target:
         clear(source)
         orders = source.collection("trading.orders")
@@ -67,7 +67,7 @@ def test_the_log_of_a_long_dump_is_stored_while_the_dump_goes_on(urls, catalogue
     ("facts", "hint"),
     [({"version": "99.0.0"}, "mongod of the backup's version"), ({"embedded": "0.7"}, "new full backup")],
 )
-def test_what_only_another_kind_of_server_can_hold_condemns_no_backup(urls, catalogue, facts, hint):
+def test_data_that_another_server_version_rejects_does_not_fail_the_backup(urls, catalogue, facts, hint):
     with MongoServer(urls[0]) as source, MongoServer(urls[1]) as target:
         clear(source)
         taken = backup(catalogue, urls[0], "main", datetime.now(UTC))

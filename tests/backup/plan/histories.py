@@ -1,7 +1,7 @@
-"""Random histories of backups and log, and an oracle that knows nothing of the planner: it tries every moment.
+"""Random backup histories, and a brute-force oracle that tries every recovery target independently of the planner.
 
-Time is counted in hours from 2026-01-01; a history's position is a number that grows with time unless the server is
-idle, and falls back when it is restored to an earlier moment (another branch), or begins anew (another history).
+Time is counted in hours from 2026-01-01. A position is a number that grows with time unless the server is idle. It goes
+back when the server is restored to an earlier time (a new timeline) or replaced (a new incarnation).
 """
 
 from __future__ import annotations
@@ -32,14 +32,14 @@ PG, MONGO, REDIS = StoreName.POSTGRESQL, StoreName.MONGODB, StoreName.REDIS
 STATES = (BackupState.UPLOADED, BackupState.VERIFIED, BackupState.PROVEN, BackupState.FAILED)
 
 
-@functools.lru_cache(2**16)  # the oracle asks two million times
+@functools.lru_cache(2**16)  # the oracle calls this two million times
 def at_hour(hour: float) -> datetime:
     return EPOCH + timedelta(hours=hour)
 
 
 @dataclass(frozen=True)
 class Moment:
-    """Where the server was at an hour: which history, which branch, and up to which position."""
+    """The server's incarnation, timeline and position at one hour."""
 
     hour: int
     incarnation: str
@@ -49,7 +49,7 @@ class Moment:
 
 @dataclass
 class History:
-    """What happened, and what is kept of it."""
+    """What happened to a server, and the backups and archived ranges that exist."""
 
     strategy: StoreStrategy
     now: datetime
@@ -70,7 +70,7 @@ def strategy_of(choice: random.Random) -> StoreStrategy:
 
 
 def make_history(seed: int) -> History:
-    """Draw a history: missed and failed backups, holes in the log, idle servers, restores, new incarnations."""
+    """Generate a history with missed and failed backups, archive gaps, idle periods, restores and new incarnations."""
     choice = random.Random(seed)
     strategy = strategy_of(choice)
     hours = choice.randrange(24, 24 * 20)
@@ -137,7 +137,7 @@ def _back_up(
     found.entries.append(CatalogueEntry(backup, choice.choices(STATES, weights)[0]))
 
 
-# -- the oracle: tries everything ------------------------------------------------------------------------------------
+# -- the oracle ------------------------------------------------------------------------------------------------------
 
 
 @functools.lru_cache(2**16)
@@ -149,7 +149,7 @@ def number(position: str) -> int:
 
 
 def chain(entry: CatalogueEntry, entries: Iterable[CatalogueEntry]) -> list[CatalogueEntry] | None:
-    """A backup and all it rests on; None if something of it is missing or failed."""
+    """Return a backup's chain, or None if a member is missing or FAILED."""
     by_id = {one.backup.backup_id: one for one in entries}
     found = [entry]
     while found[-1].backup.parent_id:
@@ -160,7 +160,7 @@ def chain(entry: CatalogueEntry, entries: Iterable[CatalogueEntry]) -> list[Cata
 
 
 def restorable(history: History, entries: Sequence[CatalogueEntry], logs: Sequence[LogRange]) -> tuple[set[int], ...]:
-    """The hours whose moment can be brought back: resting on any backup, on a proven one, and without unsure ones."""
+    """Return the hours recoverable from any backup, from a proven one, and from one known to have all blocks."""
     spans = _spans(logs)
     found: tuple[set[int], ...] = (set(), set(), set(), set())
     for entry in entries:
@@ -176,7 +176,7 @@ Spans = dict[tuple[str, int], list[tuple[int, int]]]
 
 
 def _spans(logs: Iterable[LogRange]) -> Spans:
-    """The log of each branch as stretches that do not touch."""
+    """Return the coalesced archived ranges of each timeline."""
     found: Spans = defaultdict(list)
     for log in sorted(logs, key=lambda one: number(one.begins)):
         here = found[log.incarnation, log.timeline]
@@ -189,7 +189,7 @@ def _spans(logs: Iterable[LogRange]) -> Spans:
 
 
 def _hours(history: History, backup: Backup, spans: Spans) -> Iterator[int]:
-    """The hours after a backup whose moments it leads to: by each branch as far as the log goes."""
+    """Return the hours that are recoverable from a backup, along every timeline."""
     first = int(str(backup.facts.get("timeline", 0)))
     reach: dict[int, int] = {}
     for one in history.moments:
@@ -202,7 +202,7 @@ def _hours(history: History, backup: Backup, spans: Spans) -> Iterator[int]:
 
 
 def _reach(history: History, backup: Backup, first: int, branch: int, spans: Spans) -> int:
-    """How far the log leads along the path to a branch; each branch of it counts up to the next one's fork."""
+    """Return how far the archive reaches along a timeline's path. Each ancestor counts up to the next fork."""
     forks = [history.forks[backup.incarnation, later] for later in range(first + 1, branch + 1)]
     position = number(backup.begins if backup.store is PG else backup.ends)
     if forks and number(backup.ends) > forks[0]:
@@ -216,7 +216,7 @@ def _reach(history: History, backup: Backup, first: int, branch: int, spans: Spa
 
 
 def startable(backup: Backup, logs: Sequence[LogRange]) -> bool:
-    """Whether the log of the backup's own time is there."""
+    """Return whether the WAL written during the backup is archived."""
     if backup.store is not PG:
         return True
     position = number(backup.begins)

@@ -1,4 +1,4 @@
-"""The heartbeat chain: what breaks it, what all stores have, how a daemon goes on."""
+"""The heartbeat chain: validation, the common beat of all stores, and resuming after a pause."""
 
 from __future__ import annotations
 
@@ -22,22 +22,22 @@ def chain_of(count: int, name: str = "c0ffee") -> list[Beat]:
     return beats
 
 
-def test_a_whole_chain_is_good_and_tells_its_end() -> None:
+def test_unbroken_chain_is_valid_and_reports_its_end() -> None:
     verdict = judge_chain("postgresql", chain_of(100))
     assert (verdict.problem, verdict.last) == ("", chain_of(100)[-1])
 
 
-def test_a_chain_whose_beginning_was_forgotten_is_good() -> None:
+def test_chain_with_a_pruned_start_is_valid() -> None:
     assert judge_chain("postgresql", chain_of(100)[40:]).problem == ""
 
 
-def test_the_time_of_a_beat_never_goes_back() -> None:
+def test_beat_time_never_decreases() -> None:
     first = first_beat("c", START)
     assert next_beat(first, START - timedelta(days=42)).at == START
 
 
 @given(st.integers(1, 58), st.sampled_from(["missing", "time", "digest", "twice", "seq"]))
-def test_every_change_inside_a_chain_is_found(place: int, change: str) -> None:
+def test_every_change_inside_a_chain_is_detected(place: int, change: str) -> None:
     beats = chain_of(60)
     broken = {
         "missing": lambda b: [],
@@ -50,11 +50,11 @@ def test_every_change_inside_a_chain_is_found(place: int, change: str) -> None:
 
 
 @pytest.mark.parametrize("beats", [[], [replace(chain_of(1)[0], digest="0" * 64)]])
-def test_no_beat_and_a_wrong_first_beat_are_no_chain(beats: list[Beat]) -> None:
+def test_empty_chain_and_wrong_first_beat_are_invalid(beats: list[Beat]) -> None:
     assert judge_chain("x", beats).problem
 
 
-def test_the_newest_beat_that_all_have() -> None:
+def test_common_beat_is_the_newest_in_all_stores() -> None:
     beats = chain_of(60)
     assert common_beat({"a": beats, "b": beats[10:50], "c": beats[:55]}) == (beats[49], "")
 
@@ -68,13 +68,13 @@ def test_stores_of_two_histories_have_no_common_beat() -> None:
 
 
 @given(st.integers(1, 30), st.integers(0, 30))
-def test_a_daemon_brings_the_stores_level_before_it_goes_on(has: int, behind: int) -> None:
+def test_service_catches_all_stores_up_before_it_resumes(has: int, behind: int) -> None:
     beats = chain_of(has + behind)
     newest, missing, problem = continue_from({"a": beats, "b": beats[:has]})
     assert (newest, problem, missing) == (beats[-1], "", {"a": [], "b": beats[has:]})
 
 
-def test_a_daemon_does_not_go_on_when_stores_disagree_or_nothing_is_there() -> None:
+def test_service_does_not_resume_from_conflicting_or_empty_stores() -> None:
     beats = chain_of(5)
     assert continue_from({"a": beats, "b": [*beats[:4], replace(beats[4], digest="ab" * 32)]})[2]
     assert continue_from({"a": [], "b": []}) == (None, {"a": [], "b": []}, "")

@@ -1,4 +1,4 @@
-"""What an increment of PostgreSQL rests on."""
+"""Selecting the parent of an incremental PostgreSQL backup."""
 
 from __future__ import annotations
 
@@ -33,19 +33,21 @@ ENTRIES = [
 ]
 
 
-def test_the_newest_full_backup_of_the_same_history() -> None:
+def test_parent_is_the_newest_full_backup_of_the_same_history() -> None:
     found = parent_of_increment(ENTRIES, "main", "77", 1, FACTS)
     assert found
     assert found.backup_id == "newest"
 
 
-def test_none_means_that_a_full_one_is_due() -> None:
+def test_no_parent_means_a_full_backup_is_due() -> None:
     assert parent_of_increment(ENTRIES, "main", "77", 3, FACTS) is None
     assert parent_of_increment([], "main", "77", 1, FACTS) is None
 
 
-def test_servers_without_summaries_say_what_to_do() -> None:
-    with pytest.raises(errors.Unsupported, match=r"PostgreSQL 16 has no incremental .* came with 17.* HINT: Full"):
+def test_server_without_wal_summaries_gets_a_remedy() -> None:
+    with pytest.raises(
+        errors.Unsupported, match=r"PostgreSQL 16 has no incremental .* added in 17.* HINT: Remove `incremental`"
+    ):
         parent_of_increment(ENTRIES, "main", "77", 1, FACTS | {"server_version": 160004, "summarize_wal": "off"})
     with pytest.raises(errors.PermanentError, match=r"summarize_wal, which is off.*ALTER SYSTEM SET"):
         parent_of_increment(ENTRIES, "main", "77", 1, FACTS | {"summarize_wal": "off"})

@@ -1,6 +1,6 @@
-"""Retention against an oracle that tries every moment: nothing promised is lost, nothing stays without a reason.
+"""Retention against a brute-force oracle: no guarantee is broken, and nothing is kept without a reason.
 
-`python -m tests.backup.plan.test_retention 20000 [SEED]` is the whole campaign; `make test` runs a sample.
+`python -m tests.backup.plan.test_retention 20000 [SEED]` runs the whole campaign; `make test` runs a sample.
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ def kept_of(plan: RetentionPlan) -> tuple[list[CatalogueEntry], list[LogRange]]:
 
 
 def promised(history: History) -> set[int]:
-    """The hours inside the log's window; a server that stands still is at its last moment until now."""
+    """Return the hours inside the PITR window. An idle server stays at its last position until now."""
     if history.strategy.log_window is None:
         return set()
     opens = history.now - history.strategy.log_window
@@ -56,7 +56,7 @@ def promised(history: History) -> set[int]:
 
 
 def check(history: History) -> Counter[str]:
-    """Judge one plan; AssertionError names what it did wrong."""
+    """Check one plan, and raise AssertionError with what it got wrong."""
     plan = plan_of(history)
     entries, logs = kept_of(plan)
     seen: Counter[str] = Counter(refused=bool(plan.refused), removed=len(plan.removed), logs=len(plan.removed_logs))
@@ -81,7 +81,7 @@ def check_moments(history: History, entries: Sequence[CatalogueEntry], logs: Seq
     hours = promised(history)
     had, have = (restorable(history, *one) for one in ((history.entries, history.logs), (entries, logs)))
     for before, after in zip(had, have, strict=True):
-        assert not (before & hours) - after, "moments were lost"
+        assert not (before & hours) - after, "recovery targets were lost"
     return len(had[0] & hours)
 
 
@@ -92,14 +92,14 @@ def check_kept_backups(
     for entry in history.entries:
         backup = entry.backup
         if backup.ended_at >= history.now - kept_for[backup.kind]:
-            assert entry in entries, "a backup of an age that is promised"
+            assert entry in entries, "a backup within its retention period expired"
     ids = {entry.backup.backup_id for entry in entries}
     every = {entry.backup.backup_id for entry in history.entries}
     for entry in entries:
         if entry.backup.parent_id in every:
             assert entry.backup.parent_id in ids, "a broken chain"
         if startable(entry.backup, history.logs):
-            assert startable(entry.backup, logs), "a backup that starts no more"
+            assert startable(entry.backup, logs), "a kept backup can no longer start"
     proven = [e for e in history.entries if e.state is BackupState.PROVEN and chain(e, history.entries)]
     for kind in (FULL, AOF):
         of_kind = sorted((e for e in proven if e.backup.kind is kind), key=lambda e: e.backup.ended_at)
@@ -109,7 +109,7 @@ def check_kept_backups(
 def check_no_excess(
     history: History, plan: RetentionPlan, entries: Sequence[CatalogueEntry], logs: Sequence[LogRange]
 ) -> None:
-    """Where there are no branches, whatever is kept beyond age and chain is missed by some moment or count."""
+    """Without timeline forks, every backup kept beyond age and chain must be needed by a target or a minimum count."""
     if any(one.branch > 1 for one in history.moments) or is_window_torn(history):
         return
     for entry in entries:
@@ -117,7 +117,7 @@ def check_no_excess(
         is_aged = backup.ended_at < history.now - history.strategy.retention[backup.kind]
         has_children = any(one.backup.parent_id == backup.backup_id for one in entries)
         if is_aged and not has_children and not is_last_proven(history, entry):
-            # Without what is older, too: on an idle server an older one may lead to the very same moments.
+            # Remove the older ones too: on an idle server they may reach the same targets.
             others = [one for one in entries if one.backup.ended_at > backup.ended_at]
             assert is_missed(history, others, logs, entries, logs), f"kept for nothing: {backup.backup_id}"
     opens = history.now - history.strategy.log_window if history.strategy.log_window else history.now
@@ -133,7 +133,7 @@ def check_no_excess(
 
 
 def is_window_torn(history: History) -> bool:
-    """Whether log is missing just where the window opens: nobody knows on which side, and nothing goes for it."""
+    """Return whether a gap spans the window's start. It could be on either side, so nothing expires for it."""
     opens = history.now - (history.strategy.log_window or timedelta())
     signs = [(log.stored_at, log.incarnation) for log in history.logs]
     signs += [(entry.backup.ended_at, entry.backup.incarnation) for entry in history.entries]
@@ -151,14 +151,14 @@ def is_window_torn(history: History) -> bool:
 
 
 def lost_its_end(history: History, incarnation: str, opens: datetime) -> bool:
-    """Whether the last log of a history that ended about then was lost: there is no sign that it ever was."""
+    """Return whether the last range of an incarnation that ended about then was lost without a trace."""
     mine = [log for log in history.logs if log.incarnation == incarnation]
     reached = max(one.position for one in history.moments if one.incarnation == incarnation)
     return all(log.stored_at < opens for log in mine) and max((number(log.ends) for log in mine), default=0) < reached
 
 
 def overlaps(entry: CatalogueEntry, log: LogRange) -> bool:
-    """The log of a kept backup's own time stays, even where another part of it is missing."""
+    """The WAL written during a kept backup is kept, even if part of it is missing."""
     backup = entry.backup
     is_same = backup.store is PG and backup.incarnation == log.incarnation
     return is_same and number(log.begins) < number(backup.ends) and number(log.ends) > number(backup.begins)
@@ -186,7 +186,7 @@ def is_last_proven(history: History, entry: CatalogueEntry) -> bool:
 
 
 def check_every_crash(history: History, plan: RetentionPlan) -> None:
-    """Carried out up to anywhere, then planned again: never a child without its parent, and the same end."""
+    """Interrupt a plan anywhere and plan again: no child outlives its parent, and the result is the same."""
     gone = [one.entry.backup.backup_id for one in plan.removed]
     ids = {entry.backup.backup_id for entry in history.entries}
     orphans = {e.backup.backup_id for e in history.entries if e.backup.parent_id and e.backup.parent_id not in ids}
@@ -227,8 +227,8 @@ def test_random_histories_against_the_oracle() -> None:
     assert seen["refused"] < SAMPLE / 2
 
 
-def test_a_branch_that_has_just_begun_keeps_the_log_that_leads_to_it() -> None:
-    """Nothing was archived of it yet: the server was recovered this very hour. Found by 20,000 histories."""
+def test_new_timeline_keeps_the_wal_that_leads_to_it() -> None:
+    """The server was recovered this hour, so the timeline has no archived WAL yet. Found among 20,000 histories."""
     history = make_history(5968)
     assert (history.moments[-1].incarnation, history.moments[-1].branch) == ("0003", 4)
     assert not [log for log in history.logs if (log.incarnation, log.timeline) == ("0003", 4)]
@@ -237,7 +237,7 @@ def test_a_branch_that_has_just_begun_keeps_the_log_that_leads_to_it() -> None:
 
 @pytest.fixture
 def tidy() -> History:
-    """Two weeks of proven daily fulls."""
+    """Two weeks of proven daily full backups."""
     return next(
         history
         for history in map(make_history, range(1000))
@@ -250,7 +250,7 @@ def ahead(history: History, by: timedelta) -> datetime:
     return newest + by
 
 
-def test_a_clock_that_ran_away_removes_nothing(tidy: History) -> None:
+def test_nothing_expires_when_the_clock_is_far_ahead(tidy: History) -> None:
     tidy.now = ahead(tidy, timedelta(hours=24))
     assert not plan_of(tidy).refused
     tidy.now = ahead(tidy, timedelta(hours=24, seconds=1))
@@ -261,7 +261,7 @@ def test_a_clock_that_ran_away_removes_nothing(tidy: History) -> None:
     assert not plan_of(tidy).removed_logs
 
 
-def test_without_a_proven_full_backup_nothing_goes(tidy: History) -> None:
+def test_nothing_expires_without_a_proven_full_backup(tidy: History) -> None:
     tidy.entries = [replace(entry, state=BackupState.VERIFIED) for entry in tidy.entries]
     plan = plan_of(tidy)
     assert plan.refused == "no full backup is proven"

@@ -1,4 +1,4 @@
-"""Which servers two URLs mean: archives, backups and commands all have to name them alike."""
+"""Resolving URLs to source names, on which archives, backups and commands must all agree."""
 
 import pytest
 from pydantic import SecretStr
@@ -46,7 +46,7 @@ def test_urls_of_mongodb(hot, warm, names):
     assert named(StoreName.MONGODB, hot_mongo_url=hot, warm_mongo_url=warm) == names
 
 
-def test_what_is_no_server_has_one_source():
+def test_store_that_is_not_a_server_has_one_source():
     assert named(StoreName.LAKE) == named(StoreName.CONFIGURATION) == ONE
     assert named(StoreName.APPLICATION_DATA) == named(StoreName.REDIS) == []
     assert named(StoreName.APPLICATION_DATA, app_data_dir="/srv/files") == ONE
@@ -56,7 +56,7 @@ def test_what_is_no_server_has_one_source():
     ("url", "told"),
     [("redis+sentinel://:geheim@a,b/primary", "sentinel is not supported"), ("geheim@cache:6379", "write redis://")],
 )
-def test_a_redis_that_could_not_be_reached_is_refused_at_the_start(url, told, monkeypatch, tmp_path):
+def test_unusable_redis_url_is_refused_at_startup(url, told, monkeypatch, tmp_path):
     for name, value in (
         ("HOT_PG", "postgresql:///h"),
         ("WARM_PG", "postgresql:///w"),

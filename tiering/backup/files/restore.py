@@ -1,4 +1,4 @@
-"""Restore snapshots of directories, and prove them: read every part, bring everything back, compare."""
+"""Restore a directory snapshot, and compare a restored directory with its snapshot."""
 
 from __future__ import annotations
 
@@ -16,11 +16,11 @@ from tiering.model.backup import Backup
 
 @dataclass(frozen=True, slots=True)
 class RestoredFiles:
-    """What was brought back.
+    """The result of restoring a snapshot.
 
     Attributes:
-        left_out: links that lead out of the directory, or may.
-        torn: files that were changing when they were backed up.
+        left_out: symbolic links that were skipped because they may point outside the directory.
+        torn: files that kept changing while they were backed up.
     """
 
     files: int
@@ -37,14 +37,14 @@ def restore(
     outside_links: bool = False,
     progress: Progress = no_progress,
 ) -> RestoredFiles:
-    """Write a snapshot into a directory that is empty or does not exist.
+    """Restore a snapshot into an empty or new directory.
 
-    Links that lead out of the directory are made only with `outside_links`.
+    Symbolic links that point outside the directory are created only with `outside_links`.
 
     Raises:
-        AlreadyExists: there is something in the directory.
-        CorruptCopy: a part is not what was stored; what was written by then is right, but not all.
-        StoreFull: no room.
+        AlreadyExists: the directory is not empty.
+        CorruptCopy: a chunk is damaged. The files written so far are correct, but the restore is incomplete.
+        StoreFull: the disk is full.
     """
     table, listed = list_of(vault, backup)
     with TreeWriter(into) as tree, ChunkReader(vault, table) as reader:
@@ -58,13 +58,9 @@ def restore(
 
 
 def check(backup: Backup, directory: Path) -> None:
-    """Read a restored directory and compare it with what the snapshot says of itself.
-
-    Raises:
-        VerificationError: it is another.
-    """
+    """Read a restored directory, and raise VerificationError if its digest differs from the snapshot's."""
     nodes = read_nodes(Sources({"": directory}))
     if digest_of(nodes) != backup.facts["digest"]:
         files = sum(node.kind == FILE for node in nodes)
-        cause = f"{files} files are there, the snapshot has {backup.facts['files']}, and they are not the same"
+        cause = f"the restored files differ from the snapshot: found {files}, expected {backup.facts['files']}"
         raise VerificationError("check", backup.backup_id, cause, "Choose another backup: `tiering backups`.")

@@ -1,14 +1,14 @@
-"""Back directories up: application data and configuration, as encrypted snapshots that share what they have in common.
+"""Take encrypted, deduplicated snapshots of the application data and the configuration.
 
-A snapshot is a list of files and the chunks they are cut from: read as one stream, cut where its contents say so. Many
-small files make few objects, and a day that changed little stores little. Everything is read every time: a file that
-the disk spoiled without a new date is a change, too.
+A snapshot is a list of files and a table of chunks. The files are read as one stream and split by content-defined
+chunking, so many small files make few objects, and a small change stores little. Every file is read each time, which
+also detects corruption that leaves the modification time unchanged.
 
-The owner asks for gzip; the vault compresses each chunk with zstd instead: smaller and several times faster, and no
-date in its header makes equal contents differ.
+Chunks are compressed with zstd where the requirements mention gzip: zstd is smaller and several times faster, and has
+no timestamp in its header that would make equal contents differ.
 
-Does not: follow links, or hold a tree still. A file that changed while it was read is read again; one that never
-stood still is kept as `torn` and named in the backup's facts.
+Symbolic links are not followed, and a snapshot is not atomic. A file that changes while it is read is read again. One
+that keeps changing is stored, and listed as `torn` in the backup's facts.
 """
 
 from __future__ import annotations
@@ -33,11 +33,11 @@ NAMED_MAX = 20
 
 @dataclass(frozen=True, slots=True)
 class Sources:
-    """What is backed up together.
+    """The contents of one snapshot.
 
     Attributes:
-        trees: directories or single files, by the path that they have in the snapshot.
-        texts: contents made for the backup, by path.
+        trees: directories or single files, keyed by their path in the snapshot.
+        texts: generated files, keyed by path.
     """
 
     trees: Mapping[str, Path] = field(default_factory=dict)
@@ -46,7 +46,7 @@ class Sources:
 
 @dataclass(frozen=True, slots=True)
 class Listed:
-    """One file, directory or link of a snapshot, and where its bytes are."""
+    """A file, directory or symbolic link in a snapshot, with the location of its bytes."""
 
     node: Node
     pieces: tuple[Piece, ...] = ()
@@ -59,9 +59,9 @@ def backup(
     """Take a snapshot of the application data or the configuration.
 
     Raises:
-        LeaseHeld: another one is being taken.
-        NotFound: a directory is not there.
-        AccessDenied: a file may not be read.
+        LeaseHeld: another backup of this source is running.
+        NotFound: a directory does not exist.
+        AccessDenied: a file is not readable.
     """
     backup_id = new_backup_id(BackupKind.FULL, now)
     prefix = f"backups/{store}/{source}/{backup_id}/"
@@ -116,9 +116,9 @@ class Reading:
     """Reads sources as one stream.
 
     Attributes:
-        nodes: what was read, with the beginning of its bytes in the stream.
-        torn: files that never stood still.
-        skipped: how many devices, sockets and pipes there were.
+        nodes: each node that was read, with its offset in the stream.
+        torn: files that kept changing.
+        skipped: the number of devices, sockets and pipes.
     """
 
     def __init__(self, sources: Sources, progress: Progress = no_progress) -> None:
@@ -130,7 +130,7 @@ class Reading:
         self._made: set[str] = set()
 
     def blocks(self) -> Iterator[bytes]:
-        """Yield the stream; the rest is known when it has ended."""
+        """Yield the stream. The attributes are complete once it is exhausted."""
         self._make_parents("x")
         for path, root in sorted(self._sources.trees.items()):
             self._make_parents(path)
@@ -168,7 +168,7 @@ class Reading:
         self.nodes.append((began + file.begin, file.node))
 
     def _make_parents(self, path: str) -> None:
-        """List the directories above a path that no tree brings with it."""
+        """Add the parent directories of a path that are not part of any tree."""
         parts = path.split("/")[:-1]
         for parent in ["", *("/".join(parts[: end + 1]) for end in range(len(parts)))]:
             if parent not in self._made and parent not in self._sources.trees:
@@ -181,19 +181,15 @@ def _plain(path: str, size: int) -> Node:
 
 
 def digest_of(nodes: Iterable[Node]) -> str:
-    """Sum a tree up: paths, kinds, permissions, contents and links; not times and owners."""
+    """Hash a tree's paths, kinds, permissions, contents and link targets. Times and owners are excluded."""
     described = sorted((n.path, n.kind, n.mode & 0o777 if n.kind != "link" else 0, n.sha256, n.target) for n in nodes)
     return hashlib.sha256(json.dumps(described).encode()).hexdigest()
 
 
 def list_of(vault: Vault, backup: Backup) -> tuple[list[StoredObject], list[Listed]]:
-    """Read the table of chunks and the files of a snapshot.
-
-    Raises:
-        CorruptCopy: it is not what was stored.
-    """
+    """Read a snapshot's chunk table and file list; raise CorruptCopy if they are damaged."""
     table, lines = read_list(vault, backup)
     try:
         return table, [Listed(Node(**node), tuple(Piece(*piece) for piece in pieces)) for node, pieces in lines]
     except (ValueError, TypeError) as exc:
-        raise CorruptCopy("read", backup.backup_id, f"its list is not understood: {exc}") from exc
+        raise CorruptCopy("read", backup.backup_id, f"its list cannot be parsed: {exc}") from exc

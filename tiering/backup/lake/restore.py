@@ -1,9 +1,8 @@
-"""Bring the lake's bucket to the moment of its restored catalog: every object that it names is there, and right.
+"""Repair the lake bucket in place, so that every object that its catalog references is present and intact.
 
-The catalog comes back with PostgreSQL: pointers and ledger. Each object that they lead to is looked for in the bucket,
-then among the bucket's older versions, then in the inventories of the vault. All are found before anything is written;
-if one is nowhere, nothing is restored, and the error names it.
-Does not: remove what the catalog does not name; `lifecycle/sweep.py` does, in its time.
+The catalog pointers and the ledger are restored with PostgreSQL. Each object that they reference is searched for in the
+bucket, then among its older versions, then in the vault. Nothing is written until all objects have been found.
+Unreferenced objects are left for the sweep to delete.
 """
 
 from __future__ import annotations
@@ -21,6 +20,7 @@ from tiering.backup.stores.lake import Reference, ledger_references, pointers, t
 from tiering.backup.vault.encrypted import Vault
 from tiering.errors import CorruptCopy, HeldError, InDeepArchive, NotFound, VerificationError
 from tiering.model.backup import Backup, StoredObject, StoreName
+from tiering.model.text import plural
 from tiering.stores.objects.s3 import S3Objects
 from tiering.stores.postgres.connection import Postgres
 
@@ -30,14 +30,14 @@ NAMED_MAX = 10
 
 @dataclass(frozen=True, slots=True)
 class RestoredLake:
-    """What was done.
+    """The result of a restore in place.
 
     Attributes:
-        tables: of the catalog.
-        objects: that it needs, all of them right now.
-        present: of these were right already.
-        from_versions: came back from older versions in the bucket.
-        from_vault: came back from the backups.
+        tables: the tables in the catalog.
+        objects: the objects that they need, all of which are now intact.
+        present: objects that were already intact.
+        from_versions: objects restored from older versions in the bucket.
+        from_vault: objects restored from backups.
     """
 
     tables: int
@@ -57,16 +57,15 @@ def restore(
     dry_run: bool = False,
     progress: Progress = no_progress,
 ) -> RestoredLake:
-    """Make every object right that the restored catalog and ledger name.
+    """Restore every missing or damaged object that the catalog and the ledger reference.
 
-    `target` is what survived of the lake's bucket, or an empty one of the same name. `is_approved` puts right versions
-    over objects whose bytes are wrong; the bucket must keep versions for that. A `dry_run` finds everything and writes
-    nothing.
+    `target` is what remains of the lake bucket, or an empty bucket with the same name. `is_approved` allows overwriting
+    damaged objects, which requires a versioned bucket. With `dry_run`, objects are located but not written.
 
     Raises:
         NotFound: an object is neither in the bucket nor in the vault; nothing was written.
-        HeldError: an object is there with wrong bytes, and nobody approved; nothing was written.
-        KeyMissing: the vault's key is not here.
+        HeldError: an object is damaged, and overwriting was not approved; nothing was written.
+        KeyMissing: the vault's key is not configured.
     """
     search = _Search(catalogue, target, source)
     named = pointers(database)
@@ -84,24 +83,24 @@ def restore(
     missing += [item.reference.location for item in located if item.where == "" and item.reference.is_needed]
     if missing:
         text = ", ".join(sorted(set(missing))[:NAMED_MAX])
-        hint = f"Restore the catalog to {search.newest_moment() or 'a moment that has an inventory'} or before."
-        raise NotFound("restore", "lake", f"{len(set(missing))} objects are in no place: {text}", hint)
+        hint = f"Restore the catalog to {search.newest_moment() or 'the time of an inventory'} or earlier."
+        raise NotFound("restore", "lake", f"no copy was found of {plural(len(set(missing)), 'object')}: {text}", hint)
     wrong = [item for item in located if item.is_over]
     if wrong and not is_approved:
-        cause = f"{len(wrong)} objects have other bytes than they should, {wrong[0].reference.location} first"
-        raise HeldError("restore", "lake", cause, "Approve that right versions are put over them.")
+        cause = f"found {plural(len(wrong), 'object')} with wrong contents, including {wrong[0].reference.location}"
+        raise HeldError("restore", "lake", cause, "Approve overwriting them with intact versions.")
     if not dry_run:
         for item in located:
             if item.where in ("version", "vault"):
                 progress(search.put(item), item.reference.location)
     counts = {where: sum(item.where == where for item in located) for where in ("present", "version", "vault", "")}
-    # Superseded copies that are gone are nobody's data.
+    # Superseded copies that no longer exist hold no live data, and are not counted.
     objects = len(located) - counts[""]
     return RestoredLake(len(named), objects, counts["present"], counts["version"], counts["vault"])
 
 
 def _add(wanted: dict[str, Reference], reference: Reference) -> None:
-    """Take in a reference: what any of them says counts."""
+    """Merge a reference into `wanted`, combining what the references to one object know."""
     known = wanted.get(reference.location, reference)
     size = max(known.size, reference.size)
     needed = known.is_needed or reference.is_needed
@@ -110,7 +109,7 @@ def _add(wanted: dict[str, Reference], reference: Reference) -> None:
 
 @dataclass(frozen=True, slots=True)
 class _Located:
-    """Where an object's right bytes are: "present", "version", "vault", or "" for nowhere."""
+    """The location of an intact copy of an object: "present", "version", "vault", or "" if there is none."""
 
     reference: Reference
     where: str
@@ -120,7 +119,7 @@ class _Located:
 
 @dataclass
 class _Search:
-    """Looks for right bytes, nearest first. Every inventory of the source is opened once, when it is needed."""
+    """Finds intact copies, nearest first. The source's inventories are read once, on first use."""
 
     catalogue: Catalogue
     target: S3Objects
@@ -141,7 +140,7 @@ class _Search:
         except CorruptCopy:
             is_over = True
         except InDeepArchive:
-            return _Located(reference, "present")  # only a restore from deep archive, which takes days, could tell more
+            return _Located(reference, "present")  # checking it would need a retrieval, which takes days
         for version in self.target.versions_of(key):
             if not version.is_delete_marker and self._is_right(key, version.version_id, reference.size, sha256):
                 return _Located(reference, "version", partial(self._fetch, key, version.version_id), is_over)
@@ -156,7 +155,7 @@ class _Search:
         return _Located(reference, "")
 
     def read(self, location: str) -> bytes:
-        """Return the right bytes of an object of the metadata."""
+        """Return the intact contents of a metadata object."""
         located = self.find(Reference(location))
         if located.where == "present":
             return self._fetch(self.target.key(location))
@@ -174,11 +173,11 @@ class _Search:
         return len(data)
 
     def newest_moment(self) -> str:
-        """Say of when the newest inventory is."""
+        """Return the time of the newest inventory."""
         return max((str(backup.facts["moment"]) for backup, _, _ in self._inventories()), default="")
 
     def _known_hash(self, key: str, size: int) -> str:
-        """Take the hash of the oldest copy: keys of the lake are written once, what came later is not right."""
+        """Return the hash of the oldest copy: lake keys are written once, so any later version is wrong."""
         fitting = [version for version, _ in self._copies(key) if size in (-1, version.size)]
         return min(fitting, key=lambda version: version.modified_at).sha256 if fitting else ""
 
@@ -193,7 +192,7 @@ class _Search:
                 try:
                     table, versions = inventory(self.catalogue.vault, entry.backup)
                 except (CorruptCopy, NotFound, KeyError):
-                    continue  # a spoiled inventory hides no other
+                    continue  # a corrupt inventory must not hide the others
                 for version in versions:
                     if version.bucket == LAKE and version.sha256:
                         by_key.setdefault(version.key, []).append(version)
@@ -221,15 +220,11 @@ def _says(version: Version, size: int, sha256: str) -> bool:
 
 
 def bytes_of(vault: Vault, table: Sequence[StoredObject], version: Version) -> bytes:
-    """Read a version's bytes out of the vault.
-
-    Raises:
-        CorruptCopy: they are not those that were copied.
-    """
+    """Read an object version from the vault; raise CorruptCopy if its size or hash is wrong."""
     with ChunkReader(vault, table) as reader:
         data = b"".join(reader.read(version.pieces))
     if len(data) != version.size or hashlib.sha256(data).hexdigest() != version.sha256:
-        raise CorruptCopy("read", version.key, "its bytes in the vault are not those that were copied")
+        raise CorruptCopy("read", version.key, "its copy in the vault has the wrong size or hash")
     return data
 
 
@@ -258,7 +253,7 @@ def check_tables(vault: Vault, backup: Backup) -> int:
             _add(wanted, reference)
     for reference in wanted.values():
         if reference.is_needed and not _fits(read(reference.location), reference.size, ""):
-            cause = f"its copy has not the {reference.size} bytes that the table says"
+            cause = f"its copy does not have the {reference.size} bytes that the table metadata states"
             raise VerificationError("prove", reference.location, cause)
     for version in versions:
         if version.sha256:

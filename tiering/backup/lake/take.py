@@ -1,11 +1,11 @@
-"""Back the lake and the files up: what is in their buckets at a moment, every version, with the catalog's pointers.
+"""Back up the lake and files buckets: an inventory of every object version, with the catalog's pointers.
 
-Incremental by nature: an object version whose name, etag and size the newest usable inventory has is not read again;
-the others go into chunks that inventories share. Pointers are read before the buckets are listed, so that everything
-that they lead to is in the list.
+Backups are incremental. A version whose key, ETag and size are in the newest usable inventory is not read again, and
+the others are stored in shared chunks. The pointers are read before the buckets are listed, so the inventory includes
+everything that they reference.
 
-Does not: copy what is in deep archive and was never copied before: it is listed as such, and a restore needs the
-bucket itself for it. An erased person's rows are in older inventories until retention ends, as in every backup.
+An object in deep archive that was never copied is listed but not copied, so restoring it needs the original bucket. As
+in every backup, an erased person's rows remain in older inventories until those expire.
 """
 
 from __future__ import annotations
@@ -35,14 +35,14 @@ IN_MEMORY = 16 << 20
 
 @dataclass(frozen=True, slots=True)
 class Version:
-    """One version of an object, as the inventory has it.
+    """One object version in an inventory.
 
     Attributes:
-        bucket: "lake" or "files": the part that the bucket plays, whatever its name is.
-        version_id, etag, size: as the store said.
-        modified_at: when it became visible, by the store's clock (ISO).
-        is_deletion: no bytes: from here on the object is deleted.
-        problem: why it could not be copied; empty: it was.
+        bucket: the bucket's role, "lake" or "files", rather than its name.
+        version_id, etag, size: as reported by the object store.
+        modified_at: when the version became visible, by the store's clock, in ISO format.
+        is_deletion: the version is a delete marker.
+        problem: why the version could not be copied; empty if it was.
     """
 
     bucket: str
@@ -64,7 +64,7 @@ class Version:
 
     @property
     def identity(self) -> tuple[object, ...]:
-        """By what it is known again."""
+        """The key by which a later inventory recognises this version."""
         return self.bucket, self.key, self.etag or self.modified_at, self.size
 
 
@@ -78,14 +78,14 @@ def backup(
     names: Mapping[str, str] | None = None,
     progress: Progress = no_progress,
 ) -> Backup:
-    """Take an inventory, and copy what the vault does not have.
+    """Take an inventory, and copy the object versions that the vault does not have.
 
-    `buckets` are "lake" and "files"; their `names` are kept for a restore that has to make them. Nothing is missing
-    that a catalog of `now` names.
+    `buckets` has the keys "lake" and "files". Their `names` are recorded so that a restore can create them. The backup
+    includes every object that the catalog references at `now`.
 
     Raises:
-        LeaseHeld: another one is being taken.
-        StoreUnavailable: a bucket or the catalog does not answer.
+        LeaseHeld: another backup of this source is running.
+        StoreUnavailable: a bucket or the catalog is unreachable.
     """
     backup_id = new_backup_id(BackupKind.FULL, now)
     prefix = f"backups/{StoreName.LAKE}/{source}/{backup_id}/"
@@ -126,16 +126,12 @@ def backup(
 
 
 def inventory(vault: Vault, backup: Backup) -> tuple[list[StoredObject], list[Version]]:
-    """Read the table of chunks and the versions of an inventory.
-
-    Raises:
-        CorruptCopy: it is not what was stored.
-    """
+    """Read an inventory's chunk table and object versions; raise CorruptCopy if they are damaged."""
     table, lines = read_list(vault, backup)
     try:
         return table, [_version(*line) for line in lines]
     except (TypeError, IndexError) as exc:
-        raise CorruptCopy("read", backup.backup_id, f"its list is not understood: {exc}") from exc
+        raise CorruptCopy("read", backup.backup_id, f"its list cannot be parsed: {exc}") from exc
 
 
 def _version(*line: Any) -> Version:
@@ -145,14 +141,14 @@ def _version(*line: Any) -> Version:
 
 @dataclass(frozen=True, slots=True)
 class _Kept:
-    """A version that an older inventory has, with the chunks it is in."""
+    """A version that an earlier inventory has copied, with its chunks."""
 
     version: Version
     chunks: tuple[StoredObject, ...]
 
 
 def _known(vault: Vault, entries: list[CatalogueEntry], avoid: set[str]) -> dict[tuple[object, ...], _Kept]:
-    """Read what the newest usable inventory has copies of."""
+    """Return the versions of which the newest usable inventory has an intact copy."""
     usable = [entry.backup for entry in entries if entry.state is not BackupState.FAILED]
     if not usable:
         return {}
@@ -171,9 +167,9 @@ def _renamed(
     done: Mapping[tuple[object, ...], tuple[int, str, str]],
     known: Mapping[tuple[object, ...], _Kept],
 ) -> dict[tuple[object, ...], _Kept]:
-    """Know objects again that cannot be read and have another etag: they were copied into an archive since.
+    """Match unreadable objects that were moved to an archive class with their earlier copies in the vault.
 
-    Such a copy has another one where the bucket encrypts by KMS, or the object was written in parts.
+    The move changes an object's ETag if the bucket uses KMS encryption or the object was a multipart upload.
     """
     by_version = {(kept.version.bucket, kept.version.key, kept.version.version_id): kept for kept in known.values()}
     found = {}
@@ -197,11 +193,11 @@ def _list(role: str, bucket: ObjectStore) -> Iterator[Version]:
 
 
 class _Reading:
-    """Reads versions as one stream, a few of them ahead.
+    """Reads object versions as one stream, with read-ahead.
 
     Attributes:
-        done: by identity: where each begins in the stream, its hash, or why it could not be read.
-        gone: what was deleted for good after it was listed: it is no part of the backup.
+        done: for each identity, its offset in the stream, its hash, and the reason if it could not be read.
+        gone: versions that were permanently deleted after the listing, and are excluded from the backup.
     """
 
     def __init__(self, buckets: Mapping[str, ObjectStore], fresh: list[Version], progress: Progress) -> None:
@@ -258,7 +254,7 @@ class _Reading:
             unless_whole.push(file)
             self._buckets[version.bucket].fetch(version.key, file, version.version_id)
             if file.tell() != version.size:
-                raise CorruptCopy("copy", version.key, f"it has {file.tell()} bytes, its list says {version.size}")
+                raise CorruptCopy("copy", version.key, f"it has {file.tell()} bytes, but is listed with {version.size}")
             unless_whole.pop_all()
         file.seek(0)
         return file
@@ -270,7 +266,7 @@ def _assemble(
     done: Mapping[tuple[object, ...], tuple[int, str, str]],
     writer: ChunkWriter,
 ) -> tuple[list[StoredObject], list[Version]]:
-    """Make one table of the new chunks and those of older inventories, and say of each version where it is."""
+    """Build one table from the new and the reused chunks, and locate every version in it."""
     table, numbers = list(writer.table), {stored.name: at for at, stored in enumerate(writer.table)}
     copied = [(identity, outcome) for identity, outcome in done.items() if outcome[1]]
     copied.sort(key=lambda pair: pair[1][0])

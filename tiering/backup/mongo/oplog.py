@@ -1,11 +1,9 @@
-"""Archive MongoDB's oplog continuously: what a majority has is in the vault within a second or two.
+"""Archive MongoDB's oplog continuously. Majority-committed entries reach the vault within a second or two.
 
-Ranges follow one another without a hole, each `[begins, ends)`; the name of a range says which history (incarnation) it
-is of, so that a server that was restored never writes over what was archived before. Whenever archiving begins again,
-the last entry archived must still be in the server's oplog, byte for byte: if it is not, the oplog has rolled over or
-is another one, and there is a gap. The gap is reported, the archive goes on behind it, and a new full backup is due.
-
-Does not: take that backup, or say when the archive is stale; whoever calls does.
+Ranges are half-open, `[begins, ends)`, and contiguous. Their names include the server's incarnation, so a restored
+server never overwrites an earlier archive. When archiving resumes, the last archived entry must still be in the
+server's oplog, byte for byte. Otherwise the oplog has rolled over or been replaced: the gap is reported, archiving
+continues after it, and the caller has to take a full backup.
 """
 
 from __future__ import annotations
@@ -34,7 +32,7 @@ from tiering.stores.mongo.server.entries import Position, joined, merged, parse,
 BATCH_SECONDS = 0.5
 QUIET_SECONDS = 5.0
 SMALL_COUNT, MERGED_BYTES_MAX = 120, 8 << 20
-"""After so many ranges the small ones are merged: a day of them would be a hundred thousand requests of a restore."""
+"""Small ranges are merged after this many: one day of them would cost a restore 100,000 requests."""
 
 RETRY_SECONDS, PATIENCE_SECONDS = 0.5, 1.0
 _SIGN_OF_LIFE_BYTES = 300
@@ -47,12 +45,11 @@ Clock = Callable[[], datetime]
 
 @dataclass(frozen=True, slots=True)
 class Gap:
-    """A stretch of the oplog that no archive has.
+    """A range of the oplog that is missing from the archive.
 
     Attributes:
-        after: the last position archived before it.
-        resumes: where the archive goes on.
-        reason: what was found.
+        after: the last position archived before the gap.
+        resumes: the position at which the archive continues.
     """
 
     source: str
@@ -64,13 +61,12 @@ class Gap:
 
 @dataclass(frozen=True, slots=True)
 class Archived:
-    """How far the archive is, told after every range.
+    """The progress of the archive, reported after every range.
 
     Attributes:
-        incarnation: the history that is being archived.
-        through: the last position in the vault.
+        through: the position that the archive has reached.
         written_at: when the last entry was written, by the server's clock.
-        stored_at: when the vault had it.
+        stored_at: when that entry was stored in the vault.
     """
 
     source: str
@@ -82,13 +78,13 @@ class Archived:
 
     @property
     def behind(self) -> timedelta:
-        """Say how long the last entry took from the server to the vault."""
+        """The latency of the last entry from the server to the vault."""
         return self.stored_at - self.written_at if self.written_at else timedelta(0)
 
 
 @dataclass(frozen=True, slots=True)
 class _Archive:
-    """How far the archive of one history is, and its last entries."""
+    """The end of one incarnation's archive, and the entries at its last position."""
 
     at: Position
     ends: Position
@@ -106,11 +102,10 @@ def stream(
     on_gap: Callable[[Gap], None] = lambda _: None,
     on_trouble: Callable[[TransientError], None] = lambda _: None,
 ) -> None:
-    """Archive until told to stop; servers that are away are waited for.
+    """Archive until `stop` is set, then store the entries already received and return.
 
-    `stop` ends it, with everything archived that was taken. `on_gap` is told when entries are lost to the archive:
-    alarm, and take a full backup. `on_trouble` is told when server, bucket or lease are not to be had; it is tried
-    again.
+    `on_gap` is called when entries are missing from the archive; it should alert and take a full backup. `on_trouble`
+    is called when the server, the bucket or the lease is unavailable, and archiving is then retried.
     """
     while not stop.is_set():
         try:
@@ -136,13 +131,13 @@ def needs_backup(catalogue: Catalogue, archived: Archived) -> bool:
 
 
 def merge(catalogue: Catalogue, source: str, incarnation: str, count: int = SMALL_COUNT) -> int:
-    """Make one object of `count` or more small ranges that follow one another; return how many are gone.
+    """Merge `count` or more contiguous small ranges into one object, and return how many were replaced.
 
-    It is read back before they are discarded. A crash in between leaves both, which is the same log twice. The newest
-    range is left alone: by it others see how far the archive is.
+    The new object is read back before the ranges are deleted. A crash in between leaves harmless duplicates. The newest
+    range is never merged, because readers use it to find the end of the archive.
 
     Raises:
-        CorruptCopy: a range, or what was made of them, is not what was stored; nothing was discarded.
+        CorruptCopy: a range or the merged object is damaged; nothing was deleted.
     """
     ranges = sorted(catalogue.logs(StoreName.MONGODB, source, incarnation), key=lambda span: Position.parse(span.ends))
     run = choose_run(ranges[:-1], count, MERGED_BYTES_MAX)
@@ -152,18 +147,18 @@ def merge(catalogue: Catalogue, source: str, incarnation: str, count: int = SMAL
         entries = merged(pool.map(lambda span: read_range(catalogue, span), run))
     ends = max((span.ends for span in run), key=Position.parse)
     if any((span.begins, span.ends) == (run[0].begins, ends) for span in run):
-        return 0  # the others lie within it (archives of SecantusDB), and its name is taken
+        return 0  # one range contains the others (archives of SecantusDB), so the merged name is taken
     data = joined(entries)
     made = catalogue.put_log(StoreName.MONGODB, source, incarnation, 0, run[0].begins, ends, data)
     if read_range(catalogue, made) != data:
-        raise CorruptCopy("merge", made.stored.name, "it is not what was stored", "Nothing was discarded.")
+        raise CorruptCopy("merge", made.stored.name, "it differs from what was written", "Nothing was deleted.")
     catalogue.vault.discard([span.stored.name for span in run if span.stored.name != made.stored.name])
     return len(run)
 
 
 @dataclass(slots=True)
 class _Archiver:
-    """One connection's archiving."""
+    """Archives the oplog over one connection."""
 
     catalogue: Catalogue
     server: MongoServer
@@ -174,10 +169,10 @@ class _Archiver:
     stored: int = 0
 
     def run(self, stop: threading.Event) -> None:
-        """Archive until told to stop.
+        """Archive until `stop` is set.
 
         Raises:
-            TransientError: server or bucket went away, or the server begins another history: begin anew.
+            TransientError: the server or the bucket is unavailable, or the server has a new incarnation. Reconnect.
         """
         incarnation = ensure_incarnation(self.server, self.clock()).name
         archived = self._resume(incarnation)
@@ -189,7 +184,7 @@ class _Archiver:
             if archived is not None:
                 waiting, ends = self._overlapping(following, archived, incarnation)
             elif self.catalogue.logs(StoreName.MONGODB, self.source):
-                reason = "the server has another history than what is archived: it was restored, or is a new one"
+                reason = "the server's history differs from the archive's: it was restored or replaced"
                 self.on_gap(Gap(self.source, incarnation, "", str(ends), reason))
             stored_at, rounds = time.monotonic(), LAST_ROUNDS
             while True:
@@ -197,7 +192,7 @@ class _Archiver:
                 try:
                     waiting += following.take(BATCH_SECONDS)
                 except TransientError:
-                    # The server may be gone for good: store what it gave last.
+                    # The server may never come back, so store the entries that it has sent.
                     if waiting:
                         self._store(incarnation, ends, waiting)
                     raise
@@ -214,7 +209,7 @@ class _Archiver:
                         return
 
     def _resume(self, incarnation: str) -> _Archive | None:
-        """Find how far this history is archived, by ranges or else by the newest backup, and the last entries."""
+        """Find where to resume: at the end of this incarnation's archive, or else of its newest backup."""
         ranges = self.catalogue.logs(StoreName.MONGODB, self.source, incarnation)
         if not ranges:
             return self._resume_backup(incarnation)
@@ -241,7 +236,7 @@ class _Archiver:
     def _overlapping(
         self, following: Following, archived: _Archive, incarnation: str
     ) -> tuple[list[RawEntry], Position]:
-        """Demand that the last entry archived is still there; return what follows it, and from where."""
+        """Check that the oplog still has the last archived entry. Return the later ones, and the next range's start."""
         entries: list[RawEntry] = []
         while not entries and not following.has_all:
             entries = following.take(0)
@@ -250,13 +245,13 @@ class _Archiver:
             return [entry for entry in entries if entry[0] > archived.at], archived.ends
         resumes = entries[0][0] if entries else self.server.now()
         has_last = bool(entries) and entries[0][0] == archived.at
-        reason = "the oplog has another entry there" if has_last else "the oplog no longer reaches back to it"
+        reason = "the oplog has a different entry there" if has_last else "the oplog no longer reaches back to it"
         self.on_gap(Gap(self.source, incarnation, str(archived.at), str(resumes), reason))
         # The next range must not touch the last one, or a restore would replay across the gap.
         return entries, max(resumes, archived.ends.following)
 
     def _store(self, incarnation: str, ends: Position, entries: list[RawEntry]) -> Position:
-        """Put entries into the vault; return where the archive ends then."""
+        """Store entries in the vault, and return the new end of the archive."""
         entries = [entry for entry in entries if entry[0] >= ends]
         if not entries:
             return ends
@@ -264,7 +259,8 @@ class _Archiver:
         if kept:
             ends = self._put(incarnation, ends, kept[-1][0].following, kept)
         if len(kept) < len(entries):
-            raise StoreUnavailable("archive", self.source, "the server is being restored", "Its new history follows.")
+            hint = "Archiving resumes with its new history."
+            raise StoreUnavailable("archive", self.source, "the server is being restored", hint)
         return ends
 
     def _is_other_history(self, raw: bytes, incarnation: str) -> bool:
@@ -278,8 +274,8 @@ class _Archiver:
         try:
             self.catalogue.put_log(StoreName.MONGODB, self.source, incarnation, 0, str(begins), str(ends), data)
         except AlreadyExists as exc:
-            hint = "Two archivers of one server? Only one holds the lease."
-            raise CommitConflict("archive", self.source, f"range {begins} is there already", hint) from exc
+            hint = "Check for a second archiver of this server. Only one can hold the lease."
+            raise CommitConflict("archive", self.source, f"range {begins} already exists", hint) from exc
         self.stored += 1
         wall = wall_of_raw(entries[-1][1])
         self.on_archived(Archived(self.source, incarnation, str(ends), len(entries), wall, self.clock()))
@@ -287,5 +283,5 @@ class _Archiver:
 
 
 def _is_sign_of_life(raw: bytes) -> bool:
-    """Say whether an entry is a mere sign of life, which can wait."""
+    """Return whether an entry is a periodic no-op, which need not be archived promptly."""
     return len(raw) < _SIGN_OF_LIFE_BYTES and parse(raw).kind == "n"

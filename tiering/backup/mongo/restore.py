@@ -1,9 +1,8 @@
-"""Restore MongoDB to an exact moment: a full backup, its own oplog, and the archived oplog up to a target.
+"""Point-in-time recovery of MongoDB from a dump, the oplog of the dump, and the archived oplog.
 
-Order: choose, refuse what cannot be exact, read and check every object, only then write; read everything back; build
-indexes; name a new history (incarnation), so that what is archived from now on never mixes with what was before.
-
-Does not: choose a server or ask a person; that is the caller's.
+A restore selects a backup, refuses a target that it cannot reach exactly, and checks every object before it writes. It
+then reads all documents back, builds the indexes, and gives the server a new incarnation id, so that the server's
+future oplog is archived apart from the original's.
 """
 
 from __future__ import annotations
@@ -25,6 +24,7 @@ from tiering.backup.stores.mongo.oplog import RawEntry
 from tiering.backup.stores.mongo.replay import Replay
 from tiering.errors import BadArgument, CorruptCopy, FingerprintMismatch, HeldError, NotFound
 from tiering.model.backup import Backup, BackupState, LogRange, StoreName
+from tiering.model.text import plural
 from tiering.policy.instants import EXAMPLE, parse_instant
 from tiering.stores.limits import LOG_RATIO_MAX
 from tiering.stores.mongo.server.connection import MongoServer
@@ -34,11 +34,11 @@ from tiering.stores.mongo.server.entries import Position, is_command, joined, me
 
 @dataclass(frozen=True, slots=True)
 class Target:
-    """A moment to restore to: at most one is given; none means the latest that is archived.
+    """A recovery target. With neither attribute set, it is the end of the archive.
 
     Attributes:
-        position: everything up to this position, that one included.
-        time: everything written up to this instant, by the server's clock.
+        position: the last oplog position to apply.
+        time: the last write time to apply, by the server's clock.
     """
 
     position: Position | None = None
@@ -46,20 +46,16 @@ class Target:
 
     @classmethod
     def parse(cls, text: str) -> Target:
-        """Read `latest`, `seconds,increment` or an instant with its time zone.
-
-        Raises:
-            BadArgument: it is none of these.
-        """
+        """Parse `latest`, `seconds,increment` or a timestamp with time zone; raise BadArgument for anything else."""
         if text == LATEST:
             return cls()
-        hint = f"Write latest, 1795396148,12, or {EXAMPLE}."
+        hint = f"Use latest, 1795396148,12, or {EXAMPLE}."
         if "," not in text:
             return cls(time=parse_instant(text, hint))
         try:
             return cls(position=Position.parse(text))
         except ValueError:
-            raise BadArgument("read", repr(text), "it is no position in MongoDB's oplog", hint) from None
+            raise BadArgument("read", repr(text), "it is not a position in MongoDB's oplog", hint) from None
 
     def __str__(self) -> str:
         return str(self.position or (self.time and self.time.isoformat()) or LATEST)
@@ -67,11 +63,11 @@ class Target:
 
 @dataclass(frozen=True, slots=True)
 class Plan:
-    """What a restore will do, before anything is written.
+    """The inputs of a restore, selected before anything is written.
 
     Attributes:
-        ranges: of the archived oplog to carry out then.
-        until: the last position that is carried out.
+        ranges: the archived oplog ranges to replay after the backup.
+        until: the last position to apply.
     """
 
     backup: Backup
@@ -81,12 +77,12 @@ class Plan:
 
 @dataclass(frozen=True, slots=True)
 class Restored:
-    """What a restore did.
+    """The result of a restore.
 
     Attributes:
-        at: the last position carried out, or the backup's end.
-        written_at: when that was written, by the server's clock then.
-        entries: of oplogs carried out.
+        at: the last position applied, or the end of the backup.
+        written_at: when that entry was written, by the original server's clock.
+        entries: the number of oplog entries applied.
     """
 
     backup_id: str
@@ -108,17 +104,16 @@ def restore(
     backup_id: str | None = None,
     progress: Progress = no_progress,
 ) -> Restored:
-    """Bring a server to a moment of the past, exactly.
+    """Restore a server exactly to a recovery target: `latest`, `seconds,increment`, or a timestamp with time zone.
 
-    `target` is `latest`, `seconds,increment`, or an instant with time zone. `is_approved`: a person agreed that what is
-    on the server is destroyed. Without `backup_id` it begins with the newest backup that fits.
+    `is_approved` allows deleting the data on the server. Without `backup_id`, the restore starts from the newest backup
+    that ends by the target.
 
     Raises:
-        NotFound: no backup leads there, the target lies behind the archive's end, or before a gap's other side.
-        HeldError: there are documents on the server, and nobody approved.
-        CorruptCopy: an object or the log is not what was stored; before anything was written, but for what only
-            carrying out the log shows.
-        FingerprintMismatch: the server does not hold what was written to it.
+        NotFound: the target is before the oldest backup, after the end of the archive, or beyond a gap.
+        HeldError: the server has collections, and deleting them was not approved.
+        CorruptCopy: an object is damaged. This is detected before anything is written, unless only replay reveals it.
+        FingerprintMismatch: the documents read back differ from those written.
     """
     plan = prepare(catalogue, Target.parse(target), source, backup_id, progress)
     with MongoServer(into, "restore") as server:
@@ -133,7 +128,7 @@ def restore(
             progress(len(entries), "oplog")
         replay.flush()
         if differences := replay.differences():
-            hint = "The server lost or changed documents while it was restored; look at its log. Do not use it."
+            hint = "The server lost or changed documents during the restore. Do not use it, and check its log."
             raise FingerprintMismatch("restore", source, "; ".join(differences[:5]), hint)
         progress(0, "indexes")
         replay.finish()
@@ -150,11 +145,11 @@ def prepare(
     backup_id: str | None = None,
     progress: Progress = no_progress,
 ) -> Plan:
-    """Choose what leads to a target, and read and check all of it; write nothing.
+    """Select the backup and the oplog ranges for a target, and read and check them without writing anything.
 
     Raises:
-        NotFound: nothing leads there exactly; the reason says why.
-        CorruptCopy: an object is not what was stored.
+        NotFound: the target cannot be reached exactly.
+        CorruptCopy: an object is damaged.
     """
     backup = _choose(catalogue, target, source, backup_id)
     logs = catalogue.logs(StoreName.MONGODB, source, backup.incarnation)
@@ -197,17 +192,17 @@ def ends_wall(backup: Backup) -> datetime:
 
 
 def _refuse_other_history(catalogue: Catalogue, backup: Backup, logs: Sequence[LogRange]) -> None:
-    """Refuse `latest` where the newest history has no backup: its archived oplog has nothing to begin from."""
+    """Refuse `latest` if the newest incarnation has no backup: its archived oplog has nothing to start from."""
     every = catalogue.logs(StoreName.MONGODB, backup.source)
     newest = max((span.stored_at for span in logs), default=backup.ended_at)
     others = [span for span in every if span.incarnation != backup.incarnation and span.stored_at > newest]
     if others:
-        cause = f"the server has another history since ({others[-1].incarnation}), of which there is no backup yet"
-        raise _no_way(Target(), backup.source, cause, "Take a full backup; or name the moment you want.")
+        cause = f"the server has since started another history ({others[-1].incarnation}), which has no backup yet"
+        raise _no_way(Target(), backup.source, cause, "Take a full backup, or specify a recovery target.")
 
 
 def reach_of(backup: Backup, logs: Sequence[LogRange]) -> Position:
-    """Return the position up to which the archive leads from a backup without a hole, that one excluded."""
+    """Return the exclusive end of the oplog that is archived without a gap from the end of a backup."""
     reach = Position.parse(backup.ends).following
     for span in sorted(logs, key=lambda span: Position.parse(span.begins)):
         if Position.parse(span.begins) <= reach:
@@ -216,22 +211,22 @@ def reach_of(backup: Backup, logs: Sequence[LogRange]) -> Position:
 
 
 def _reach(backup: Backup, logs: Sequence[LogRange], target: Target) -> tuple[list[LogRange], Position]:
-    """Follow the ranges from a backup on as far as they touch; refuse if that is not as far as the target."""
+    """Return the contiguous ranges that follow a backup, and their end. Refuse a target beyond them."""
     reach, ranges = Position.parse(backup.ends).following, []
     for span in sorted(logs, key=lambda span: Position.parse(span.begins)):
         begins, ends = Position.parse(span.begins), Position.parse(span.ends)
         if begins > reach:
             if target == Target() or (target.position is not None and target.position >= begins):
                 cause = f"the archived oplog has a gap from {reach} to {begins}"
-                raise _no_way(target, backup.source, cause, f"Before it, the last is {reach}; after it, a backup.")
+                hint = f"Choose a target before {reach}, or one after the next backup."
+                raise _no_way(target, backup.source, cause, hint)
             break
         if ends > Position.parse(backup.ends):
             ranges.append(span)
             reach = max(reach, ends)
     if target.position is not None and target.position >= reach and target.position > Position.parse(backup.ends):
-        raise _no_way(
-            target, backup.source, f"the archived oplog ends before {reach}", "`latest` is the last there is."
-        )
+        cause = f"the archived oplog ends before {reach}"
+        raise _no_way(target, backup.source, cause, "Use `latest` to restore to the end of the archive.")
     return ranges, reach
 
 
@@ -243,7 +238,7 @@ def _last(
     target: Target,
     progress: Progress,
 ) -> Position:
-    """Read the ranges through, and find the last position to carry out."""
+    """Read the ranges, and return the last position to apply."""
     last = Position.parse(backup.ends)
     is_passed = False
     for entries in read_log(catalogue, Plan(backup, tuple(ranges), target.position or reach)):
@@ -257,12 +252,12 @@ def _last(
         if is_passed:
             break
     if target.time is not None and not is_passed:
-        raise _no_way(target, backup.source, f"the archived oplog ends with {last}, before that instant")
+        raise _no_way(target, backup.source, f"the archived oplog ends with {last}, before that time")
     return target.position or last
 
 
 def read_log(catalogue: Catalogue, plan: Plan) -> Iterator[list[RawEntry]]:
-    """Read a plan's entries behind its backup, in order; ranges that overlap are read together."""
+    """Yield the entries between a plan's backup and its target, in order. Overlapping ranges are merged."""
     begins = Position.parse(plan.backup.ends)
     for cluster in _clusters(plan.ranges):
         entries = merged([_checked(catalogue, span, plan) for span in cluster])
@@ -275,10 +270,10 @@ def read_range(catalogue: Catalogue, span: LogRange) -> bytes:
 
 
 def read_newest(catalogue: Catalogue, ranges: Sequence[LogRange]) -> list[RawEntry]:
-    """Read the newest range of those that were listed; if it was merged since then, the newest there is now.
+    """Read the newest of the listed ranges or, if it has been merged since, the newest one now.
 
     Raises:
-        NotFound: it is gone, and nothing has its entries.
+        NotFound: the range is gone, and no other range contains it.
     """
     last = max(ranges, key=lambda span: Position.parse(span.ends))
     try:
@@ -290,7 +285,7 @@ def read_newest(catalogue: Catalogue, ranges: Sequence[LogRange]) -> list[RawEnt
 
 
 def _successor(catalogue: Catalogue, gone: LogRange, known: Collection[str]) -> LogRange | None:
-    """Find what the archiver may have merged a range into since it was listed: an object that was not there then."""
+    """Find the new range into which the archiver has merged a range since it was listed."""
     every = catalogue.logs(gone.store, gone.source, gone.incarnation)
     return next((other for other in every if _is_around(other, gone) and other.stored.name not in known), None)
 
@@ -308,13 +303,13 @@ def _checked(catalogue: Catalogue, span: LogRange, plan: Plan) -> bytes:
         others = [other for other in plan.ranges if other.stored.name != span.stored.name]
         successor = _successor(catalogue, span, {span.stored.name, *(other.stored.name for other in others)})
         if successor is None and any(_is_around(one, span) and one.stored_at >= span.stored_at for one in others):
-            return b""  # it was listed between being merged and being discarded: what it became is in the plan as well
+            return b""  # listed after its merge but before its deletion, so the merged range is in the plan too
         if successor is None:
             raise
         entries = merged([read_range(catalogue, successor)])
         return joined([entry for entry in entries if begins <= entry[0] < ends])
     if any(not begins <= position < ends for position, _ in merged([data])):
-        raise CorruptCopy("read", span.stored.name, "an entry is not of the range that the name tells")
+        raise CorruptCopy("read", span.stored.name, "an entry lies outside the range in the object's name")
     return data
 
 
@@ -332,20 +327,16 @@ def _clusters(ranges: Sequence[LogRange]) -> Iterator[list[LogRange]]:
 
 
 def clear_server(server: MongoServer, is_approved: bool) -> None:
-    """Empty a server, if that is allowed or nothing is there.
-
-    Raises:
-        HeldError: there are collections, and nobody approved.
-    """
+    """Drop all user data from a server; raise HeldError if it has collections and this was not approved."""
     present = [shape.namespace for shape in server.shapes()]
     if present and not is_approved:
-        cause = f"there are {len(present)} collections on it, {present[0]} the first"
-        raise HeldError("restore", server.name, cause, "Restore into an empty server, or have a person approve.")
+        cause = f"it has {plural(len(present), 'collection')}, including {present[0]}"
+        raise HeldError("restore", server.name, cause, "Restore into an empty server, or approve replacing its data.")
     clear(server)
 
 
 def load_backup(catalogue: Catalogue, backup: Backup, replay: Replay, progress: Progress) -> None:
-    """Write the dump, then carry out the oplog of the time it took."""
+    """Load the dump, and replay the oplog entries that were written during the dump."""
     for shape in mongo_layout.shapes_from_json(catalogue.vault.fetch(backup.objects[0])):
         replay.begin(shape)
     twice = set()
@@ -359,14 +350,16 @@ def load_backup(catalogue: Catalogue, backup: Backup, replay: Replay, progress: 
     for part in read_window(catalogue.vault, backup):
         if twice:
             twice -= touched(raw for _, raw in part)
-        # The first entry is in the dump already, and a rename alone cannot be carried out twice.
+        # The dump already reflects the first entry, and a rename is the only entry that is not idempotent.
         entries = [(at, raw) for at, raw in part if at > begins or not is_command(raw, b"renameCollection")]
         replay.apply(entries, may_be_newer=True)
         progress(len(part), "oplog of the dump")
     if twice:
-        raise CorruptCopy("restore", backup.backup_id, "documents are in the dump twice, and the oplog says not why")
+        cause = "the dump has duplicate documents that the oplog does not explain"
+        raise CorruptCopy("restore", backup.backup_id, cause)
     replay.flush()
 
 
 def _no_way(target: Target, source: str, cause: str, hint: str = "") -> NotFound:
-    return NotFound("restore", f"mongodb {source} to {target}", cause, hint or "`tiering backups --store mongodb`.")
+    hint = hint or "`tiering backups --store mongodb` lists the backups and gaps."
+    return NotFound("restore", f"mongodb {source} to {target}", cause, hint)

@@ -1,9 +1,11 @@
-"""The service that keeps MongoDB's oplog going into the vault."""
+"""The service that continuously archives MongoDB's oplog to the vault."""
 
 from __future__ import annotations
 
 import threading
 from datetime import UTC, datetime
+
+from typing_extensions import override
 
 from tiering import errors
 from tiering.backup.catalogue import Catalogue
@@ -19,10 +21,10 @@ AGAIN_SECONDS = 30.0
 
 
 class MongoLog(Service):
-    """Archives what a majority has, within a second or two.
+    """Archives majority-committed oplog entries within a second or two.
 
-    With `full` it takes a full backup whenever none leads to the archive's end: at first, after a gap, and after the
-    server was restored or replaced.
+    With `full` it takes a full backup whenever no backup reaches the end of the archive: initially, after a gap, and
+    after the server was restored or replaced.
     """
 
     def __init__(
@@ -37,9 +39,9 @@ class MongoLog(Service):
         self._checking = threading.Lock()
         self._trouble = ""
 
+    @override
     def run(self, stop: threading.Event) -> None:
-        """Archive until told to end."""
-        self._tell(f"archiving the oplog of MongoDB {self.source}; end with Ctrl-C")
+        self._tell(f"archiving the oplog of MongoDB {self.source}; press Ctrl-C to stop")
 
         def on_archived(archived: oplog.Archived) -> None:
             self._archived = archived
@@ -52,20 +54,20 @@ class MongoLog(Service):
             on_archived=on_archived, on_gap=self._on_gap, on_trouble=self._on_trouble,
         )  # fmt: skip
 
+    @override
     def status(self) -> str:
-        """Say how far it is."""
         if self._archived is None:
             return "nothing archived yet"
         return f"archived through {self._archived.through}, {self._archived.behind.total_seconds():.1f} s behind"
 
+    @override
     def result(self) -> dict[str, object]:
-        """Say what was archived."""
         through = self._archived.through if self._archived else ""
         return {"source": self.source, "through": through, "gaps": self._gaps}
 
     def _on_gap(self, gap: oplog.Gap) -> None:
         self._gaps += 1
-        self._tell(f"ALARM {self.source}: a hole in the archive after {gap.after or 'its end'}: {gap.reason}")
+        self._tell(f"ALARM {self.source}: a gap in the archive after {gap.after or 'its end'}: {gap.reason}")
         self._is_check_due = self._full
 
     def _on_trouble(self, error: errors.TransientError) -> None:

@@ -1,14 +1,11 @@
-"""Back MongoDB up: every document of every user's database, and the oplog of the time that this took.
+"""Back up MongoDB: a dump of every user database, and the oplog entries written during the dump.
 
-The dump is fuzzy: documents change while it is read. The oplog from before its beginning to its end makes it exact at
-one cluster time, `ends`; from there the archived oplog (`backup/mongo/oplog.py`) leads to any later moment. Not in
-it: users and roles, which whoever sets a server up makes anew.
+Documents change while the dump is read. Replaying the oplog from before the dump's start to its end makes it consistent
+at one cluster time, `ends`. The archived oplog (`oplog.py`) continues from there. A snapshot read is not used because
+MongoDB keeps only five minutes of history, which a large dump outlasts. Users and roles are not backed up: they are
+created when a server is set up.
 
 Objects: `shapes.json` (options and indexes), `dump/<database>/<collection>.bson.…`, `oplog.bson.…`.
-
-Does not: restore (`restore.py`), prove (`prove.py`), or choose when (`policy/backups.py`).
-
-Why no snapshot read: MongoDB keeps the past for five minutes, which a large dump outlasts.
 """
 
 from __future__ import annotations
@@ -33,12 +30,12 @@ from tiering.stores.mongo.server.connection import Incarnation, MongoServer, Sha
 
 @dataclass(frozen=True, slots=True)
 class Dumped:
-    """One collection in a backup, as its facts tell.
+    """One collection in a backup.
 
     Attributes:
-        count: of its documents when they were read.
-        hash_sum: of their bytes, as `print_of` has it.
-        is_gone: it was dropped while it was read; what was read until then is left out.
+        count: the number of documents dumped.
+        hash_sum: the sum of their hashes, as in their fingerprint.
+        is_gone: the collection was dropped during the dump, and its documents are excluded.
     """
 
     namespace: str
@@ -52,14 +49,12 @@ class Dumped:
 def backup(
     catalogue: Catalogue, url: SecretStr, source: str, now: datetime, progress: Progress = no_progress
 ) -> Backup:
-    """Take a full backup of all of a server's user databases.
-
-    The user of `url` may read every database and `local`.
+    """Take a full backup of a server's user databases. The user must be allowed to read them and `local`.
 
     Raises:
-        LeaseHeld: another backup of this server is being taken.
-        CommitConflict: a collection was renamed meanwhile; try again.
-        PermanentError: the server has no oplog, or holds a time series in buckets.
+        LeaseHeld: another backup of this server is running.
+        CommitConflict: a collection was renamed during the dump. Retry.
+        PermanentError: the server has no oplog, or has a time series collection.
     """
     backup_id = new_backup_id(BackupKind.FULL, now)
     with MongoServer(url, source) as server, catalogue.lease(StoreName.MONGODB, source, backup_id, now):
@@ -70,7 +65,7 @@ def backup(
             shapes, dumped = _dump(catalogue, server, prefix, progress)
             ends = window.finish()
         if ensure_incarnation(server, now) != incarnation:
-            raise CommitConflict("back up", source, "the server was restored meanwhile", "Try again.")
+            raise CommitConflict("back up", source, "the server was restored during the backup", "Retry.")
         _check_window(source, window, dumped)
         head = catalogue.vault.put(f"{prefix}shapes.json", mongo_layout.shapes_to_json(shapes))
         tail, last = window.objects, window.written_at
@@ -91,20 +86,20 @@ def backup(
 
 
 def ensure_incarnation(server: MongoServer, now: datetime) -> Incarnation:
-    """Return whose history a server has, naming it if nobody has yet.
+    """Return the incarnation that identifies a server's history, assigning one on first use.
 
     Raises:
-        StoreUnavailable: a restore is writing to it.
+        StoreUnavailable: a restore is writing to the server.
     """
     incarnation = server.incarnation() or server.first_incarnation(uuid4().hex[:16], now)
     if incarnation.is_restoring:
-        hint = "Wait for the restore. If it was given up, do it again: what is there is no state that ever was."
+        hint = "Wait for the restore to finish. If it was aborted, repeat it: the server's data is inconsistent."
         raise StoreUnavailable("back up", server.name, "a restore is writing to the server", hint)
     return incarnation
 
 
 def collections_of(backup: Backup) -> list[Dumped]:
-    """Read a backup's collections out of its facts."""
+    """Parse the collections from a backup's facts."""
     by_name = {stored.name: stored for stored in backup.objects}
     collections = cast("list[dict[str, Any]]", backup.facts["collections"])
     return [
@@ -171,13 +166,13 @@ def _dump_collection(
 
 
 def _check_window(source: str, window: OplogWindow, dumped: list[Dumped]) -> None:
-    """Refuse a dump that its oplog cannot correct."""
+    """Refuse a dump that its oplog cannot make consistent."""
     if window.renamed:
         cause = f"a collection was renamed while it was dumped ({min(window.renamed)})"
-        raise CommitConflict("back up", source, cause, "Nothing was kept; try again.")
+        raise CommitConflict("back up", source, cause, "No backup was published. Retry.")
     for dump in dumped:
         if dump.is_gone and dump.namespace.partition(".")[0] not in window.dropped:
-            raise CommitConflict("back up", source, f"{dump.namespace} vanished while it was dumped", "Try again.")
+            raise CommitConflict("back up", source, f"{dump.namespace} vanished while it was dumped", "Retry.")
 
 
 def _facts_of(collection: Dumped) -> dict[str, object]:

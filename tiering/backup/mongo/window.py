@@ -1,7 +1,4 @@
-"""The oplog of the time that a dump takes: stored part by part while the dump is read, and read back part by part.
-
-Does not: judge whether it can correct the dump; `take.py` does.
-"""
+"""The oplog entries written during a dump, which are stored while the dump runs and read back in parts."""
 
 from __future__ import annotations
 
@@ -23,11 +20,11 @@ _WAIT_SECONDS = 60.0
 
 
 class OplogWindow:
-    """Follows the oplog in a thread, from a position on, while something else is done.
+    """Tails the oplog in a background thread, and stores it in the vault.
 
     Attributes:
-        objects: stored so far, with `count` entries, the last of them written at `written_at`.
-        renamed, dropped: the databases in which that happened to a collection.
+        objects: the parts stored so far. They hold `count` entries, of which the last was written at `written_at`.
+        renamed, dropped: the databases in which a collection was renamed or dropped.
     """
 
     def __init__(self, server: MongoServer, since: Position, vault: Vault, prefix: str) -> None:
@@ -55,18 +52,18 @@ class OplogWindow:
         self._following.close()
 
     def finish(self) -> Position:
-        """Store every entry up to a position behind all that was read by now, that one included; return it.
+        """Store all entries up to and including a position that covers every read so far, and return that position.
 
         Raises:
-            StoreUnavailable: the server did not give them.
+            StoreUnavailable: the server did not send those entries.
         """
-        self._is_ending.set()  # before the end is chosen: nothing behind it may be stored
+        self._is_ending.set()  # before the end is chosen, so that no later entry is stored
         ends = self._goal = self._server.await_majority()
         while self._thread.is_alive():
             reached = self._following.through
             self._thread.join(_WAIT_SECONDS)
             if self._thread.is_alive() and self._following.through == reached:
-                raise StoreUnavailable("read oplog", str(ends), f"nothing came for {_WAIT_SECONDS:.0f} s")
+                raise StoreUnavailable("read oplog", str(ends), f"no entry arrived for {_WAIT_SECONDS:.0f} s")
         if self._problem is not None:
             raise self._problem
         self._store([entry for entry in self._waiting if entry[0] <= ends])
@@ -74,7 +71,7 @@ class OplogWindow:
 
     def _collect(self) -> None:
         try:
-            # An idle cursor proves nothing: it stays with a primary that was replaced, and that member may lag.
+            # An idle cursor may not have caught up: it stays on a former primary, and that member may lag.
             while not self._is_given_up.is_set() and (self._goal is None or self._following.through < self._goal):
                 self._read()
         except TieringError as exc:
@@ -103,7 +100,7 @@ class OplogWindow:
 
 
 def read_window(vault: Vault, backup: Backup) -> Iterator[list[RawEntry]]:
-    """Read the oplog of a backup's own time in its order, some megabytes at a time."""
+    """Yield the oplog entries stored with a backup, in order and in batches of a few megabytes."""
     count = int(str(backup.facts["oplog_objects"]))
     with vault.stream(backup.objects[len(backup.objects) - count :]) as stream:
         for batch in layout.cut(stream):

@@ -1,9 +1,9 @@
-"""The heartbeat ledger: a chain of one row per second, written to every store, and what a restored piece of it says.
+"""The heartbeat: a hash chain with one row per second, written to every store and used to validate restores.
 
     digest(n) = sha256(digest(n-1) || "chain seq time")
 
-One question answers three: how far a restore reaches (the last beat), whether it is exact (nothing after the target),
-and whether it is sound (the chain is unbroken). The same beat in all stores is their common recovery point.
+A restored chain shows how far the restore reaches (its last beat), whether it is exact (no beat after the target), and
+whether it is complete (no broken link). The newest beat that all stores have is their common recovery point.
 """
 
 from __future__ import annotations
@@ -18,21 +18,20 @@ GENESIS = "0" * 64
 
 
 def first_beat(chain: str, at: datetime) -> Beat:
-    """Begin a chain."""
+    """Start a chain."""
     return Beat(chain, 1, at, _digest(GENESIS, chain, 1, at))
 
 
 def next_beat(previous: Beat, at: datetime) -> Beat:
-    """Make the beat after `previous`; its time never goes back, whatever the clock does."""
+    """Return the beat after `previous`. Its time never decreases, even if the clock does."""
     at = max(at, previous.at)
     return Beat(previous.chain, previous.seq + 1, at, _digest(previous.digest, previous.chain, previous.seq + 1, at))
 
 
 def judge_chain(store: str, beats: Sequence[Beat]) -> ChainVerdict:
-    """Walk the beats of one store, oldest first; only the chain of the newest beat counts.
+    """Validate the chain to which a store's newest beat belongs. `beats` is ordered oldest first.
 
-    The oldest beat is taken as it is, since those before it are forgotten by and by; a chain from its first beat on is
-    checked whole.
+    The oldest beat is trusted, because earlier ones are pruned over time, unless it is the first of its chain.
     """
     if not beats:
         return ChainVerdict(store, None, None, "there is no heartbeat")
@@ -40,13 +39,13 @@ def judge_chain(store: str, beats: Sequence[Beat]) -> ChainVerdict:
     own = sorted((beat for beat in beats if beat.chain == newest), key=lambda beat: beat.seq)
     previous = own[0]
     if previous.seq == 1 and previous.digest != _digest(GENESIS, newest, 1, previous.at):
-        return ChainVerdict(store, own[0], None, "the first beat is not what was written")
+        return ChainVerdict(store, own[0], None, "the first beat has a wrong digest")
     for beat in own[1:]:
         if beat.seq == previous.seq:
-            return ChainVerdict(store, own[0], previous, f"beat {beat.seq} is there twice")
+            return ChainVerdict(store, own[0], previous, f"beat {beat.seq} appears twice")
         if beat.seq != previous.seq + 1:
             missing = f"{previous.seq + 1}" if beat.seq == previous.seq + 2 else f"{previous.seq + 1} to {beat.seq - 1}"
-            return ChainVerdict(store, own[0], previous, f"beats {missing} are missing, later ones are there")
+            return ChainVerdict(store, own[0], previous, f"beats {missing} are missing, but later ones exist")
         if beat.digest != _digest(previous.digest, newest, beat.seq, beat.at):
             return ChainVerdict(store, own[0], previous, f"beat {beat.seq} does not follow from the one before")
         previous = beat
@@ -54,7 +53,7 @@ def judge_chain(store: str, beats: Sequence[Beat]) -> ChainVerdict:
 
 
 def common_beat(chains: Mapping[str, Sequence[Beat]]) -> tuple[Beat | None, str]:
-    """Find the newest beat that every store has, and say why two stores cannot be of one history, if so."""
+    """Return the newest beat that all stores have, or None and the reason why they share no history."""
     if not chains or not all(chains.values()):
         return None, "a store has no heartbeat"
     by_store = {store: {(beat.chain, beat.seq): beat for beat in beats} for store, beats in chains.items()}
@@ -63,7 +62,7 @@ def common_beat(chains: Mapping[str, Sequence[Beat]]) -> tuple[Beat | None, str]
     for place in sorted(shared):
         digests = {store: by_store[store][place].digest for store in stores}
         if len(set(digests.values())) > 1:
-            return None, f"beat {place[1]} is not the same in {' and '.join(stores)}"
+            return None, f"beat {place[1]} differs between {' and '.join(stores)}"
     if not shared:
         return None, f"{' and '.join(stores)} share no beat"
     newest = max((by_store[stores[0]][place] for place in shared), key=lambda beat: (beat.at, beat.seq))
@@ -71,18 +70,18 @@ def common_beat(chains: Mapping[str, Sequence[Beat]]) -> tuple[Beat | None, str]
 
 
 def continue_from(ledgers: Mapping[str, Sequence[Beat]]) -> tuple[Beat | None, dict[str, list[Beat]], str]:
-    """Decide how a daemon goes on after a pause: from which beat, and what each store still lacks.
+    """Decide how the heartbeat service resumes after a pause.
 
     Returns:
-        The newest beat of all; what to write to each store first, in order; and why it must not go on, if so: stores
-        that disagree about the past must not be papered over with new beats.
+        The newest beat of all stores, the beats that each store lacks in order, and a reason not to resume, if any. New
+            beats must not hide that stores disagree about the past.
     """
     every: dict[tuple[str, int], Beat] = {}
     for store, beats in ledgers.items():
         for beat in beats:
             known = every.setdefault((beat.chain, beat.seq), beat)
             if known.digest != beat.digest:
-                return None, {}, f"beat {beat.seq} in {store} is not the one that another store has"
+                return None, {}, f"beat {beat.seq} in {store} differs from that in another store"
     if not every:
         return None, {store: [] for store in ledgers}, ""
     newest = max(every.values(), key=lambda beat: (beat.at, beat.seq))

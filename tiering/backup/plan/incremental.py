@@ -1,4 +1,4 @@
-"""Decide what an increment of PostgreSQL rests on, and what there is instead where it cannot be."""
+"""Select the parent of an incremental PostgreSQL backup."""
 
 from __future__ import annotations
 
@@ -13,22 +13,22 @@ FIRST_WITH_INCREMENTS = 17
 def parent_of_increment(
     entries: Iterable[CatalogueEntry], source: str, system_id: str, timeline: int, facts: Mapping[str, object]
 ) -> Backup | None:
-    """Choose the newest full backup of this very history; None: there is none yet, so that a full one is due.
+    """Return the newest full backup of this system and timeline, or None if a full backup has to be taken first.
 
-    `facts` are as `WalServer.facts` tells them.
+    `facts` is the result of `WalServer.facts`.
 
     Raises:
-        Unsupported: the server is too old for increments.
-        PermanentError: it keeps no summaries of its log.
+        Unsupported: the server is too old for incremental backups.
+        PermanentError: summarize_wal is off.
     """
     major = int(str(facts["server_version"])) // 10_000
     if major < FIRST_WITH_INCREMENTS:
-        cause = f"PostgreSQL {major} has no incremental backups, which came with {FIRST_WITH_INCREMENTS}"
-        hint = "Full backups and the log bring back every moment. Take `incremental` out of the policy file."
+        cause = f"PostgreSQL {major} has no incremental backups, which were added in {FIRST_WITH_INCREMENTS}"
+        hint = "Remove `incremental` from the policy file. Full backups and WAL are enough for point-in-time recovery."
         raise Unsupported("back up", source, cause, hint)
     if facts["summarize_wal"] != "on":
         hint = "ALTER SYSTEM SET summarize_wal = on; SELECT pg_reload_conf(); then take a full backup."
-        raise PermanentError("back up", source, "an increment needs summarize_wal, which is off", hint)
+        raise PermanentError("back up", source, "an incremental backup needs summarize_wal, which is off", hint)
 
     def fits(entry: CatalogueEntry) -> bool:
         full = entry.backup

@@ -1,16 +1,15 @@
-"""Decide which backups and which log may go: nothing that a promise needs, and nothing stays without a reason.
+"""Decide which backups and which WAL or oplog ranges expire. Everything that is kept has a stated reason.
 
-The promises, for each store and source:
+The guarantees for each source are:
 
-- a backup of a kind is kept for as long as the strategy says, failed ones too: somebody may want to know why;
-- every moment of the log's window that can be brought back now can be so afterwards, as well proven as before: for
-  each history the newest usable backup that ended before the window, the newest proven one, and all log from there;
-- an older kept backup keeps the log of its own time, without which it cannot be started;
-- what a kept backup rests on is kept; the newest two proven full backups are kept however old they are.
+- A backup is kept for the retention period of its kind, even if it is FAILED, so that the failure can be investigated.
+- Every target in the PITR window that is recoverable now stays recoverable, from an equally well verified backup. For
+  each incarnation this keeps the newest usable and the newest PROVEN backup that ended before the window, and all WAL
+  or oplog after them.
+- An older backup that is kept also keeps the WAL that it needs to become consistent.
+- The parent of a kept backup is kept, and so are the two newest PROVEN full backups, whatever their age.
 
-Nothing goes while no full backup is proven, or when the clock has run away from the newest backup.
-
-Does not: look at a clock or at a bucket, or destroy anything: `backup/retention.py` carries it out.
+Nothing expires while no full backup is PROVEN, or while the clock is far ahead of the newest backup.
 """
 
 from __future__ import annotations
@@ -32,20 +31,20 @@ from tiering.model.backup import (
 )
 
 PROVEN_MIN = 2
-"""Full backups that are proven and kept, however old."""
+"""The number of PROVEN full backups that are kept regardless of age."""
 
 CLOCK_AHEAD_MAX = timedelta(hours=24)
 
 _BEHIND_ALL = "~"
-"""A text that sorts after every encoded position."""
+"""A string that sorts after every encoded position."""
 
 _NEEDS_LOG_TO_START = (StoreName.POSTGRESQL,)
-"""Stores whose backups are consistent only after the log of their own time was replayed."""
+"""Stores whose backups are consistent only after the WAL written during the backup has been replayed."""
 
 
 @dataclass(frozen=True, slots=True)
 class Verdict:
-    """What becomes of a backup, and why."""
+    """Whether a backup is kept, and why."""
 
     entry: CatalogueEntry
     is_kept: bool
@@ -54,7 +53,7 @@ class Verdict:
 
 @dataclass(frozen=True, slots=True)
 class LogVerdict:
-    """What becomes of a stretch of log, and why."""
+    """Whether a WAL or oplog range is kept, and why."""
 
     log: LogRange
     is_kept: bool
@@ -63,10 +62,10 @@ class LogVerdict:
 
 @dataclass(frozen=True, slots=True)
 class RetentionPlan:
-    """What may go of one source, in the order of going: backups before what they rest on, then log, oldest first.
+    """The decisions for one source in deletion order: children before their parents, then ranges, oldest first.
 
     Attributes:
-        refused: why nothing may go at all; empty if something may.
+        refused: why nothing may expire at all; empty otherwise.
     """
 
     store: StoreName
@@ -78,12 +77,12 @@ class RetentionPlan:
 
     @property
     def removed(self) -> tuple[Verdict, ...]:
-        """List the backups that go."""
+        """The backups that expire."""
         return tuple(verdict for verdict in self.backups if not verdict.is_kept)
 
     @property
     def removed_logs(self) -> tuple[LogVerdict, ...]:
-        """List the log that goes."""
+        """The WAL or oplog ranges that expire."""
         return tuple(verdict for verdict in self.logs if not verdict.is_kept)
 
 
@@ -95,9 +94,9 @@ def plan_retention(
     now: datetime,
     forks: Mapping[tuple[str, int], str] | None = None,
 ) -> RetentionPlan:
-    """Decide about all backups and all log of one source.
+    """Decide which backups and ranges of one source expire.
 
-    `forks`: where each branch of a history began, as far as known.
+    `forks` maps (incarnation, timeline) to the position at which that timeline branched off, where known.
     """
     own_entries = sorted(entries, key=lambda entry: entry.backup.backup_id)
     bases = _Bases(strategy, own_entries, logs, now, forks or {})
@@ -118,7 +117,7 @@ def plan_retention(
 
 
 def usable(entries: Iterable[CatalogueEntry]) -> list[CatalogueEntry]:
-    """Choose the backups that a restore may rest on: not failed, and neither is anything below them."""
+    """Return the restorable backups: those whose chain is complete and has no FAILED member."""
     by_id = {entry.backup.backup_id: entry for entry in entries}
     return [entry for entry in by_id.values() if _is_whole(entry, by_id)]
 
@@ -140,7 +139,7 @@ def _is_whole(entry: CatalogueEntry, by_id: Mapping[str, CatalogueEntry]) -> boo
 def _reasons(
     strategy: StoreStrategy, entries: Sequence[CatalogueEntry], bases: _Bases, now: datetime
 ) -> dict[str, list[str]]:
-    """Give every backup the reasons why it is kept."""
+    """Return, for every backup, the reasons to keep it."""
     reasons: dict[str, list[str]] = {entry.backup.backup_id: [] for entry in entries}
     for entry in entries:
         kept_for = strategy.retention.get(entry.backup.kind, strategy.retention[BackupKind.FULL])
@@ -160,12 +159,12 @@ def _reasons(
 def _keep_chain(backup_id: str, parents: Mapping[str, str | None], reasons: dict[str, list[str]]) -> None:
     child, parent = backup_id, parents[backup_id]
     while parent in reasons and not any(why.startswith(f"{child} ") for why in reasons[parent]):
-        reasons[parent].append(f"{child} rests on it")
+        reasons[parent].append(f"{child} depends on it")
         child, parent = parent, parents[parent]
 
 
 def _last_proven(entries: Sequence[CatalogueEntry]) -> list[tuple[Backup, str]]:
-    """Keep the newest proven backups of each kind, however old they are."""
+    """Return the newest PROVEN backups of each kind, which are kept regardless of age."""
     sound = [entry for entry in usable(entries) if entry.state is BackupState.PROVEN]
     kept = []
     for kind in (BackupKind.FULL, BackupKind.AOF):
@@ -176,7 +175,7 @@ def _last_proven(entries: Sequence[CatalogueEntry]) -> list[tuple[Backup, str]]:
 
 @dataclass(frozen=True, slots=True)
 class _Log:
-    """A stretch of log with its positions as texts that sort."""
+    """An archived range with its positions encoded as sortable strings."""
 
     log: LogRange
     begins: str
@@ -184,7 +183,7 @@ class _Log:
 
 
 class _Bases:
-    """What the moments of the log's window are replayed from, history by history and branch by branch."""
+    """The base backups from which targets in the PITR window are restored, by incarnation and timeline."""
 
     def __init__(
         self,
@@ -214,13 +213,13 @@ class _Bases:
         self.chosen = [pair for history in list(self._usable) for pair in self._choose(history)]
 
     def floor(self, history: str) -> str | None:
-        """Return the position from which a history's log is needed; None if nothing is replayed from anywhere."""
+        """Return the position from which an incarnation's archive is needed, or None if it has no base backup."""
         bases = [backup for backup, _ in self.chosen if backup.incarnation == history]
         bases += [entry.backup for entry in self._usable.get(history, ()) if entry.backup.ended_at >= self.opens]
         return min((encode_position(replayed_from(backup)) for backup in bases), default=None)
 
     def _choose(self, history: str) -> list[tuple[Backup, str]]:
-        """Choose the newest usable and the newest proven backup before the window for each branch that it shows."""
+        """For each timeline in the window, select the newest usable and newest PROVEN backup before the window."""
         usable_entries, logs = self._usable[history], self.logs.get(history, [])
         old = [entry for entry in usable_entries if entry.backup.ended_at < self.opens]
         proven = [entry for entry in old if entry.state is BackupState.PROVEN]
@@ -237,15 +236,15 @@ class _Bases:
             ):  # fmt: skip
                 leading = [entry.backup for entry in entries if _first_needed(entry.backup) >= whole_from]
                 for backup in _newest_on_branch(leading, began, branch):
-                    why = f"the {label} that the window of the log is replayed from"
+                    why = f"the {label} from which the PITR window is replayed"
                     chosen.setdefault(backup.backup_id, (backup, why))
         return list(chosen.values())
 
     def _shown(self, history: str) -> list[int]:
-        """List the branches of a history that were in force inside the window.
+        """Return the timelines of an incarnation that were current during the window.
 
-        Those that left a sign in it; and that of the last sign before it: a server that stands still leaves no more.
-        A server that has just been recovered left none either: of its branch only the beginning is known.
+        These are the timelines with a backup or range in the window, and that of the last activity before it, because
+        an idle server archives nothing more. For a server that was just recovered, only the timeline's start is known.
         """
         shown = {branch for at, name, branch in self._signs if at >= self.opens and name == history}
         if self._signs and max(self._signs)[1] == history:
@@ -255,10 +254,10 @@ class _Bases:
         return sorted(shown | ({last[2]} if last and last[1] == history else set()))
 
     def _whole_from(self, logs: Iterable[_Log], branch: int) -> str:
-        """Return the position from which no log of a branch is missing up to the window.
+        """Return the position from which a timeline's archive has no gap up to the window.
 
-        Earlier branches are taken together with it: without their histories it is not known which it grew out of, and
-        to keep too much is the lesser evil.
+        All earlier timelines are included: its ancestors are unknown without the history files, and keeping too much is
+        the safer error.
         """
         covered, whole_from = "", ""
         for stretch in logs:
@@ -271,9 +270,9 @@ class _Bases:
 
 
 def _newest_on_branch(leading: Sequence[Backup], began: Mapping[int, str], branch: int) -> list[Backup]:
-    """Choose the newest of a branch; where it has none, the newest of each earlier one from before a later one began.
+    """Return a timeline's newest backup or, if it has none, that of each earlier timeline before each fork.
 
-    Why several: without the histories of the branches it is not known which grew out of which.
+    Several are kept because the timeline's ancestors are unknown without the history files.
     """
     if own := [backup for backup in leading if _timeline(backup) == branch]:
         return [max(own, key=_by_end)]
@@ -289,7 +288,7 @@ def _newest_on_branch(leading: Sequence[Backup], began: Mapping[int, str], branc
 
 
 def _first_needed(backup: Backup) -> str:
-    """Return the first position that the log has to have for a backup."""
+    """Return the first position that the archive must contain for a backup."""
     position = encode_position(replayed_from(backup))
     if backup.store in _NEEDS_LOG_TO_START:
         return position
@@ -298,12 +297,12 @@ def _first_needed(backup: Backup) -> str:
 
 
 def replayed_from(backup: Backup) -> str:
-    """Return the position from which a restore needs the log."""
+    """Return the position at which a restore of this backup starts to replay."""
     return backup.begins if backup.store in _NEEDS_LOG_TO_START else backup.ends
 
 
 def _judge_logs(strategy: StoreStrategy, kept: Sequence[Backup], bases: _Bases) -> tuple[LogVerdict, ...]:
-    """Judge every stretch of log; those that came first come first."""
+    """Decide on every archived range, and return the decisions oldest first."""
     own = [_own_log(backup) for backup in kept if strategy.store in _NEEDS_LOG_TO_START and backup.begins]
     verdicts = []
     for history, logs in bases.logs.items():
@@ -311,18 +310,18 @@ def _judge_logs(strategy: StoreStrategy, kept: Sequence[Backup], bases: _Bases) 
         needed_logs = [needed for needed in own if needed[1] == history]
         for stretch in logs:
             why = _why_kept(stretch, floor, needed_logs, bases.opens) if bases.has_window else ""
-            verdicts.append(LogVerdict(stretch.log, bool(why), why or "no moment of the window is replayed through it"))
+            verdicts.append(LogVerdict(stretch.log, bool(why), why or "no target in the PITR window needs it"))
     return tuple(sorted(verdicts, key=lambda verdict: verdict.log.stored_at))
 
 
 def _why_kept(stretch: _Log, floor: str | None, own: Sequence[tuple[str, str, str, str]], opens: datetime) -> str:
     if stretch.log.stored_at >= opens:
-        return "inside the window"
+        return "inside the PITR window"
     if floor is not None and stretch.ends > floor:
-        return "the window is replayed through it"
+        return "needed to reach the PITR window"
     users = (backup_id for backup_id, _, first, last in own if stretch.begins < last and stretch.ends > first)
     backup_id = next(users, None)
-    return f"{backup_id} starts only with it" if backup_id else ""
+    return f"{backup_id} needs it to become consistent" if backup_id else ""
 
 
 def _own_log(backup: Backup) -> tuple[str, str, str, str]:
@@ -332,12 +331,12 @@ def _own_log(backup: Backup) -> tuple[str, str, str, str]:
 def _refusal(
     entries: Sequence[CatalogueEntry], logs: Sequence[LogRange], reasons: Mapping[str, Sequence[str]], now: datetime
 ) -> str:
-    """Say why nothing may go, if so."""
+    """Return the reason why nothing may expire, or ""."""
     if not entries:
         return "there is no backup"
     newest = max([entry.backup.ended_at for entry in entries] + [log.stored_at for log in logs])
     if now - newest > CLOCK_AHEAD_MAX:
-        return f"the newest backup is of {newest:%Y-%m-%d %H:%M}Z: either none was taken since, or the clock is wrong"
+        return f"the newest backup is from {newest:%Y-%m-%d %H:%M}Z: either none was taken since, or the clock is wrong"
     proven = [
         e for e in usable(entries) if e.state is BackupState.PROVEN and e.backup.kind is not BackupKind.INCREMENTAL
     ]
@@ -348,7 +347,7 @@ def _refusal(
 
 def _removal(strategy: StoreStrategy, entry: CatalogueEntry) -> str:
     kept_for = strategy.retention.get(entry.backup.kind, strategy.retention[BackupKind.FULL])
-    return f"older than {_days(kept_for)}, and nothing rests on it"
+    return f"older than {_days(kept_for)}, and nothing depends on it"
 
 
 def _days(length: timedelta) -> str:

@@ -1,7 +1,7 @@
-"""Decide how a moment of PostgreSQL is brought back: which backup, which log, or why it cannot be.
+"""Plan a point-in-time recovery of PostgreSQL: select the backup and the WAL, or explain why a target is unreachable.
 
-Positions are numbers here (`at`), half-open ranges `[begins, ends)`. A *path* is the history of one timeline: which
-timeline was in force between which positions.
+LSNs are integers here, and ranges are half-open: `[begins, ends)`. A *path* is a timeline with its ancestors, each with
+the LSN range in which it was current.
 """
 
 from __future__ import annotations
@@ -29,13 +29,13 @@ from tiering.policy.instants import EXAMPLE, parse_instant
 END = 1 << 64
 
 Spans = Mapping[int, Sequence[tuple[int, int]]]
-"""Timeline → where its log is there: in order, and none touches the next."""
+"""The archived LSN ranges of each timeline, sorted and coalesced."""
 
 _LSN = re.compile(r"[0-9A-Fa-f]{1,8}/[0-9A-Fa-f]{1,8}")
 
 
 class TargetKind(StrEnum):
-    """By what a moment is named."""
+    """The kinds of recovery target."""
 
     LATEST = "latest"
     TIME = "time"
@@ -46,14 +46,14 @@ class TargetKind(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Target:
-    """A moment to bring back.
+    """A recovery target.
 
     Attributes:
-        at: of TIME.
-        value: position of LSN, number of XID, name of NAME (a restore point).
-        inclusive: whether what happened exactly there is in it. By TIME, commits of that very microsecond; by LSN, the
-            record that begins there; by XID, that transaction.
-        timeline: which branch of history; 0: the newest.
+        at: the timestamp of a TIME target.
+        value: the LSN, the transaction id, or the name of a restore point.
+        inclusive: whether to include what is exactly at the target: the commits in that microsecond, the record that
+            starts at that LSN, or that transaction.
+        timeline: the timeline to follow; 0 means the newest.
     """
 
     kind: TargetKind
@@ -69,7 +69,7 @@ class Target:
 
 @dataclass(frozen=True, slots=True)
 class Stretch:
-    """A part of a timeline: where it was in force, or where its log is missing."""
+    """An LSN range on one timeline."""
 
     timeline: int
     begins: int
@@ -78,12 +78,12 @@ class Stretch:
 
 @dataclass(frozen=True, slots=True)
 class LogReport:
-    """The state of a source's log.
+    """The state of a source's WAL archive.
 
     Attributes:
-        ends: up to where the log is there without a hole, from the newest full backup; 0: there is none.
-        gaps: holes since the oldest backup that is still to be restored to.
-        needs_full: why a new full backup is needed; empty if none is.
+        ends: the furthest LSN that a full backup reaches without a gap, or 0 if there is no full backup.
+        gaps: the gaps after the oldest usable backup.
+        needs_full: why a new full backup is needed; empty if it is not.
     """
 
     timeline: int
@@ -93,7 +93,7 @@ class LogReport:
 
 
 def merge_spans(ranges: Sequence[LogRange]) -> Spans:
-    """Join stretches of log that touch, once for everything that is then asked of them."""
+    """Coalesce adjacent and overlapping WAL ranges, by timeline."""
     by_timeline: dict[int, list[tuple[int, int]]] = {}
     for log in ranges:
         by_timeline.setdefault(log.timeline, []).append((lsn_number(log.begins), lsn_number(log.ends)))
@@ -101,10 +101,10 @@ def merge_spans(ranges: Sequence[LogRange]) -> Spans:
 
 
 def parse_target(text: str, *, inclusive: bool = True, timeline: int = 0) -> Target:
-    """Read `latest`, an instant with time zone, `0/3000028`, `xid:740` or `name:before_release`.
+    """Parse `latest`, a timestamp with time zone, `0/3000028`, `xid:740` or `name:before_release`.
 
     Raises:
-        BadArgument: it is none of these, or an instant without time zone.
+        BadArgument: the text is none of these.
     """
     if text == TargetKind.LATEST:
         return Target(TargetKind.LATEST, timeline=timeline)
@@ -115,12 +115,12 @@ def parse_target(text: str, *, inclusive: bool = True, timeline: int = 0) -> Tar
         return Target(TargetKind.XID, None, value, inclusive, timeline)
     if colon and kind == TargetKind.NAME and value:
         return Target(TargetKind.NAME, None, value, inclusive, timeline)
-    moment = parse_instant(text, f"Write latest, {EXAMPLE}, 0/3000028, xid:740 or name:before_release.")
+    moment = parse_instant(text, f"Use latest, {EXAMPLE}, 0/3000028, xid:740 or name:before_release.")
     return Target(TargetKind.TIME, moment, "", inclusive, timeline)
 
 
 def parse_history(timeline: int, text: str) -> tuple[Stretch, ...]:
-    """Read a timeline's history file into its path, the oldest stretch first."""
+    """Parse a timeline history file into a path, oldest timeline first."""
     path, begins = [], 0
     for line in text.splitlines():
         words = line.split("#")[0].split()
@@ -132,23 +132,24 @@ def parse_history(timeline: int, text: str) -> tuple[Stretch, ...]:
 
 
 def choose_path(ranges: Sequence[LogRange], histories: Mapping[int, str], timeline: int = 0) -> tuple[Stretch, ...]:
-    """Choose the branch of history: the one asked for, else the newest.
+    """Return the path of the requested timeline, or else of the newest.
 
     Raises:
-        NotFound: the log has no such timeline, or its history is missing.
+        NotFound: the archive lacks that timeline or its history file.
     """
     known = {log.timeline for log in ranges} | set(histories)
     wanted = timeline or max(known, default=1)
     if timeline and known and timeline not in known:
         timelines = ", ".join(map(str, sorted(known)))
-        raise NotFound("find", f"timeline {timeline}", f"the log has {timelines}", "Choose one of them.")
+        raise NotFound("find", f"timeline {timeline}", f"the archive has timelines {timelines}", "Choose one of them.")
     if wanted > 1 and wanted not in histories:
-        raise NotFound("find", f"history of timeline {wanted}", "it is not in the bucket", "Let the log stream run.")
+        hint = "Run `tiering stream postgresql` to archive it."
+        raise NotFound("find", f"history of timeline {wanted}", "it is not in the bucket", hint)
     return parse_history(wanted, histories.get(wanted, ""))
 
 
 def covered_until(spans: Spans, path: Sequence[Stretch], begins: int) -> int:
-    """Follow the log from a position without a hole; return where it ends."""
+    """Return the LSN up to which WAL is archived without a gap from `begins`."""
     position = begins
     for stretch in path:
         if position >= stretch.ends:
@@ -163,25 +164,25 @@ def covered_until(spans: Spans, path: Sequence[Stretch], begins: int) -> int:
 
 
 def resume_at(ranges: Sequence[LogRange], stretch: Stretch, restart: int, segment_bytes: int) -> int:
-    """Say from where to stream a timeline again, so that no hole is left.
+    """Return the LSN at which to resume streaming a timeline without leaving a gap.
 
     Args:
-        ranges: what is stored.
-        stretch: the timeline.
-        restart: from where the server certainly has its log.
-        segment_bytes: a segment is read from its first page on, so a beginning is that of a segment.
+        ranges: the archived ranges.
+        stretch: the timeline and its range.
+        restart: the slot's restart LSN, from which the server is certain to have WAL.
+        segment_bytes: the segment size. A segment is read from its first page, so a new range must start there.
     """
     spans = merge_spans(ranges).get(stretch.timeline, ())
     if not spans:
         begins = stretch.begins if stretch.begins else restart
         return begins - begins % segment_bytes
-    # What the server keeps for us begins where all is stored; behind it may be pieces that arrived out of order.
+    # Everything before the restart LSN is archived. Ranges after it may have been stored out of order.
     before = [(low, high) for low, high in spans if low <= restart]
     return before[-1][1] if before else restart - restart % segment_bytes
 
 
 def find_gaps(spans: Spans, path: Sequence[Stretch], begins: int) -> tuple[Stretch, ...]:
-    """Find the holes after a position: log is missing, and there is log behind it."""
+    """Return the gaps after an LSN: missing WAL that is followed by archived WAL."""
     gaps: list[Stretch] = []
     position = begins
     for stretch in path:
@@ -198,7 +199,7 @@ def find_gaps(spans: Spans, path: Sequence[Stretch], begins: int) -> tuple[Stret
 
 
 def is_on(backup: Backup, path: Sequence[Stretch]) -> bool:
-    """Say whether a backup ended on this branch of history."""
+    """Return whether a backup ended on this timeline path."""
     ends = lsn_number(backup.ends)
     timeline = int(str(backup.facts.get("timeline", 1)))
     return any(stretch.timeline == timeline and stretch.begins <= ends <= stretch.ends for stretch in path)
@@ -207,10 +208,10 @@ def is_on(backup: Backup, path: Sequence[Stretch]) -> bool:
 def usable_bases(
     entries: Sequence[CatalogueEntry], path: Sequence[Stretch], incarnation: str, named: str | None = None
 ) -> list[Backup]:
-    """Return the backups to restore from, the newest first: not failed, on the branch, with all their links usable.
+    """Return the backups on this path that are not FAILED and whose parent is usable, newest first.
 
-    One that is named may have failed, and so may its links: a failure may have been of the programs, or mended since.
-    Increments that nobody has checked for missing blocks are left out unless they are named.
+    The `named` backup and its chain are included even if FAILED, because the cause may have been outside the backup or
+    fixed since. An incremental backup that was never checked for missing blocks is included only if it is named.
     """
     named_links = {
         link.backup_id for e in entries if e.backup.backup_id == named for link in links_of(e.backup, entries)
@@ -232,53 +233,49 @@ def usable_bases(
 
 
 def links_of(backup: Backup, entries: Sequence[CatalogueEntry]) -> tuple[Backup, ...]:
-    """Return a backup with everything it rests on, the full one first; NotFound where a link is missing."""
+    """Return a backup's chain, starting with the full backup; raise NotFound if an ancestor is missing."""
     by_id = {entry.backup.backup_id: entry.backup for entry in entries}
     links = [backup]
     while (parent := links[0].parent_id) is not None:
         if parent not in by_id:
-            raise NotFound("restore", backup.backup_id, f"it rests on {parent}, which is gone", "Choose another.")
+            raise NotFound("restore", backup.backup_id, f"its parent {parent} is missing", "Choose another backup.")
         links.insert(0, by_id[parent])
     return tuple(links)
 
 
 def ended_at(backup: Backup) -> datetime:
-    """Return when a backup was whole, by its server's clock: what was committed before is in it."""
+    """Return when a backup became consistent, by its server's clock. It contains all earlier commits."""
     server_ended_at = backup.facts.get("server_ended_at")
     return datetime.fromisoformat(str(server_ended_at)) if server_ended_at else backup.ended_at
 
 
 def bases_before(bases: Sequence[Backup], target: Target) -> list[Backup]:
-    """Leave out the bases that were not whole yet at an instant: they hold commits of after it."""
+    """Exclude the backups that ended after a time target, because they contain later commits."""
     return [base for base in bases if target.at is None or ended_at(base) <= target.at]
 
 
 def refuse_late(target: Target, ends: int, last_commit: datetime | None) -> NotFound:
-    """Make the refusal of a moment past the end of the log."""
-    of = f", its last commit is of {last_commit:%Y-%m-%d %H:%M:%S.%f}Z" if last_commit else ""
-    cause = f"the log that can be restored ends at {lsn_text(ends)}{of}"
-    return NotFound("restore", str(target), cause, "Choose an earlier moment, or `latest` for all there is.")
+    """Build the error for a target after the end of the archive."""
+    commit = f", and its last commit is at {last_commit:%Y-%m-%d %H:%M:%S.%f}Z" if last_commit else ""
+    cause = f"the recoverable WAL ends at {lsn_text(ends)}{commit}"
+    return NotFound("restore", str(target), cause, "Choose an earlier target, or `latest` for the end of the archive.")
 
 
 def refuse_holes(gaps: Sequence[Stretch], target: Target) -> None:
-    """Refuse the latest moment where the log has a hole before it: it would be an earlier one in silence.
-
-    Raises:
-        NotFound: names the first hole.
-    """
+    """Raise NotFound if the archive has a gap: `latest` would otherwise silently restore an earlier state."""
     if gaps:
-        cause = f"the log has a hole from {lsn_text(gaps[0].begins)} to {lsn_text(gaps[0].ends)}, and goes on behind it"
-        hint = f"Up to the hole it can be restored: name a moment, or `{lsn_text(gaps[0].begins)}` (exclusive)."
+        cause = f"the WAL archive has a gap from {lsn_text(gaps[0].begins)} to {lsn_text(gaps[0].ends)}"
+        hint = f"To restore up to the gap, specify a time before it, or `{lsn_text(gaps[0].begins)}` (exclusive)."
         raise NotFound("restore", str(target), cause, hint)
 
 
 def refuse_early(bases: Sequence[Backup], target: Target) -> NotFound:
-    """Make the refusal of a moment before everything that can be restored."""
+    """Build the error for a target before the recovery window."""
     if not bases:
         return NotFound("restore", str(target), "there is no usable backup", "Take one: `tiering backup postgresql`.")
     if target.kind in (TargetKind.XID, TargetKind.NAME):
-        cause = "the log since the oldest backup knows nothing of it"
-        return NotFound("restore", str(target), cause, "Is it the right source? A moment by time always works.")
+        cause = "it is not in the WAL that was archived since the oldest backup"
+        return NotFound("restore", str(target), cause, "Check the source name, or specify a time instead.")
     oldest = min(bases, key=lambda base: lsn_number(base.ends))
     cause = (
         f"it is before the oldest backup {oldest.backup_id}, which ends at {oldest.ends} ({ended_at(oldest):%F %T.%f}Z)"
@@ -289,10 +286,10 @@ def refuse_early(bases: Sequence[Backup], target: Target) -> NotFound:
 def judge_log(
     entries: Sequence[CatalogueEntry], ranges: Sequence[LogRange], histories: Mapping[int, str], incarnation: str
 ) -> LogReport:
-    """Look for holes in the log of one history, and say whether only a new full backup helps.
+    """Find the gaps in one system's WAL archive, and determine whether a new full backup is needed.
 
-    Gaps before the newest full backup are reported as long as an older backup is kept: no moment in them, or between
-    them and that full backup's end, can be brought back.
+    A gap before the newest full backup is reported as long as an older backup is kept, because no target between the
+    gap's start and the end of that full backup is recoverable.
     """
     logs = [log for log in ranges if log.incarnation == incarnation]
     path = choose_path(logs, histories)
@@ -308,15 +305,15 @@ def judge_log(
     if not fulls:
         return LogReport(timeline, ends, gaps, "there is no full backup of this history")
     if ends < newest:
-        why = f"the log has a hole at {lsn_text(ends)}: what came after cannot be restored from any backup"
+        why = f"the WAL archive has a gap at {lsn_text(ends)}, and no backup can restore what follows it"
         return LogReport(timeline, ends, gaps, why)
     return LogReport(timeline, ends, gaps, "")
 
 
 def choose_merges(ranges: Sequence[LogRange], segment_bytes: int, small_count_max: int) -> list[tuple[LogRange, ...]]:
-    """Choose stretches of log to be made one object each: whole segments, and many small ones of the newest.
+    """Select the runs of WAL ranges to merge into one object each. No run crosses a segment boundary.
 
-    In the newest segment only more than `small_count_max` are merged; no object crosses a segment.
+    Complete segments are merged, except for the newest. Any other run must exceed `small_count_max` ranges.
     """
     groups: dict[tuple[int, int], list[LogRange]] = {}
     for log in ranges:
@@ -334,11 +331,9 @@ def choose_merges(ranges: Sequence[LogRange], segment_bytes: int, small_count_ma
 
 
 def choose_run(ranges: Sequence[LogRange], count: int, bytes_max: int) -> tuple[LogRange, ...]:
-    """Choose small stretches of one history that follow one another, to be made one object of `bytes_max` at most.
+    """Return the first run of at least `count` contiguous small ranges that total at most `bytes_max`, if any.
 
-    Only names are known here: a stretch within another may hold what came late, so all of them belong to the run.
-
-    Returns: the first run of `count` stretches or more; empty if there is none.
+    Only the names are known here. A range inside another one may hold entries that arrived late, so it joins the run.
     """
     small = [log for log in ranges if log.stored.stored_bytes < bytes_max // 2]
     run, reach, size_bytes = list[LogRange](), "", 0
@@ -354,14 +349,14 @@ def choose_run(ranges: Sequence[LogRange], count: int, bytes_max: int) -> tuple[
 
 
 def superseded(ranges: Sequence[LogRange]) -> list[LogRange]:
-    """Return the stretches that lie wholly within one other stretch of the same timeline: nothing needs them."""
+    """Return the redundant ranges: those contained in one other range of the same timeline."""
     contained: list[LogRange] = []
     groups: dict[tuple[str, int], list[LogRange]] = {}
     for log in ranges:
         groups.setdefault((log.incarnation, log.timeline), []).append(log)
     for group in groups.values():
         reach = -1
-        # Of several with the same begin the longest comes first; one that ends within reach lies in an earlier one.
+        # For equal starts the longest sorts first, so a range that ends within reach is inside an earlier one.
         for log in sorted(group, key=lambda log: (lsn_number(log.begins), -lsn_number(log.ends))):
             if lsn_number(log.ends) <= reach:
                 contained.append(log)
@@ -370,7 +365,7 @@ def superseded(ranges: Sequence[LogRange]) -> list[LogRange]:
 
 
 def _chain(group: Sequence[LogRange]) -> list[LogRange]:
-    """Pick the ranges of a segment that follow each other without a hole, from the first on."""
+    """Select the contiguous ranges of a segment, starting with the first."""
     run: list[LogRange] = []
     for log in sorted(group, key=lambda log: (lsn_number(log.begins), -lsn_number(log.ends))):
         if not run or lsn_number(run[-1].begins) < lsn_number(log.begins) <= lsn_number(run[-1].ends) < lsn_number(

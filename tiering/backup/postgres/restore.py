@@ -1,14 +1,11 @@
-"""Bring a moment of PostgreSQL back: base backup, increment and log become a data directory that recovers to it.
+"""Point-in-time recovery of PostgreSQL: build a data directory from a base backup, an incremental backup and WAL.
 
-Every target becomes the position of one record: the last that is replayed. So the operator is shown which commit is
-the last one in it and which the first one not, and PostgreSQL itself refuses to end anywhere earlier.
+Every recovery target is resolved to the LSN of the last record to replay. The operator can then be shown the last
+commit included and the first one excluded, and PostgreSQL fails if recovery ends earlier.
 
-Every link is held to its own manifest before it is combined (pg_combinebackup makes clean manifests of corrupt links),
-and the result once more. The log is fetched whole before any server is started, so an outage of the bucket is an error
-here and never the end of the log to a server.
-
-Does not: start a server (`stores/servers/scratch.py` is the port of that), or write into a directory that has something
-in it.
+Each backup in the chain is checked against its own manifest before it is combined, because pg_combinebackup writes a
+valid manifest even for corrupt input. The result is checked again. All WAL is fetched before a server is started, so a
+bucket outage raises an error here and cannot be mistaken for the end of the WAL.
 """
 
 from __future__ import annotations
@@ -36,8 +33,8 @@ from tiering.model.backup import Backup, StoreName, lsn_number, lsn_text
 from tiering.stores.servers.scratch import ScratchServer
 
 CONFIGURATION = """
-# Written by `tiering restore`: a restored server recovers to its target and touches nothing of the old one.
-restore_command = 'exit 1'  # all that is needed lies in pg_wal, checked; recovery fails if it were not
+# Written by `tiering restore`: the server recovers to its target and is isolated from the original server.
+restore_command = 'exit 1'  # all required WAL is in pg_wal and was checked; recovery fails if any is missing
 recovery_target = ''
 recovery_target_time = ''
 recovery_target_xid = ''
@@ -46,7 +43,7 @@ recovery_target_lsn = '{stop}'
 recovery_target_inclusive = on
 recovery_target_timeline = '{timeline}'
 recovery_target_action = 'promote'
-hot_standby = off  # else it wants as many connections and workers as the old server had
+hot_standby = off  # a hot standby needs as many connections and workers as the original server
 archive_mode = off
 archive_command = ''
 archive_library = ''
@@ -59,15 +56,14 @@ listen_addresses = '127.0.0.1'
 
 @dataclass(frozen=True, slots=True)
 class Moment:
-    """A target, resolved.
+    """A resolved recovery target.
 
     Attributes:
-        links: the backups to restore, the full one first.
-        timeline: the branch of history.
-        stop: where the last record begins that is replayed.
-        beyond: where the record after it begins; 0: there is none.
-        last_included: the last commit in it; None: none since the base.
-        first_excluded: the first commit not in it.
+        links: the backup chain, starting with the full backup.
+        stop: the LSN of the last record to replay.
+        beyond: the LSN of the next record, or 0 if there is none.
+        last_included: the last commit replayed, or None if there is none since the base backup.
+        first_excluded: the first commit that is not replayed.
     """
 
     links: tuple[Backup, ...]
@@ -80,13 +76,13 @@ class Moment:
     def __str__(self) -> str:
         words = [f"to {lsn_text(self.stop)} on timeline {self.timeline}, from {self.links[-1].backup_id}"]
         words.append(f"last commit included: {self.last_included or 'none since that backup'}")
-        words.append(f"first excluded: {self.first_excluded or 'none, it is the end of the log'}")
+        words.append(f"first excluded: {self.first_excluded or 'none, this is the end of the WAL'}")
         return "; ".join(words)
 
 
 @dataclass(frozen=True, slots=True)
 class RestoredDirectory:
-    """A data directory that recovers to a moment when a server is started on it."""
+    """A data directory that recovers to its target when a server is started on it."""
 
     directory: Path
     moment: Moment
@@ -103,18 +99,18 @@ def restore(
     backup_id: str | None = None,
     progress: Progress = no_progress,
 ) -> RestoredDirectory:
-    """Make a data directory of a moment.
+    """Build a data directory that recovers to `target`. No server is started.
 
-    `into` is empty or not there; its file system needs room for every link. Without `incarnation` it is the system that
-    was backed up last; without `backup_id` it begins with the newest backup that ends before the moment.
+    `into` must be empty or new, on a file system with space for the whole backup chain. `incarnation` defaults to the
+    system that was backed up last, and `backup_id` to the newest backup that ends before the target.
 
     Raises:
         AlreadyExists: `into` is not empty.
-        NotFound: the moment cannot be brought back; the reason says what can.
-        CorruptCopy: a stored byte is not what was written.
-        KeyMissing: the key is not here.
-        StoreFull: there is no room.
-        StoreUnavailable: the bucket did not answer; nothing was started.
+        NotFound: the target cannot be reached; the message says which targets can.
+        CorruptCopy: a stored object is damaged.
+        KeyMissing: the encryption key is not configured.
+        StoreFull: there is not enough disk space.
+        StoreUnavailable: the bucket is unreachable.
     """
     refuse_full(into)
     into.parent.mkdir(parents=True, exist_ok=True)
@@ -132,11 +128,7 @@ def restore(
 
 
 def resolve(catalogue: Catalogue, scan: Scan, target: Target, source: str, backup_id: str | None = None) -> Moment:
-    """Find which backup, and which record of the log, a target means.
-
-    Raises:
-        NotFound: it cannot be brought back, and why.
-    """
+    """Resolve a target to a backup chain and a WAL record; raise NotFound if it cannot be reached."""
     entries = catalogue.entries(StoreName.POSTGRESQL, source)
     path = scan.archive.path
     bases = recovery.usable_bases(entries, path, scan.incarnation, backup_id)
@@ -144,7 +136,7 @@ def resolve(catalogue: Catalogue, scan: Scan, target: Target, source: str, backu
         bases = [base for base in bases if base.backup_id == backup_id]
         if not bases:
             hint = "`tiering backups` shows the usable ones."
-            raise NotFound("restore", backup_id, "no usable backup of this name on this branch of history", hint)
+            raise NotFound("restore", backup_id, "no usable backup has this id on this timeline", hint)
     for base in recovery.bases_before(bases, target):
         boundary = scan.find(target, lsn_number(base.begins), lsn_number(base.ends))
         if boundary is not None:
@@ -163,7 +155,7 @@ def scan_of(
     timeline: int = 0,
     incarnation: str | None = None,
 ) -> Iterator[Scan]:
-    """Open the log of a source for looking into it; what is fetched is gone afterwards.
+    """Open a source's archived WAL for searching. The fetched segments are deleted on exit.
 
     Raises:
         NotFound: the source has no backup.
@@ -177,37 +169,29 @@ def scan_of(
 
 
 def newest_of(catalogue: Catalogue, source: str, incarnation: str | None = None) -> Backup:
-    """Return the newest backup of a source, to know which system it is.
-
-    Raises:
-        NotFound: there is none.
-    """
+    """Return a source's newest readable backup, which identifies the system; raise NotFound if there is none."""
     entries = [
         entry.backup
         for entry in catalogue.entries(StoreName.POSTGRESQL, source)
         if incarnation in (None, entry.backup.incarnation) and entry.backup.facts
     ]
     if not entries:
-        hint = "Take one: `tiering backup postgresql`. Is it the right bucket?"
+        hint = "Check that this is the right bucket, or take a backup: `tiering backup postgresql`."
         raise NotFound("restore", f"postgresql/{source}", "there is no readable backup", hint)
     return entries[-1]
 
 
 def refuse_full(into: Path) -> None:
-    """Refuse a directory with something in it: nothing of anybody is ever overwritten.
-
-    Raises:
-        AlreadyExists: it has.
-    """
+    """Raise AlreadyExists unless `into` is an empty or new directory: a restore never overwrites files."""
     if into.exists() and (not into.is_dir() or any(into.iterdir())):
-        raise AlreadyExists("restore", str(into), "it is not an empty directory", "Name one that is empty or new.")
+        raise AlreadyExists("restore", str(into), "it is not an empty directory", "Choose an empty or new directory.")
 
 
 def verify_backup(catalogue: Catalogue, backup: Backup) -> None:
-    """Read every byte of a backup and hold every file to its manifest, on no disk.
+    """Read a backup and check every file against the manifest, without writing to disk.
 
     Raises:
-        CorruptCopy, KeyMissing, NotFound: what is wrong.
+        CorruptCopy, KeyMissing, NotFound: an object is damaged, cannot be decrypted, or is missing.
     """
     _unpack(catalogue, backup, None)
 
@@ -255,7 +239,7 @@ def _unpack(catalogue: Catalogue, backup: Backup, directory: Path | None, progre
 
 @contextmanager
 def _full_disk_named(into: Path) -> Iterator[None]:
-    """Raise StoreFull for a full file system: the log's size is not known before, and others write there, too."""
+    """Raise StoreFull when the disk fills up: the WAL's size is not known in advance, and the disk may be shared."""
     try:
         yield
     except OSError as exc:
@@ -266,21 +250,21 @@ def _full_disk_named(into: Path) -> Iterator[None]:
 
 
 def _check_room(moment: Moment, into: Path, scan: Scan) -> None:
-    """Ask for the room of every link, the result's changed files, and twice the log."""
+    """Require free space for the backup chain, the files that combining rewrites, and twice the WAL."""
     log_bytes = moment.stop - lsn_number(moment.links[-1].begins) + 2 * scan.archive.segment_bytes
     links = [link.size_bytes for link in moment.links]
     needed = sum(links) + sum(links[1:]) + 2 * log_bytes
     free = shutil.disk_usage(into.parent).free
     if free < needed:
-        cause = f"it needs about {needed >> 20} MiB, and there are {free >> 20} MiB"
+        cause = f"it needs about {needed >> 20} MiB, but only {free >> 20} MiB are free"
         raise StoreFull("restore", str(into), cause, "Restore into another file system. Nothing was written.")
 
 
 def window(catalogue: Catalogue, source: str, tools: PgTools, near: Path) -> tuple[datetime, datetime]:
-    """Say which moments can be brought back: from the end of the oldest usable backup to the last commit stored.
+    """Return the recovery window: from the end of the oldest usable backup to the last archived commit.
 
     Raises:
-        NotFound: none.
+        NotFound: there is no usable backup.
     """
     with scan_of(catalogue, source, tools, near) as scan:
         entries = catalogue.entries(StoreName.POSTGRESQL, source)

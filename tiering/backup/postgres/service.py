@@ -1,9 +1,11 @@
-"""The service that keeps PostgreSQL's log going into the vault."""
+"""The service that continuously archives PostgreSQL's WAL to the vault."""
 
 from __future__ import annotations
 
 import threading
 from datetime import UTC, datetime
+
+from typing_extensions import override
 
 from tiering.backup.catalogue import Catalogue
 from tiering.backup.postgres.take import backup
@@ -16,14 +18,14 @@ from tiering.service import Service, Tell
 from tiering.settings import load_recovery_settings, load_settings
 
 LEAVE_SECONDS = 5.0
-"""Told to end, the service waits no longer for a full backup under way: retention removes what that has stored."""
+"""How long shutdown waits for a running full backup. Retention deletes what an abandoned one has stored."""
 
 
 class PostgresLog(Service):
-    """Streams the log over a replication connection, and checks each minute that it is whole and keeps up.
+    """Streams WAL over a replication connection, and checks the archive for gaps and lag at least once a minute.
 
-    The slot is made when missing; `name` is the application's, for synchronous_standby_names. With `full` it takes a
-    full backup by itself when the log has a hole.
+    The replication slot is created if it is missing. `name` is the application name for synchronous_standby_names. With
+    `full` the service takes a full backup when the archive has a gap.
     """
 
     def __init__(
@@ -36,9 +38,9 @@ class PostgresLog(Service):
         take_full = self._take_full if full else None
         self._watch = Watch(self._catalogue, self._url, self.source, tell=tell, take_full=take_full)
 
+    @override
     def run(self, stop: threading.Event) -> None:
-        """Stream until told to end; what was received is stored first."""
-        self._tell(f"streaming the log of PostgreSQL {self.source}; end with Ctrl-C")
+        self._tell(f"streaming the WAL of PostgreSQL {self.source}; press Ctrl-C to stop")
         ending = threading.Event()
         watcher = threading.Thread(target=self._watch.run, args=(ending,), name="watch", daemon=True)
         watcher.start()
@@ -48,12 +50,12 @@ class PostgresLog(Service):
             ending.set()
             watcher.join(LEAVE_SECONDS)
 
+    @override
     def status(self) -> str:
-        """Say how far it is."""
         return str(self._receiver.progress)
 
+    @override
     def result(self) -> dict[str, object]:
-        """Say what was stored."""
         progress = self._receiver.progress
         document = {"source": self.source, "timeline": progress.timeline, "objects": progress.objects}
         return document | {"stored": progress.stored_lsn, "behind_bytes": progress.received - progress.stored}

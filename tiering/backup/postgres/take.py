@@ -1,9 +1,8 @@
-"""Back PostgreSQL up: full and incremental, streamed into the vault, and published when its log is there too.
+"""Stream a full or incremental PostgreSQL base backup to the vault, and publish it once its WAL is archived.
 
-An increment rests on the newest full backup (not on the increment before it): a restore needs two links at most, and a
-bad increment harms only itself. Only the parent's manifest is needed to take one, and it is an object of its own.
-
-Does not: restore (`restore.py`), prove (`prove.py`), or choose when (`policy/backups.py`).
+An incremental backup is based on the newest full backup, not on the previous incremental one. A restore therefore needs
+at most two backups, and a damaged incremental backup affects no other. Taking one needs only the parent's manifest,
+which is stored as a separate object.
 """
 
 from __future__ import annotations
@@ -27,9 +26,10 @@ from tiering.backup.stores.postgres.manifest import Manifest, parse_manifest
 from tiering.backup.stores.postgres.wal import ServerPosition, WalServer, WalStream
 from tiering.errors import NotFound, VerificationError
 from tiering.model.backup import HAS_ALL_BLOCKS, Backup, BackupKind, StoreName, lsn_text
+from tiering.model.text import plural
 
 STREAM_SECONDS = 5.0
-"""How long the log stream has to bring a backup's log before the backup fetches it itself."""
+"""How long a backup waits for the WAL receiver to archive its WAL before it fetches that WAL itself."""
 
 _POLL_SECONDS = 0.2
 
@@ -42,16 +42,16 @@ def backup(
     now: datetime,
     progress: Progress = no_progress,
 ) -> Backup:
-    """Take a backup; it exists once this returns.
+    """Take and publish a backup.
 
-    The user of `url` may replicate, and read pg_settings and the list of databases. A full backup is taken where an
-    increment has nothing to rest on, or the server left blocks out of it.
+    The user must be allowed to replicate, and to read pg_settings and the list of databases. An incremental backup
+    falls back to a full one if it has no parent, or if the server omits changed blocks from it.
 
     Raises:
-        LeaseHeld: another backup of this server is being taken.
-        NotFound: the log of the backup cannot be had.
-        Unsupported: the server is too old for increments.
-        PermanentError: the server cannot be backed up so: it has tablespaces, or does not summarise its log.
+        LeaseHeld: another backup of this server is running.
+        NotFound: the backup's WAL is not available.
+        Unsupported: the server is too old for incremental backups.
+        PermanentError: the server has tablespaces, or an incremental backup was requested with summarize_wal off.
     """
     with catalogue.lease(StoreName.POSTGRESQL, source, f"{kind} backup", now):
         parent = None
@@ -69,7 +69,7 @@ def backup(
 
 
 class _BlocksLeftOut(Exception):
-    """The server made an increment that must not be kept."""
+    """The server omitted changed blocks from an incremental backup, which must be discarded."""
 
 
 def _take(
@@ -82,11 +82,7 @@ def _take(
     now: datetime,
     progress: Progress,
 ) -> Backup:
-    """Take an increment on `parent`, or a full backup where there is none.
-
-    Raises:
-        _BlocksLeftOut: the increment lacks blocks.
-    """
+    """Take an incremental backup based on `parent`, or a full backup if there is no parent."""
     began = time.monotonic()
     kind = BackupKind.INCREMENTAL if parent else BackupKind.FULL
     server = WalServer(url)
@@ -102,9 +98,8 @@ def _take(
     stretch = _stretch(manifest, here, backup_id)
     if parent:
         if lacking := incomplete_files(server, tar.sent, parent, stretch.timeline, stretch.begins):
-            raise _BlocksLeftOut(
-                f"a full backup instead: the server left blocks of {len(lacking)} files out of the increment"
-            )
+            files = plural(len(lacking), "file")
+            raise _BlocksLeftOut(f"taking a full backup instead: the incremental backup lacks blocks of {files}")
         facts[HAS_ALL_BLOCKS] = True
     parts += (catalogue.vault.put(f"{prefix}base.{len(parts):05d}", end),)
     kept = catalogue.vault.put(f"{prefix}manifest", listed)
@@ -120,7 +115,7 @@ def _take(
 
 
 def _identify(catalogue: Catalogue, url: SecretStr, source: str) -> ServerPosition:
-    """Ask who the server is, and keep the history of its timeline: a restore on it needs that."""
+    """Identify the server, and archive its timeline history file, which a restore on that timeline needs."""
     with closing(WalStream(url, "tiering backup")) as stream:
         here = stream.identify()
         if here.timeline > 1:
@@ -130,14 +125,15 @@ def _identify(catalogue: Catalogue, url: SecretStr, source: str) -> ServerPositi
 
 
 def _stretch(manifest: Manifest, here: ServerPosition, backup_id: str) -> Stretch:
-    """Return the log that makes the backup consistent.
+    """Return the WAL range that makes the backup consistent.
 
     Raises:
-        VerificationError: the server was exchanged or promoted while it was read.
+        VerificationError: the server was replaced or promoted during the backup.
     """
     is_same = manifest.system_id in ("", here.system_id)
     if not is_same or len(manifest.ranges) != 1 or manifest.ranges[0].timeline != here.timeline:
-        raise VerificationError("back up", backup_id, "the server changed its history meanwhile", "Back up again.")
+        cause = "the server's system identifier or timeline changed during the backup"
+        raise VerificationError("back up", backup_id, cause, "Repeat the backup.")
     return manifest.ranges[0]
 
 
@@ -150,9 +146,9 @@ def _await_log(
     segment_bytes: int,
     progress: Progress,
 ) -> None:
-    """Wait until the vault has the backup's log; fetch it from the server where no stream brings it.
+    """Wait until the backup's WAL is archived, and fetch it from the server if no receiver does.
 
-    Why before publishing: a backup without its last byte of log cannot be started at all.
+    This precedes publishing, because a server cannot start on a backup whose WAL is incomplete.
     """
 
     def is_there() -> bool:
@@ -162,10 +158,10 @@ def _await_log(
     deadline = time.monotonic() + STREAM_SECONDS
     while not is_there():
         if time.monotonic() > deadline:
-            progress(0, "fetching its log: no stream brings it")
+            progress(0, "fetching the backup's WAL, because no receiver has archived it")
             fill(catalogue, url, source, here.system_id, stretch)
             if not is_there():
                 hint = "Run `tiering stream postgresql`."
-                raise NotFound("back up", source, f"its log up to {lsn_text(stretch.ends)} is not stored", hint)
+                raise NotFound("back up", source, f"its WAL up to {lsn_text(stretch.ends)} is not archived", hint)
             return
         time.sleep(_POLL_SECONDS)

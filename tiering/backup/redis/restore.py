@@ -1,9 +1,7 @@
-"""Restore Redis: load the snapshots into servers of their own, compare, and copy every key to where it is wanted.
+"""Restore Redis: load the snapshots into scratch servers, check them, and copy every key to the destination.
 
-Why two steps: a server loads a snapshot only when it starts, and claims slots by the keys it finds. Copied by DUMP and
-RESTORE, keys reach a cluster of any shape, whose nodes have any names, and whatever runs there keeps running.
-
-Does not: start servers (a port) or ask a person; that is the caller's.
+Scratch servers are needed because Redis loads a snapshot only at startup, and then claims the slots of the keys in it.
+Copying with DUMP and RESTORE works for a running destination with any topology and any node names.
 """
 
 from __future__ import annotations
@@ -23,20 +21,21 @@ from tiering.backup.stores.redis.keys import copy_keys, count_keys, loaded
 from tiering.errors import CorruptCopy, HeldError, StoreFull, VerificationError
 from tiering.model.backup import Backup, StoredObject
 from tiering.model.hash_slots import SLOTS, Slots
+from tiering.model.text import plural
 from tiering.stores.temporary import temporary_directory
 
 Servers = Callable[[Sequence[Path], Sequence[Slots], Path | None], AbstractContextManager[Sequence[SecretStr]]]
-"""Start a master on each snapshot, or directory of append-only files, with its slots; no slots: one server that is no
-cluster. See `embedded/scratch/redis.py`."""
+"""Starts one master for each snapshot or AOF directory, with its slots, under a parent directory. Without slots it
+starts a standalone server. See `embedded/scratch/redis.py`."""
 
 
 @dataclass(frozen=True, slots=True)
 class Loaded:
-    """A backup up and running on servers of its own.
+    """A backup that is running on scratch servers.
 
     Attributes:
-        urls: of the masters, in the backup's order.
-        expired: that were over when they were loaded, and are gone.
+        urls: the masters, in the backup's order.
+        expired: the number of keys whose TTL had passed when they were loaded.
     """
 
     backup: Backup
@@ -47,11 +46,11 @@ class Loaded:
 
 @contextmanager
 def load(catalogue: Catalogue, backup: Backup, servers: Servers, scratch: Path | None = None) -> Iterator[Loaded]:
-    """Start servers on a backup and compare them with what it says of itself.
+    """Start scratch servers on a backup, and compare them with the key counts and slots that it recorded.
 
     Raises:
-        CorruptCopy: a stored byte is not what was written; no server was started.
-        VerificationError: the map does not cover all slots once, or a server has other keys than its snapshot.
+        CorruptCopy: an object is damaged, in which case no server was started, or a key count differs.
+        VerificationError: the slot map is incomplete or does not match the keys.
     """
     parts = parts_of(backup)
     is_cluster = bool(backup.facts["is_cluster"])
@@ -66,16 +65,12 @@ def load(catalogue: Catalogue, backup: Backup, servers: Servers, scratch: Path |
 
 
 def check_map(backup: Backup, parts: Sequence[Part]) -> None:
-    """Make sure that a cluster's slots have one master each.
-
-    Raises:
-        VerificationError: a slot has none, or two.
-    """
+    """Raise VerificationError unless every slot of a cluster backup belongs to exactly one master."""
     if not backup.facts["is_cluster"]:
         return
     slots = [slot for part in parts for begin, end in part.slots for slot in range(begin, end + 1)]
     if sorted(slots) != list(range(SLOTS)):
-        cause = f"its map has {len(set(slots))} of {SLOTS} slots, {len(slots) - len(set(slots))} of them twice"
+        cause = f"its slot map has {len(set(slots))} of {SLOTS} slots, {len(slots) - len(set(slots))} of them twice"
         raise VerificationError("load", backup.backup_id, cause, "Choose another backup: `tiering backups`.")
 
 
@@ -89,25 +84,25 @@ def restore(
     scratch: Path | None = None,
     progress: Progress = no_progress,
 ) -> int:
-    """Bring every key of a backup into a running Redis or cluster; return how many there are then.
+    """Copy every unexpired key of a backup into a running server or cluster, and return the resulting key count.
 
-    A key that is over by now stays away. Run again after a crash, with approval, it does the same.
+    After a crash, it can be run again with `is_approved`.
 
     Raises:
-        HeldError: there are keys already, and nobody approved; nothing was written.
-        VerificationError: as `load`, or the keys there are not those of the backup.
+        HeldError: the destination has keys, and replacing them was not approved; nothing was written.
+        VerificationError: as `load`, or the destination's key count is wrong afterwards.
     """
     present = count_keys(into)
     if present and not is_approved:
-        hint = "Name an empty place, or approve that keys of these names are replaced."
-        raise HeldError("restore", f"redis/{backup.source}", f"{present} keys live there", hint)
+        hint = "Choose an empty destination, or approve replacing keys with the same names."
+        raise HeldError("restore", f"redis/{backup.source}", f"the destination has {plural(present, 'key')}", hint)
     with load(catalogue, backup, servers, scratch) as copy:
         for number, url in enumerate(copy.urls):
             progress(copy_keys(url, into), f"master {number}")
-        after, least = count_keys(into), count_keys(copy.urls[0])  # of all its masters
-    # Keys go on expiring on both sides; none may be missing beyond those, and in an empty place there are no others.
+        after, least = count_keys(into), count_keys(copy.urls[0])  # each counts all masters
+    # Keys keep expiring on both sides. Only those may be missing, and an empty destination must gain no others.
     if after < least - sum(part.expiring for part in parts_of(backup)) or (not present and after > copy.keys):
-        raise VerificationError("restore", backup.backup_id, f"{after} keys are there, {least} were to be copied")
+        raise VerificationError("restore", backup.backup_id, f"found {plural(after, 'key')} after copying {least:,}")
     return after
 
 
@@ -117,7 +112,7 @@ def _fetch(catalogue: Catalogue, part: Part, path: Path) -> Path:
     path.mkdir(mode=0o700)
     for name, objects in part.files:
         if name != os.path.basename(name) or name.startswith("."):
-            raise CorruptCopy("load", name, "that is no name of an append-only file")
+            raise CorruptCopy("load", name, "it is not a valid name for an append-only file")
         _write(catalogue, objects, path / name)
     return path
 
@@ -130,24 +125,24 @@ def _write(catalogue: Catalogue, objects: Sequence[StoredObject], path: Path) ->
     except OSError as exc:
         if exc.errno not in (ENOSPC, EDQUOT):
             raise
-        hint = "Name another place for scratch files. No server was started."
+        hint = "Set TIERING_SCRATCH_DIR to another file system. No server was started."
         raise StoreFull("load", str(path), "its file system is full", hint) from exc
     return path
 
 
 def _check_loaded(backup: Backup, part: Part, url: SecretStr) -> int:
-    """Compare a server with its snapshot; return how many keys had expired."""
+    """Compare a server's keys with its snapshot's record, and return how many have expired."""
     state = loaded(url)
     subject = f"{backup.backup_id} master {part.node_id[:8]}"
-    # Append-only files are replayed whole, and the server then removes what is over: it counts none of it.
+    # Redis replays an AOF in full and then removes the expired keys, without counting them.
     expired = part.keys - state.keys if part.files else state.expired
     is_whole = 0 <= expired <= part.expiring if part.files else state.loaded + expired == part.keys
     if not is_whole:
         there = state.keys if part.files else state.loaded
-        cause = f"{there} keys were loaded and {expired} were over, it says {part.keys}, {part.expiring} to expire"
+        cause = f"{there} keys were loaded and {expired} expired, but it records {part.keys} ({part.expiring} with TTL)"
         raise CorruptCopy("load", subject, cause, "Choose another backup: `tiering backups`.")
     foreign = state.slots - {slot for begin, end in part.slots for slot in range(begin, end + 1)}
     if foreign:
-        cause = f"keys of {len(foreign)} slots are in it that the map gives to others, slot {min(foreign)} first"
-        raise VerificationError("load", subject, cause, "The map of slots is not the one of these snapshots.")
+        cause = f"it has keys in {plural(len(foreign), 'slot')} of other masters, including slot {min(foreign)}"
+        raise VerificationError("load", subject, cause, "The slot map does not belong to these snapshots.")
     return expired

@@ -1,10 +1,7 @@
-"""Back Redis up: a snapshot of every master, or its append-only files, as one set with its map of slots.
+"""Back up Redis: an RDB snapshot or the append-only files of every master, with the slot map.
 
-The masters' snapshots are of N moments close together, and nothing ties keys of different slots to one of them: a
-value that spans slots may be restored half. Redis is a cache here and never counts as a copy; only sessions are nowhere
-else, and each of them fits into one slot.
-
-Does not: restore (`restore.py`), prove (`prove.py`), or choose when (`policy/backups.py`).
+The masters are backed up at slightly different times, so a value that spans slots may be restored partially. This is
+acceptable because Redis is a cache here: only sessions exist nowhere else, and each session lives in one slot.
 """
 
 from __future__ import annotations
@@ -28,14 +25,14 @@ from tiering.stores.redis.topology import Master, Topology, node_url
 
 @dataclass(frozen=True, slots=True)
 class Part:
-    """One master's snapshot in a backup, as its facts tell.
+    """One master's part of a backup.
 
     Attributes:
-        slots: that it served, inclusive ranges; empty outside of a cluster.
-        keys: in it, by its own count.
-        expiring: how many of them have a time to live.
-        offset: of the replication history.
-        files: of an append-only backup: names, the list of them first, and the objects of each.
+        slots: the inclusive slot ranges that it served; empty for a standalone server.
+        keys: the number of keys, as reported by the server.
+        expiring: the number of keys that have a TTL.
+        offset: the replication offset.
+        files: for an AOF backup, the name and the objects of each file, starting with the manifest.
     """
 
     node_id: str
@@ -75,7 +72,7 @@ def backup(
         after = read_topology(url)
         check_stable(after, source)
         if (before.masters, before.epoch) != (after.masters, after.epoch):
-            raise CommitConflict("back up", f"redis/{source}", "masters or slots changed meanwhile", "Try again.")
+            raise CommitConflict("back up", f"redis/{source}", "masters or slots changed during the backup", "Retry.")
         taken = Backup(
             backup_id, StoreName.REDIS, source, kind, None, "cluster" if before.is_cluster else "single",
             now, max(now, datetime.now(UTC)), "", "", tuple(stored for part in parts for stored in part.objects),
@@ -86,27 +83,23 @@ def backup(
 
 
 def check_stable(topology: Topology, source: str) -> None:
-    """Refuse a cluster in which slots have no master or are moving.
+    """Refuse to back up a cluster with unassigned or migrating slots.
 
     Raises:
-        StoreUnavailable: slots are not served.
-        CommitConflict: slots are moving: a key could be in two snapshots, or in none.
+        StoreUnavailable: some slots are not served.
+        CommitConflict: slots are migrating, so a key could end up in two snapshots or in none.
     """
     subject = f"redis/{source}"
     if topology.moving:
-        cause = f"slots are on their way between masters: {' '.join(topology.moving[:4])}"
-        raise CommitConflict("back up", subject, cause, "Wait for the resharding to end, then try again.")
+        cause = f"slots are migrating between masters: {' '.join(topology.moving[:4])}"
+        raise CommitConflict("back up", subject, cause, "Wait for the resharding to finish, then retry.")
     if topology.is_cluster and topology.slots_served != SLOTS:
         cause = f"only {topology.slots_served} of {SLOTS} slots have a master"
-        raise StoreUnavailable("back up", subject, cause, "`redis-cli --cluster check` tells what is missing.")
+        raise StoreUnavailable("back up", subject, cause, "`redis-cli --cluster check` shows the missing slots.")
 
 
 def parts_of(backup: Backup) -> list[Part]:
-    """Read the masters' snapshots out of a backup's facts.
-
-    Raises:
-        PermanentError: the facts are of no backup of Redis.
-    """
+    """Parse the masters' parts from a backup's facts; raise PermanentError if it is not a Redis backup."""
     objects = {stored.name: stored for stored in backup.objects}
     try:
         return [
@@ -122,22 +115,18 @@ def parts_of(backup: Backup) -> list[Part]:
 
 
 def moment_of(backup: Backup) -> datetime:
-    """Return the moment that every snapshot of the set has reached."""
+    """Return the time up to which all snapshots of a backup are complete."""
     return datetime.fromisoformat(str(backup.facts["moment"]))
 
 
 def snapshot_at(catalogue: Catalogue, source: str, at: datetime) -> Backup:
-    """Choose the newest usable backup of `at` or before: Redis can be brought back to snapshots only.
-
-    Raises:
-        NotFound: there is none.
-    """
+    """Return the newest usable backup taken at or before `at`; raise NotFound if there is none."""
     entries = catalogue.entries(StoreName.REDIS, source)
     usable = [entry.backup for entry in entries if entry.state is not BackupState.FAILED]
     before = [backup for backup in usable if moment_of(backup) <= at]
     if not before:
-        cause = f"no usable backup is of {at:%Y-%m-%d %H:%M:%S} UTC or before"
-        raise NotFound("find", f"redis/{source}", cause, "`tiering backups` shows what there is.")
+        cause = f"there is no usable backup from {at:%Y-%m-%d %H:%M:%S} UTC or before"
+        raise NotFound("find", f"redis/{source}", cause, "`tiering backups` lists the backups.")
     return max(before, key=moment_of)
 
 

@@ -1,7 +1,4 @@
-"""Read the settings of servers as texts, for backups of the configuration. No secret is in them.
-
-Does not: read their files; servers may be anywhere.
-"""
+"""Query the settings of servers for configuration backups, and redact the secrets in them."""
 
 from __future__ import annotations
 
@@ -18,7 +15,7 @@ HIDDEN = "(hidden)"
 _SECRET_NAMES = re.compile(r"pass|auth$|secret|key-file-pass|^user$", re.IGNORECASE)
 _SECRET_WORDS = re.compile(r"(password|passfile|sslpassword)\s*=\s*('[^']*'|\S+)|://[^@/\s]*@", re.IGNORECASE)
 
-# What a session sets for itself would be our own; the data directory's place is no choice of a person's.
+# Session settings would be those of this connection, and file locations are not part of the configuration.
 _SETTINGS = """
     SELECT name, setting, coalesce(unit, ''), source FROM pg_settings
     WHERE source IN ('configuration file', 'command line', 'environment variable', 'database', 'user', 'database user')
@@ -33,7 +30,7 @@ _OF_ROLES = """
 
 
 def postgres_settings(database: Postgres) -> bytes:
-    """List every setting that somebody chose, of the server, its databases and its roles."""
+    """List the non-default settings of the server, its databases and its roles."""
     with database.transaction("read settings of", database.name, read_only=True) as connection:
         settings, roles = fetch(connection, _SETTINGS), fetch(connection, _OF_ROLES)
     lines = [f"{name} = {shown(str(name), f'{value}{unit}')}  # {source}" for name, value, unit, source in settings]
@@ -44,7 +41,7 @@ def postgres_settings(database: Postgres) -> bytes:
 
 
 def redis_settings(url: SecretStr) -> bytes:
-    """List every setting of a Redis, of one node of a cluster: the others are set alike, or are told by its map."""
+    """List the settings and ACL rules of one Redis node. The other nodes of a cluster are assumed to match."""
     with redis_mapped("read settings of", "Redis"), closing(connect_node(url)) as client:
         try:
             settings = client.config_get("*")
@@ -58,7 +55,7 @@ def redis_settings(url: SecretStr) -> bytes:
 
 
 def shown(name: str, value: str) -> str:
-    """Write a setting's value without the secrets in it."""
+    """Return a setting's value with its secrets redacted."""
     if value and _SECRET_NAMES.search(name):
         return HIDDEN
     return _SECRET_WORDS.sub(lambda match: "://" if match[0].startswith("://") else f"{match[1]}={HIDDEN}", value)

@@ -1,8 +1,8 @@
-"""Directories as backups see them: walked without following links, read steadily, written back without leaving them.
+"""Read and write directory trees for backups, without following symbolic links or leaving the root.
 
-Restored are regular files, directories and symbolic links with mode, times and, as root, owners. Hard links become
-files of their own; devices, sockets and pipes are not files and are left out, counted.
-Does not: hold a tree still. Each file is as of one instant, the tree is not.
+Regular files, directories and symbolic links are restored with their mode and times and, as root, their owner. Hard
+links become separate files. Devices, sockets and pipes are skipped and counted. Each file is read consistently, but the
+tree as a whole is not a snapshot.
 """
 
 from __future__ import annotations
@@ -23,18 +23,18 @@ from tiering import errors
 FILE, DIRECTORY, LINK = "file", "dir", "link"
 BLOCK = 1 << 20
 ATTEMPTS = 3
-# Times of files advance in ticks of the kernel: two changes within one tick have the same time.
+# File timestamps advance in kernel ticks, so two changes within one tick have the same timestamp.
 _TICK_NS = 20_000_000
 
 
 @dataclass(frozen=True, slots=True)
 class Node:
-    """A file, directory or link of a tree.
+    """A file, directory or symbolic link in a tree.
 
     Attributes:
-        path: from the root, parted by `/`; empty for the root itself. Bytes that are no text are kept (surrogates).
+        path: relative to the root and separated by `/`; empty for the root. Undecodable bytes are kept as surrogates.
         kind: FILE, DIRECTORY or LINK.
-        is_torn: a file that changed every time it was read.
+        is_torn: the file changed during every attempt to read it.
     """
 
     path: str
@@ -50,13 +50,13 @@ class Node:
 
 
 def walk(root: Path) -> Iterator[tuple[Path, Node] | None]:
-    """Yield everything below a directory, parents first, in order of name; None for what is no file.
+    """Yield a directory's entries recursively, parents first and sorted by name, and None for each special file.
 
-    What vanishes meanwhile is not there.
+    Entries that are deleted during the walk are skipped.
 
     Raises:
-        NotFound: there is no such directory.
-        AccessDenied: a directory may not be read.
+        NotFound: the directory does not exist.
+        AccessDenied: a directory is not readable.
     """
     try:
         facts = os.stat(root)
@@ -75,7 +75,7 @@ def _below(directory: Path, path: str) -> Iterator[tuple[Path, Node] | None]:
     except FileNotFoundError:
         return
     except PermissionError as exc:
-        raise errors.AccessDenied("read", str(directory), "permission denied", "Back up as a user who may.") from exc
+        raise _mapped(exc, str(directory), "read") from exc
     for entry in entries:
         entry_path, name = Path(entry.path), f"{path}{entry.name}"
         with suppress(FileNotFoundError):
@@ -97,11 +97,12 @@ def _node(path: str, kind: str, facts: os.stat_result, target: str = "") -> Node
 
 
 class SteadyFile:
-    """Reads a file to its end and tells afterwards whether it stood still meanwhile; if it did not, again.
+    """Reads a file, and reads it again if it changed in the meantime.
 
     Attributes:
-        begin: of the attempt that counts, in the bytes handed out.
-        node: the file as it was read; None if it is gone.
+        begin: the offset of the last attempt in the bytes yielded.
+        node: the file as it was last read.
+        is_gone: the file no longer exists.
     """
 
     def __init__(self, place: Path, node: Node) -> None:
@@ -110,11 +111,11 @@ class SteadyFile:
         self.is_gone = False
 
     def blocks(self) -> Iterator[bytes]:
-        """Yield the bytes of every attempt, the last one being the one that counts.
+        """Yield the bytes of every attempt. Only the last attempt is valid.
 
         Raises:
-            AccessDenied: it may not be read.
-            PermanentError: the disk does not give it.
+            AccessDenied: the file is not readable.
+            PermanentError: an I/O error occurred.
         """
         done = 0
         for _ in range(ATTEMPTS):
@@ -145,9 +146,9 @@ class SteadyFile:
             raise _mapped(exc, str(self._place), "read") from exc
 
     def _open(self) -> int | None:
-        """Open the file; None if it is gone, or a link or a pipe by now."""
+        """Open the file; return None if it has been deleted or is no longer a regular file."""
         try:
-            # A pipe would keep whoever opens it waiting for somebody to write.
+            # Without O_NONBLOCK, opening a FIFO would block until it has a writer.
             descriptor = os.open(self._place, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC)
         except OSError as exc:
             if exc.errno in (ENOENT, ELOOP):
@@ -163,21 +164,18 @@ def _signature(facts: os.stat_result) -> tuple[int, ...]:
     return facts.st_ino, facts.st_size, facts.st_mtime_ns, facts.st_ctime_ns
 
 
-# -- writing back ------------------------------------------------------------------------------------------------------
-
-
 class TreeWriter:
-    """Writes a tree into an empty directory. Everything is reached from its descriptor, and no link is followed.
+    """Writes a tree into an empty directory. Paths are resolved from its descriptor, without following links.
 
-    Parents come first. Links are made last of all, so that nothing is ever written through one.
+    Parents must be added first. Symbolic links are created last, so nothing is written through one.
     """
 
     def __init__(self, root: Path) -> None:
-        """Make the directory, or take one that is empty; AlreadyExists where something is in it."""
+        """Create the directory or use an empty one; raise AlreadyExists if it is not empty."""
         try:
             root.mkdir(mode=0o700, parents=True, exist_ok=True)
             if any(root.iterdir()):
-                hint = "Name an empty directory, or one that does not exist."
+                hint = "Choose an empty or new directory."
                 raise errors.AlreadyExists("restore", str(root), "the directory is not empty", hint)
             self._root = os.open(root, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC)
         except OSError as exc:
@@ -193,11 +191,11 @@ class TreeWriter:
         os.close(self._root)
 
     def add(self, node: Node, blocks: Iterable[bytes] = ()) -> None:
-        """Write one node; a file with its bytes, which are compared with its hash.
+        """Write one node. A file's bytes are checked against its hash.
 
         Raises:
-            CorruptCopy: its path or its bytes are not as they must be; the file is not kept.
-            StoreFull: no room.
+            CorruptCopy: its path is invalid or its hash differs; the file is not kept.
+            StoreFull: the disk is full.
         """
         self._check_path(node)
         try:
@@ -214,7 +212,7 @@ class TreeWriter:
             raise _mapped(exc, node.path) from exc
 
     def finish(self, *, outside_links: bool) -> list[str]:
-        """Make the links and give directories their modes and times; return links that were left out: they lead out."""
+        """Create the links and set the directories' metadata. Return the links skipped for pointing outside."""
         left_out = []
         try:
             for node in self._links:
@@ -245,7 +243,7 @@ class TreeWriter:
                 file.flush()
                 if (size, digest.hexdigest()) != (node.size, node.sha256):
                     os.unlink(name, dir_fd=parent)
-                    raise errors.CorruptCopy("restore", node.path, "its bytes are not those that were backed up")
+                    raise errors.CorruptCopy("restore", node.path, "its contents differ from those that were backed up")
                 _apply_metadata(file.fileno(), node)
 
     def _check_path(self, node: Node) -> None:
@@ -253,7 +251,7 @@ class TreeWriter:
         parent = node.path.rpartition("/")[0]
         is_odd = any(part in ("", ".", "..") for part in parts) or "\0" in node.path or node.path in self._seen
         if is_odd or (node.path and parent not in self._directories) or (not node.path and node.kind != DIRECTORY):
-            raise errors.CorruptCopy("restore", repr(node.path), "that is no place in the directory")
+            raise errors.CorruptCopy("restore", repr(node.path), "it is not a valid path inside the directory")
         self._seen.add(node.path)
 
     @contextmanager
@@ -276,18 +274,18 @@ class TreeWriter:
 
 
 def _apply_metadata(descriptor: int, node: Node) -> None:
-    """Give owner, mode and times, in this order: a change of owner takes some modes away."""
+    """Set the owner, the mode and the times, in this order: chown clears the setuid and setgid bits."""
     mode = node.mode
     if os.geteuid() == 0:
         os.chown(descriptor, node.uid, node.gid)
     else:
-        mode &= 0o777  # another user's rights must not become ours
+        mode &= 0o777  # another user's setuid bit must not apply to the restoring user
     os.chmod(descriptor, mode)
     os.utime(descriptor, ns=(node.mtime_ns, node.mtime_ns))
 
 
 def _leads_out(node: Node) -> bool:
-    """Say whether a link leads out of the tree, or may: `..` behind a name goes wherever that name leads."""
+    """Return whether a link may point outside the tree. A `..` after a name may, since that name can be a link."""
     parts = PurePosixPath(node.target).parts
     up = len(parts) - len([part for part in parts if part != ".."])
     return node.target.startswith("/") or up > node.path.count("/") or ".." in parts[up:]
@@ -295,7 +293,7 @@ def _leads_out(node: Node) -> bool:
 
 def _mapped(exc: OSError, subject: str, operation: str = "restore") -> errors.TieringError:
     if exc.errno in (ENOSPC, EDQUOT):
-        return errors.StoreFull(operation, subject, "no space left", "Free space, then restore into an empty place.")
+        return errors.StoreFull(operation, subject, "no space left", "Free some space, then use an empty directory.")
     if isinstance(exc, PermissionError):
-        return errors.AccessDenied(operation, subject, "permission denied", "Run it as a user who may.")
+        return errors.AccessDenied(operation, subject, "permission denied", "Run it as a user who has access.")
     return errors.PermanentError(operation, subject, (exc.strerror or type(exc).__name__).lower())

@@ -1,6 +1,6 @@
-"""Which objects a lake's catalog needs, found from its pointers by whatever reads an object's bytes.
+"""List the objects that the lake's Iceberg catalog and the ledger reference.
 
-Does not: ask the object store itself, so that what is lost can be read from a backup instead.
+The caller supplies the function that reads metadata, so lost objects can be read from a backup instead.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from tiering.errors import CorruptCopy, TieringError
 from tiering.stores.postgres.connection import Postgres, fetch
 
 Read = Callable[[str], bytes]
-"""Return the bytes of an object by its location; raises NotFound, CorruptCopy."""
+"""Returns the contents of the object at a location, or raises NotFound or CorruptCopy."""
 
 _POINTERS = "SELECT table_name, metadata_location FROM tiering.iceberg_tables ORDER BY table_name"
 _LEDGER = """
@@ -30,13 +30,13 @@ _LEDGER = """
 
 @dataclass(frozen=True, slots=True)
 class Reference:
-    """An object that somebody names.
+    """A reference to a lake object.
 
     Attributes:
         location: `s3://bucket/key`.
-        size: in bytes; -1 where it is not said.
-        sha256: of its bytes; empty where it is not said.
-        is_needed: data is lost without it; else it is a superseded copy, inside its undo window.
+        size: in bytes; -1 if unknown.
+        sha256: empty if unknown.
+        is_needed: the object holds live data. Otherwise it is a superseded copy within its undo window.
     """
 
     location: str
@@ -46,7 +46,7 @@ class Reference:
 
 
 def pointers(database: Postgres) -> dict[str, str]:
-    """Read where the metadata of every lake table is, by dataset."""
+    """Return the metadata location of every lake table, by dataset."""
     with database.transaction("read", "lake catalog", read_only=True) as connection:
         if fetch(connection, "SELECT to_regclass('tiering.iceberg_tables')") == [(None,)]:
             return {}
@@ -54,7 +54,7 @@ def pointers(database: Postgres) -> dict[str, str]:
 
 
 def ledger_references(database: Postgres) -> list[Reference]:
-    """List the lake objects that the ledger names."""
+    """List the lake objects that the ledger references."""
     with database.transaction("read", "ledger", read_only=True) as connection:
         rows = fetch(connection, _LEDGER)
     lake = [row for row in rows if str(row[0]).startswith("s3://")]
@@ -65,7 +65,7 @@ def table_references(metadata_location: str, read: Read) -> list[Reference]:
     """List every object that a reader of a table may open, its metadata first.
 
     Raises:
-        NotFound, CorruptCopy: a part of the metadata itself cannot be had, or is not what it should be.
+        NotFound, CorruptCopy: a metadata file is missing or damaged.
     """
     files: Any = _Files(read)
     references = {metadata_location: Reference(metadata_location)}
@@ -90,7 +90,7 @@ def table_references(metadata_location: str, read: Read) -> list[Reference]:
     except TieringError:
         raise
     except (ValueError, KeyError, TypeError, EOFError, AssertionError) as exc:
-        raise CorruptCopy("read", metadata_location, f"the table's metadata is not understood: {exc}") from exc
+        raise CorruptCopy("read", metadata_location, f"the table's metadata cannot be parsed: {exc}") from exc
     return list(references.values())
 
 
@@ -103,10 +103,10 @@ class _Files(FileIO):
         return _BytesInput(location, self._read(location))
 
     def new_output(self, location: str) -> OutputFile:
-        raise NotImplementedError(f"nothing is written here: {location}")
+        raise NotImplementedError(f"this FileIO is read-only: {location}")
 
     def delete(self, location: str | InputFile | OutputFile) -> None:
-        raise NotImplementedError(f"nothing is deleted here: {location}")
+        raise NotImplementedError(f"this FileIO is read-only: {location}")
 
 
 class _BytesInput(InputFile):

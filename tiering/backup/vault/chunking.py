@@ -1,11 +1,11 @@
 # mypy: disallow-untyped-defs=False, disallow-untyped-calls=False
-"""Cut a stream of bytes where its contents say so: what is inserted or removed moves one or two cuts, and no others.
+"""Content-defined chunking: an insertion or deletion moves only one or two chunk boundaries.
 
-A hash rolls over the last 64 bytes, from a table that a secret makes; where its top bits are zero is a cut. So equal
-stretches of two streams have equal chunks, wherever they stand.
+A rolling hash covers the last 64 bytes, and a boundary is placed where its top bits are zero. Equal ranges of two
+streams therefore yield equal chunks at any offset. The hash table is derived from a secret, because chunk lengths would
+otherwise identify known files.
 
-Source: gear hashing, as in W. Xia et al., "FastCDC" (2016). Why the secret: lengths of chunks would otherwise tell
-known files.
+Source: gear hashing, as in W. Xia et al., "FastCDC" (2016).
 """
 
 from __future__ import annotations
@@ -20,14 +20,14 @@ from tiering.stores.native.compiled import compiled
 
 CHUNK_BYTES_MIN = 256 << 10
 CHUNK_BYTES_MAX = 8 << 20
-CHUNK_BITS = 20  # about 1 MiB beyond the least
+CHUNK_BITS = 20  # on average 1 MiB above the minimum
 _WINDOW = 64
 _MASK = ((1 << CHUNK_BITS) - 1) << (64 - CHUNK_BITS)
 
 
 @compiled
 def _find_cut(data, gear, least, mask):
-    """Return the length of the first chunk; all of the data if there is no cut in it."""
+    """Return the length of the first chunk, or of all the data if it has no boundary."""
     rolled = uint64(0)
     for at in range(max(0, least - _WINDOW), data.size):
         rolled = (rolled << uint64(1)) + gear[data[at]]
@@ -37,12 +37,12 @@ def _find_cut(data, gear, least, mask):
 
 
 def gear_of(secret: bytes) -> np.ndarray:
-    """Make the table of a secret."""
+    """Derive the gear table from a secret."""
     return np.frombuffer(hashlib.shake_256(secret).digest(256 * 8), dtype="<u8").astype(np.uint64)
 
 
 def cut(blocks: Iterable[bytes], gear: np.ndarray) -> Iterator[bytes]:
-    """Yield the chunks of a stream; joined they are the stream."""
+    """Split a stream into chunks."""
     held = bytearray()
     for block in blocks:
         held += block

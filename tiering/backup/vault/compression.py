@@ -1,8 +1,8 @@
-"""Compress the frames of the vault: by zstd, or by snappy and then zstd, whichever makes less of a frame.
+"""Compress vault frames with zstd, or with snappy followed by zstd, whichever gives the smaller result.
 
-Why twice: in pages whose rows or index entries differ by little but a counter, the short words that snappy makes of
-them repeat, and zstd finds that. The index of a sequence becomes a seventh of what zstd alone makes of it, in half the
-time; texts and prices become larger, and slower. So it is tried on a sample.
+In pages whose rows or index entries differ in little more than a counter, snappy's output repeats, and zstd compresses
+those repeats. An index on a sequence shrinks to a seventh of its size under zstd alone, in half the time. Text and
+prices come out larger and take longer, so the method is chosen from a sample of each frame.
 """
 
 from __future__ import annotations
@@ -17,26 +17,22 @@ PLAIN, ONCE, TWICE = range(3)
 SAMPLE_BYTES = 128 << 10
 
 Packed: TypeAlias = tuple[int, bytes | memoryview]
-"""How something is packed, and what has become of it."""
+"""The compression method and the compressed bytes."""
 
 _INNER = struct.Struct("<I")
 
 
 def pack(frame: memoryview) -> Packed:
-    """Pack a frame as suits its middle, or not at all where that makes it no smaller."""
+    """Compress a frame with the best method for a sample from its middle; keep it plain if that is no larger."""
     sample = frame[len(frame) // 2 :][:SAMPLE_BYTES]
     way = min((_once, _twice), key=lambda way: len(way(sample)[1]))
     return min((PLAIN, frame), way(frame), key=lambda packed: len(packed[1]))
 
 
 def unpack(way: int, body: bytes, size: int, most: int) -> bytes:
-    """Return the `size` bytes that were packed. A frame has `most` at most.
-
-    Raises:
-        ValueError: it is too much, or not what is there.
-    """
+    """Decompress a frame of `size` bytes; raise ValueError if it is damaged or larger than `most`."""
     if size > most:
-        raise ValueError(f"it states {size:,} bytes, where {most:,} are the most")
+        raise ValueError(f"it states {size:,} bytes, but the limit is {most:,}")
     try:
         if way == PLAIN:
             plain = body
@@ -44,12 +40,12 @@ def unpack(way: int, body: bytes, size: int, most: int) -> bytes:
             plain = cast(bytes, _codec("zstd").decompress(body, size, asbytes=True))
         elif way == TWICE:
             (inner_size,) = _INNER.unpack_from(body)
-            if inner_size > 2 * most:  # snappy makes a frame larger by a sixth at most
-                raise ValueError(f"it states {inner_size:,} bytes packed once, where {2 * most:,} are the most")
+            if inner_size > 2 * most:  # snappy expands its input by at most a sixth
+                raise ValueError(f"it states {inner_size:,} bytes of snappy data, but the limit is {2 * most:,}")
             inner = _codec("zstd").decompress(memoryview(body)[_INNER.size :], inner_size)
             plain = cast(bytes, _codec("snappy").decompress(inner, size, asbytes=True))
         else:
-            raise ValueError(f"packed in a way that is not known: {way}")
+            raise ValueError(f"unknown compression method {way}")
     except (OSError, struct.error) as exc:
         raise ValueError(str(exc)) from exc
     if len(plain) != size:

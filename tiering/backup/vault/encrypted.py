@@ -1,17 +1,13 @@
-"""The vault: write-once objects in the backup bucket, compressed, encrypted, and checked whenever they are read.
+"""The vault: write-once objects in the backup bucket that are compressed, encrypted, and authenticated on every read.
 
-One object is a header and frames. Each frame is compressed and sealed with AES-256-GCM under a key of the
-object's own; the object's name, the frame's number and both headers are bound in. So a flipped, cut,
-exchanged or reordered byte is an error before any plain byte of its frame is handed out, and nothing in the bucket can
-be read without the key.
+An object is a header followed by frames. Each frame is compressed, then encrypted with AES-256-GCM under a per-object
+key. The frame number is the nonce, and the object's name and both headers are the associated data. A modified,
+truncated, substituted or reordered frame is therefore rejected before any of its plaintext is returned.
 
     header  magic 8 · key id 8 · salt 16
-    frame   sealed length 4 (top bit: last) · how packed 1 · plain length 4 · sealed bytes
+    frame   ciphertext length 4 (top bit: last frame) · compression method 1 · plaintext length 4 · ciphertext
 
-Does not: know what a backup is; that is `backup/catalogue.py`.
-
-Why: framed sealing is the STREAM construction (Hoang, Reyhanitabar, Rogaway, Vizár 2015): bounded memory, and nothing
-unauthenticated ever leaves.
+This is the STREAM construction (Hoang, Reyhanitabar, Rogaway, Vizár 2015), which works in bounded memory.
 """
 
 from __future__ import annotations
@@ -66,39 +62,35 @@ THREADS = 4
 KEY_BYTES = 32
 
 BLOCK_BYTES = 256 << 10
-"""Streams are read in blocks of this size. Larger ones malloc returns to the system each time: thrice the cost."""
+"""The read size for streams. malloc returns larger blocks to the system each time, which triples the cost."""
 
 
 @dataclass(frozen=True, slots=True)
 class Keyring:
-    """The keys of the vault: the first one seals, all of them open. `repr` shows none.
+    """The vault's keys. The first one encrypts, and any of them can decrypt. `repr` does not show them.
 
     Attributes:
-        keys: 32 bytes each, base64, parted by commas; the newest first.
+        keys: comma-separated base64 keys of 32 bytes each, newest first.
     """
 
     keys: SecretStr
 
     def newest(self) -> tuple[bytes, bytes]:
-        """Return id and bytes of the key that seals.
-
-        Raises:
-            SettingsError: there is no key, or it is not 32 bytes in base64.
-        """
+        """Return the id and the bytes of the key that encrypts; raise SettingsError if a key is malformed or absent."""
         return next(iter(self._parsed().items()))
 
     def find(self, key_id: bytes, name: str) -> bytes:
-        """Return the key that an object was sealed with.
+        """Return the key with which an object was encrypted.
 
         Raises:
-            KeyMissing: it is not on this ring; the message names the id, never a key.
+            KeyMissing: it is not in the keyring. The message shows key ids, never keys.
         """
         key = self._parsed().get(key_id)
         if key is None:
             known_ids = ", ".join(known.hex() for known in self._parsed())
-            cause = f"it was sealed with key {key_id.hex()}, and this machine has {known_ids}"
-            hint = "Put the lost key, from its escrow, behind the newest one in TIERING_BACKUP_KEY, parted by a comma."
-            raise KeyMissing("open", name, cause, hint)
+            cause = f"it was encrypted with key {key_id.hex()}, but the configured keys are {known_ids}"
+            hint = "Retrieve the key from escrow, and append it to TIERING_BACKUP_KEY after a comma."
+            raise KeyMissing("decrypt", name, cause, hint)
         return key
 
     def every(self) -> tuple[bytes, ...]:
@@ -113,10 +105,10 @@ _HINT = "Nothing was restored from it. Choose another backup: `tiering backups`.
 
 
 class Readable(Protocol):
-    """A stream as far as it is needed: files are such, and whatever else fills a buffer."""
+    """A file, or any other stream that supports `readinto`."""
 
     def readinto(self, buffer: memoryview, /) -> int | None:
-        """Read into a buffer; return how much, 0 at the end."""
+        """Read into a buffer; return the number of bytes, or 0 at the end."""
 
 
 _PATIENTLY = Retrying(
@@ -125,22 +117,22 @@ _PATIENTLY = Retrying(
     stop=stop_after_attempt(8),
     reraise=True,
 )
-"""A minute for a bucket that is busy, or asks to come again (S3's 409): a backup may have taken hours by now. Names are
-written once, and hashes are compared, so that nothing is stored twice."""
+"""Retries throttling and S3's 409 for about a minute, since the backup may already have run for hours. Retrying is safe:
+names are write-once, and hashes are compared."""
 
 
 class Vault:
-    """Sealed objects over any `ObjectStore`. Safe to share between threads."""
+    """Encrypted objects on any `ObjectStore`. Thread-safe."""
 
     def __init__(self, objects: ObjectStore, keys: Keyring) -> None:
         self._objects = objects
         self._keys = keys
 
     def put(self, name: str, data: bytes) -> StoredObject:
-        """Seal `data` and store it under a new name, all or nothing.
+        """Encrypt `data` and store it atomically under a new name.
 
         Raises:
-            AlreadyExists: the name is taken. Bytes sealed twice differ, so this says nothing of their equality.
+            AlreadyExists: the name is taken. Encryption is randomised, so the plaintext may or may not be the same.
         """
         seal, view = _Seal(self._keys, name), memoryview(data)
         begins = range(0, len(data) or 1, FRAME_BYTES)
@@ -151,15 +143,15 @@ class Vault:
     def put_stream(
         self, prefix: str, stream: Readable, keep: Callable[[memoryview], memoryview] = lambda block: block
     ) -> tuple[StoredObject, ...]:
-        """Store a stream of any length as parts `<prefix>00000`, `<prefix>00001`, …, several at a time.
+        """Store a stream of any length as the parts `<prefix>00000`, `<prefix>00001` and so on, in parallel.
 
-        Threads read, seal and send. They hold about `THREADS + 1` sealed parts in memory, of 64 MiB at most. An error
-        leaves parts without a record, which are swept as leftovers.
+        About `THREADS + 1` encrypted parts of up to 64 MiB are held in memory. After an error, retention deletes the
+        parts already stored as leftovers.
 
         Args:
-            prefix: of the parts' names.
-            stream: read into the same few buffers again and again.
-            keep: is shown every block, in order, while the next one is read; returns what of it is stored.
+            prefix: the prefix of the parts' names.
+            stream: is read into a small pool of reused buffers.
+            keep: receives every block in order while the next is being read, and returns the part to store.
         """
         stored: list[StoredObject] = []
         storing: deque[Future[StoredObject]] = deque()
@@ -173,7 +165,7 @@ class Vault:
                     seal = _Seal(self._keys, f"{prefix}{len(stored) + len(storing):05d}")
                 frames.append(pool.submit(_seal_and_free, seal, len(frames), block, is_last, free))
                 if is_last:
-                    # It waits for its frames, which were begun before it: threads take work in order.
+                    # _store waits for its frames. That cannot deadlock: they were submitted first, and the pool is FIFO.
                     storing.append(pool.submit(self._store, seal, _results(frames)))
                     frames = deque()
                 if len(storing) > THREADS:
@@ -182,53 +174,53 @@ class Vault:
         return tuple(stored)
 
     def read(self, name: str, *, ratio: int = RECORD_RATIO_MAX, most: int = 0) -> bytes:
-        """Return the plain bytes of a small object.
+        """Return the plaintext of a small object.
 
-        It may have `ratio` times its stored size where it is large, and `most` bytes in any case.
+        The plaintext of a large object may be `ratio` times its stored size. Up to `most` bytes are always accepted.
 
         Raises:
-            NotFound: the store was asked and has no such object.
-            CorruptCopy: it is not what was sealed under this name, or becomes too large.
-            KeyMissing: its key is not on the ring.
+            NotFound: the object does not exist.
+            CorruptCopy: it fails authentication under this name, or exceeds the size limit.
+            KeyMissing: its key is not in the keyring.
         """
         return self._unpacked(name, self._load(name), ratio, most)
 
     def recall(self, name: str) -> tuple[StoredObject, bytes]:
-        """Return what `put` returned for a small object, and its plain bytes. Raises as `read` does."""
+        """Return what `put` returned for a small object, and its plaintext. Raises as `read`."""
         body = self._load(name)
         data = self._unpacked(name, body)
         return StoredObject(name, len(data), len(body), hashlib.sha256(body).hexdigest()), data
 
     def fetch(self, stored: StoredObject) -> bytes:
-        """Return the plain bytes of a part, after comparing the object with what the catalogue says of it.
+        """Return the plaintext of a part, after checking the object against its hash in the catalogue.
 
-        Raises: as `read`; CorruptCopy also where it is an older object of the same name.
+        Raises as `read`, and CorruptCopy if the object is an older one with the same name.
         """
         body = self._load(stored.name)
         data = self._unpacked(stored.name, body)
-        # The first builds recorded the hash of the plain bytes; their backups stay good.
+        # Early builds recorded the hash of the plaintext, and their backups remain valid.
         if stored.sha256 and all(hashlib.sha256(content).hexdigest() != stored.sha256 for content in (body, data)):
-            raise _corrupt(stored.name, "its bytes are not those that the catalogue recorded")
+            raise _corrupt(stored.name, "its hash differs from the one in the catalogue")
         return data
 
     def stream(self, objects: Sequence[StoredObject]) -> BinaryIO:
-        """Open parts as one stream of plain bytes, read ahead by threads, each part checked before it is handed out.
+        """Open parts as one plaintext stream with read-ahead. Each part is checked before any of it is returned.
 
-        Reading raises as `fetch` does. Close it to let the threads go.
+        Reading raises as `fetch`. Close the stream to stop its threads.
         """
         return cast(BinaryIO, io.BufferedReader(_Parts(self, objects), buffer_size=1 << 20))
 
     def names(self, prefix: str, *, after: str = "") -> Iterator[ObjectStat]:
-        """List the objects under a prefix that sort behind `after`, in order of name."""
+        """List the objects under a prefix whose names sort after `after`, in order."""
         return self._objects.list(prefix, after=after)
 
     def discard(self, names: Sequence[str]) -> None:
-        """Destroy objects that nobody needs. Those under lock stay until a sweep after its end finds them again."""
+        """Delete objects. Those under Object Lock remain until a later run finds their lock expired."""
         with suppress(ObjectLocked):
             self._objects.delete(names)
 
     def derive(self, purpose: bytes) -> bytes:
-        """Make 32 secret bytes for a purpose from the newest key, e.g. for names that tell nothing."""
+        """Derive a 32-byte secret for one purpose, such as naming chunks, from the newest key."""
         return HKDF(SHA256(), KEY_BYTES, None, b"tiering vault " + purpose).derive(self._keys.newest()[1])
 
     def _store(self, seal: _Seal, frames: Iterable[bytes]) -> StoredObject:
@@ -241,7 +233,7 @@ class Vault:
         try:
             _PATIENTLY(self._objects.put_new, seal.name, body, stored, sha256)
         except AlreadyExists:
-            # By ourselves, if the answer to the first try was lost: nobody else seals to the same bytes.
+            # Our own upload, if its response was lost: no other writer produces the same ciphertext.
             if not self._has(seal.name, sha256):
                 raise
         return StoredObject(seal.name, size, stored, sha256)
@@ -256,24 +248,24 @@ class Vault:
         return memoryview(fetch_bytes(self._objects, name))  # one request; `open` asks for the size first
 
     def _unpacked(self, name: str, body: memoryview, ratio: int = RECORD_RATIO_MAX, most: int = 0) -> bytes:
-        """Join the frames, as long as that is not more than such an object can hold."""
+        """Concatenate the decrypted frames, enforcing the limit on the plaintext size."""
         plain, most = io.BytesIO(), max(most, plain_limit(len(body), ratio))
         for block in self._opened(name, body):
             if plain.tell() + len(block) > most:
-                raise too_much("open", name, "bytes and more", plain.tell() + len(block), most, _HINT)
+                raise too_much("decrypt", name, "bytes or more", plain.tell() + len(block), most, _HINT)
             plain.write(block)
         return plain.getvalue()
 
     def _opened(self, name: str, body: memoryview) -> Iterator[bytes]:
         if len(body) < HEADER.size or bytes(body[:8]) != MAGIC:
-            raise _corrupt(name, "it has no header of ours")
+            raise _corrupt(name, "it has no vault header")
         header = bytes(body[: HEADER.size])
         _, key_id, salt = HEADER.unpack(header)
         cipher = AESGCM(_object_key(self._keys.find(key_id, name), salt))
         at, number, last = HEADER.size, 0, False
         while not last:
             if at + FRAME.size > len(body):
-                raise _corrupt(name, "it ends in the middle")
+                raise _corrupt(name, "it is truncated")
             frame = bytes(body[at : at + FRAME.size])
             length, way, plain_bytes = FRAME.unpack(frame)
             last, length = bool(length & LAST), length & ~LAST
@@ -281,19 +273,19 @@ class Vault:
             try:
                 block = cipher.decrypt(_nonce(number), body[at : at + length], header + frame + name.encode())
             except (InvalidTag, ValueError):
-                raise _corrupt(name, f"frame {number} is not what was sealed") from None
+                raise _corrupt(name, f"frame {number} failed authentication") from None
             try:
                 plain = unpack(way, block, plain_bytes, FRAME_BYTES)
             except ValueError as exc:
-                raise _corrupt(name, f"frame {number} cannot be unpacked: {exc}") from None
+                raise _corrupt(name, f"frame {number} cannot be decompressed: {exc}") from None
             yield plain
             at, number = at + length, number + 1
         if at != len(body):
-            raise _corrupt(name, "there are bytes after its end")
+            raise _corrupt(name, "there are bytes after its last frame")
 
 
 class _Seal:
-    """What seals the frames of one object, under a key of its own. Threads may share it."""
+    """Encrypts the frames of one object with a per-object key. Thread-safe."""
 
     def __init__(self, keys: Keyring, name: str) -> None:
         key_id, master = keys.newest()
@@ -302,14 +294,14 @@ class _Seal:
         self._cipher = AESGCM(_object_key(master, salt))
 
     def frame(self, number: int, block: memoryview, is_last: bool) -> bytes:
-        """Pack and seal one frame; each number once, from zero."""
+        """Compress and encrypt one frame. Numbers start at zero, and each may be used only once."""
         way, body = pack(block)
         head = FRAME.pack(len(body) + TAG_BYTES | (LAST if is_last else 0), way, len(block))
         return head + self._cipher.encrypt(_nonce(number), body, self.header + head + self.name.encode())
 
 
 class _Parts(io.RawIOBase):
-    """Parts of a backup as one readable stream, the next ones being fetched meanwhile."""
+    """The parts of a backup as one readable stream, with read-ahead."""
 
     def __init__(self, vault: Vault, objects: Sequence[StoredObject]) -> None:
         super().__init__()
@@ -346,7 +338,7 @@ class _Parts(io.RawIOBase):
 def _blocks(
     stream: Readable, keep: Callable[[memoryview], memoryview], free: SimpleQueue[memoryview]
 ) -> Iterator[tuple[memoryview, bool]]:
-    """Read a stream into buffers as they become free; say of each block whether a part ends with it."""
+    """Read a stream into buffers as they become free, and yield each block with whether it ends a part."""
     reader, size = ThreadPoolExecutor(1, "vault-read"), 0
     try:
         coming = reader.submit(_fill, stream, free.get())
@@ -358,12 +350,12 @@ def _blocks(
             yield kept, is_last
             size = 0 if is_last else size
     finally:
-        # Who gives up need not wait for a silent server: its thread ends when the stream is closed.
+        # Do not wait for a read from a stalled server: that thread exits when the stream is closed.
         reader.shutdown(wait=False)
 
 
 def _fill(stream: Readable, buffer: memoryview) -> memoryview:
-    """Read until the buffer is full or the stream over; pipes give what they have."""
+    """Read until the buffer is full or the stream ends, because a single read may be short."""
     count = 0
     while count < len(buffer) and (more := stream.readinto(buffer[count:])):
         count += more
@@ -378,7 +370,7 @@ def _seal_and_free(seal: _Seal, number: int, block: memoryview, is_last: bool, f
 
 
 def _results(frames: deque[Future[bytes]]) -> Iterator[bytes]:
-    """Wait for one after another, and let go of each."""
+    """Yield the results in order, releasing each one."""
     while frames:
         yield frames.popleft().result()
 
@@ -392,11 +384,11 @@ def _parse_keys(text: str) -> dict[bytes, bytes]:
         except (NotBase64, ValueError):
             key = b""
         if len(key) != KEY_BYTES:
-            hint = 'Make one: python -c "import base64, os; print(base64.b64encode(os.urandom(32)).decode())".'
+            hint = 'Generate one: python -c "import base64, os; print(base64.b64encode(os.urandom(32)).decode())".'
             raise SettingsError("read", "TIERING_BACKUP_KEY", "a key is not 32 bytes in base64", hint)
         keys[hashlib.sha256(b"tiering key id" + key).digest()[:8]] = key
     if not keys:
-        raise SettingsError("read", "TIERING_BACKUP_KEY", "it is empty", "`tiering stack up` makes a key and keeps it.")
+        raise SettingsError("read", "TIERING_BACKUP_KEY", "it is empty", "`tiering stack up` generates a key.")
     return keys
 
 
@@ -405,9 +397,9 @@ def _object_key(master: bytes, salt: bytes) -> bytes:
 
 
 def _nonce(number: int) -> bytes:
-    # A key seals one object only, so counting never repeats a nonce.
+    # Each key encrypts only one object, so a counter never repeats a nonce.
     return number.to_bytes(12, "big")
 
 
 def _corrupt(name: str, cause: str) -> CorruptCopy:
-    return CorruptCopy("open", name, cause, _HINT)
+    return CorruptCopy("decrypt", name, cause, _HINT)

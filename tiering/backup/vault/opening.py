@@ -1,4 +1,4 @@
-"""The vault of backups, opened as settings name it."""
+"""Open the vault and other buckets from the settings."""
 
 from __future__ import annotations
 
@@ -9,13 +9,9 @@ from tiering.stores.objects.s3 import S3Objects
 
 
 def vault_of(settings: Settings | RecoverySettings) -> Vault:
-    """Open the vault that the settings name.
-
-    Raises:
-        SettingsError: there is no key, or it is none, so nothing could be sealed or opened.
-    """
+    """Open the configured vault; raise SettingsError if the encryption key is missing or malformed."""
     if settings.backup_key is None:
-        hint = "Set it to 32 random bytes in base64, kept also where no disaster reaches; `tiering stack up` draws one."
+        hint = "Set it to 32 random bytes in base64, and keep a copy off site. `tiering stack up` generates a key."
         raise errors.SettingsError("open the vault", "TIERING_BACKUP_KEY", "not set", hint)
     keys = Keyring(settings.backup_key)
     keys.newest()
@@ -23,5 +19,5 @@ def vault_of(settings: Settings | RecoverySettings) -> Vault:
 
 
 def bucket_of(settings: Settings | RecoverySettings, name: str) -> S3Objects:
-    """Open a bucket of the settings' object store."""
+    """Open a bucket of the configured object store."""
     return S3Objects(settings.s3_url, name, settings.s3_access_key, settings.s3_secret_key, settings.s3_region)

@@ -1,7 +1,4 @@
-"""Read the stored log of one PostgreSQL history: segments put together, histories, small objects merged.
-
-Does not: stream or push (`backup/postgres/wal/stream.py`), or decide what a hole means (`backup/plan/wal.py`).
-"""
+"""Read the archived WAL of one PostgreSQL system: assemble segments, keep timeline histories, merge small objects."""
 
 from __future__ import annotations
 
@@ -26,10 +23,10 @@ _READERS = 8
 
 @dataclass
 class LogArchive:
-    """The log of one system, as it was listed when this was made.
+    """The archived WAL of one system, as listed when this object was created.
 
-    `timeline` says which branch of history; 0: the newest. With `begins`, where the first segment begins that matters,
-    the timeline's own log from there on is listed, and nothing else.
+    `timeline` selects the timeline to follow; 0 means the newest. With `begins`, the start of a segment, only that
+    timeline's own WAL from there on is listed.
     """
 
     catalogue: Catalogue
@@ -49,21 +46,21 @@ class LogArchive:
 
     @cached_property
     def path(self) -> tuple[Stretch, ...]:
-        """The branch of history. Raises NotFound where it is not known."""
+        """The timeline and its ancestors. Raises NotFound if its history is unknown."""
         return recovery.choose_path(self.ranges, self.histories, self.timeline)
 
     def covered_until(self, begins: int) -> int:
-        """Return up to where the log follows from a position without a hole."""
+        """Return the LSN up to which WAL is archived without a gap from `begins`."""
         return recovery.covered_until(self.spans, self.path, begins)
 
     def pieces(self, timeline: int, begins: int) -> Iterator[tuple[int, bytes]]:
-        """Read what is stored of one timeline in the segment that begins there.
+        """Yield the LSN and the bytes of each archived range of one timeline in the segment that starts at `begins`.
 
-        Several objects at a time: in synchronous mode a segment comes in hundreds, and a recovery waits for each.
+        Objects are fetched in parallel: with synchronous replication a segment consists of hundreds of them.
 
         Raises:
-            CorruptCopy: an object is not what was stored.
-            NotFound: one that is listed is gone, and nothing took its place.
+            CorruptCopy: an object is damaged.
+            NotFound: a listed object is gone, and no other has replaced it.
         """
         place = timeline, begins // self.segment_bytes
         while True:
@@ -73,32 +70,32 @@ class LogArchive:
                     read = list(pool.map(self._read, ranges))
                 break
             except NotFound:
-                self._list()  # small objects are merged meanwhile: what was listed may have become another object
+                self._list()  # the listed objects may have been merged since
                 if self._by_segment.get(place, []) == ranges:
                     raise
         for span, data in zip(ranges, read, strict=True):
             if len(data) != lsn_number(span.ends) - lsn_number(span.begins):
                 cause = f"it has {len(data)} bytes, and its name says {lsn_number(span.ends) - lsn_number(span.begins)}"
-                raise NotFound("read", span.stored.name, cause, "Choose an earlier moment.")
+                raise NotFound("read", span.stored.name, cause, "Choose an earlier recovery target.")
             yield lsn_number(span.begins), data
 
     def _read(self, span: LogRange) -> bytes:
-        # A segment that was switched early is nearly all zeros, and packed to next to nothing.
+        # A segment that was switched early is mostly zeros, so it exceeds the usual compression ratio.
         return self.catalogue.vault.read(span.stored.name, most=self.segment_bytes)
 
     def is_whole(self, timeline: int, begins: int) -> bool:
-        """Say whether every byte of a segment is stored, of one timeline."""
+        """Return whether a segment of one timeline is completely archived."""
         stretch = Stretch(timeline, 0, recovery.END)
         return recovery.covered_until(self.spans, [stretch], begins) >= begins + self.segment_bytes
 
     def segment(self, begins: int) -> dict[int, bytes]:
-        """Put a segment together along the path, by the timelines it is named by; zeros where nothing is stored.
+        """Assemble a segment along the timeline path, padded with zeros, and return it for each timeline it spans.
 
-        More than one where a timeline ended in it: recovery reads the newest, and the summarizer of the recovered
-        server the older ones; without them it would wait for ever, and the server would keep all log from then on.
+        If a timeline ended in the segment, recovery reads the newest version and the WAL summarizer reads the older
+        ones. Without those the summarizer would wait forever, and the recovered server would never recycle WAL.
 
         Raises:
-            NotFound: nothing of it is stored.
+            NotFound: no part of the segment is archived.
         """
         buffer, by_timeline = bytearray(self.segment_bytes), dict[int, bytes]()
         for stretch in self.path:
@@ -113,20 +110,20 @@ class LogArchive:
             if is_there:
                 by_timeline[stretch.timeline] = bytes(buffer)
         if not by_timeline:
-            hint = "Choose an earlier moment; `tiering backups` shows the gaps."
-            raise NotFound("read", f"log at {lsn_text(begins)}", "nothing of it is in the bucket", hint)
+            hint = "Choose an earlier recovery target. `tiering backups` shows the gaps."
+            raise NotFound("read", f"WAL at {lsn_text(begins)}", "no part of the segment is in the bucket", hint)
         return by_timeline
 
     def has_switch(self, begins: int) -> bool:
-        """Say whether a timeline ended inside a segment."""
+        """Return whether a timeline ended inside a segment."""
         return any(begins < stretch.ends < begins + self.segment_bytes for stretch in self.path)
 
     def branch(self, timeline: int) -> LogArchive:
-        """Open the same log along another timeline."""
+        """Open the same archive along another timeline."""
         return LogArchive(self.catalogue, self.source, self.incarnation, self.segment_bytes, timeline)
 
     def put_histories(self, directory: Path) -> None:
-        """Write every history file: PostgreSQL reads its path from them, and which number its next timeline gets."""
+        """Write all history files, from which PostgreSQL reads the timeline path and chooses the next timeline id."""
         for timeline, text in self.histories.items():
             write_private(directory / f"{timeline:08X}.history", text.encode())
 
@@ -146,9 +143,9 @@ class LogArchive:
 
 
 def stored_until(catalogue: Catalogue, source: str, incarnation: str, timeline: int, begins: int) -> int:
-    """Return up to where a server's log is stored without a hole, from the begin of a segment on.
+    """Return the LSN up to which WAL is archived without a gap from the start of a segment.
 
-    Why not by `LogArchive`: that lists all there is, up to a month of it.
+    Unlike `LogArchive`, this does not list the whole archive, which may span a month.
     """
     path = recovery.parse_history(timeline, histories(catalogue, source, incarnation).get(timeline, ""))
     timelines = [stretch.timeline for stretch in path if stretch.ends > begins]
@@ -158,18 +155,18 @@ def stored_until(catalogue: Catalogue, source: str, incarnation: str, timeline: 
 
 
 def store_history(catalogue: Catalogue, source: str, incarnation: str, timeline: int, text: str) -> None:
-    """Store a timeline's history file; a second time the same is no error.
+    """Archive a timeline history file. Idempotent for the same text.
 
     Raises:
-        PermanentError: another server has begun a timeline of this number.
+        PermanentError: another server has started a timeline with this id.
     """
     name = f"{_histories(source, incarnation)}{timeline:08x}"
     try:
         catalogue.vault.put(name, text.encode())
     except AlreadyExists:
         if catalogue.vault.read(name).decode() != text:
-            hint = "Two servers were recovered from the same backup: give one of them a source of its own."
-            cause = f"the bucket has another history of timeline {timeline}"
+            hint = "Two servers were recovered from the same backup. Give one of them its own source."
+            cause = f"the bucket has a different history for timeline {timeline}"
             raise PermanentError("store history", source, cause, hint) from None
 
 
@@ -183,10 +180,9 @@ def histories(catalogue: Catalogue, source: str, incarnation: str) -> dict[int, 
 
 
 def merge(catalogue: Catalogue, source: str, incarnation: str, segment_bytes: int) -> int:
-    """Make one object of the many small ones of a segment; return how many objects are gone.
+    """Merge the small objects of each segment into one, and return how many objects were deleted.
 
-    Each merged object is read back before those that it replaces are discarded; a crash in between leaves both, and
-    the next run discards them.
+    A merged object is read back before its inputs are deleted. After a crash in between, the next run deletes them.
     """
     ranges = catalogue.logs(STORE, source, incarnation)
     for run in recovery.choose_merges(ranges, segment_bytes, SMALL_COUNT_MAX):
@@ -198,14 +194,15 @@ def merge(catalogue: Catalogue, source: str, incarnation: str, segment_bytes: in
         where = (source, incarnation, run[0].timeline, run[0].begins, run[-1].ends)
         merged = catalogue.put_log(STORE, *where, bytes(joined))
         if catalogue.vault.read(merged.stored.name, most=segment_bytes) != joined:
-            raise PermanentError("merge log", merged.stored.name, "it is not what was stored", "Nothing was discarded.")
+            cause = "it differs from what was written"
+            raise PermanentError("merge WAL", merged.stored.name, cause, "Nothing was deleted.")
     obsolete = recovery.superseded(catalogue.logs(STORE, source, incarnation))
     catalogue.vault.discard([span.stored.name for span in obsolete])
     return len(obsolete)
 
 
 def judge(catalogue: Catalogue, source: str, incarnation: str) -> recovery.LogReport:
-    """Look for holes in a source's log, from the bucket alone."""
+    """Find the gaps in a source's archived WAL, without contacting the server."""
     return recovery.judge_log(
         catalogue.entries(STORE, source),
         catalogue.covered(STORE, source, incarnation),
@@ -219,11 +216,7 @@ def _histories(source: str, incarnation: str) -> str:
 
 
 def segment_bytes_of(backup: Backup) -> int:
-    """Read how long a segment of a server's log is out of its backup.
-
-    Raises:
-        CorruptCopy: PostgreSQL has no such segments.
-    """
+    """Return the WAL segment size that a backup recorded; raise CorruptCopy if it is invalid."""
     stated = str(backup.facts.get("wal_segment_bytes"))
     return check_segment_bytes(int(stated) if stated.isdecimal() else 0, backup.backup_id)
 

@@ -1,7 +1,8 @@
-"""Deliver files of the stored log to a server, as restore_command asks: "not there" is never said for "cannot tell".
+"""Serve archived WAL files to `restore_command`, and distinguish a missing file from a failure.
 
-PostgreSQL takes two exits of 1 to 125 in a row for the end of the log, and promotes. So 1 is said only where the bucket
-was asked and has nothing behind; everything else ends the recovery, which can be begun again.
+PostgreSQL takes two consecutive exit codes from 1 to 125 as the end of the WAL, and promotes. The command therefore
+exits with 1 only if the bucket was reachable and has no later WAL. Any other failure aborts recovery, which can then be
+restarted.
 """
 
 from __future__ import annotations
@@ -23,10 +24,10 @@ _PAUSE_SECONDS = 1.0
 
 
 def fetch(catalogue: Catalogue, source: str, name: str, path: Path) -> bool:
-    """Write a file of the log; False: the bucket proves that there is none, and nothing behind it.
+    """Write a WAL segment or history file to `path`. Return False if the archive ends before it.
 
     Raises:
-        TieringError: it cannot be told, or it is damaged, or there is a hole.
+        TieringError: the bucket is unreachable, the file is damaged, or the archive has a gap there.
     """
     for attempt in range(1, ATTEMPTS):
         with suppress(TransientError):
@@ -38,7 +39,7 @@ def fetch(catalogue: Catalogue, source: str, name: str, path: Path) -> bool:
 def _fetch(catalogue: Catalogue, source: str, name: str, path: Path) -> bool:
     entries = [entry.backup for entry in catalogue.entries(StoreName.POSTGRESQL, source) if entry.backup.facts]
     if not entries:
-        raise NotFound("fetch", name, f"there is no backup of {source}", "Is it the right bucket, the right source?")
+        raise NotFound("fetch", name, f"there is no backup of {source}", "Check the bucket and the source name.")
     newest = entries[-1]
     segment_bytes = segment_bytes_of(newest)
     if history := HISTORY_NAME.fullmatch(name):
@@ -55,7 +56,7 @@ def _fetch(catalogue: Catalogue, source: str, name: str, path: Path) -> bool:
     if reach == begins and not is_later:
         return False
     if reach < begins + segment_bytes and is_later:
-        raise NotFound("fetch", name, "the log has a hole there, and goes on behind it", "Recover to before it.")
+        raise NotFound("fetch", name, "the archived WAL has a gap there", "Choose a recovery target before the gap.")
     data = bytearray(segment_bytes)
     for start, piece in archive.pieces(timeline, begins):
         data[start - begins : start - begins + len(piece)] = piece

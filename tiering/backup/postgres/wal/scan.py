@@ -1,7 +1,7 @@
-"""Look into the stored log for a moment: which record is the last one in it, and which commits stand next to it.
+"""Search the archived WAL for a recovery target: the last record to replay, and the commits on either side of it.
 
-Segments are fetched as far as the search goes, into a private directory where all have the name of one timeline:
-pg_waldump then reads across the places where a timeline ended.
+Segments are fetched on demand into a private directory. They are all named after one timeline there, so that pg_waldump
+reads across timeline switches.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ _NAMED_BY = 1
 
 @dataclass(frozen=True, slots=True)
 class Commit:
-    """A commit next to the place where a recovery stops."""
+    """A commit record next to a recovery's stop point."""
 
     lsn: int
     xid: int
@@ -37,13 +37,13 @@ class Commit:
 
 @dataclass(frozen=True, slots=True)
 class Boundary:
-    """Where a recovery stops.
+    """The point at which a recovery stops.
 
     Attributes:
-        stop: where the last record begins that is replayed.
-        beyond: where the next one begins; 0: nobody knows of one.
-        included: the last commit replayed, as far as was looked.
-        excluded: the first one that is not.
+        stop: the LSN of the last record to replay.
+        beyond: the LSN of the next record, or 0 if none is known.
+        included: the last commit replayed, within the range that was searched.
+        excluded: the first commit that is not replayed.
     """
 
     stop: int
@@ -54,7 +54,7 @@ class Boundary:
 
 @dataclass
 class Scan:
-    """A search in one branch of history; segments are fetched into a private directory."""
+    """A search along one timeline path. Segments are fetched into a private directory."""
 
     archive: LogArchive
     tools: PgTools
@@ -64,12 +64,12 @@ class Scan:
     _searched: int = field(default=END, init=False)
 
     def find(self, target: Target, begins: int, consistent: int) -> Boundary | None:
-        """Find where to stop, from a base backup on; None: the moment is not in what this base leads to.
+        """Find the stop point for a restore from one base backup; return None if that backup cannot reach the target.
 
-        `begins` is where the base's log begins, `consistent` where its state is whole: a recovery cannot stop before.
+        `begins` is the backup's start LSN and `consistent` its end LSN, before which recovery cannot stop.
 
         Raises:
-            NotFound: the moment is past the end of the log.
+            NotFound: the target is after the end of the archive.
         """
         ends = self.archive.covered_until(begins)
         if target.kind is TargetKind.LATEST:
@@ -87,15 +87,15 @@ class Scan:
         return boundary
 
     def last_commit(self, begins: int) -> Commit | None:
-        """Return the last commit that can be restored from a base."""
+        """Return the last commit that is recoverable from a base backup that starts at `begins`."""
         ends = self.archive.covered_until(begins)
         return self._last_commit_before(begins, ends)
 
     def deliver(self, directory: Path, begins: int, ends: int, timeline: int) -> None:
-        """Put the segments that hold `[begins, ends)`, as a recovery to a timeline wants them, and all histories.
+        """Write all history files, and the segments of `[begins, ends)` as a recovery to `timeline` expects them.
 
         Raises:
-            NotFound, CorruptCopy, StoreUnavailable: as reading them does. Nothing is left out in silence.
+            NotFound, CorruptCopy, StoreUnavailable: a segment cannot be read. None is skipped silently.
         """
         archive = self.archive if timeline == self.archive.path[-1].timeline else self.archive.branch(timeline)
         starts = range(begins - begins % archive.segment_bytes, ends, archive.segment_bytes)
@@ -138,12 +138,12 @@ class Scan:
                 return Boundary(record.previous, record.lsn, last, _commit_of(record))
             last = _commit_of(record)
         if last is None or last.ended_at < target.at:
-            # Nothing proves that no commit of before that moment is missing.
+            # Without a later commit, the archive may still lack commits from before the target.
             raise refuse_late(target, ends, last.ended_at if last else None)
         return self._around(last.lsn, begins, ends)
 
     def _at_record(self, target: Target, begins: int, ends: int) -> Boundary | None:
-        """Find a transaction's end, or a restore point: the last of that name."""
+        """Find the end of a transaction, or the last restore point with the given name."""
         match = None
         rmgr = "XLOG" if target.kind is TargetKind.NAME else "Transaction"
         for record in self._forward(begins, ends, rmgr):
@@ -155,7 +155,7 @@ class Scan:
         return self._around(match.lsn if target.inclusive else match.previous, begins, ends)
 
     def _around(self, stop: int, begins: int, ends: int) -> Boundary:
-        """Describe a boundary after the record that begins at `stop`."""
+        """Build the boundary that follows the record at `stop`."""
         segment_bytes = self.archive.segment_bytes
         following = next((r for r in self._records(stop, min(ends, stop + 2 * segment_bytes)) if r.lsn > stop), None)
         later = (r for r in self._transactions(stop, ends) if r.is_commit and r.lsn > stop)
@@ -164,7 +164,7 @@ class Scan:
         return Boundary(stop, following.lsn if following else 0, included, _commit_of(excluded) if excluded else None)
 
     def _record_before(self, position: int, begins: int, ends: int) -> WalRecord | None:
-        """Return the last whole record that begins before a position."""
+        """Return the last complete record that starts before a position."""
         for step in self._backwards(begins, min(position, ends)):
             last = None
             for record in self._records(step, ends):
@@ -191,12 +191,12 @@ class Scan:
         return self._forward(begins, ends, "Transaction")
 
     def _forward(self, begins: int, ends: int, rmgr: str) -> Iterator[WalRecord]:
-        """Yield records in order, fetching more and more of the log as they are asked for."""
+        """Yield records in order, fetching the WAL lazily in growing batches."""
         segment_bytes, count, last_lsn = self.archive.segment_bytes, 1, -1
         low = begins
         while low < ends:
             high = min(ends, low - low % segment_bytes + count * segment_bytes)
-            # Begin a segment early: a record that crosses into this chunk began in the one before.
+            # Start one segment early: a record that extends into this batch began in the previous one.
             for record in self._records(max(begins, low - segment_bytes), high, rmgr):
                 if record.lsn > last_lsn:
                     last_lsn = record.lsn
@@ -204,7 +204,7 @@ class Scan:
             low, count = high, min(2 * count, _CHUNK_SEGMENTS)
 
     def _backwards(self, begins: int, position: int) -> Iterator[int]:
-        """Yield where to begin to look for what is before a position: its segment, the one before, …"""
+        """Yield the start LSNs for a backward search: the position's own segment, then each earlier one."""
         segment_bytes = self.archive.segment_bytes
         step = (position - 1) - (position - 1) % segment_bytes
         while step > begins and self.archive.covered_until(step) > step:
@@ -220,7 +220,7 @@ class Scan:
         return self.tools.records(self.directory, _NAMED_BY, begins, ends, *rmgrs)
 
     def _fetch_segments(self, starts: range) -> None:
-        """Fetch segments that are not here yet."""
+        """Fetch the segments that are not in the directory yet."""
 
         def bring(start: int) -> None:
             named_by, data = max(self.archive.segment(start).items())

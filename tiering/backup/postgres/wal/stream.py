@@ -1,11 +1,11 @@
-"""The log of PostgreSQL in the vault: streamed as it is written, pushed by archive_command, merged, and looked after.
+"""Archive WAL in the vault, by streaming replication (`Receiver`) or from `archive_command` (`push`).
 
-A stretch of log is stored as `log/postgresql/<source>/<system id>/<timeline>/<begins>-<ends>`, never across a segment;
-a timeline's history file as `history/postgresql/<source>/<system id>/<timeline>`. Stretches may overlap: bytes of one
-timeline at one position are always the same.
+A WAL range is stored as `log/postgresql/<source>/<system id>/<timeline>/<begins>-<ends>` and never crosses a segment
+boundary. A timeline history file is stored as `history/postgresql/<source>/<system id>/<timeline>`. Ranges may overlap,
+because the bytes at one LSN of one timeline are always the same.
 
-The server is told that log is safe only after the bucket has it: so after any crash of either side the stream goes on
-where the bucket's log ends, and with the receiver's name in synchronous_standby_names no acknowledged commit is lost.
+The receiver confirms WAL to the server only after the bucket has stored it. After a crash on either side, streaming
+resumes at the end of the archive. With the receiver in synchronous_standby_names, no acknowledged commit is lost.
 """
 
 from __future__ import annotations
@@ -54,7 +54,7 @@ _RETRY_SECONDS = 0.5
 
 @dataclass
 class Progress:
-    """How far a receiver is; positions are numbers."""
+    """The progress of a receiver, with LSNs as integers."""
 
     timeline: int = 0
     received: int = 0
@@ -65,12 +65,12 @@ class Progress:
 
     @property
     def behind_bytes(self) -> int:
-        """Count what the server has and the bucket does not."""
+        """The number of bytes that the server has written and the bucket has not stored."""
         return max(0, self.server - self.stored)
 
     @property
     def stored_lsn(self) -> str:
-        """Return up to where the log is stored, in PostgreSQL's words."""
+        """The end of the archived WAL, in PostgreSQL's notation."""
         return lsn_text(self.stored)
 
     def __str__(self) -> str:
@@ -80,11 +80,11 @@ class Progress:
 
 @dataclass
 class Receiver:
-    """Stream a server's log into the vault.
+    """Streams a server's WAL to the vault.
 
-    The user of `url` may replicate and read pg_replication_slots; the slot is made when missing. By `application_name`
-    synchronous_standby_names knows it. `tell` is told of gaps and of reconnections. An empty commit now and then
-    (`MARK_SECONDS`) proves that nothing happened meanwhile.
+    The user must be allowed to replicate and to read pg_replication_slots. The slot is created if it is missing.
+    `application_name` identifies the receiver in synchronous_standby_names, and `tell` is notified of gaps and
+    reconnections. An empty commit every `MARK_SECONDS` advances the latest recoverable time of an idle server.
     """
 
     catalogue: Catalogue
@@ -101,24 +101,23 @@ class Receiver:
         self._server = WalServer(self.url)
 
     def run(self, stop: threading.Event) -> None:
-        """Stream until told to stop; what was received is then stored first.
+        """Stream until `stop` is set, then store the WAL already received and return.
 
-        Connects again after every interruption, without end. A gap that the server cannot fill is told, and the
-        stream goes on behind it.
+        Reconnects indefinitely. A gap that the server cannot fill is reported, and streaming continues after it.
 
         Raises:
-            PermanentError: this server's log does not continue what is stored, or its credentials are refused.
+            PermanentError: the server's WAL does not continue the archive, or the credentials are rejected.
         """
         while not stop.is_set():
             try:
                 self._stream(stop)
             except TransientError as exc:
                 self.progress.problem = str(exc)
-                self.tell(f"{self.source}: the log stream was interrupted, and is tried again: {exc}")
+                self.tell(f"{self.source}: WAL streaming was interrupted and will be retried: {exc}")
                 stop.wait(_RETRY_SECONDS)
             except NotFound as exc:
                 self.progress.problem = str(exc)
-                self.tell(f"{self.source}: GAP in the log; a new full backup is needed: {exc}")
+                self.tell(f"{self.source}: GAP in the WAL; a new full backup is needed: {exc}")
                 self._is_gap_accepted = True
                 stop.wait(_RETRY_SECONDS)
 
@@ -133,20 +132,20 @@ class Receiver:
                 self._pump(stream, timeline, begins, ends, stop)
                 if stop.is_set():
                     return
-                # The stream of a timeline that is over ends the connection's copy mode: begin with a new one.
+                # The end of a timeline ends the connection's copy mode, so the next one needs a new connection.
                 stream.close()
                 stream = WalStream(self.url, self.application_name)
         finally:
             stream.close()
 
     def _plan_stretches(self, stream: WalStream, here: ServerPosition) -> list[tuple[int, int, int | None]]:
-        """Say what to stream: (timeline, from, to); to is None for the one that goes on."""
+        """Return the ranges to stream as (timeline, start, end). The end is None for the current timeline."""
         ranges = self.catalogue.logs(STORE, self.source, here.system_id)
         newest = max((span.timeline for span in ranges), default=0)
         if newest > here.timeline:
-            cause = f"it is on timeline {here.timeline}, and its stored log on {newest} already: an old primary?"
-            hint = "Stream from the server that took over, or give this one a source of its own."
-            raise PermanentError("stream log", self.source, cause, hint)
+            cause = f"it is on timeline {here.timeline}, but its archive is on {newest}; it may be an old primary"
+            hint = "Stream from the current primary, or give this server its own source."
+            raise PermanentError("stream WAL", self.source, cause, hint)
         text = stream.history(here.timeline) if here.timeline > 1 else ""
         if text:
             store_history(self.catalogue, self.source, here.system_id, here.timeline, text)
@@ -167,16 +166,16 @@ class Receiver:
         return todo
 
     def _ensure_slot(self) -> int:
-        """Make sure that the server keeps the log for us; return from where it does."""
+        """Create the replication slot if it is missing or invalidated, and return its restart LSN."""
         slot = self._server.slot(self.slot)
         if slot is not None and slot.is_lost:
-            self.tell(f"{self.source}: the server gave up slot {self.slot}; it is made anew")
+            self.tell(f"{self.source}: the server invalidated replication slot {self.slot}; recreating it")
             self._server.drop_slot(self.slot)
             slot = None
         return (slot or self._server.create_slot(self.slot)).restart
 
     def _pump(self, stream: WalStream, timeline: int, begins: int, ends: int | None, stop: threading.Event) -> None:
-        """Store what comes, in batches, several at a time; confirm in order."""
+        """Upload incoming WAL in parallel batches, and confirm it to the server in order."""
         progress = self.progress
         progress.received = progress.stored = begins
         is_waited_for = self._server.waits_for(self.application_name)
@@ -185,7 +184,7 @@ class Receiver:
             while True:
                 is_over = stop.is_set() or (ends is not None and progress.received >= ends)
                 if not is_over and storing.has_room:
-                    # While somebody waits for us, look often for what was stored.
+                    # Poll more often during uploads, because commits may be waiting for the confirmation.
                     storing.add(stream.read(0.003 if storing.is_busy else 0.05))
                 stored = storing.collect_stored(is_over)
                 now = time.monotonic()
@@ -204,11 +203,11 @@ class Receiver:
         try:
             self._server.mark()
         except TieringError as exc:
-            self.tell(f"{self.source}: the log could not be marked: {exc}")
+            self.tell(f"{self.source}: the periodic empty commit failed: {exc}")
 
     def _store(self, timeline: int, stop: threading.Event) -> Callable[[int, bytes], None]:
         def store(begins: int, data: bytes) -> None:
-            """Store a stretch, however long the bucket is away: the server keeps it meanwhile."""
+            """Store a range, retrying through a bucket outage. The server retains the WAL until it is confirmed."""
             where = (self.source, self.incarnation, timeline, lsn_text(begins), lsn_text(begins + len(data)))
             while True:
                 try:
@@ -219,14 +218,14 @@ class Receiver:
                     if stop.wait(_RETRY_SECONDS):
                         raise
                 except AlreadyExists as exc:
-                    hint = "Two servers write the same timeline: stop one, or give it a source of its own."
-                    raise PermanentError("stream log", self.source, str(exc), hint) from exc
+                    hint = "Two servers are writing the same timeline. Stop one, or give it its own source."
+                    raise PermanentError("stream WAL", self.source, str(exc), hint) from exc
 
         return store
 
 
 class _Storing:
-    """Bytes on their way into the bucket: gathered into batches, stored by threads, counted as stored in order."""
+    """Batches received WAL, uploads the batches in parallel, and tracks the contiguous range that is stored."""
 
     def __init__(self, store: Callable[[int, bytes], None], begins: int, segment_bytes: int, at_once: bool) -> None:
         self._store = store
@@ -255,7 +254,7 @@ class _Storing:
         return bool(self._waiting)
 
     def add(self, data: bytes) -> None:
-        """Take what was received; an object never crosses a segment."""
+        """Append received WAL to the batch. A batch never crosses a segment boundary."""
         while data:
             room = min(self._segment_bytes - self.received % self._segment_bytes, BATCH_BYTES - len(self._batch))
             if not self._batch:
@@ -267,10 +266,7 @@ class _Storing:
                 self._submit()
 
     def collect_stored(self, everything: bool) -> int:
-        """Submit a batch that is due, take in what was stored, and return up to where everything is.
-
-        Raises: what storing raised.
-        """
+        """Submit the batch if it is due, and return the LSN up to which all is stored. Re-raises upload errors."""
         is_due = time.monotonic() - self._since >= BATCH_SECONDS or (self._at_once and not self._waiting)
         if self._batch and (everything or is_due):
             self._submit()
@@ -292,10 +288,10 @@ class _Storing:
 
 
 def fill(catalogue: Catalogue, url: SecretStr, source: str, system_id: str, stretch: recovery.Stretch) -> None:
-    """Store a stretch of log that the server still has, without a slot: a backup's own, where no stream runs.
+    """Archive a WAL range without a replication slot. A backup uses this when no receiver is running.
 
     Raises:
-        NotFound: the server does not have it any more.
+        NotFound: the server no longer has that WAL.
     """
     segment_bytes = WalServer(url).segment_bytes()
     begins = stretch.begins - stretch.begins % segment_bytes
@@ -314,20 +310,20 @@ def fill(catalogue: Catalogue, url: SecretStr, source: str, system_id: str, stre
 
 
 def push(catalogue: Catalogue, source: str, path: Path) -> str:
-    """Store a finished file of pg_wal, as archive_command asks; return what was done.
+    """Archive a completed file from pg_wal on behalf of `archive_command`, and return what was done.
 
-    A stretch that is stored already is compared: the same bytes are no error, other bytes are never replaced.
+    Ranges that are already archived are compared with the file and never replaced.
 
     Raises:
-        AlreadyExists: the vault has other bytes for it. Two servers write the same history.
-        CorruptCopy: the file is not what its name says.
+        AlreadyExists: the vault has different bytes for the file, so two servers are writing the same timeline.
+        CorruptCopy: the file's contents do not match its name.
     """
     if history := HISTORY_NAME.fullmatch(path.name):
         system_id = read_system_id(path.parent.parent)
         store_history(catalogue, source, system_id, int(history[1], 16), path.read_text())
         return "stored"
     if not SEGMENT_NAME.fullmatch(path.name):
-        # .backup is a note for people; .partial repeats what the next timeline's first segment holds.
+        # A .backup file is informational, and a .partial file repeats the next timeline's first segment.
         return "not needed"
     header, data = read_segment_file(path)
     timeline = int(path.name[:8], 16)
@@ -335,8 +331,8 @@ def push(catalogue: Catalogue, source: str, path: Path) -> str:
     ends = header.begins + len(data)
     for begins, stored in archive.pieces(timeline, header.begins):
         if stored != data[begins - header.begins :][: len(stored)]:
-            hint = "Nothing was replaced. Two servers archive as the same source: stop one."
-            raise AlreadyExists("push", path.name, f"other bytes are stored from {lsn_text(begins)} on", hint)
+            hint = "Nothing was replaced. Two servers are archiving as the same source. Stop one of them."
+            raise AlreadyExists("push", path.name, f"different bytes are archived from {lsn_text(begins)} on", hint)
     if archive.is_whole(timeline, header.begins):
         return "stored already"
     where = (source, header.system_id, timeline, lsn_text(header.begins), lsn_text(ends))

@@ -1,6 +1,7 @@
-"""Watch over the stored log: is it whole, does it keep up, and is a new full backup the only help?
+"""Monitor the WAL archive for gaps and lag, and detect when a new full backup is needed.
 
-Looks at the bucket and at the server, not at the stream: an alarm must come also when the stream believes all is well.
+The checks query the bucket and the server instead of the receiver, so they also alert when the receiver is unaware of a
+problem.
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ EVERY_SECONDS = 20.0
 PATIENCE_SECONDS = 15.0
 _POLL_SECONDS = 0.5
 _RECENT_BYTES = 2 << 30
-"""Of log: twice the longest segment, whose begin a stream may go back to."""
+"""Twice the largest segment size: a receiver may resume at the start of a segment."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -36,9 +37,9 @@ class LogCheck:
     """The result of one check of a source.
 
     Attributes:
-        report: on holes, from the bucket alone.
-        behind_bytes: what the server had when it was checked, and the bucket lacked even after a while.
-        problems: in sentences; empty if all is well.
+        report: the gaps in the archive.
+        behind_bytes: WAL that the server had at the start of the check and that was not archived in time.
+        problems: one message for each problem.
     """
 
     report: LogReport
@@ -54,10 +55,10 @@ def check_log(
     patience_seconds: float = PATIENCE_SECONDS,
     stop: threading.Event | None = None,
 ) -> LogCheck:
-    """Look for holes, and whether what the server has now reaches the bucket in time, or until told to stop.
+    """Check for gaps, and wait up to `patience_seconds`, or until `stop` is set, for current WAL to be archived.
 
     Raises:
-        StoreUnavailable: server or bucket did not answer.
+        StoreUnavailable: the server or the bucket is unreachable.
     """
     with closing(WalStream(url, "tiering check")) as stream:
         here = stream.identify()
@@ -68,7 +69,7 @@ def check_log(
     report = wal_archive.judge(catalogue, source, here.system_id)
     problems = [_gap_text(gap) for gap in report.gaps]
     if behind > 0:
-        problems.append(f"the log in the bucket is {behind} bytes behind: does `tiering stream postgresql` run?")
+        problems.append(f"the WAL archive is {behind} bytes behind; check that `tiering stream postgresql` is running")
     if report.needs_full:
         problems.append(f"a new full backup is needed: {report.needs_full}")
     return LogCheck(report, here.system_id, max(0, behind), tuple(problems))
@@ -76,10 +77,10 @@ def check_log(
 
 @dataclass
 class Watch:
-    """Check again and again; tell what is new, merge small objects, and ask for a full backup where only that helps.
+    """Checks the archive periodically, merges small objects, and calls `take_full` when a full backup is needed.
 
-    `tell` is told of each problem once, and when it is over. Without `take_full` somebody else takes full backups. The
-    pause between two checks and the patience of one are less than the minute that an alarm may take.
+    `tell` is notified once of each problem, and when all have resolved. The interval and the timeout of a check add up
+    to less than the minute within which an alert must fire.
     """
 
     catalogue: Catalogue
@@ -91,16 +92,16 @@ class Watch:
     _told: set[str] = field(default_factory=set, init=False)
 
     def run(self, stop: threading.Event) -> None:
-        """Watch until told to stop. What goes wrong is told, and tried again."""
+        """Check until `stop` is set. A failed check is reported and retried."""
         while not stop.is_set():
             try:
                 self.check(stop)
             except TieringError as exc:
-                self.tell(f"{self.source}: the log could not be looked after: {exc}")
+                self.tell(f"{self.source}: the WAL archive could not be checked: {exc}")
             stop.wait(EVERY_SECONDS)
 
     def check(self, stop: threading.Event | None = None) -> LogCheck:
-        """Check once, and act, unless told to stop meanwhile."""
+        """Check once, and act on the result unless `stop` was set in the meantime."""
         checked = check_log(self.catalogue, self.url, self.source, self.patience_seconds, stop)
         if stop is not None and stop.is_set():
             return checked
@@ -108,7 +109,7 @@ class Watch:
             if problem not in self._told:
                 self.tell(f"{self.source}: ALARM: {problem}")
         if self._told and not checked.problems:
-            self.tell(f"{self.source}: the log is whole again")
+            self.tell(f"{self.source}: the WAL archive is healthy again")
         self._told = set(checked.problems)
         if checked.report.needs_full and self.take_full is not None:
             self.take_full()
@@ -118,19 +119,19 @@ class Watch:
 
 
 def _behind(catalogue: Catalogue, source: str, system_id: str, timeline: int, flushed: int) -> int:
-    """Count the bytes between the end of the newest stretch of log without a hole and a position."""
+    """Return how many bytes the newest contiguous range of the archive ends before `flushed`."""
     where = (wal_archive.STORE, source, system_id)
     recent = catalogue.logs_from(*where, timeline, lsn_text(max(0, flushed - _RECENT_BYTES)))
-    # All there is, up to a month of it, only where nothing is near.
+    # List the whole archive, which may span a month, only if there is no recent WAL.
     reached = _reached(recent, timeline, flushed) or _reached(catalogue.logs(*where), timeline, flushed)
     return flushed - reached
 
 
 def _reached(ranges: Sequence[LogRange], timeline: int, flushed: int) -> int:
-    """Return the end of the newest stretch that begins by a position: older holes are told apart, and are no lag."""
+    """Return the end of the newest range that starts by `flushed`. Older gaps are not lag, and are reported apart."""
     return max((high for low, high in merge_spans(ranges).get(timeline, ()) if low <= flushed), default=0)
 
 
 def _gap_text(gap: Stretch) -> str:
     where = f"from {lsn_text(gap.begins)} to {lsn_text(gap.ends)} on timeline {gap.timeline}"
-    return f"the log has a hole {where}: no moment in it can be brought back"
+    return f"the WAL archive has a gap {where}: no target in it is recoverable"

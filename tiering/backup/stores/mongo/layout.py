@@ -1,7 +1,4 @@
-"""A dump's layout as `mongodump` has it: `<database>/<collection>.bson`, `.metadata.json` beside it, `oplog.bson`.
-
-Does not: touch a file or the vault; `backup/mongo/take.py` does.
-"""
+"""The dump layout of `mongodump`: `<database>/<collection>.bson`, its `.metadata.json`, and `oplog.bson`."""
 
 from __future__ import annotations
 
@@ -24,12 +21,12 @@ _NAME_BYTES_MAX, _NAME_BYTES_KEPT = 238, 208
 _JSON = json_util.CANONICAL_JSON_OPTIONS.with_options(datetime_conversion=CODEC.datetime_conversion)
 _BLOCK_BYTES, _DOCUMENT_BYTES_MIN = 4 << 20, 5
 DOCUMENT_BYTES_MAX = 64 << 20
-"""Four times what MongoDB takes: https://www.mongodb.com/docs/manual/reference/limits/"""
+"""Four times MongoDB's limit: https://www.mongodb.com/docs/manual/reference/limits/"""
 _ID_INDEX = {"v": 2, "key": {"_id": 1}, "name": "_id_"}
 
 
 def file_stem(collection: str) -> str:
-    """Name a collection's files: what a path cannot hold is escaped, and too long a name cut and told by its hash."""
+    """Escape a collection name for use as a file name. A long name is truncated, and its hash is appended."""
     escaped = quote(collection, safe="$&+=:@")
     if len(escaped) <= _NAME_BYTES_MAX:
         return escaped
@@ -38,7 +35,7 @@ def file_stem(collection: str) -> str:
 
 
 def metadata(shape: Shape) -> bytes:
-    """Write what a collection is, as its `.metadata.json`: canonical Extended JSON."""
+    """Serialise a collection's definition as its `.metadata.json`, in canonical Extended JSON."""
     indexes = [dict(index) for index in shape.indexes]
     document: dict[str, Any] = {
         "indexes": [_ID_INDEX, *indexes] if shape.kind == "collection" else [],
@@ -51,24 +48,24 @@ def metadata(shape: Shape) -> bytes:
 
 
 def shapes_to_json(shapes: Iterable[Shape]) -> bytes:
-    """Write all collections' metadata as one document; `shapes_from_json` reads it."""
+    """Serialise the metadata of all collections as one JSON array."""
     return b"[" + b",\n".join(b'["%s",%s]' % (s.database.encode(), metadata(s)) for s in shapes) + b"]"
 
 
 def shapes_from_json(data: bytes) -> list[Shape]:
-    """Read what `shapes_to_json` wrote; CorruptCopy for anything else."""
-    parse_json(data, "read", "shapes.json")  # what is nested too deeply or too full ends here
+    """Parse the output of `shapes_to_json`; raise CorruptCopy for anything else."""
+    parse_json(data, "read", "shapes.json")  # enforces the limits on nesting and size
     try:
         return [_shape(database, document) for database, document in json_util.loads(data, json_options=_JSON)]
     except (ValueError, KeyError, TypeError, AttributeError, ArithmeticError, BSONError) as exc:
-        raise CorruptCopy("read", "shapes.json", f"no list of collections: {type(exc).__name__}") from None
+        raise CorruptCopy("read", "shapes.json", f"it is not a list of collections: {type(exc).__name__}") from None
 
 
 def cut(stream: BinaryIO) -> Iterator[RawBatch]:
-    """Read documents that lie end to end in a stream, some megabytes at a time.
+    """Split a stream of concatenated BSON documents into batches of a few megabytes.
 
     Raises:
-        CorruptCopy: the stream ends within a document, or is none of documents.
+        CorruptCopy: the stream is truncated or is not BSON.
     """
     left = b""
     while block := stream.read(_BLOCK_BYTES):
@@ -76,7 +73,7 @@ def cut(stream: BinaryIO) -> Iterator[RawBatch]:
         while at + 4 <= len(data):
             size = int.from_bytes(data[at : at + 4], "little", signed=True)
             if size < _DOCUMENT_BYTES_MIN:
-                raise CorruptCopy("read", "dump", "it is not BSON documents end to end")
+                raise CorruptCopy("read", "dump", "it is not a sequence of BSON documents")
             if size > DOCUMENT_BYTES_MAX:
                 raise too_much("read", "dump", "bytes of a document", size, DOCUMENT_BYTES_MAX)
             if at + size > len(data):

@@ -1,7 +1,5 @@
 """Tail a server's oplog: every majority-committed entry since a position, as raw BSON, in order.
 
-Does not: store it (`backup/mongo/oplog.py`) or apply it (`replay.py`).
-
 One tailable cursor is enough. Writes commit out of timestamp order, but a forward oplog cursor never reads past an
 entry that is still uncommitted (mongodb/mongo, src/mongo/db/storage/README.md, "Oplog Visibility"), and a cursor that
 the oplog's truncation overtakes fails instead of skipping entries.
@@ -30,7 +28,7 @@ class Following:
 
     Attributes:
         through: every entry up to this position has been returned.
-        has_all: the server had no further entry when it was last asked.
+        has_all: the last request returned no further entry.
     """
 
     def __init__(self, server: MongoServer, since: Position) -> None:
@@ -53,7 +51,7 @@ class Following:
             self._cursor.close()
 
     def take(self, seconds: float, bytes_max: int = 16 << 20) -> list[RawEntry]:
-        """Return the entries that arrive within `seconds`; the server is asked at least once.
+        """Return the entries that arrive within `seconds`, making at least one request.
 
         Raises:
             StoreUnavailable: the server or the cursor is gone; open a new one. Entries received before that are

@@ -1,12 +1,10 @@
-"""Carry out entries of an oplog on a server, by its ordinary commands, and keep account of what must be there then.
+"""Replay oplog entries with ordinary MongoDB commands, and track the expected contents of every collection.
 
-Documents are changed here and written a thousand entries at a time, each once. Indexes are not built on the way but
-at the end, by what the entries say of them: in between, documents may break a unique index that in the end they keep.
+Updates are applied in memory and written in batches of a thousand entries, each document once per batch. Indexes are
+built at the end, because intermediate states may violate a unique index that the final state satisfies.
 
-Does not: read the log or choose where to stop; that is `backup/mongo/restore.py`.
-
-Why not the server's own `applyOps`: it is an internal command that needs privileges beyond `root`, and it does not know
-the entries of archives written from SecantusDB.
+`applyOps` is not used: it is an internal command that needs privileges beyond `root`, and it does not accept the
+entries of archives written from SecantusDB.
 """
 
 from __future__ import annotations
@@ -21,6 +19,7 @@ from typing import Any
 import bson
 
 from tiering.errors import CorruptCopy, Unsupported
+from tiering.model.text import plural
 from tiering.stores.bson import edit
 from tiering.stores.bson.batches import RawBatch, ids, print_of
 from tiering.stores.bson.edit import Element
@@ -32,21 +31,21 @@ _CHUNK_ENTRIES, _CHUNK_BYTES = 1000, 16 << 20
 _KNOWN_BYTES = 64 << 20
 _IGNORED = ("startIndexBuild", "dbCheck", "importCollection")
 _VIEWS = "system.views"
-"""MongoDB logs views as documents of this collection, which it makes by itself and lets nobody write."""
+"""MongoDB logs views as documents of this collection, which it creates itself and which clients cannot write."""
 _CAPS = {"cappedSize": "size", "cappedMax": "max"}
-"""What `collMod` calls the limits of a capped collection, and what `create` does."""
+"""Maps the `collMod` names of a capped collection's limits to their `create` names."""
 _SUM = 2**64
 
 
 @dataclass(slots=True)
 class Content:
-    """What a collection is and must hold.
+    """The definition and the expected contents of a collection.
 
     Attributes:
         kind: "collection" or "view".
-        options: as `create` takes them.
-        indexes: by name, without the one on `_id`.
-        total: the sum of their hashes, as `print_of` has it.
+        options: the options of `create`.
+        indexes: by name, without the `_id` index.
+        total: the sum of the documents' hashes, as in their fingerprint.
     """
 
     kind: str = "collection"
@@ -57,23 +56,23 @@ class Content:
 
     @classmethod
     def of(cls, shape: Shape) -> Content:
-        """Begin with what a collection is, and no documents."""
+        """Return the content of an empty collection with this definition."""
         return cls(shape.kind, dict(shape.options), {str(index["name"]): index for index in shape.indexes})
 
     @property
     def is_capped(self) -> bool:
-        """Say whether the server itself removes the oldest documents."""
+        """Whether the server deletes the oldest documents itself."""
         return bool(self.options.get("capped"))
 
 
 class Replay:
-    """One server that is being brought forward, entry by entry.
+    """Replays oplog entries on one server.
 
     Attributes:
-        contents: what must be there, by namespace.
-        entries: carried out so far.
-        at: the position of the last one.
-        written_at: when it was written.
+        contents: the expected contents, by namespace.
+        entries: the number of entries applied.
+        at: the position of the last entry.
+        written_at: when the last entry was originally written.
     """
 
     def __init__(self, server: MongoServer) -> None:
@@ -90,13 +89,13 @@ class Replay:
         self._may_be_newer = False
 
     def begin(self, shape: Shape) -> None:
-        """Make an empty collection; a view is made by `finish`, when what it looks at is there."""
+        """Create an empty collection. Views are created by `finish`, once their sources exist."""
         self.contents[shape.namespace] = Content.of(shape)
         if shape.kind == "collection":
             dump.create(self._server, shape.namespace, shape.options)
 
     def load(self, namespace: str, batch: RawBatch) -> list[Element]:
-        """Insert documents of a dump; return the `_id`s that came a second time and were left out."""
+        """Insert documents from a dump, and return the `_id`s of the duplicates that were skipped."""
         again = dump.insert(self._server, namespace, batch)
         if again:
             batch = _without(batch, again)
@@ -108,15 +107,13 @@ class Replay:
         return again
 
     def apply(self, entries: Iterable[tuple[Position, bytes]], *, may_be_newer: bool) -> None:
-        """Carry out raw entries in their order; they may be written only by `flush`.
+        """Apply raw entries in order. Their effects may stay buffered until `flush`.
 
-        Args:
-            entries: with their positions.
-            may_be_newer: documents may already be as later entries leave them, as in a dump.
+        `may_be_newer` means that documents may already reflect later entries, as they do in a dump.
 
         Raises:
-            CorruptCopy: an entry does not fit what is there, which shows that one before it is missing.
-            Unsupported: a time series was made.
+            CorruptCopy: an entry does not match the data, which shows that an earlier entry is missing.
+            Unsupported: an entry creates a time series collection.
         """
         if may_be_newer != self._may_be_newer:
             self.flush()
@@ -128,7 +125,7 @@ class Replay:
             self.at, self.written_at = position, entry.wall or self.written_at
 
     def flush(self) -> None:
-        """Write what was carried out."""
+        """Write the buffered changes."""
         waiting, self._waiting, self._waiting_bytes = self._waiting, [], 0
         by_namespace: dict[str, list[Entry]] = {}
         for entry in waiting:
@@ -148,16 +145,17 @@ class Replay:
                 dump.create(self._server, namespace, content.options)
 
     def differences(self) -> list[str]:
-        """Read everything back and say where the server has something else than it must; empty if nowhere.
+        """Read all documents back, and describe each collection that differs from its expected contents.
 
-        Of capped collections nothing is said: the server removes from them by itself.
+        Capped collections are skipped, because the server deletes from them itself.
         """
         problems = []
         for namespace, content in sorted(self.contents.items()):
             if content.kind == "collection" and not content.is_capped:
                 present = print_of(dump.documents(self._server, namespace))
                 if (present.row_count, present.columns[0].hash_sum) != (content.count, content.total):
-                    problems.append(f"{namespace}: {present.row_count} documents of {content.count}, or other bytes")
+                    counts = f"found {plural(present.row_count, 'document')}, expected {content.count:,}"
+                    problems.append(f"{namespace}: the count or checksum differs: {counts}")
         return problems
 
     def _enter(self, entry: Entry, size: int) -> None:
@@ -173,7 +171,7 @@ class Replay:
             if len(self._waiting) >= _CHUNK_ENTRIES or self._waiting_bytes >= _CHUNK_BYTES:
                 self.flush()
         else:
-            raise CorruptCopy("replay", str(entry.position), f"an entry of the unknown kind {entry.kind!r}")
+            raise CorruptCopy("replay", str(entry.position), f"an entry has the unknown type {entry.kind!r}")
 
     def _command(self, entry: Entry) -> None:
         change = entry.change
@@ -182,7 +180,7 @@ class Replay:
             self._transaction(entry, name)
             return
         if name in _IGNORED or (entry.database == "admin" and name != "renameCollection"):
-            return  # users and roles are the target server's own; it refuses their collections
+            return  # the target server keeps its own users and roles, and rejects writes to their collections
         self.flush()
         words = bson.decode(entry.document, CODEC)
         match name:
@@ -202,7 +200,7 @@ class Replay:
                 self._rename(str(words["renameCollection"]), str(words["to"]))
             case "createIndexes" | "commitIndexBuild":
                 self._index(f"{entry.database}.{words[name]}", words)
-            case "abortIndexBuild":  # a dump lists indexes that are only being built
+            case "abortIndexBuild":  # a dump also lists indexes whose build is in progress
                 for index in words.get("indexes", ()):
                     self._unindex(f"{entry.database}.{words[name]}", index["name"])
             case "dropIndexes" | "deleteIndexes":
@@ -210,14 +208,14 @@ class Replay:
             case "collMod":
                 self._modify(f"{entry.database}.{words['collMod']}", words)
             case _:
-                raise CorruptCopy("replay", str(entry.position), f"a command that is not known here: {name}")
+                raise CorruptCopy("replay", str(entry.position), f"unknown command {name}")
 
     def _transaction(self, entry: Entry, name: str) -> None:
-        """Carry a transaction out where it is committed; MongoDB logs large ones in pieces, prepared ones in two."""
+        """Apply a transaction at its commit. MongoDB logs large ones in several entries, and prepared ones in two."""
         before = self._transactions.pop(entry.transaction, []) if entry.transaction else []
         if name == "abortTransaction":
             return
-        # Unless prepared, it is logged when it commits: one that began before a dump's log is in the dump.
+        # An unprepared transaction is logged at commit, so one that started before the dump's oplog is in the dump.
         is_dumped = self._may_be_newer and name == "applyOps" and b"prepare" not in entry.change
         if entry.transaction and entry.continues and not before and not is_dumped:
             raise CorruptCopy("replay", str(entry.position), "the beginning of a transaction is missing")
@@ -234,7 +232,7 @@ class Replay:
     def _create(self, namespace: str, words: Mapping[str, Any]) -> None:
         if namespace in self.contents:
             if not self._may_be_newer:
-                raise CorruptCopy("replay", namespace, "it was made, and is there")
+                raise CorruptCopy("replay", namespace, "the oplog creates it, but it already exists")
             return
         options = {key: value for key, value in words.items() if key not in ("create", "idIndex", "viewPipeline")}
         if "viewOn" in options:
@@ -264,7 +262,7 @@ class Replay:
 
     def _rename(self, old: str, new: str) -> None:
         if old not in self.contents:
-            raise CorruptCopy("replay", old, "it was renamed, and is not there")
+            raise CorruptCopy("replay", old, "the oplog renames it, but it does not exist")
         self._forget(old)
         self._forget(new)
         dump.rename(self._server, old, new)
@@ -273,7 +271,7 @@ class Replay:
     def _index(self, namespace: str, words: Mapping[str, Any]) -> None:
         flat = {key: value for key, value in words.items() if key not in ("createIndexes", "indexes")}
         for spec in words.get("indexes", [flat]):
-            # Made by what creates an index on a collection that is not there yet.
+            # Creating an index implicitly creates its collection.
             self._exist(namespace).indexes[str(spec["name"])] = dict(spec)
 
     def _unindex(self, namespace: str, which: object) -> None:
@@ -288,20 +286,20 @@ class Replay:
                 index = content.indexes.get(str(value.get("name")))
                 if index is not None:
                     content.indexes[str(value["name"])] = _modified(index, value)
-            elif key in _CAPS:  # at once: they decide which of the next documents stay
+            elif key in _CAPS:  # applied immediately: the limits determine which later documents are kept
                 content.options[_CAPS[key]] = value
                 dump.modify(self._server, namespace, {key: value})
             elif key != "collMod":
                 content.options[key] = value
 
     def _exist(self, namespace: str) -> Content:
-        """Return a collection's content, making the collection as its first document or index does."""
+        """Return a collection's content, creating the collection implicitly as an insert or an index would."""
         if namespace not in self.contents:
             self.begin(Shape(*split_namespace(namespace)))
         return self.contents[namespace]
 
     def _write(self, namespace: str, entries: list[Entry]) -> None:
-        """Change documents as a chunk of entries says, and write each of them once."""
+        """Apply a batch of entries in memory, and write each affected document once."""
         content = self._exist(namespace)
         if content.is_capped and self._may_be_newer:
             self._repeat(namespace, content, entries)
@@ -310,26 +308,26 @@ class Replay:
         now: dict[Element, bytes | None] = dict(before)
         for entry in entries:
             now[entry.document_id] = self._changed(content, entry, now[entry.document_id])
-        # Documents that are new, in the order of the log: it becomes their natural order.
+        # New documents are inserted in oplog order, which becomes their natural order.
         fresh = [doc for identity, doc in now.items() if doc is not None and before[identity] is None]
         changed = {i: doc for i, doc in now.items() if doc is not None and before[i] not in (None, doc)}
         removed = [i for i, doc in now.items() if doc is None and before[i] is not None]
-        # Removals first: for the server 1 and 1.0 are one `_id`, and so are "a" and "A" under some collations.
+        # Deletes go first: the server treats 1 and 1.0 as the same `_id`, and "a" and "A" under some collations.
         dump.write(self._server, namespace, changed, removed)
         if fresh:
             again = dump.insert(self._server, namespace, RawBatch.from_documents(fresh))
             if again:
-                raise CorruptCopy("replay", namespace, f"{len(again)} documents are there that the log says are new")
+                raise CorruptCopy("replay", namespace, f"the oplog inserts {plural(len(again), 'existing document')}")
         gone = [doc for i, doc in before.items() if doc is not None and (i in changed or now[i] is None)]
         self._count(namespace, gone, [*fresh, *changed.values()])
         for identity, document in now.items():
             self._remember((namespace, identity), document)
 
     def _repeat(self, namespace: str, content: Content, entries: list[Entry]) -> None:
-        """Change a capped collection of a dump, entry by entry.
+        """Apply entries one by one to a capped collection that was loaded from a dump.
 
-        The log begins with documents that were pushed out before the dump was read. Inserted now, they push out what
-        the dump has; so what is missing is inserted again, in the order of the log, and the right ones are left.
+        The oplog starts with documents that were evicted before the dump was read, and inserting them evicts documents
+        of the dump. Reinserting every missing document in oplog order leaves the correct ones.
         """
         self._forget(namespace)
         for is_new, group in groupby(entries, lambda entry: entry.kind == "i"):
@@ -344,7 +342,7 @@ class Replay:
                     dump.write(self._server, namespace, puts, removed)
 
     def _before(self, namespace: str, entries: list[Entry]) -> dict[Element, bytes | None]:
-        """Find what the documents of a chunk are now. What the log inserts is not looked for, but in a dump."""
+        """Return the current documents for a batch. Inserted ids are looked up only while a dump may contain them."""
         wanted: dict[Element, bytes | None] = {}
         unknown = []
         for entry in entries:
@@ -358,19 +356,19 @@ class Replay:
     def _changed(self, content: Content, entry: Entry, document: bytes | None) -> bytes | None:
         if entry.kind == "i":
             if document is not None and not self._may_be_newer:
-                raise self._unfit(entry, "it is inserted, and is there")
+                raise self._unfit(entry, "the oplog inserts a document that already exists")
             return entry.document
         if document is None:
-            # A capped collection removes its oldest by itself.
+            # A capped collection may have evicted the document itself.
             if not self._may_be_newer and not (content.is_capped and entry.kind == "d"):
-                raise self._unfit(entry, "it is changed, and is not there")
+                raise self._unfit(entry, "the oplog changes a document that does not exist")
             return None
         if entry.kind == "d":
             return None
         return edit.apply_update(document, entry.change, may_be_newer=self._may_be_newer)
 
     def _unfit(self, entry: Entry, text: str) -> CorruptCopy:
-        hint = "An entry before it is missing in the log, or the log is of another history. Nothing more was replayed."
+        hint = "An earlier oplog entry is missing, or the oplog belongs to another history. Replay was stopped."
         return CorruptCopy("replay", f"{entry.namespace} at {entry.position}", text, hint)
 
     def _count(self, namespace: str, gone: list[bytes], come: list[bytes]) -> None:
@@ -396,14 +394,13 @@ class Replay:
 
 
 def _time_series(namespace: str, position: Position) -> Unsupported:
-    cause = "a time series in buckets was made then, and is not restored"
-    return Unsupported(
-        "replay", f"{namespace} at {position}", cause, f"Restore up to before it: --to {position.preceding}."
-    )
+    cause = "the oplog creates a time series collection, which cannot be restored"
+    hint = f"Restore to the point before it: --to {position.preceding}."
+    return Unsupported("replay", f"{namespace} at {position}", cause, hint)
 
 
 def _modified(index: Mapping[str, Any], change: Mapping[str, Any]) -> dict[str, Any]:
-    """Say what an index is after `collMod`."""
+    """Return an index specification after `collMod`."""
     modified = {**index, **change}
     if modified.pop("forceNonUnique", False):
         modified.pop("unique", None)
@@ -421,7 +418,7 @@ def _id_first(document: bytes) -> bytes:
 
 
 def _without(batch: RawBatch, again: list[Element]) -> RawBatch:
-    """Leave out what was not inserted: of documents that came twice, the server has the one that came first."""
+    """Remove the duplicates that were not inserted. The server kept the first occurrence of each `_id`."""
     left = Counter(again)
     kept: list[int] = []
     for index, identity in reversed(list(enumerate(ids(batch)))):

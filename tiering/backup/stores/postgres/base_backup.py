@@ -1,10 +1,8 @@
 # mypy: disallow-untyped-defs=False, disallow-untyped-calls=False
-"""A server's data directory as one tar stream, and its manifest, over the replication protocol.
+"""A client for the replication command BASE_BACKUP, which yields a data directory's tar stream and its manifest.
 
-Does not: hash, keep or verify anything; that is `base_tar.py`.
-
-Why not the program pg_basebackup: its pipe alone costs a sixth of what a backup takes, with everything else that is
-done to it. What it does besides this, it does for directories.
+pg_basebackup is not used because its pipe alone costs a sixth of a backup's time. Its other features apply only to
+backups into directories.
 
 Source: https://www.postgresql.org/docs/18/protocol-replication.html#PROTOCOL-REPLICATION-BASE-BACKUP
 """
@@ -22,6 +20,7 @@ import numpy as np
 import psycopg2
 from psycopg2.extensions import QuotedString
 from pydantic import SecretStr
+from typing_extensions import override
 
 from tiering.backup.stores.postgres.wal import connect_replication
 from tiering.errors import CorruptCopy, PermanentError
@@ -36,7 +35,7 @@ _ARCHIVE, _DATA, _MANIFEST, _PROGRESS = b"ndmp"
 
 
 class BaseBackup(io.RawIOBase):
-    """One BASE_BACKUP on its way: read the archive to its end, then its manifest. Any thread may close it meanwhile."""
+    """A running BASE_BACKUP. Read the archive to its end, then the manifest. Any thread may close it."""
 
     def __init__(self, connection: Any, copy: CopyStream) -> None:
         super().__init__()
@@ -45,24 +44,24 @@ class BaseBackup(io.RawIOBase):
         self._receive(memoryview(bytearray()))
         self._enter(_ARCHIVE)
 
+    @override
     def readable(self) -> bool:
-        """See `io.IOBase`."""
         return True
 
     def readinto(self, buffer: Any) -> int:
-        """Fill the buffer with what comes next; it stays partly empty only at the end.
+        """Fill the buffer from the archive. Only the last read is short.
 
         Raises:
-            TieringError: the server broke off, or found a page of its own that is damaged.
+            TieringError: the server aborted the backup, or found a damaged page.
         """
         return self._receive(memoryview(buffer)) if self._state[_KIND] == _DATA else 0
 
     def manifest(self) -> bytes:
-        """Read the manifest, with CRC32C of every file, and wait for the server to be done.
+        """Read the manifest, which has a CRC32C for every file, and wait for the server to finish.
 
         Raises:
-            TieringError: the server broke off, or found a page of its own that is damaged.
-            CorruptCopy: the archive has not ended, or none follows.
+            TieringError: the server aborted the backup, or found a damaged page.
+            CorruptCopy: the archive has not ended, or no manifest follows it.
         """
         self._enter(_MANIFEST)
         data = self.readall()
@@ -70,7 +69,7 @@ class BaseBackup(io.RawIOBase):
         return data
 
     def close(self) -> None:
-        """Let go of the connection; a thread that is reading from a silent server ends with an error."""
+        """Close the stream. A thread that is blocked reading it gets an error."""
         if not self._in_use.acquire(blocking=False):
             with socket.fromfd(self._copy.socket, socket.AF_INET, socket.SOCK_STREAM) as wire, suppress(OSError):
                 wire.shutdown(socket.SHUT_RDWR)
@@ -94,37 +93,35 @@ class BaseBackup(io.RawIOBase):
         return int(done)
 
     def _finish(self) -> None:
-        """Wait for the server to be done; which pages are damaged it tells by warnings only."""
+        """Wait for the server to finish. It identifies damaged pages only in warnings."""
         try:
             self._copy.finish()
         except PermanentError as exc:
             with suppress(psycopg2.Error):
-                self._connection.cursor().execute("IDENTIFY_SYSTEM")  # with it come the warnings
+                self._connection.cursor().execute("IDENTIFY_SYSTEM")  # makes psycopg2 collect the warnings
             damaged = [text.strip() for text in self._connection.notices if "verification failed" in text]
             if not damaged:
                 raise
-            hint = "Those pages are damaged on the server itself. Older backups stay good: docs/runbooks/restore.md."
+            hint = "These pages are damaged on the server. Older backups are not affected: docs/runbooks/restore.md."
             raise PermanentError(exc.operation, exc.subject, "; ".join(damaged[:3]), hint) from exc
 
     def _enter(self, kind: int) -> None:
         if self._state[_KIND] != kind:
-            cause = "what the server sends is not one archive and its manifest"
-            raise CorruptCopy("back up", self._copy.subject, cause, "Back up again.")
+            cause = "the server did not send exactly one archive and its manifest"
+            raise CorruptCopy("back up", self._copy.subject, cause, "Repeat the backup.")
         if kind != _ENDED:
             self._state[_KIND] = _DATA
 
 
 @contextmanager
 def base_backup(url: SecretStr, label: str, parent_manifest: bytes | None = None) -> Iterator[BaseBackup]:
-    """Have a server read out its data directory.
-
-    With the `parent_manifest` of an earlier backup, only what has changed since. The URL's user may replicate.
+    """Start a base backup, which is incremental if `parent_manifest` is given. The user must be allowed to replicate.
 
     Raises:
-        AccessDenied, StoreUnavailable, PermanentError: what the server said.
+        AccessDenied, StoreUnavailable, PermanentError: the server reported an error.
     """
     connection = connect_replication(url, "tiering backup")
-    # Not WAIT: whether the log is stored we see ourselves, and a failing archive_command would keep us for ever.
+    # WAIT is off: the caller checks that the WAL is archived, and a failing archive_command would block forever.
     options = (
         f"LABEL {QuotedString(label)}, CHECKPOINT 'fast', WAIT 'false', MANIFEST 'yes', MANIFEST_CHECKSUMS 'CRC32C'"
     )
@@ -147,7 +144,7 @@ def _refused_increment() -> Iterator[None]:
     try:
         yield
     except PermanentError as exc:
-        hint = "Take a full backup: the server does not know any more what has changed since the last."
+        hint = "Take a full backup: the server no longer has the WAL summaries since the last one."
         raise PermanentError(exc.operation, exc.subject, exc.cause, hint) from exc
 
 
@@ -161,9 +158,9 @@ def _upload(copy: CopyStream, manifest: bytes) -> None:
 
 @compiled
 def receive(source, state, target):
-    """Fill `target` with the contents of data messages, up to the first message of another kind, which is taken.
+    """Fill `target` with the payloads of data messages, and stop after consuming a message of another type.
 
-    `state` says which kind that was; _DATA while there is more.
+    `state` records that type, or _DATA if more data follows.
     """
     done = 0
     while True:
@@ -183,7 +180,7 @@ def receive(source, state, target):
                 return done
         release(source, state[_BUFFER])
         state[_BUFFER] = 0
-        if state[_KIND] == _PROGRESS:  # comes every second, in between
+        if state[_KIND] == _PROGRESS:  # the server interleaves one every second
             state[_KIND] = _DATA
         elif state[_KIND] != _DATA:
             return done

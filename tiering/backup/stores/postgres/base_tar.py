@@ -1,4 +1,4 @@
-"""The tar stream of a base backup: every file is hashed when it is backed up, and again when it is unpacked."""
+"""The tar stream of a base backup. Every file is hashed during the backup, and again during extraction."""
 
 from __future__ import annotations
 
@@ -27,20 +27,18 @@ from tiering.stores.limits import too_much
 
 _BLOCK = 512
 _UNLISTED_BYTES_MAX = 1 << 30
-"""Of a file that no manifest lists: those of the log are the largest, a segment each."""
+"""The size limit for files that the manifest does not list, of which WAL segments are the largest."""
 _SIZE = slice(124, 136)
 _KIND, _MAGIC, _PREFIX = slice(156, 157), slice(257, 262), slice(345, 500)
 _FILES, _DIRECTORIES = (b"0", b"\0"), (b"5",)
 
 
 class HashedTar:
-    """Hashes the files of a base backup while it is stored, and writes the manifest that is stored behind them.
+    """Hashes the files of a base backup as it is stored, and builds the manifest that is appended to them.
 
-    The server's manifest has CRC32C; files that differ from it are refused. Ours lists SHA-256. `progress` is told of
-    every so many bytes.
-
-    Why not let the server hash: it does that on the trading database's processor, and one that was built without
-    OpenSSL manages 200 MB a second, a fifth of what all else here does.
+    Files are checked against the CRC32C in the server's manifest, and the stored manifest lists their SHA-256. The
+    server does not compute SHA-256 itself, because that would use the production database's CPU, and a build without
+    OpenSSL hashes only 200 MB/s, a fifth of the throughput of the rest of the backup. `progress` receives byte counts.
     """
 
     def __init__(self, progress: Callable[[int], None], subject: str) -> None:
@@ -52,10 +50,10 @@ class HashedTar:
         self.sent = SentBlocks()
 
     def keep(self, block: memoryview) -> memoryview:
-        """Take in what comes next of the server's tar stream; return what of it belongs to files.
+        """Consume the next block of the tar stream, and return the part that precedes the end-of-archive marker.
 
         Raises:
-            CorruptCopy: it is no such stream, or one that was cut.
+            CorruptCopy: the stream is malformed or truncated.
         """
         if len(block) % _BLOCK:
             raise self._cut()
@@ -72,10 +70,10 @@ class HashedTar:
         return block[:at]
 
     def end(self, server_manifest: bytes) -> tuple[bytes, bytes]:
-        """Hold every file to the server's manifest; return ours, and as the end of the stored tar stream.
+        """Check every file against the server's manifest. Return the new manifest, and the tar trailer containing it.
 
         Raises:
-            CorruptCopy: a file is not what the server read, or the stream was cut.
+            CorruptCopy: a file differs from what the server read, or the stream is truncated.
         """
         if not self._is_over:
             raise self._cut()
@@ -86,17 +84,17 @@ class HashedTar:
         return manifest, member.tobuf(tarfile.USTAR_FORMAT) + manifest + padding
 
     def _cut(self) -> CorruptCopy:
-        return CorruptCopy("back up", self._subject, "its tar stream ends in the middle", "Back up again.")
+        return CorruptCopy("back up", self._subject, "its tar stream is truncated", "Repeat the backup.")
 
     def _begin(self, header: bytes) -> None:
         name, is_directory, size = _parse_header(header, self._subject)
         if not is_directory:
             self._name, self._size, self._left = name, size, size
             self._digest, self._crc = hashlib.sha256(), 0
-            self._hash(memoryview(b""))  # an empty file has ended
+            self._hash(memoryview(b""))  # completes an empty file
 
     def _hash(self, plain: memoryview) -> int:
-        """Take in what comes next of a file; return how much of the stream that is."""
+        """Hash the next bytes of a file, and return their length in the stream, including padding."""
         self._digest.update(plain)
         self._crc = google_crc32c.extend(self._crc, plain)
         if PREFIX in self._name:
@@ -108,10 +106,10 @@ class HashedTar:
 
 
 def unpack(stream: IO[bytes], manifest_data: bytes, directory: Path | None, subject: str) -> None:
-    """Unpack a base backup and hold every file to the manifest meanwhile; without a directory only look.
+    """Extract a base backup, and check every file against the manifest. Without a directory, only check.
 
     Raises:
-        CorruptCopy: a file is missing, changed or too many, or the manifest is another one.
+        CorruptCopy: a file is missing, changed or unlisted, or the manifest belongs to another backup.
     """
     manifest = parse_manifest(manifest_data, subject)
     files: dict[str, ManifestFile] = {}
@@ -123,15 +121,15 @@ def unpack(stream: IO[bytes], manifest_data: bytes, directory: Path | None, subj
         elif directory is not None:
             os.makedirs(path, mode=0o700, exist_ok=True)
     while stream.read(1 << 20):
-        pass  # nothing but zeros, and checked like all else
+        pass  # only padding is left, but reading it authenticates it
     own = files.pop(NAME, None)
     if own is None or own.sha256 != hashlib.sha256(manifest_data).hexdigest():
-        raise CorruptCopy("unpack", subject, "its manifest is not the one that was kept apart", "Choose another.")
+        raise CorruptCopy("unpack", subject, "its manifest differs from the separate copy", "Choose another backup.")
     compare(manifest, {path: file for path, file in files.items() if not path.startswith("pg_wal/")}, subject)
 
 
 def _check_size(manifest: Manifest, name: str, size: int, manifest_bytes: int, subject: str) -> None:
-    """Refuse a file that is larger than it can be before any of it is written."""
+    """Reject an oversized file before any of it is written."""
     listed = manifest.files.get(name)
     most = manifest_bytes if name == NAME else listed.size_bytes if listed else _UNLISTED_BYTES_MAX
     if not 0 <= size <= most:
@@ -139,26 +137,26 @@ def _check_size(manifest: Manifest, name: str, size: int, manifest_bytes: int, s
 
 
 def _members(stream: IO[bytes], subject: str) -> Iterator[tuple[str, bool, int]]:
-    """Yield name, whether it is a directory, and size of what follows; the caller reads files' bytes."""
+    """Yield (name, is_directory, size) for each member. The caller must consume the member's bytes."""
     while any(header := _exactly(stream, _BLOCK, subject)):
         yield _parse_header(header, subject)
 
 
 def _parse_header(header: bytes, subject: str) -> tuple[str, bool, int]:
-    """Read name, whether it is a directory, and size.
+    """Parse a tar header into (name, is_directory, size).
 
-    Why not `tarfile`: an empty database is two thousand files, on which it spends more than on hashing them.
+    `tarfile` is too slow here: it spends longer on the 2,000 files of an empty database than hashing them takes.
     """
     name = header[:100].rstrip(b"\0").decode("utf-8", "surrogateescape").removeprefix("./").rstrip("/")
     kind = header[_KIND]
     if header[_MAGIC] != b"ustar" or any(header[_PREFIX]):
-        raise CorruptCopy("unpack", subject, "it is no tar stream of PostgreSQL", "Choose another backup.")
+        raise CorruptCopy("unpack", subject, "it is not a PostgreSQL tar stream", "Choose another backup.")
     if kind not in _FILES + _DIRECTORIES:
         raise CorruptCopy("unpack", name, "it is neither file nor directory", "Choose another backup.")
     try:
         return name, kind in _DIRECTORIES, tarfile.nti(header[_SIZE])  # type: ignore[attr-defined]
     except tarfile.HeaderError as exc:
-        raise CorruptCopy("unpack", name, f"its size is not understood: {exc}", "Choose another backup.") from exc
+        raise CorruptCopy("unpack", name, f"its size cannot be parsed: {exc}", "Choose another backup.") from exc
 
 
 def _unpack_file(stream: IO[bytes], name: str, size: int, path: str, subject: str) -> ManifestFile:
@@ -179,12 +177,12 @@ def _unpack_file(stream: IO[bytes], name: str, size: int, path: str, subject: st
 def _exactly(stream: IO[bytes], size: int, subject: str) -> bytes:
     data = stream.read(size) if size else b""
     if len(data) != size:
-        raise CorruptCopy("unpack", subject, "its tar stream ends in the middle", "Choose another backup.")
+        raise CorruptCopy("unpack", subject, "its tar stream is truncated", "Choose another backup.")
     return data
 
 
 def _inside(directory: Path, name: str) -> str:
-    """Refuse names that lead out of the directory: the vault is authentic, but a server's file names are not ours."""
+    """Reject path traversal: the vault is authenticated, but the file names come from the server."""
     if name.startswith("/") or ".." in name.split("/"):
-        raise CorruptCopy("unpack", name, "its name leads out of the directory", "Choose another backup.")
+        raise CorruptCopy("unpack", name, "its path points outside the directory", "Choose another backup.")
     return f"{directory}/{name}"

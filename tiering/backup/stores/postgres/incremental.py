@@ -1,8 +1,8 @@
-"""Whether an increment has every block that it should.
+"""Check that an incremental backup contains every changed block.
 
-PostgreSQL 17 and 18 merge the summaries of their log in the order in which the file system lists them. Where a table
-was cut short by VACUUM and grew again, its new blocks may then be missing from an increment: their rows are gone after
-a restore, or deleted ones are back, and every checksum is right.
+PostgreSQL 17 and 18 merge WAL summaries in the order in which the file system lists them. If VACUUM truncated a table
+that then grew again, the new blocks may be missing from an incremental backup. After a restore their rows are lost, or
+deleted rows reappear, although every checksum is valid.
 Source: PrepareForIncrementalBackup in PostgreSQL's basebackup_incremental.c.
 """
 
@@ -22,8 +22,8 @@ from tiering.stores.postgres.connection import fetch
 PREFIX = "INCREMENTAL."
 _HEAD, _MAGIC = struct.Struct("<III"), 0xD3AE1F0D
 
-# The function gives a summary's limits (how short a relation has been) and its changed blocks. Files behind the one
-# that was cut are sent whole, and so is one that was emptied.
+# pg_wal_summary_contents returns a summary's limit blocks (truncation points) and modified blocks. Only the truncated
+# file matters: the relation's later files are sent in full, and so is a file that was truncated to zero.
 _REGROWN = """
     WITH summary AS (
         SELECT * FROM pg_available_wal_summaries() WHERE tli = %s AND end_lsn > %s::pg_lsn AND start_lsn < %s::pg_lsn
@@ -41,25 +41,21 @@ _REGROWN = """
 
 @dataclass(frozen=True, slots=True)
 class _Sent:
-    """Which blocks a file of an increment has, a bit for each, and how many blocks the whole file has at least."""
+    """The minimum length in blocks of the complete file, and a bitmap of the blocks that its incremental file has."""
 
     length: int
     blocks: np.ndarray
 
 
 class SentBlocks:
-    """Notes which blocks the files of an increment have, while its tar stream goes by."""
+    """Records which blocks each incremental file contains, while the tar stream is read."""
 
     def __init__(self) -> None:
         self._files: dict[str, _Sent] = {}
         self._head = bytearray()
 
     def keep(self, name: str, plain: memoryview) -> None:
-        """Take in what comes next of a file.
-
-        Raises:
-            CorruptCopy: it is named as a part of an increment, and is none.
-        """
+        """Consume the next bytes of a file; raise CorruptCopy if it lacks the header of an incremental file."""
         while plain and name not in self._files:
             count = _HEAD.unpack_from(self._head)[1] if len(self._head) >= _HEAD.size else 0
             more = _HEAD.size + 4 * count - len(self._head)
@@ -72,7 +68,7 @@ class SentBlocks:
             return
         magic, count, length = _HEAD.unpack_from(self._head)
         if magic != _MAGIC:
-            raise CorruptCopy("back up", name, "it is no file of an increment", "Back up again.")
+            raise CorruptCopy("back up", name, "it is not an incremental file", "Repeat the backup.")
         if len(self._head) == _HEAD.size + 4 * count:
             blocks = np.frombuffer(self._head, "<u4", count, _HEAD.size)
             bits = np.zeros(max(length, int(blocks.max(initial=0)) + 1), bool)
@@ -81,20 +77,20 @@ class SentBlocks:
             self._head = bytearray()
 
     def missing(self, needed: Mapping[tuple[int, int], Iterable[int]], file_blocks: int) -> Iterator[str]:
-        """Yield the files that lack a block; `needed` are blocks by database and relation, of one file each."""
+        """Yield the files that lack a block. `needed` maps (database, relation) to blocks that are all in one file."""
         for (database, relation), blocks in needed.items():
             directory = f"base/{database}" if database else "global"
             for block in blocks:
                 number, place = divmod(block, file_blocks)
                 name = f"{directory}/{PREFIX}{relation}" + (f".{number}" if number else "")
-                sent = self._files.get(name)  # one that was sent whole, or is gone, lacks nothing
+                sent = self._files.get(name)  # a file that was sent in full, or dropped, lacks nothing
                 if sent and place < sent.length and not sent.blocks[place // 8] & (128 >> place % 8):
                     yield name
                     break
 
 
 def regrown_blocks(rows: Iterable[tuple[int, int, int, bool]]) -> dict[tuple[int, int], set[int]]:
-    """Merge summaries, oldest first: of relations that were cut, the blocks behind the cut that were written since."""
+    """Merge summaries, oldest first, and return the blocks written after each truncated relation's truncation."""
     found: dict[tuple[int, int], set[int]] = {}
     for database, relation, block, is_limit in rows:
         blocks = found.setdefault((database, relation), set())
@@ -106,8 +102,8 @@ def regrown_blocks(rows: Iterable[tuple[int, int, int, bool]]) -> dict[tuple[int
 
 
 def incomplete_files(server: WalServer, sent: SentBlocks, parent: Backup, timeline: int, begins: int) -> list[str]:
-    """Name the files of an increment that lack blocks; `begins` is where its own log does."""
-    with server.connected("check increment") as connection:
+    """Return the files of an incremental backup that lack blocks. `begins` is the backup's start LSN."""
+    with server.connected("check incremental backup") as connection:
         file_blocks = int(fetch(connection, "SELECT setting FROM pg_settings WHERE name = 'segment_size'")[0][0])
         window = (timeline, parent.begins, lsn_text(begins), file_blocks, file_blocks)
         needed = regrown_blocks(fetch(connection, _REGROWN, window))

@@ -1,7 +1,7 @@
-"""Look into a restored PostgreSQL server: every relation read, every B-tree held to its table, our own tables counted.
+"""Check a restored PostgreSQL server: read every relation, check every B-tree, and count the ledger's rows.
 
-Uses amcheck where the server has it. Where it has not (packaged servers come without), the same question is asked by
-plain SQL: does walking an index in its order find as many rows, in order, as reading the table does?
+Indexes are checked with amcheck. Some packaged servers lack it; there, an ordered index scan must return as many rows
+as a sequential scan, in the right order.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ _RELATIONS = """
     WHERE c.relkind IN ('r', 'm', 't', 'S') AND c.relpersistence = 'p'
     ORDER BY c.oid"""
 
-# Whole B-trees over plain columns: what a forced index scan can be asked of without an expression's own meaning.
+# Non-partial B-trees on plain columns: these can be checked by a forced index scan.
 _INDEXES = """
     SELECT n.nspname, t.relname, i.relname, a.attname
     FROM pg_index x JOIN pg_class i ON i.oid = x.indexrelid JOIN pg_class t ON t.oid = x.indrelid
@@ -50,7 +50,7 @@ _OURS = """
 
 @dataclass
 class Findings:
-    """What was looked at, and what was wrong."""
+    """What was checked, and the problems found."""
 
     databases: int = 0
     relations: int = 0
@@ -61,7 +61,7 @@ class Findings:
     problems: list[str] = field(default_factory=list)
 
     def facts(self) -> dict[str, object]:
-        """Return them as the catalogue keeps them."""
+        """Return the counts in the form that the catalogue stores."""
         return {
             "databases": self.databases, "relations": self.relations, "rows": self.rows, "indexes": self.indexes,
             "amcheck": self.has_amcheck, "tables": dict(self.ours),
@@ -69,17 +69,17 @@ class Findings:
 
 
 def inspect(url_of: Callable[[str], SecretStr], facts: Mapping[str, Any]) -> Findings:
-    """Look into every database of a server.
+    """Check every database of a server.
 
     Args:
-        url_of: the URL of a database by its name.
-        facts: of the backup: the databases and extensions that were there.
+        url_of: returns the URL of a database, given its name.
+        facts: the backup's facts, which list the extensions of each database.
     """
     findings = Findings()
     with mapped("prove", "restored server"):
         with closing(psycopg2.connect(url_of("template1").get_secret_value())) as connection:
             present = {str(name) for (name,) in fetch(connection, "SELECT datname FROM pg_database WHERE datallowconn")}
-        # The newest moment may know databases that were made or dropped since; the catalogue's must be whole.
+        # Databases may have been created or dropped since the backup, so check those that exist now.
         for name in sorted(present - {"template0"}):
             _inspect_database(url_of(name), name, findings, facts.get("extensions", {}).get(name, {}))
     if not present:
@@ -88,7 +88,7 @@ def inspect(url_of: Callable[[str], SecretStr], facts: Mapping[str, Any]) -> Fin
 
 
 def reached(url: SecretStr) -> tuple[int, str]:
-    """Return up to where a server replayed its log, and which system it is."""
+    """Return a server's last replayed LSN and its system identifier."""
     query = "SELECT pg_last_wal_replay_lsn()::text, system_identifier::text FROM pg_control_system()"
     with mapped("prove", "restored server"), closing(psycopg2.connect(url.get_secret_value())) as connection:
         [(replayed, system_id)] = fetch(connection, query)
@@ -117,7 +117,7 @@ def _inspect_database(url: SecretStr, name: str, findings: Findings, extensions:
 
 
 def _read_relations(connection: Any, database: str, findings: Findings) -> None:
-    """Read every row, toasted values included: COPY has to put each together."""
+    """Read every row. COPY also reads the TOAST values, because it has to output them."""
     for _, schema, relation, kind in fetch(connection, _RELATIONS):
         name = sql.Identifier(schema, relation)
         if kind in ("r", "m"):
@@ -131,7 +131,7 @@ def _read_relations(connection: Any, database: str, findings: Findings) -> None:
             findings.relations += 1
         except psycopg2.Error as exc:
             if exc.pgcode in ("0A000", "42883"):
-                continue  # a type that cannot be sent: there is nothing wrong with its bytes
+                continue  # the type has no binary output function, which is not corruption
             findings.problems.append(f"{database}: {schema}.{relation}: {' '.join(str(exc).split())}")
 
 
@@ -145,7 +145,7 @@ def _check_with_amcheck(connection: Any, database: str, findings: Findings) -> N
 
 
 def _check_indexes(connection: Any, database: str, findings: Findings) -> None:
-    """Walk each index in its order, and compare with the table read from end to end."""
+    """Scan each index in order, and compare the row count with that of a sequential scan."""
     counts: dict[tuple[str, str], int] = {}
     for schema, table, index, column in fetch(connection, _INDEXES):
         name, key = sql.Identifier(schema, table), sql.Identifier(column)
@@ -161,14 +161,14 @@ def _check_indexes(connection: Any, database: str, findings: Findings) -> None:
                 statement = sql.SQL(_WALK).format(key=key, table=name)
                 cursor.execute(sql.SQL("EXPLAIN {}").format(statement))
                 if not any(f" {index} on " in str(line) for (line,) in cursor.fetchall()):
-                    continue  # another index gives this order: it is walked in its own turn
+                    continue  # the planner chose another index with the same order, which is checked separately
                 cursor.execute(statement)
                 walked, wrong = cursor.fetchall()[0]
         except psycopg2.Error as exc:
-            if exc.pgcode != "42883":  # a key without < as an operator
+            if exc.pgcode != "42883":  # the key's type has no < operator
                 findings.problems.append(f"{database}: index {schema}.{index}: {' '.join(str(exc).split())}")
             continue
         findings.indexes += 1
         if walked != counts[schema, table] or wrong:
-            cause = f"walks {walked} rows, {wrong} out of order, and the table has {counts[schema, table]}"
+            cause = f"returns {walked} rows, {wrong} out of order, and the table has {counts[schema, table]}"
             findings.problems.append(f"{database}: index {schema}.{index} {cause}")

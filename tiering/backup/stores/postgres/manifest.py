@@ -1,7 +1,7 @@
-"""Read PostgreSQL's backup manifests and hold files to them, by code of our own.
+"""Parse PostgreSQL's backup manifests, and check files against them.
 
-Why not pg_verifybackup: older ones refuse newer manifests, packaged ones were seen to crash, and it wants the whole
-backup on a disk. Here a file is hashed while it is unpacked.
+pg_verifybackup is not used: older versions reject newer manifests, some packaged builds crash, and it needs the whole
+backup on disk. Here each file is hashed while it is extracted.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from tiering.model.backup import lsn_number
 from tiering.stores.limits import parse_json
 
 NAME = "backup_manifest"
-# Written by a recovery's preparation or by pg_combinebackup, never listed.
+# Written by pg_combinebackup or when recovery is configured, and never listed in a manifest.
 UNLISTED = (NAME, "postgresql.auto.conf", "standby.signal", "recovery.signal")
 _CHECKSUM = b'"Manifest-Checksum"'
 _ALGORITHM = "Checksum-Algorithm"
@@ -45,11 +45,11 @@ class HashedFile(NamedTuple):
 
 @dataclass(frozen=True)
 class Manifest:
-    """A manifest whose own checksum was right.
+    """A manifest with a valid checksum.
 
     Attributes:
-        system_id: of the server; empty in manifests of version 1, which do not say.
-        ranges: the log that is needed to make the backup consistent, oldest first.
+        system_id: the server's system identifier; empty in manifests of version 1.
+        ranges: the WAL that makes the backup consistent, oldest first.
     """
 
     system_id: str
@@ -58,16 +58,16 @@ class Manifest:
 
     @property
     def size_bytes(self) -> int:
-        """Count the bytes of all files."""
+        """The total size of all files."""
         return sum(file.size_bytes for file in self.files.values())
 
 
 def parse_manifest(data: bytes, subject: str) -> Manifest:
-    """Read a manifest and check its own checksum.
+    """Parse a manifest, and verify its checksum.
 
     Raises:
-        CorruptCopy: it is not what was written.
-        PermanentError: its files are not hashed by SHA-256, or its version is not known.
+        CorruptCopy: it is damaged.
+        PermanentError: its version is unknown, or its file checksums are not SHA-256.
     """
     manifest = _checked(data, subject)
     try:
@@ -77,30 +77,30 @@ def parse_manifest(data: bytes, subject: str) -> Manifest:
             for span in manifest["WAL-Ranges"]
         )
     except (ValueError, KeyError, TypeError, AttributeError) as exc:
-        raise _corrupt(subject, f"the manifest is not understood: {exc}") from exc
+        raise _corrupt(subject, f"the manifest cannot be parsed: {exc}") from exc
     if len(files) != len(manifest["Files"]):
         raise _corrupt(subject, "the manifest lists a file twice")
     if not ranges:
-        raise _corrupt(subject, "the manifest names no log")
+        raise _corrupt(subject, "the manifest lists no WAL range")
     return Manifest(
         str(manifest.get("System-Identifier", "")), files, tuple(sorted(ranges, key=lambda log_range: log_range.begins))
     )
 
 
 def rehash(data: bytes, files: Mapping[str, HashedFile], subject: str) -> bytes:
-    """Write a server's manifest anew, with SHA-256 of what arrived in the place of its CRC32C.
+    """Rewrite a server's manifest, replacing each CRC32C with the SHA-256 of the received file.
 
     Raises:
-        CorruptCopy: a file that it lists did not arrive as the server read it.
+        CorruptCopy: a listed file was not received, or differs from what the server read.
     """
     manifest = _checked(data, subject)
     for entry in manifest["Files"]:
         path = _path(entry)
         file = files.get(path)
-        # PostgreSQL writes the four bytes as they lie in its memory.
+        # PostgreSQL writes the four bytes in its native byte order.
         crc = file.crc32c.to_bytes(4, "little").hex() if file else None
         if file is None or (file.size_bytes, crc, "CRC32C") != (entry["Size"], entry["Checksum"], entry[_ALGORITHM]):
-            raise CorruptCopy("back up", subject, f"{path} did not arrive as the server read it", "Back up again.")
+            raise CorruptCopy("back up", subject, f"{path} differs from what the server read", "Repeat the backup.")
         entry |= {_ALGORITHM: "SHA256", "Checksum": file.sha256}
     del manifest["Manifest-Checksum"]
     head = json.dumps(manifest, ensure_ascii=False).removesuffix("}").encode() + b",\n"
@@ -108,11 +108,7 @@ def rehash(data: bytes, files: Mapping[str, HashedFile], subject: str) -> bytes:
 
 
 def compare(manifest: Manifest, files: Mapping[str, ManifestFile], subject: str) -> None:
-    """Hold files to the manifest.
-
-    Raises:
-        CorruptCopy: a file is missing, changed, or not in the manifest; the first few are named.
-    """
+    """Compare files with the manifest; raise CorruptCopy naming the first few that are missing, changed or unlisted."""
     problems = [f"{path} is missing" for path in manifest.files if path not in files]
     for path, file in files.items():
         listed = manifest.files.get(path)
@@ -121,20 +117,20 @@ def compare(manifest: Manifest, files: Mapping[str, ManifestFile], subject: str)
         elif listed.size_bytes != file.size_bytes:
             problems.append(f"{path} has {file.size_bytes} bytes, not {listed.size_bytes}")
         elif listed.sha256 != file.sha256:
-            problems.append(f"{path} has other bytes")
+            problems.append(f"{path} has a wrong checksum")
     if problems:
         raise _corrupt(subject, "; ".join(problems[:5]) + (f"; and {len(problems) - 5} more" if problems[5:] else ""))
 
 
 def verify_directory(directory: Path, subject: str) -> Manifest:
-    """Read every file of an unpacked backup and hold it to the manifest beside them; raises as `compare`."""
+    """Check every file of an extracted backup against the manifest in its directory. Raises as `compare`."""
     manifest = parse_manifest((directory / NAME).read_bytes(), subject)
     compare(manifest, {file.path: file for file in _hashed(directory)}, subject)
     return manifest
 
 
 def is_unlisted(path: str) -> bool:
-    """Say whether a file belongs into a data directory without being in its manifest."""
+    """Return whether a file is expected in a data directory although the manifest does not list it."""
     return path in UNLISTED or path.startswith("pg_wal/")
 
 
@@ -156,12 +152,12 @@ def _checked(data: bytes, subject: str) -> dict[str, Any]:
         claimed = str(manifest["Manifest-Checksum"])
     except (KeyError, TypeError):
         raise _corrupt(subject, "the manifest cannot be read") from None
-    # Everything before the line of the checksum is under it.
+    # The checksum covers everything before its own line.
     if at < 0 or hashlib.sha256(data[:at]).hexdigest() != claimed:
         raise _corrupt(subject, "the manifest's own checksum is wrong")
     version = manifest.get("PostgreSQL-Backup-Manifest-Version")
     if version not in (1, 2):
-        raise PermanentError("verify", subject, f"manifest of version {version}", "Update this program.")
+        raise PermanentError("verify", subject, f"manifest version {version} is not supported", "Upgrade this program.")
     return manifest
 
 
@@ -181,4 +177,4 @@ def _path(entry: Mapping[str, object]) -> str:
 
 
 def _corrupt(subject: str, cause: str) -> CorruptCopy:
-    return CorruptCopy("verify", subject, cause, "Nothing was started on it. Choose another backup: `tiering backups`.")
+    return CorruptCopy("verify", subject, cause, "No server was started. Choose another backup: `tiering backups`.")

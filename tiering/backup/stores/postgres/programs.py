@@ -1,7 +1,4 @@
-"""Run PostgreSQL's own programs: pg_combinebackup, pg_waldump, pg_checksums, pg_controldata.
-
-Does not: know a backup, the vault, or any server.
-"""
+"""Run PostgreSQL's programs (pg_basebackup, pg_combinebackup, pg_waldump, pg_checksums), and configure a recovery."""
 
 from __future__ import annotations
 
@@ -34,14 +31,14 @@ _ENDED = re.compile(
 )
 _STDERR_BYTES = 4000
 LINKS_MIN = 18
-"""The first pg_combinebackup that joins backups by hard links; 17 copies their files."""
+"""The first version whose pg_combinebackup can use hard links; version 17 copies the files."""
 
 PACKAGES = ("/usr/lib/postgresql/{}/bin", "/usr/pgsql-{}/bin", "/opt/homebrew/opt/postgresql@{}/bin")
-"""Where Debian, Red Hat and Homebrew keep the programs of each major version, off PATH."""
+"""Where Debian, Red Hat and Homebrew install the programs of each major version, outside PATH."""
 
 
 def find_programs(major: int, first: Path | None = None) -> Path | None:
-    """Find the directory of PostgreSQL's programs of a major version; None: there are none on this machine."""
+    """Return the directory with the programs of a major version, or None if they are not installed."""
     places = (first, None, *(Path(place.format(major)) for place in PACKAGES))
     for directory in places:
         if major_of(directory) == major:
@@ -51,27 +48,26 @@ def find_programs(major: int, first: Path | None = None) -> Path | None:
 
 @functools.cache
 def major_of(directory: Path | None) -> int:
-    """Tell the major version of the programs in a directory, or on PATH; 0 without any."""
+    """Return the major version of the programs in a directory or on PATH, or 0 if there are none."""
     program = shutil.which("pg_waldump", path=str(directory) if directory else None)
     if program is None:
         return 0
-    told = subprocess.run([program, "--version"], capture_output=True, text=True, env=_bare(), check=False).stdout
-    found = re.search(r"\d+", told)
+    output = subprocess.run([program, "--version"], capture_output=True, text=True, env=_bare(), check=False).stdout
+    found = re.search(r"\d+", output)
     return int(found[0]) if found else 0
 
 
 @dataclass(frozen=True, slots=True)
 class WalRecord:
-    """One record of the log.
+    """One WAL record.
 
     Attributes:
-        lsn: where it begins.
-        previous: where the record before it begins.
-        size_bytes: of the whole record, page headers not counted.
-        rmgr: the part of PostgreSQL that wrote it, e.g. "Transaction".
-        xid: of its transaction; of a prepared one, when it was committed.
-        text: what pg_waldump says of it.
-        ended_at: when the transaction was committed or rolled back, by the server's clock; None: another record.
+        previous: the LSN of the preceding record.
+        size_bytes: the record's total size, without page headers.
+        rmgr: the resource manager that wrote it, such as "Transaction".
+        xid: its transaction id; for COMMIT PREPARED, that of the prepared transaction.
+        text: pg_waldump's description.
+        ended_at: the commit or abort time by the server's clock; None for other records.
     """
 
     lsn: int
@@ -84,22 +80,18 @@ class WalRecord:
 
     @property
     def is_commit(self) -> bool:
-        """Say whether rows become visible with it."""
+        """Whether the record commits a transaction."""
         return self.ended_at is not None and self.text.startswith("COMMIT")
 
 
 @dataclass(frozen=True)
 class PgTools:
-    """PostgreSQL's programs.
-
-    Attributes:
-        bin: their directory; None: those on PATH.
-    """
+    """PostgreSQL's programs in the directory `bin`, or on PATH if that is None."""
 
     bin: Path | None = None
 
     def program(self, name: str) -> str:
-        """Find a program; SettingsError where it is not there."""
+        """Return the path of a program; raise SettingsError if it is missing."""
         path: str | None = shutil.which(name, path=str(self.bin) if self.bin else None)
         if path is None:
             hint = "Install PostgreSQL's client programs (17 or newer) on PATH, or the extra `embedded`."
@@ -109,10 +101,10 @@ class PgTools:
     def run(
         self, name: str, *arguments: str | Path, subject: str = "", secrets: Mapping[str, str] = MappingProxyType({})
     ) -> str:
-        """Run a program to its end; return what it said on stdout. `secrets` go into its environment.
+        """Run a program with `secrets` in its environment, and return its standard output.
 
         Raises:
-            TieringError: it failed; its last words are the cause.
+            TieringError: it failed. The cause is the end of its output.
         """
         done = subprocess.run(
             [self.program(name), *map(str, arguments)],
@@ -127,12 +119,12 @@ class PgTools:
         return done.stdout
 
     def clone(self, url: SecretStr, into: Path) -> None:
-        """Copy a server's data directory with the log that it needs; who starts it takes writes, and follows nobody.
+        """Copy a server's data directory and the WAL that it needs. A server started on the copy is a primary.
 
-        The URL's user may replicate.
+        The user must be allowed to replicate.
 
         Raises:
-            PermanentError: the server refused, or broke off.
+            PermanentError: the server refused or aborted the copy.
         """
         words = parse_dsn(url.get_secret_value())
         password = {"PGPASSWORD": words.pop("password", "")}
@@ -141,50 +133,49 @@ class PgTools:
         (into / "standby.signal").unlink(missing_ok=True)
 
     def combine(self, links: Sequence[Path], target: Path) -> None:
-        """Make a full data directory of a full backup and its increments, by hard links where a file is unchanged.
+        """Combine a full backup and its incremental backups into a data directory, hard-linking unchanged files.
 
-        The links must be scratch copies: what is done to the target's files is done to theirs.
+        The inputs must be scratch copies, because changes to the target's files also change theirs.
 
         Raises:
-            PermanentError: they do not belong together.
+            PermanentError: the backups do not form a chain.
         """
         options = ["--manifest-checksums=SHA256", "--no-sync", "-o", str(target)]
         options += ["--link"] if major_of(self.bin) >= LINKS_MIN else []
         self.run("pg_combinebackup", *links, *options, subject=str(target))
 
     def of_version(self, server_version: int, subject: str) -> PgTools:
-        """Return the programs of a server's major version, also from where packages put them: others take its log for
-        damaged.
+        """Return the programs of a server's major version. Those of other versions report its WAL as corrupt.
 
         Raises:
-            SettingsError: there are none.
+            SettingsError: they are not installed.
         """
         wanted = server_version // 10_000
         if (found := find_programs(wanted, self.bin)) is not None:
             return PgTools(found)
-        cause = f"it is of PostgreSQL {wanted}, and the programs in {self.bin or 'PATH'} are of {major_of(self.bin)}"
+        cause = f"it needs PostgreSQL {wanted}, but the programs in {self.bin or 'PATH'} are of {major_of(self.bin)}"
         hint = f"Install PostgreSQL {wanted} on this machine, or put the directory of its programs first on PATH."
-        raise SettingsError("read the log of", subject, cause, hint)
+        raise SettingsError("read the WAL of", subject, cause, hint)
 
     def has_library(self, name: str) -> bool:
-        """Say whether a server of these programs finds a library by that name; False where they cannot tell."""
+        """Return whether this installation has a shared library; False if pg_config cannot be run."""
         with suppress(TieringError):
             directory = Path(self.run("pg_config", "--pkglibdir", subject=name).strip())
             return any((directory / f"{name}{suffix}").is_file() for suffix in ("", ".so", ".dylib"))
         return False
 
     def records(self, directory: Path, timeline: int, begins: int, ends: int, *rmgrs: str) -> Iterator[WalRecord]:
-        """Yield the records that begin in `[begins, ends)`, from segment files; ends quietly where the log does.
+        """Yield the records that start in `[begins, ends)`, stopping without an error at the end of the WAL.
 
         Args:
-            directory: of the segment files.
-            timeline: by which the files are named.
-            begins: need not be the begin of a record; the first whole one after it is the first yielded.
-            ends: where to stop.
-            rmgrs: only theirs, e.g. "Transaction".
+            directory: contains the segment files.
+            timeline: the timeline in the files' names.
+            begins: need not be the start of a record; reading starts at the next complete one.
+            ends: the LSN at which to stop.
+            rmgrs: yield only the records of these resource managers, such as "Transaction".
 
         Raises:
-            CorruptCopy: not even a first record could be read.
+            CorruptCopy: no valid record was found.
         """
         where = ["-p", str(directory), "-t", str(timeline), "-s", lsn_text(begins), "-e", lsn_text(ends)]
         arguments = [self.program("pg_waldump"), *where, *(f"--rmgr={rmgr}" for rmgr in rmgrs)]
@@ -193,30 +184,26 @@ class PgTools:
                 if match := _RECORD.match(line.decode(errors="replace")):
                     yield _record(match)
             problem = running.wait()
-            # At the end of the log it complains of the next record: that is how it finds the end.
+            # pg_waldump always reports an invalid record at the end of the WAL, so other errors are expected.
             if problem and "could not find a valid record" in problem:
-                hint = "The log itself is damaged there; choose an earlier moment."
-                raise CorruptCopy("read", f"log at {lsn_text(begins)}", problem, hint)
+                hint = "The WAL is damaged there. Choose an earlier recovery target."
+                raise CorruptCopy("read", f"WAL at {lsn_text(begins)}", problem, hint)
 
     def check_pages(self, directory: Path) -> str:
-        """Check every page's checksum in a data directory whose server was stopped in good order.
-
-        Raises:
-            CorruptCopy: a page is not what was written.
-        """
+        """Verify the page checksums of a cleanly shut down data directory; raise CorruptCopy on a mismatch."""
         try:
             return self.run("pg_checksums", "--check", "-D", directory, subject=str(directory))
         except TieringError as exc:
             if "checksum verification failed" in exc.cause or "Bad checksums" in exc.cause:
-                raise CorruptCopy("check", str(directory), exc.cause, "Take a new full backup and look at it.") from exc
+                raise CorruptCopy("check", str(directory), exc.cause, "Take a new full backup and verify it.") from exc
             raise
 
 
 def forget_visibility(directory: Path) -> None:
-    """Remove the visibility maps. Without one no page counts as seen by everybody, and VACUUM makes it anew.
+    """Delete the visibility maps. Without a map no page counts as all-visible, and VACUUM rebuilds it.
 
-    Why: PostgreSQL 17 and 18 do not tell increments which bits were cleared. Index-only scans would return deleted
-    rows, and a good backup would fail its proof.
+    The incremental backups of PostgreSQL 17 and 18 miss cleared visibility bits. Index-only scans would then return
+    deleted rows, and a good backup would fail its test restore.
     Source: pgsql-hackers, "Why clearing the VM doesn't require registering vm buffer in wal record".
     """
     for file in directory.rglob("*_vm*"):
@@ -225,20 +212,20 @@ def forget_visibility(directory: Path) -> None:
 
 
 def configure_libraries(directory: Path, preloaded: str, tools: PgTools) -> None:
-    """Have a data directory load those of its old server's libraries that are here, unless its own files name any.
+    """Preload those of the original server's libraries that are installed here, unless the directory overrides it.
 
-    Why: they may have been named outside it, and without its library TimescaleDB answers nothing.
+    The setting may have been made outside the data directory, and TimescaleDB cannot run without its library.
     """
     names = [name.strip(' "').removeprefix("$libdir/") for name in preloaded.split(",")]
     if found := [name for name in names if re.fullmatch(r"[\w.-]+", name) and tools.has_library(name)]:
         file, line = directory / "postgresql.conf", f"shared_preload_libraries = '{','.join(found)}'"
-        file.write_bytes(f"{line}  # written by `tiering restore`; what follows wins\n".encode() + file.read_bytes())
+        file.write_bytes(f"{line}  # written by `tiering restore`; later lines win\n".encode() + file.read_bytes())
 
 
 def configure_recovery(directory: Path, configuration: str) -> None:
-    """Make a data directory recover when it is started: by the file whose settings win over every other's.
+    """Make a data directory recover at startup. The settings go into postgresql.auto.conf, which takes precedence.
 
-    A configuration that the old server kept elsewhere is not in its backup; empty files stand in for it.
+    Configuration files that the original server kept elsewhere are not in the backup, so empty ones are created.
     """
     with (directory / "postgresql.auto.conf").open("a") as file:
         file.write(configuration)
@@ -248,7 +235,7 @@ def configure_recovery(directory: Path, configuration: str) -> None:
 
 
 class _Running:
-    """A program whose stdout is read as it comes; killed when the body is left early."""
+    """A child process whose standard output is streamed. It is killed if the context exits early."""
 
     def __init__(self, arguments: Sequence[str], environment: Mapping[str, str]) -> None:
         self._child = subprocess.Popen(
@@ -274,7 +261,7 @@ class _Running:
             self._child.stderr.close()
 
     def wait(self) -> str:
-        """Wait for the end; return what it said on stderr if it failed."""
+        """Wait for the process to exit, and return its standard error if it failed."""
         self.stdout.close()
         code = self._child.wait()
         self._listener.join()
@@ -297,10 +284,10 @@ def _record(match: re.Match[str]) -> WalRecord:
 
 
 def _bare() -> dict[str, str]:
-    """Build an environment without the user's PGHOST and the like; times are told in UTC."""
+    """Return an environment without the user's PG* variables, and with UTC as the time zone."""
     return {"PATH": os.defpath, "LC_ALL": "C", "TZ": "UTC", "PGTZ": "UTC"}
 
 
 def _failed(name: str, subject: str, output: str, code: int) -> TieringError:
     cause = " ".join(output.split())[-800:] or f"exit code {code}"
-    return PermanentError(f"run {name}", subject, cause, "Read its message; nothing was published.")
+    return PermanentError(f"run {name}", subject, cause, "See the program's message. Nothing was published.")

@@ -1,8 +1,6 @@
-"""Follow a PostgreSQL server's log over a physical replication slot, and read what segment files say of themselves.
+"""Receive WAL over a physical replication slot, and parse the headers of WAL segment files.
 
-Does not: store anything; `backup/postgres/wal/stream.py` does, and confirms to the server only what the bucket has.
-
-Why a slot: the server keeps every byte that was not confirmed, so a receiver that was away goes on where it ended.
+The slot makes the server retain all unconfirmed WAL, so a receiver can resume after an outage without a gap.
 """
 
 from __future__ import annotations
@@ -37,7 +35,7 @@ _OPTIONS = "-c statement_timeout=0 -c TimeZone=UTC"
 
 @dataclass(frozen=True, slots=True)
 class ServerPosition:
-    """Which history a server is in, and how far its log is written."""
+    """A server's system identifier, timeline and flush LSN."""
 
     system_id: str
     timeline: int
@@ -46,7 +44,7 @@ class ServerPosition:
 
 @dataclass(frozen=True, slots=True)
 class Slot:
-    """The state of a slot: `restart` is what the server keeps the log from; lost, when it did not."""
+    """The state of a replication slot: its restart LSN, and whether the server has removed WAL that it needs."""
 
     restart: int
     is_lost: bool
@@ -54,7 +52,7 @@ class Slot:
 
 @dataclass(frozen=True, slots=True)
 class SegmentHeader:
-    """What the first page of a segment file says."""
+    """The header of the first page of a WAL segment."""
 
     system_id: str
     timeline: int
@@ -63,9 +61,9 @@ class SegmentHeader:
 
 
 class WalStream:
-    """One replication connection. Not to be shared between threads.
+    """A replication connection. Not thread-safe.
 
-    Its user may replicate; `application_name` is how synchronous_standby_names knows it.
+    The user must be allowed to replicate. `application_name` identifies the connection in synchronous_standby_names.
     """
 
     def __init__(self, url: SecretStr, application_name: str) -> None:
@@ -75,7 +73,7 @@ class WalStream:
         self.server_end = 0
 
     def identify(self) -> ServerPosition:
-        """Ask the server who and where it is."""
+        """Run IDENTIFY_SYSTEM."""
         with mapped("stream log", "identify"):
             self._cursor.execute("IDENTIFY_SYSTEM")
             system_id, timeline, flushed, _ = self._cursor.fetchall()[0]
@@ -89,11 +87,11 @@ class WalStream:
         return bytes(content).decode() if isinstance(content, bytes | memoryview) else str(content)
 
     def start(self, slot: str | None, position: int, timeline: int) -> None:
-        """Begin to stream from a position of a timeline.
+        """Start streaming a timeline from an LSN.
 
         Raises:
-            NotFound: the server does not have that log any more.
-            CommitConflict: somebody else uses the slot.
+            NotFound: the server no longer has that WAL.
+            CommitConflict: the slot is in use.
         """
         try:
             self._cursor.start_replication(
@@ -105,11 +103,11 @@ class WalStream:
         self.position = position
 
     def read(self, patience_seconds: float) -> bytes:
-        """Return the next bytes of the log, from `position` on; empty when none came in time.
+        """Return the next WAL bytes from `position`, or b"" on timeout.
 
         Raises:
-            NotFound: the server removed the log that comes next.
-            StoreUnavailable: the connection broke.
+            NotFound: the server has removed the next WAL.
+            StoreUnavailable: the connection was lost.
         """
         try:
             message = self._cursor.read_message()
@@ -122,7 +120,7 @@ class WalStream:
             self.server_end = max(self.server_end, self._cursor.wal_end)
             return b""
         if message.data_start != self.position:
-            hint = "Start the stream again: it goes on from what is stored."
+            hint = "Restart the stream. It resumes at the end of the archive."
             cause = f"the server sent {lsn_text(message.data_start)} after {lsn_text(self.position)}"
             raise CorruptCopy("stream log", "server", cause, hint)
         payload = bytes(message.payload)
@@ -131,9 +129,9 @@ class WalStream:
         return payload
 
     def confirm(self, stored: int) -> None:
-        """Tell the server up to where the log is safe: it may forget what is before, and let commits go on."""
+        """Report the archived LSN, so that the server can recycle earlier WAL and release waiting commits."""
         with mapped("stream log", "confirm"):
-            # Never as applied: with remote_apply commits would then wait for what a bucket cannot do.
+            # Never report WAL as applied: remote_apply promises visibility on a standby, which a bucket cannot give.
             self._cursor.send_feedback(write_lsn=stored, flush_lsn=stored, apply_lsn=0, force=True)
 
     def close(self) -> None:
@@ -142,7 +140,7 @@ class WalStream:
 
 
 class WalServer:
-    """The same server over plain SQL: slots, switches, marks."""
+    """WAL administration over an SQL connection: replication slots, segment switches and settings."""
 
     def __init__(self, url: SecretStr) -> None:
         self._url = url
@@ -156,13 +154,13 @@ class WalServer:
             yield connection
 
     def _ask(self, operation: str, statement: str) -> Any:
-        """Return the one value that a statement gives."""
+        """Return the single value of a query."""
         with self.connected(operation) as connection:
             return fetch(connection, statement)[0][0]
 
     def slot(self, name: str) -> Slot | None:
-        """Look at a slot; None: there is none."""
-        with self.connected("look at slot") as connection:
+        """Return the state of a replication slot, or None if it does not exist."""
+        with self.connected("inspect slot") as connection:
             row = fetch_one(
                 connection,
                 "SELECT restart_lsn::text, wal_status FROM pg_replication_slots WHERE slot_name = %s",
@@ -173,16 +171,16 @@ class WalServer:
         return Slot(lsn_number(row[0]) if row[0] else 0, row[0] is None or row[1] == "lost")
 
     def create_slot(self, name: str) -> Slot:
-        """Make a slot that keeps the log from now on."""
+        """Create a physical replication slot that reserves WAL immediately."""
         with self.connected("create slot") as connection:
             execute(connection, "SELECT pg_create_physical_replication_slot(%s, true)", (name,))
         slot = self.slot(name)
         if slot is None:
-            raise NotFound("create slot", name, "it vanished", "Who drops replication slots here?")
+            raise NotFound("create slot", name, "it was dropped at once", "Find out what drops replication slots.")
         return slot
 
     def drop_slot(self, name: str) -> None:
-        """Drop a slot; the server then keeps no log for it."""
+        """Drop a replication slot if it exists."""
         with self.connected("drop slot") as connection:
             execute(
                 connection,
@@ -192,43 +190,43 @@ class WalServer:
 
     def segment_bytes(self) -> int:
         """Return the size of a segment file."""
-        return int(self._ask("look at log", "SELECT setting FROM pg_settings WHERE name = 'wal_segment_size'"))
+        return int(self._ask("read settings of", "SELECT setting FROM pg_settings WHERE name = 'wal_segment_size'"))
 
     def waits_for(self, application_name: str) -> bool:
-        """Say whether commits wait for a receiver of this name."""
-        names = self._ask("look at settings", "SELECT current_setting('synchronous_standby_names')")
+        """Return whether commits wait for a synchronous standby with this name."""
+        names = self._ask("read settings of", "SELECT current_setting('synchronous_standby_names')")
         return bool(re.search(rf"(?<![\w]){re.escape(application_name)}(?![\w])|\*", str(names)))
 
     def flushed(self) -> int:
-        """Return up to where the server's log is on its disk."""
-        return lsn_number(self._ask("look at log", "SELECT pg_current_wal_flush_lsn()::text"))
+        """Return the server's flush LSN."""
+        return lsn_number(self._ask("read the LSN of", "SELECT pg_current_wal_flush_lsn()::text"))
 
     def now(self) -> datetime:
-        """Return what the server's clock says: the one that commits are stamped by."""
-        return cast(datetime, self._ask("look at clock", "SELECT clock_timestamp()"))
+        """Return the time by the server's clock, which also stamps its commits."""
+        return cast(datetime, self._ask("read the clock of", "SELECT clock_timestamp()"))
 
     def switch(self) -> int:
-        """Let the server begin a new segment; return where the old one ended."""
-        return lsn_number(self._ask("switch log", "SELECT pg_switch_wal()::text"))
+        """Switch to a new WAL segment, and return the end LSN of the previous one."""
+        return lsn_number(self._ask("switch WAL on", "SELECT pg_switch_wal()::text"))
 
     def mark(self) -> None:
-        """Write an empty commit into the log, so that an idle server's archive proves up to when nothing happened."""
-        with self.connected("mark log") as connection:
+        """Write an empty commit, which advances the latest recoverable time of an idle server."""
+        with self.connected("commit on") as connection:
             execute(connection, "SET synchronous_commit = off")
             execute(connection, "SELECT pg_logical_emit_message(true, 'tiering', '')")
 
     def facts(self) -> dict[str, Any]:
-        """Say what a restore of this server has to know.
+        """Collect the properties of this server that a restore needs.
 
         Raises:
-            PermanentError: it has tablespaces, which one stream cannot carry.
+            PermanentError: it has user tablespaces, which do not fit into a single tar stream.
         """
-        with self.connected("look at server") as connection:
+        with self.connected("inspect") as connection:
             places = fetch(connection, "SELECT spcname FROM pg_tablespace WHERE oid NOT IN (1663, 1664) ORDER BY 1")
             if places:
                 names = ", ".join(str(name) for (name,) in places)
                 hint = "Move their tables to pg_default: ALTER DATABASE … SET TABLESPACE pg_default."
-                raise PermanentError("back up", "PostgreSQL", f"it has tablespaces of its own: {names}", hint)
+                raise PermanentError("back up", "PostgreSQL", f"it has user tablespaces: {names}", hint)
             row = fetch_one(
                 connection,
                 """SELECT current_setting('server_version_num')::int,
@@ -267,7 +265,7 @@ def connect_replication(url: SecretStr, application_name: str) -> Any:
 
 
 def places_of(url: SecretStr) -> frozenset[str]:
-    """Name the host and port, or several, that a URL leads to; a port that is not written is PostgreSQL's own."""
+    """Return the `host:port` addresses in a URL, with the default port filled in."""
     dsn = _dsn(url)
     hosts = str(dsn.get("hostaddr") or dsn.get("host", "")).split(",")
     ports = str(dsn.get("port", "")).split(",")
@@ -276,79 +274,76 @@ def places_of(url: SecretStr) -> frozenset[str]:
 
 
 def segment_name(timeline: int, begins: int, segment_bytes: int) -> str:
-    """Name a segment file, as PostgreSQL does."""
+    """Return the name that PostgreSQL gives a WAL segment file."""
     per_id = (1 << 32) // segment_bytes
     number = begins // segment_bytes
     return f"{timeline:08X}{number // per_id:08X}{number % per_id:08X}"
 
 
 def parse_segment_name(name: str, segment_bytes: int) -> tuple[int, int]:
-    """Read timeline and first position out of a segment file's name."""
+    """Parse the timeline and the start LSN from a segment file's name."""
     timeline, high, low = (int(name[at : at + 8], 16) for at in (0, 8, 16))
     return timeline, (high << 32) + low * segment_bytes
 
 
 def check_segment_bytes(stated: int, subject: str) -> int:
-    """Return a segment's size, if PostgreSQL can have it.
+    """Return `stated` if it is a valid WAL segment size; raise CorruptCopy otherwise.
 
     Source: https://www.postgresql.org/docs/18/app-initdb.html (--wal-segsize: a power of 2 from 1 to 1024 megabytes)
-
-    Raises:
-        CorruptCopy: it cannot.
     """
     if stated not in _SEGMENT_BYTES:
-        cause = f"it states log segments of {stated:,} bytes, where PostgreSQL has 1 MiB to 1 GiB, by powers of two"
-        raise CorruptCopy("read", subject, cause, "Take another copy of it.")
+        cause = f"it states WAL segments of {stated:,} bytes, but the size must be a power of two from 1 MiB to 1 GiB"
+        raise CorruptCopy("read", subject, cause, "Use another copy of it.")
     return stated
 
 
 def read_header(data: bytes, subject: str) -> SegmentHeader:
-    """Read the first page header of a segment; CorruptCopy where it is none."""
+    """Parse the first page header of a segment; raise CorruptCopy if it is invalid."""
     if len(data) >= _LONG_HEADER.size:
         _, info, timeline, begins, _, system_id, segment_bytes, _ = _LONG_HEADER.unpack_from(data)
         if info & _LONG and segment_bytes in _SEGMENT_BYTES and begins % segment_bytes == 0:
             return SegmentHeader(str(system_id), timeline, begins, segment_bytes)
-    hint = "It was not stored. Is it a file of pg_wal?"
-    raise CorruptCopy("read", subject, "it does not begin like a segment of the log", hint)
+    hint = "It was not archived. Check that the file is from pg_wal."
+    raise CorruptCopy("read", subject, "it does not start with a WAL segment header", hint)
 
 
 def read_system_id(data_directory: Path) -> str:
-    """Read which server a data directory belongs to; NotFound where it is no data directory."""
+    """Read the system identifier of a data directory; raise NotFound if it has no control file."""
     try:
         with (data_directory / "global" / "pg_control").open("rb") as file:
             return str(int.from_bytes(file.read(8), "little"))
     except FileNotFoundError:
-        hint = "archive_command runs in the data directory, and %p begins there: pass it as it is."
+        hint = "archive_command runs in the data directory, and %p is relative to it. Pass %p unchanged."
         raise NotFound("read", str(data_directory), "it has no global/pg_control", hint) from None
 
 
 def read_segment_file(path: Path) -> tuple[SegmentHeader, bytes]:
-    """Read a whole segment file and hold it to its name.
+    """Read a segment file, and check it against its name.
 
     Raises:
-        CorruptCopy: name, header and size do not belong together.
-        NotFound: no such file.
+        CorruptCopy: its name, header and size are inconsistent.
+        NotFound: the file does not exist.
     """
     try:
         check_segment_bytes(path.stat().st_size, str(path))
         data = path.read_bytes()
     except FileNotFoundError:
-        hint = "Give the path as PostgreSQL writes it for %p."
+        hint = "Pass the path that PostgreSQL substitutes for %p."
         raise NotFound("read", str(path), "no such file", hint) from None
     header = read_header(data, str(path))
     expected = segment_name(header.timeline, header.begins, header.segment_bytes)
-    # After a promotion the first segment of a timeline begins with pages of the one before.
+    # After a promotion, the new timeline's first segment starts with pages of the previous timeline.
     if len(data) != header.segment_bytes or expected[8:] != path.name[8:] or header.timeline > int(path.name[:8], 16):
         cause = f"its header says {expected} of {header.segment_bytes} bytes, and it has {len(data)}"
-        raise CorruptCopy("read", str(path), cause, "It was not stored.")
+        raise CorruptCopy("read", str(path), cause, "It was not archived.")
     return header, data
 
 
 def _dsn(url: SecretStr) -> dict[str, Any]:
     try:
         return dict(parse_dsn(url.get_secret_value()))
-    except psycopg2.Error:  # its text quotes the URL, password and all
-        hint = "Write postgresql://user:password@host:port/database."
+    except psycopg2.Error:  # its message quotes the URL, including the password
+        hint = "Use the form postgresql://user:password@host:port/database."
         raise PermanentError("read settings", "PostgreSQL URL", "it is malformed", hint) from None
 
 
@@ -357,6 +352,6 @@ def _start_error(exc: psycopg2.Error, slot: str | None, position: int) -> Except
     lost = ("has already been removed", "can no longer", "cannot read from replication slot", "is ahead of the WAL",
             "not in this server's history", "invalidated")  # fmt: skip
     if any(words in message for words in lost):
-        hint = "A new full backup is needed: what is missing cannot be brought back."
+        hint = "Take a new full backup. The missing WAL cannot be recovered."
         return NotFound("stream log", lsn_text(position), message, hint)
     return translate(exc, "stream log", slot or lsn_text(position))

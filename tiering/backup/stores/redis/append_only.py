@@ -1,9 +1,9 @@
-"""The append-only files of a Redis on this machine, held open as one set that a server starts on.
+"""Open a consistent set of the append-only files (AOF) of a Redis server on this machine.
 
-Nothing of the server is changed: its list of files is read before and after they are opened, and must be the same.
-An open file stays readable when a rewrite removes it, and each is read only as far as it was when all were open.
+The server is not modified. Its manifest is read before and after the files are opened, and must not have changed. An
+open file stays readable when a rewrite deletes it, and each is read only up to its length at that time.
 
-Does not: judge their contents; Redis keeps no checksum in them, so the vault's own are the only ones.
+Redis has no checksums in these files, so their contents are protected only by the vault's.
 """
 
 from __future__ import annotations
@@ -25,12 +25,12 @@ from tiering.stores.redis.errors import connect_node, redis_mapped
 QUIET_SECONDS_MAX = 60.0
 POLL_SECONDS = 0.02
 _LINE = re.compile(r"file ([^\s\"]+) seq \d+ type ([bih])\b.*")
-_ELSEWHERE = "Run this on the server's own machine, as a user who may read there; snapshots (`full`) need neither."
+_ELSEWHERE = "Run this on the server's machine as a user who can read its data directory, or take a `full` backup."
 
 
 @dataclass(frozen=True, slots=True)
 class AofFile:
-    """One file of the set: read `length` bytes of it, from its beginning."""
+    """An open append-only file, of which the first `length` bytes belong to the backup."""
 
     name: str
     length: int
@@ -39,13 +39,13 @@ class AofFile:
 
 @dataclass(frozen=True, slots=True)
 class AofSet:
-    """The files of one server, as of one instant between two of its commands.
+    """The append-only files of one server, as of an instant between two commands.
 
     Attributes:
-        files: in the order of the list.
-        keys: of the server at that instant, those over but not yet removed included.
-        expiring: how many of them have a time to live.
-        offset: of its replication history.
+        files: in manifest order.
+        keys: the server's key count at that instant, including expired keys that it has not removed yet.
+        expiring: the number of keys that have a TTL.
+        offset: the replication offset.
     """
 
     manifest_name: str
@@ -58,14 +58,14 @@ class AofSet:
 
 @contextmanager
 def open_aof_files(url: SecretStr, subject: str, patience: float = QUIET_SECONDS_MAX) -> Iterator[AofSet]:
-    """Open the append-only files of a server so that they fit together; they stay open inside.
+    """Open a consistent set of a server's append-only files, waiting up to `patience` seconds for a rewrite to end.
 
-    It waits `patience` seconds for a rewrite to end. The URL's user may read the server's settings.
+    The user must be allowed to read the server's configuration.
 
     Raises:
-        PermanentError: it keeps none, or they are not on this machine.
-        CommitConflict: rewrites did not end in time.
-        StoreUnavailable: it does not answer, or could not write them itself.
+        PermanentError: AOF is disabled, or the files are not on this machine.
+        CommitConflict: a rewrite did not finish in time.
+        StoreUnavailable: the server is unreachable, or failed to write the files.
     """
     with redis_mapped("copy", subject), closing(connect_node(url)) as client:
         manifest, uncounted = _manifest_path(client, subject), _Uncounted()
@@ -78,31 +78,31 @@ def open_aof_files(url: SecretStr, subject: str, patience: float = QUIET_SECONDS
                     break
             if time.monotonic() > deadline:
                 cause = f"its files were being rewritten for {patience:.0f} s"
-                raise errors.CommitConflict("copy", subject, cause, "Try again later.")
+                raise errors.CommitConflict("copy", subject, cause, "Retry later.")
             time.sleep(POLL_SECONDS)
     with held_open:
         yield aof_set
 
 
 class FilePrefix:
-    """A file of which only the first bytes count."""
+    """Reads the first `length` bytes of an append-only file."""
 
     def __init__(self, file: AofFile, subject: str) -> None:
         self._file, self._left, self._subject = file, file.length, subject
 
     def readinto(self, buffer: memoryview) -> int:
-        """Read as a file does; StoreUnavailable where the file is shorter than it was."""
+        """Read into a buffer; raise StoreUnavailable if the file has been truncated."""
         count = self._file.file.readinto(buffer[: self._left])
         if self._left and not count:
-            raise errors.StoreUnavailable("copy", self._subject, f"{self._file.name} was cut short meanwhile")
+            raise errors.StoreUnavailable("copy", self._subject, f"{self._file.name} was truncated during the copy")
         self._left -= count
         return count
 
 
 def _manifest_path(client: Any, subject: str) -> Path:
     if int(client.info("persistence")["aof_enabled"]) == 0:
-        hint = "`appendonly yes` in its configuration, or back up snapshots only."
-        raise errors.PermanentError("copy", subject, "it keeps no append-only file", hint)
+        hint = "Set `appendonly yes` in its configuration, or take only `full` backups."
+        raise errors.PermanentError("copy", subject, "it has no append-only file", hint)
     settings = {name: str(client.config_get(name)[name]) for name in ("dir", "appenddirname", "appendfilename")}
     path: Path = Path(settings["dir"]) / settings["appenddirname"] / f"{settings['appendfilename']}.manifest"
     try:
@@ -114,16 +114,16 @@ def _manifest_path(client: Any, subject: str) -> Path:
 
 
 class _Uncounted:
-    """Bytes of the files that the server does not count: none, or the first file's, if it made that when it started."""
+    """The bytes that `aof_current_size` omits: none, or the first file's if the server created that at startup."""
 
     def __init__(self) -> None:
         self._manifest, self._low, self._high = "", 0, 0
 
     def narrow(self, manifest: str, low: int, high: int, first: int) -> int | None:
-        """Take in that they are from `low` to `high`; return how many, or None while that is not clear.
+        """Narrow the number to the range from `low` to `high`; return it, or None while it is ambiguous.
 
         Raises:
-            LookupError: they are neither.
+            LookupError: neither candidate is in the range.
         """
         if manifest == self._manifest:
             low, high = max(low, self._low), min(high, self._high)
@@ -135,7 +135,7 @@ class _Uncounted:
 
 
 def _try(client: Any, manifest: Path, files: ExitStack, uncounted: _Uncounted, subject: str) -> AofSet | None:
-    """Open everything once; None if the files changed under it, or the server is between two states."""
+    """Open all files once; return None if they changed meanwhile, or a rewrite or a write is pending."""
     try:
         text = manifest.read_text()
         lines = _lines(text, subject)
@@ -153,14 +153,14 @@ def _try(client: Any, manifest: Path, files: ExitStack, uncounted: _Uncounted, s
     try:
         besides = uncounted.narrow(text, sum(sizes) - counted, sum(sizes) - before, sizes[0])
     except LookupError:
-        cause = f"the files here have {sum(sizes)} bytes, the server counts {counted}: they are another server's"
+        cause = f"the local files have {sum(sizes)} bytes but the server reports {counted}: they are another server's"
         raise errors.PermanentError("copy", subject, cause, _ELSEWHERE) from None
     if besides is None:
         return None
     lengths = [*sizes[:-1], counted + besides - sum(sizes[:-1])]
     for file in opened:
         file.seek(0)
-    # Redis keeps all but database 0 empty in a cluster; outside of one, all count.
+    # A cluster uses only database 0, but a standalone server may use any.
     spaces = [info[name] for name in info if re.fullmatch(r"db\d+", name)]
     named = zip(lines, lengths, opened, strict=True)
     return AofSet(
@@ -177,5 +177,5 @@ def _lines(text: str, subject: str) -> list[re.Match[str]]:
     matches = [_LINE.fullmatch(line) for line in text.splitlines()]
     lines = [match for match in matches if match]
     if not lines or len(lines) != len(matches):
-        raise errors.PermanentError("copy", subject, f"its list of files is not understood: {text[:80]!r}")
-    return [match for match in lines if match[2] != "h"]  # history: about to be removed
+        raise errors.PermanentError("copy", subject, f"its AOF manifest cannot be parsed: {text[:80]!r}")
+    return [match for match in lines if match[2] != "h"]  # history files are about to be deleted

@@ -1,6 +1,6 @@
-"""Write values with the commands of their types, for a server that does not take another version's dump of them.
+"""Copy values with type-specific commands, for a server that rejects the DUMP format of another version.
 
-Slower than RESTORE, and not in one instant: who reads a large value meanwhile sees a part of it.
+This is slower than RESTORE and not atomic: a concurrent reader may see part of a large value.
 """
 
 from __future__ import annotations
@@ -12,25 +12,24 @@ from typing import Any, TypeVar
 from tiering import errors
 
 PART = 1000
-"""Elements of a value that are read and written together."""
+"""The number of elements read and written at a time."""
 
 Words = tuple[Any, ...]
 T = TypeVar("T")
 
 
 def write_by_type(source: Any, target: Any, key: bytes, until: int, version: str) -> None:
-    """Copy one value; what was under its key is replaced.
+    """Copy one value, replacing the target's. The source must not change it meanwhile.
 
-    Nobody changes it at the source. It ends `until` milliseconds since 1970, not positive: never; `version` is the
-    target's, as Redis counts.
+    `until` is the expiry time in Unix milliseconds, or not positive for none. `version` is the target's Redis version.
 
     Raises:
-        PermanentError: the target's version has no such values.
+        PermanentError: the target's version does not support this value.
     """
     writing = target.pipeline(transaction=False)
     writing.execute_command("DEL", key)
     for number, words in enumerate(_commands(source, key, tuple(int(part) for part in version.split(".")[:2]))):
-        # The driver reads an answer to XCLAIM as whole entries, unless it is told of JUSTID.
+        # redis-py parses the reply to XCLAIM as full entries unless parse_justid is set.
         writing.execute_command(*words, **({"parse_justid": True} if words[0] == "XCLAIM" else {}))
         if number % 100 == 99:
             writing.execute()
@@ -56,8 +55,8 @@ def _commands(source: Any, key: bytes, version: tuple[int, ...]) -> Iterator[Wor
         yield from _hash_commands(source, key, version)
     elif kind == "stream":
         yield from _stream_commands(source, key, version)
-    elif kind != "none":  # that one ended since it was listed
-        raise _unknown(key, f"a value of the module type {kind}")
+    elif kind != "none":  # "none": the key has expired since it was listed
+        raise _unknown(key, f"the module type {kind}")
 
 
 def _hash_commands(source: Any, key: bytes, version: tuple[int, ...]) -> Iterator[Words]:
@@ -68,12 +67,12 @@ def _hash_commands(source: Any, key: bytes, version: tuple[int, ...]) -> Iterato
         for field, end in zip(fields, ends, strict=True):
             if end > 0:
                 if version < (7, 4):
-                    raise _unknown(key, "a hash whose fields end one by one")
+                    raise _unknown(key, "per-field expiry in hashes")
                 yield "HPEXPIREAT", key, end, "FIELDS", 1, field
 
 
 def _stream_commands(source: Any, key: bytes, version: tuple[int, ...]) -> Iterator[Words]:
-    """Write entries, counters, groups and what their consumers have not confirmed, as Redis does in its log."""
+    """Recreate a stream's entries, counters, consumer groups and pending entries, as an AOF rewrite does."""
     told, after = source.xinfo_stream(key), "-"
     while entries := source.xrange(key, after, "+", count=PART):
         for entry_id, fields in entries:
@@ -110,5 +109,5 @@ def _parts(elements: Iterable[T]) -> Iterator[list[T]]:
 
 def _unknown(key: bytes, what: str) -> errors.PermanentError:
     name = key.decode("utf-8", "backslashreplace")
-    hint = "Restore into a Redis of the version that was backed up, or delete the key in a copy of it."
-    return errors.PermanentError("restore", name, f"the server has no such thing as {what}", hint)
+    hint = "Restore into the Redis version that was backed up, or delete the key from a restored copy."
+    return errors.PermanentError("restore", name, f"the server does not support {what}", hint)

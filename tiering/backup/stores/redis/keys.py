@@ -1,4 +1,4 @@
-"""Keys of a Redis as a restore sees them: how many, in which slots, and copied from one server to another."""
+"""Count the keys and slots of a Redis server, and copy keys between servers."""
 
 from __future__ import annotations
 
@@ -21,13 +21,13 @@ SECONDS = 30.0
 
 @dataclass(frozen=True, slots=True)
 class LoadedKeys:
-    """What a server says of the snapshot that it was started on.
+    """What a server reports about the snapshot that it loaded at startup.
 
     Attributes:
-        loaded: keys it took in.
-        expired: keys that were over.
-        slots: that it claims in a cluster.
-        keys: that it has now.
+        loaded: the number of keys loaded.
+        expired: the number of keys skipped because they had expired.
+        slots: the cluster slots that it claims.
+        keys: its current number of keys.
     """
 
     loaded: int
@@ -37,8 +37,8 @@ class LoadedKeys:
 
 
 def loaded(url: SecretStr) -> LoadedKeys:
-    """Ask a server what it took from its snapshot."""
-    with redis_mapped("look at", "restored Redis"), closing(connect_node(url, SECONDS)) as node:
+    """Query what a server loaded from its snapshot."""
+    with redis_mapped("inspect", "restored Redis"), closing(connect_node(url, SECONDS)) as node:
         info = node.info("persistence")
         ranges = own_node(node).slots if int(node.info("cluster").get("cluster_enabled", 0)) else ()
         return LoadedKeys(
@@ -58,11 +58,10 @@ def count_keys(url: SecretStr) -> int:
 
 
 def copy_keys(source: SecretStr, target: SecretStr, takes_dumps: bool = True) -> int:
-    """Copy every key of one server into another or into its cluster, with its time of expiry; return how many.
+    """Copy every key of one server, with its TTL, to another server or cluster, and return the number copied.
 
-    A key of the same name is replaced. RESTORE checks the sum that DUMP put under each value. A target of another
-    version may not take such dumps: then, or with `takes_dumps=False`, values are written by the commands of their
-    types.
+    Existing keys with the same names are replaced. RESTORE verifies the checksum that DUMP adds to each value. If the
+    target rejects the dump format, or with `takes_dumps=False`, values are written with type-specific commands.
     """
     count, cursor = 0, 0
     with (
@@ -79,7 +78,7 @@ def copy_keys(source: SecretStr, target: SecretStr, takes_dumps: bool = True) ->
                 reading.dump(key)
                 reading.pexpiretime(key)
             answers = reading.execute()
-            # Without a value, it expired since it was listed.
+            # A key without a value has expired since it was listed.
             values = [
                 (k, value, until) for k, value, until in zip(keys, answers[::2], answers[1::2], strict=True) if value
             ]
@@ -93,7 +92,7 @@ def copy_keys(source: SecretStr, target: SecretStr, takes_dumps: bool = True) ->
 
 
 def _restore(client: Any, values: Sequence[tuple[bytes, bytes, int]]) -> bool:
-    """Write dumps; False: the server is of a version that does not take them."""
+    """Write values with RESTORE; return False if the server rejects their format version."""
     writing = client.pipeline(transaction=False)
     for key, value, until in values:
         writing.restore(key, max(until, 0), value, replace=True, absttl=until > 0)
@@ -107,7 +106,7 @@ def _restore(client: Any, values: Sequence[tuple[bytes, bytes, int]]) -> bool:
 
 
 def _version(client: Any) -> str:
-    """Tell which Redis a server is like: Valkey says that too."""
+    """Return the Redis version that a server is compatible with, which Valkey also reports."""
     where = {"target_nodes": RedisCluster.RANDOM} if isinstance(client, RedisCluster) else {}
     return str(client.info("server", **where)["redis_version"])
 
