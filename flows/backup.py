@@ -41,7 +41,7 @@ def backup(
     """
     now = run_now(at)
     sources = [source] if source else tasks.list_sources(store)
-    results = [tasks.secure(store, kind, one, now, proof, if_changed) for one in sources]
+    results = [tasks.backup_and_verify(store, kind, one, now, proof, if_changed) for one in sources]
     proven = [entry for entry, _ in results if entry]
     problems = [problem for _, problem in results if problem]
     tasks.show_backups(proven)
@@ -75,11 +75,11 @@ def log_gaps(at: AwareDatetime | None = None) -> State[None]:
     Args:
         at: the run's reference time, with time zone; by default its scheduled time.
     """
-    gaps = tasks.look_after_logs(run_now(at), LATE)
+    gaps = tasks.check_archive_gaps(run_now(at), LATE)
     if gaps:
-        tasks.tell_gaps(gaps)
+        tasks.report_gaps(gaps)
     problems = [f"{gap.store}/{gap.source}: {gap.text}" for gap in gaps]
-    if trouble := tasks.look_after_monitor():
+    if trouble := tasks.check_monitor_liveness():
         problems.append(trouble)
     if problems:
         return Failed(message="; ".join(problems))

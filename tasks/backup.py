@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from tiering.backup.api import LogGap
     from tiering.backup.retention import Retained
 
-ONCE: dict[str, Any] = {"cache_policy": NO_CACHE}
+NO_RETRIES: dict[str, Any] = {"cache_policy": NO_CACHE}
 """No retries for a test restore: one that passes only on the second attempt is not trustworthy."""
 
 FAILED_EVENT, GAP_EVENT = "tiering.backup.failed", "tiering.log.gap"
@@ -39,38 +39,38 @@ def list_sources(store: StoreName) -> list[str]:
 @task(name="back up", task_run_name="back up {store}/{source} {kind}", **EFFECT)
 def take(store: StoreName, kind: BackupKind, source: str, now: datetime, if_changed: bool) -> str | None:
     """Take a backup and return its id, or None if `if_changed` is set and nothing has changed."""
-    from tiering.backup import api as kit
+    from tiering.backup import api
 
     logging.getLogger("tiering").setLevel(logging.INFO)
     if if_changed:
-        found = kit.take_if_changed(*kit.opened(), store, source, now)
+        found = api.take_if_changed(*api.opened(), store, source, now)
         return found.backup_id if found else None
-    return kit.take(*kit.opened(), store, kind, source, now).backup_id
+    return api.take(*api.opened(), store, kind, source, now).backup_id
 
 
 @task(name="verify backup", task_run_name="verify {backup_id}", **PLAN)
 def verify(backup_id: str, now: datetime) -> None:
     """Read back every byte of a backup."""
-    from tiering.backup import api as kit
+    from tiering.backup import api
 
-    _, catalogue = kit.opened()
+    _, catalogue = api.opened()
     backup = catalogue.entry(backup_id).backup
-    kit.backups_of(catalogue, backup.store, backup.source).verify(backup, now)
+    api.backups_of(catalogue, backup.store, backup.source).verify(backup, now)
 
 
-@task(name="prove backup", task_run_name="prove {backup_id}", **ONCE)
+@task(name="prove backup", task_run_name="prove {backup_id}", **NO_RETRIES)
 def prove(backup_id: str, now: datetime) -> CatalogueEntry:
     """Verify a backup by a test restore, and return its updated catalogue entry."""
-    from tiering.backup import api as kit
+    from tiering.backup import api
 
-    settings, catalogue = kit.opened()
+    settings, catalogue = api.opened()
     backup = catalogue.entry(backup_id).backup
-    kit.backups_of(catalogue, backup.store, backup.source, settings.scratch_dir).prove(backup, now)
+    api.backups_of(catalogue, backup.store, backup.source, settings.scratch_dir).prove(backup, now)
     return catalogue.entry(backup_id)
 
 
 @task(name="back up and prove", task_run_name="back up and verify {store}/{source} {kind}", **CHAIN)
-def secure(
+def backup_and_verify(
     store: StoreName, kind: BackupKind, source: str, now: datetime, proof: bool, if_changed: bool
 ) -> tuple[CatalogueEntry | None, str]:
     """Take a backup, read it back and test-restore it. Return its catalogue entry, or an error message.
@@ -86,36 +86,36 @@ def secure(
         get_run_logger().warning("%s", exc)
         return None, ""
     except TieringError as exc:
-        return None, tell_failed(store, source, str(exc))
+        return None, report_failure(store, source, str(exc))
 
 
 @task(name="mirror the catalogue", **EFFECT)
 def mirror() -> int:
     """Copy the catalogue to PostgreSQL, and return the number of backups."""
-    from tiering.backup import api as kit
+    from tiering.backup import api
 
-    return kit.mirror(*kit.opened())
+    return api.mirror(*api.opened())
 
 
 @task(name="retention of backups", **EFFECT)
 def retain(now: datetime, owner: str, dry_run: bool) -> list[Retained]:
     """Expire the backups that the retention rules no longer keep. With `dry_run`, only report them."""
-    from tiering.backup import api as kit
+    from tiering.backup import api
 
     logging.getLogger("tiering").setLevel(logging.INFO)
-    return kit.retain(*kit.opened(), now, owner, apply=not dry_run)
+    return api.retain(*api.opened(), now, owner, apply=not dry_run)
 
 
 @task(name="look after the logs", **PLAN)
-def look_after_logs(now: datetime, late: timedelta) -> list[LogGap]:
+def check_archive_gaps(now: datetime, late: timedelta) -> list[LogGap]:
     """Check the WAL and oplog archives for gaps and lag."""
-    from tiering.backup import api as kit
+    from tiering.backup import api
 
-    return kit.log_problems(*kit.opened(), now, late)
+    return api.log_problems(*api.opened(), now, late)
 
 
-@task(name="look after the monitor", **ONCE)
-def look_after_monitor() -> str:
+@task(name="look after the monitor", **NO_RETRIES)
+def check_monitor_liveness() -> str:
     """Send a notification if the monitor has stopped, and return the problem, or "" if there is none."""
     from tiering.monitor.liveness import check_monitor
     from tiering.recovery import notify
@@ -167,13 +167,13 @@ def show_retention(found: Sequence[Retained], dry_run: bool) -> None:
     publish_table(rows, artifact_key("backup-retention"), text)
 
 
-def tell_failed(store: StoreName, source: str, problem: str) -> str:
+def report_failure(store: StoreName, source: str, problem: str) -> str:
     """Emit the event that automations turn into a notification, and return the problem prefixed with its source."""
     emit_event(FAILED_EVENT, {"prefect.resource.id": f"tiering.backup.{store}.{source}"}, payload={"problem": problem})
     return f"{store}/{source}: {problem}"
 
 
-def tell_gaps(gaps: Sequence[LogGap]) -> None:
+def report_gaps(gaps: Sequence[LogGap]) -> None:
     """Emit an event for each archive problem, and publish a table of them."""
     for gap in gaps:
         resource = {"prefect.resource.id": f"tiering.log.{gap.store}.{gap.source}"}

@@ -85,9 +85,9 @@ def link() -> tarfile.TarInfo:
 @pytest.mark.parametrize(
     ("stream", "said"),
     [
-        (tar_of(files())[:-9000], "ends in the middle"),
-        (tar_of(files())[: 512 * 3], "ends in the middle"),
-        (b"", "ends in the middle"),
+        (tar_of(files())[:-9000], "is truncated"),
+        (tar_of(files())[: 512 * 3], "is truncated"),
+        (b"", "is truncated"),
         (random.Random(SEED).randbytes(9000), "not a PostgreSQL tar stream"),
         (tar_of(files(), link()), "neither file nor directory"),
         (tar_of(files(), tarfile.TarInfo("../out")), "points outside"),
@@ -126,12 +126,16 @@ def test_crc32c_manifest_is_stored_with_sha256(tmp_path: Path, size: int) -> Non
 @pytest.mark.parametrize(
     ("stream", "manifest", "said"),
     [
-        (archive_of(files() | {"global/é": b"y"}), manifest_of(files(), "CRC32C"), "global/é did not arrive"),
-        (archive_of(files()), manifest_of(files() | {"lost": b""}, "CRC32C"), "lost did not arrive"),
+        (
+            archive_of(files() | {"global/é": b"y"}),
+            manifest_of(files(), "CRC32C"),
+            "global/é differs from what the server read",
+        ),
+        (archive_of(files()), manifest_of(files() | {"lost": b""}, "CRC32C"), "lost differs from what the server read"),
         (archive_of(files()), manifest_of(files(), "CRC32C").replace(b"base", b"case", 1), "own checksum"),
-        (archive_of(files())[:-11_000], manifest_of(files(), "CRC32C"), "ends in the middle"),
-        (archive_of(files())[:100_100], manifest_of(files(), "CRC32C"), "ends in the middle"),
-        (b"", manifest_of({}, "CRC32C"), "ends in the middle"),
+        (archive_of(files())[:-11_000], manifest_of(files(), "CRC32C"), "is truncated"),
+        (archive_of(files())[:100_100], manifest_of(files(), "CRC32C"), "is truncated"),
+        (b"", manifest_of({}, "CRC32C"), "is truncated"),
     ],
     ids=["changed", "missing", "manifest", "cut", "cut in a block", "none"],
 )

@@ -16,7 +16,7 @@ from tiering.backup.catalogue import Catalogue
 from tiering.backup.files import restore as restore_files
 from tiering.backup.files import take as backup_files
 from tiering.backup.files.backups import ConfigurationBackups, collect_configuration
-from tiering.backup.stores.configuration import shown
+from tiering.backup.stores.configuration import redact
 from tiering.backup.vault.encrypted import Keyring, Vault
 from tiering.embedded.scratch.redis import scratch_redis
 from tiering.model.backup import StoreName
@@ -77,4 +77,4 @@ def test_configuration_is_restored_and_changes_are_detected(fresh_settings: Sett
     ],
 )
 def test_secrets_are_hidden(name: str, value: str, expected: str) -> None:
-    assert shown(name, value) == expected
+    assert redact(name, value) == expected

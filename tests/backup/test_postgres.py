@@ -131,8 +131,8 @@ def test_unreachable_targets_are_refused_with_the_reason(history: History, groun
         ("FF/0", "the recoverable WAL ends at"),
         (at(history.entries[5]), "before the oldest backup"),
         (history.full.begins, "before the oldest backup"),
-        ("xid:4000000000", "knows nothing of it"),
-        ("name:never", "knows nothing of it"),
+        ("xid:4000000000", "not in the WAL that was archived"),
+        ("name:never", "not in the WAL that was archived"),
     ):
         with pytest.raises(errors.NotFound, match=why):
             history.world.restore(parse_target(text), ground / "refused")
@@ -250,11 +250,11 @@ def test_wal_gap_never_shortens_a_recovery_and_triggers_a_full_backup(history: H
     world.restore(parse_target(victim.begins, inclusive=False), ground / "before-hole")
     found = check_log(world.catalogue, world.url, SOURCE, patience_seconds=0)
     assert found.report.needs_full
-    assert any("hole" in problem for problem in found.problems)
+    assert any("has a gap" in problem for problem in found.problems)
     told: list[str] = []
     watch = Watch(world.catalogue, world.url, SOURCE, told.append, world.backup, patience_seconds=0)
     watch.check()
-    assert any("ALARM" in line and "hole" in line for line in told)
+    assert any("ALARM" in line and "has a gap" in line for line in told)
     assert not check_log(world.catalogue, world.url, SOURCE, patience_seconds=0).report.needs_full
 
 

@@ -132,7 +132,7 @@ def test_source_that_is_being_backed_up_is_skipped(objects: ObjectStore) -> None
     before = left(catalogue)
     with opened(objects).lease(PG, "main", "a backup", history.now):
         [said] = sweep_backups.retain(catalogue, strategy_of(history), history.now, "me", apply=True)
-    assert "a backup is at it" in said.skipped
+    assert "a backup has held it" in said.skipped
     assert left(catalogue) == before
 
 

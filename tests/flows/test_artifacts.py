@@ -132,12 +132,12 @@ def test_approval_form_is_escaped() -> None:
 
 
 @pytest.mark.usefixtures("prefect")
-@covers("tasks/backup.py:tell_failed", "tasks/backup.py:tell_gaps", "tasks/restores.py:report_changes")
+@covers("tasks/backup.py:report_failure", "tasks/backup.py:report_gaps", "tasks/restores.py:report_changes")
 def test_events_carry_text_unchanged() -> None:
     """Where an automation puts them, they are text: Prefect fills them in after its templates are read."""
     for text in SHORT:
-        backup.tell_failed(StoreName.MONGODB, "main", text)
-    backup.tell_gaps([LogGap(StoreName.MONGODB, "main", text) for text in SHORT])
+        backup.report_failure(StoreName.MONGODB, "main", text)
+    backup.report_gaps([LogGap(StoreName.MONGODB, "main", text) for text in SHORT])
     record = ObjectRecord(
         "files", "charts/a", "charts", NOON, "e", 1, NOON, "GLACIER", RestoreState.AVAILABLE, until=NOON
     )

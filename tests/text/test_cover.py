@@ -32,7 +32,7 @@ EXCUSED = {
             "deployments/apply.py": ("main", "apply_all"),
             "deployments/engine.py": ("warn_once",),
             "deployments/restart.py": ("log_to_stderr",),
-            "tasks/backup.py": ("look_after_monitor",),
+            "tasks/backup.py": ("check_monitor_liveness",),
             "tiering/ingest/seed/api.py": ("_load",),
         },
         "typed, for this system's own readers": {

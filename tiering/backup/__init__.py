@@ -1,0 +1,5 @@
+"""Encrypted backups, continuous WAL and oplog archiving, verification, restore and retention.
+
+Start with `interface.py`, which each store implements in `<store>/backups.py`. Commands and tasks call `api.py`.
+`catalogue.py` describes the layout of the bucket, and `vault/` the encrypted object format.
+"""

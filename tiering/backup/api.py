@@ -18,7 +18,7 @@ from tiering.backup.interface import StoreBackups
 from tiering.backup.sources import sources_of
 from tiering.backup.vault.opening import vault_of
 from tiering.model.backup import Backup, BackupKind, BackupStrategy, CatalogueEntry, StoreName
-from tiering.policy import backups as schedule
+from tiering.policy.backups import KINDS, parse_strategy
 from tiering.settings import Settings, load_settings, read_policies
 from tiering.stores.ledger import catalogue as backup_rows
 from tiering.stores.postgres.connection import Postgres
@@ -69,7 +69,7 @@ def opened() -> tuple[Settings, Catalogue]:
 
 def strategy_of(settings: Settings) -> BackupStrategy:
     """Read the backup strategy from the policy file; raise PolicyError if the file is unreadable or invalid."""
-    return schedule.parse_strategy(read_policies(settings.policies), str(settings.policies))
+    return parse_strategy(read_policies(settings.policies), str(settings.policies))
 
 
 def take(
@@ -82,8 +82,8 @@ def take(
         LeaseHeld: another backup of this source is running.
         PermanentError: the source does not exist, or the store does not support this kind of backup.
     """
-    if kind not in schedule.KINDS[store]:
-        known = ", ".join(schedule.KINDS[store])
+    if kind not in KINDS[store]:
+        known = ", ".join(KINDS[store])
         raise errors.PermanentError("back up", str(store), f"it has no {kind} backups", f"Supported kinds: {known}.")
     sources = sources_of(settings, store)
     if source not in sources:
@@ -145,22 +145,22 @@ def log_problems(settings: Settings, catalogue: Catalogue, now: datetime, late: 
         LogGap(store, source, text)
         for store in logged
         for source, url in sources_of(settings, store).items()
-        for text in _log_problems(settings, catalogue, store, source, url, now, late)
+        for text in _check_archive(settings, catalogue, store, source, url, now, late)
     ]
 
 
-def _log_problems(
+def _check_archive(
     settings: Settings, catalogue: Catalogue, store: StoreName, source: str, url: SecretStr, now: datetime,
     late: timedelta,
 ) -> list[str]:  # fmt: skip
     if entries := catalogue.entries(store, source):
         return backups_of(catalogue, store, source).check_archive(entries[-1].backup, url, now, late)
-    if began := _remembered(settings).get((str(store), source)):
+    if began := _newest_in_mirror(settings).get((str(store), source)):
         return [f"the bucket has no backup of it any more, but PostgreSQL lists one from {began:%F %TZ}"]
     return []
 
 
-def _remembered(settings: Settings) -> dict[tuple[str, str], datetime]:
+def _newest_in_mirror(settings: Settings) -> dict[tuple[str, str], datetime]:
     """Return the start time of each source's newest backup from the catalogue's mirror, if that is reachable."""
     with (
         suppress(errors.TieringError),

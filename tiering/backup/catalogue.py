@@ -61,7 +61,7 @@ Progress = Callable[[int, str], None]
 RECORDS = "catalogue/"
 UPLOADED = "UPLOADED"
 REMOVED = "REMOVED"
-_NOT_ITS_FAULT = (TransientError, KeyMissing, AccessDenied, SettingsError, StoreFull, Unsupported)
+_INCONCLUSIVE = (TransientError, KeyMissing, AccessDenied, SettingsError, StoreFull, Unsupported)
 """Errors that abort a check without showing that the backup is bad: an outage, a missing key or permission, a full
 disk, or a later oplog entry that cannot be replayed."""
 
@@ -146,18 +146,18 @@ class Catalogue:
 
         Nothing is recorded for errors that do not show the backup to be bad (`_INCONCLUSIVE`).
         """
-        began, noted = time.monotonic(), dict[str, object]()
+        began, details = time.monotonic(), dict[str, object]()
         try:
-            yield noted
-        except _NOT_ITS_FAULT:
+            yield details
+        except _INCONCLUSIVE:
             raise
         except TieringError as exc:
             ended_at = now + timedelta(seconds=time.monotonic() - began)
-            noted["check"] = "prove" if state is BackupState.PROVEN else "verify"
-            self.mark(backup, BackupState.FAILED, ended_at, noted, " ".join(str(exc).split()))
+            details["check"] = "prove" if state is BackupState.PROVEN else "verify"
+            self.mark(backup, BackupState.FAILED, ended_at, details, " ".join(str(exc).split()))
             raise
-        seconds = noted["seconds"] = round(time.monotonic() - began, 3)
-        self.mark(backup, state, now + timedelta(seconds=seconds), noted)
+        seconds = details["seconds"] = round(time.monotonic() - began, 3)
+        self.mark(backup, state, now + timedelta(seconds=seconds), details)
 
     def mark(
         self, backup: Backup, state: BackupState, at: datetime, details: Mapping[str, object], problem: str = ""
@@ -304,7 +304,7 @@ class Catalogue:
         backup = self._read.get(name)
         if backup is None:
             backup = self._read.setdefault(name, _from_json(self.vault.read(name), name))
-        return self._judged(backup, listed.records)
+        return self._with_state(backup, listed.records)
 
     def _entry_or_problem(self, listed: Listed) -> tuple[CatalogueEntry, TieringError | None]:
         try:
@@ -312,7 +312,7 @@ class Catalogue:
         except (CorruptCopy, KeyMissing) as exc:
             return CatalogueEntry(_unreadable(listed), BackupState.FAILED, None, f"record cannot be read: {exc}"), exc
 
-    def _judged(self, backup: Backup, records: tuple[Record, ...]) -> CatalogueEntry:
+    def _with_state(self, backup: Backup, records: tuple[Record, ...]) -> CatalogueEntry:
         """Return the highest state reached. A failure overrides it until a later test restore succeeds."""
         state, proven_at, problem = BackupState.UPLOADED, None, ""
         for record in records:

@@ -27,8 +27,8 @@ from tiering.model.backup import Backup, BackupState, CatalogueEntry, StoredObje
 from tiering.stores.limits import parse_json
 
 CHUNKS = "chunks/"
-_KEPT = 16
-_AHEAD = 3
+_CACHED_CHUNKS = 16
+_READ_AHEAD = 3
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,14 +45,14 @@ def place_of(store: StoreName, source: str) -> str:
     return f"{CHUNKS}{store}/{source}/"
 
 
-def spoiled(catalogue: Catalogue, entries: Iterable[CatalogueEntry]) -> set[str]:
+def corrupt_chunks(catalogue: Catalogue, entries: Iterable[CatalogueEntry]) -> set[str]:
     """Return the names of the chunks that a check found corrupt."""
     failed = [entry.backup for entry in entries if entry.problem or entry.state is BackupState.FAILED]
     details = [cast("dict[str, object]", check["details"]) for backup in failed for check in catalogue.checks(backup)]
     return {str(name) for detail in details for name in cast("list[str]", detail.get("spoiled", []))}
 
 
-def read_back(vault: Vault, backup: Backup, noted: dict[str, object]) -> None:
+def read_back(vault: Vault, backup: Backup, details: dict[str, object]) -> None:
     """Read and check every object of a backup, and record the byte count and any corrupt objects in `details`.
 
     Raises:
@@ -68,9 +68,9 @@ def read_back(vault: Vault, backup: Backup, noted: dict[str, object]) -> None:
             return 0
 
     with ThreadPoolExecutor(THREADS, "verify") as pool:
-        noted.update(objects=len(backup.objects), bytes=sum(pool.map(read, backup.objects)))
+        details.update(objects=len(backup.objects), bytes=sum(pool.map(read, backup.objects)))
     if problems:
-        noted.update(spoiled=sorted(problems))
+        details.update(spoiled=sorted(problems))
         cause = f"{len(problems)} of {len(backup.objects)} parts are damaged: {next(iter(problems.values()))}"
         raise CorruptCopy("verify", backup.backup_id, cause, "Take a backup now. `tiering backups` lists older ones.")
 
@@ -81,7 +81,7 @@ class ChunkWriter:
     def __init__(self, vault: Vault, place: str, avoid: set[str]) -> None:
         self._vault, self._place, self._avoid = vault, place, avoid
         self._key, self._gear = vault.derive(b"chunk names"), gear_of(vault.derive(b"chunk cuts"))
-        self._there = {stat.key: stat.size for stat in vault.names(place)}
+        self._sizes = {stat.key: stat.size for stat in vault.names(place)}
         self.table: list[StoredObject] = []
         self._ends: list[int] = []
         self.new_bytes = 0
@@ -97,11 +97,11 @@ class ChunkWriter:
             for future in waiting:
                 self._add(future.result())
 
-    def locate(self, stretches: Sequence[tuple[int, int]]) -> list[tuple[Piece, ...]]:
+    def locate(self, ranges: Sequence[tuple[int, int]]) -> list[tuple[Piece, ...]]:
         """Map (offset, length) ranges of the stream, sorted by offset, to pieces of chunks."""
         located: list[tuple[Piece, ...]] = []
         number = 0
-        for begin, length in stretches:
+        for begin, length in ranges:
             while number < len(self._ends) and self._ends[number] <= begin:
                 number += 1
             located.append(self._pieces_from(number, begin, length))
@@ -127,16 +127,16 @@ class ChunkWriter:
         while name in self._avoid:
             number += 1
             name = f"{base}.{number}"
-        if name not in self._there:
+        if name not in self._sizes:
             try:
                 stored = self._vault.put(name, chunk)
             except AlreadyExists:  # a lost response, or two threads storing the same chunk
-                self._there[name] = next(self._vault.names(name)).size
+                self._sizes[name] = next(self._vault.names(name)).size
             else:
-                self._there[name] = stored.stored_bytes
+                self._sizes[name] = stored.stored_bytes
                 self.new_bytes += stored.stored_bytes
                 return stored
-        return StoredObject(name, len(chunk), self._there[name], "")  # no hash: the name identifies the contents
+        return StoredObject(name, len(chunk), self._sizes[name], "")  # no hash: the name identifies the contents
 
 
 @dataclass
@@ -148,7 +148,7 @@ class ChunkReader:
 
     vault: Vault
     table: Sequence[StoredObject]
-    _pool: ThreadPoolExecutor = field(default_factory=lambda: ThreadPoolExecutor(_AHEAD, "chunks"), init=False)
+    _pool: ThreadPoolExecutor = field(default_factory=lambda: ThreadPoolExecutor(_READ_AHEAD, "chunks"), init=False)
     _held: OrderedDict[int, Future[bytes]] = field(default_factory=OrderedDict, init=False)
 
     def __enter__(self) -> ChunkReader:
@@ -168,11 +168,11 @@ class ChunkReader:
             yield chunk[piece.begin : piece.begin + piece.length]
 
     def _chunk(self, number: int) -> bytes:
-        for wanted in range(number, min(number + _AHEAD, len(self.table))):
+        for wanted in range(number, min(number + _READ_AHEAD, len(self.table))):
             if wanted not in self._held:
                 self._held[wanted] = self._pool.submit(self.vault.fetch, self.table[wanted])
         self._held.move_to_end(number)
-        while len(self._held) > _KEPT:
+        while len(self._held) > _CACHED_CHUNKS:
             self._held.popitem(last=False)
         return self._held[number].result()
 
@@ -205,6 +205,6 @@ def read_list(vault: Vault, backup: Backup) -> tuple[list[StoredObject], list[An
     return [known[name] for name in names], parsed
 
 
-def once(objects: Iterable[StoredObject]) -> tuple[StoredObject, ...]:
+def unique(objects: Iterable[StoredObject]) -> tuple[StoredObject, ...]:
     """Remove duplicate objects, keeping the order of first use."""
     return tuple({stored.name: stored for stored in objects}.values())

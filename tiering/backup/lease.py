@@ -18,8 +18,8 @@ from tiering.errors import AlreadyExists, PermanentError, TransientError
 from tiering.stores.epochs import CLOSED, HELD, Epochs, Records
 
 EXPIRES_AFTER = timedelta(minutes=2)
-_BEATS_PER_LIFE = 4
-_BEAT_MIN = timedelta(milliseconds=100)
+_RENEWALS_PER_EXPIRY = 4
+_RENEWAL_INTERVAL_MIN = timedelta(milliseconds=100)
 _HINT = "Wait for the holder to finish. If it has died, the lease expires within minutes."
 _TAKEN_OVER = "the lease expired, and another process took it over"
 
@@ -114,7 +114,7 @@ def take(records: Records, subject: str, owner: str, now: datetime, expires_afte
     lease = Lease(epochs, owner, now, _free_epoch(epochs, expires_after))
     epochs.enter(lease.epoch, owner, now, lease.token)
     stop = threading.Event()
-    every = max(expires_after / _BEATS_PER_LIFE, _BEAT_MIN)
+    every = max(expires_after / _RENEWALS_PER_EXPIRY, _RENEWAL_INTERVAL_MIN)
     thread = threading.Thread(target=lease.renew, args=(stop, every), daemon=True)
     thread.start()
     try:

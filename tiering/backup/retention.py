@@ -26,7 +26,7 @@ log = logging.getLogger(__name__)
 LEFTOVER_AFTER = timedelta(days=2)
 """Longer than any backup takes: objects that have no record by then will never get one."""
 
-_AT_ONCE = 500
+_DELETE_BATCH = 500
 
 
 @dataclass(frozen=True, slots=True)
@@ -84,24 +84,26 @@ def _sources(catalogue: Catalogue, store: StoreName) -> list[str]:
 
 def _retain(sweep: _Sweep, strategy: StoreStrategy, source: str, owner: str, apply: bool) -> Retained:
     if not apply:
-        return _judge(sweep, strategy, source)
+        return _plan(sweep, strategy, source)
     try:
         with sweep.catalogue.lease(strategy.store, source, owner, sweep.now) as lease:
-            judged = _judge(sweep, strategy, source)
+            planned = _plan(sweep, strategy, source)
             ahead = sweep.now - lease.taken_at()
             if ahead > CLOCK_AHEAD_MAX:
-                return replace(judged, skipped=f"this machine's clock is {ahead} ahead of the bucket's")
-            return _carry_out(sweep, judged)
+                return replace(planned, skipped=f"this machine's clock is {ahead} ahead of the bucket's")
+            return _apply(sweep, planned)
     except LeaseHeld as exc:
-        return replace(_judge(sweep, strategy, source), skipped=str(exc))
+        return replace(_plan(sweep, strategy, source), skipped=str(exc))
 
 
-def _judge(sweep: _Sweep, strategy: StoreStrategy, source: str) -> Retained:
+def _plan(sweep: _Sweep, strategy: StoreStrategy, source: str) -> Retained:
     entries = sweep.catalogue.entries(strategy.store, source)
     logs = sweep.catalogue.logs(strategy.store, source)
     plan = plan_retention(strategy, source, entries, logs, sweep.now, _forks(sweep, strategy.store, source))
     kept = [verdict.entry for verdict in plan.backups if verdict.is_kept]
-    return Retained(plan, (*_leftovers(sweep, strategy.store, source), *_unshared(sweep, strategy.store, source, kept)))
+    return Retained(
+        plan, (*_leftovers(sweep, strategy.store, source), *_unreferenced_chunks(sweep, strategy.store, source, kept))
+    )
 
 
 def _forks(sweep: _Sweep, store: StoreName, source: str) -> dict[tuple[str, int], str]:
@@ -127,7 +129,7 @@ def _leftovers(sweep: _Sweep, store: StoreName, source: str) -> Iterable[str]:
             yield stat.key
 
 
-def _unshared(sweep: _Sweep, store: StoreName, source: str, kept: Sequence[CatalogueEntry]) -> Iterable[str]:
+def _unreferenced_chunks(sweep: _Sweep, store: StoreName, source: str, kept: Sequence[CatalogueEntry]) -> Iterable[str]:
     """Yield the chunks that no kept backup references; none while a record is unreadable, as it may reference any."""
     if any(not entry.backup.objects for entry in kept):
         return
@@ -137,8 +139,8 @@ def _unshared(sweep: _Sweep, store: StoreName, source: str, kept: Sequence[Catal
             yield stat.key
 
 
-def _carry_out(sweep: _Sweep, judged: Retained) -> Retained:
-    plan, freed = judged.plan, 0
+def _apply(sweep: _Sweep, planned: Retained) -> Retained:
+    plan, freed = planned.plan, 0
     by_id = {listed.backup_id: listed for listed in sweep.catalogue.listed(plan.store, plan.source)}
     for half_removed in (listed for listed in by_id.values() if listed.is_removed):
         freed += _destroy(sweep, half_removed)
@@ -149,8 +151,8 @@ def _carry_out(sweep: _Sweep, judged: Retained) -> Retained:
         log.info("expired %s: %s", listed.backup_id, "; ".join(verdict.reasons))
     freed += sum(verdict.log.stored.stored_bytes for verdict in plan.removed_logs)
     _discard(sweep, [verdict.log.stored.name for verdict in plan.removed_logs])
-    _discard(sweep, judged.leftovers)
-    return replace(judged, is_applied=True, freed_bytes=freed)
+    _discard(sweep, planned.leftovers)
+    return replace(planned, is_applied=True, freed_bytes=freed)
 
 
 def _destroy(sweep: _Sweep, listed: Listed) -> int:
@@ -165,7 +167,7 @@ def _destroy(sweep: _Sweep, listed: Listed) -> int:
 
 
 def _discard(sweep: _Sweep, names: Sequence[str]) -> None:
-    for begin in range(0, len(names), _AT_ONCE):
-        some = names[begin : begin + _AT_ONCE]
+    for begin in range(0, len(names), _DELETE_BATCH):
+        some = names[begin : begin + _DELETE_BATCH]
         sweep.catalogue.vault.discard(some)
         sweep.progress(len(some))

@@ -8,7 +8,7 @@ import pytest
 
 from tests.backup.plan.histories import at_hour
 from tiering import errors
-from tiering.backup.plan.incremental import parent_of_increment
+from tiering.backup.plan.incremental import select_parent
 from tiering.model.backup import Backup, BackupKind, BackupState, CatalogueEntry, StoreName
 
 FACTS = {"server_version": 180001, "summarize_wal": "on", "data_checksums": "on"}
@@ -34,20 +34,20 @@ ENTRIES = [
 
 
 def test_parent_is_the_newest_full_backup_of_the_same_history() -> None:
-    found = parent_of_increment(ENTRIES, "main", "77", 1, FACTS)
+    found = select_parent(ENTRIES, "main", "77", 1, FACTS)
     assert found
     assert found.backup_id == "newest"
 
 
 def test_no_parent_means_a_full_backup_is_due() -> None:
-    assert parent_of_increment(ENTRIES, "main", "77", 3, FACTS) is None
-    assert parent_of_increment([], "main", "77", 1, FACTS) is None
+    assert select_parent(ENTRIES, "main", "77", 3, FACTS) is None
+    assert select_parent([], "main", "77", 1, FACTS) is None
 
 
 def test_server_without_wal_summaries_gets_a_remedy() -> None:
     with pytest.raises(
         errors.Unsupported, match=r"PostgreSQL 16 has no incremental .* added in 17.* HINT: Remove `incremental`"
     ):
-        parent_of_increment(ENTRIES, "main", "77", 1, FACTS | {"server_version": 160004, "summarize_wal": "off"})
+        select_parent(ENTRIES, "main", "77", 1, FACTS | {"server_version": 160004, "summarize_wal": "off"})
     with pytest.raises(errors.PermanentError, match=r"summarize_wal, which is off.*ALTER SYSTEM SET"):
-        parent_of_increment(ENTRIES, "main", "77", 1, FACTS | {"summarize_wal": "off"})
+        select_parent(ENTRIES, "main", "77", 1, FACTS | {"summarize_wal": "off"})

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 
 from tests.growth import calls
 from tiering.backup.plan import wal as recovery
-from tiering.backup.plan.wal import END, Stretch, Target, TargetKind, merge_spans, parse_target
+from tiering.backup.plan.wal import END, Target, TargetKind, WalRange, merge_spans, parse_target
 from tiering.errors import NotFound, PermanentError
 from tiering.model.backup import (
     HAS_ALL_BLOCKS,
@@ -101,9 +101,9 @@ HISTORIES = {2: "1\t0/20\tno recovery target specified\n", 3: "1\t0/20\tbefore\n
 
 
 def test_history_file_parses_to_a_contiguous_path() -> None:
-    assert recovery.parse_history(1, "") == (Stretch(1, 0, END),)
+    assert recovery.parse_history(1, "") == (WalRange(1, 0, END),)
     path = recovery.parse_history(3, HISTORIES[3])
-    assert path == (Stretch(1, 0, 0x20), Stretch(2, 0x20, 0x30), Stretch(3, 0x30, END))
+    assert path == (WalRange(1, 0, 0x20), WalRange(2, 0x20, 0x30), WalRange(3, 0x30, END))
 
 
 def test_newest_timeline_is_the_default() -> None:
@@ -122,14 +122,14 @@ def test_wal_of_an_abandoned_timeline_fills_no_gap() -> None:
     path = recovery.parse_history(2, HISTORIES[2])
     pieces = [piece(0, 0x40), piece(0x28, 0x40, 2)]
     assert recovery.covered_until(merge_spans(pieces), path, 0) == 0x20
-    assert recovery.find_gaps(merge_spans(pieces), path, 0) == (Stretch(2, 0x20, 0x28),)
+    assert recovery.find_gaps(merge_spans(pieces), path, 0) == (WalRange(2, 0x20, 0x28),)
     assert recovery.covered_until(merge_spans([*pieces, piece(0x20, 0x28, 2)]), path, 0) == 0x40
 
 
 def test_parent_timeline_that_ends_early_leaves_a_gap_before_the_fork() -> None:
     path = recovery.parse_history(2, HISTORIES[2])
     pieces = [piece(0, 0x18), piece(0x20, 0x28, 2)]
-    assert recovery.find_gaps(merge_spans(pieces), path, 0) == (Stretch(1, 0x18, 0x20),)
+    assert recovery.find_gaps(merge_spans(pieces), path, 0) == (WalRange(1, 0x18, 0x20),)
     assert recovery.covered_until(merge_spans(pieces), path, 0) == 0x18
 
 
@@ -154,7 +154,7 @@ def test_coverage_and_gaps_match_the_archived_positions(spans: list[tuple[int, i
 def test_streaming_resumes_without_leaving_a_gap(spans: list[tuple[int, int]], restart: int) -> None:
     """The archive and the resumed stream together have no gap after the slot's restart LSN."""
     pieces = [piece(low, low + size) for low, size in spans]
-    begins = recovery.resume_at(pieces, Stretch(1, 0, END), restart, SEGMENT)
+    begins = recovery.resume_at(pieces, WalRange(1, 0, END), restart, SEGMENT)
     assert begins <= max(restart, max((lsn_number(one.ends) for one in pieces), default=0))
     assert begins % SEGMENT == 0 or begins in {lsn_number(one.ends) for one in pieces}
     if spans and min(low for low, _ in spans) <= restart:
@@ -162,14 +162,14 @@ def test_streaming_resumes_without_leaving_a_gap(spans: list[tuple[int, int]], r
 
 
 def test_new_timeline_is_streamed_from_the_start_of_its_first_segment() -> None:
-    assert recovery.resume_at([], Stretch(2, 0x25, END), 0x90, SEGMENT) == 0x20
-    assert recovery.resume_at([], Stretch(1, 0, END), 0x95, SEGMENT) == 0x90
+    assert recovery.resume_at([], WalRange(2, 0x25, END), 0x90, SEGMENT) == 0x20
+    assert recovery.resume_at([], WalRange(1, 0, END), 0x95, SEGMENT) == 0x90
 
 
 def test_latest_is_refused_after_a_gap() -> None:
     recovery.refuse_holes((), Target(TargetKind.LATEST))
     with pytest.raises(NotFound, match=r"gap from 0/10 to 0/18.*up to the gap.*`0/10`"):
-        recovery.refuse_holes((Stretch(1, 0x10, 0x18),), Target(TargetKind.LATEST))
+        recovery.refuse_holes((WalRange(1, 0x10, 0x18),), Target(TargetKind.LATEST))
 
 
 # -- bases -----------------------------------------------------------------------------------------------------------
@@ -221,16 +221,16 @@ def test_refusals_report_what_is_recoverable() -> None:
 
 def test_archive_is_evaluated_from_its_newest_full_backup() -> None:
     entries, whole = [entry("a", 0, 4)], [piece(0, 0x10), piece(0x10, 0x20)]
-    judged = recovery.judge_log(entries, whole, {}, "7")
+    judged = recovery.evaluate_archive(entries, whole, {}, "7")
     assert (judged.ends, judged.gaps, judged.needs_full) == (0x20, (), "")
     holed = [piece(0, 0x10), piece(0x18, 0x30)]
-    judged = recovery.judge_log(entries, holed, {}, "7")
-    assert judged.gaps == (Stretch(1, 0x10, 0x18),)
+    judged = recovery.evaluate_archive(entries, holed, {}, "7")
+    assert judged.gaps == (WalRange(1, 0x10, 0x18),)
     assert "gap at 0/10" in judged.needs_full
-    healed = recovery.judge_log([*entries, entry("b", 0x1C, 0x20)], holed, {}, "7")
-    assert (healed.ends, healed.needs_full, healed.gaps) == (0x30, "", (Stretch(1, 0x10, 0x18),))
-    assert "no full backup" in recovery.judge_log([], whole, {}, "7").needs_full
-    assert "no full backup" in recovery.judge_log(entries, whole, {}, "8").needs_full
+    healed = recovery.evaluate_archive([*entries, entry("b", 0x1C, 0x20)], holed, {}, "7")
+    assert (healed.ends, healed.needs_full, healed.gaps) == (0x30, "", (WalRange(1, 0x10, 0x18),))
+    assert "no full backup" in recovery.evaluate_archive([], whole, {}, "7").needs_full
+    assert "no full backup" in recovery.evaluate_archive(entries, whole, {}, "8").needs_full
 
 
 # -- merging ---------------------------------------------------------------------------------------------------------
@@ -312,7 +312,7 @@ def test_evaluating_an_archive_scales_linearly() -> None:
         log = [piece(0x10 * at, 0x10 * at + 0x10) for at in range(stretches)]
         step = stretches // backups * 0x10
         entries = [entry(f"b{at:04}", at * step, at * step + 1) for at in range(backups)]
-        return calls(lambda: recovery.judge_log(entries, log, {}, "7"))
+        return calls(lambda: recovery.evaluate_archive(entries, log, {}, "7"))
 
     assert work(50, 1000) < 13 * work(5, 100)
 

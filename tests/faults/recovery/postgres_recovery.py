@@ -34,7 +34,7 @@ from tests.stores.objects.directory import DirectoryObjects
 from tests.wait import wait_until
 from tiering import errors
 from tiering.backup.plan.wal import Target, TargetKind, parse_target
-from tiering.backup.postgres.restore import CONFIGURATION, Moment, RestoredDirectory, resolve, scan_of
+from tiering.backup.postgres.restore import CONFIGURATION, ResolvedTarget, RestoredDirectory, resolve, scan_of
 from tiering.backup.stores.postgres.programs import configure_recovery
 from tiering.backup.stores.postgres.wal import WalServer
 from tiering.embedded import Stack
@@ -123,7 +123,7 @@ def check_moments(world: PgWorld, chosen: list[tuple[Target, int]], outcome: Exa
     Every target is resolved as a restore resolves it. Those on the same backups share one whole restore, of the last
     of them, which has all the WAL that the others need: each recovers a copy of that directory to its own end.
     """
-    together: dict[str, list[tuple[Moment, Target, int]]] = {}
+    together: dict[str, list[tuple[ResolvedTarget, Target, int]]] = {}
     for target, last in chosen:
         try:
             with world.scratch.directory() as near, scan_of(world.catalogue, SOURCE, world.tools, near) as scan:
@@ -208,7 +208,7 @@ def choose_moment(
     return "lsn", parse_target(entry.flushed, inclusive=False), row
 
 
-def rows_or_error(world: PgWorld, restored: Path, moment: Moment) -> set[int] | str:
+def rows_or_error(world: PgWorld, restored: Path, moment: ResolvedTarget) -> set[int] | str:
     """Recover a copy of a restored directory to a moment; return the rows, or what went wrong."""
     with world.scratch.directory() as private:
         copy = private / "data"

@@ -1,0 +1,1 @@
+"""Snapshots of the application data and the configuration. Start with `backups.py`."""

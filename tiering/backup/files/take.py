@@ -4,8 +4,8 @@ A snapshot is a list of files and a table of chunks. The files are read as one s
 chunking, so many small files make few objects, and a small change stores little. Every file is read each time, which
 also detects corruption that leaves the modification time unchanged.
 
-Chunks are compressed with zstd where the requirements mention gzip: zstd is smaller and several times faster, and has
-no timestamp in its header that would make equal contents differ.
+Chunks are compressed with zstd rather than gzip: it is smaller and several times faster, and has no timestamp in its
+header that would make equal contents differ.
 
 Symbolic links are not followed, and a snapshot is not atomic. A file that changes while it is read is read again. One
 that keeps changing is stored, and listed as `torn` in the backup's facts.
@@ -21,8 +21,8 @@ from datetime import UTC, datetime
 from pathlib import Path
 
 from tiering.backup.catalogue import Catalogue, Progress, new_backup_id, no_progress
-from tiering.backup.chunks import ChunkWriter, Piece, once, place_of, put_list, read_list, spoiled
-from tiering.backup.stores.file_tree import DIRECTORY, FILE, Node, SteadyFile, walk
+from tiering.backup.chunks import ChunkWriter, Piece, corrupt_chunks, place_of, put_list, read_list, unique
+from tiering.backup.stores.file_tree import DIRECTORY, FILE, Node, RetryingReader, walk
 from tiering.backup.vault.encrypted import Vault
 from tiering.errors import CorruptCopy
 from tiering.model.backup import Backup, BackupKind, BackupState, StoredObject, StoreName
@@ -67,7 +67,7 @@ def backup(
     prefix = f"backups/{store}/{source}/{backup_id}/"
     with catalogue.lease(store, source, backup_id, now):
         entries = catalogue.entries(store, source)
-        writer = ChunkWriter(catalogue.vault, place_of(store, source), spoiled(catalogue, entries))
+        writer = ChunkWriter(catalogue.vault, place_of(store, source), corrupt_chunks(catalogue, entries))
         reading = Reading(sources, progress)
         writer.put(reading.blocks())
         located = writer.locate([(begin, node.size) for begin, node in reading.nodes])
@@ -88,7 +88,7 @@ def backup(
         }
         taken = Backup(
             backup_id, store, source, BackupKind.FULL, None, "files", now, max(now, datetime.now(UTC)), "", "",
-            parts + once(writer.table), facts,
+            parts + unique(writer.table), facts,
         )  # fmt: skip
         catalogue.publish(taken)
     return taken
@@ -156,7 +156,7 @@ class Reading:
 
     def _file(self, place: Path, node: Node) -> Iterator[bytes]:
         began = self._done
-        file = SteadyFile(place, node)
+        file = RetryingReader(place, node)
         for block in file.blocks():
             self._done += len(block)
             self._progress(len(block), node.path)

@@ -1,0 +1,1 @@
+"""Backups of the lake and files buckets. Start with `backups.py`."""

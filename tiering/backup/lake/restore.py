@@ -145,7 +145,7 @@ class _Search:
             if not version.is_delete_marker and self._is_right(key, version.version_id, reference.size, sha256):
                 return _Located(reference, "version", partial(self._fetch, key, version.version_id), is_over)
         for vault_version, table in self._copies(key):
-            if _says(vault_version, reference.size, sha256):
+            if _matches(vault_version, reference.size, sha256):
                 try:
                     bytes_of(self.catalogue.vault, table, vault_version)
                 except (CorruptCopy, NotFound):
@@ -215,7 +215,7 @@ def _fits(data: bytes, size: int, sha256: str) -> bool:
     return size in (-1, len(data)) and (not sha256 or hashlib.sha256(data).hexdigest() == sha256)
 
 
-def _says(version: Version, size: int, sha256: str) -> bool:
+def _matches(version: Version, size: int, sha256: str) -> bool:
     return size in (-1, version.size) and (not sha256 or version.sha256 == sha256)
 
 

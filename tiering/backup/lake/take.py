@@ -21,7 +21,7 @@ from datetime import UTC, datetime
 from typing import IO, Any, cast
 
 from tiering.backup.catalogue import Catalogue, Progress, new_backup_id, no_progress
-from tiering.backup.chunks import ChunkWriter, Piece, once, place_of, put_list, read_list, spoiled
+from tiering.backup.chunks import ChunkWriter, Piece, corrupt_chunks, place_of, put_list, read_list, unique
 from tiering.backup.vault.encrypted import Vault
 from tiering.errors import CorruptCopy, InDeepArchive, NotFound
 from tiering.model.backup import Backup, BackupKind, BackupState, CatalogueEntry, StoredObject, StoreName
@@ -91,7 +91,7 @@ def backup(
     prefix = f"backups/{StoreName.LAKE}/{source}/{backup_id}/"
     with catalogue.lease(StoreName.LAKE, source, backup_id, now):
         entries = catalogue.entries(StoreName.LAKE, source)
-        avoid = spoiled(catalogue, entries)
+        avoid = corrupt_chunks(catalogue, entries)
         known = _known(catalogue.vault, entries, avoid)
         pointed = dict(pointers())
         listed = [version for role in sorted(buckets) for version in _list(role, buckets[role])]
@@ -119,7 +119,7 @@ def backup(
         }
         taken = Backup(
             backup_id, StoreName.LAKE, source, BackupKind.FULL, None, "lake", now, max(now, datetime.now(UTC)), "", "",
-            parts + once(table), facts,
+            parts + unique(table), facts,
         )  # fmt: skip
         catalogue.publish(taken)
     return taken

@@ -1,0 +1,1 @@
+"""MongoDB dumps, oplog archiving and point-in-time recovery. Start with `backups.py`."""

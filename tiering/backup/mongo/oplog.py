@@ -23,7 +23,7 @@ from tiering.backup.mongo.restore import reach_of, read_range
 from tiering.backup.mongo.take import ensure_incarnation
 from tiering.backup.mongo.window import read_window
 from tiering.backup.plan.wal import choose_run
-from tiering.backup.stores.mongo.oplog import Following, RawEntry
+from tiering.backup.stores.mongo.oplog import OplogCursor, RawEntry
 from tiering.errors import AlreadyExists, CommitConflict, CorruptCopy, StoreUnavailable, TransientError
 from tiering.model.backup import BackupState, StoreName
 from tiering.stores.mongo.server.connection import RECOVERY, MongoServer
@@ -35,7 +35,7 @@ SMALL_COUNT, MERGED_BYTES_MAX = 120, 8 << 20
 """Small ranges are merged after this many: one day of them would cost a restore 100,000 requests."""
 
 RETRY_SECONDS, PATIENCE_SECONDS = 0.5, 1.0
-_SIGN_OF_LIFE_BYTES = 300
+_NOOP_BYTES_MAX = 300
 _READERS = 8
 LAST_ROUNDS = 6
 """When it is stopped, the archiver reads at most this many more batches to catch up with the server."""
@@ -179,10 +179,10 @@ class _Archiver:
         ends = self.server.now()
         if archived is not None and ends < archived.at:
             self.server.await_majority()  # a new primary may have the entry and not yet know that a majority does
-        with Following(self.server, archived.at if archived else ends) as following:
+        with OplogCursor(self.server, archived.at if archived else ends) as cursor:
             waiting: list[RawEntry] = []
             if archived is not None:
-                waiting, ends = self._overlapping(following, archived, incarnation)
+                waiting, ends = self._overlapping(cursor, archived, incarnation)
             elif self.catalogue.logs(StoreName.MONGODB, self.source):
                 reason = "the server's history differs from the archive's: it was restored or replaced"
                 self.on_gap(Gap(self.source, incarnation, "", str(ends), reason))
@@ -190,13 +190,13 @@ class _Archiver:
             while True:
                 is_stopping = stop.is_set()
                 try:
-                    waiting += following.take(BATCH_SECONDS)
+                    waiting += cursor.take(BATCH_SECONDS)
                 except TransientError:
                     # The server may never come back, so store the entries that it has sent.
                     if waiting:
                         self._store(incarnation, ends, waiting)
                     raise
-                is_quiet = all(_is_sign_of_life(raw) for _, raw in waiting)
+                is_quiet = all(_is_noop(raw) for _, raw in waiting)
                 if waiting and (is_stopping or not is_quiet or time.monotonic() - stored_at > QUIET_SECONDS):
                     ends = self._store(incarnation, ends, waiting)
                     waiting, stored_at = [], time.monotonic()
@@ -205,7 +205,7 @@ class _Archiver:
                     self.stored = 0
                 if is_stopping:
                     rounds -= 1
-                    if following.has_all or not rounds:
+                    if cursor.has_all or not rounds:
                         return
 
     def _resume(self, incarnation: str) -> _Archive | None:
@@ -234,12 +234,12 @@ class _Archiver:
         return _Archive(last[0][0] if last else ends, ends.following, [raw for _, raw in last])
 
     def _overlapping(
-        self, following: Following, archived: _Archive, incarnation: str
+        self, cursor: OplogCursor, archived: _Archive, incarnation: str
     ) -> tuple[list[RawEntry], Position]:
         """Check that the oplog still has the last archived entry. Return the later ones, and the next range's start."""
         entries: list[RawEntry] = []
-        while not entries and not following.has_all:
-            entries = following.take(0)
+        while not entries and not cursor.has_all:
+            entries = cursor.take(0)
         at_last = [raw for position, raw in entries if position == archived.at]
         if at_last == archived.last and (at_last or self.server.oldest() <= archived.at):
             return [entry for entry in entries if entry[0] > archived.at], archived.ends
@@ -282,6 +282,6 @@ class _Archiver:
         return ends
 
 
-def _is_sign_of_life(raw: bytes) -> bool:
+def _is_noop(raw: bytes) -> bool:
     """Return whether an entry is a periodic no-op, which need not be archived promptly."""
-    return len(raw) < _SIGN_OF_LIFE_BYTES and parse(raw).kind == "n"
+    return len(raw) < _NOOP_BYTES_MAX and parse(raw).kind == "n"

@@ -19,7 +19,7 @@ from tiering.backup.catalogue import Catalogue, Progress, no_progress
 from tiering.backup.interface import LATEST
 from tiering.backup.mongo.take import collections_of
 from tiering.backup.mongo.window import read_window
-from tiering.backup.stores.mongo import layout as mongo_layout
+from tiering.backup.stores.mongo import layout
 from tiering.backup.stores.mongo.oplog import RawEntry
 from tiering.backup.stores.mongo.replay import Replay
 from tiering.errors import BadArgument, CorruptCopy, FingerprintMismatch, HeldError, NotFound
@@ -76,7 +76,7 @@ class Plan:
 
 
 @dataclass(frozen=True, slots=True)
-class Restored:
+class RestoredServer:
     """The result of a restore.
 
     Attributes:
@@ -103,7 +103,7 @@ def restore(
     is_approved: bool = False,
     backup_id: str | None = None,
     progress: Progress = no_progress,
-) -> Restored:
+) -> RestoredServer:
     """Restore a server exactly to a recovery target: `latest`, `seconds,increment`, or a timestamp with time zone.
 
     `is_approved` allows deleting the data on the server. Without `backup_id`, the restore starts from the newest backup
@@ -135,7 +135,7 @@ def restore(
         server.name_incarnation(name, is_restoring=False, note=note, now=now)
     documents = sum(content.count for content in replay.contents.values())
     at = max(replay.at or plan.until, Position.parse(plan.backup.ends))
-    return Restored(plan.backup.backup_id, str(at), replay.written_at, name, documents, replay.entries)
+    return RestoredServer(plan.backup.backup_id, str(at), replay.written_at, name, documents, replay.entries)
 
 
 def prepare(
@@ -168,7 +168,7 @@ def _choose(catalogue: Catalogue, target: Target, source: str, backup_id: str | 
     if backup_id is not None:
         backup = catalogue.entry(backup_id).backup
         if not _is_before(backup, target):
-            raise _no_way(target, source, f"backup {backup_id} ends at {backup.ends}, after the target")
+            raise _unreachable(target, source, f"backup {backup_id} ends at {backup.ends}, after the target")
         return backup
     entries = catalogue.entries(StoreName.MONGODB, source)
     usable = [entry.backup for entry in entries if entry.state is not BackupState.FAILED]
@@ -176,7 +176,7 @@ def _choose(catalogue: Catalogue, target: Target, source: str, backup_id: str | 
     if not fitting:
         oldest = min((backup.ends for backup in usable), key=Position.parse, default="")
         cause = f"the oldest backup ends at {oldest}, after the target" if usable else "there is no backup"
-        raise _no_way(target, source, cause)
+        raise _unreachable(target, source, cause)
     return max(fitting, key=lambda backup: Position.parse(backup.ends))
 
 
@@ -198,7 +198,7 @@ def _refuse_other_history(catalogue: Catalogue, backup: Backup, logs: Sequence[L
     others = [span for span in every if span.incarnation != backup.incarnation and span.stored_at > newest]
     if others:
         cause = f"the server has since started another history ({others[-1].incarnation}), which has no backup yet"
-        raise _no_way(Target(), backup.source, cause, "Take a full backup, or specify a recovery target.")
+        raise _unreachable(Target(), backup.source, cause, "Take a full backup, or specify a recovery target.")
 
 
 def reach_of(backup: Backup, logs: Sequence[LogRange]) -> Position:
@@ -219,14 +219,14 @@ def _reach(backup: Backup, logs: Sequence[LogRange], target: Target) -> tuple[li
             if target == Target() or (target.position is not None and target.position >= begins):
                 cause = f"the archived oplog has a gap from {reach} to {begins}"
                 hint = f"Choose a target before {reach}, or one after the next backup."
-                raise _no_way(target, backup.source, cause, hint)
+                raise _unreachable(target, backup.source, cause, hint)
             break
         if ends > Position.parse(backup.ends):
             ranges.append(span)
             reach = max(reach, ends)
     if target.position is not None and target.position >= reach and target.position > Position.parse(backup.ends):
         cause = f"the archived oplog ends before {reach}"
-        raise _no_way(target, backup.source, cause, "Use `latest` to restore to the end of the archive.")
+        raise _unreachable(target, backup.source, cause, "Use `latest` to restore to the end of the archive.")
     return ranges, reach
 
 
@@ -252,7 +252,7 @@ def _last(
         if is_passed:
             break
     if target.time is not None and not is_passed:
-        raise _no_way(target, backup.source, f"the archived oplog ends with {last}, before that time")
+        raise _unreachable(target, backup.source, f"the archived oplog ends with {last}, before that time")
     return target.position or last
 
 
@@ -287,10 +287,10 @@ def read_newest(catalogue: Catalogue, ranges: Sequence[LogRange]) -> list[RawEnt
 def _successor(catalogue: Catalogue, gone: LogRange, known: Collection[str]) -> LogRange | None:
     """Find the new range into which the archiver has merged a range since it was listed."""
     every = catalogue.logs(gone.store, gone.source, gone.incarnation)
-    return next((other for other in every if _is_around(other, gone) and other.stored.name not in known), None)
+    return next((other for other in every if _contains(other, gone) and other.stored.name not in known), None)
 
 
-def _is_around(outer: LogRange, inner: LogRange) -> bool:
+def _contains(outer: LogRange, inner: LogRange) -> bool:
     begins, ends = Position.parse(outer.begins), Position.parse(outer.ends)
     return begins <= Position.parse(inner.begins) and Position.parse(inner.ends) <= ends
 
@@ -302,7 +302,7 @@ def _checked(catalogue: Catalogue, span: LogRange, plan: Plan) -> bytes:
     except NotFound:
         others = [other for other in plan.ranges if other.stored.name != span.stored.name]
         successor = _successor(catalogue, span, {span.stored.name, *(other.stored.name for other in others)})
-        if successor is None and any(_is_around(one, span) and one.stored_at >= span.stored_at for one in others):
+        if successor is None and any(_contains(one, span) and one.stored_at >= span.stored_at for one in others):
             return b""  # listed after its merge but before its deletion, so the merged range is in the plan too
         if successor is None:
             raise
@@ -337,13 +337,13 @@ def clear_server(server: MongoServer, is_approved: bool) -> None:
 
 def load_backup(catalogue: Catalogue, backup: Backup, replay: Replay, progress: Progress) -> None:
     """Load the dump, and replay the oplog entries that were written during the dump."""
-    for shape in mongo_layout.shapes_from_json(catalogue.vault.fetch(backup.objects[0])):
+    for shape in layout.shapes_from_json(catalogue.vault.fetch(backup.objects[0])):
         replay.begin(shape)
     twice = set()
     for collection in collections_of(backup):
         if collection.objects:
             with catalogue.vault.stream(collection.objects) as stream:
-                for batch in mongo_layout.cut(stream):
+                for batch in layout.cut(stream):
                     twice |= {(collection.namespace, identity) for identity in replay.load(collection.namespace, batch)}
                     progress(batch.size_bytes, collection.namespace)
     begins = Position.parse(backup.begins)
@@ -360,6 +360,6 @@ def load_backup(catalogue: Catalogue, backup: Backup, replay: Replay, progress: 
     replay.flush()
 
 
-def _no_way(target: Target, source: str, cause: str, hint: str = "") -> NotFound:
+def _unreachable(target: Target, source: str, cause: str, hint: str = "") -> NotFound:
     hint = hint or "`tiering backups --store mongodb` lists the backups and gaps."
     return NotFound("restore", f"mongodb {source} to {target}", cause, hint)

@@ -20,7 +20,7 @@ from pydantic import SecretStr
 
 from tiering.backup.catalogue import Catalogue, Progress, new_backup_id, no_progress
 from tiering.backup.mongo.window import OplogWindow
-from tiering.backup.stores.mongo import layout as mongo_layout
+from tiering.backup.stores.mongo import layout
 from tiering.errors import CommitConflict, StoreUnavailable
 from tiering.model.backup import Backup, BackupKind, StoredObject, StoreName
 from tiering.stores.bson.batches import RawBatch, print_of
@@ -67,9 +67,9 @@ def backup(
         if ensure_incarnation(server, now) != incarnation:
             raise CommitConflict("back up", source, "the server was restored during the backup", "Retry.")
         _check_window(source, window, dumped)
-        head = catalogue.vault.put(f"{prefix}shapes.json", mongo_layout.shapes_to_json(shapes))
+        head = catalogue.vault.put(f"{prefix}shapes.json", layout.shapes_to_json(shapes))
         tail, last = window.objects, window.written_at
-        progress(sum(part.size_bytes for part in tail), mongo_layout.OPLOG)
+        progress(sum(part.size_bytes for part in tail), layout.OPLOG)
         facts: dict[str, object] = {
             **server.facts(),
             "collections": [_facts_of(dump) for dump in dumped],
@@ -157,7 +157,7 @@ def _dump_collection(
 ) -> Dumped:
     name = shape.namespace
     stream = _DocumentStream(mongo_dump.documents(server, name), lambda size: progress(size, name))
-    path = f"{mongo_layout.file_stem(shape.database)}/{mongo_layout.file_stem(shape.name)}.bson."
+    path = f"{layout.file_stem(shape.database)}/{layout.file_stem(shape.name)}.bson."
     try:
         parts = catalogue.vault.put_stream(f"{prefix}dump/{path}", stream)
     except mongo_dump.CollectionDropped:

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from datetime import datetime
 
 from tiering.backup.stores.mongo import layout
-from tiering.backup.stores.mongo.oplog import Following, RawEntry
+from tiering.backup.stores.mongo.oplog import OplogCursor, RawEntry
 from tiering.backup.vault.encrypted import Vault
 from tiering.errors import StoreUnavailable, TieringError
 from tiering.model.backup import Backup, StoredObject
@@ -29,7 +29,7 @@ class OplogWindow:
 
     def __init__(self, server: MongoServer, since: Position, vault: Vault, prefix: str) -> None:
         self._server, self._since, self._vault, self._prefix = server, since, vault, prefix
-        self._following = Following(server, since)
+        self._cursor = OplogCursor(server, since)
         self._waiting: list[RawEntry] = []
         self._waiting_bytes = 0
         self._goal: Position | None = None
@@ -49,7 +49,7 @@ class OplogWindow:
     def __exit__(self, *_: object) -> None:
         self._is_given_up.set()
         self._thread.join()
-        self._following.close()
+        self._cursor.close()
 
     def finish(self) -> Position:
         """Store all entries up to and including a position that covers every read so far, and return that position.
@@ -60,9 +60,9 @@ class OplogWindow:
         self._is_ending.set()  # before the end is chosen, so that no later entry is stored
         ends = self._goal = self._server.await_majority()
         while self._thread.is_alive():
-            reached = self._following.through
+            reached = self._cursor.through
             self._thread.join(_WAIT_SECONDS)
-            if self._thread.is_alive() and self._following.through == reached:
+            if self._thread.is_alive() and self._cursor.through == reached:
                 raise StoreUnavailable("read oplog", str(ends), f"no entry arrived for {_WAIT_SECONDS:.0f} s")
         if self._problem is not None:
             raise self._problem
@@ -72,13 +72,13 @@ class OplogWindow:
     def _collect(self) -> None:
         try:
             # An idle cursor may not have caught up: it stays on a former primary, and that member may lag.
-            while not self._is_given_up.is_set() and (self._goal is None or self._following.through < self._goal):
+            while not self._is_given_up.is_set() and (self._goal is None or self._cursor.through < self._goal):
                 self._read()
         except TieringError as exc:
             self._problem = exc
 
     def _read(self) -> None:
-        entries = self._following.take(0)
+        entries = self._cursor.take(0)
         self._waiting += entries
         self._waiting_bytes += sum(len(raw) for _, raw in entries)
         if self._waiting_bytes >= PART_BYTES and not self._is_ending.is_set():

@@ -1,0 +1,1 @@
+"""Pure decisions without I/O: recovery targets, retention, and validation of the heartbeat."""

@@ -7,10 +7,10 @@ from collections.abc import Iterable, Mapping
 from tiering.errors import PermanentError, Unsupported
 from tiering.model.backup import Backup, BackupKind, BackupState, CatalogueEntry, lsn_number
 
-FIRST_WITH_INCREMENTS = 17
+INCREMENTAL_VERSION_MIN = 17
 
 
-def parent_of_increment(
+def select_parent(
     entries: Iterable[CatalogueEntry], source: str, system_id: str, timeline: int, facts: Mapping[str, object]
 ) -> Backup | None:
     """Return the newest full backup of this system and timeline, or None if a full backup has to be taken first.
@@ -22,8 +22,8 @@ def parent_of_increment(
         PermanentError: summarize_wal is off.
     """
     major = int(str(facts["server_version"])) // 10_000
-    if major < FIRST_WITH_INCREMENTS:
-        cause = f"PostgreSQL {major} has no incremental backups, which were added in {FIRST_WITH_INCREMENTS}"
+    if major < INCREMENTAL_VERSION_MIN:
+        cause = f"PostgreSQL {major} has no incremental backups, which were added in {INCREMENTAL_VERSION_MIN}"
         hint = "Remove `incremental` from the policy file. Full backups and WAL are enough for point-in-time recovery."
         raise Unsupported("back up", source, cause, hint)
     if facts["summarize_wal"] != "on":

@@ -35,7 +35,7 @@ PROVEN_MIN = 2
 
 CLOCK_AHEAD_MAX = timedelta(hours=24)
 
-_BEHIND_ALL = "~"
+_AFTER_ALL = "~"
 """A string that sorts after every encoded position."""
 
 _NEEDS_LOG_TO_START = (StoreName.POSTGRESQL,)
@@ -113,7 +113,7 @@ def plan_retention(
         for why in [reasons[entry.backup.backup_id]]
     )
     stays = [verdict.entry.backup for verdict in backups if verdict.is_kept]
-    return RetentionPlan(strategy.store, source, now, backups, _judge_logs(strategy, stays, bases))
+    return RetentionPlan(strategy.store, source, now, backups, _plan_ranges(strategy, stays, bases))
 
 
 def usable(entries: Iterable[CatalogueEntry]) -> list[CatalogueEntry]:
@@ -199,10 +199,10 @@ class _Bases:
         self.logs: dict[str, list[_Log]] = defaultdict(list)
         for log in logs:
             self.logs[log.incarnation].append(_Log(log, encode_position(log.begins), encode_position(log.ends)))
-        for stretches in self.logs.values():
-            stretches.sort(key=lambda stretch: stretch.begins)
-        self._signs = [(log.stored_at, log.incarnation, log.timeline) for log in logs]
-        self._signs += [
+        for spans in self.logs.values():
+            spans.sort(key=lambda span: span.begins)
+        self._activity = [(log.stored_at, log.incarnation, log.timeline) for log in logs]
+        self._activity += [
             (entry.backup.ended_at, entry.backup.incarnation, _timeline(entry.backup))
             for entry in entries
             if entry.backup.incarnation
@@ -225,10 +225,10 @@ class _Bases:
         proven = [entry for entry in old if entry.state is BackupState.PROVEN]
         whole, sound = ([entry for entry in some if not entry.backup.may_lack_blocks] for some in (old, proven))
         began = {branch: position for (name, branch), position in self._forks.items() if name == history}
-        for stretch in logs:
-            began[stretch.log.timeline] = min(stretch.begins, began.get(stretch.log.timeline, stretch.begins))
+        for span in logs:
+            began[span.log.timeline] = min(span.begins, began.get(span.log.timeline, span.begins))
         chosen: dict[str, tuple[Backup, str]] = {}
-        for branch in self._shown(history):
+        for branch in self._active_timelines(history):
             whole_from = self._whole_from(logs, branch)
             for entries, label in (
                 (old, "newest backup"), (proven, "newest proven backup"),
@@ -240,17 +240,17 @@ class _Bases:
                     chosen.setdefault(backup.backup_id, (backup, why))
         return list(chosen.values())
 
-    def _shown(self, history: str) -> list[int]:
+    def _active_timelines(self, history: str) -> list[int]:
         """Return the timelines of an incarnation that were current during the window.
 
         These are the timelines with a backup or range in the window, and that of the last activity before it, because
         an idle server archives nothing more. For a server that was just recovered, only the timeline's start is known.
         """
-        shown = {branch for at, name, branch in self._signs if at >= self.opens and name == history}
-        if self._signs and max(self._signs)[1] == history:
-            newest = max(branch for _, name, branch in self._signs if name == history)
+        shown = {branch for at, name, branch in self._activity if at >= self.opens and name == history}
+        if self._activity and max(self._activity)[1] == history:
+            newest = max(branch for _, name, branch in self._activity if name == history)
             shown |= {branch for name, branch in self._forks if name == history and branch > newest}
-        last = max((sign for sign in self._signs if sign[0] < self.opens), default=None)
+        last = max((event for event in self._activity if event[0] < self.opens), default=None)
         return sorted(shown | ({last[2]} if last and last[1] == history else set()))
 
     def _whole_from(self, logs: Iterable[_Log], branch: int) -> str:
@@ -260,12 +260,12 @@ class _Bases:
         the safer error.
         """
         covered, whole_from = "", ""
-        for stretch in logs:
-            if stretch.log.timeline <= branch:
-                is_own = stretch.log.timeline == branch
-                if stretch.begins > covered and is_own and stretch.log.stored_at < self.opens:
-                    whole_from = stretch.begins
-                covered = max(covered, stretch.ends)
+        for span in logs:
+            if span.log.timeline <= branch:
+                is_own = span.log.timeline == branch
+                if span.begins > covered and is_own and span.log.stored_at < self.opens:
+                    whole_from = span.begins
+                covered = max(covered, span.ends)
         return whole_from
 
 
@@ -279,7 +279,7 @@ def _newest_on_branch(leading: Sequence[Backup], began: Mapping[int, str], branc
     newest = []
     for earlier in {_timeline(backup) for backup in leading if _timeline(backup) < branch}:
         forks = [began[later] for later in began if earlier < later <= branch]
-        for fork in forks or [_BEHIND_ALL]:
+        for fork in forks or [_AFTER_ALL]:
             fitting = [
                 backup for backup in leading if _timeline(backup) == earlier and encode_position(backup.ends) <= fork
             ]
@@ -301,25 +301,25 @@ def replayed_from(backup: Backup) -> str:
     return backup.begins if backup.store in _NEEDS_LOG_TO_START else backup.ends
 
 
-def _judge_logs(strategy: StoreStrategy, kept: Sequence[Backup], bases: _Bases) -> tuple[LogVerdict, ...]:
+def _plan_ranges(strategy: StoreStrategy, kept: Sequence[Backup], bases: _Bases) -> tuple[LogVerdict, ...]:
     """Decide on every archived range, and return the decisions oldest first."""
     own = [_own_log(backup) for backup in kept if strategy.store in _NEEDS_LOG_TO_START and backup.begins]
     verdicts = []
     for history, logs in bases.logs.items():
         floor = bases.floor(history)
         needed_logs = [needed for needed in own if needed[1] == history]
-        for stretch in logs:
-            why = _why_kept(stretch, floor, needed_logs, bases.opens) if bases.has_window else ""
-            verdicts.append(LogVerdict(stretch.log, bool(why), why or "no target in the PITR window needs it"))
+        for span in logs:
+            why = _why_kept(span, floor, needed_logs, bases.opens) if bases.has_window else ""
+            verdicts.append(LogVerdict(span.log, bool(why), why or "no target in the PITR window needs it"))
     return tuple(sorted(verdicts, key=lambda verdict: verdict.log.stored_at))
 
 
-def _why_kept(stretch: _Log, floor: str | None, own: Sequence[tuple[str, str, str, str]], opens: datetime) -> str:
-    if stretch.log.stored_at >= opens:
+def _why_kept(span: _Log, floor: str | None, own: Sequence[tuple[str, str, str, str]], opens: datetime) -> str:
+    if span.log.stored_at >= opens:
         return "inside the PITR window"
-    if floor is not None and stretch.ends > floor:
+    if floor is not None and span.ends > floor:
         return "needed to reach the PITR window"
-    users = (backup_id for backup_id, _, first, last in own if stretch.begins < last and stretch.ends > first)
+    users = (backup_id for backup_id, _, first, last in own if span.begins < last and span.ends > first)
     backup_id = next(users, None)
     return f"{backup_id} needs it to become consistent" if backup_id else ""
 

@@ -68,7 +68,7 @@ class Target:
 
 
 @dataclass(frozen=True, slots=True)
-class Stretch:
+class WalRange:
     """An LSN range on one timeline."""
 
     timeline: int
@@ -88,7 +88,7 @@ class LogReport:
 
     timeline: int
     ends: int
-    gaps: tuple[Stretch, ...]
+    gaps: tuple[WalRange, ...]
     needs_full: str
 
 
@@ -119,19 +119,19 @@ def parse_target(text: str, *, inclusive: bool = True, timeline: int = 0) -> Tar
     return Target(TargetKind.TIME, moment, "", inclusive, timeline)
 
 
-def parse_history(timeline: int, text: str) -> tuple[Stretch, ...]:
+def parse_history(timeline: int, text: str) -> tuple[WalRange, ...]:
     """Parse a timeline history file into a path, oldest timeline first."""
     path, begins = [], 0
     for line in text.splitlines():
         words = line.split("#")[0].split()
         if len(words) >= 2:
             ends = lsn_number(words[1])
-            path.append(Stretch(int(words[0]), begins, ends))
+            path.append(WalRange(int(words[0]), begins, ends))
             begins = ends
-    return (*path, Stretch(timeline, begins, END))
+    return (*path, WalRange(timeline, begins, END))
 
 
-def choose_path(ranges: Sequence[LogRange], histories: Mapping[int, str], timeline: int = 0) -> tuple[Stretch, ...]:
+def choose_path(ranges: Sequence[LogRange], histories: Mapping[int, str], timeline: int = 0) -> tuple[WalRange, ...]:
     """Return the path of the requested timeline, or else of the newest.
 
     Raises:
@@ -148,65 +148,65 @@ def choose_path(ranges: Sequence[LogRange], histories: Mapping[int, str], timeli
     return parse_history(wanted, histories.get(wanted, ""))
 
 
-def covered_until(spans: Spans, path: Sequence[Stretch], begins: int) -> int:
+def covered_until(spans: Spans, path: Sequence[WalRange], begins: int) -> int:
     """Return the LSN up to which WAL is archived without a gap from `begins`."""
     position = begins
-    for stretch in path:
-        if position >= stretch.ends:
+    for wal_range in path:
+        if position >= wal_range.ends:
             continue
-        there = spans.get(stretch.timeline, ())
+        there = spans.get(wal_range.timeline, ())
         at = bisect_right(there, position, key=lambda span: span[0]) - 1
         if at >= 0 and position < there[at][1]:
-            position = min(there[at][1], stretch.ends)
-        if position < stretch.ends:
+            position = min(there[at][1], wal_range.ends)
+        if position < wal_range.ends:
             break
     return position
 
 
-def resume_at(ranges: Sequence[LogRange], stretch: Stretch, restart: int, segment_bytes: int) -> int:
+def resume_at(ranges: Sequence[LogRange], wal_range: WalRange, restart: int, segment_bytes: int) -> int:
     """Return the LSN at which to resume streaming a timeline without leaving a gap.
 
     Args:
         ranges: the archived ranges.
-        stretch: the timeline and its range.
+        wal_range: the timeline and its range.
         restart: the slot's restart LSN, from which the server is certain to have WAL.
         segment_bytes: the segment size. A segment is read from its first page, so a new range must start there.
     """
-    spans = merge_spans(ranges).get(stretch.timeline, ())
+    spans = merge_spans(ranges).get(wal_range.timeline, ())
     if not spans:
-        begins = stretch.begins if stretch.begins else restart
+        begins = wal_range.begins if wal_range.begins else restart
         return begins - begins % segment_bytes
     # Everything before the restart LSN is archived. Ranges after it may have been stored out of order.
     before = [(low, high) for low, high in spans if low <= restart]
     return before[-1][1] if before else restart - restart % segment_bytes
 
 
-def find_gaps(spans: Spans, path: Sequence[Stretch], begins: int) -> tuple[Stretch, ...]:
+def find_gaps(spans: Spans, path: Sequence[WalRange], begins: int) -> tuple[WalRange, ...]:
     """Return the gaps after an LSN: missing WAL that is followed by archived WAL."""
-    gaps: list[Stretch] = []
+    gaps: list[WalRange] = []
     position = begins
-    for stretch in path:
-        there = spans.get(stretch.timeline, ())
-        for low, high in [span for span in there if span[1] > position and span[0] < stretch.ends]:
+    for wal_range in path:
+        there = spans.get(wal_range.timeline, ())
+        for low, high in [span for span in there if span[1] > position and span[0] < wal_range.ends]:
             if low > position:
-                gaps.append(Stretch(stretch.timeline, position, low))
-            position = max(position, min(high, stretch.ends))
-        is_last = stretch is path[-1]
-        if not is_last and position < stretch.ends:
-            gaps.append(Stretch(stretch.timeline, position, stretch.ends))
-            position = stretch.ends
+                gaps.append(WalRange(wal_range.timeline, position, low))
+            position = max(position, min(high, wal_range.ends))
+        is_last = wal_range is path[-1]
+        if not is_last and position < wal_range.ends:
+            gaps.append(WalRange(wal_range.timeline, position, wal_range.ends))
+            position = wal_range.ends
     return tuple(gaps)
 
 
-def is_on(backup: Backup, path: Sequence[Stretch]) -> bool:
+def is_on(backup: Backup, path: Sequence[WalRange]) -> bool:
     """Return whether a backup ended on this timeline path."""
     ends = lsn_number(backup.ends)
     timeline = int(str(backup.facts.get("timeline", 1)))
-    return any(stretch.timeline == timeline and stretch.begins <= ends <= stretch.ends for stretch in path)
+    return any(wal_range.timeline == timeline and wal_range.begins <= ends <= wal_range.ends for wal_range in path)
 
 
 def usable_bases(
-    entries: Sequence[CatalogueEntry], path: Sequence[Stretch], incarnation: str, named: str | None = None
+    entries: Sequence[CatalogueEntry], path: Sequence[WalRange], incarnation: str, named: str | None = None
 ) -> list[Backup]:
     """Return the backups on this path that are not FAILED and whose parent is usable, newest first.
 
@@ -261,7 +261,7 @@ def refuse_late(target: Target, ends: int, last_commit: datetime | None) -> NotF
     return NotFound("restore", str(target), cause, "Choose an earlier target, or `latest` for the end of the archive.")
 
 
-def refuse_holes(gaps: Sequence[Stretch], target: Target) -> None:
+def refuse_holes(gaps: Sequence[WalRange], target: Target) -> None:
     """Raise NotFound if the archive has a gap: `latest` would otherwise silently restore an earlier state."""
     if gaps:
         cause = f"the WAL archive has a gap from {lsn_text(gaps[0].begins)} to {lsn_text(gaps[0].ends)}"
@@ -283,7 +283,7 @@ def refuse_early(bases: Sequence[Backup], target: Target) -> NotFound:
     return NotFound("restore", str(target), cause, "A backup can only be restored to its end or later.")
 
 
-def judge_log(
+def evaluate_archive(
     entries: Sequence[CatalogueEntry], ranges: Sequence[LogRange], histories: Mapping[int, str], incarnation: str
 ) -> LogReport:
     """Find the gaps in one system's WAL archive, and determine whether a new full backup is needed.

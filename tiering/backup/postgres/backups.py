@@ -17,7 +17,7 @@ from tiering.backup.interface import Details, Restored, RestoreRequest, StoreBac
 from tiering.backup.plan.wal import Target, TargetKind, parse_target
 from tiering.backup.postgres.restore import check_reached, restore, verify_backup, window
 from tiering.backup.postgres.take import backup as take_backup
-from tiering.backup.postgres.wal.archive import LogArchive, judge, segment_bytes_of
+from tiering.backup.postgres.wal.archive import LogArchive, inspect_archive, segment_bytes_of
 from tiering.backup.postgres.wal.watch import check_log
 from tiering.backup.stores.postgres.inspect import inspect
 from tiering.backup.stores.postgres.programs import PgTools, find_programs
@@ -154,14 +154,14 @@ class PostgresBackups(StoreBackups):
     def window(self) -> Window:
         with self._scratch().directory() as private:
             begins, ends = window(self.catalogue, self.source, _tools(), private)
-        report = judge(self.catalogue, self.source, self.newest().backup.incarnation)
+        report = inspect_archive(self.catalogue, self.source, self.newest().backup.incarnation)
         gaps = [f"WAL is missing from {lsn_text(gap.begins)} to {lsn_text(gap.ends)}" for gap in report.gaps]
         return Window(self.store, self.source, begins, ends, gap=report.needs_full or "; ".join(gaps))
 
     @override
     def find_gaps(self, newest: Backup) -> list[str]:
         try:
-            report = judge(self.catalogue, self.source, newest.incarnation)
+            report = inspect_archive(self.catalogue, self.source, newest.incarnation)
         except NotFound as exc:
             return [str(exc)]
         gaps = [f"{lsn_text(gap.begins)} to {lsn_text(gap.ends)} on timeline {gap.timeline}" for gap in report.gaps]

@@ -20,14 +20,19 @@ from errno import EDQUOT, ENOSPC
 from pathlib import Path
 
 from tiering.backup.catalogue import Catalogue, Progress, no_progress
-from tiering.backup.plan import wal as recovery
+from tiering.backup.plan import wal
 from tiering.backup.plan.wal import Target
 from tiering.backup.postgres.wal.archive import LogArchive, segment_bytes_of
 from tiering.backup.postgres.wal.scan import Commit, Scan
 from tiering.backup.stores.postgres.base_tar import unpack
 from tiering.backup.stores.postgres.inspect import reached
 from tiering.backup.stores.postgres.manifest import verify_directory
-from tiering.backup.stores.postgres.programs import PgTools, configure_libraries, configure_recovery, forget_visibility
+from tiering.backup.stores.postgres.programs import (
+    PgTools,
+    configure_libraries,
+    configure_recovery,
+    remove_visibility_maps,
+)
 from tiering.errors import AlreadyExists, NotFound, StoreFull, VerificationError
 from tiering.model.backup import Backup, StoreName, lsn_number, lsn_text
 from tiering.stores.servers.scratch import ScratchServer
@@ -55,7 +60,7 @@ listen_addresses = '127.0.0.1'
 
 
 @dataclass(frozen=True, slots=True)
-class Moment:
+class ResolvedTarget:
     """A resolved recovery target.
 
     Attributes:
@@ -85,7 +90,7 @@ class RestoredDirectory:
     """A data directory that recovers to its target when a server is started on it."""
 
     directory: Path
-    moment: Moment
+    moment: ResolvedTarget
 
 
 def restore(
@@ -112,11 +117,14 @@ def restore(
         StoreFull: there is not enough disk space.
         StoreUnavailable: the bucket is unreachable.
     """
-    refuse_full(into)
+    require_empty(into)
     into.parent.mkdir(parents=True, exist_ok=True)
-    with _full_disk_named(into), scan_of(catalogue, source, tools, into.parent, target.timeline, incarnation) as scan:
+    with (
+        _raising_store_full(into),
+        scan_of(catalogue, source, tools, into.parent, target.timeline, incarnation) as scan,
+    ):
         moment = resolve(catalogue, scan, target, source, backup_id)
-        _check_room(moment, into, scan)
+        _check_disk_space(moment, into, scan)
         progress(0, str(moment))
         _put_base(catalogue, moment.links, into, scan.tools, progress)
         (into / "pg_wal").mkdir(mode=0o700, exist_ok=True)
@@ -127,23 +135,25 @@ def restore(
     return RestoredDirectory(into, moment)
 
 
-def resolve(catalogue: Catalogue, scan: Scan, target: Target, source: str, backup_id: str | None = None) -> Moment:
+def resolve(
+    catalogue: Catalogue, scan: Scan, target: Target, source: str, backup_id: str | None = None
+) -> ResolvedTarget:
     """Resolve a target to a backup chain and a WAL record; raise NotFound if it cannot be reached."""
     entries = catalogue.entries(StoreName.POSTGRESQL, source)
     path = scan.archive.path
-    bases = recovery.usable_bases(entries, path, scan.incarnation, backup_id)
+    bases = wal.usable_bases(entries, path, scan.incarnation, backup_id)
     if backup_id is not None:
         bases = [base for base in bases if base.backup_id == backup_id]
         if not bases:
             hint = "`tiering backups` shows the usable ones."
             raise NotFound("restore", backup_id, "no usable backup has this id on this timeline", hint)
-    for base in recovery.bases_before(bases, target):
+    for base in wal.bases_before(bases, target):
         boundary = scan.find(target, lsn_number(base.begins), lsn_number(base.ends))
         if boundary is not None:
-            links = recovery.links_of(base, entries)
-            timeline = next(stretch.timeline for stretch in path if boundary.stop < stretch.ends)
-            return Moment(links, timeline, boundary.stop, boundary.beyond, boundary.included, boundary.excluded)
-    raise recovery.refuse_early(bases, target)
+            links = wal.links_of(base, entries)
+            timeline = next(wal_range.timeline for wal_range in path if boundary.stop < wal_range.ends)
+            return ResolvedTarget(links, timeline, boundary.stop, boundary.beyond, boundary.included, boundary.excluded)
+    raise wal.refuse_early(bases, target)
 
 
 @contextmanager
@@ -181,7 +191,7 @@ def newest_of(catalogue: Catalogue, source: str, incarnation: str | None = None)
     return entries[-1]
 
 
-def refuse_full(into: Path) -> None:
+def require_empty(into: Path) -> None:
     """Raise AlreadyExists unless `into` is an empty or new directory: a restore never overwrites files."""
     if into.exists() and (not into.is_dir() or any(into.iterdir())):
         raise AlreadyExists("restore", str(into), "it is not an empty directory", "Choose an empty or new directory.")
@@ -224,7 +234,7 @@ def _put_base(catalogue: Catalogue, links: tuple[Backup, ...], into: Path, tools
         tools.combine(directories, into)
         into.chmod(0o700)
         verify_directory(into, links[-1].backup_id)
-        forget_visibility(into)
+        remove_visibility_maps(into)
 
 
 def _unpack(catalogue: Catalogue, backup: Backup, directory: Path | None, progress: Progress = no_progress) -> None:
@@ -238,7 +248,7 @@ def _unpack(catalogue: Catalogue, backup: Backup, directory: Path | None, progre
 
 
 @contextmanager
-def _full_disk_named(into: Path) -> Iterator[None]:
+def _raising_store_full(into: Path) -> Iterator[None]:
     """Raise StoreFull when the disk fills up: the WAL's size is not known in advance, and the disk may be shared."""
     try:
         yield
@@ -249,7 +259,7 @@ def _full_disk_named(into: Path) -> Iterator[None]:
         raise StoreFull("restore", str(into), "its file system is full", hint) from exc
 
 
-def _check_room(moment: Moment, into: Path, scan: Scan) -> None:
+def _check_disk_space(moment: ResolvedTarget, into: Path, scan: Scan) -> None:
     """Require free space for the backup chain, the files that combining rewrites, and twice the WAL."""
     log_bytes = moment.stop - lsn_number(moment.links[-1].begins) + 2 * scan.archive.segment_bytes
     links = [link.size_bytes for link in moment.links]
@@ -268,10 +278,10 @@ def window(catalogue: Catalogue, source: str, tools: PgTools, near: Path) -> tup
     """
     with scan_of(catalogue, source, tools, near) as scan:
         entries = catalogue.entries(StoreName.POSTGRESQL, source)
-        bases = recovery.usable_bases(entries, scan.archive.path, scan.incarnation)
+        bases = wal.usable_bases(entries, scan.archive.path, scan.incarnation)
         if not bases:
-            raise recovery.refuse_early(bases, Target(recovery.TargetKind.LATEST))
+            raise wal.refuse_early(bases, Target(wal.TargetKind.LATEST))
         last = scan.last_commit(lsn_number(bases[0].begins))
         oldest = min(bases, key=lambda base: lsn_number(base.ends))
-        begins = recovery.ended_at(oldest)
+        begins = wal.ended_at(oldest)
         return begins, max(begins, last.ended_at) if last else begins

@@ -17,7 +17,7 @@ from tiering.model.backup import BackupKind, StoreName
 from tiering.service import Service, Tell
 from tiering.settings import load_recovery_settings, load_settings
 
-LEAVE_SECONDS = 5.0
+SHUTDOWN_SECONDS = 5.0
 """How long shutdown waits for a running full backup. Retention deletes what an abandoned one has stored."""
 
 
@@ -29,18 +29,18 @@ class PostgresLog(Service):
     """
 
     def __init__(
-        self, tell: Tell, source: str | None = None, slot: str = "tiering", name: str = "tiering", full: bool = True
+        self, notify: Tell, source: str | None = None, slot: str = "tiering", name: str = "tiering", full: bool = True
     ) -> None:
-        self._tell = tell
+        self._notify = notify
         self.source, self._url = choose_source(load_settings(), StoreName.POSTGRESQL, source)
         self._catalogue = Catalogue(vault_of(load_recovery_settings()))
-        self._receiver = Receiver(self._catalogue, self._url, self.source, slot, name, tell=tell)
+        self._receiver = Receiver(self._catalogue, self._url, self.source, slot, name, notify=notify)
         take_full = self._take_full if full else None
-        self._watch = Watch(self._catalogue, self._url, self.source, tell=tell, take_full=take_full)
+        self._watch = Watch(self._catalogue, self._url, self.source, notify=notify, take_full=take_full)
 
     @override
     def run(self, stop: threading.Event) -> None:
-        self._tell(f"streaming the WAL of PostgreSQL {self.source}; press Ctrl-C to stop")
+        self._notify(f"streaming the WAL of PostgreSQL {self.source}; press Ctrl-C to stop")
         ending = threading.Event()
         watcher = threading.Thread(target=self._watch.run, args=(ending,), name="watch", daemon=True)
         watcher.start()
@@ -48,7 +48,7 @@ class PostgresLog(Service):
             self._receiver.run(stop)
         finally:
             ending.set()
-            watcher.join(LEAVE_SECONDS)
+            watcher.join(SHUTDOWN_SECONDS)
 
     @override
     def status(self) -> str:
@@ -62,4 +62,4 @@ class PostgresLog(Service):
 
     def _take_full(self) -> None:
         taken = backup(self._catalogue, self._url, self.source, BackupKind.FULL, datetime.now(UTC))
-        self._tell(f"{self.source}: took full backup {taken.backup_id}")
+        self._notify(f"{self.source}: took full backup {taken.backup_id}")

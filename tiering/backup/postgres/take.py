@@ -15,8 +15,8 @@ from typing import Any
 from pydantic import SecretStr
 
 from tiering.backup.catalogue import Catalogue, Progress, new_backup_id, no_progress
-from tiering.backup.plan.incremental import parent_of_increment
-from tiering.backup.plan.wal import Stretch
+from tiering.backup.plan.incremental import select_parent
+from tiering.backup.plan.wal import WalRange
 from tiering.backup.postgres.wal.archive import store_history, stored_until
 from tiering.backup.postgres.wal.stream import fill
 from tiering.backup.stores.postgres.base_backup import base_backup
@@ -60,15 +60,15 @@ def backup(
         here = _identify(catalogue, url, source)
         if kind is BackupKind.INCREMENTAL:
             entries = catalogue.entries(StoreName.POSTGRESQL, source)
-            parent = parent_of_increment(entries, source, here.system_id, here.timeline, facts)
+            parent = select_parent(entries, source, here.system_id, here.timeline, facts)
         try:
             return _take(catalogue, url, source, parent, facts, here, now, progress)
-        except _BlocksLeftOut as left_out:
+        except _MissingBlocks as left_out:
             progress(0, str(left_out))
             return _take(catalogue, url, source, None, facts, here, now, progress)
 
 
-class _BlocksLeftOut(Exception):
+class _MissingBlocks(Exception):
     """The server omitted changed blocks from an incremental backup, which must be discarded."""
 
 
@@ -95,20 +95,20 @@ def _take(
         listed, end = tar.end(stream.manifest())
     facts = facts | {"server_ended_at": server.now().isoformat()}
     manifest = parse_manifest(listed, backup_id)
-    stretch = _stretch(manifest, here, backup_id)
+    wal_range = _wal_range(manifest, here, backup_id)
     if parent:
-        if lacking := incomplete_files(server, tar.sent, parent, stretch.timeline, stretch.begins):
+        if lacking := incomplete_files(server, tar.sent, parent, wal_range.timeline, wal_range.begins):
             files = plural(len(lacking), "file")
-            raise _BlocksLeftOut(f"taking a full backup instead: the incremental backup lacks blocks of {files}")
+            raise _MissingBlocks(f"taking a full backup instead: the incremental backup lacks blocks of {files}")
         facts[HAS_ALL_BLOCKS] = True
     parts += (catalogue.vault.put(f"{prefix}base.{len(parts):05d}", end),)
     kept = catalogue.vault.put(f"{prefix}manifest", listed)
-    _await_log(catalogue, url, source, here, stretch, int(facts["wal_segment_bytes"]), progress)
+    _await_wal(catalogue, url, source, here, wal_range, int(facts["wal_segment_bytes"]), progress)
     ended_at = now + timedelta(seconds=time.monotonic() - began)
-    facts |= {"timeline": stretch.timeline, "file_count": len(manifest.files), "file_bytes": manifest.size_bytes}
+    facts |= {"timeline": wal_range.timeline, "file_count": len(manifest.files), "file_bytes": manifest.size_bytes}
     taken = Backup(
         backup_id, StoreName.POSTGRESQL, source, kind, parent.backup_id if parent else None, here.system_id, now,
-        ended_at, lsn_text(stretch.begins), lsn_text(stretch.ends), (kept, *parts), facts,
+        ended_at, lsn_text(wal_range.begins), lsn_text(wal_range.ends), (kept, *parts), facts,
     )  # fmt: skip
     catalogue.publish(taken)
     return taken
@@ -124,7 +124,7 @@ def _identify(catalogue: Catalogue, url: SecretStr, source: str) -> ServerPositi
     return here
 
 
-def _stretch(manifest: Manifest, here: ServerPosition, backup_id: str) -> Stretch:
+def _wal_range(manifest: Manifest, here: ServerPosition, backup_id: str) -> WalRange:
     """Return the WAL range that makes the backup consistent.
 
     Raises:
@@ -137,12 +137,12 @@ def _stretch(manifest: Manifest, here: ServerPosition, backup_id: str) -> Stretc
     return manifest.ranges[0]
 
 
-def _await_log(
+def _await_wal(
     catalogue: Catalogue,
     url: SecretStr,
     source: str,
     here: ServerPosition,
-    stretch: Stretch,
+    wal_range: WalRange,
     segment_bytes: int,
     progress: Progress,
 ) -> None:
@@ -152,16 +152,16 @@ def _await_log(
     """
 
     def is_there() -> bool:
-        begins = stretch.begins - stretch.begins % segment_bytes
-        return stored_until(catalogue, source, here.system_id, stretch.timeline, begins) >= stretch.ends
+        begins = wal_range.begins - wal_range.begins % segment_bytes
+        return stored_until(catalogue, source, here.system_id, wal_range.timeline, begins) >= wal_range.ends
 
     deadline = time.monotonic() + STREAM_SECONDS
     while not is_there():
         if time.monotonic() > deadline:
             progress(0, "fetching the backup's WAL, because no receiver has archived it")
-            fill(catalogue, url, source, here.system_id, stretch)
+            fill(catalogue, url, source, here.system_id, wal_range)
             if not is_there():
                 hint = "Run `tiering stream postgresql`."
-                raise NotFound("back up", source, f"its WAL up to {lsn_text(stretch.ends)} is not archived", hint)
+                raise NotFound("back up", source, f"its WAL up to {lsn_text(wal_range.ends)} is not archived", hint)
             return
         time.sleep(_POLL_SECONDS)

@@ -1,0 +1,1 @@
+"""Redis RDB and AOF backups. Start with `backups.py`."""

@@ -1,0 +1,1 @@
+"""The adapters through which backups use database drivers, programs and the file system."""

@@ -33,10 +33,10 @@ def postgres_settings(database: Postgres) -> bytes:
     """List the non-default settings of the server, its databases and its roles."""
     with database.transaction("read settings of", database.name, read_only=True) as connection:
         settings, roles = fetch(connection, _SETTINGS), fetch(connection, _OF_ROLES)
-    lines = [f"{name} = {shown(str(name), f'{value}{unit}')}  # {source}" for name, value, unit, source in settings]
+    lines = [f"{name} = {redact(str(name), f'{value}{unit}')}  # {source}" for name, value, unit, source in settings]
     for database_name, role, setting in roles:
         name, _, value = str(setting).partition("=")
-        lines.append(f"{database_name}/{role}: {name} = {shown(name, value)}")
+        lines.append(f"{database_name}/{role}: {name} = {redact(name, value)}")
     return _text(lines)
 
 
@@ -50,11 +50,11 @@ def redis_settings(url: SecretStr) -> bytes:
             if not str(exc).startswith("unknown command"):
                 raise
             return _text(["# This service keeps its settings to itself."])
-    lines = [f"{name} {shown(str(name), str(value))}" for name, value in sorted(settings.items())]
+    lines = [f"{name} {redact(str(name), str(value))}" for name, value in sorted(settings.items())]
     return _text([*lines, *(re.sub(r" [#>]\S+", f" #{HIDDEN}", line) for line in users)])
 
 
-def shown(name: str, value: str) -> str:
+def redact(name: str, value: str) -> str:
     """Return a setting's value with its secrets redacted."""
     if value and _SECRET_NAMES.search(name):
         return HIDDEN

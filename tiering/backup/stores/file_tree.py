@@ -65,10 +65,10 @@ def walk(root: Path) -> Iterator[tuple[Path, Node] | None]:
     except (FileNotFoundError, NotADirectoryError) as exc:
         raise errors.NotFound("read", str(root), "no such directory", "Check the path.") from exc
     yield root, _node("", DIRECTORY, facts)
-    yield from _below(root, "")
+    yield from _walk_children(root, "")
 
 
-def _below(directory: Path, path: str) -> Iterator[tuple[Path, Node] | None]:
+def _walk_children(directory: Path, path: str) -> Iterator[tuple[Path, Node] | None]:
     try:
         with os.scandir(directory) as listed:
             entries = sorted(listed, key=lambda entry: entry.name)
@@ -84,7 +84,7 @@ def _below(directory: Path, path: str) -> Iterator[tuple[Path, Node] | None]:
                 yield entry_path, _node(name, LINK, facts, target=os.readlink(entry_path))
             elif stat.S_ISDIR(facts.st_mode):
                 yield entry_path, _node(name, DIRECTORY, facts)
-                yield from _below(entry_path, f"{name}/")
+                yield from _walk_children(entry_path, f"{name}/")
             else:
                 yield (entry_path, _node(name, FILE, facts)) if stat.S_ISREG(facts.st_mode) else None
 
@@ -96,7 +96,7 @@ def _node(path: str, kind: str, facts: os.stat_result, target: str = "") -> Node
     )
 
 
-class SteadyFile:
+class RetryingReader:
     """Reads a file, and reads it again if it changed in the meantime.
 
     Attributes:
@@ -216,7 +216,7 @@ class TreeWriter:
         left_out = []
         try:
             for node in self._links:
-                if not outside_links and _leads_out(node):
+                if not outside_links and _points_outside(node):
                     left_out.append(node.path)
                     continue
                 with self._parent(node.path) as (parent, name):
@@ -284,7 +284,7 @@ def _apply_metadata(descriptor: int, node: Node) -> None:
     os.utime(descriptor, ns=(node.mtime_ns, node.mtime_ns))
 
 
-def _leads_out(node: Node) -> bool:
+def _points_outside(node: Node) -> bool:
     """Return whether a link may point outside the tree. A `..` after a name may, since that name can be a link."""
     parts = PurePosixPath(node.target).parts
     up = len(parts) - len([part for part in parts if part != ".."])

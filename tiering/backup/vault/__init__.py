@@ -1,0 +1,1 @@
+"""Compressed, encrypted, write-once objects in the backup bucket. Start with `encrypted.py`."""

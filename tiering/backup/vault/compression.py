@@ -13,39 +13,39 @@ from typing import TypeAlias, cast
 
 import pyarrow as pa
 
-PLAIN, ONCE, TWICE = range(3)
+PLAIN, ZSTD, SNAPPY_ZSTD = range(3)
 SAMPLE_BYTES = 128 << 10
 
-Packed: TypeAlias = tuple[int, bytes | memoryview]
+Compressed: TypeAlias = tuple[int, bytes | memoryview]
 """The compression method and the compressed bytes."""
 
 _INNER = struct.Struct("<I")
 
 
-def pack(frame: memoryview) -> Packed:
+def compress(frame: memoryview) -> Compressed:
     """Compress a frame with the best method for a sample from its middle; keep it plain if that is no larger."""
     sample = frame[len(frame) // 2 :][:SAMPLE_BYTES]
-    way = min((_once, _twice), key=lambda way: len(way(sample)[1]))
-    return min((PLAIN, frame), way(frame), key=lambda packed: len(packed[1]))
+    method = min((_zstd, _snappy_zstd), key=lambda method: len(method(sample)[1]))
+    return min((PLAIN, frame), method(frame), key=lambda result: len(result[1]))
 
 
-def unpack(way: int, body: bytes, size: int, most: int) -> bytes:
+def decompress(method: int, body: bytes, size: int, most: int) -> bytes:
     """Decompress a frame of `size` bytes; raise ValueError if it is damaged or larger than `most`."""
     if size > most:
         raise ValueError(f"it states {size:,} bytes, but the limit is {most:,}")
     try:
-        if way == PLAIN:
+        if method == PLAIN:
             plain = body
-        elif way == ONCE:
+        elif method == ZSTD:
             plain = cast(bytes, _codec("zstd").decompress(body, size, asbytes=True))
-        elif way == TWICE:
+        elif method == SNAPPY_ZSTD:
             (inner_size,) = _INNER.unpack_from(body)
             if inner_size > 2 * most:  # snappy expands its input by at most a sixth
                 raise ValueError(f"it states {inner_size:,} bytes of snappy data, but the limit is {2 * most:,}")
             inner = _codec("zstd").decompress(memoryview(body)[_INNER.size :], inner_size)
             plain = cast(bytes, _codec("snappy").decompress(inner, size, asbytes=True))
         else:
-            raise ValueError(f"unknown compression method {way}")
+            raise ValueError(f"unknown compression method {method}")
     except (OSError, struct.error) as exc:
         raise ValueError(str(exc)) from exc
     if len(plain) != size:
@@ -53,13 +53,13 @@ def unpack(way: int, body: bytes, size: int, most: int) -> bytes:
     return plain
 
 
-def _once(data: memoryview) -> Packed:
-    return ONCE, _codec("zstd").compress(data, asbytes=True)
+def _zstd(data: memoryview) -> Compressed:
+    return ZSTD, _codec("zstd").compress(data, asbytes=True)
 
 
-def _twice(data: memoryview) -> Packed:
+def _snappy_zstd(data: memoryview) -> Compressed:
     inner = _codec("snappy").compress(data)
-    return TWICE, _INNER.pack(len(inner)) + _codec("zstd").compress(inner, asbytes=True)
+    return SNAPPY_ZSTD, _INNER.pack(len(inner)) + _codec("zstd").compress(inner, asbytes=True)
 
 
 @lru_cache

@@ -36,7 +36,7 @@ from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 from pydantic import SecretStr
 from tenacity import Retrying, retry_if_exception_type, stop_after_attempt, wait_exponential
 
-from tiering.backup.vault.compression import pack, unpack
+from tiering.backup.vault.compression import compress, decompress
 from tiering.errors import (
     AlreadyExists,
     CommitConflict,
@@ -111,14 +111,14 @@ class Readable(Protocol):
         """Read into a buffer; return the number of bytes, or 0 at the end."""
 
 
-_PATIENTLY = Retrying(
+_WITH_RETRIES = Retrying(
     retry=retry_if_exception_type((CommitConflict, Throttled)),
     wait=wait_exponential(max=15),
     stop=stop_after_attempt(8),
     reraise=True,
 )
-"""Retries throttling and S3's 409 for about a minute, since the backup may already have run for hours. Retrying is safe:
-names are write-once, and hashes are compared."""
+"""Retries throttling and S3's 409 for about a minute, since the backup may already have run for hours. This is safe
+because names are write-once and hashes are compared."""
 
 
 class Vault:
@@ -134,11 +134,11 @@ class Vault:
         Raises:
             AlreadyExists: the name is taken. Encryption is randomised, so the plaintext may or may not be the same.
         """
-        seal, view = _Seal(self._keys, name), memoryview(data)
+        encryptor, view = _Encryptor(self._keys, name), memoryview(data)
         begins = range(0, len(data) or 1, FRAME_BYTES)
         blocks = (view[at : at + FRAME_BYTES] for at in begins)
         last = len(begins) - 1
-        return self._store(seal, (seal.frame(n, block, n == last) for n, block in enumerate(blocks)))
+        return self._store(encryptor, (encryptor.frame(n, block, n == last) for n, block in enumerate(blocks)))
 
     def put_stream(
         self, prefix: str, stream: Readable, keep: Callable[[memoryview], memoryview] = lambda block: block
@@ -162,11 +162,11 @@ class Vault:
         with ThreadPoolExecutor(THREADS, "vault") as pool:
             for block, is_last in _blocks(stream, keep, free):
                 if not frames:
-                    seal = _Seal(self._keys, f"{prefix}{len(stored) + len(storing):05d}")
-                frames.append(pool.submit(_seal_and_free, seal, len(frames), block, is_last, free))
+                    encryptor = _Encryptor(self._keys, f"{prefix}{len(stored) + len(storing):05d}")
+                frames.append(pool.submit(_encrypt_and_free, encryptor, len(frames), block, is_last, free))
                 if is_last:
-                    # _store waits for its frames. That cannot deadlock: they were submitted first, and the pool is FIFO.
-                    storing.append(pool.submit(self._store, seal, _results(frames)))
+                    # _store waits for its frames. They were submitted first, so this cannot deadlock.
+                    storing.append(pool.submit(self._store, encryptor, _results(frames)))
                     frames = deque()
                 if len(storing) > THREADS:
                     stored.append(storing.popleft().result())
@@ -183,12 +183,12 @@ class Vault:
             CorruptCopy: it fails authentication under this name, or exceeds the size limit.
             KeyMissing: its key is not in the keyring.
         """
-        return self._unpacked(name, self._load(name), ratio, most)
+        return self._plaintext(name, self._load(name), ratio, most)
 
     def recall(self, name: str) -> tuple[StoredObject, bytes]:
         """Return what `put` returned for a small object, and its plaintext. Raises as `read`."""
         body = self._load(name)
-        data = self._unpacked(name, body)
+        data = self._plaintext(name, body)
         return StoredObject(name, len(data), len(body), hashlib.sha256(body).hexdigest()), data
 
     def fetch(self, stored: StoredObject) -> bytes:
@@ -197,7 +197,7 @@ class Vault:
         Raises as `read`, and CorruptCopy if the object is an older one with the same name.
         """
         body = self._load(stored.name)
-        data = self._unpacked(stored.name, body)
+        data = self._plaintext(stored.name, body)
         # Early builds recorded the hash of the plaintext, and their backups remain valid.
         if stored.sha256 and all(hashlib.sha256(content).hexdigest() != stored.sha256 for content in (body, data)):
             raise _corrupt(stored.name, "its hash differs from the one in the catalogue")
@@ -223,20 +223,20 @@ class Vault:
         """Derive a 32-byte secret for one purpose, such as naming chunks, from the newest key."""
         return HKDF(SHA256(), KEY_BYTES, None, b"tiering vault " + purpose).derive(self._keys.newest()[1])
 
-    def _store(self, seal: _Seal, frames: Iterable[bytes]) -> StoredObject:
+    def _store(self, encryptor: _Encryptor, frames: Iterable[bytes]) -> StoredObject:
         body, digest, size = io.BytesIO(), hashlib.sha256(), 0
-        for piece in chain((seal.header,), frames):
+        for piece in chain((encryptor.header,), frames):
             body.write(piece)
             digest.update(piece)
-            size += FRAME.unpack_from(piece)[2] if piece is not seal.header else 0
+            size += FRAME.unpack_from(piece)[2] if piece is not encryptor.header else 0
         stored, sha256 = body.tell(), digest.hexdigest()
         try:
-            _PATIENTLY(self._objects.put_new, seal.name, body, stored, sha256)
+            _WITH_RETRIES(self._objects.put_new, encryptor.name, body, stored, sha256)
         except AlreadyExists:
             # Our own upload, if its response was lost: no other writer produces the same ciphertext.
-            if not self._has(seal.name, sha256):
+            if not self._has(encryptor.name, sha256):
                 raise
-        return StoredObject(seal.name, size, stored, sha256)
+        return StoredObject(encryptor.name, size, stored, sha256)
 
     def _has(self, name: str, sha256: str) -> bool:
         try:
@@ -247,16 +247,16 @@ class Vault:
     def _load(self, name: str) -> memoryview:
         return memoryview(fetch_bytes(self._objects, name))  # one request; `open` asks for the size first
 
-    def _unpacked(self, name: str, body: memoryview, ratio: int = RECORD_RATIO_MAX, most: int = 0) -> bytes:
+    def _plaintext(self, name: str, body: memoryview, ratio: int = RECORD_RATIO_MAX, most: int = 0) -> bytes:
         """Concatenate the decrypted frames, enforcing the limit on the plaintext size."""
         plain, most = io.BytesIO(), max(most, plain_limit(len(body), ratio))
-        for block in self._opened(name, body):
+        for block in self._decrypt_frames(name, body):
             if plain.tell() + len(block) > most:
                 raise too_much("decrypt", name, "bytes or more", plain.tell() + len(block), most, _HINT)
             plain.write(block)
         return plain.getvalue()
 
-    def _opened(self, name: str, body: memoryview) -> Iterator[bytes]:
+    def _decrypt_frames(self, name: str, body: memoryview) -> Iterator[bytes]:
         if len(body) < HEADER.size or bytes(body[:8]) != MAGIC:
             raise _corrupt(name, "it has no vault header")
         header = bytes(body[: HEADER.size])
@@ -267,7 +267,7 @@ class Vault:
             if at + FRAME.size > len(body):
                 raise _corrupt(name, "it is truncated")
             frame = bytes(body[at : at + FRAME.size])
-            length, way, plain_bytes = FRAME.unpack(frame)
+            length, method, plain_bytes = FRAME.unpack(frame)
             last, length = bool(length & LAST), length & ~LAST
             at += FRAME.size
             try:
@@ -275,7 +275,7 @@ class Vault:
             except (InvalidTag, ValueError):
                 raise _corrupt(name, f"frame {number} failed authentication") from None
             try:
-                plain = unpack(way, block, plain_bytes, FRAME_BYTES)
+                plain = decompress(method, block, plain_bytes, FRAME_BYTES)
             except ValueError as exc:
                 raise _corrupt(name, f"frame {number} cannot be decompressed: {exc}") from None
             yield plain
@@ -284,7 +284,7 @@ class Vault:
             raise _corrupt(name, "there are bytes after its last frame")
 
 
-class _Seal:
+class _Encryptor:
     """Encrypts the frames of one object with a per-object key. Thread-safe."""
 
     def __init__(self, keys: Keyring, name: str) -> None:
@@ -295,8 +295,8 @@ class _Seal:
 
     def frame(self, number: int, block: memoryview, is_last: bool) -> bytes:
         """Compress and encrypt one frame. Numbers start at zero, and each may be used only once."""
-        way, body = pack(block)
-        head = FRAME.pack(len(body) + TAG_BYTES | (LAST if is_last else 0), way, len(block))
+        method, body = compress(block)
+        head = FRAME.pack(len(body) + TAG_BYTES | (LAST if is_last else 0), method, len(block))
         return head + self._cipher.encrypt(_nonce(number), body, self.header + head + self.name.encode())
 
 
@@ -362,9 +362,11 @@ def _fill(stream: Readable, buffer: memoryview) -> memoryview:
     return buffer[:count]
 
 
-def _seal_and_free(seal: _Seal, number: int, block: memoryview, is_last: bool, free: SimpleQueue[memoryview]) -> bytes:
+def _encrypt_and_free(
+    encryptor: _Encryptor, number: int, block: memoryview, is_last: bool, free: SimpleQueue[memoryview]
+) -> bytes:
     try:
-        return seal.frame(number, block, is_last)
+        return encryptor.frame(number, block, is_last)
     finally:
         free.put(cast(np.ndarray, block.obj).data)
 

@@ -1,0 +1,1 @@
+"""The WAL archive. `stream.py` writes it, and `archive.py` reads it."""

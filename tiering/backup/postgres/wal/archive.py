@@ -10,8 +10,8 @@ from functools import cached_property
 from pathlib import Path
 
 from tiering.backup.catalogue import Catalogue
-from tiering.backup.plan import wal as recovery
-from tiering.backup.plan.wal import Stretch
+from tiering.backup.plan import wal
+from tiering.backup.plan.wal import WalRange
 from tiering.backup.stores.postgres.wal import check_segment_bytes
 from tiering.errors import AlreadyExists, NotFound, PermanentError
 from tiering.model.backup import Backup, LogRange, StoreName, lsn_number, lsn_text
@@ -45,13 +45,13 @@ class LogArchive:
         return histories(self.catalogue, self.source, self.incarnation)
 
     @cached_property
-    def path(self) -> tuple[Stretch, ...]:
+    def path(self) -> tuple[WalRange, ...]:
         """The timeline and its ancestors. Raises NotFound if its history is unknown."""
-        return recovery.choose_path(self.ranges, self.histories, self.timeline)
+        return wal.choose_path(self.ranges, self.histories, self.timeline)
 
     def covered_until(self, begins: int) -> int:
         """Return the LSN up to which WAL is archived without a gap from `begins`."""
-        return recovery.covered_until(self.spans, self.path, begins)
+        return wal.covered_until(self.spans, self.path, begins)
 
     def pieces(self, timeline: int, begins: int) -> Iterator[tuple[int, bytes]]:
         """Yield the LSN and the bytes of each archived range of one timeline in the segment that starts at `begins`.
@@ -85,8 +85,8 @@ class LogArchive:
 
     def is_whole(self, timeline: int, begins: int) -> bool:
         """Return whether a segment of one timeline is completely archived."""
-        stretch = Stretch(timeline, 0, recovery.END)
-        return recovery.covered_until(self.spans, [stretch], begins) >= begins + self.segment_bytes
+        wal_range = WalRange(timeline, 0, wal.END)
+        return wal.covered_until(self.spans, [wal_range], begins) >= begins + self.segment_bytes
 
     def segment(self, begins: int) -> dict[int, bytes]:
         """Assemble a segment along the timeline path, padded with zeros, and return it for each timeline it spans.
@@ -98,17 +98,17 @@ class LogArchive:
             NotFound: no part of the segment is archived.
         """
         buffer, by_timeline = bytearray(self.segment_bytes), dict[int, bytes]()
-        for stretch in self.path:
-            if stretch.begins >= begins + self.segment_bytes or stretch.ends <= begins:
+        for wal_range in self.path:
+            if wal_range.begins >= begins + self.segment_bytes or wal_range.ends <= begins:
                 continue
             is_there = False
-            for start, data in self.pieces(stretch.timeline, begins):
+            for start, data in self.pieces(wal_range.timeline, begins):
                 # A timeline's own bytes end where the next one begins; the next one repeats those before.
-                kept = data[: max(0, stretch.ends - start)]
+                kept = data[: max(0, wal_range.ends - start)]
                 buffer[start - begins : start - begins + len(kept)] = kept
                 is_there = True
             if is_there:
-                by_timeline[stretch.timeline] = bytes(buffer)
+                by_timeline[wal_range.timeline] = bytes(buffer)
         if not by_timeline:
             hint = "Choose an earlier recovery target. `tiering backups` shows the gaps."
             raise NotFound("read", f"WAL at {lsn_text(begins)}", "no part of the segment is in the bucket", hint)
@@ -116,7 +116,7 @@ class LogArchive:
 
     def has_switch(self, begins: int) -> bool:
         """Return whether a timeline ended inside a segment."""
-        return any(begins < stretch.ends < begins + self.segment_bytes for stretch in self.path)
+        return any(begins < wal_range.ends < begins + self.segment_bytes for wal_range in self.path)
 
     def branch(self, timeline: int) -> LogArchive:
         """Open the same archive along another timeline."""
@@ -133,9 +133,9 @@ class LogArchive:
             self.ranges = self.catalogue.logs(*where)
         else:
             self.ranges = self.catalogue.logs_from(*where, self.timeline, lsn_text(self.begins))
-        self.spans = recovery.merge_spans(self.ranges)
+        self.spans = wal.merge_spans(self.ranges)
         self._by_segment: dict[tuple[int, int], list[LogRange]] = {}
-        obsolete = {span.stored.name for span in recovery.superseded(self.ranges)}
+        obsolete = {span.stored.name for span in wal.superseded(self.ranges)}
         for span in self.ranges:
             if span.stored.name not in obsolete:
                 key = (span.timeline, lsn_number(span.begins) // self.segment_bytes)
@@ -147,11 +147,11 @@ def stored_until(catalogue: Catalogue, source: str, incarnation: str, timeline: 
 
     Unlike `LogArchive`, this does not list the whole archive, which may span a month.
     """
-    path = recovery.parse_history(timeline, histories(catalogue, source, incarnation).get(timeline, ""))
-    timelines = [stretch.timeline for stretch in path if stretch.ends > begins]
+    path = wal.parse_history(timeline, histories(catalogue, source, incarnation).get(timeline, ""))
+    timelines = [wal_range.timeline for wal_range in path if wal_range.ends > begins]
     where = (STORE, source, incarnation)
     ranges = [span for number in timelines for span in catalogue.logs_from(*where, number, lsn_text(begins))]
-    return recovery.covered_until(recovery.merge_spans(ranges), path, begins)
+    return wal.covered_until(wal.merge_spans(ranges), path, begins)
 
 
 def store_history(catalogue: Catalogue, source: str, incarnation: str, timeline: int, text: str) -> None:
@@ -185,7 +185,7 @@ def merge(catalogue: Catalogue, source: str, incarnation: str, segment_bytes: in
     A merged object is read back before its inputs are deleted. After a crash in between, the next run deletes them.
     """
     ranges = catalogue.logs(STORE, source, incarnation)
-    for run in recovery.choose_merges(ranges, segment_bytes, SMALL_COUNT_MAX):
+    for run in wal.choose_merges(ranges, segment_bytes, SMALL_COUNT_MAX):
         joined = bytearray()
         first = lsn_number(run[0].begins)
         for span in run:
@@ -196,14 +196,14 @@ def merge(catalogue: Catalogue, source: str, incarnation: str, segment_bytes: in
         if catalogue.vault.read(merged.stored.name, most=segment_bytes) != joined:
             cause = "it differs from what was written"
             raise PermanentError("merge WAL", merged.stored.name, cause, "Nothing was deleted.")
-    obsolete = recovery.superseded(catalogue.logs(STORE, source, incarnation))
+    obsolete = wal.superseded(catalogue.logs(STORE, source, incarnation))
     catalogue.vault.discard([span.stored.name for span in obsolete])
     return len(obsolete)
 
 
-def judge(catalogue: Catalogue, source: str, incarnation: str) -> recovery.LogReport:
+def inspect_archive(catalogue: Catalogue, source: str, incarnation: str) -> wal.LogReport:
     """Find the gaps in a source's archived WAL, without contacting the server."""
-    return recovery.judge_log(
+    return wal.evaluate_archive(
         catalogue.entries(STORE, source),
         catalogue.covered(STORE, source, incarnation),
         histories(catalogue, source, incarnation),

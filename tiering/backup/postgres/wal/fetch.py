@@ -12,7 +12,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from tiering.backup.catalogue import Catalogue
-from tiering.backup.plan.wal import END, Stretch, covered_until
+from tiering.backup.plan.wal import END, WalRange, covered_until
 from tiering.backup.postgres.wal.archive import LogArchive, histories, segment_bytes_of, write_private
 from tiering.backup.stores.postgres.wal import HISTORY_NAME, SEGMENT_NAME, parse_segment_name
 from tiering.errors import NotFound, TransientError
@@ -51,7 +51,7 @@ def _fetch(catalogue: Catalogue, source: str, name: str, path: Path) -> bool:
         return False
     timeline, begins = parse_segment_name(name, segment_bytes)
     archive = LogArchive(catalogue, source, newest.incarnation, segment_bytes, timeline, begins)
-    reach = covered_until(archive.spans, [Stretch(timeline, 0, END)], begins)
+    reach = covered_until(archive.spans, [WalRange(timeline, 0, END)], begins)
     is_later = any(spans[-1][1] > max(reach, begins) for spans in archive.spans.values())
     if reach == begins and not is_later:
         return False

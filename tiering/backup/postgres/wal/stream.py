@@ -24,7 +24,7 @@ from pathlib import Path
 from pydantic import SecretStr
 
 from tiering.backup.catalogue import Catalogue
-from tiering.backup.plan import wal as recovery
+from tiering.backup.plan import wal
 from tiering.backup.postgres.wal.archive import STORE, LogArchive, store_history
 from tiering.backup.stores.postgres.wal import (
     HISTORY_NAME,
@@ -53,7 +53,7 @@ _RETRY_SECONDS = 0.5
 
 
 @dataclass
-class Progress:
+class ReceiverProgress:
     """The progress of a receiver, with LSNs as integers."""
 
     timeline: int = 0
@@ -83,7 +83,7 @@ class Receiver:
     """Streams a server's WAL to the vault.
 
     The user must be allowed to replicate and to read pg_replication_slots. The slot is created if it is missing.
-    `application_name` identifies the receiver in synchronous_standby_names, and `tell` is notified of gaps and
+    `application_name` identifies the receiver in synchronous_standby_names, and `notify` reports gaps and
     reconnections. An empty commit every `MARK_SECONDS` advances the latest recoverable time of an idle server.
     """
 
@@ -92,8 +92,8 @@ class Receiver:
     source: str
     slot: str = SLOT
     application_name: str = APPLICATION_NAME
-    tell: Tell = log.warning
-    progress: Progress = field(default_factory=Progress, init=False)
+    notify: Tell = log.warning
+    progress: ReceiverProgress = field(default_factory=ReceiverProgress, init=False)
     incarnation: str = field(default="", init=False)
     _is_gap_accepted: bool = field(default=False, init=False)
 
@@ -113,11 +113,11 @@ class Receiver:
                 self._stream(stop)
             except TransientError as exc:
                 self.progress.problem = str(exc)
-                self.tell(f"{self.source}: WAL streaming was interrupted and will be retried: {exc}")
+                self.notify(f"{self.source}: WAL streaming was interrupted and will be retried: {exc}")
                 stop.wait(_RETRY_SECONDS)
             except NotFound as exc:
                 self.progress.problem = str(exc)
-                self.tell(f"{self.source}: GAP in the WAL; a new full backup is needed: {exc}")
+                self.notify(f"{self.source}: GAP in the WAL; a new full backup is needed: {exc}")
                 self._is_gap_accepted = True
                 stop.wait(_RETRY_SECONDS)
 
@@ -126,7 +126,7 @@ class Receiver:
         try:
             here = stream.identify()
             self.incarnation = here.system_id
-            for timeline, begins, ends in self._plan_stretches(stream, here):
+            for timeline, begins, ends in self._plan_ranges(stream, here):
                 stream.start(self.slot, begins, timeline)
                 self.progress.timeline, self.progress.problem = timeline, ""
                 self._pump(stream, timeline, begins, ends, stop)
@@ -138,7 +138,7 @@ class Receiver:
         finally:
             stream.close()
 
-    def _plan_stretches(self, stream: WalStream, here: ServerPosition) -> list[tuple[int, int, int | None]]:
+    def _plan_ranges(self, stream: WalStream, here: ServerPosition) -> list[tuple[int, int, int | None]]:
         """Return the ranges to stream as (timeline, start, end). The end is None for the current timeline."""
         ranges = self.catalogue.logs(STORE, self.source, here.system_id)
         newest = max((span.timeline for span in ranges), default=0)
@@ -151,25 +151,25 @@ class Receiver:
             store_history(self.catalogue, self.source, here.system_id, here.timeline, text)
         segment_bytes = self._server.segment_bytes()
         restart = self._ensure_slot()
-        path = recovery.parse_history(here.timeline, text)
+        path = wal.parse_history(here.timeline, text)
         if not newest or self._is_gap_accepted:
             self._is_gap_accepted = False
             return [(here.timeline, restart - restart % segment_bytes, None)]
         todo: list[tuple[int, int, int | None]] = []
-        for stretch in path:
-            if stretch.timeline < newest:
+        for wal_range in path:
+            if wal_range.timeline < newest:
                 continue
-            is_last = stretch is path[-1]
-            begins = recovery.resume_at(ranges, stretch, restart, segment_bytes)
-            if is_last or begins < stretch.ends:
-                todo.append((stretch.timeline, begins, None if is_last else stretch.ends))
+            is_last = wal_range is path[-1]
+            begins = wal.resume_at(ranges, wal_range, restart, segment_bytes)
+            if is_last or begins < wal_range.ends:
+                todo.append((wal_range.timeline, begins, None if is_last else wal_range.ends))
         return todo
 
     def _ensure_slot(self) -> int:
         """Create the replication slot if it is missing or invalidated, and return its restart LSN."""
         slot = self._server.slot(self.slot)
         if slot is not None and slot.is_lost:
-            self.tell(f"{self.source}: the server invalidated replication slot {self.slot}; recreating it")
+            self.notify(f"{self.source}: the server invalidated replication slot {self.slot}; recreating it")
             self._server.drop_slot(self.slot)
             slot = None
         return (slot or self._server.create_slot(self.slot)).restart
@@ -180,10 +180,10 @@ class Receiver:
         progress.received = progress.stored = begins
         is_waited_for = self._server.waits_for(self.application_name)
         confirmed = marked = time.monotonic()
-        with _Storing(self._store(timeline, stop), begins, self._server.segment_bytes(), is_waited_for) as storing:
+        with _Uploader(self._store(timeline, stop), begins, self._server.segment_bytes(), is_waited_for) as storing:
             while True:
                 is_over = stop.is_set() or (ends is not None and progress.received >= ends)
-                if not is_over and storing.has_room:
+                if not is_over and storing.has_capacity:
                     # Poll more often during uploads, because commits may be waiting for the confirmation.
                     storing.add(stream.read(0.003 if storing.is_busy else 0.05))
                 stored = storing.collect_stored(is_over)
@@ -203,7 +203,7 @@ class Receiver:
         try:
             self._server.mark()
         except TieringError as exc:
-            self.tell(f"{self.source}: the periodic empty commit failed: {exc}")
+            self.notify(f"{self.source}: the periodic empty commit failed: {exc}")
 
     def _store(self, timeline: int, stop: threading.Event) -> Callable[[int, bytes], None]:
         def store(begins: int, data: bytes) -> None:
@@ -224,7 +224,7 @@ class Receiver:
         return store
 
 
-class _Storing:
+class _Uploader:
     """Batches received WAL, uploads the batches in parallel, and tracks the contiguous range that is stored."""
 
     def __init__(self, store: Callable[[int, bytes], None], begins: int, segment_bytes: int, at_once: bool) -> None:
@@ -239,14 +239,14 @@ class _Storing:
         self.received = begins
         self.count = 0
 
-    def __enter__(self) -> _Storing:
+    def __enter__(self) -> _Uploader:
         return self
 
     def __exit__(self, *_: object) -> None:
         self._pool.shutdown(cancel_futures=True)
 
     @property
-    def has_room(self) -> bool:
+    def has_capacity(self) -> bool:
         return len(self._waiting) < _WAITING_MAX
 
     @property
@@ -256,12 +256,12 @@ class _Storing:
     def add(self, data: bytes) -> None:
         """Append received WAL to the batch. A batch never crosses a segment boundary."""
         while data:
-            room = min(self._segment_bytes - self.received % self._segment_bytes, BATCH_BYTES - len(self._batch))
+            capacity = min(self._segment_bytes - self.received % self._segment_bytes, BATCH_BYTES - len(self._batch))
             if not self._batch:
                 self._since = time.monotonic()
-            self._batch += data[:room]
-            self.received += len(data[:room])
-            data = data[room:]
+            self._batch += data[:capacity]
+            self.received += len(data[:capacity])
+            data = data[capacity:]
             if len(self._batch) >= BATCH_BYTES or self.received % self._segment_bytes == 0:
                 self._submit()
 
@@ -270,7 +270,7 @@ class _Storing:
         is_due = time.monotonic() - self._since >= BATCH_SECONDS or (self._at_once and not self._waiting)
         if self._batch and (everything or is_due):
             self._submit()
-        while self._waiting and (everything or not self.has_room or self._waiting[0][1].done()):
+        while self._waiting and (everything or not self.has_capacity or self._waiting[0][1].done()):
             ends, future = self._waiting[0]
             try:
                 future.result(None if everything else 1.0)
@@ -287,23 +287,23 @@ class _Storing:
         self.count += 1
 
 
-def fill(catalogue: Catalogue, url: SecretStr, source: str, system_id: str, stretch: recovery.Stretch) -> None:
+def fill(catalogue: Catalogue, url: SecretStr, source: str, system_id: str, wal_range: wal.WalRange) -> None:
     """Archive a WAL range without a replication slot. A backup uses this when no receiver is running.
 
     Raises:
         NotFound: the server no longer has that WAL.
     """
     segment_bytes = WalServer(url).segment_bytes()
-    begins = stretch.begins - stretch.begins % segment_bytes
+    begins = wal_range.begins - wal_range.begins % segment_bytes
 
     def store(position: int, data: bytes) -> None:
-        where = (source, system_id, stretch.timeline, lsn_text(position), lsn_text(position + len(data)))
+        where = (source, system_id, wal_range.timeline, lsn_text(position), lsn_text(position + len(data)))
         catalogue.put_log(STORE, *where, data)
 
     with closing(WalStream(url, f"{APPLICATION_NAME} fill")) as stream:
-        stream.start(None, begins, stretch.timeline)
-        with _Storing(store, begins, segment_bytes, at_once=False) as storing:
-            while storing.received < stretch.ends:
+        stream.start(None, begins, wal_range.timeline)
+        with _Uploader(store, begins, segment_bytes, at_once=False) as storing:
+            while storing.received < wal_range.ends:
                 storing.add(stream.read(0.05))
                 storing.collect_stored(everything=False)
             storing.collect_stored(everything=True)

@@ -16,8 +16,8 @@ from dataclasses import dataclass, field
 from pydantic import SecretStr
 
 from tiering.backup.catalogue import Catalogue
-from tiering.backup.plan.wal import LogReport, Stretch, merge_spans
-from tiering.backup.postgres.wal import archive as wal_archive
+from tiering.backup.plan.wal import LogReport, WalRange, merge_spans
+from tiering.backup.postgres.wal import archive
 from tiering.backup.stores.postgres.wal import WalServer, WalStream
 from tiering.errors import TieringError
 from tiering.model.backup import LogRange, lsn_text
@@ -66,7 +66,7 @@ def check_log(
     while (behind := _behind(catalogue, source, here.system_id, here.timeline, here.flushed)) > 0:
         if time.monotonic() > deadline or stop.wait(_POLL_SECONDS):
             break
-    report = wal_archive.judge(catalogue, source, here.system_id)
+    report = archive.inspect_archive(catalogue, source, here.system_id)
     problems = [_gap_text(gap) for gap in report.gaps]
     if behind > 0:
         problems.append(f"the WAL archive is {behind} bytes behind; check that `tiering stream postgresql` is running")
@@ -79,17 +79,17 @@ def check_log(
 class Watch:
     """Checks the archive periodically, merges small objects, and calls `take_full` when a full backup is needed.
 
-    `tell` is notified once of each problem, and when all have resolved. The interval and the timeout of a check add up
+    `notify` reports each problem once, and when all have resolved. The interval and the timeout of a check add up
     to less than the minute within which an alert must fire.
     """
 
     catalogue: Catalogue
     url: SecretStr
     source: str
-    tell: Tell = log.warning
+    notify: Tell = log.warning
     take_full: Callable[[], object] | None = None
     patience_seconds: float = PATIENCE_SECONDS
-    _told: set[str] = field(default_factory=set, init=False)
+    _reported: set[str] = field(default_factory=set, init=False)
 
     def run(self, stop: threading.Event) -> None:
         """Check until `stop` is set. A failed check is reported and retried."""
@@ -97,7 +97,7 @@ class Watch:
             try:
                 self.check(stop)
             except TieringError as exc:
-                self.tell(f"{self.source}: the WAL archive could not be checked: {exc}")
+                self.notify(f"{self.source}: the WAL archive could not be checked: {exc}")
             stop.wait(EVERY_SECONDS)
 
     def check(self, stop: threading.Event | None = None) -> LogCheck:
@@ -106,21 +106,21 @@ class Watch:
         if stop is not None and stop.is_set():
             return checked
         for problem in checked.problems:
-            if problem not in self._told:
-                self.tell(f"{self.source}: ALARM: {problem}")
-        if self._told and not checked.problems:
-            self.tell(f"{self.source}: the WAL archive is healthy again")
-        self._told = set(checked.problems)
+            if problem not in self._reported:
+                self.notify(f"{self.source}: ALARM: {problem}")
+        if self._reported and not checked.problems:
+            self.notify(f"{self.source}: the WAL archive is healthy again")
+        self._reported = set(checked.problems)
         if checked.report.needs_full and self.take_full is not None:
             self.take_full()
         segment_bytes = WalServer(self.url).segment_bytes()
-        wal_archive.merge(self.catalogue, self.source, checked.system_id, segment_bytes)
+        archive.merge(self.catalogue, self.source, checked.system_id, segment_bytes)
         return checked
 
 
 def _behind(catalogue: Catalogue, source: str, system_id: str, timeline: int, flushed: int) -> int:
     """Return how many bytes the newest contiguous range of the archive ends before `flushed`."""
-    where = (wal_archive.STORE, source, system_id)
+    where = (archive.STORE, source, system_id)
     recent = catalogue.logs_from(*where, timeline, lsn_text(max(0, flushed - _RECENT_BYTES)))
     # List the whole archive, which may span a month, only if there is no recent WAL.
     reached = _reached(recent, timeline, flushed) or _reached(catalogue.logs(*where), timeline, flushed)
@@ -132,6 +132,6 @@ def _reached(ranges: Sequence[LogRange], timeline: int, flushed: int) -> int:
     return max((high for low, high in merge_spans(ranges).get(timeline, ()) if low <= flushed), default=0)
 
 
-def _gap_text(gap: Stretch) -> str:
+def _gap_text(gap: WalRange) -> str:
     where = f"from {lsn_text(gap.begins)} to {lsn_text(gap.ends)} on timeline {gap.timeline}"
     return f"the WAL archive has a gap {where}: no target in it is recoverable"

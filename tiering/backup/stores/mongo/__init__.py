@@ -1,0 +1,1 @@
+"""The MongoDB dump layout, the oplog cursor and oplog replay."""

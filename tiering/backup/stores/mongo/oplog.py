@@ -23,7 +23,7 @@ AWAIT_MS = 100
 RawEntry = tuple[Position, bytes]
 
 
-class Following:
+class OplogCursor:
     """A tailable cursor on the oplog, from a position on; for one thread.
 
     Attributes:
@@ -39,7 +39,7 @@ class Following:
         self.through = since.preceding
         self.has_all = False
 
-    def __enter__(self) -> Following:
+    def __enter__(self) -> OplogCursor:
         return self
 
     def __exit__(self, *_: object) -> None:

@@ -182,31 +182,31 @@ class Replay:
         if name in _IGNORED or (entry.database == "admin" and name != "renameCollection"):
             return  # the target server keeps its own users and roles, and rejects writes to their collections
         self.flush()
-        words = bson.decode(entry.document, CODEC)
+        command = bson.decode(entry.document, CODEC)
         match name:
-            case "create" if words[name] == _VIEWS:
+            case "create" if command[name] == _VIEWS:
                 pass
-            case "drop" if words[name] == _VIEWS:
+            case "drop" if command[name] == _VIEWS:
                 self._drop_all(entry.database, kinds=("view",))
             case "create":
-                if "timeseries" in words or str(words["create"]).startswith("system.buckets."):
-                    raise _time_series(f"{entry.database}.{words['create']}", entry.position)
-                self._create(f"{entry.database}.{words['create']}", words)
+                if "timeseries" in command or str(command["create"]).startswith("system.buckets."):
+                    raise _time_series(f"{entry.database}.{command['create']}", entry.position)
+                self._create(f"{entry.database}.{command['create']}", command)
             case "drop":
-                self._drop(f"{entry.database}.{words['drop']}")
+                self._drop(f"{entry.database}.{command['drop']}")
             case "dropDatabase":
                 self._drop_all(entry.database, kinds=("view", "collection"))
             case "renameCollection":
-                self._rename(str(words["renameCollection"]), str(words["to"]))
+                self._rename(str(command["renameCollection"]), str(command["to"]))
             case "createIndexes" | "commitIndexBuild":
-                self._index(f"{entry.database}.{words[name]}", words)
+                self._index(f"{entry.database}.{command[name]}", command)
             case "abortIndexBuild":  # a dump also lists indexes whose build is in progress
-                for index in words.get("indexes", ()):
-                    self._unindex(f"{entry.database}.{words[name]}", index["name"])
+                for index in command.get("indexes", ()):
+                    self._unindex(f"{entry.database}.{command[name]}", index["name"])
             case "dropIndexes" | "deleteIndexes":
-                self._unindex(f"{entry.database}.{words[name]}", words.get("index", "*"))
+                self._unindex(f"{entry.database}.{command[name]}", command.get("index", "*"))
             case "collMod":
-                self._modify(f"{entry.database}.{words['collMod']}", words)
+                self._modify(f"{entry.database}.{command['collMod']}", command)
             case _:
                 raise CorruptCopy("replay", str(entry.position), f"unknown command {name}")
 
@@ -229,14 +229,14 @@ class Replay:
     def _content(self, namespace: str) -> Content:
         return self.contents.setdefault(namespace, Content())
 
-    def _create(self, namespace: str, words: Mapping[str, Any]) -> None:
+    def _create(self, namespace: str, command: Mapping[str, Any]) -> None:
         if namespace in self.contents:
             if not self._may_be_newer:
                 raise CorruptCopy("replay", namespace, "the oplog creates it, but it already exists")
             return
-        options = {key: value for key, value in words.items() if key not in ("create", "idIndex", "viewPipeline")}
+        options = {key: value for key, value in command.items() if key not in ("create", "idIndex", "viewPipeline")}
         if "viewOn" in options:
-            options["pipeline"] = words.get("viewPipeline", words.get("pipeline", []))
+            options["pipeline"] = command.get("viewPipeline", command.get("pipeline", []))
         shape = Shape(*split_namespace(namespace), "view" if "viewOn" in options else "collection", options)
         self.begin(shape)
 
@@ -268,9 +268,9 @@ class Replay:
         dump.rename(self._server, old, new)
         self.contents[new] = self.contents.pop(old)
 
-    def _index(self, namespace: str, words: Mapping[str, Any]) -> None:
-        flat = {key: value for key, value in words.items() if key not in ("createIndexes", "indexes")}
-        for spec in words.get("indexes", [flat]):
+    def _index(self, namespace: str, command: Mapping[str, Any]) -> None:
+        flat = {key: value for key, value in command.items() if key not in ("createIndexes", "indexes")}
+        for spec in command.get("indexes", [flat]):
             # Creating an index implicitly creates its collection.
             self._exist(namespace).indexes[str(spec["name"])] = dict(spec)
 
@@ -279,9 +279,9 @@ class Replay:
         for name in list(content.indexes) if which == "*" else [str(which)]:
             content.indexes.pop(name, None)
 
-    def _modify(self, namespace: str, words: Mapping[str, Any]) -> None:
+    def _modify(self, namespace: str, command: Mapping[str, Any]) -> None:
         content = self._exist(namespace)
-        for key, value in words.items():
+        for key, value in command.items():
             if key == "index":
                 index = content.indexes.get(str(value.get("name")))
                 if index is not None:
@@ -356,28 +356,28 @@ class Replay:
     def _changed(self, content: Content, entry: Entry, document: bytes | None) -> bytes | None:
         if entry.kind == "i":
             if document is not None and not self._may_be_newer:
-                raise self._unfit(entry, "the oplog inserts a document that already exists")
+                raise self._mismatch(entry, "the oplog inserts a document that already exists")
             return entry.document
         if document is None:
             # A capped collection may have evicted the document itself.
             if not self._may_be_newer and not (content.is_capped and entry.kind == "d"):
-                raise self._unfit(entry, "the oplog changes a document that does not exist")
+                raise self._mismatch(entry, "the oplog changes a document that does not exist")
             return None
         if entry.kind == "d":
             return None
         return edit.apply_update(document, entry.change, may_be_newer=self._may_be_newer)
 
-    def _unfit(self, entry: Entry, text: str) -> CorruptCopy:
+    def _mismatch(self, entry: Entry, text: str) -> CorruptCopy:
         hint = "An earlier oplog entry is missing, or the oplog belongs to another history. Replay was stopped."
         return CorruptCopy("replay", f"{entry.namespace} at {entry.position}", text, hint)
 
     def _count(self, namespace: str, gone: list[bytes], come: list[bytes]) -> None:
         content = self.contents[namespace]
-        for documents, sign in ((gone, -1), (come, 1)):
+        for documents, event in ((gone, -1), (come, 1)):
             if documents:
                 fingerprint = print_of([RawBatch.from_documents(list(map(_id_first, documents)))])
-                content.count += sign * fingerprint.row_count
-                content.total = (content.total + sign * fingerprint.columns[0].hash_sum) % _SUM
+                content.count += event * fingerprint.row_count
+                content.total = (content.total + event * fingerprint.columns[0].hash_sum) % _SUM
 
     def _remember(self, key: tuple[str, Element], document: bytes | None) -> None:
         old = self._known.pop(key, None)

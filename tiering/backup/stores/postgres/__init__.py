@@ -1,0 +1,1 @@
+"""PostgreSQL's replication protocol, backup formats and programs."""

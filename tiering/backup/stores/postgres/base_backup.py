@@ -131,7 +131,7 @@ def base_backup(url: SecretStr, label: str, parent_manifest: bytes | None = None
             copy.start(f"BASE_BACKUP ({options})", is_out=True)
         else:
             _upload(CopyStream(connection, "back up", label), parent_manifest)
-            with _refused_increment():
+            with _suggest_full_backup():
                 copy.start(f"BASE_BACKUP ({options}, INCREMENTAL)", is_out=True)
         with BaseBackup(connection, copy) as stream:
             yield stream
@@ -140,7 +140,7 @@ def base_backup(url: SecretStr, label: str, parent_manifest: bytes | None = None
 
 
 @contextmanager
-def _refused_increment() -> Iterator[None]:
+def _suggest_full_backup() -> Iterator[None]:
     try:
         yield
     except PermanentError as exc:

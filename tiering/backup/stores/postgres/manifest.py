@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from tiering.backup.plan.wal import Stretch
+from tiering.backup.plan.wal import WalRange
 from tiering.errors import CorruptCopy, PermanentError
 from tiering.model.backup import lsn_number
 from tiering.stores.limits import parse_json
@@ -54,7 +54,7 @@ class Manifest:
 
     system_id: str
     files: Mapping[str, ManifestFile]
-    ranges: tuple[Stretch, ...]
+    ranges: tuple[WalRange, ...]
 
     @property
     def size_bytes(self) -> int:
@@ -73,7 +73,7 @@ def parse_manifest(data: bytes, subject: str) -> Manifest:
     try:
         files = {file.path: file for file in map(lambda entry: _file(entry, subject), manifest["Files"])}
         ranges = tuple(
-            Stretch(int(span["Timeline"]), lsn_number(span["Start-LSN"]), lsn_number(span["End-LSN"]))
+            WalRange(int(span["Timeline"]), lsn_number(span["Start-LSN"]), lsn_number(span["End-LSN"]))
             for span in manifest["WAL-Ranges"]
         )
     except (ValueError, KeyError, TypeError, AttributeError) as exc:

@@ -52,7 +52,9 @@ def major_of(directory: Path | None) -> int:
     program = shutil.which("pg_waldump", path=str(directory) if directory else None)
     if program is None:
         return 0
-    output = subprocess.run([program, "--version"], capture_output=True, text=True, env=_bare(), check=False).stdout
+    output = subprocess.run(
+        [program, "--version"], capture_output=True, text=True, env=_clean_environment(), check=False
+    ).stdout
     found = re.search(r"\d+", output)
     return int(found[0]) if found else 0
 
@@ -111,7 +113,7 @@ class PgTools:
             stdin=subprocess.DEVNULL,
             capture_output=True,
             text=True,
-            env={**_bare(), **secrets},
+            env={**_clean_environment(), **secrets},
             check=False,
         )
         if done.returncode != 0:
@@ -179,7 +181,7 @@ class PgTools:
         """
         where = ["-p", str(directory), "-t", str(timeline), "-s", lsn_text(begins), "-e", lsn_text(ends)]
         arguments = [self.program("pg_waldump"), *where, *(f"--rmgr={rmgr}" for rmgr in rmgrs)]
-        with _Running(arguments, _bare()) as running:
+        with _Running(arguments, _clean_environment()) as running:
             for line in running.stdout:
                 if match := _RECORD.match(line.decode(errors="replace")):
                     yield _record(match)
@@ -199,7 +201,7 @@ class PgTools:
             raise
 
 
-def forget_visibility(directory: Path) -> None:
+def remove_visibility_maps(directory: Path) -> None:
     """Delete the visibility maps. Without a map no page counts as all-visible, and VACUUM rebuilds it.
 
     The incremental backups of PostgreSQL 17 and 18 miss cleared visibility bits. Index-only scans would then return
@@ -283,7 +285,7 @@ def _record(match: re.Match[str]) -> WalRecord:
     return WalRecord(*positions, int(match["size"]), match["rmgr"], xid, text, ended_at)
 
 
-def _bare() -> dict[str, str]:
+def _clean_environment() -> dict[str, str]:
     """Return an environment without the user's PG* variables, and with UTC as the time zone."""
     return {"PATH": os.defpath, "LC_ALL": "C", "TZ": "UTC", "PGTZ": "UTC"}
 

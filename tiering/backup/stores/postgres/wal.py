@@ -153,7 +153,7 @@ class WalServer:
             connection.autocommit = True
             yield connection
 
-    def _ask(self, operation: str, statement: str) -> Any:
+    def _query(self, operation: str, statement: str) -> Any:
         """Return the single value of a query."""
         with self.connected(operation) as connection:
             return fetch(connection, statement)[0][0]
@@ -190,24 +190,24 @@ class WalServer:
 
     def segment_bytes(self) -> int:
         """Return the size of a segment file."""
-        return int(self._ask("read settings of", "SELECT setting FROM pg_settings WHERE name = 'wal_segment_size'"))
+        return int(self._query("read settings of", "SELECT setting FROM pg_settings WHERE name = 'wal_segment_size'"))
 
     def waits_for(self, application_name: str) -> bool:
         """Return whether commits wait for a synchronous standby with this name."""
-        names = self._ask("read settings of", "SELECT current_setting('synchronous_standby_names')")
+        names = self._query("read settings of", "SELECT current_setting('synchronous_standby_names')")
         return bool(re.search(rf"(?<![\w]){re.escape(application_name)}(?![\w])|\*", str(names)))
 
     def flushed(self) -> int:
         """Return the server's flush LSN."""
-        return lsn_number(self._ask("read the LSN of", "SELECT pg_current_wal_flush_lsn()::text"))
+        return lsn_number(self._query("read the LSN of", "SELECT pg_current_wal_flush_lsn()::text"))
 
     def now(self) -> datetime:
         """Return the time by the server's clock, which also stamps its commits."""
-        return cast(datetime, self._ask("read the clock of", "SELECT clock_timestamp()"))
+        return cast(datetime, self._query("read the clock of", "SELECT clock_timestamp()"))
 
     def switch(self) -> int:
         """Switch to a new WAL segment, and return the end LSN of the previous one."""
-        return lsn_number(self._ask("switch WAL on", "SELECT pg_switch_wal()::text"))
+        return lsn_number(self._query("switch WAL on", "SELECT pg_switch_wal()::text"))
 
     def mark(self) -> None:
         """Write an empty commit, which advances the latest recoverable time of an idle server."""

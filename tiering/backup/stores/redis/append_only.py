@@ -25,7 +25,7 @@ from tiering.stores.redis.errors import connect_node, redis_mapped
 QUIET_SECONDS_MAX = 60.0
 POLL_SECONDS = 0.02
 _LINE = re.compile(r"file ([^\s\"]+) seq \d+ type ([bih])\b.*")
-_ELSEWHERE = "Run this on the server's machine as a user who can read its data directory, or take a `full` backup."
+_REMOTE_HINT = "Run this on the server's machine as a user who can read its data directory, or take a `full` backup."
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,7 +72,7 @@ def open_aof_files(url: SecretStr, subject: str, patience: float = QUIET_SECONDS
         deadline = time.monotonic() + patience
         while True:
             with ExitStack() as files:
-                aof_set = _try(client, manifest, files, uncounted, subject)
+                aof_set = _try_open(client, manifest, files, uncounted, subject)
                 if aof_set is not None:
                     held_open = files.pop_all()
                     break
@@ -109,7 +109,7 @@ def _manifest_path(client: Any, subject: str) -> Path:
         path.read_bytes()
     except OSError as exc:
         cause = f"its append-only files are not readable here ({exc.strerror})"
-        raise errors.PermanentError("copy", subject, cause, _ELSEWHERE) from exc
+        raise errors.PermanentError("copy", subject, cause, _REMOTE_HINT) from exc
     return path
 
 
@@ -134,7 +134,7 @@ class _Uncounted:
         return fitting.pop() if len(fitting) == 1 else None
 
 
-def _try(client: Any, manifest: Path, files: ExitStack, uncounted: _Uncounted, subject: str) -> AofSet | None:
+def _try_open(client: Any, manifest: Path, files: ExitStack, uncounted: _Uncounted, subject: str) -> AofSet | None:
     """Open all files once; return None if they changed meanwhile, or a rewrite or a write is pending."""
     try:
         text = manifest.read_text()
@@ -154,7 +154,7 @@ def _try(client: Any, manifest: Path, files: ExitStack, uncounted: _Uncounted, s
         besides = uncounted.narrow(text, sum(sizes) - counted, sum(sizes) - before, sizes[0])
     except LookupError:
         cause = f"the local files have {sum(sizes)} bytes but the server reports {counted}: they are another server's"
-        raise errors.PermanentError("copy", subject, cause, _ELSEWHERE) from None
+        raise errors.PermanentError("copy", subject, cause, _REMOTE_HINT) from None
     if besides is None:
         return None
     lengths = [*sizes[:-1], counted + besides - sum(sizes[:-1])]

@@ -73,16 +73,16 @@ def _hash_commands(source: Any, key: bytes, version: tuple[int, ...]) -> Iterato
 
 def _stream_commands(source: Any, key: bytes, version: tuple[int, ...]) -> Iterator[Words]:
     """Recreate a stream's entries, counters, consumer groups and pending entries, as an AOF rewrite does."""
-    told, after = source.xinfo_stream(key), "-"
+    info, after = source.xinfo_stream(key), "-"
     while entries := source.xrange(key, after, "+", count=PART):
         for entry_id, fields in entries:
             yield "XADD", key, entry_id, *(word for pair in fields.items() for word in pair)
         after = b"(" + entries[-1][0]
-    if not told["length"]:
+    if not info["length"]:
         yield "XADD", key, "MAXLEN", 0, "0-1", "x", "y"
     knows_counts = version >= (7, 0)
-    counts = ("ENTRIESADDED", told["entries-added"], "MAXDELETEDID", told["max-deleted-entry-id"])
-    yield "XSETID", key, told["last-generated-id"], *(counts if knows_counts else ())
+    counts = ("ENTRIESADDED", info["entries-added"], "MAXDELETEDID", info["max-deleted-entry-id"])
+    yield "XSETID", key, info["last-generated-id"], *(counts if knows_counts else ())
     for group in source.xinfo_groups(key):
         name, read = group["name"], group["entries-read"]
         count = ("ENTRIESREAD", read) if knows_counts and read is not None else ()
