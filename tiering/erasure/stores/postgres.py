@@ -33,7 +33,7 @@ class PersonTable:
     Attributes:
         name: `schema.table`.
         subject_type: the column's type; an array in a compressed table whose segments mix several people.
-        is_packed: its rows are compressed segments.
+        is_compressed: its rows are compressed segments.
         is_sealed: it has the trigger that blocks writes.
         time_type: the type of the dataset's time column; empty if the table lacks it.
     """

@@ -49,7 +49,7 @@ class TableReader:
     """Reads one table of a file with a fixed column mapping and notation.
 
     Attributes:
-        told: dataset column → a description of what was inferred about its values.
+        inferred: dataset column → a description of what was inferred about its values.
     """
 
     sheet: Sheet

@@ -32,7 +32,7 @@ class Sheet:
 
     Attributes:
         name: the file name for messages, plus the member or worksheet if there are several.
-        told: the detected format, such as `tab-separated text, GB18030`.
+        format_name: the detected format, such as `tab-separated text, GB18030`.
         separator: the field delimiter; empty if the format has none.
         batches: reads the rows, given the number of rows to skip and the number of columns.
         plain: opens the raw file after the skipped rows; returns None if PostgreSQL would parse it differently.

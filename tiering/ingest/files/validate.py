@@ -35,7 +35,7 @@ class Summary:
         hours: pairs of an hour since the epoch and its row count. A compact array, because thousands of files may be
             validated before the first is loaded. None if some timestamps can only be parsed by PostgreSQL.
         is_plain: no value needs rewriting and every file column maps to a table column.
-        held: quality rule → the number of rows that violate it, and their first line numbers.
+        violations: quality rule → the number of rows that violate it, and their first line numbers.
         preview: the first rows, as parsed.
     """
 

@@ -60,10 +60,10 @@ class Round:
 
 def make_ready(stores: Stores, scripts: tuple[str, str, str], datasets: Iterable[str] = DATASETS) -> None:
     """Create the schemas, ledger, tables and datasets that a migration needs, unless they exist."""
-    schemas, ledger, tables = scripts
-    install.install_schemas(stores, schemas, ledger)
+    schemas_sql, ledger_sql, tables_sql = scripts
+    install.install_schemas(stores, schemas_sql, ledger_sql)
     with stores.hot.transaction("install", "application tables") as connection:
-        execute(connection, tables)
+        execute(connection, tables_sql)
     for name in datasets:
         install.install_dataset(stores, dataset_named(stores, name))
 

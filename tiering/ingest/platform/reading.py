@@ -79,7 +79,7 @@ class Reader:
         scales: the volume and amount multipliers of each group of bars.
         filters: collection → the documents to read. Other collections are read in full.
         names: user name → user id, because old versions refer to users by name.
-        is_part: the source may hold only part of a user's data.
+        is_partial: the source may hold only part of a user's data.
     """
 
     platform: Readable

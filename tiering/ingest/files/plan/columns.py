@@ -42,7 +42,7 @@ class Input:
 
     Attributes:
         positions: the zero-based file columns: none for a constant, two for a separate date and time.
-        told_by: the origin as shown to the user.
+        origin: the origin as shown to the user.
         constant: the value of every row.
         factor: the multiplier that converts the file's unit to the table's; None if not yet known.
     """
@@ -242,7 +242,7 @@ def infer_units(low: Any, high: Any, volume: Any, amount: Any) -> tuple[int, int
     Return None if that is inconclusive, as for adjusted prices, which differ from the prices paid.
 
     Raises:
-        Unclear: the file mixes units.
+        ParseError: the file mixes units.
     """
     with np.errstate(all="ignore"):
         known = (volume > 0) & (amount > 0) & (low > 0) & (high >= low)

@@ -71,7 +71,7 @@ def parse_timestamp(text: str, order: str = "", zone: tzinfo | None = None) -> T
     """Parse a timestamp. `order` resolves an ambiguous date, and `zone` an ambiguous zone abbreviation.
 
     Raises:
-        Unclear: the text is invalid or ambiguous.
+        ParseError: the text is invalid or ambiguous.
     """
     text = normalise_text(text)
     if _NUMBER.fullmatch(text) and (counted := _from_number(text)):
@@ -185,7 +185,7 @@ class Evidence:
     """Accumulates evidence for the order of day, month and year in a column.
 
     Attributes:
-        open_texts: the dates whose format alone does not show the order.
+        ambiguous: the dates whose format alone does not show the order.
         orders: the orders that are consistent with every date so far.
     """
 
@@ -208,7 +208,7 @@ class Evidence:
         """Choose a key of `ORDERS`, or "" if no date needs one. Ties are broken by the intervals between the bars.
 
         Raises:
-            Unclear: no order fits, or more than one.
+            ParseError: no order fits, or more than one.
         """
         if not self.ambiguous:
             return ""

@@ -63,7 +63,7 @@ def symbol_of(text: str, market: str) -> str:
     A Shanghai index keeps its suffix, as in `000001.SH`, because the digits alone denote a Shenzhen stock.
 
     Raises:
-        Unclear: a numeric symbol is not a valid code.
+        ParseError: a numeric symbol is not a valid code.
     """
     name = normalise_name(text)
     if market == "CN":

@@ -34,7 +34,7 @@ class Evidence:
 
     Attributes:
         signs: separator → a value that requires it.
-        open_texts: separator → an ambiguous value, such as `1,234` or `1.234`.
+        ambiguous: separator → an ambiguous value, such as `1,234` or `1.234`.
     """
 
     signs: dict[str, str] = field(default_factory=dict)
@@ -62,7 +62,7 @@ class Evidence:
         """Return `.` or `,` for a file whose field delimiter is `separator`, or "" if no number contains either.
 
         Raises:
-            Unclear: both are possible, or both are used.
+            ParseError: both are possible, or both are used.
         """
         if len(self.signs) == 2:
             raise ParseError(f"{self.signs['.']} has a decimal point, but {self.signs[',']} has a decimal comma")
@@ -81,7 +81,7 @@ def parse_number(text: str, decimal: str = ".") -> str | None:
     If `decimal` is empty, the text must be unambiguous by itself, which `1,234` is not.
 
     Raises:
-        Unclear: the text is not a number, or uses the other decimal separator.
+        ParseError: the text is not a number, or uses the other decimal separator.
     """
     if _PLAIN.fullmatch(text) and decimal != ",":
         return text

@@ -74,7 +74,7 @@ class Source:
 
     Attributes:
         name: the value for `--source-kind`, and the default for the `source` column.
-        marks: the set of columns that identifies this source.
+        signature: the set of columns that identifies this source.
         columns: aliases that apply only to this source.
         volume, amount: the multipliers to shares and yuan. They apply only in market CN.
         market: the only market that the source covers; empty if it covers several.
