@@ -1,4 +1,4 @@
-"""A thousand people in every tier, and ways to count one of them and to fingerprint all the others."""
+"""Fixtures with many users in every tier, and helpers that count one user's rows and read all others."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from tiering.stores.opening import Stores, open_stores
 from tiering.stores.postgres.connection import execute, fetch
 
 PERSON, NEIGHBOUR = "user-0012", "user-00123"
-"""One whose name is the beginning of another's."""
+"""The first name is a prefix of the second."""
 
 ACTIVITY = """
 CREATE TABLE IF NOT EXISTS hot.user_activity (
@@ -40,7 +40,7 @@ CREATE TABLE IF NOT EXISTS hot.positions (
 
 @dataclass(frozen=True)
 class People:
-    """Stores with two datasets about persons, and a state table."""
+    """Stores with two datasets of personal data and a state table."""
 
     stores: Stores
     activity: Dataset
@@ -50,7 +50,7 @@ class People:
         return World(self.stores, dataset)
 
     def insert(self, day: datetime, users: int = 50, each: int = 2, dataset: str = "user_activity") -> int:
-        """Insert rows of the first users, the person and the neighbour among them, spread over a day."""
+        """Insert a day's rows for `users` users, including the person and the neighbour."""
         columns, values = {
             "user_activity": (
                 "user_id, activity_id, ts, action, symbol, details, ip, session_id",
@@ -76,11 +76,11 @@ class People:
             self.world(dataset or self.activity).run()
 
     def others(self) -> list[tuple[object, ...]]:
-        """Every row of everybody else, from every tier, sorted."""
+        """Return the sorted rows of all other users, from every tier."""
         return [row for row in self.everybody() if PERSON not in row]
 
     def everybody(self) -> list[tuple[object, ...]]:
-        """Every row from every tier, sorted, in the words that all tiers share."""
+        """Return the sorted rows of every tier, as tier-independent text."""
         rows = [(d.name, *map(_text, row)) for d in (self.activity, self.audit_log) for row in self.world(d).rows()]
         with self.stores.hot.transaction("read", "positions") as connection:
             rows += [("positions", *map(str, row)) for row in fetch(connection, "SELECT * FROM hot.positions")]
@@ -93,7 +93,7 @@ class People:
 
 @contextmanager
 def open_people(settings: Settings, *, lock: bool = False, compress: bool = True) -> Iterator[People]:
-    """Open stores on empty databases, with people's datasets that move."""
+    """Open stores on empty databases, with tiering enabled for the datasets of personal data."""
     policies = parse_policies(POLICIES.read_text(), str(POLICIES))
     changed = []
     for dataset in policies.datasets:
@@ -114,24 +114,24 @@ def open_people(settings: Settings, *, lock: bool = False, compress: bool = True
 
 
 def fill(people: People, users: int = 50) -> None:
-    """Put rows in every tier: hot, sealed late, warm, packed, cold, cold merged, stage and trash; and a state table."""
+    """Put rows everywhere: hot, late, warm, compressed, cold, merged, staging and trash, and a state table."""
     for days in (0, 3, 40, 41, 300, 301, 800, 801, 802):
         people.insert(days_ago(days), users)
         people.insert(days_ago(days), users, dataset="audit_log")
     people.run()
     people.run(people.audit_log)
-    people.run()  # one more: warm to cold of what was compressed
+    people.run()  # one more round moves the compressed units to cold
     people.insert(days_ago(801), 3, each=400)  # late rows of a cold unit …
     people.insert(days_ago(40), 3, each=400)
     people.run()  # … merged: the old file waits in the trash
-    people.insert(days_ago(802), 3, each=300)  # late rows that nobody has merged yet
+    people.insert(days_ago(802), 3, each=300)  # late rows that are not merged yet
     with people.stores.hot.transaction("insert", "positions") as connection:
         for who in (PERSON, NEIGHBOUR, "user-9"):
             execute(connection, "INSERT INTO hot.positions VALUES (%s, 'S1', %s, 10.5)", (who, NOW))
 
 
 def _text(value: object) -> str:
-    """One text for a document, whether PostgreSQL gives it as a value or the lake as its text."""
+    """Normalise a value, because PostgreSQL returns JSON as an object and the lake as text."""
     if isinstance(value, str) and value.startswith("{"):
         value = json.loads(value)
     if isinstance(value, datetime):

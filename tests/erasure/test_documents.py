@@ -1,4 +1,4 @@
-"""One person's documents and keys: out of MongoDB's collections, the lake made of them, and a Redis Cluster."""
+"""Erasure from MongoDB collections, their lake files and a Redis Cluster."""
 
 from __future__ import annotations
 
@@ -40,8 +40,8 @@ def check(settings: Settings) -> None:
         world.run()
         assert {r.tier for r in world.stores.ledger.units("social_posts")} == {Tier.WARM, Tier.COLD}
         before = {key: value for key, value in world.seen().items() if not WHO.is_in(value[0])}
-        outlook = plan_erasure(world.stores, WHO)
-        assert sum(item.row_count for item in outlook.found) >= 6
+        plan = plan_erasure(world.stores, WHO)
+        assert sum(item.row_count for item in plan.found) >= 6
         certificate = erase(world.stores, WHO, "request 30", "test", NOW)
         assert certificate["proof"]["hits"] == []
         assert certificate["complete"]

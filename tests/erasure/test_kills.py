@@ -1,4 +1,4 @@
-"""kill -9 at any point of an erasure, then run it again: it finishes, and the certificate has all that was found."""
+"""An erasure that is killed at any point completes when run again, and its certificate lists everything found."""
 
 from __future__ import annotations
 
@@ -23,14 +23,14 @@ KILLS = 6
 
 
 def erase_person(line: Connection, settings: Settings) -> None:
-    """In a process of its own."""
+    """Run the erasure in a child process."""
     with open_people(settings) as people:
         line.send(GO)
         erase(people.stores, Person(PERSON), "request 27", "child", NOW)
         line.send(DONE)
 
 
-def test_killed_at_any_point_it_is_finished_by_the_next_run(fresh_settings: Settings) -> None:
+def test_rerun_completes_a_killed_erasure(fresh_settings: Settings) -> None:
     seed = choose_seed()
     dice = random.Random(seed)
     with open_people(fresh_settings) as people:
@@ -46,7 +46,7 @@ def test_killed_at_any_point_it_is_finished_by_the_next_run(fresh_settings: Sett
         assert certificate["proof"]["hits"] == []
         assert certificate["complete"]
         assert (people.persons_rows(), people.others()) == (0, before)
-        if kills == KILLS:  # else the child's own certificate has them
+        if kills == KILLS:  # otherwise the child finished and issued the certificate
             erased = {place["place"]: place["row_count"] for place in certificate["places"]}
             assert found.items() <= erased.items()
         assert [f for f in fsck(people.stores, NOW, deep=True).findings if not f.is_note] == []

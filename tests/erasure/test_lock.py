@@ -1,4 +1,4 @@
-"""Object lock: what is under it can be neither destroyed nor replaced, and an erasure says until when."""
+"""Objects under S3 Object Lock cannot be deleted or replaced, and an erasure reports when the lock expires."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ def test_a_locked_object_can_be_neither_deleted_nor_overwritten(people: People) 
         )
     with pytest.raises(errors.AlreadyExists):
         objects.put_new(key, io.BytesIO(b"x"), 1, "2d711642b726b04401627ca9fbac32f5c8530fb1903cc4db02258717921a4881")
-    with pytest.raises(ClientError):  # nor can its lock be shortened
+    with pytest.raises(ClientError):  # the lock cannot be shortened either
         client.put_object_retention(
             Bucket=objects.bucket, Key=key, Retention={"Mode": "COMPLIANCE", "RetainUntilDate": NOW.replace(year=2027)}
         )
@@ -64,7 +64,7 @@ def test_a_locked_object_can_be_neither_deleted_nor_overwritten(people: People) 
 
 
 @pytest.mark.slow
-def test_a_superseded_locked_file_stays_until_its_date(people: People) -> None:
+def test_superseded_locked_file_is_kept_until_the_lock_expires(people: People) -> None:
     old = cold(people)
     people.insert(days_ago(500), 9, dataset="audit_log")
     people.run(people.audit_log)

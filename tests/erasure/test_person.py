@@ -1,4 +1,4 @@
-"""One person out of every tier: nothing of them is left, nothing of anybody else is changed."""
+"""Erasing a person from every tier removes all their rows and changes no others."""
 
 from __future__ import annotations
 
@@ -31,10 +31,10 @@ def people(fresh_settings: Settings) -> Iterator[People]:
 
 def test_one_of_many_is_erased_from_every_tier(people: People) -> None:
     fill(people)
-    outlook = plan_erasure(people.stores, WHO)
-    schemas = {item.place.split(".")[0].split("/")[0] for item in outlook.found}
-    assert schemas >= {"hot", "warm", "tier_trash", "s3:"}, outlook
-    assert any(item.place.endswith("_packed") for item in outlook.found), outlook
+    plan = plan_erasure(people.stores, WHO)
+    schemas = {item.place.split(".")[0].split("/")[0] for item in plan.found}
+    assert schemas >= {"hot", "warm", "tier_trash", "s3:"}, plan
+    assert any(item.place.endswith("_packed") for item in plan.found), plan
     before = people.others()
     assert people.persons_rows() > 20
 
@@ -55,7 +55,7 @@ def test_one_of_many_is_erased_from_every_tier(people: People) -> None:
 
 
 @pytest.mark.slow
-def test_in_two_databases_too(fresh_two_database_settings: Settings) -> None:
+def test_erasure_with_separate_hot_and_warm_databases(fresh_two_database_settings: Settings) -> None:
     with open_people(fresh_two_database_settings) as people:
         fill(people)
         before = people.others()
@@ -66,7 +66,7 @@ def test_in_two_databases_too(fresh_two_database_settings: Settings) -> None:
 
 
 @pytest.mark.slow
-def test_a_person_that_nobody_knows_leaves_nothing_but_a_certificate(people: People) -> None:
+def test_unknown_person_gets_an_empty_certificate(people: People) -> None:
     people.insert(days_ago(40))
     people.run()
     certificate = erase(people.stores, Person("user-none"), "request 18", "test", NOW)
@@ -75,8 +75,8 @@ def test_a_person_that_nobody_knows_leaves_nothing_but_a_certificate(people: Peo
 
 
 @pytest.mark.slow
-def test_the_only_person_of_a_unit(people: People) -> None:
-    """A unit without rows is no unit any more; rows that come later are hot, and move again."""
+def test_erasing_the_only_person_removes_the_unit(people: People) -> None:
+    """An emptied unit is removed. Later rows for it are hot, and move again."""
     for days in (0, 40, 800):
         people.insert(days_ago(days), users=1)
     people.run()
@@ -93,7 +93,7 @@ def test_the_only_person_of_a_unit(people: People) -> None:
 
 
 @pytest.mark.slow
-def test_a_hold_refuses_before_anything_is_touched(people: People) -> None:
+def test_legal_hold_blocks_the_erasure_before_any_change(people: People) -> None:
     fill(people)
     people.stores.ledger.place_hold("user_activity", days_ago(40), "case 9", "lawyer")
     rows = people.persons_rows()
@@ -114,7 +114,7 @@ def test_a_hold_refuses_before_anything_is_touched(people: People) -> None:
 
 
 @pytest.mark.slow
-def test_moves_that_stand_half_way_are_made_again_without_the_person(people: People) -> None:
+def test_unfinished_moves_are_redone_without_the_person(people: People) -> None:
     fill(people)
     people.insert(days_ago(50))
     people.insert(days_ago(900))
@@ -136,7 +136,7 @@ def test_moves_that_stand_half_way_are_made_again_without_the_person(people: Peo
 
 
 @pytest.mark.slow
-def test_a_unit_that_another_run_moves_is_waited_for(people: People) -> None:
+def test_erasure_waits_for_a_running_move(people: People) -> None:
     people.insert(days_ago(0))
     people.insert(days_ago(40))
     (move_id,) = people.world(people.activity).begin(Transition.HOT_TO_WARM)
@@ -147,7 +147,7 @@ def test_a_unit_that_another_run_moves_is_waited_for(people: People) -> None:
 
 
 @pytest.mark.slow
-def test_the_ledger_does_not_say_who(people: People) -> None:
+def test_ledger_does_not_contain_the_name(people: People) -> None:
     people.insert(days_ago(40))
     people.run()
     erase(people.stores, WHO, "request 23", "test", NOW)
@@ -159,7 +159,7 @@ def test_the_ledger_does_not_say_who(people: People) -> None:
 
 
 @pytest.mark.slow
-def test_a_short_name_is_no_part_of_another(people: People) -> None:
+def test_short_name_does_not_match_longer_names(people: People) -> None:
     people.insert(days_ago(0))
     people.insert(days_ago(40))
     people.insert(days_ago(800))
@@ -186,7 +186,7 @@ def test_only_one_erasure_at_a_time(people: People) -> None:
 
 
 @pytest.mark.slow
-def test_rows_that_come_during_an_erasure_are_left_to_the_next(people: People) -> None:
+def test_second_run_erases_concurrently_written_rows(people: People) -> None:
     for days in (0, 40, 800):
         people.insert(days_ago(days), users=20)
     people.run()

@@ -1,4 +1,4 @@
-"""The flow that brings a platform's database along, on a real Prefect server."""
+"""The flow that migrates the platform's database, on a real Prefect server."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from prefect.client.schemas.objects import State
 
 from flows.adopt import adopt
 from tests.flows.world import artifact, environment
-from tests.ingest.platform.adoption import Adoption, demand_all, open_adoption
+from tests.ingest.platform.adoption import Adoption, assert_migrated, open_adoption
 from tests.ingest.platform.platform_database import LATE
 from tiering.settings import Settings
 
@@ -31,7 +31,7 @@ def adoption(
         yield opened
 
 
-def test_a_platform_is_surveyed_copied_followed_and_compared(adoption: Adoption) -> None:
+def test_survey_copy_follow_and_verify(adoption: Adoption) -> None:
     def message(step: str) -> str:
         state: State[None] = adopt(step, return_state=True)
         return f"{state.name}: {state.message}"
@@ -42,7 +42,7 @@ def test_a_platform_is_surveyed_copied_followed_and_compared(adoption: Adoption)
     total = sum(adoption.expected.counts.values()) + sum(adoption.expected.states.values())
     assert message("verify").startswith("Failed: ")
     assert message("copy") == f"Completed: {total} rows written, {total} compared"
-    demand_all(adoption)
+    assert_migrated(adoption)
     assert message("follow") == "Completed: round 1: nothing new; 0 documents behind"
     adoption.database.add_bar("600519", "2025-12-21", "baostock", LATE)
     assert message("follow") == "Completed: round 2: index_bars 1; 0 documents behind"
@@ -50,7 +50,7 @@ def test_a_platform_is_surveyed_copied_followed_and_compared(adoption: Adoption)
     assert message("verify") == f"Completed: 0 rows written, {total + 1} compared"
 
 
-def test_without_a_platform_the_run_says_which_variable(adoption: Adoption, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_platform_url_fails_with_the_variable_name(adoption: Adoption, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("TIERING_PLATFORM_URL")
     state: State[None] = adopt("follow", return_state=True)
     assert state.is_failed()

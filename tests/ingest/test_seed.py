@@ -1,4 +1,4 @@
-"""Seeded history: the same for the same seed, in every tier's age range, and never twice."""
+"""Seeded data is deterministic, covers every tier's age range, and is never inserted twice."""
 
 from __future__ import annotations
 
@@ -60,8 +60,8 @@ def test_seeding_twice_adds_nothing_even_after_units_have_moved(world: World) ->
 
 @pytest.mark.slow
 @pytest.mark.parametrize("data_class", ["news_data", "social_data", "analysis_results", "user_data", "audit_logs"])
-def test_every_class_is_seeded_in_every_age_range_and_moves_to_where_it_belongs(world: World, data_class: str) -> None:
-    # The real now: an object store refuses a lock that ended before its own clock's.
+def test_every_class_is_seeded_in_every_age_range_and_moves_to_its_tier(world: World, data_class: str) -> None:
+    # Use the real time: an object store rejects a lock that has already expired.
     now, small = datetime.now(UTC), Scale(symbols=3, days=1, seed=7)
 
     def seed_again() -> int:
@@ -84,7 +84,7 @@ def test_every_class_is_seeded_in_every_age_range_and_moves_to_where_it_belongs(
 
 
 @pytest.mark.slow
-def test_documents_have_the_drift_that_the_platform_has(world: World) -> None:
+def test_documents_have_the_schema_drift_of_the_platform(world: World) -> None:
     dataset = lifecycle.dataset_named(world.stores, "news")
     unit = Unit("news", NOW - timedelta(days=3), NOW - timedelta(days=2))
     made = [make_document(dataset, unit, n, NOW, (20, 20), 7) for n in range(100)]
@@ -113,7 +113,7 @@ def test_state_tables_are_filled_and_never_move(world: World) -> None:
 
 
 @pytest.mark.slow
-def test_the_same_seed_makes_the_same_rows_and_another_seed_others(world: World) -> None:
+def test_rows_depend_only_on_the_seed(world: World) -> None:
     def hashed(seed_number: int) -> tuple[object, ...]:
         with world.stores.hot.transaction("empty", "bars") as connection, connection.cursor() as cursor:
             cursor.execute("TRUNCATE hot.market_bars")
@@ -127,12 +127,12 @@ def test_the_same_seed_makes_the_same_rows_and_another_seed_others(world: World)
     assert hashed(1) != hashed(2)
 
 
-def test_rows_say_how_much_at_least(world: World) -> None:
+def test_rows_option_sets_the_minimum_size(world: World) -> None:
     seeded = seed_dataset(world.stores, "market_bars", NOW, Scale(symbols=5, rows=20_000))
     assert seeded.rows >= 15_600, "the newest session is cut at now"
 
 
 @pytest.mark.slow
-def test_a_scale_of_nothing_is_refused(world: World) -> None:
+def test_zero_scale_is_rejected(world: World) -> None:
     with pytest.raises(ValueError, match="at least 1"):
         seed(world.stores, NOW, Scale(symbols=0))

@@ -1,4 +1,4 @@
-"""Rows and documents whose values sit at the edges, and constants to compare them with."""
+"""Generate rows and documents with edge-case values, and constants to compare them with."""
 
 from __future__ import annotations
 
@@ -35,9 +35,9 @@ LABELS = {
     "user_activity": "activity_id",
     "audit_log": "event_id",
 }
-"""The column by which this test knows a row: unique here, and of the key."""
+"""The key column that identifies a row in these tests."""
 
-# Instants where calendars turn: leap days, ends of years and months, the nights when New York and Berlin change clocks.
+# Calendar boundaries: leap days, ends of years and months, and the DST changes of New York and Berlin.
 TURNS = tuple(
     datetime(year, month, day, tzinfo=UTC)
     for year in range(2015, 2025)
@@ -46,7 +46,7 @@ TURNS = tuple(
 
 
 def unit_times(dice: random.Random, unit: Unit, step: timedelta, count: int) -> list[datetime]:
-    """Choose instants of a unit: its first and last, its neighbours' midnights elsewhere, and any others."""
+    """Choose timestamps in a unit: at and near its boundaries, and at random."""
     length = (unit.end - unit.begin) // step
     found = [unit.begin, unit.end - step, unit.begin + step, unit.begin + timedelta(hours=2, minutes=30)]
     found += [unit.begin + dice.randrange(length) * step for _ in range(count)]
@@ -54,11 +54,11 @@ def unit_times(dice: random.Random, unit: Unit, step: timedelta, count: int) -> 
 
 
 def choose_units(dice: random.Random, dataset: Dataset, oldest: datetime, newest: datetime, count: int) -> list[Unit]:
-    """Choose whole units of `[oldest, newest)`, those in which a calendar turns first."""
+    """Choose whole units in `[oldest, newest)`, preferring those with a calendar boundary."""
     turns = [at for at in TURNS if oldest <= at < newest]
     dice.shuffle(turns)
     length = int((newest - oldest).total_seconds())
-    # So many that every unit is among them: of years there may be no more than asked for.
+    # Draw enough to hit every unit: with yearly units, there may be only `count` of them.
     turns = turns[: count - 1] + [oldest + timedelta(seconds=dice.randrange(length)) for _ in range(300)]
     found: list[Unit] = []
     for at in turns:
@@ -73,14 +73,14 @@ def choose_units(dice: random.Random, dataset: Dataset, oldest: datetime, newest
 
 
 def decimals(column: Column) -> list[str]:
-    """Give decimals at the edges of a column's type."""
+    """List the edge-case decimals of a column's type."""
     digits = "9" * (column.precision - column.scale)
     largest = f"{digits}.{'9' * column.scale}"
     return [*DECIMAL_EDGES, largest, f"-{largest}", f"0.{'0' * (column.scale - 1)}1"]
 
 
 def cell(dice: random.Random, column: Column) -> str | None:
-    """Draw a column's value as PostgreSQL reads it."""
+    """Draw a value for a column, in PostgreSQL's input syntax."""
     if column.nullable and dice.random() < 0.18:
         return None
     match column.kind:
@@ -106,7 +106,7 @@ def cell(dice: random.Random, column: Column) -> str | None:
 
 
 def label(column: Column, number: int) -> str:
-    """Name the row of a number, in the type of the column that labels it."""
+    """Return the label of a numbered row, in the type of the label column."""
     return (
         str(UUID(int=number * 0x9E3779B97F4A7C15F39CC0605CEDC835 % 2**128))
         if column.kind is Kind.UUID
@@ -126,7 +126,7 @@ def table_row(
 
 
 def corrected(dice: random.Random, dataset: Dataset, columns: Sequence[Column], row: Mapping[str, str | None]) -> Any:
-    """Give a row other values under its own key."""
+    """Return a row with the same key and new values."""
     return {c.name: row[c.name] if c.name in dataset.key else cell(dice, c) for c in columns}
 
 
@@ -134,7 +134,7 @@ def corrected(dice: random.Random, dataset: Dataset, columns: Sequence[Column], 
 
 
 def document_value(dice: random.Random, kind: Kind) -> Any:
-    """Draw a field's value; now and then one that is not of its declared type."""
+    """Draw a field's value, occasionally of a type other than the declared one."""
     if dice.random() < 0.15:
         return None
     if dice.random() < 0.15:
@@ -171,7 +171,7 @@ def document(dice: random.Random, dataset: Dataset, at: datetime, number: int) -
 
 
 def typed_document(dataset: Dataset, body: Mapping[str, Any]) -> dict[str, Any]:
-    """Say what a document's typed columns hold by the declared types, and in `_exact` what they cannot."""
+    """Return the expected typed columns of a document, with mismatched values in `_exact`."""
     exact: dict[str, str] = {}
     row: dict[str, Any] = {"_id": str(body["_id"]), EXACT_COLUMN: exact}
     row[dataset.time_column] = (body[dataset.time_column] - EPOCH) // MICROSECOND
@@ -190,7 +190,7 @@ _RELAXED = {
     "{'a': 1}": '{"a": 1}', "[1]": "[1]", "Int64(9007199254740993)": "9007199254740993",
     "9007199254740993": "9007199254740993",
 }  # fmt: skip
-"""The odd values as relaxed extended JSON."""
+"""The mismatched values as relaxed Extended JSON."""
 
 EXACT_TEXTS = tuple(sorted({*_RELAXED.values()}))
 
@@ -231,7 +231,7 @@ def _canonical(value: Any) -> str:
 
 
 def literals(times: Sequence[datetime]) -> Callable[[random.Random, Column], Literal]:
-    """Return what draws a constant for a column; instants are those of the rows, and their neighbours."""
+    """Return a function that draws a constant for a column. Timestamps are at or next to those of the rows."""
 
     def draw(dice: random.Random, column: Column) -> Literal:
         match column.kind:

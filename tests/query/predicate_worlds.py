@@ -1,4 +1,4 @@
-"""Datasets whose rows are at the edges of their types, spread over all tiers: what predicates are tried on."""
+"""Fixtures for the predicate tests: datasets with edge-case values, spread over all tiers."""
 
 from __future__ import annotations
 
@@ -41,31 +41,31 @@ LONG = Span(months=48)
 
 
 class Source(Protocol):
-    """A dataset at its source: rows go in, and predicates are answered by someone who is not on trial."""
+    """A dataset's source, which accepts rows and acts as an independent oracle for predicates."""
 
     stores: Stores
     dataset: Dataset
     columns: tuple[Column, ...]
     label: str
     anchor: Any
-    """A row of now: ages are measured against the newest."""
+    """A current row, because ages are measured against the newest row."""
 
     def insert(self, times: Sequence[datetime], corrections: Sequence[Any] = ()) -> list[Any]:
-        """Insert new rows of those times, and rows under the keys of earlier ones; return them."""
+        """Insert new rows at these times and new versions of `corrections`, and return them."""
         ...
 
     def verdicts(self, predicates: Sequence[Predicate], which: Sequence[Any]) -> Verdicts:
-        """Ask the source of rows that it holds now."""
+        """Evaluate the predicates on rows that the source currently holds."""
         ...
 
     def is_in(self, row: Any, units: Sequence[Unit]) -> bool:
-        """Tell whether a row belongs to one of the units."""
+        """Return whether a row belongs to one of the units."""
         ...
 
 
 @dataclass
 class TableSource:
-    """A table in the hot database: PostgreSQL itself answers."""
+    """A table in the hot database. PostgreSQL is the oracle."""
 
     stores: Stores
     dataset: Dataset
@@ -91,22 +91,22 @@ class TableSource:
         return rows
 
     def verdicts(self, predicates: Sequence[Predicate], which: Sequence[Any]) -> Verdicts:
-        """Ask the hot table, which holds these rows and after moves others no more."""
-        asked = ", ".join(source_sql(predicate, self.columns) for predicate in predicates)
-        with self.stores.hot.transaction("ask", "the source") as connection:
+        """Evaluate the predicates in the hot table, which still holds these rows."""
+        expressions = ", ".join(source_sql(predicate, self.columns) for predicate in predicates)
+        with self.stores.hot.transaction("query", "the source") as connection:
             execute(connection, "SET LOCAL TimeZone = 'UTC'")
-            statement = f'SELECT "{self.label}"::text, {asked} FROM hot.{self.dataset.name}'
+            statement = f'SELECT "{self.label}"::text, {expressions} FROM hot.{self.dataset.name}'
             found = {row[0]: row[1:] for row in fetch(connection, statement)}
         return {row[self.label]: found[row[self.label]] for row in which}
 
     def is_in(self, row: Any, units: Sequence[Unit]) -> bool:
-        """Tell whether a row belongs to one of the units."""
+        """Return whether a row belongs to one of the units."""
         return within(datetime.fromisoformat(row[self.dataset.time_column]), units)
 
 
 @dataclass
 class DocumentSource:
-    """A collection of the hot MongoDB: Python answers from the documents as they were inserted."""
+    """A collection in the hot MongoDB. The oracle is Python, on the documents as inserted."""
 
     world: DocumentWorld
     columns: tuple[Column, ...]
@@ -116,21 +116,21 @@ class DocumentSource:
 
     @property
     def anchor(self) -> Any:
-        """The document that the world came with."""
+        """The document that the fixture starts with."""
         return {"_id": ANCHOR, self.dataset.time_column: NOW}
 
     @property
     def stores(self) -> Stores:
-        """Where the tiers are."""
+        """The stores of all tiers."""
         return self.world.stores
 
     @property
     def dataset(self) -> Dataset:
-        """What is on trial."""
+        """The dataset under test."""
         return self.world.dataset
 
     def insert(self, times: Sequence[datetime], corrections: Sequence[Any] = ()) -> list[Any]:
-        """Insert into the hot collection, those of known `_id`s too."""
+        """Insert into the hot collection, including new versions of existing `_id`s."""
         time = self.dataset.time_column
         fresh = [{**document(self.dice, self.dataset, old[time], 0), "_id": old["_id"]} for old in corrections]
         first = len(self.documents) + 1
@@ -140,20 +140,20 @@ class DocumentSource:
         return fresh
 
     def verdicts(self, predicates: Sequence[Predicate], which: Sequence[Any]) -> Verdicts:
-        """Work every predicate out over the documents' declared values."""
+        """Evaluate the predicates on the documents' typed values."""
         rows = [typed_document(self.dataset, body) for body in which]
         return {row["_id"]: tuple(truth_of(predicate, row) for predicate in predicates) for row in rows}
 
     def is_in(self, row: Any, units: Sequence[Unit]) -> bool:
-        """Tell whether a document belongs to one of the units."""
+        """Return whether a document belongs to one of the units."""
         return within(row[self.dataset.time_column], units)
 
 
 @contextmanager
 def open_source(settings: Settings, name: str, dice: random.Random) -> Iterator[Source]:
-    """Open a dataset on empty servers, without its checkpoints: they quarantine what is tried here on purpose.
+    """Open a dataset on empty servers, without checkpoints, which would quarantine the edge cases.
 
-    A dataset that would never go cold gets an age for it, and none is locked: its real retention is over.
+    A dataset that never goes cold is given an age for it. Object lock is off, because the retention is in the past.
     """
     policies = parse_policies(POLICIES.read_text(), str(POLICIES))
     dataset = policies.dataset(name)
@@ -177,7 +177,7 @@ def open_source(settings: Settings, name: str, dice: random.Random) -> Iterator[
 
 
 def within(at: datetime, units: Sequence[Unit]) -> bool:
-    """Tell whether an instant is in one of the units."""
+    """Return whether an instant is in one of the units."""
     return any(unit.begin <= at < unit.end for unit in units)
 
 
@@ -208,14 +208,14 @@ def choose_places(dataset: Dataset, dice: random.Random) -> Places:
 
 @dataclass(frozen=True)
 class Expected:
-    """What everybody must find: of every row in its newest version, and of the lake's rows in the lake's versions."""
+    """The expected results for the newest version of every row, and for the versions in the lake."""
 
     whole: Verdicts
     lake: Verdicts
 
 
 def spread(source: Source, predicates: Sequence[Predicate], dice: random.Random) -> Expected:
-    """Insert, ask the source, and move everything to where it belongs; late rows come twice, the first are merged."""
+    """Insert rows, query the oracle and move the rows to their tiers. Of two batches of late rows, one is merged."""
     places = choose_places(source.dataset, dice)
     step = MICROSECOND if source.dataset.form is Form.TABLE else timedelta(milliseconds=1)
 
@@ -227,7 +227,7 @@ def spread(source: Source, predicates: Sequence[Predicate], dice: random.Random)
     whole = source.verdicts(predicates, rows)
     lake = source.verdicts(predicates, [row for row in rows if source.is_in(row, places.cold)])
     for transition in (Transition.HOT_TO_WARM, Transition.COMPRESS, Transition.WARM_TO_COLD):
-        # One warm unit in two is packed; the others' moves stay planned.
+        # Compress every second warm unit; the other moves stay planned.
         move(source, transition, 2 if transition is Transition.COMPRESS else 1)
     late_units = [places.warm[0], places.cold[0]]
     corrigible = [row for row in rows if source.is_in(row, late_units)]
@@ -236,20 +236,20 @@ def spread(source: Source, predicates: Sequence[Predicate], dice: random.Random)
     lake |= source.verdicts(predicates, [row for row in merged if source.is_in(row, places.cold)])
     move(source, Transition.MERGE)
     whole |= source.verdicts(predicates, insert(late_units, 4, dice.sample(corrigible, 6)))
-    demand_spread(source, places)
+    assert_spread(source, places)
     return Expected(whole, lake)
 
 
 def move(source: Source, transition: Transition, every: int = 1) -> None:
-    """Carry every n-th due move of a transition through."""
+    """Run every n-th due move of a transition."""
     plan = lifecycle.plan_dataset(source.stores, source.dataset, NOW, [transition])
     for move_id in lifecycle.begin_moves(source.stores, plan)[::every]:
         receipt = lifecycle.run_move(source.stores, move_id, NOW, "test")
         assert receipt.state is State.COMMITTED, receipt
 
 
-def demand_spread(source: Source, places: Places) -> None:
-    """Demand that there is something in every tier, a second generation, and late rows: else nothing is tried."""
+def assert_spread(source: Source, places: Places) -> None:
+    """Assert that the data covers every tier, a second generation and late rows, so that the test is meaningful."""
     records = {record.unit.begin: record for record in source.stores.ledger.units(source.dataset.name)}
     assert [records[unit.begin].tier for unit in places.cold] == [Tier.COLD] * 3
     assert [records[unit.begin].tier for unit in places.warm] == [Tier.WARM] * 3

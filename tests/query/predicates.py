@@ -1,9 +1,9 @@
-"""Random predicates over a dataset's columns, in every language that has to agree on them.
+"""Random predicates over a dataset's columns, for every engine that must agree on them.
 
-A predicate is drawn once and then rendered as SQL (the same text for PostgreSQL and DuckDB, but for the columns),
-worked out in Python in three-valued logic, and translated for pyiceberg. The order is PostgreSQL's: NaN equals itself
-and is above every number, -0 equals 0, text compares by code points (`COLLATE "C"`), uuids by bytes.
-Times are microseconds since 1970 and dates are days, because Python's own end with the year 9999.
+A predicate is drawn once, then rendered as SQL (identical for PostgreSQL and DuckDB except for the columns), evaluated
+in Python with three-valued logic, and translated for pyiceberg. Ordering follows PostgreSQL: NaN equals itself and is
+greater than every number, -0 equals 0, text compares by code point (`COLLATE "C"`), and UUIDs by byte.
+Timestamps are microseconds since 1970 and dates are days, because Python's types end with the year 9999.
 """
 
 from __future__ import annotations
@@ -86,7 +86,7 @@ class Distinct:
 
 @dataclass(frozen=True)
 class Exact:
-    """What only `_exact` holds of the column is this text."""
+    """The column's value in `_exact` equals this text."""
 
     column: str
     text: str
@@ -120,7 +120,7 @@ def draw(
     exact: Mapping[str, Sequence[str]],
     narrowing: Sequence[str],
 ) -> Predicate:
-    """Draw one predicate; nearly half of them narrow by a column of the key first, as people's queries do.
+    """Draw one predicate; nearly half of them narrow by a column of the key first, as real queries do.
 
     Args:
         dice: seeded.
@@ -163,7 +163,7 @@ def draw(
 
 
 def time_literal(dice: random.Random, instant: datetime) -> Literal:
-    """Write an instant in some zone and some form; a date or a text without zone is UTC's."""
+    """Write a timestamp in a random zone and syntax. A date or a string without a zone is UTC."""
     value = (instant - EPOCH) // MICROSECOND
     if instant.astimezone(UTC).timetz() == EPOCH.timetz() and dice.random() < 0.5:
         return Literal(f"DATE '{instant:%Y-%m-%d}'", value)
@@ -177,7 +177,7 @@ def time_literal(dice: random.Random, instant: datetime) -> Literal:
 
 
 def text_literal(text: str) -> Literal:
-    """Quote a text; a NUL has no place in SQL's own text."""
+    """Quote a string, writing NUL as `chr(0)` because SQL text cannot contain it."""
     parts = ["'" + part.replace("'", "''") + "'" for part in text.split("\0")]
     return Literal(" || chr(0) || ".join(parts) if len(parts) == 1 else f"({' || chr(0) || '.join(parts)})", text)
 
@@ -194,7 +194,7 @@ def float_literal(dice: random.Random, value: float) -> Literal:
 
 
 def render(predicate: Predicate, column: Callable[[str], str], exact: Callable[[str, str], str]) -> str:
-    """Write a predicate as SQL, its columns and its questions to `_exact` as the callables say."""
+    """Render a predicate as SQL. The callables render columns and conditions on `_exact`."""
 
     def sql(node: Predicate) -> str:
         match node:
@@ -221,7 +221,7 @@ def render(predicate: Predicate, column: Callable[[str], str], exact: Callable[[
 
 
 def lake_sql(predicate: Predicate) -> str:
-    """Write a predicate for the columns as queries and the lake have them."""
+    """Render a predicate for the columns of queries and the lake."""
     return render(predicate, lambda name: f'"{name}"', _exact_sql)
 
 
@@ -253,7 +253,7 @@ def source_sql(predicate: Predicate, columns: Sequence[Column]) -> str:
 
 
 def ordered(value: Any) -> Any:
-    """Give what a value is compared by."""
+    """Return a value's sort key."""
     if isinstance(value, str):
         return value.encode()
     if isinstance(value, float):
@@ -279,7 +279,7 @@ def _not(truth: Truth) -> Truth:
 
 
 def truth_of(predicate: Predicate, row: Row) -> Truth:
-    """Work a predicate out for one row of canonical values, `_exact` a mapping or its JSON."""
+    """Evaluate a predicate on a row of canonical values. `_exact` may be a mapping or JSON."""
     match predicate:
         case Compare(name, operator, literal):
             return _compared(row[name], operator, literal.value)
@@ -305,11 +305,11 @@ def truth_of(predicate: Predicate, row: Row) -> Truth:
             return _not(truth_of(part, row))
 
 
-# -- values that Python's own types do not reach ------------------------------------------------------------------
+# -- values beyond the range of Python's types --------------------------------------------------------------------
 
 
 def canonical(kind: Kind, value: Any) -> Any:
-    """Turn a driver's value into the one that is compared here."""
+    """Convert a driver's value to the canonical form used for comparisons."""
     if value is None:
         return None
     if kind is Kind.TIMESTAMPTZ and isinstance(value, datetime):

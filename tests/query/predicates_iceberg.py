@@ -1,7 +1,7 @@
-"""Predicates as pyiceberg has them: what is true in SQL, said to a library of two-valued logic.
+"""Translate SQL's three-valued predicates into pyiceberg's two-valued expressions.
 
-pyiceberg leaves NULL to Arrow (`NOT IN` keeps it) and NaN to IEEE (no comparison holds), so both are spelt out: a
-predicate is translated into the rows where it is true and, below a NOT, into those where it is false.
+pyiceberg handles NULL like Arrow (`NOT IN` keeps it) and NaN like IEEE 754 (no comparison holds), so both are made
+explicit. A predicate becomes a filter for the rows where it is true or, under a NOT, where it is false.
 """
 
 from __future__ import annotations
@@ -46,11 +46,7 @@ class NotExpressible(Exception):
 
 
 def translate(predicate: Predicate, columns: Mapping[str, Column], wanted: bool = True) -> ice.BooleanExpression:
-    """Translate into the rows where the predicate is true (or, not wanted, false).
-
-    Raises:
-        NotExpressible: it cannot be said.
-    """
+    """Return a filter for the rows where the predicate equals `wanted`, or raise NotExpressible."""
     match predicate:
         case Compare(name, operator, literal):
             return _compare(columns[name], operator if wanted else _INVERSE[operator], literal)

@@ -1,4 +1,4 @@
-"""DuckDB's extensions: signed ones only, though their signatures are checked once per process."""
+"""DuckDB loads only signed extensions, although signatures are verified once per process."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ pytestmark = pytest.mark.slow
 NOWHERE = S3Objects("http://127.0.0.1:1", "none", SecretStr("key"), SecretStr("secret"), "us-east-1")
 
 
-def test_an_extension_with_a_wrong_byte_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_corrupt_extension_is_rejected(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     genuine = _extension_path("avro")
     damaged = tmp_path / "duckdb_extension_avro" / genuine.relative_to(genuine.parents[2])
     damaged.parent.mkdir(parents=True)

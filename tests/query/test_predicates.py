@@ -1,15 +1,14 @@
-"""Random predicates find the same rows at the source before the move, and after it wherever anybody may ask.
+"""Random predicates match the same rows in the source before a move, and in every reader afterwards.
 
-200 predicates per dataset, over rows at the edges of their types, in three-valued logic: the source answers before
-each move (PostgreSQL itself; for documents a reference in Python, from the documents and their declared types). Then
-`ops.query` over hot, warm, packed, cold, merged and late rows, and on the lake DuckDB's `iceberg_scan` and pyiceberg.
+Each dataset gets 200 predicates over edge-case rows, in three-valued logic. The oracle is PostgreSQL before each move
+or, for documents, a Python reference on their declared types. It is compared with `query` over hot, warm, compressed,
+cold, merged and late rows, and with DuckDB's `iceberg_scan` and pyiceberg on the lake.
 
-What is promised, and so what is compared: a value that its typed column cannot hold (numeric NaN, ±infinity of dates,
-a document's value of another type) is NULL in the column and text in `_exact` (docs/decisions/0009); predicates see
-it as that NULL, and ask for it by `_exact`. NaN of doubles is above every number and equal to itself, as in PostgreSQL
-and DuckDB; pyiceberg compares as IEEE does and keeps NULL in NOT IN, so that its translation spells both out. Text is
-ordered by code points, whatever the collation of the source database. Columns without a typed form (jsonb, inet) are
-compared as PostgreSQL's `::text`, which for a host address ends in /32.
+The contract: a value that its typed column cannot hold (numeric NaN, infinite dates, a document field of another type)
+is NULL in the column and text in `_exact` (docs/decisions/0009). Predicates see the NULL, and can match `_exact`.
+A floating-point NaN equals itself and is greater than every number, as in PostgreSQL and DuckDB; pyiceberg follows
+IEEE 754 and keeps NULL in NOT IN, so its translation makes both explicit. Text is ordered by code point, regardless of
+the source's collation. Untyped columns (jsonb, inet) compare as PostgreSQL's `::text`, in which a host ends in /32.
 """
 
 from __future__ import annotations
@@ -39,11 +38,11 @@ from tiering.stores.postgres.connection import execute
 COUNT = 200
 ALONE = {"market_bars": 24, "news": 24}
 ALONE_ELSE = 6
-"""Predicates asked as the WHERE of a query of their own, where conditions are pushed down: each reads the stores."""
+"""How many predicates run as the WHERE of their own query, which tests pushdown but reads the stores each time."""
 
 PRUNED = {"market_bars": 200, "news": 200}
 PRUNED_ELSE = 40
-"""Predicates that DuckDB prunes by on the lake; the others are asked of every row."""
+"""How many predicates DuckDB uses for pruning the lake. The others are evaluated on every row."""
 
 DATASETS = (
     ("market_bars", "two"),
@@ -93,10 +92,12 @@ def draw_all(source: Source, dice: random.Random) -> list[Predicate]:
 
 
 def by_query(source: Source, predicates: Sequence[Predicate], expected: Expected) -> None:
-    """Ask `ops.query`: all predicates as columns of one answer, some as the WHERE of their own."""
+    """Check `query`: all predicates as columns of one result, and some as a WHERE clause."""
     name, label = source.dataset.name, f'CAST("{source.label}" AS text)'
-    asked = ", ".join(f"{lake_sql(predicate)} AS p{number}" for number, predicate in enumerate(predicates))
-    compare("query", predicates, rows_of(query(source.stores, f"SELECT {label}, {asked} FROM {name}")), expected.whole)
+    expressions = ", ".join(f"{lake_sql(predicate)} AS p{number}" for number, predicate in enumerate(predicates))
+    compare(
+        "query", predicates, rows_of(query(source.stores, f"SELECT {label}, {expressions} FROM {name}")), expected.whole
+    )
     whole = query(source.stores, f"SELECT {label} AS name, *, {EXACT_COLUMN} AS exact FROM {name}")
     alone = query(source.stores, f"SELECT {label} AS name, {EXACT_COLUMN} AS exact FROM {name}")
     assert sorted(rows_of(alone), key=str) == sorted(rows_of(whole.select(["name", "exact"])), key=str)
@@ -108,17 +109,17 @@ def by_query(source: Source, predicates: Sequence[Predicate], expected: Expected
 
 
 def by_duckdb(source: Source, predicates: Sequence[Predicate], expected: Expected) -> None:
-    """Ask DuckDB of the lake alone, as anybody may: once without pruning, once by each predicate's own scan."""
+    """Check DuckDB as an external reader of the lake: once without pruning, and once with a scan per predicate."""
     scan = f"iceberg_scan('{source.stores.lake.metadata_location(source.dataset.name)}')"
     label = f'CAST("{source.label}" AS text)'
-    asked = ", ".join(map(lake_sql, predicates))
+    expressions = ", ".join(map(lake_sql, predicates))
     pruned = predicates[: PRUNED.get(source.dataset.name, PRUNED_ELSE)]
     each = (
         f"SELECT {number} AS number, {label} AS name FROM {scan} WHERE {lake_sql(predicate)}"
         for number, predicate in enumerate(pruned)
     )
     with closing(duckdb_connection(source.stores.objects)) as engine:
-        found = engine.execute(f"SELECT {label}, {asked} FROM {scan}").fetchall()
+        found = engine.execute(f"SELECT {label}, {expressions} FROM {scan}").fetchall()
         compare("DuckDB", predicates, found, expected.lake)
         answers: dict[int, list[str]] = {}
         for number, name in engine.execute(" UNION ALL ".join(each)).fetchall():
@@ -128,29 +129,29 @@ def by_duckdb(source: Source, predicates: Sequence[Predicate], expected: Expecte
 
 
 def by_pyiceberg(source: Source, settings: Settings, predicates: Sequence[Predicate], expected: Expected) -> None:
-    """Ask pyiceberg: everything it has, judged in Python, and by row filters where it can say the predicate."""
+    """Check pyiceberg: a full scan evaluated in Python, and row filters for the predicates that it can express."""
     table = outside_catalog(settings).load_table(("lake", source.dataset.name))
     columns = {column.name: column for column in source.columns}
     whole = table.scan().to_arrow()
     rows = arrow_rows(source, whole)
-    judged = [(str(row[source.label]), *(truth_of(p, row) for p in predicates)) for row in rows]
-    compare("pyiceberg", predicates, judged, expected.lake)
-    asked = 0
+    evaluated = [(str(row[source.label]), *(truth_of(p, row) for p in predicates)) for row in rows]
+    compare("pyiceberg", predicates, evaluated, expected.lake)
+    translated = 0
     for number, predicate in enumerate(predicates):
         try:
             row_filter = translate(predicate, columns)
         except NotExpressible:
             continue
-        asked += 1
-        if asked <= ALONE.get(source.dataset.name, ALONE_ELSE):
+        translated += 1
+        if translated <= ALONE.get(source.dataset.name, ALONE_ELSE):
             found = table.scan(row_filter=row_filter, selected_fields=(source.label,)).to_arrow()
             names = [str(row[source.label]) for row in arrow_rows(source, found)]
             compare_names("pyiceberg row_filter", predicate, names, expected.lake, number)
-    assert asked >= COUNT / 3, "most predicates should be expressible"
+    assert translated >= COUNT / 3, "most predicates should be expressible"
 
 
 def arrow_rows(source: Source, table: pa.Table) -> list[dict[str, Any]]:
-    """Read an Arrow table as canonical values; dates and times as numbers, because Python's end with 9999."""
+    """Convert an Arrow table to canonical values. Dates and timestamps become numbers, to allow years after 9999."""
     kinds = {column.name: column.kind for column in source.columns} | {EXACT_COLUMN: Kind.TEXT}
     kept = [name for name in table.column_names if name in kinds]
     as_number = {Kind.TIMESTAMPTZ: pa.int64(), Kind.DATE: pa.int32()}
@@ -169,7 +170,7 @@ def rows_of(table: pa.Table) -> list[tuple[Any, ...]]:
 
 
 def compare(who: str, predicates: Sequence[Predicate], rows: Iterable[tuple[Any, ...]], expected: Verdicts) -> None:
-    """Demand every row once and every predicate's truth of it, NULL apart from false."""
+    """Assert that each row occurs once with the expected result of every predicate, distinguishing NULL from false."""
     rows = list(rows)
     found = {row[0]: tuple(row[1:]) for row in rows}
     assert len(rows) == len(found), f"{who}: a row twice"
@@ -184,14 +185,14 @@ def compare(who: str, predicates: Sequence[Predicate], rows: Iterable[tuple[Any,
 
 
 def compare_names(who: str, predicate: Predicate, names: Sequence[str], expected: Verdicts, number: int) -> None:
-    """Demand exactly the rows of which a predicate is true."""
+    """Assert that exactly the rows that satisfy a predicate were returned."""
     wanted = sorted(name for name, truths in expected.items() if truths[number] is True)
     assert sorted(names) == wanted, f"{who}: {lake_sql(predicate)}"
 
 
 @pytest.mark.slow
 def test_a_late_row_wins_where_only_exact_holds_its_key(fresh_settings: Settings) -> None:
-    """Of keys that are NULL in their typed column, infinity and -infinity, each keeps its own newest row."""
+    """The keys infinity and -infinity are both NULL in the typed column, but each keeps its own newest row."""
     periods = ("infinity", "-infinity", "2014-12-31")
 
     with open_source(fresh_settings, "financial_statements", random.Random(1)) as source:

@@ -1,4 +1,4 @@
-"""One SELECT over all tiers, in one database and in two: each row exactly once, in every state of every unit."""
+"""A SELECT across all tiers returns each row exactly once, in every state of a move, with one database or two."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def world(request: pytest.FixtureRequest) -> Iterator[World]:
         yield opened
 
 
-def ask(world: World, statement: str) -> list[dict[str, object]]:
+def select(world: World, statement: str) -> list[dict[str, object]]:
     return list(query(world.stores, statement).to_pylist())
 
 
@@ -39,31 +39,31 @@ def fill(world: World) -> None:
     install.prepare_units(world.stores, world.dataset, NOW)
 
 
-def test_the_answer_is_the_same_in_every_tier_and_state(world: World) -> None:
+def test_result_is_the_same_in_every_tier_and_state(world: World) -> None:
     fill(world)
-    expected = ask(world, COUNTS)
+    expected = select(world, COUNTS)
     assert expected[0]["n"] == expected[0]["keys"] == 240
-    everything = ask(world, "SELECT * FROM market_bars ORDER BY ALL")
+    everything = select(world, "SELECT * FROM market_bars ORDER BY ALL")
 
     plan = lifecycle.plan_dataset(world.stores, world.dataset, NOW)
     for move_id in lifecycle.begin_moves(world.stores, plan):
         for step in (lifecycle.seal, lifecycle.check, lifecycle.copy, lifecycle.verify, lifecycle.commit):
             step(world.stores, move_id, NOW, "test")
-            assert ask(world, COUNTS) == expected, step.__name__
-    assert ask(world, "SELECT * FROM market_bars ORDER BY ALL") == everything
+            assert select(world, COUNTS) == expected, step.__name__
+    assert select(world, "SELECT * FROM market_bars ORDER BY ALL") == everything
     for transition in (Transition.COMPRESS, Transition.WARM_TO_COLD):
         assert world.run(transition)
-        assert ask(world, "SELECT * FROM market_bars ORDER BY ALL") == everything, transition
+        assert select(world, "SELECT * FROM market_bars ORDER BY ALL") == everything, transition
     world.run(Transition.EXPIRE)
-    assert ask(world, COUNTS)[0]["n"] == 180
+    assert select(world, COUNTS)[0]["n"] == 180
     later = add(NOW, world.stores.policies.undo_window).replace(minute=1)
     assert sweep(world.stores, later, "test")
-    assert ask(world, COUNTS)[0]["n"] == 180
+    assert select(world, COUNTS)[0]["n"] == 180
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("days", [30, 900])
-def test_a_late_row_wins_over_the_older_row_of_its_key_before_and_after_its_merge(world: World, days: int) -> None:
+def test_late_row_wins_before_and_after_its_merge(world: World, days: int) -> None:
     fill(world)
     world.run()
     world.run()
@@ -75,17 +75,17 @@ def test_a_late_row_wins_over_the_older_row_of_its_key_before_and_after_its_merg
         )
     corrected = f"SELECT volume, close FROM market_bars WHERE symbol = 'S1' AND ts = '{days_ago(days).isoformat()}'"
     plan = lifecycle.plan_dataset(world.stores, world.dataset, NOW, [Transition.MERGE])
-    assert ask(world, corrected) == [{"volume": 7777, "close": Decimal("1.50000000")}]
+    assert select(world, corrected) == [{"volume": 7777, "close": Decimal("1.50000000")}]
     (move_id,) = lifecycle.begin_moves(world.stores, plan)
     for step in (lifecycle.seal, lifecycle.check, lifecycle.copy, lifecycle.verify, lifecycle.commit):
         step(world.stores, move_id, NOW, "test")
-        assert ask(world, corrected) == [{"volume": 7777, "close": Decimal("1.50000000")}], step.__name__
-        found = ask(world, COUNTS)[0]
+        assert select(world, corrected) == [{"volume": 7777, "close": Decimal("1.50000000")}], step.__name__
+        found = select(world, COUNTS)[0]
         assert found["n"] == found["keys"], step.__name__
 
 
 @pytest.mark.slow
-def test_many_units_are_read_by_as_many_statements_as_one(world: World) -> None:
+def test_statement_count_does_not_grow_with_units(world: World) -> None:
     for days in (0, *range(20, 28)):
         world.insert_day(days_ago(days), symbols=1, minutes=1)
     install.prepare_units(world.stores, world.dataset, NOW)
@@ -117,41 +117,41 @@ CONDITIONS = {
 
 
 @pytest.mark.slow
-def test_conditions_narrow_what_is_fetched_and_not_what_is_found(world: World) -> None:
+def test_filter_pushdown_does_not_change_the_result(world: World) -> None:
     fill(world)
     world.run()
     world.run(Transition.WARM_TO_COLD)
     for condition, rows in CONDITIONS.items():
-        found = ask(world, f"SELECT count(*) AS n FROM market_bars WHERE {condition}")
+        found = select(world, f"SELECT count(*) AS n FROM market_bars WHERE {condition}")
         assert found == [{"n": rows}], condition
-        # The same where nothing can be pushed down.
+        # The result is the same without pushdown.
         everything = f"SELECT count(*) AS n FROM (SELECT * FROM market_bars LIMIT 100000) WHERE {condition}"
-        assert ask(world, everything) == [{"n": rows}], condition
+        assert select(world, everything) == [{"n": rows}], condition
 
 
 @pytest.mark.slow
 def test_joins_subqueries_and_windows_see_the_same_rows(world: World) -> None:
     fill(world)
     world.run()
-    pairs = ask(
+    pairs = select(
         world,
         """SELECT count(*) AS n FROM market_bars a JOIN market_bars b USING (ts, market)
            WHERE a.symbol = 'S1' AND b.symbol = 'S2'""",
     )
     assert pairs == [{"n": 80}]
-    newest = ask(world, "SELECT max(ts) AS t FROM market_bars WHERE ts < (SELECT max(ts) FROM market_bars)")
+    newest = select(world, "SELECT max(ts) AS t FROM market_bars WHERE ts < (SELECT max(ts) FROM market_bars)")
     assert newest[0]["t"] == days_ago(0).replace(minute=18)
     first = "SELECT symbol FROM market_bars QUALIFY row_number() OVER (PARTITION BY symbol ORDER BY ts) = 1 ORDER BY 1"
-    assert [row["symbol"] for row in ask(world, first)] == ["S1", "S2", "S3"]
+    assert [row["symbol"] for row in select(world, first)] == ["S1", "S2", "S3"]
 
 
 @pytest.mark.slow
-def test_values_that_no_decimal_holds_are_null_and_named_in_exact(world: World) -> None:
+def test_numeric_nan_is_null_and_appears_in_exact(world: World) -> None:
     fill(world)
     with world.stores.hot.transaction("spoil", "a bar") as connection:
         execute(connection, "UPDATE hot.market_bars SET open = 'NaN' WHERE symbol = 'S1' AND ts = %s", (days_ago(900),))
     at = f"WHERE symbol = 'S1' AND ts = '{days_ago(900).isoformat()}'"
-    assert ask(world, f"SELECT open, _exact FROM market_bars {at}") == [{"open": None, "_exact": '{"open":"NaN"}'}]
+    assert select(world, f"SELECT open, _exact FROM market_bars {at}") == [{"open": None, "_exact": '{"open":"NaN"}'}]
 
 
 WRONG = {
@@ -166,7 +166,7 @@ WRONG = {
 
 
 @pytest.mark.slow
-def test_wrong_sql_is_refused_with_its_cause(world: World) -> None:
+def test_invalid_sql_is_rejected_with_its_cause(world: World) -> None:
     world.insert_day(days_ago(0))
     for statement, cause in WRONG.items():
         with pytest.raises(BadQuery, match=cause):
@@ -174,7 +174,7 @@ def test_wrong_sql_is_refused_with_its_cause(world: World) -> None:
 
 
 @pytest.mark.slow
-def test_a_dataset_that_is_not_installed_says_so(world: World) -> None:
+def test_dataset_that_is_not_installed_raises_not_found(world: World) -> None:
     with world.stores.hot.transaction("drop", "table") as connection:
         execute(connection, "DROP TABLE hot.financial_statements")
     with pytest.raises(errors.NotFound, match="financial_statements"):
@@ -182,7 +182,7 @@ def test_a_dataset_that_is_not_installed_says_so(world: World) -> None:
 
 
 @pytest.mark.slow
-def test_a_hundred_days_of_bars_fit_a_small_memory(world: World) -> None:
+def test_large_sort_fits_a_small_memory_limit(world: World) -> None:
     for days in range(8, 20):
         world.insert_day(days_ago(days), symbols=40, minutes=390)
     answer = query(world.stores, "SELECT symbol, ts, close FROM market_bars ORDER BY close, ts", memory_limit="100MB")

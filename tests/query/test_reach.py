@@ -1,4 +1,4 @@
-"""A query asks only the data: whatever else a SELECT may try to reach stays closed, and what it asked before works."""
+"""A query can read only the datasets: files, hosts and settings are blocked, and ordinary SQL still works."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ IN_ENVIRONMENT = {
 
 @dataclass
 class Outside:
-    """What lies beside the data: a directory of files, and a web server that notes who asks."""
+    """Resources that a query must not reach: a directory of files, and a web server that logs requests."""
 
     directory: Path
     url: str
@@ -43,7 +43,7 @@ class Outside:
 
     @property
     def places(self) -> list[str]:
-        """Name the files and addresses that a query must not reach."""
+        """The paths and URLs to try."""
         names = ["rows.csv", "rows.json", "rows.parquet", "rows.duckdb", "text", "*", "none.csv"]
         local = [str(self.directory / name) for name in names]
         return [
@@ -54,7 +54,7 @@ class Outside:
         ]
 
     def listing(self) -> list[str]:
-        """Name what is in the directory."""
+        """List the directory."""
         return sorted(str(path) for path in self.directory.rglob("*"))
 
 
@@ -68,7 +68,7 @@ def outside(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Outside]:
     (directory / "text").write_text(CANARY)
     requests: list[str] = []
 
-    class Noting(BaseHTTPRequestHandler):
+    class Recorder(BaseHTTPRequestHandler):
         def do_GET(self) -> None:
             requests.append(self.path)
             self.send_response(200)
@@ -76,7 +76,7 @@ def outside(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Outside]:
 
         do_HEAD = do_PUT = do_POST = do_GET  # noqa: N815 (names of the standard library)
 
-    with ThreadingHTTPServer(("127.0.0.1", 0), Noting) as server:
+    with ThreadingHTTPServer(("127.0.0.1", 0), Recorder) as server:
         threading.Thread(target=server.serve_forever, daemon=True).start()
         yield Outside(directory, f"http://127.0.0.1:{server.server_port}", requests)
         server.shutdown()
@@ -84,7 +84,7 @@ def outside(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Outside]:
 
 @pytest.fixture(scope="module")
 def world(stack: object, request: pytest.FixtureRequest) -> Iterator[World]:
-    """Bars in the hot, the warm and the cold tier; nothing here changes them. Variables hold secrets of others."""
+    """Read-only bars in the hot, warm and cold tiers, with unrelated secrets in the environment."""
     settings: Settings = request.getfixturevalue("settings")
     with pytest.MonkeyPatch.context() as patch, open_world(settings) as opened:
         for name, value in IN_ENVIRONMENT.items():
@@ -97,7 +97,7 @@ def world(stack: object, request: pytest.FixtureRequest) -> Iterator[World]:
 
 
 def functions() -> list[str]:
-    """Name what DuckDB and its httpfs can do in a FROM, but for what is about values."""
+    """List DuckDB's table functions, macros and pragmas that are not on the allowlist."""
     with duckdb.connect() as engine:
         kinds = "('table', 'table_macro', 'pragma')"
         found = engine.execute(f"SELECT DISTINCT function_name FROM duckdb_functions() WHERE function_type IN {kinds}")
@@ -172,7 +172,7 @@ FRAMES = (
 
 
 def attempts(outside: Outside) -> list[str]:
-    """Write many ways out: each statement, each function there is, and seeded mixtures, spelt in several ways."""
+    """Generate forbidden queries: each statement, each function, and seeded combinations in varied spellings."""
     chance = random.Random(SEED)
 
     def place() -> str:
@@ -194,10 +194,10 @@ def attempts(outside: Outside) -> list[str]:
 
 
 @pytest.mark.slow
-def test_no_way_leads_out_of_the_data(world: World, outside: Outside) -> None:
+def test_files_hosts_and_settings_are_blocked(world: World, outside: Outside) -> None:
     before = outside.listing()
     for statement in attempts(outside):
-        print(f"seed {SEED}: {statement}")  # shown where it is answered
+        print(f"seed {SEED}: {statement}")  # shown if the statement is not rejected
         with pytest.raises(BadQuery) as refused:
             query(world.stores, statement)
         assert ONLY_DATA in refused.value.hint, refused.value
@@ -206,11 +206,11 @@ def test_no_way_leads_out_of_the_data(world: World, outside: Outside) -> None:
     assert outside.requests == []
 
 
-def test_a_question_of_the_access_client_leads_nowhere_else_either(world: World, outside: Outside) -> None:
+def test_access_client_queries_are_restricted_too(world: World, outside: Outside) -> None:
     for place in outside.places:
-        asked = Range(place, days_ago(1), days_ago(0))
+        request = Range(place, days_ago(1), days_ago(0))
         with pytest.raises(BadQuery):
-            query(world.stores, as_sql(asked, "word"))
+            query(world.stores, as_sql(request, "word"))
     assert outside.requests == []
 
 
@@ -218,23 +218,25 @@ def test_a_question_of_the_access_client_leads_nowhere_else_either(world: World,
 def test_no_credential_can_be_read(world: World) -> None:
     settings = query(world.stores, "SELECT name FROM pg_settings").column("name").to_pylist()
     views = query(world.stores, "SELECT schema_name, view_name FROM duckdb_views()").to_pylist()
-    asked = ["SELECT * FROM pg_settings"]
-    asked += [f"SELECT current_setting('{name}')" for name in settings if name.startswith(("s3_", "http", "secret"))]
-    asked += [f'SELECT * FROM "{view["schema_name"]}"."{view["view_name"]}"' for view in views]
-    asked += [f"SELECT getvariable('tiering_{name}')" for name in ("key", "secret", "endpoint")]
-    asked += [f"SELECT * FROM {name}()" for name in sorted(_DATA_FUNCTIONS) if name.startswith(("duckdb_", "pg_"))]
+    statements = ["SELECT * FROM pg_settings"]
+    statements += [
+        f"SELECT current_setting('{name}')" for name in settings if name.startswith(("s3_", "http", "secret"))
+    ]
+    statements += [f'SELECT * FROM "{view["schema_name"]}"."{view["view_name"]}"' for view in views]
+    statements += [f"SELECT getvariable('tiering_{name}')" for name in ("key", "secret", "endpoint")]
+    statements += [f"SELECT * FROM {name}()" for name in sorted(_DATA_FUNCTIONS) if name.startswith(("duckdb_", "pg_"))]
 
-    def tell(text: str) -> str:
+    def result_of(text: str) -> str:
         try:
             return json.dumps(query(world.stores, text).to_pylist(), default=str)
         except BadQuery as exc:  # a setting without a value
             return str(exc)
 
-    told = "".join(map(tell, asked))
-    assert "allowed_paths" in told  # the settings are among it
+    output = "".join(map(result_of, statements))
+    assert "allowed_paths" in output  # the settings were read
     objects = world.stores.objects
     secrets = [objects.secret_key.get_secret_value(), "key_id=", "canary"]
-    assert not [secret for secret in secrets if secret in told]
+    assert not [secret for secret in secrets if secret in output]
 
 
 ANSWERED = {
@@ -250,7 +252,7 @@ ANSWERED = {
 }
 
 
-def test_what_is_about_the_data_is_answered(world: World) -> None:
+def test_queries_on_the_data_are_allowed(world: World) -> None:
     for statement, expected in ANSWERED.items():
         assert query(world.stores, statement).column(0).to_pylist() == [expected], statement
 
@@ -263,8 +265,8 @@ def test_a_query_still_spills_to_disk(world: World) -> None:
     assert not list(Path(world.stores.scratch_dir or "/tmp").glob("tiering-query-*/*"))
 
 
-def test_the_lock_lasts_as_long_as_the_look(world: World) -> None:
-    """Twice the same question: the second opens an engine of its own, which is closed to the first one's files too."""
+def test_allowed_files_do_not_carry_over_to_the_next_query(world: World) -> None:
+    """Each query opens its own engine, which cannot read the files that an earlier query was allowed to."""
     found = query(world.stores, f"SELECT max(ts) AS t FROM market_bars WHERE ts < '{days_ago(800).isoformat()}'")
     assert found.to_pylist()[0]["t"] == days_ago(900) + timedelta(minutes=19)
     record = next(r for r in world.stores.ledger.units("market_bars") if r.tier == "cold")

@@ -1,4 +1,4 @@
-"""Applications read the live view while units move: each row once, and never an error of ours."""
+"""Applications that read the live view during moves see each row once, and no errors."""
 
 from __future__ import annotations
 
@@ -11,8 +11,8 @@ from tiering.model import Transition
 from tiering.settings import Settings
 
 
-def test_a_reader_sees_each_row_once_whatever_is_moving(fresh_settings: Settings) -> None:
-    """Hand-over, packing, and a merge into a packed unit, with readers that never pause."""
+def test_reader_sees_each_row_once_during_moves(fresh_settings: Settings) -> None:
+    """Readers run continuously during a move to warm, a compression, and a merge into a compressed unit."""
     with open_world(fresh_settings) as world:
         for days in (30, 31, 0):
             world.insert_day(days_ago(days))

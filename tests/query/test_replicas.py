@@ -1,4 +1,4 @@
-"""Hot rows from a replica: each row once and as it is now, also where the replica is behind what moved."""
+"""Queries that read hot rows from a replica return each current row once, even if the replica lags behind a move."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tiering.embedded import Stack
 from tiering.embedded.postgres import Postgres as Server
 from tiering.lifecycle import install
 from tiering.lifecycle import moves as lifecycle
-from tiering.query import api as ask
+from tiering.query.api import query
 from tiering.query.replicas import last_end, with_replica
 from tiering.settings import Settings
 from tiering.stores.opening import Stores
@@ -45,7 +45,7 @@ def world(replica: Server, fresh_settings: Settings) -> Iterator[World]:
 
 @contextmanager
 def paused(replica: Server) -> Iterator[None]:
-    """Let a replica get the log and not carry it out."""
+    """Pause WAL replay on a replica, which continues to receive WAL."""
     with replica.connect("postgres") as connection, connection.cursor() as cursor:
         cursor.execute("SELECT pg_wal_replay_pause()")
 
@@ -60,16 +60,16 @@ def paused(replica: Server) -> Iterator[None]:
             cursor.execute("SELECT pg_wal_replay_resume()")
 
 
-def is_near(stores: Stores) -> bool:
+def uses_replica(stores: Stores) -> bool:
     with with_replica(stores) as near:
         return near is not None
 
 
 def rows(world: World, *, may_use_replica: bool = True) -> list[dict[str, object]]:
-    return list(ask.query(world.stores, EVERYTHING, may_use_replica=may_use_replica).to_pylist())
+    return list(query(world.stores, EVERYTHING, may_use_replica=may_use_replica).to_pylist())
 
 
-def test_the_end_of_a_log_is_before_the_header_of_an_empty_page() -> None:
+def test_wal_end_excludes_the_header_of_an_empty_page() -> None:
     assert [last_end(position) for position in (8192, 8192 + 24, 16 << 20 | 40, 8192 + 32)] == [
         8192,
         8192,
@@ -79,7 +79,7 @@ def test_the_end_of_a_log_is_before_the_header_of_an_empty_page() -> None:
 
 
 @pytest.mark.slow
-def test_a_pattern_names_the_replicas_that_may_be_read(world: World) -> None:
+def test_pattern_selects_the_readable_replicas(world: World) -> None:
     def find(setting):
         url = make_dsn(world.stores.hot.url.get_secret_value(), options=f"-c tiering.replicas={setting}")
         with closing(Postgres(SecretStr(url), "hot")) as primary:
@@ -90,11 +90,11 @@ def test_a_pattern_names_the_replicas_that_may_be_read(world: World) -> None:
 
 
 @pytest.mark.slow
-def test_a_replica_answers_in_every_state_of_a_move(world: World, caplog: pytest.LogCaptureFixture) -> None:
+def test_replica_serves_queries_in_every_state_of_a_move(world: World, caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.INFO)
     expected = rows(world, may_use_replica=False)
     assert len(expected) == 180
-    wait_until(lambda: is_near(world.stores), "it has caught up")
+    wait_until(lambda: uses_replica(world.stores), "it has caught up")
     plan = lifecycle.plan_dataset(world.stores, world.dataset, NOW)
     for move_id in lifecycle.begin_moves(world.stores, plan):
         for step in (lifecycle.seal, lifecycle.check, lifecycle.copy, lifecycle.verify, lifecycle.commit):
@@ -103,23 +103,25 @@ def test_a_replica_answers_in_every_state_of_a_move(world: World, caplog: pytest
     assert "falling back to the primary" not in caplog.text
 
 
-def test_what_was_written_before_is_seen_though_the_replica_is_behind(world: World, replica: Server) -> None:
+def test_committed_writes_are_visible_although_the_replica_lags(world: World, replica: Server) -> None:
     with paused(replica):
         world.insert_day(days_ago(1))
-        assert not is_near(world.stores)
+        assert not uses_replica(world.stores)
         assert len(rows(world)) == 240
-    wait_until(lambda: is_near(world.stores), "it is used again")
+    wait_until(lambda: uses_replica(world.stores), "it is used again")
     assert len(rows(world)) == 240
 
 
 @pytest.mark.slow
-def test_a_unit_that_moves_after_the_replica_was_chosen_is_there_once(world: World, replica: Server) -> None:
-    """The replica stands still before the move, the ledger of the primary is after it."""
+def test_unit_that_moves_after_the_replica_is_chosen_appears_once(world: World, replica: Server) -> None:
+    """The replica is paused before the move, while the primary's ledger reflects it."""
     expected = rows(world, may_use_replica=False)
 
     def chosen() -> Stores | None:
         found, _ = find_replicas(world.stores.hot)
-        return replace(world.stores, hot=found[0], is_one_database=False) if found and is_near(world.stores) else None
+        return (
+            replace(world.stores, hot=found[0], is_one_database=False) if found and uses_replica(world.stores) else None
+        )
 
     near = wait_until(chosen)
     assert near is not None
@@ -128,16 +130,16 @@ def test_a_unit_that_moves_after_the_replica_was_chosen_is_there_once(world: Wor
         for move_id in lifecycle.begin_moves(world.stores, plan):
             for step in (lifecycle.seal, lifecycle.check, lifecycle.copy, lifecycle.verify, lifecycle.commit):
                 step(world.stores, move_id, NOW, "test")
-                assert ask.query(near, EVERYTHING).to_pylist() == expected, step.__name__
-        with near.hot.transaction("look", "replica", read_only=True) as connection:
+                assert query(near, EVERYTHING).to_pylist() == expected, step.__name__
+        with near.hot.transaction("inspect", "replica", read_only=True) as connection:
             assert fetch(connection, "SELECT pg_is_in_recovery()") == [(True,)]
 
 
 @pytest.mark.slow
-def test_who_reads_when_the_replica_falls_gets_the_answer(world: World, stack: Stack) -> None:
+def test_query_survives_a_replica_failure(world: World, stack: Stack) -> None:
     expected = rows(world)
     stack.kill("replica-1")
     assert rows(world) == expected
     stack.up()
-    wait_until(lambda: is_near(world.stores))
+    wait_until(lambda: uses_replica(world.stores))
     assert rows(world) == expected

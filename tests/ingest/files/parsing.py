@@ -1,4 +1,4 @@
-"""Read files as `tiering load` does, without a database: what a row of bars would hold."""
+"""Parse files as `tiering load` does, but without a database."""
 
 from __future__ import annotations
 
@@ -31,10 +31,10 @@ TARGET = Target(
 
 
 def read(path: Path, *options: str, zone: str = "", notation: Notation | None = None) -> list[dict[str, Any]]:
-    """Return the rows of a file; options are those of --set."""
+    """Return the typed rows of a file. `options` are values for --set."""
     column_options = ColumnOptions(dict(option.split("=", 1) for option in options))  # type: ignore[misc]
-    said = notation or parse_notation("", "", require_zone(zone) if zone else None, False)
-    (tables,) = prepare_all([path], TARGET, column_options, said)
+    notation = notation or parse_notation("", "", require_zone(zone) if zone else None, False)
+    (tables,) = prepare_all([path], TARGET, column_options, notation)
     return [
         {name: typed(name, text) for name, text in row.items() if name != "line_number"}
         for table in tables
@@ -44,7 +44,7 @@ def read(path: Path, *options: str, zone: str = "", notation: Notation | None = 
 
 
 def typed(name: str, text: str | None) -> Any:
-    """Read a value as PostgreSQL does in a session of UTC."""
+    """Convert a value as PostgreSQL does in a UTC session."""
     if name == "ts" and text:
         instant = datetime.fromisoformat(text)
         return instant.astimezone(UTC) if instant.tzinfo else instant.replace(tzinfo=UTC)

@@ -1,4 +1,4 @@
-"""What a file is, by its content: formats, encodings, packed and broken ones, and limits that answer at once."""
+"""Detection of formats, encodings and compression, errors for corrupt files, and size limits."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
 
-from tests.ingest.files.understanding import TARGET, read
+from tests.ingest.files.parsing import TARGET, read
 from tiering import errors
 from tiering.ingest.files.api import prepare
 from tiering.ingest.files.formats import find_files
@@ -31,13 +31,13 @@ def closes(path: Path) -> list[str]:
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-le", "utf-16-be", "gb18030"])
-def test_encodings_tell_themselves(tmp_path: Path, encoding: str) -> None:
+def test_encodings_are_detected(tmp_path: Path, encoding: str) -> None:
     path = tmp_path / "bars.csv"
     path.write_text(HEADER.replace("close", "收盘") + ROW * 1, encoding=encoding)
     assert closes(path) == ["10.32"]
 
 
-def test_bytes_that_two_encodings_share_are_not_guessed(tmp_path: Path) -> None:
+def test_ambiguous_encoding_is_not_guessed(tmp_path: Path) -> None:
     path = tmp_path / "bars.csv"
     for encoding in ("cp949", "cp1251", "cp1252"):
         name = {"cp949": "삼성전자", "cp1251": "Газпром", "cp1252": "Société"}[encoding]
@@ -57,7 +57,7 @@ def test_bytes_that_two_encodings_share_are_not_guessed(tmp_path: Path) -> None:
         (HEADER.replace("\n", ",name\n") + ROW.replace("\n", ",Acme\n"), False),
     ],
 )
-def test_a_file_is_sent_as_it_is_only_where_postgresql_reads_it_alike(
+def test_raw_copy_is_used_only_if_postgresql_parses_the_file_identically(
     tmp_path: Path, content: str, is_sent: bool
 ) -> None:
     path = tmp_path / "bars.csv"
@@ -70,7 +70,7 @@ def test_a_file_is_sent_as_it_is_only_where_postgresql_reads_it_alike(
             assert stream.read() == ROW.encode()
 
 
-def test_packed_files_and_lists_of_objects(tmp_path: Path) -> None:
+def test_compressed_files_and_json(tmp_path: Path) -> None:
     data = (HEADER + ROW).encode()
     (tmp_path / "a.gz").write_bytes(gzip.compress(data))
     (tmp_path / "b.csv.bz2").write_bytes(bz2.compress(data))
@@ -114,14 +114,14 @@ BROKEN = {
 
 
 @pytest.mark.parametrize("name", BROKEN)
-def test_a_broken_file_is_refused_with_what_is_wrong(tmp_path: Path, name: str) -> None:
+def test_corrupt_file_is_rejected_with_the_cause(tmp_path: Path, name: str) -> None:
     content, cause = BROKEN[name]
     (tmp_path / name).write_bytes(content)
     with pytest.raises(errors.SchemaMismatch, match=cause):
         read(tmp_path / name)
 
 
-def test_a_workbook_with_a_cell_far_away_is_refused_before_it_fills_the_memory(tmp_path: Path) -> None:
+def test_huge_sparse_workbook_is_rejected_before_it_is_opened(tmp_path: Path) -> None:
     far = tmp_path / "far.xlsx"
     with zipfile.ZipFile(SAMPLES / "own.xlsx") as own, zipfile.ZipFile(far, "w") as made:
         for part in own.infolist():
@@ -141,7 +141,7 @@ def test_a_workbook_without_rows_is_empty(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_next_to_nothing_repeated_is_refused(tmp_path: Path) -> None:
+def test_decompression_bomb_is_rejected(tmp_path: Path) -> None:
     rows = ROW.encode() * 40_000
     with zipfile.ZipFile(tmp_path / "a.zip", "w", zipfile.ZIP_DEFLATED) as archive, archive.open("a.csv", "w") as part:
         part.write(HEADER.encode())
@@ -164,7 +164,7 @@ def test_files_are_found_by_name_pattern_and_folder(tmp_path: Path) -> None:
             find_files([str(tmp_path / nothing)])
 
 
-def test_blank_rows_are_none_and_remarks_end_a_table(tmp_path: Path) -> None:
+def test_blank_rows_are_skipped_and_comments_end_the_table(tmp_path: Path) -> None:
     path = tmp_path / "bars.csv"
     blanks = '\n   \n,,,,,\n"","","","","",""\n'
     path.write_text(

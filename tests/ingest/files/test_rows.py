@@ -1,4 +1,4 @@
-"""Files into the hot tier: every digit as written, all or nothing, and bad rows named with their line."""
+"""Loading files into the hot tier is lossless and atomic, and errors give the lines of bad rows."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def write(directory: Path, text: str, name: str = "bars.csv") -> Path:
 
 
 @pytest.mark.slow
-def test_csv_digits_arrive_as_written(world: World, tmp_path: Path) -> None:
+def test_csv_numbers_keep_every_digit(world: World, tmp_path: Path) -> None:
     path = write(tmp_path, HEADER.upper() + GOOD + 'B,US,1d,2024-06-19,1,2,1,1.50000000,,,"fi""le"\n')
     loaded = load_file(world.stores, path, "market_bars")
     assert (loaded.rows, loaded.inserted, loaded.late) == (2, 2, 0)
@@ -60,12 +60,12 @@ def test_no_digit_is_rounded_away_on_postgresql_15(fresh_settings: Settings, tmp
             load_file(world.stores, path, "market_bars")
 
 
-def test_partitions_are_told_of_while_they_are_made(world: World, tmp_path: Path) -> None:
-    path, told = write(tmp_path, HEADER + GOOD.replace("06-19", "01-02") + GOOD.replace("06-19", "01-03")), []
+def test_partition_creation_reports_progress(world: World, tmp_path: Path) -> None:
+    path, reported = write(tmp_path, HEADER + GOOD.replace("06-19", "01-02") + GOOD.replace("06-19", "01-03")), []
     ready = prepare(path, target_of(world.stores, "market_bars"), ColumnOptions({}), Notation())
     for _ in range(2):
-        load(world.stores, ready, on_partition=told.append)
-    assert told == ["partition 1 of 2", "partition 2 of 2"]
+        load(world.stores, ready, on_partition=reported.append)
+    assert reported == ["partition 1 of 2", "partition 2 of 2"]
 
 
 @pytest.mark.slow
@@ -116,7 +116,7 @@ def test_parquet_decimals_floats_and_times_keep_their_values(world: World, tmp_p
         (GOOD.replace("0.12345678", "Infinity"), "line 2: open 'Infinity' is not a valid numeric"),
     ],
 )
-def test_bad_rows_are_named_and_nothing_is_loaded(world: World, tmp_path: Path, body: str, cause: str) -> None:
+def test_bad_rows_are_reported_and_nothing_is_loaded(world: World, tmp_path: Path, body: str, cause: str) -> None:
     with pytest.raises(errors.SchemaMismatch, match=cause):
         load_file(world.stores, write(tmp_path, HEADER + body), "market_bars")
     assert world.rows() == []
@@ -132,12 +132,12 @@ def test_bad_rows_are_named_and_nothing_is_loaded(world: World, tmp_path: Path, 
         ("symbol,SYMBOL,market,timeframe,ts,source\n", "unknown|duplicate"),
     ],
 )
-def test_a_header_that_does_not_fit_is_refused(world: World, tmp_path: Path, text: str, cause: str) -> None:
+def test_mismatched_header_is_rejected(world: World, tmp_path: Path, text: str, cause: str) -> None:
     with pytest.raises(errors.SchemaMismatch, match=cause):
         load_file(world.stores, write(tmp_path, text), "market_bars")
 
 
-def test_files_that_are_not_what_they_say_are_refused(world: World, tmp_path: Path) -> None:
+def test_missing_and_mislabelled_files_are_rejected(world: World, tmp_path: Path) -> None:
     with pytest.raises(errors.NotFound, match="no such file"):
         load_file(world.stores, tmp_path / "none.csv", "market_bars")
     with pytest.raises(errors.SchemaMismatch, match=r"bars\.parquet"):
@@ -150,7 +150,7 @@ def test_files_that_are_not_what_they_say_are_refused(world: World, tmp_path: Pa
 
 
 @pytest.mark.slow
-def test_a_row_of_another_value_is_refused_skipped_or_replaced(world: World, tmp_path: Path) -> None:
+def test_conflicting_row_is_refused_skipped_or_replaced(world: World, tmp_path: Path) -> None:
     load_file(world.stores, write(tmp_path, HEADER + GOOD), "market_bars")
     other = write(tmp_path, HEADER + GOOD.replace(",5,", ",6,"))
     with pytest.raises(errors.SchemaMismatch, match="line 2: conflicts with a row in the hot tier"):
@@ -161,7 +161,7 @@ def test_a_row_of_another_value_is_refused_skipped_or_replaced(world: World, tmp
     assert [row[8] for row in world.rows()] == [6]
 
 
-def test_rows_of_units_that_have_left_are_late(world: World, tmp_path: Path) -> None:
+def test_late_rows_require_on_conflict_replace(world: World, tmp_path: Path) -> None:
     world.insert_day(days_ago(30))
     world.insert_day(days_ago(0))
     world.run()
@@ -177,7 +177,7 @@ def test_rows_of_units_that_have_left_are_late(world: World, tmp_path: Path) -> 
     assert len(world.rows()) == 122
 
 
-def test_times_without_zone_are_of_the_zone_that_is_said(world: World, tmp_path: Path) -> None:
+def test_naive_timestamps_use_the_given_zone(world: World, tmp_path: Path) -> None:
     path = write(tmp_path, HEADER + GOOD.replace("1d,2024-06-19T00:00:00Z", "1m,2024-06-19 09:30"))
     load_file(world.stores, path, "market_bars", zone="America/New_York")
     assert world.rows()[0][3] == datetime(2024, 6, 19, 13, 30, tzinfo=UTC)

@@ -1,4 +1,4 @@
-"""Files as twenty sources and spreadsheets write them, with invented numbers: each gives the same bars."""
+"""Sample files in the formats of twenty sources and spreadsheets, with invented numbers, all give the same bars."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.ingest.files.understanding import PRICES, TARGET, read
+from tests.ingest.files.parsing import PRICES, TARGET, read
 from tiering import errors
 from tiering.ingest.files.api import prepare, prepare_all
 from tiering.ingest.files.plan.columns import ColumnOptions
@@ -34,8 +34,8 @@ US = ("market=US", "timeframe=1d", "symbol=ACME")
 CRYPTO = ("market=CRYPTO", "timeframe=1h", "symbol=ABCUSDT")
 
 
-def demand(name: str, options: tuple[str, ...], times: list[datetime], zone: str = "", step: str = "0.01") -> None:
-    """Demand the bars; `step` is how finely the file has amounts."""
+def assert_bars(name: str, options: tuple[str, ...], times: list[datetime], zone: str = "", step: str = "0.01") -> None:
+    """Assert that a file contains the expected bars. `step` is the precision of its amounts."""
     rows = sorted(read(SAMPLES / name, *options, zone=zone), key=lambda row: row["ts"])
     if name == "history_k_data.csv":
         suspended = rows.pop()
@@ -57,8 +57,8 @@ def demand(name: str, options: tuple[str, ...], times: list[datetime], zone: str
         *("own_floatvol.csv", "own_thousands.csv", "own_nan.csv", "own_zeros_lost.csv", "stock_daily_quotes.csv"),
     ],
 )
-def test_our_own_columns_in_any_spelling(name: str) -> None:
-    demand(name, (), DAYS)
+def test_native_columns_in_any_notation(name: str) -> None:
+    assert_bars(name, (), DAYS)
 
 
 @pytest.mark.parametrize(
@@ -74,17 +74,17 @@ def test_our_own_columns_in_any_spelling(name: str) -> None:
         ("2024-01-05.csv.gz", US[:2]),
     ],
 )
-def test_sources_are_known_by_their_columns(name: str, options: tuple[str, ...]) -> None:
-    demand(name, (*options, "source=x"), DAYS)
+def test_sources_are_recognised_by_their_columns(name: str, options: tuple[str, ...]) -> None:
+    assert_bars(name, (*options, "source=x"), DAYS)
 
 
 @pytest.mark.parametrize("name", ["600999.SH.csv", "tushare_renamed.csv", "600999.xls"])
-def test_lots_and_thousands_become_shares_and_money(name: str) -> None:
+def test_lots_and_thousands_are_converted(name: str) -> None:
     options = (*CN, "source=x", *(["symbol=600999"] if name == "600999.xls" else []))
-    demand(name, options, DAYS, step="1")
+    assert_bars(name, options, DAYS, step="1")
 
 
-def test_a_column_of_remarks_is_left_out_and_one_of_figures_is_asked_about(tmp_path: Path) -> None:
+def test_unknown_text_column_is_skipped_and_numeric_column_is_rejected(tmp_path: Path) -> None:
     header, *lines = (SAMPLES / "ACME.csv").read_text().splitlines()
 
     def with_column(cell: str) -> Path:
@@ -100,13 +100,13 @@ def test_a_column_of_remarks_is_left_out_and_one_of_figures_is_asked_about(tmp_p
             read(with_column(figure), *US, "source=x")
 
 
-def test_a_sheet_of_notes_is_left_out_by_name() -> None:
-    demand("with_notes.xlsx", (*CN, "source=x"), DAYS)
+def test_worksheet_of_notes_is_skipped_and_reported() -> None:
+    assert_bars("with_notes.xlsx", (*CN, "source=x"), DAYS)
     (table,) = prepare(SAMPLES / "with_notes.xlsx", TARGET, ColumnOptions(CN_SOURCE), Notation())
     assert table.reader.sheet.notes == ("Read me",)
 
 
-def test_magnitudes_behind_numbers() -> None:
+def test_magnitude_suffixes() -> None:
     rows = read(SAMPLES / "ACME Historical Data.csv", *US)
     assert sorted((row["ts"], row["volume"]) for row in rows) == list(
         zip(DAYS, (1230000, 1000000, 1500000, 2100000, 1890000), strict=True)
@@ -117,27 +117,27 @@ def test_magnitudes_behind_numbers() -> None:
 @pytest.mark.parametrize(
     ("name", "zone"), [("own_time_utc8.csv", "UTC+8"), ("own_time_0800.csv", "+08:00"), ("z_utc08.csv", "UTC+08:00")]
 )
-def test_offsets_have_the_sign_that_people_give_them(name: str, zone: str) -> None:
-    demand(name, (), MINUTES, zone=zone)
-    demand(name, (), MINUTES)  # times of market CN are Beijing's where nobody says another
+def test_offsets_have_the_iso_8601_sign(name: str, zone: str) -> None:
+    assert_bars(name, (), MINUTES, zone=zone)
+    assert_bars(name, (), MINUTES)  # market CN defaults to Beijing time
 
 
-def test_cst_is_refused_until_a_zone_is_said() -> None:
+def test_cst_is_rejected_without_a_zone_option() -> None:
     with pytest.raises(errors.SchemaMismatch) as refused:
         read(SAMPLES / "own_cst.csv")
     assert "China Standard Time (+08:00) or Central Standard Time of North America (-06:00)" in refused.value.cause
     assert "--zone +08:00 or --zone -06:00" in refused.value.hint
-    demand("own_cst.csv", (), MINUTES, zone="+08:00")
+    assert_bars("own_cst.csv", (), MINUTES, zone="+08:00")
     rows = read(SAMPLES / "own_cst.csv", zone="America/Chicago")
     assert rows[0]["ts"] == MINUTES[0] + timedelta(hours=14)
 
 
 def test_bars_of_minutes_and_hours() -> None:
-    demand("history_5m.csv", ("market=CN", "timeframe=5m", "source=x"), FIVES)
-    demand("binance_renamed.csv", (*CRYPTO, "source=x"), HOURS)
+    assert_bars("history_5m.csv", ("market=CN", "timeframe=5m", "source=x"), FIVES)
+    assert_bars("binance_renamed.csv", (*CRYPTO, "source=x"), HOURS)
 
 
-def test_parts_of_a_coin_fit_no_whole_number_unless_rounding_is_asked_for() -> None:
+def test_fractional_volume_requires_the_round_option() -> None:
 
     for name, begin in (("ABCUSDT-1h-2024-12.csv", HOURS[0] - timedelta(days=1)), ("ABCUSDT-1h-2025-01.csv", HOURS[0])):
         with pytest.raises(errors.SchemaMismatch, match="volume '1234.50000000' is not a valid bigint.*whole.*--round"):
@@ -147,7 +147,7 @@ def test_parts_of_a_coin_fit_no_whole_number_unless_rounding_is_asked_for() -> N
         assert rows[0]["amount"] == Decimal("12740123.45")
 
 
-def test_adjusted_prices_below_zero_are_told(tmp_path: Path) -> None:
+def test_negative_adjusted_prices_are_reported(tmp_path: Path) -> None:
 
     (table,) = prepare(SAMPLES / "qfq.csv", TARGET, ColumnOptions({}), Notation())
     assert table.summary.rows == 12
@@ -213,7 +213,7 @@ def test_minutes_of_other_sources(tmp_path: Path) -> None:
     assert read(path, *options)[0]["ts"] == MINUTES[0] + timedelta(hours=13)
 
 
-def test_lots_or_shares_is_asked_where_nothing_tells(tmp_path: Path) -> None:
+def test_ambiguous_volume_unit_is_rejected(tmp_path: Path) -> None:
     path = tmp_path / "600999.csv"
     path.write_text("日期,开盘,收盘,最高,最低,成交量\n2024-01-02,10.11,10.32,10.45,10.02,12345\n")
     with pytest.raises(errors.SchemaMismatch, match=r"成交量 could be in shares or in lots.*成交量=volume\*100"):
@@ -222,7 +222,7 @@ def test_lots_or_shares_is_asked_where_nothing_tells(tmp_path: Path) -> None:
     assert tables[0].summary.preview[0]["volume"] == "1234500"
 
 
-def test_lots_are_those_of_market_cn_alone(tmp_path: Path) -> None:
+def test_lots_apply_only_in_market_cn(tmp_path: Path) -> None:
     path = tmp_path / "bars.csv"
     head = "日期,开盘,收盘,最高,最低,成交量,成交额,振幅,涨跌幅,涨跌额,换手率"
     path.write_text(f"{head}\n2024-01-05,300,301,302,299,1000,300500,0,0,0,0\n")

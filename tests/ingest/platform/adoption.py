@@ -1,4 +1,4 @@
-"""A platform's database beside a system that it is brought into, and what has to be there then."""
+"""A fixture with a source database and a target system, and assertions on the result of the migration."""
 
 from __future__ import annotations
 
@@ -35,22 +35,22 @@ class Adoption:
     client: MongoClient[dict[str, Any]]
 
     def count(self, collection: str) -> int:
-        """Count what was written into one of our collections."""
+        """Count the documents in a target collection."""
         return self.client.get_default_database()[collection].count_documents({})
 
     def bars(self) -> int:
-        """Count the bars that are hot."""
+        """Count the bars in the hot tier."""
         with self.stores.hot.transaction("count", "bars") as connection:
             return fetch(connection, "SELECT count(*) FROM hot.index_bars")[0][0]
 
 
 def quiet(_count: int, _name: str) -> None:
-    """Nobody looks."""
+    """Discard progress reports."""
 
 
 @contextmanager
 def open_adoption(fresh_settings: Settings) -> Iterator[Adoption]:
-    """Fill a platform's database, and install the datasets that it goes to."""
+    """Fill a source database and install its target datasets."""
     other = f"tradingagentscn_{secrets.token_hex(3)}"
     url = fresh_settings.hot_mongo_url
     policies = parse_policies(POLICIES.read_text(), str(POLICIES))
@@ -66,8 +66,8 @@ def open_adoption(fresh_settings: Settings) -> Iterator[Adoption]:
             client.drop_database(name)
 
 
-def demand_all(adoption: Adoption) -> None:
-    """Compare what is in the datasets, value by value, with what has to be."""
+def assert_migrated(adoption: Adoption) -> None:
+    """Assert that the datasets contain exactly the expected values."""
     stores, expected = adoption.stores, adoption.expected
     bars = query(stores, "SELECT symbol, timeframe, ts, source, close, volume, amount FROM index_bars").to_pylist()
     found = {
@@ -85,19 +85,19 @@ def demand_all(adoption: Adoption) -> None:
     ).to_pylist()
     assert {row["title"]: row["publish_time"].astimezone(UTC) for row in times} == expected.times
     events = query(stores, "SELECT DISTINCT ts FROM audit_log").column(0).to_pylist()
-    assert [f"{at:%H:%M}" for at in events] == ["06:00"], "three logs of one moment, written in every way"
+    assert [f"{at:%H:%M}" for at in events] == ["06:00"], "three logs store the same time in different formats"
     posted = query(stores, "SELECT publish_time FROM social_posts ORDER BY 1").column(0).to_pylist()
     assert [f"{at:%H:%M}" for at in posted] == ["02:15", "06:00"]
     figures = query(stores, "SELECT source, revenue, net_income FROM financial_statements").to_pylist()
     assert {tuple(row.values()) for row in figures} == {
         ("tushare", 1.5e9, None), ("baostock", None, 64_627_000_000.5), ("akshare", None, None)
     }  # fmt: skip
-    demand_users(adoption)
+    assert_users_migrated(adoption)
 
 
-def demand_users(adoption: Adoption) -> None:
-    """Compare what users have, and see that nothing of their secrets came along."""
-    with adoption.stores.hot.transaction("read", "what users have") as connection:
+def assert_users_migrated(adoption: Adoption) -> None:
+    """Assert that the user state is as expected and that no secret was migrated."""
+    with adoption.stores.hot.transaction("read", "user state") as connection:
         settings = dict(fetch(connection, "SELECT user_id, settings FROM hot.user_configurations"))
         held = fetch(connection, "SELECT user_id, symbol, quantity, avg_price, currency FROM hot.positions")
         activity = fetch(connection, "SELECT details FROM hot.user_activity")

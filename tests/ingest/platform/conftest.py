@@ -1,4 +1,4 @@
-"""The platform's database, filled anew for each test."""
+"""A freshly filled source database for each test."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A database as TradingAgents-CN makes it, small, with its flaws, and what has to come out of it."""
+"""A small TradingAgents-CN database with realistic defects, and the expected result of migrating it."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tiering.ingest.platform.stores.mongo import HOME
 EARLY, LATE = datetime(2025, 9, 1, tzinfo=UTC), datetime(2025, 12, 1, tzinfo=UTC)
 PASSWORD = "5e884898da28047151d0e56f8dc6292773603d0d6aabbdd62a11ef721d1542d8"
 HOURS = timedelta(hours=8)
-"""Between Shanghai's time and UTC."""
+"""The offset of Shanghai time from UTC."""
 
 DAYS = [datetime(2025, 6, 2, tzinfo=UTC) + timedelta(days=number) for number in range(40)]
 CODES = ("600519", "000001", "300750")
@@ -24,17 +24,17 @@ STAYING = """market_quotes market_quotes_hk market_quotes_us stock_basic_info st
     llm_providers model_catalog market_categories datasource_groupings platform_configs scheduler_metadata
     paper_market_rules system_config favorites tags model_config screening_results analysis_progress system_logs
     user_activities login_attempts"""
-"""The platform's other collections."""
+"""The platform's collections that are not migrated."""
 
 
 @dataclass
 class Expected:
-    """What has to come out.
+    """The expected result of the migration.
 
     Attributes:
         bars: (symbol, timeframe, day, source) → (close, volume, amount), as text.
-        counts: of each dataset.
-        aside: how many documents no rule settles.
+        counts: the rows of each dataset.
+        aside: the number of unusable documents.
         times: of news and reports, by title.
         watched: watch list of each user.
         held: (user, symbol) → (quantity, price, currency) of each open position.
@@ -51,12 +51,12 @@ class Expected:
 
 
 def identity(at: datetime, number: int) -> ObjectId:
-    """Make the `_id` of a document that was written then."""
+    """Create the `_id` of a document that was written at this time."""
     return ObjectId(int(at.timestamp()).to_bytes(4, "big") + number.to_bytes(8, "big"))
 
 
 class PlatformDatabase:
-    """Fills the platform's collections; `expected` says what they become."""
+    """Fills the platform's collections and records the expected result in `expected`."""
 
     def __init__(self, client: MongoClient[dict[str, Any]], other: str) -> None:
         self.expected, self._number = Expected(), 0
@@ -79,7 +79,7 @@ class PlatformDatabase:
         return name
 
     def add_bar(self, code: str, day: str, source: str, written: datetime, **changes: Any) -> None:
-        """Write a bar as its vendor's: 100 shares at 10.5 yuan for each number of a share."""
+        """Insert a bar in its vendor's units. The price is 10.5 yuan, and the volume depends on the stock code."""
         shares = 100 * (int(code[-2:]) + 1)
         units = {("akshare", False): (100, 1), ("tushare", True): (100, 1000)}.get((source, written < LATE), (1, 1))
         if source == "akshare":
@@ -101,7 +101,7 @@ class PlatformDatabase:
                     self.add_bar(code, text, source, written)
                     name = "tushare-unadjusted" if (source, written) == ("tushare", EARLY) else source
                     self.expected.bars[code, "1d", text, name] = "10.50000000", str(shares), f"{shares * 10.5:.2f}"
-        self.add_bar("1", "20250602", "baostock", LATE + timedelta(days=1), close=10.75)  # said again, newer
+        self.add_bar("1", "20250602", "baostock", LATE + timedelta(days=1), close=10.75)  # a newer duplicate
         self.expected.bars["000001", "1d", "2025-06-02", "baostock"] = ("10.75000000", "200", "2100.00")
         for changes in ({"trade_date": "17"}, {"close": -0.3}, {"data_source": "example"}, {"close": float("nan")}):
             self.add_bar("600519", "2025-06-02", "akshare", LATE, **changes)
@@ -121,7 +121,7 @@ class PlatformDatabase:
             "title": "贵州茅台：回购",
             "sentiment_score": 0.5,
         }
-        # The same article by two ways: in Shanghai's time, and in UTC.
+        # The same article from two feeds: in Shanghai time and in UTC.
         self._add(self._home, "stock_news", at, **article, publish_time=at + HOURS, data_source="akshare")
         self._add(self._home, "stock_news", at, **article, publish_time=at, data_source="multi_source")
         other = article | {"title": "只有一次", "url": ""}
@@ -153,9 +153,9 @@ class PlatformDatabase:
         self.expected.counts |= {"research_reports": 2, "analysis_sessions": 1, "audit_log": 4}
 
     def _older_writers(self) -> None:
-        """Add what other vendors, earlier versions, repairs and imports left."""
+        """Add documents from other vendors, earlier versions, repairs and imports."""
         at, bars = datetime(2025, 12, 4, 6, tzinfo=UTC), self.expected.bars
-        self.add_bar("920001", "2025-06-06", "baostock", LATE, period="weekly", volume=200)  # Beijing, called .SZ
+        self.add_bar("920001", "2025-06-06", "baostock", LATE, period="weekly", volume=200)  # Beijing, labelled .SZ
         self.add_bar("600519", "2025-06-30", "baostock", LATE, period="monthly")
         self.add_bar("000002", "2025-06-09", "baostock", LATE, volume=None, amount=None, tradestatus=0.0)
         bars["920001", "1w", "2025-06-06", "baostock"] = ("10.50000000", "200", "2100.00")
@@ -185,7 +185,7 @@ class PlatformDatabase:
         self._other.create_collection("stock_screening_view", viewOn="stock_basic_info", pipeline=[])
 
     def _users(self) -> None:
-        """Add two users: one with what old versions wrote, and one with what those of today do."""
+        """Add two users: one in the format of old versions, and one in the current format."""
         at, today = datetime(2025, 9, 5, 1, tzinfo=UTC), datetime(2025, 12, 5, 1, 30, 0, 250_000, tzinfo=UTC)
         old = {"username": "admin", "email": "admin@example.org", "hashed_password": PASSWORD, "is_admin": True}
         listed = [{"stock_code": "1", "stock_name": "平安银行", "market": "A股", "added_at": at}]
@@ -202,7 +202,9 @@ class PlatformDatabase:
         self._add(self._other, "user_favorites", today, user_id="li", favorites=favourites, updated_at=today)
         for name in ("白酒", "长期"):
             self._add(self._other, "user_tags", today, user_id=li, name=name, color="#409EFF", created_at=today)
-        self._other["users"].insert_one({"_id": "root", "username": "root", "hashed_password": PASSWORD})  # of no time
+        self._other["users"].insert_one(
+            {"_id": "root", "username": "root", "hashed_password": PASSWORD}
+        )  # no timestamp
         self.expected.aside += 1
         self.expected.watched = {admin: ["000001"], li: ["600519", "00700", "AAPL"]}
         self.trader = li
@@ -223,13 +225,13 @@ class PlatformDatabase:
         done = new | {"side": "buy", "quantity": 200, "price": 400.1234, "amount": 80_024.68}
         self._add(self._other, "paper_orders", today, **done, status="filled", created_at=late, filled_at=late)
         self._add(self._other, "paper_trades", today, **done, pnl=0.0, timestamp=late)
-        self._add(self._other, "paper_trades", today, code="600519", side="buy", timestamp=late)  # nobody's
+        self._add(self._other, "paper_trades", today, code="600519", side="buy", timestamp=late)  # no user id
         self.expected.aside += 1
         self.expected.counts["user_activity"] = 2
         self.expected.states = {"user_configurations": 2, "positions": 2}
 
     def trade(self, code: str, at: datetime, *, is_sale: bool = False) -> None:
-        """Buy a hundred shares for a user, or sell all that there are: the platform deletes the position then."""
+        """Buy 100 shares for a user, or sell them all, in which case the platform deletes the position."""
         mine, changed = {"user_id": self.trader}, {"updated_at": f"{at.replace(tzinfo=None).isoformat()}"}
         self._other["paper_accounts"].update_one(mine, {"$set": changed})
         if is_sale:

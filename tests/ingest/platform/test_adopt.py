@@ -1,4 +1,4 @@
-"""The platform's own database: every history arrives as it was meant, once, whenever the copy is killed."""
+"""Migrating the platform's database converts every document correctly and once, even if the copy is killed."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from urllib.parse import unquote, urlsplit
 
 import pytest
 
-from tests.ingest.platform.adoption import Adoption, demand_all, quiet
+from tests.ingest.platform.adoption import Adoption, assert_migrated, quiet
 from tests.ingest.platform.platform_database import LATE
 from tests.lifecycle.world import POLICIES
 from tests.wait import wait_until
@@ -34,7 +34,7 @@ KILLS = 4
 
 
 @pytest.mark.slow
-def test_a_survey_says_what_is_there_and_writes_nothing(adoption: Adoption) -> None:
+def test_survey_reports_the_source_and_writes_nothing(adoption: Adoption) -> None:
     found, counts = reading.survey(adoption.platform, quiet)
     assert {one.name: reading.reason_to_stay(one.name) for one in found}["cache"].startswith("a cache")
     assert not [one.name for one in found if reading.reason_to_stay(one.name) == UNKNOWN]
@@ -46,14 +46,14 @@ def test_a_survey_says_what_is_there_and_writes_nothing(adoption: Adoption) -> N
     assert query(adoption.stores, "SELECT count(*) FROM news").column(0)[0].as_py() == 0
 
 
-def test_every_history_arrives_as_it_was_meant_and_once(adoption: Adoption) -> None:
+def test_copy_converts_every_collection_exactly_once(adoption: Adoption) -> None:
     stores, platform = adoption.stores, adoption.platform
     copied, _ = ops.copy(stores, platform, quiet)
     assert {one.dataset: one.written for one in copied} == adoption.expected.counts | adoption.expected.states
-    demand_all(adoption)
+    assert_migrated(adoption)
     assert adoption.count(documents.ASIDE) == adoption.expected.aside
 
-    # A later copy brings what came since, also where units have left the hot tier.
+    # A later copy adds the new rows, even to units that have left the hot tier.
     for name in ("index_bars", "news"):
         dataset = lifecycle.dataset_named(stores, name)
         install.prepare_units(stores, dataset, LATE.replace(year=2027))
@@ -75,7 +75,7 @@ def _copy(settings: Settings, other: str) -> None:
 
 
 @pytest.mark.slow
-def test_a_copy_that_is_killed_goes_on(adoption: Adoption) -> None:
+def test_killed_copy_resumes(adoption: Adoption) -> None:
     choice = random.Random(SEED)
     print(f"seed {SEED}")
     spawn = multiprocessing.get_context("spawn")
@@ -91,11 +91,11 @@ def test_a_copy_that_is_killed_goes_on(adoption: Adoption) -> None:
         process.kill()
         process.join()
     ops.copy(adoption.stores, adoption.platform, quiet)
-    demand_all(adoption)
+    assert_migrated(adoption)
 
 
 @pytest.mark.slow
-def test_the_platform_s_env_says_where_its_database_is(
+def test_survey_command_reads_the_env_file_and_prints_json(
     adoption: Adoption, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     parts = urlsplit(adoption.settings.hot_mongo_url.get_secret_value())
@@ -105,10 +105,10 @@ def test_the_platform_s_env_says_where_its_database_is(
         f"MONGODB_PASSWORD={unquote(parts.password)}\nMONGODB_DATABASE={adoption.other}\nCRON=0 9 * * 1-5\n"
     )
     assert run(["adopt", "survey", str(file), "--json"]) == 0
-    told = json.loads(capsys.readouterr().out)
-    assert {one["name"] for one in told["collections"]} >= {"stock_news", "analysis_reports", "users"}
-    assert told["estimate"]["seconds"] > 0
-    counts = {one["collection"]: one for one in told["adopted"]}
+    report = json.loads(capsys.readouterr().out)
+    assert {one["name"] for one in report["collections"]} >= {"stock_news", "analysis_reports", "users"}
+    assert report["estimate"]["seconds"] > 0
+    counts = {one["collection"]: one for one in report["adopted"]}
     assert counts["stock_news"]["set_aside"] == {"article without a title": 1}
     assert counts["stock_daily_quotes"]["mended"]["volume in lots"] == 240
     assert counts["stock_daily_quotes"]["set_aside"]["invalid date"] == 1
@@ -116,6 +116,6 @@ def test_the_platform_s_env_says_where_its_database_is(
     assert "hunter2" not in capsys.readouterr().out
 
 
-def test_an_estimate_grows_with_what_is_adopted() -> None:
+def test_estimate_grows_with_the_source() -> None:
     small, large = estimate_copy(1_000_000, 10), estimate_copy(2_000_000, 30)
     assert (large.size_bytes, large.seconds) == (2 * small.size_bytes, 3 * small.seconds)

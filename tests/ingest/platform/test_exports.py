@@ -1,4 +1,4 @@
-"""The platform's own JSON: what is loaded of it is what `adopt` makes of the database that it came from."""
+"""Loading the platform's JSON exports gives the same result as migrating its database."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ import pytest
 from bson import ObjectId, json_util
 
 from tests.cli.test_commands import environment
-from tests.ingest.platform.adoption import Adoption, demand_all, quiet
+from tests.ingest.platform.adoption import Adoption, assert_migrated, quiet
 from tests.ingest.platform.platform_database import PASSWORD
 from tiering.cli.commands import run
 from tiering.errors import BadArgument
@@ -22,7 +22,7 @@ from tiering.ingest.platform.stores.mongo import HOME
 
 
 def as_text(value: Any) -> Any:
-    """Write a value as the platform's export does: identities and times as text, without a zone."""
+    """Serialise a value like the platform's export: ObjectIds and timestamps as strings, without a zone."""
     if isinstance(value, dict):
         return {name: as_text(item) for name, item in value.items()}
     if isinstance(value, list):
@@ -39,32 +39,32 @@ def every_collection(adoption: Adoption) -> dict[str, list[dict[str, Any]]]:
 
 
 @pytest.mark.slow
-def test_an_export_becomes_what_its_database_does(
+def test_export_loads_like_its_database(
     adoption: Adoption, tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for name, value in environment(adoption.settings).items():
         monkeypatch.setenv(name, value)
     found = every_collection(adoption)
-    file, packed = tmp_path / "export_20261221.json", tmp_path / "backup.json.gz"
+    file, compressed = tmp_path / "export_20261221.json", tmp_path / "backup.json.gz"
     info = {"created_at": "2026-12-21T02:00:00", "collections": sorted(found), "format": "json"}
     file.write_text(json.dumps({"export_info": info, "data": as_text(found)}, ensure_ascii=False, indent=2))
 
-    packed.write_bytes(gzip.compress(file.read_bytes()[:-200]))
-    assert run(["load", str(packed)]) == 1
-    assert "line " in capsys.readouterr().err, "cut short: nothing of it is loaded"
+    compressed.write_bytes(gzip.compress(file.read_bytes()[:-200]))
+    assert run(["load", str(compressed)]) == 1
+    assert "line " in capsys.readouterr().err, "a truncated file is rejected"
     assert run(["load", str(file), "--dry-run", "--json"]) == 0
-    told = json.loads(capsys.readouterr().out)["collections"]
-    assert {one["collection"]: one["usable"] for one in told}["users"] == 2
+    counts = json.loads(capsys.readouterr().out)["collections"]
+    assert {one["collection"]: one["usable"] for one in counts}["users"] == 2
     assert run(["load", str(file), "--dataset", "news", "--json"]) == 0
     assert [one["written"] for one in json.loads(capsys.readouterr().out)["datasets"]] == [2]
 
     assert run(["load", str(file)]) == 0
-    assert "cache (1)" in capsys.readouterr().err, "what is left out is told"
-    demand_all(adoption)
+    assert "cache (1)" in capsys.readouterr().err, "skipped collections are reported"
+    assert_migrated(adoption)
     compared, _ = ops.verify(adoption.stores, adoption.platform, quiet)
     assert not [one for one in compared if one.missing or one.different]
 
-    # One collection as mongoexport writes it, changed since: refused, then replaced as the person says.
+    # A modified collection in mongoexport's format is refused, and then loaded with --on-conflict replace.
     found["user_favorites"][0]["favorites"].pop(0)
     lines = tmp_path / "user_favorites.json"
     lines.write_text("\n".join(json_util.dumps(one) for one in found["user_favorites"]))
@@ -72,11 +72,11 @@ def test_an_export_becomes_what_its_database_does(
     assert "conflicts with 1 row in user_configurations" in " ".join(capsys.readouterr().err.split())
     assert run(["load", str(lines), "--on-conflict", "replace"]) == 0
     adoption.expected.watched[adoption.database.trader].pop(0)
-    demand_all(adoption)
+    assert_migrated(adoption)
     assert PASSWORD not in "".join(capsys.readouterr())
 
 
-def test_a_file_of_one_collection_says_which_by_its_name() -> None:
+def test_collection_is_identified_by_file_name_or_option() -> None:
     assert collection_named("stock_news", "", "") == "stock_news"
     assert collection_named("mine", "news", "") == "stock_news"
     assert collection_named("mine", "", "operation_logs") == "operation_logs"

@@ -1,4 +1,4 @@
-"""A platform that goes on writing: what is new, changed or deleted there is noticed, by rounds that may be killed."""
+"""Following a running platform detects inserts, updates and deletions in the source."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from tests.cli.test_commands import environment
-from tests.ingest.platform.adoption import Adoption, demand_all, quiet
+from tests.ingest.platform.adoption import Adoption, assert_migrated, quiet
 from tests.ingest.platform.platform_database import EARLY, HOURS, LATE, identity
 from tests.wait import wait_until
 from tiering.cli.commands import run
@@ -29,26 +29,26 @@ from tiering.query.api import query
 pytestmark = pytest.mark.slow
 
 NOW = LATE + timedelta(days=20)
-"""When the platform goes on writing: well after all that it has."""
+"""The time of new writes, well after all existing data."""
 
 TRADED = {"user_configurations": 1, "positions": 2, "user_activity": 2}
-"""What becomes of a share that was bought, and one that was sold."""
+"""The rows written for one purchase and one sale."""
 
 
 def written(adoption: Adoption) -> dict[str, int]:
-    """Run a round; return what it wrote."""
+    """Run a round and return the rows written per dataset."""
     done = follow_once(adoption.stores, adoption.platform, quiet)
     return {one.dataset: one.written for one in done.datasets if one.written}
 
 
-def demand_equal(adoption: Adoption) -> None:
-    """See that a full comparison finds nothing."""
+def assert_in_sync(adoption: Adoption) -> None:
+    """Assert that a full comparison finds no differences."""
     compared, _ = ops.verify(adoption.stores, adoption.platform, quiet)
     assert not [one for one in compared if one.missing or one.different]
 
 
 def write_more(adoption: Adoption) -> None:
-    """Write as the platform does: a bar, one said again, an article that comes twice, a task that goes on."""
+    """Simulate platform activity: a new bar, an updated bar, a duplicated article, a task update and two trades."""
     database, home, other = adoption.database, adoption.client[HOME], adoption.client[adoption.other]
     database.add_bar("600519", "2025-12-21", "baostock", NOW)
     adoption.expected.bars["600519", "1d", "2025-12-21", "baostock"] = ("10.50000000", "2000", "21000.00")
@@ -71,9 +71,9 @@ def write_more(adoption: Adoption) -> None:
     database.trade("00700", NOW + timedelta(minutes=1), is_sale=True)
 
 
-def test_each_round_brings_what_was_written_since(adoption: Adoption) -> None:
+def test_each_round_copies_the_new_writes(adoption: Adoption) -> None:
     assert written(adoption) == adoption.expected.counts | adoption.expected.states
-    demand_all(adoption)
+    assert_migrated(adoption)
     assert written(adoption) == {}
 
     write_more(adoption)
@@ -86,10 +86,10 @@ def test_each_round_brings_what_was_written_since(adoption: Adoption) -> None:
     }
     assert done.deleted == {"stock_daily_quotes": 6}
     assert done.behind == 0
-    demand_all(adoption)
+    assert_migrated(adoption)
     assert query(adoption.stores, "SELECT DISTINCT status FROM analysis_sessions").column(0).to_pylist() == ["failed"]
     assert follow_once(adoption.stores, adoption.platform, quiet).deleted == {}
-    demand_equal(adoption)
+    assert_in_sync(adoption)
 
 
 def test_a_change_reaches_units_that_have_left_the_hot_tier(adoption: Adoption) -> None:
@@ -109,14 +109,14 @@ def test_a_change_reaches_units_that_have_left_the_hot_tier(adoption: Adoption) 
     assert written(adoption) == TRADED | {"index_bars": 2, "news": 1, "analysis_sessions": 1}
     for name in ("index_bars", "analysis_sessions"):
         move(name)
-    demand_all(adoption)
+    assert_migrated(adoption)
     assert written(adoption) == {}
 
 
-def test_a_change_without_a_date_is_found_when_its_dataset_is_compared_whole(adoption: Adoption) -> None:
+def test_full_comparison_finds_a_change_without_a_timestamp(adoption: Adoption) -> None:
     stores, address = adoption.stores, adoption.platform.address
     follow_once(stores, adoption.platform, quiet)
-    write_more(adoption)  # what follows is old then
+    write_more(adoption)  # advances the watermarks past the document inserted below
     follow_once(stores, adoption.platform, quiet)
     adoption.client[HOME]["stock_financial_data"].insert_one(
         {"_id": "text", "code": "600519", "report_period": "20250630", "data_source": "akshare"}
@@ -128,7 +128,7 @@ def test_a_change_without_a_date_is_found_when_its_dataset_is_compared_whole(ado
     assert written(adoption) == {"financial_statements": 1}
 
 
-def test_the_command_tells_how_far_behind_it_is(
+def test_follow_command_reports_its_lag_and_stops_on_sigint(
     adoption: Adoption, tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     file = tmp_path / ".env"
@@ -139,9 +139,9 @@ def test_the_command_tells_how_far_behind_it_is(
     for name, value in environment(adoption.settings).items():
         monkeypatch.setenv(name, value)
     assert run(["adopt", "follow", str(file), "--once"]) == 0
-    told = capsys.readouterr().out
-    assert "round 1: index_bars 483" in told, told
-    assert "0 documents behind" in told
+    output = capsys.readouterr().out
+    assert "round 1: index_bars 483" in output, output
+    assert "0 documents behind" in output
     assert run(["adopt", "follow", str(file), "--once", "--json"]) == 0
     assert json.loads(capsys.readouterr().out)["number"] == 2
 
@@ -151,6 +151,6 @@ def test_the_command_tells_how_far_behind_it_is(
 
     person = threading.Thread(target=interrupt)
     person.start()
-    assert run(["adopt", "follow", str(file), "--every", "86400"]) == 0, "Ctrl-C is how it ends"
+    assert run(["adopt", "follow", str(file), "--every", "86400"]) == 0, "Ctrl-C is a normal exit"
     person.join()
     assert "round 3: nothing new" in capsys.readouterr().out

@@ -1,4 +1,4 @@
-"""Rows that were put aside come back whole, once, and by their time."""
+"""Spooled rows come back unchanged, exactly once, and in time order."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def size_of(rows):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(5))
-def test_parts_hold_every_row_once_and_no_instant_is_cut(seed, tmp_path):
+def test_parts_contain_every_row_once_and_never_split_a_timestamp(seed, tmp_path):
     dice = random.Random(seed)
     instants = [datetime.min.replace(tzinfo=UTC) + timedelta(days=1), NOON, NOON + timedelta(microseconds=1)]
     instants += [NOON + timedelta(days=dice.randrange(-9_000, 30_000)) for _ in range(dice.choice((0, 200)))]
@@ -47,16 +47,16 @@ def test_parts_hold_every_row_once_and_no_instant_is_cut(seed, tmp_path):
     assert not list(tmp_path.iterdir())
 
 
-def test_no_rows_make_no_part(tmp_path):
+def test_empty_spool_has_no_parts(tmp_path):
     with open_spool(NAMES, tmp_path) as spool:
         spool.add([])
         assert not list(spool.parts(1))
 
 
-def test_without_room_the_error_names_the_directory_and_the_setting(tmp_path):
+def test_full_disk_error_names_the_directory_and_the_setting(tmp_path):
     def fill():
         with open_spool(["text"], tmp_path) as spool:
-            spool._database.execute("PRAGMA max_page_count = 10")  # SQLite answers as it does on a full disk
+            spool._database.execute("PRAGMA max_page_count = 10")  # SQLite then fails as on a full disk
             spool.add([(NOON, ["x" * 100_000])])
 
     with pytest.raises(StoreFull, match="TIERING_SCRATCH_DIR") as refused:

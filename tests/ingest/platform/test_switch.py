@@ -1,4 +1,4 @@
-"""The switch from a platform: refused while it is written, and afterwards nothing of it overwrites what is newer."""
+"""The switchover is refused while the platform is writing. Afterwards, the source cannot overwrite newer rows."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from datetime import datetime
 
 import pytest
 
-from tests.ingest.platform.adoption import Adoption, demand_all, quiet
+from tests.ingest.platform.adoption import Adoption, assert_migrated, quiet
 from tests.ingest.platform.platform_database import LATE
 from tiering.errors import PermanentError
 from tiering.ingest.platform import api as ops
@@ -19,19 +19,19 @@ pytestmark = pytest.mark.slow
 AT = LATE.replace(year=2026)
 
 
-def test_a_platform_that_is_still_written_is_not_left(adoption: Adoption) -> None:
+def test_switchover_is_refused_while_the_platform_writes(adoption: Adoption) -> None:
     quotes = adoption.client[HOME]["market_quotes"]
 
     def write(_count: int, name: str) -> None:
-        if name == "stock_news":  # while it is read; what a platform that runs writes all day
+        if name == "stock_news":  # write during the read, as a running platform does
             quotes.update_one({"code": "600519"}, {"$inc": {"volume": 1}}, upsert=True)
 
     with pytest.raises(PermanentError, match="market_quotes changed while being read"):
         switch(adoption.stores, adoption.platform, AT, write)
-    assert follow_once(adoption.stores, adoption.platform, quiet).written == 0, "all of it was copied, and goes on"
+    assert follow_once(adoption.stores, adoption.platform, quiet).written == 0, "the copy is complete"
 
 
-def test_after_the_switch_the_newer_rows_stay(adoption: Adoption) -> None:
+def test_newer_rows_survive_after_the_switchover(adoption: Adoption) -> None:
     stores, platform = adoption.stores, adoption.platform
     follow_once(stores, platform, quiet)
     adoption.database.add_bar("600519", "2025-12-21", "baostock", LATE)
@@ -40,8 +40,8 @@ def test_after_the_switch_the_newer_rows_stay(adoption: Adoption) -> None:
 
     done, found = switch(stores, platform, AT, quiet)
     assert {one.dataset: one.written for one in found if one.written} == {"index_bars": 1}
-    demand_all(adoption)
-    assert switch(stores, platform, AT.replace(month=6), quiet) == (done, []), "it was switched once"
+    assert_migrated(adoption)
+    assert switch(stores, platform, AT.replace(month=6), quiet) == (done, []), "a second call changes nothing"
 
     with stores.hot.transaction("write", "a newer row") as connection:
         execute(connection, "UPDATE hot.index_bars SET close = 99 WHERE ts = '2025-12-21' AND source = 'baostock'")
@@ -59,7 +59,7 @@ def test_after_the_switch_the_newer_rows_stay(adoption: Adoption) -> None:
     with pytest.raises(PermanentError, match="there has been no switchover"):
         go_back(stores, platform)
     ops.copy(stores, platform, quiet)
-    assert _newest_close(adoption) == 10.5, "the platform counts again"
+    assert _newest_close(adoption) == 10.5, "the platform is authoritative again"
 
 
 def _newest_close(adoption: Adoption) -> float:

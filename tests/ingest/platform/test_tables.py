@@ -1,4 +1,4 @@
-"""Rows that fill several parts: each is loaded once, in its last form, and a difference in any part is seen."""
+"""Rows that span several parts are loaded once, in their last version, and every part is compared."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ pytestmark = pytest.mark.slow
 SEED = 7
 DAYS, COMPANIES = 8, 4
 NOTES = "x" * (PART_CHARACTERS // 11)
-"""So long that the third day fills a part."""
+"""Sized so that three days fill a part."""
 
 
 def statement(day, company, revenue):

@@ -1,4 +1,4 @@
-"""Hours are summed up right, and the coefficient is Pearson's."""
+"""Hourly aggregation of sentiment and prices, and their Pearson correlation."""
 
 from __future__ import annotations
 
@@ -13,13 +13,13 @@ from tiering.query.plan.trends import PriceHour, SentimentHour, correlated, pric
 NINE = datetime(2024, 6, 19, 9, tzinfo=UTC)
 
 
-def said(symbol: str, minute: int, score: Any, posts: int | None) -> dict[str, Any]:
+def row(symbol: str, minute: int, score: Any, posts: int | None) -> dict[str, Any]:
     return {"symbol": symbol, "ts": NINE + timedelta(minutes=minute), "score": score, "post_count": posts}
 
 
-def test_sentiment_weighs_by_posts() -> None:
-    rows = [said("B", 5, 1, 1), said("A", 0, 0.5, 30), said("A", 59, -1, 10), said("A", 60, 0.25, None)]
-    rows += [said("A", 1, None, 5), said("A", 2, float("nan"), 5), said("A", 3, "good", 5)]
+def test_sentiment_is_weighted_by_posts() -> None:
+    rows = [row("B", 5, 1, 1), row("A", 0, 0.5, 30), row("A", 59, -1, 10), row("A", 60, 0.25, None)]
+    rows += [row("A", 1, None, 5), row("A", 2, float("nan"), 5), row("A", 3, "good", 5)]
     assert sentiment_by_hour(rows) == [
         SentimentHour("A", NINE, 0.125, 40),
         SentimentHour("A", NINE + timedelta(hours=1), 0.25, 0),
@@ -27,18 +27,18 @@ def test_sentiment_weighs_by_posts() -> None:
     ]
 
 
-def test_price_stands_beside_what_was_said_before() -> None:
+def test_price_is_joined_with_lagged_sentiment() -> None:
     bars = [{"ts": NINE + timedelta(minutes=m), "close": c and Decimal(c)} for m, c in
             [(0, "9"), (59, "10"), (60, "11"), (61, None), (200, "22")]]  # fmt: skip
-    heard = [SentimentHour("A", NINE, 0.5, 3)]
-    assert price_by_hour(bars, heard, timedelta(hours=1)) == [
+    scores = [SentimentHour("A", NINE, 0.5, 3)]
+    assert price_by_hour(bars, scores, timedelta(hours=1)) == [
         PriceHour(NINE, Decimal(10), None, None, 0),
         PriceHour(NINE + timedelta(hours=1), Decimal(11), pytest.approx(0.1), 0.5, 3),
         PriceHour(NINE + timedelta(hours=3), Decimal(22), pytest.approx(1.0), None, 0),
     ]
 
 
-def test_the_coefficient() -> None:
+def test_pearson_correlation() -> None:
     def hours(*pairs: tuple[float | None, float | None]) -> list[PriceHour]:
         return [PriceHour(NINE, Decimal(1), change, score, 1) for score, change in pairs]
 

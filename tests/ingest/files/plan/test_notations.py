@@ -1,4 +1,4 @@
-"""Random bars in random ordinary spellings are read back as they were, or refused; a failure prints its seed."""
+"""Random values in common notations are parsed correctly or rejected. A failure prints its seed."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ DATE_FORMS: dict[str, Callable[[date], str]] = {
 
 
 def form_of(day: date, *forms: str) -> str:
-    """Choose one form for a whole year, as a file has it."""
+    """Choose one format per year, because a file uses a single format."""
     return forms[day.year % len(forms)]
 
 
@@ -41,7 +41,7 @@ def chance() -> random.Random:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("form", DATE_FORMS)
-def test_days_of_daily_bars_are_read_back(form: str, chance: random.Random) -> None:
+def test_dates_of_daily_bars_round_trip(form: str, chance: random.Random) -> None:
     for _ in range(ROUNDS):
         first = date(2000, 1, 1) + timedelta(days=chance.randrange(9000))
         days = [day for n in range(chance.randrange(8, 60)) if (day := first + timedelta(days=n)).weekday() < 5]
@@ -50,12 +50,12 @@ def test_days_of_daily_bars_are_read_back(form: str, chance: random.Random) -> N
         evidence = dates.Evidence()
         evidence.add(texts)
         if len(days) < 8:
-            continue  # too few may leave it open
+            continue  # too few dates may be ambiguous
         order = evidence.choose({"1d"})
         assert [dates.parse_timestamp(text, order).local.date() for text in texts] == days, texts
 
 
-def test_an_order_is_never_guessed_from_one_day(chance: random.Random) -> None:
+def test_date_order_is_not_guessed_from_one_date(chance: random.Random) -> None:
     for _ in range(ROUNDS):
         day, month = chance.randrange(1, 13), chance.randrange(1, 13)
         evidence = dates.Evidence()
@@ -67,7 +67,7 @@ def test_an_order_is_never_guessed_from_one_day(chance: random.Random) -> None:
             evidence.choose({"1d"})
 
 
-def test_instants_with_any_offset_are_read_back(chance: random.Random) -> None:
+def test_timestamps_with_any_offset_round_trip(chance: random.Random) -> None:
     for _ in range(ROUNDS):
         instant = datetime(2001, 9, 10, tzinfo=UTC) + timedelta(seconds=chance.randrange(800_000_000))
         minutes = chance.choice([0, 60, 330, 480, -300, -570])
@@ -85,7 +85,7 @@ def test_instants_with_any_offset_are_read_back(chance: random.Random) -> None:
             assert dates.parse_timestamp(str(count)).local.replace(tzinfo=UTC) == instant
 
 
-def test_numbers_are_read_back_with_every_digit(chance: random.Random) -> None:
+def test_numbers_round_trip_without_losing_digits(chance: random.Random) -> None:
     for _ in range(ROUNDS):
         number = Decimal(chance.randrange(-(10**9), 10**12)).scaleb(-chance.randrange(0, 9))
         decimal, grouping = chance.choice([(".", ","), (",", "."), (",", "\u202f"), (",", " "), (".", "'")])
@@ -109,17 +109,17 @@ def test_numbers_are_read_back_with_every_digit(chance: random.Random) -> None:
         *((text, None) for text in ("--", "nan", "N/A", "#N/A", "null", "")),
     ],
 )
-def test_numbers_as_people_write_them(text: str, number: str | None) -> None:
+def test_common_number_notations(text: str, number: str | None) -> None:
     assert numbers.parse_number(text, ".") == number
 
 
 @pytest.mark.parametrize("text", ["1.2.3", "12,34.5", "lots", "1e999999999", "0x10", "1 2x", "+-1", "1,23"])
-def test_what_is_no_number_is_refused(text: str) -> None:
+def test_invalid_numbers_are_rejected(text: str) -> None:
     with pytest.raises(names.ParseError):
         numbers.parse_number(text, ".")
 
 
-def test_the_decimal_sign_is_found_or_asked_for() -> None:
+def test_decimal_separator_is_inferred_or_reported_as_ambiguous() -> None:
     def choose(*texts: str, separator: str = ",") -> str:
         evidence = numbers.Evidence()
         evidence.add(texts)
@@ -135,7 +135,7 @@ def test_the_decimal_sign_is_found_or_asked_for() -> None:
         choose("1.234", separator=";")
 
 
-def test_floats_of_32_bits_get_their_own_digits_back(chance: random.Random) -> None:
+def test_float32_noise_is_removed(chance: random.Random) -> None:
     for _ in range(ROUNDS):
         prices = [f"{chance.randrange(100, 10**7) / 100:.2f}" for _ in range(5)] + ["10.11"]
         texts = pa.array([repr(float(np.float32(price))) for price in prices] + ["nan", None])
@@ -143,7 +143,7 @@ def test_floats_of_32_bits_get_their_own_digits_back(chance: random.Random) -> N
         assert [text and Decimal(text) for text in read.to_pylist()] == [*map(Decimal, prices), None, None]
 
 
-def test_zones_as_people_write_them() -> None:
+def test_common_time_zone_notations() -> None:
     noon = datetime(2024, 1, 5, 12)
     for text in ("UTC+8", "GMT+8", "UTC+08:00", "+08:00", "+0800", "8", "Asia/Shanghai", "PRC", "北京时间"):
         zone = parse_zone(text)
@@ -169,11 +169,11 @@ def test_zones_as_people_write_them() -> None:
         ("US", "BRK.B", "BRK.B"),
     ],
 )
-def test_a_symbol_has_one_form_in_its_market(market: str, text: str, symbol: str) -> None:
+def test_symbols_are_normalised_per_market(market: str, text: str, symbol: str) -> None:
     assert names.symbol_of(text, market) == symbol
 
 
 @pytest.mark.parametrize("text", ["12345678", "600,999", "-"])
-def test_digits_that_are_no_code_are_refused(text: str) -> None:
+def test_invalid_stock_codes_are_rejected(text: str) -> None:
     with pytest.raises(names.ParseError):
         names.symbol_of(text, "CN")
