@@ -20,7 +20,7 @@ from tiering.lifecycle import moves as lifecycle
 from tiering.lifecycle import rehydrate
 from tiering.lifecycle.fsck import fsck
 from tiering.model import Span, State, StorageClass, Tier, Transition
-from tiering.policy.parser import parse_span
+from tiering.policy.spans import parse_span
 from tiering.settings import Settings
 from tiering.stores.ledger.records import UnitRecord
 

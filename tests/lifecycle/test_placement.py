@@ -205,7 +205,7 @@ def test_explanations_name_every_term(world: World) -> None:
     place(world)
     told = placement.lines_of(placement.place(world.stores, patient_of(world), world.dataset, NOW + timedelta(hours=2)))
     assert told[None][0].startswith(
-        "heat: 319.7 accesses a day, counted since 2024-06-10 12:00Z, 1 units and 2 symbols"
+        "heat: 319.7 accesses a day, counted since 2024-06-10 12:00Z, with counters for 1 unit and 2 symbols"
     )
     assert told[READ] == (
         "heat 317.8/day (> 50/day): +60",

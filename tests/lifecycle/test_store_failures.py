@@ -288,19 +288,19 @@ CHANGES: dict[str, tuple[str, str, type[errors.TieringError] | None, str]] = {
         errors.StoreUnavailable,
         "is read-only",
     ),
-    "out of room": (
+    "disk full": (
         FULL_DISK,
         "DROP FUNCTION public.full_disk() CASCADE",
         errors.StoreFull,
         "Free space on the disk of",
     ),
-    "its rights taken away": (
+    "privileges revoked": (
         "ALTER TABLE tiering.move OWNER TO tiering; REVOKE ALL ON tiering.move FROM {db}",
         "ALTER TABLE tiering.move OWNER TO {db}",
         errors.AccessDenied,
         "permission denied for table move",
     ),
-    "its sessions ended": (END_SESSIONS, "SELECT 1", None, ""),
+    "sessions terminated": (END_SESSIONS, "SELECT 1", None, ""),
 }
 
 
