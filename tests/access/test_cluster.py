@@ -122,7 +122,7 @@ def password_in(url: SecretStr) -> str:
 
 @pytest.mark.slow
 def test_expired_sessions_are_removed_from_every_master(url):
-    with contextlib.closing(HeatCounters(url, timeout_seconds=60)) as redis, redis.asking("put", "sessions") as raw:
+    with contextlib.closing(HeatCounters(url, timeout_seconds=60)) as redis, redis.client("put", "sessions") as raw:
         for number in range(60):
             raw.eval(*put_command(SESSION.key(f"ends-{number}").text, b"x", 1000 * (1 + number % 2))[1:])
         now = time.time()

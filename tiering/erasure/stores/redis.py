@@ -19,14 +19,14 @@ def count_keys(redis: HeatCounters, keys: Collection[str], is_in: Callable[[byte
     """Count by prefix those of `keys` that exist and the cached results that mention the person."""
     if redis.url is None:
         return {}
-    with redis.asking("find keys of", "the person") as client:
+    with redis.client("find keys of", "the person") as client:
         return Counter(key.split(b":", 1)[0].decode() for key in _matching_keys(client, keys, is_in))
 
 
 def remove_keys(redis: HeatCounters, keys: Collection[str], is_in: Callable[[bytes], bool]) -> None:
     """Delete the keys that `count_keys` finds, and all pending query results."""
     if redis.url is not None:
-        with redis.asking("remove keys of", "the person") as client:
+        with redis.client("remove keys of", "the person") as client:
             for key in [*_matching_keys(client, keys, is_in), *client.scan_iter(match=TICKETS, count=1000)]:
                 client.unlink(key)
 
@@ -46,7 +46,7 @@ def mentions(redis: HeatCounters, is_in: Callable[[bytes], bool]) -> tuple[int, 
     if redis.url is None:
         return 0, []
     count, kinds = 0, []
-    with redis.asking("scan", "every key") as client:
+    with redis.client("scan", "every key") as client:
         for key in client.scan_iter(count=1000):
             count += 1
             if is_in(_bytes(key)) or any(is_in(value) for value in _values(client, key)):

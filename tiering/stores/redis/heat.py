@@ -106,7 +106,7 @@ class HeatCounters:
             ValueError: a weight is not a positive number.
         """
         script, count, *words = self.command(touch)[1:]
-        with self.asking("count access to", touch.dataset) as client:
+        with self.client("count access to", touch.dataset) as client:
             client.eval(script, count, *words)
 
     def command(self, touch: Touch) -> tuple[Any, ...]:
@@ -168,7 +168,7 @@ class HeatCounters:
             StoreUnavailable: Redis is not configured or does not respond.
         """
         number = int(_seconds(now) // self._epoch.total_seconds())
-        with self.asking("read heat of", dataset) as client:
+        with self.client("read heat of", dataset) as client:
             hashes = [(n, client.hgetall(self._key(dataset, n))) for n in (number, number - 1)]
         rates: dict[str, float] = {}
         since: float | None = None
@@ -198,7 +198,7 @@ class HeatCounters:
     # -- the server ----------------------------------------------------------------------------------------
 
     @contextlib.contextmanager
-    def asking(self, operation: str, subject: str) -> Iterator[Any]:
+    def client(self, operation: str, subject: str) -> Iterator[Any]:
         """Yield the driver's client, which reconnects by itself, and translate its exceptions."""
         from tiering.stores.redis.errors import redis_mapped  # deferred: the import takes 0.2 s
 

@@ -76,7 +76,7 @@ def waiting(redis: HeatCounters) -> list[tuple[str, bytes]]:
     """
     if redis.url is None:
         return []
-    with redis.asking("read", STREAM) as client:
+    with redis.client("read", STREAM) as client:
         entries = client.xrange(STREAM, count=AT_ONCE)
     return [(entry.decode(), fields.get(FIELD.encode(), b"")) for entry, fields in entries]
 
@@ -84,7 +84,7 @@ def waiting(redis: HeatCounters) -> list[tuple[str, bytes]]:
 def forget(redis: HeatCounters, last: str) -> None:
     """Trim the stream up to and including the entry `last`, after it has been collected."""
     milliseconds, _, number = last.partition("-")
-    with redis.asking("trim", STREAM) as client:
+    with redis.client("trim", STREAM) as client:
         client.xtrim(STREAM, minid=f"{milliseconds}-{int(number) + 1}", approximate=False)
 
 

@@ -62,7 +62,7 @@ def remove_ended(redis: HeatCounters, now: float, *, dry_run: bool = False) -> i
         StoreUnavailable: Redis does not respond.
     """
     count = 0
-    with redis.asking("remove", "expired sessions") as client:
+    with redis.client("remove", "expired sessions") as client:
         keys = client.scan_iter(match=KEYS, count=_AT_ONCE, _type="string")
         while some := list(itertools.islice(keys, _AT_ONCE)):
             pipeline = client.pipeline(transaction=False)
