@@ -1,4 +1,4 @@
-"""The flow that adds nodes to a store and takes them away, as the policy's `auto_scaling:` says."""
+"""The flow that adds and removes a store's nodes, according to `auto_scaling:` in the policy file."""
 
 from __future__ import annotations
 
@@ -14,10 +14,10 @@ from tasks import scaling as tasks
 
 @flow(name="autoscale")
 def autoscale(at: AwareDatetime | None = None, store: Literal["redis", "postgresql"] = "redis") -> State[None]:
-    """Measure a store, and add a node or take one away where that is due.
+    """Measure a store's utilisation, and add or remove a node if a threshold is crossed.
 
     Args:
-        at: the run's instant, with time zone; default: when the run was scheduled.
+        at: the run's time, with time zone; default: when the run was scheduled.
         store: the Redis Cluster, whose nodes are masters, or PostgreSQL, whose nodes are replicas.
     """
     scale = tasks.scale_redis if store == "redis" else tasks.scale_postgresql

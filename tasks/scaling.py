@@ -1,4 +1,4 @@
-"""Scaling as a Prefect task."""
+"""Prefect tasks for autoscaling."""
 
 from __future__ import annotations
 
@@ -8,32 +8,33 @@ from prefect import task
 
 from tasks.options import EFFECT
 from tiering.model.scaling import Scaled
+from tiering.model.text import plural
 from tiering.settings import load_settings
 
 
 @task(name="scale redis", **EFFECT)
 def scale_redis(now: datetime) -> str:
-    """Do what is due; return it in words."""
+    """Take one autoscaling step and describe the decision."""
     from tiering.scaling import api as scaling
     from tiering.scaling.redis import RedisStore
     from tiering.scaling.store import read_policy
 
     settings = load_settings()
     if not read_policy(settings, Scaled.REDIS)[1]:
-        return "the policy file has no auto_scaling.redis_cluster: nothing scales by itself"
+        return "the policy file has no auto_scaling.redis_cluster: autoscaling is off"
     decision = scaling.step(RedisStore(settings), now).decision
-    return f"{decision.action}, {decision.nodes} nodes: {decision.reason}"
+    return f"{decision.action}, {plural(decision.nodes, 'node')}: {decision.reason}"
 
 
 @task(name="scale postgresql", **EFFECT)
 def scale_postgresql(now: datetime) -> str:
-    """Do what is due; return it in words."""
+    """Take one autoscaling step and describe the decision."""
     from tiering.scaling import api as scaling
     from tiering.scaling.postgres import PostgresStore
     from tiering.scaling.store import read_policy
 
     settings = load_settings()
     if not read_policy(settings, Scaled.POSTGRESQL)[1]:
-        return "the policy file has no auto_scaling.postgresql_replicas: nothing scales by itself"
+        return "the policy file has no auto_scaling.postgresql_replicas: autoscaling is off"
     decision = scaling.step(PostgresStore(settings), now).decision
-    return f"{decision.action}, {decision.nodes} replicas: {decision.reason}"
+    return f"{decision.action}, {plural(decision.nodes, 'replica')}: {decision.reason}"

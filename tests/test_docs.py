@@ -1,17 +1,20 @@
-"""The manual and the code say the same: settings, commands, and the files that CONTRIBUTING sends people to."""
+"""The manual agrees with the code, its links work, and it uses the terms that readers search for."""
 
 import re
 from pathlib import Path
+
+import pytest
 
 from tests.cli import reference
 from tiering.settings import RecoverySettings, ServerSettings, Settings
 
 ROOT = Path(__file__).parents[1]
+PAGES = sorted([*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md")])
 ELSEWHERE = {"TIERING_STACK_DIR", "TIERING_FORK_SERVER"}
 """Read by processes that have no settings yet when they start."""
 
 
-def test_the_page_of_settings_has_each_with_its_default():
+def test_settings_reference_lists_every_setting_with_its_default():
     rows = dict(
         re.findall(r"^\| `(TIERING_\w+)` \| (.+?) \|", (ROOT / "docs/reference/settings.md").read_text(), re.MULTILINE)
     )
@@ -29,13 +32,52 @@ def test_command_reference_is_up_to_date():
     assert reference.PAGE.read_text(encoding="utf-8") == reference.render(), "run `make docs`"
 
 
-def test_where_contributing_sends_people_there_is_something():
+def test_each_answer_in_contributing_names_one_package_and_a_file_in_it():
     text = (ROOT / "CONTRIBUTING.md").read_text()
-    rows = text[text.index("## Where do I change") : text.index("## Words")]
-    paths, room = [], ""
-    for path in re.findall(r"→ `([^`]+)`", rows):
-        place = path.replace("…", room)
-        room = place.rpartition("/")[0]
-        paths.append(place)
-    assert len(paths) >= 30
-    assert not [path for path in paths if not (ROOT / path).exists()]
+    rows = [line for line in text[text.index("## Where do I change") :].splitlines() if line.startswith("| ")][1:]
+    answers = [re.fullmatch(r"\| [^|]+ \| `(\w+|tiering/\w+)` \| `([^`]+)` \|", row) for row in rows]
+    assert len(answers) >= 30
+    assert all(answers), rows
+    assert not [answer[0] for answer in answers if not (ROOT / answer[1] / answer[2]).is_file()]
+
+
+def headings(page):
+    text = re.sub("```.*?```", "", page.read_text(encoding="utf-8"), flags=re.DOTALL)
+    return re.findall("^#+ (.+)", text, re.MULTILINE)
+
+
+def test_links_and_their_anchors_exist():
+    broken = []
+    for page in PAGES:
+        for path, anchor in re.findall(r"]\((?!https?:|mailto:)([^)#\s]*)#?([^)\s]*)\)", page.read_text("utf-8")):
+            target = page.parent / path if path else page
+            if not target.exists():
+                broken.append(f"{page.name}: {path}")
+            elif anchor and anchor not in {
+                re.sub(r"[^\w -]", "", h.lower()).replace(" ", "-") for h in headings(target)
+            }:
+                broken.append(f"{page.name}: {path}#{anchor}")
+    assert not broken
+
+
+def test_every_page_is_in_an_index():
+    def is_listed(page):
+        index = page.parent if page.parent.name == "decisions" else ROOT / "docs"
+        return f"]({page.relative_to(index)})" in (index / "README.md").read_text(encoding="utf-8")
+
+    assert not [page for page in ROOT.glob("docs/**/*.md") if page.name != "README.md" and not is_listed(page)]
+
+
+@pytest.mark.parametrize(
+    ("page", "terms"),
+    [
+        ("guides/backups.md", ["WAL", "oplog", "PITR", "RPO", "replication slot"]),
+        ("guides/access.md", ["TTL"]),
+        ("guides/reading-the-lake.md", ["Compaction"]),
+        ("guides/add-a-dataset.md", ["Schema evolution"]),
+        ("runbooks/erasure.md", ["GDPR"]),
+        ("guides/regions.md", ["Split-brain"]),
+    ],
+)
+def test_standard_terms_have_a_heading_on_their_page(page, terms):
+    assert not [term for term in terms if term not in " ".join(headings(ROOT / "docs" / page))]

@@ -385,18 +385,6 @@ def test_every_source_file_follows_the_rule(rule: Callable[[Source], Iterator[Fi
     assert not unused, f"nothing needs these any more; take them out of EXCEPTIONS: {unused}"
 
 
-def test_links_in_the_documents_lead_somewhere() -> None:
-    documents = [*ROOT.glob("*.md"), *(ROOT / "docs").rglob("*.md")]
-    broken = [
-        f"{document.relative_to(ROOT)}: {link}: correct the link or write the page"
-        for document in documents
-        for link in re.findall(r"\]\((?!https?:|#|mailto:)([^)#\s]+)", document.read_text(encoding="utf-8"))
-        if not (document.parent / link).exists()
-    ]
-    assert documents
-    assert not broken, "\n".join(broken)
-
-
 PLANTED = [
     (imports, "tiering/policy/a.py", "from tiering.stores import tables"),
     (imports, "tiering/stores/a.py", "from tiering.lifecycle.plan.moves import plan"),

@@ -26,7 +26,7 @@ def test_each_store_scales_where_the_policy_file_names_it(
     monkeypatch.setenv("TIERING_POLICIES", str(own))
     try:
         ended = run(autoscale, store="postgresql")
-        assert (ended.is_completed(), ended.message) == (True, "out, 1 replicas: 0 nodes, below the minimum of 1")
+        assert (ended.is_completed(), ended.message) == (True, "out, 1 replica: 0 nodes, below the minimum of 1")
         assert stack.replicas.are_settled()
     finally:
         stack.set_replicas(0)
