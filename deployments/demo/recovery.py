@@ -142,7 +142,7 @@ def corrupt_and_restore(archive: Archiving) -> None:
     archive.await_heartbeats(2)
     with hot.transaction("read", "positions", read_only=True) as connection:
         before = fetch(connection, POSITIONS)[0]
-        moment = fetch(connection, "SELECT clock_timestamp()")[0][0]
+        target = fetch(connection, "SELECT clock_timestamp()")[0][0]
     archive.await_heartbeats(1)
     with hot.transaction("corrupt", "positions") as connection:
         statement = """UPDATE hot.positions SET quantity = -99999 WHERE (user_id, symbol) =
@@ -151,15 +151,15 @@ def corrupt_and_restore(archive: Archiving) -> None:
     say(f"{user}'s position in {symbol} is now -99999")
     archive.await_archived()
     with (
-        restored(archive.catalogue, archive.settings, moment) as database,
+        restored(archive.catalogue, archive.settings, target) as database,
         database.transaction("read", "positions", read_only=True) as connection,
     ):
         past = fetch(connection, POSITIONS)[0]
         statement = "SELECT quantity FROM hot.positions WHERE (user_id, symbol) = (%s, %s)"
         row = fetch_one(connection, statement, (user, symbol))
     if past != before or row is None:
-        raise Broken(f"the positions restored to {moment} differ from those of that time")
-    say(f"restored to {moment:%H:%M:%S.%f} UTC on a temporary server: {past[1]} positions, all as they were")
+        raise Broken(f"the positions restored to {target} differ from those of that time")
+    say(f"restored to {target:%H:%M:%S.%f} UTC on a temporary server: {past[1]} positions, all as they were")
     with hot.transaction("repair", "positions") as connection:
         repair = "UPDATE hot.positions SET quantity = %s WHERE (user_id, symbol) = (%s, %s)"
         execute(connection, repair, (row[0], user, symbol))
