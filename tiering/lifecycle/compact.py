@@ -1,7 +1,7 @@
 """Compaction: combine small lake files, so that Iceberg readers open fewer files for the same rows.
 
 A compacted file replaces its parts in the Iceberg table. The parts stay in the bucket as their units' authoritative
-copies (docs/decisions/0013-joined-files.md). The file is read back and its fingerprint compared with the sum of the
+copies (docs/decisions/0013-compaction.md). The file is read back and its fingerprint compared with the sum of the
 parts' before one transaction publishes it. A crash before that leaves an orphan object for the sweep.
 """
 

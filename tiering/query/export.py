@@ -1,6 +1,6 @@
 """Write a query result to a Parquet or CSV file that `tiering load` and other programs can read.
 
-Text that a spreadsheet would treat as a formula is not escaped; see docs/decisions/0024-formulas-stay.md.
+Text that a spreadsheet would treat as a formula is not escaped; see docs/decisions/0024-csv-formulas-not-escaped.md.
 """
 
 from __future__ import annotations
