@@ -39,7 +39,7 @@ PRELOADED = (
     *("prefect.runner", "prefect.deployments.steps.pull", "prefect.utilities.visualization"),
     "anyio._backends._asyncio",
     *("tiering.stores.opening", "tiering.lifecycle.install", "tiering.lifecycle.moves"),
-    *("deployments.lateness", "deployments.gaps", "tiering.recovery.heartbeat_service"),
+    *("deployments.lateness", "deployments.gaps", "tiering.recovery.heartbeat"),
     *("tiering.backup.postgres.service", "tiering.backup.mongo.service"),
     *(f"tiering.backup.{store}.backups" for store in ("postgres", "mongo", "redis", "lake", "files")),
 )

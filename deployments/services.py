@@ -36,7 +36,7 @@ def make_service(name: str, log: Tell) -> Service:
 
             return MongoLog(log)
         case "heartbeat":
-            from tiering.recovery.heartbeat_service import Heartbeat
+            from tiering.recovery.heartbeat import Heartbeat
 
             return Heartbeat(log)
         case "monitor":

@@ -124,7 +124,7 @@ def check_monitor_liveness() -> str:
     trouble = check_monitor(settings.monitor_url, settings.monitor_login) if settings.monitor_url else ""
     if trouble:
         first = "`tiering status` shows what is running, and `tiering up` starts what is not."
-        notify.tell(settings.notify_urls, notify.Notice("MonitorSilent", f"{trouble}. {first}", is_good=False))
+        notify.send(settings.notify_urls, notify.Notice("MonitorSilent", f"{trouble}. {first}", is_good=False))
     return trouble
 
 

@@ -28,27 +28,27 @@ def run_drill(
     tier: int, incident: Incident, seed: int, incident_at: datetime, check: str | None, quick: bool
 ) -> DrillReport:
     """Restore the tier from the backup bucket onto scratch servers. Defects go into the report."""
-    from tiering.recovery import api as cli_kit
+    from tiering.recovery import api
 
     logging.getLogger("tiering").setLevel(logging.INFO)
-    return cli_kit.drill(tier, incident, seed, incident_at, check, is_quick=quick)
+    return api.drill(tier, incident, seed, incident_at, check, is_quick=quick)
 
 
 @task(name="keep evidence", **ONCE)
 def keep_evidence(report: DrillReport) -> str:
     """Sign the report, store it in the vault, and return its location."""
-    from tiering.recovery import api as cli_kit
+    from tiering.recovery import api
 
-    return cli_kit.keep_evidence(report)
+    return api.keep_evidence(report)
 
 
 @task(name="notify", **ONCE)
 def send_notification(title: str, body: str, is_good: bool) -> tuple[tuple[str, str], ...]:
     """Send a notification and return the outcome per channel. A failed channel does not fail the task."""
-    from tiering.recovery import api as cli_kit
+    from tiering.recovery import api
     from tiering.recovery.notify import Notice
 
-    return tuple((told.channel, told.problem) for told in cli_kit.tell(Notice(title, body, is_good)))
+    return tuple((told.channel, told.problem) for told in api.send_notice(Notice(title, body, is_good)))
 
 
 def show_report(report: DrillReport, told: tuple[tuple[str, str], ...], evidence: str) -> None:
@@ -69,17 +69,17 @@ def summary_of(report: DrillReport) -> tuple[str, str]:
 @task(name="plan recovery", **ONCE)
 def plan_recovery(to: str, into: dict[str, str]) -> RecoveryPlan:
     """Choose the backups for the recovery target, and inspect the destinations. Changes nothing."""
-    from tiering.recovery import api as cli_kit
+    from tiering.recovery import api
 
-    return cli_kit.plan_recovery(to, into)
+    return api.plan_recovery(to, into)
 
 
 @task(name="recover", task_run_name="recover to {to}", **ONCE)
 def recover(to: str, into: dict[str, str], plan: RecoveryPlan, approved_by: str) -> list[Recovered]:
     """Restore the stores to their destinations, after approval."""
-    from tiering.recovery import api as cli_kit
+    from tiering.recovery import api
 
-    return cli_kit.recover(to, into, plan, approved_by)
+    return api.run_recovery(into, plan, approved_by)
 
 
 def request_approval(plan: RecoveryPlan | SwitchPlan, seconds: int) -> Approval:

@@ -24,8 +24,7 @@ from tiering.backup.vault.opening import vault_of
 from tiering.embedded.progress import Progress
 from tiering.model.backup import Backup, BackupKind, StoreName, lsn_number
 from tiering.model.text import format_bytes
-from tiering.recovery import evidence
-from tiering.recovery import shapes as expect
+from tiering.recovery import baseline, evidence
 from tiering.recovery.api import site_of
 from tiering.recovery.evidence import signers_of
 from tiering.recovery.heartbeat import HeartbeatWriter, ledgers_of
@@ -94,7 +93,7 @@ def archiving(stores: Stores, settings: Settings, *, with_oplog: bool) -> Iterat
     """Run the heartbeat and the archivers in this process, as `tiering heartbeat` and `tiering stream` do."""
     catalogue = Catalogue(vault_of(settings))
     site = site_of(settings, read_policies(settings.policies))
-    expect.keep(catalogue.vault, expect.take(stores, site, datetime.now(UTC)))
+    baseline.keep(catalogue.vault, baseline.take(stores, site, datetime.now(UTC)))
     stop = threading.Event()
     receiver = Receiver(catalogue, settings.hot_pg_url, "main")
     threads = [threading.Thread(target=receiver.run, args=(stop,), daemon=True)]

@@ -67,5 +67,5 @@ TESTS = (
     Scenario("retention beside a backup", f"{_SWEEP}source_that_is_being_backed_up_is_skipped"),
     Scenario("an older object of the same name", f"{_VAULT}older_object_with_the_same_name_is_rejected"),
     Scenario("frames left out or exchanged", f"{_VAULT}frames_cannot_be_omitted_or_reordered"),
-    Scenario("evidence taken out", f"{_EVIDENCE}a_record_taken_out_is_missed"),
+    Scenario("evidence taken out", f"{_EVIDENCE}removed_record_is_detected"),
 )

@@ -1,4 +1,4 @@
-"""The flows of disaster recovery on a real Prefect server: a drill's page, a recovery that waits for a person."""
+"""The disaster recovery flows on a real Prefect server: a drill's report, and the approval of a recovery."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from tests.flows.world import answered, artifact
 from tests.recovery.drill_world import POLICIES, DrillWorld, open_drill_world
 from tiering.embedded import Stack
 from tiering.model.recovery import Incident
-from tiering.recovery import api as cli_kit
+from tiering.recovery import api
 from tiering.stores.postgres.connection import execute
 
 pytestmark = pytest.mark.slow
@@ -36,7 +36,7 @@ def world() -> Iterator[DrillWorld]:
 
 @pytest.fixture
 def kit_in_environment(world: DrillWorld, prefect: None, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    """Bucket and key, as a worker far from the primary has them: nothing else of TIERING_* is set."""
+    """Set only the bucket and the key, as on a worker without access to the primary."""
     monkeypatch.chdir(tmp_path)
     for name in ("s3_url", "s3_region", "backup_bucket"):
         monkeypatch.setenv(f"TIERING_{name.upper()}", str(getattr(world.recovery, name)))
@@ -45,10 +45,10 @@ def kit_in_environment(world: DrillWorld, prefect: None, monkeypatch: pytest.Mon
     monkeypatch.setenv("TIERING_NOTIFY_URLS", "json://127.0.0.1:1/nobody-listens")
 
 
-def test_a_drill_leaves_a_page_and_signed_evidence_and_a_dead_notifier_hides_nothing(
+def test_drill_publishes_a_report_and_evidence_despite_a_failed_notification(
     world: DrillWorld, kit_in_environment: None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """It passes although a table was changed since the primary was last described: this worker reaches the primary."""
+    """It passes although a table changed after the last baseline, because this worker can reach the primary."""
     monkeypatch.setenv("TIERING_POLICIES", str(POLICIES))
     for name in ("hot_pg_url", "warm_pg_url"):
         monkeypatch.setenv(f"TIERING_{name.upper()}", getattr(world.settings, name).get_secret_value())
@@ -58,7 +58,7 @@ def test_a_drill_leaves_a_page_and_signed_evidence_and_a_dead_notifier_hides_not
     assert "GREEN: met" in page
     assert "corruption was assumed from heartbeat" in page
     assert "json: NOT REACHED" in page
-    assert [document["passed"] for _, document in cli_kit.history()] == [True]
+    assert [document["passed"] for _, document in api.history()] == [True]
 
 
 def test_a_failed_drill_is_a_failed_run(
@@ -77,15 +77,13 @@ def test_a_failed_drill_is_a_failed_run(
 
 @pytest.fixture
 def place() -> Iterator[Path]:
-    """Where a server is to come back; not in pytest's own directory, which is closed to PostgreSQL's user."""
+    """A recovery destination outside pytest's directory, which PostgreSQL's user cannot enter."""
     with tempfile.TemporaryDirectory(prefix="tiering-place-") as directory:
         yield Path(directory) / "data"
 
 
 @pytest.mark.parametrize("is_approved", [False, True])
-def test_a_recovery_waits_for_a_person_and_writes_nothing_before(
-    kit_in_environment: None, place: Path, is_approved: bool
-) -> None:
+def test_recovery_writes_nothing_before_approval(kit_in_environment: None, place: Path, is_approved: bool) -> None:
     place.mkdir()
     (place / "PG_VERSION").write_text("18\n")
 

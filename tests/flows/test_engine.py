@@ -222,7 +222,7 @@ def test_without_the_fork_server_the_services_still_run(world: World, fresh_sett
     try:
         (first,) = wait_until(lambda: forks_of(fork_server), "the process of the services")
         os.kill(first.pid, signal.SIGKILL)
-        wait_until(lambda: "heartbeat: beating into" in log.read_text(), "the heartbeat")
+        wait_until(lambda: "heartbeat: writing heartbeats to" in log.read_text(), "the heartbeat")
         (second,) = forks_of(fork_server)
         assert f"--services-of={fork_server.pid}" in psutil.Process(second.pid).cmdline()
         assert not (tmp_path / SOCKET).exists()

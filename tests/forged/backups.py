@@ -28,8 +28,8 @@ from tiering.backup.stores.postgres.manifest import parse_manifest
 from tiering.backup.stores.postgres.wal import read_segment_file
 from tiering.backup.vault import encrypted as vaults
 from tiering.model.backup import Backup, BackupKind, StoredObject, StoreName
+from tiering.recovery.baseline import PREFIX, newest
 from tiering.recovery.evidence import Signer, verify
-from tiering.recovery.shapes import PREFIX, newest
 from tiering.stores.bson.batches import ids
 from tiering.stores.mongo.server.entries import merged, parse, touched
 from tiering.stores.redis.snapshot import _sizes

@@ -113,12 +113,12 @@ def test_metrics_match_the_client_and_server_counters(settings: Settings, redis:
 
 @pytest.mark.slow
 def test_slow_queries_and_the_p95_are_what_a_client_measured(settings: Settings) -> None:
-    asked = [0.02] * 15 + [0.3] * 2 + [1.001, 2.0, 2.0]
+    sleeps = [0.02] * 15 + [0.3] * 2 + [1.001, 2.0, 2.0]
 
     async def use() -> list[float]:
         took = []
         async with client(settings) as access:
-            for seconds in asked:
+            for seconds in sleeps:
                 began = time.perf_counter()
                 await access.hot.fetch("SELECT pg_sleep($1)", seconds, seconds=60)
                 took.append(time.perf_counter() - began)
@@ -133,7 +133,7 @@ def test_slow_queries_and_the_p95_are_what_a_client_measured(settings: Settings)
         p95 = max(
             seconds for series, seconds in poller.state.values.items() if series.name == "query_execution_time_p95"
         )
-        assert 0.9 * asked[18] <= p95 <= 1.1 * took[18]
+        assert 0.9 * sleeps[18] <= p95 <= 1.1 * took[18]
 
 
 @pytest.mark.slow
@@ -204,9 +204,9 @@ def test_hung_store_has_no_data_and_delays_no_other(settings: Settings, redis: O
 
 def test_page_requires_the_login_and_a_loopback_host(settings: Settings) -> None:
     def get(path: str, **headers: str) -> tuple[int, str]:
-        asked = urllib.request.Request(f"http://127.0.0.1:{server.server_port}{path}", headers=headers)
+        request = urllib.request.Request(f"http://127.0.0.1:{server.server_port}{path}", headers=headers)
         try:
-            with urllib.request.urlopen(asked, timeout=30) as answer:
+            with urllib.request.urlopen(request, timeout=30) as answer:
                 return answer.status, answer.read().decode()
         except urllib.error.HTTPError as refused:
             return refused.code, refused.read().decode()

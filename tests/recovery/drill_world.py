@@ -1,4 +1,4 @@
-"""A platform in small for drills: every store with data, a heartbeat, logs being archived, backups in the bucket."""
+"""A small platform for drills: data in every store, heartbeats, WAL and oplog archiving, and backups."""
 
 from __future__ import annotations
 
@@ -32,8 +32,7 @@ from tiering.lifecycle import install
 from tiering.model import Form, Transition
 from tiering.model.backup import BackupKind, StoreName
 from tiering.policy.parser import parse_policies
-from tiering.recovery import api as cli_kit
-from tiering.recovery import shapes as expect
+from tiering.recovery import api, baseline
 from tiering.recovery.heartbeat import HeartbeatWriter, ledgers_of
 from tiering.recovery.run import Kit
 from tiering.settings import RecoverySettings, Settings
@@ -65,12 +64,12 @@ class DrillWorld:
 
     def kit_of(self, settings: RecoverySettings) -> Kit:
         """Open the kit of another bucket."""
-        return cli_kit.kit_of(settings)
+        return api.kit_of(settings)
 
     def describe(self) -> None:
-        """Keep in the vault what the primary looks like."""
-        site = cli_kit.site_of(self.settings, POLICIES.read_text(encoding="utf-8"))
-        expect.keep(self.catalogue.vault, expect.take(self.stores, site, _now()))
+        """Save the primary's baseline in the vault."""
+        site = api.site_of(self.settings, POLICIES.read_text(encoding="utf-8"))
+        baseline.keep(self.catalogue.vault, baseline.take(self.stores, site, _now()))
 
     def back_up(self) -> None:
         """Take a full backup of every store."""
@@ -86,7 +85,7 @@ class DrillWorld:
         backup_redis.backup(catalogue, SecretStr(self.stack.redis.url), "main", _now())
 
     def beat_on(self, count: int = 3) -> None:
-        """Wait until every store has so many heartbeats more."""
+        """Wait until every store has `count` more heartbeats."""
         assert self.heart.last is not None
         due = self.heart.last.seq + count
         wait_until(lambda: all(lane.acknowledged and lane.acknowledged.seq >= due for lane in self.heart.lanes[:-1]))
@@ -94,7 +93,7 @@ class DrillWorld:
 
 @contextmanager
 def open_drill_world(stack: Stack, scale: seed.Scale = SMALL) -> Iterator[DrillWorld]:
-    """Install, seed, and let heartbeat and archivers run while the body does."""
+    """Install and seed, and run the heartbeat writer and the archivers until exit."""
     files = stack.directory / "application"
     _write_files(files)
     settings = stack.settings().model_copy(update={"backup_key": SecretStr(KEY), "app_data_dir": files})
@@ -130,7 +129,7 @@ def _fill(stores: Stores, scale: seed.Scale) -> None:
 
 
 def _archive_a_day(stores: Stores, now: datetime) -> None:
-    """Bring one old day of bars through to the lake, so that there is an archive to lose."""
+    """Move one old day of bars to the lake, so that there is an archive to lose."""
     dataset = stores.policies.dataset("market_bars")
     assert dataset is not None
     world = World(stores, dataset, now)
@@ -149,7 +148,7 @@ def _write_files(directory: Path) -> None:
 
 @contextmanager
 def _archiving(world: DrillWorld) -> Iterator[None]:
-    """Archive the logs of every store that keeps one."""
+    """Archive the WAL and the oplog."""
     stop = threading.Event()
     assert world.settings.hot_mongo_url is not None
     url = world.settings.hot_mongo_url
@@ -168,7 +167,7 @@ def _archiving(world: DrillWorld) -> Iterator[None]:
     receiver = Receiver(world.catalogue, world.settings.hot_pg_url, "main", notify=world.problems.append)
     threads = [threading.Thread(target=archive_mongo, daemon=True)]
     threads.append(threading.Thread(target=receiver.run, args=(stop,), daemon=True))
-    # As `tiering stream postgresql` does: without its merges a restore would ask for thousands of small objects.
+    # As `tiering stream postgresql` does: without its merges a restore would fetch thousands of small objects.
     watch = Watch(world.catalogue, world.settings.hot_pg_url, "main", notify=log.info)
     threads.append(threading.Thread(target=watch.run, args=(stop,), daemon=True))
     for thread in threads:

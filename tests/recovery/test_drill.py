@@ -1,4 +1,4 @@
-"""Drills on a platform in small: they pass when all is well, name what is not, and show no secret."""
+"""Drills on a small platform: they pass when it is healthy, name its defects, and leak no secrets."""
 
 from __future__ import annotations
 
@@ -37,22 +37,22 @@ def world() -> Iterator[DrillWorld]:
 
 
 @pytest.mark.slow
-def test_tier_1_comes_back_within_its_objectives_and_no_secret_is_seen(
+def test_tier_1_is_recovered_within_its_objectives_without_leaking_secrets(
     world: DrillWorld, caplog: pytest.LogCaptureFixture
 ) -> None:
     canaries = [KEY, *(world.stack.state.secret(name) for name in ("postgres", "redis", "mongo"))]
     seen: set[bytes] = set()
     over = threading.Event()
 
-    def look() -> None:
-        while not over.wait(0.2):  # a server, and what restores one, lives longer
+    def collect() -> None:
+        while not over.wait(0.2):  # servers and restore processes live longer than this
             for file in Path("/proc").glob("[0-9]*/cmdline"):
                 try:
                     seen.add(file.read_bytes())
                 except OSError:
                     continue
 
-    watcher = threading.Thread(target=look, daemon=True)
+    watcher = threading.Thread(target=collect, daemon=True)
     watcher.start()
     with caplog.at_level(logging.DEBUG):
         report = run_drill(world.kit(), 1, Incident.COMPLETE_OUTAGE, seed=11)
@@ -63,18 +63,18 @@ def test_tier_1_comes_back_within_its_objectives_and_no_secret_is_seen(
     assert len(report.points) == 3
     assert report.common_seq > 0
     assert (report.ended_at - report.began_at).total_seconds() <= 120
-    told = caplog.text + markdown_of(report) + repr(document_of(report)) + b" ".join(seen).decode("utf-8", "replace")
+    visible = caplog.text + markdown_of(report) + repr(document_of(report)) + b" ".join(seen).decode("utf-8", "replace")
     assert len(seen) > 20
-    assert [canary for canary in canaries if canary in told] == []
+    assert [canary for canary in canaries if canary in visible] == []
 
 
 @pytest.mark.slow
-def test_a_corruption_is_found_by_restoring_and_the_last_good_moment_comes_back(world: DrillWorld) -> None:
+def test_corruption_is_located_and_the_last_good_point_is_restored(world: DrillWorld) -> None:
     world.beat_on(3)
     with world.stores.hot.transaction("corrupt", "positions") as connection:
         positions = fetch(connection, "SELECT count(*) FROM hot.positions")[0][0]
         execute(connection, "UPDATE hot.positions SET quantity = -1")
-    with world.stores.hot.transaction("look at", "the clock") as connection:
+    with world.stores.hot.transaction("read", "the clock") as connection:
         corrupted_by = fetch(connection, "SELECT clock_timestamp()")[0][0]
     world.beat_on(4)
     postgres = next(one for one in world.kit().sources if one.store == "postgresql")
@@ -105,12 +105,12 @@ def test_a_corruption_is_found_by_restoring_and_the_last_good_moment_comes_back(
 
 
 @pytest.mark.parametrize("defect", [d for d in DEFECTS if d.name in SAMPLE], ids=lambda d: d.name.replace(" ", "-"))
-def test_a_planted_defect_fails_the_drill_by_its_name(world: DrillWorld, defect: Defect) -> None:
+def test_planted_defect_fails_the_drill_with_its_code(world: DrillWorld, defect: Defect) -> None:
     report = run_planted(world, defect, seed=3)
     assert check_planted(defect, report) == "", markdown_of(report)
 
 
-def test_a_drill_without_any_backup_says_so_and_ends(world: DrillWorld) -> None:
+def test_drill_without_backups_reports_them_missing(world: DrillWorld) -> None:
     kit = replace(world.kit(), sources=())
     report = run_drill(kit, 3, Incident.COMPLETE_OUTAGE, seed=1, incident_at=datetime.now(UTC))
     missing = {defect.subject for defect in report.defects if defect.code == "missing_backup"}

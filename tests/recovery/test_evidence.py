@@ -1,4 +1,4 @@
-"""Evidence: whoever changes, exchanges or takes out a record is found out."""
+"""Drill evidence: modified, replaced and removed records are detected."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def vault(tmp_path: Path) -> Vault:
     return Vault(DirectoryObjects(tmp_path / "bucket"), Keyring(SecretStr(b64encode(secrets.token_bytes(32)).decode())))
 
 
-def test_what_was_kept_can_be_verified_from_file_and_vault(vault: Vault, tmp_path: Path) -> None:
+def test_evidence_verifies_from_file_and_vault(vault: Vault, tmp_path: Path) -> None:
     file = tmp_path / "evidence" / "one.json"
     keep(vault, SIGNER, "one", REPORT, file)
     assert verify(file.read_bytes(), [SIGNER.public]) == REPORT
@@ -37,13 +37,13 @@ def test_what_was_kept_can_be_verified_from_file_and_vault(vault: Vault, tmp_pat
         keep(vault, SIGNER, "one", REPORT, None)
 
 
-def test_a_key_that_stands_only_in_the_record_proves_nothing(vault: Vault) -> None:
+def test_untrusted_key_in_the_record_is_rejected(vault: Vault) -> None:
     forger = Signer.of(secrets.token_bytes(32))
     forged = json.dumps(forger.sign(REPORT | {"passed": True})).encode()
     with pytest.raises(CorruptCopy, match="not among the trusted"):
         verify(forged, [SIGNER.public])
     swapped = json.loads(forged) | {"public_key": SIGNER.public}
-    with pytest.raises(CorruptCopy, match="not what was signed"):
+    with pytest.raises(CorruptCopy, match="signature does not match"):
         verify(json.dumps(swapped).encode(), [SIGNER.public])
 
 
@@ -55,17 +55,17 @@ def test_no_flipped_byte_verifies_as_something_else(data: Any) -> None:
     place = data.draw(st.integers(0, len(record) - 1))
     changed = record[:place] + bytes([record[place] ^ data.draw(st.integers(1, 255))]) + record[place + 1 :]
     try:
-        assert verify(changed, [SIGNER.public]) == REPORT  # base64 has spare bits, JSON spare blanks
+        assert verify(changed, [SIGNER.public]) == REPORT  # base64 has spare bits, and JSON has optional whitespace
     except CorruptCopy:
         return
 
 
-def test_a_record_taken_out_is_missed(vault: Vault) -> None:
+def test_removed_record_is_detected(vault: Vault) -> None:
     for name in ("1", "2", "3"):
         keep(vault, SIGNER, name, REPORT | {"drill_id": name}, None)
     assert [key for key, _ in history(vault, [SIGNER.public])] == [f"evidence/{n}.json" for n in "123"]
     vault.discard(["evidence/2.json"])
-    with pytest.raises(CorruptCopy, match="taken out"):
+    with pytest.raises(CorruptCopy, match="removed"):
         history(vault, [SIGNER.public])
 
 
@@ -74,6 +74,6 @@ def test_the_signer_shows_no_secret() -> None:
 
 
 @pytest.mark.parametrize("data", [b"", b"[]", b"{}", b'{"signature": 1}', b'{"signature": "AA=="}'])
-def test_what_is_no_record_is_said_to_be_none(data: bytes) -> None:
-    with pytest.raises(CorruptCopy, match="no evidence record"):
+def test_malformed_record_is_rejected(data: bytes) -> None:
+    with pytest.raises(CorruptCopy, match="not an evidence record"):
         verify(data, [SIGNER.public])

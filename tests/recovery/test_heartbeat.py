@@ -1,4 +1,4 @@
-"""The heartbeat daemon on real servers: every store has the same chain, also after one was away, or the daemon was."""
+"""The heartbeat writer on real servers: every store has the same chain, also after an outage or restart."""
 
 from __future__ import annotations
 
@@ -14,8 +14,7 @@ from tiering import errors
 from tiering.backup.plan.heartbeat import common_beat, first_beat, judge_chain, next_beat
 from tiering.embedded import Stack
 from tiering.model.recovery import Beat, ChainVerdict
-from tiering.recovery.heartbeat import HeartbeatWriter
-from tiering.recovery.heartbeat_service import Claim
+from tiering.recovery.heartbeat import Claim, HeartbeatWriter
 from tiering.settings import Settings
 from tiering.stores.mongo.documents import Documents
 from tiering.stores.objects.s3 import S3Objects
@@ -24,7 +23,7 @@ from tiering.stores.servers.heartbeat import BeatLedger, MongoBeats, ObjectBeats
 
 
 def verify(ledgers: Sequence[BeatLedger]) -> tuple[list[ChainVerdict], Beat | None, str]:
-    """Judge every store's chain; find the newest beat that all have, or why there is none."""
+    """Verify every store's chain; find the newest common heartbeat, or why there is none."""
     chains = {ledger.name: ledger.read(86_400) for ledger in ledgers}
     return [judge_chain(name, beats) for name, beats in chains.items()], *common_beat(chains)
 
@@ -45,32 +44,32 @@ def ledgers(fresh_settings: Settings, redis_url: SecretStr) -> list[BeatLedger]:
     ]
 
 
-def beaten(heart: HeartbeatWriter, count: int) -> Callable[[], bool]:
+def beaten(writer: HeartbeatWriter, count: int) -> Callable[[], bool]:
     return lambda: all(
         lane.acknowledged is not None and lane.acknowledged.seq >= count
-        for lane in heart.lanes
+        for lane in writer.lanes
         if lane.ledger.every <= timedelta(seconds=1)
     )
 
 
 @pytest.mark.slow
-def test_every_store_has_the_same_unbroken_chain_and_a_second_daemon_goes_on(ledgers: list[BeatLedger]) -> None:
+def test_all_stores_have_the_same_chain_and_a_second_writer_continues_it(ledgers: list[BeatLedger]) -> None:
     rows = ledgers[:3]
-    with HeartbeatWriter(ledgers) as heart:
-        wait_until(beaten(heart, 4))
+    with HeartbeatWriter(ledgers) as writer:
+        wait_until(beaten(writer, 4))
     chains, common, problem = verify(rows)
     assert [verdict.problem for verdict in chains] == ["", "", ""]
-    assert (problem, common) == ("", heart.last)
+    assert (problem, common) == ("", writer.last)
     assert ledgers[3].read(10)
     with HeartbeatWriter(ledgers) as again:
         wait_until(beaten(again, 6))
     assert again.last is not None
-    assert heart.last is not None
-    assert again.last.chain == heart.last.chain
+    assert writer.last is not None
+    assert again.last.chain == writer.last.chain
     assert all(verdict.problem == "" for verdict in verify(rows)[0])
 
 
-def test_of_two_daemons_the_second_is_refused_also_after_the_server_dropped_the_first_ones_connection(
+def test_second_service_is_refused_even_after_the_first_lost_its_connection(
     fresh_settings: Settings,
 ) -> None:
     first, second = (Postgres(fresh_settings.hot_pg_url, "hot PostgreSQL") for _ in range(2))
@@ -90,22 +89,22 @@ def test_of_two_daemons_the_second_is_refused_also_after_the_server_dropped_the_
     second.close()
 
 
-def test_a_store_that_lagged_is_brought_level_before_the_next_beat(ledgers: list[BeatLedger]) -> None:
+def test_lagging_store_catches_up_before_the_next_heartbeat(ledgers: list[BeatLedger]) -> None:
     beats = [first_beat("abcd", _at())]
     for _ in range(20):
         beats.append(next_beat(beats[-1], beats[-1].at + timedelta(seconds=1)))
     ledgers[0].append(beats)
     ledgers[1].append(beats[:7])
-    ledgers[1].append(beats[5:9])  # again: what is there stays
-    with HeartbeatWriter(ledgers[:3]) as heart:
-        wait_until(beaten(heart, 22))
+    ledgers[1].append(beats[5:9])  # duplicates are ignored
+    with HeartbeatWriter(ledgers[:3]) as writer:
+        wait_until(beaten(writer, 22))
     chains, common, problem = verify(ledgers[:3])
     assert [verdict.problem for verdict in chains] == ["", "", ""]
-    assert (problem, common) == ("", heart.last)
+    assert (problem, common) == ("", writer.last)
     assert all(verdict.first is not None and verdict.first.seq == 1 for verdict in chains)
 
 
-def test_stores_that_disagree_about_the_past_stop_it_until_a_person_begins_a_new_chain(
+def test_conflicting_histories_stop_the_writer_until_a_new_chain_is_requested(
     ledgers: list[BeatLedger],
 ) -> None:
     mine = first_beat("abcd", _at())
@@ -113,21 +112,21 @@ def test_stores_that_disagree_about_the_past_stop_it_until_a_person_begins_a_new
     ledgers[1].append([mine, next_beat(mine, mine.at + timedelta(seconds=1))])
     with pytest.raises(errors.VerificationError, match="--new-chain"), HeartbeatWriter(ledgers[:3]):
         pass
-    with HeartbeatWriter(ledgers[:3], new_chain=True) as heart:
-        wait_until(beaten(heart, 2))
+    with HeartbeatWriter(ledgers[:3], new_chain=True) as writer:
+        wait_until(beaten(writer, 2))
     assert all(verdict.problem == "" for verdict in verify(ledgers[:3])[0])
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("statement", "said"),
+    ("statement", "expected"),
     [
         ("DELETE FROM tiering.heartbeat WHERE seq = 7", "missing"),
         ("UPDATE tiering.heartbeat SET at = at + interval '1 ms' WHERE seq = 7", "does not follow"),
         ("DELETE FROM tiering.heartbeat", "no heartbeat"),
     ],
 )
-def test_a_hand_in_the_table_breaks_the_chain(ledgers: list[BeatLedger], statement: str, said: str) -> None:
+def test_tampering_with_the_table_breaks_the_chain(ledgers: list[BeatLedger], statement: str, expected: str) -> None:
     beats = [first_beat("abcd", _at())]
     for _ in range(10):
         beats.append(next_beat(beats[-1], beats[-1].at + timedelta(seconds=1)))
@@ -137,15 +136,15 @@ def test_a_hand_in_the_table_breaks_the_chain(ledgers: list[BeatLedger], stateme
     assert verify([table])[0][0].problem == ""
     with table.database.transaction("tamper", "test") as connection:
         execute(connection, statement)
-    assert said in verify([table])[0][0].problem
+    assert expected in verify([table])[0][0].problem
 
 
-def test_a_store_that_is_down_is_alarmed_the_others_go_on_and_it_gets_all_when_it_is_back(stack: Stack) -> None:
+def test_unreachable_store_delays_no_other_and_catches_up(stack: Stack) -> None:
     settings = stack.settings()
     gone = threading.Event()
 
     class Fragile:
-        """A ledger behind a cable that can be pulled."""
+        """A ledger that can be made unreachable."""
 
         def __init__(self, ledger: BeatLedger) -> None:
             self.ledger, self.name, self.every = ledger, ledger.name, ledger.every
@@ -164,15 +163,15 @@ def test_a_store_that_is_down_is_alarmed_the_others_go_on_and_it_gets_all_when_i
     assert settings.hot_mongo_url is not None
     table = PostgresBeats("postgresql/main", Postgres(settings.hot_pg_url, "hot PostgreSQL"))
     other = MongoBeats("mongodb/main", Documents(settings.hot_mongo_url, "hot MongoDB"))
-    with HeartbeatWriter([table, Fragile(other)], new_chain=True) as heart:  # type: ignore[list-item]
-        wait_until(beaten(heart, 2))
+    with HeartbeatWriter([table, Fragile(other)], new_chain=True) as writer:  # type: ignore[list-item]
+        wait_until(beaten(writer, 2))
         gone.set()
-        wait_until(lambda: heart.lanes[1].problem == "pulled" and (heart.lanes[0].acknowledged or _never()).seq >= 5)
+        wait_until(lambda: writer.lanes[1].problem == "pulled" and (writer.lanes[0].acknowledged or _never()).seq >= 5)
         gone.clear()
-        wait_until(lambda: (heart.lanes[1].acknowledged or _never()).seq >= 6)
+        wait_until(lambda: (writer.lanes[1].acknowledged or _never()).seq >= 6)
     chains, common, problem = verify([table, other])
     assert [verdict.problem for verdict in chains] == ["", ""]
-    assert (problem, common) == ("", heart.last)
+    assert (problem, common) == ("", writer.last)
 
 
 def _never() -> Beat:

@@ -1,4 +1,4 @@
-"""Notifications reach a local webhook, mail server and Slack-like receiver; what is dead is told and hurts nobody."""
+"""Notifications reach a local webhook, mail server and Slack receiver; failed channels are reported."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ import pytest
 from apprise.plugins.slack import NotifySlack
 from pydantic import SecretStr
 
-from tiering.recovery.notify import Delivery, Notice, tell, tell_all
+from tiering.recovery.notify import Delivery, Notice, send, send_to
 
 GOOD = Notice("tier-1 drill passed", "RTO 00:41 of 15:00, RPO 1 s of 60 s", is_good=True)
 CANARY = "canary-5b1f9e"
@@ -52,7 +52,7 @@ def http_receiver(status: int = 200) -> Iterator[tuple[int, list[dict[str, Any]]
 
 @contextmanager
 def mail_receiver() -> Iterator[tuple[int, list[str]]]:
-    """As much of SMTP as a client needs to leave one message."""
+    """A minimal SMTP server that accepts one message."""
     got: list[str] = []
 
     class Handler(socketserver.StreamRequestHandler):
@@ -75,14 +75,14 @@ def mail_receiver() -> Iterator[tuple[int, list[str]]]:
 def test_a_webhook_and_a_mail_arrive_with_title_body_and_kind() -> None:
     with http_receiver() as (http, posts), mail_receiver() as (smtp, mails):
         urls = f"json://127.0.0.1:{http}/hook\nmailto://127.0.0.1:{smtp}?from=drill@example.org&to=ops@example.org"
-        told = tell(SecretStr(urls + "&mode=insecure"), GOOD)
-    assert told == (Delivery("log"), Delivery("json"), Delivery("mailto"))
+        deliveries = send(SecretStr(urls + "&mode=insecure"), GOOD)
+    assert deliveries == (Delivery("log"), Delivery("json"), Delivery("mailto"))
     assert (posts[0]["title"], posts[0]["message"], posts[0]["type"]) == (GOOD.title, GOOD.body, "success")
     assert "tier-1 drill passed" in mails[0]
     assert "ops@example.org" in mails[0]
 
 
-def test_slack_gets_its_own_form() -> None:
+def test_slack_receives_its_own_format() -> None:
     with http_receiver() as (port, posts):
 
         class LocalSlack(NotifySlack):
@@ -94,12 +94,12 @@ def test_slack_gets_its_own_form() -> None:
             token_a="T1JJ3T3L2", token_b="A1BRTD4JD", token_c="TIiajkdnlazkcOXrIdevi7FQ", targets=["#ops"]
         )
         failed = Notice("tier-1 drill FAILED", "redis: 0 keys", is_good=False)
-        assert tell_all([("slack", slack)], failed) == (Delivery("slack"),)
+        assert send_to([("slack", slack)], failed) == (Delivery("slack"),)
     assert posts[0]["channel"] == "#ops"
     assert "tier-1 drill FAILED" in json.dumps(posts[0])
 
 
-def test_dead_refusing_and_misspelt_channels_are_shown_and_stop_nothing(caplog: pytest.LogCaptureFixture) -> None:
+def test_failed_channels_are_reported_and_do_not_stop_the_others(caplog: pytest.LogCaptureFixture) -> None:
     with socketserver.TCPServer(("127.0.0.1", 0), socketserver.BaseRequestHandler) as closed:
         dead = closed.server_address[1]
     with http_receiver() as (port, posts), http_receiver(500) as (refusing, _), caplog.at_level(logging.DEBUG):
@@ -108,14 +108,14 @@ def test_dead_refusing_and_misspelt_channels_are_shown_and_stop_nothing(caplog: 
             f"json://user:{CANARY}@127.0.0.1:{refusing}/",
             f"nonsense://{CANARY}",
         ]
-        told = tell(SecretStr(" ".join([*urls, f"json://127.0.0.1:{port}"])), GOOD)
-    assert [one.channel for one in told] == ["log", "json", "json", "nonsense", "json"]
-    assert [bool(one.problem) for one in told] == [False, True, True, True, False]
+        deliveries = send(SecretStr(" ".join([*urls, f"json://127.0.0.1:{port}"])), GOOD)
+    assert [one.channel for one in deliveries] == ["log", "json", "json", "nonsense", "json"]
+    assert [bool(one.problem) for one in deliveries] == [False, True, True, True, False]
     assert len(posts) == 1
-    assert CANARY not in repr(told) + caplog.text
+    assert CANARY not in repr(deliveries) + caplog.text
 
 
-def test_without_addresses_the_log_has_it(caplog: pytest.LogCaptureFixture) -> None:
+def test_notice_is_logged_without_channels(caplog: pytest.LogCaptureFixture) -> None:
     with caplog.at_level(logging.INFO):
-        assert tell(None, GOOD) == (Delivery("log"),)
+        assert send(None, GOOD) == (Delivery("log"),)
     assert "RTO 00:41" in caplog.text

@@ -174,16 +174,16 @@ def test_cut_link_only_delays_the_mirror(pair: Pair) -> None:
 
 def test_a_region_that_is_not_the_primary_copies_nothing(pair: Pair) -> None:
     put(pair.source, "a")
-    asked, stop = threading.Event(), threading.Event()
+    checked, stop = threading.Event(), threading.Event()
 
     def may_run() -> bool:
-        asked.set()
+        checked.set()
         return False
 
     mirror = Mirror(pair, timedelta(0), None, may_run)
     worker = threading.Thread(target=mirror.run, args=(stop, print))
     worker.start()
-    wait_until(asked.is_set)
+    wait_until(checked.is_set)
     stop.set()
     worker.join()
     assert list(pair.target.list()) == []

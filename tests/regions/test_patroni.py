@@ -43,7 +43,7 @@ class Cluster:
     def patroni(self, password=PASSWORD):
         return Patroni(SecretStr(f"http://tiering:{password}@127.0.0.1:{self.api_port}"), "postgresql/main")
 
-    def says(self, role):
+    def reports(self, role):
         with suppress(httpx.HTTPError):
             return httpx.get(f"http://127.0.0.1:{self.api_port}/{role}").is_success
         return False
@@ -84,7 +84,7 @@ def start_cluster(until_end, home, name, etcd, follows=None):
     run_server(until_end, home, sys.executable, "-m", "patroni", home / f"{name}.yaml")
     database = Postgres(SecretStr(f"postgresql://tiering:{PASSWORD}@127.0.0.1:{port}/postgres"), name)
     cluster = Cluster(port, api_port, until_end.enter_context(closing(database)))
-    wait_until(lambda: cluster.says("standby-leader" if follows else "primary"), f"{name} is up")
+    wait_until(lambda: cluster.reports("standby-leader" if follows else "primary"), f"{name} is up")
     return cluster
 
 
@@ -112,7 +112,7 @@ def test_one_cluster_is_fenced_and_patroni_promotes_the_other(clusters):
     PostgresFence("east", east.database.url).block_writes()
     for _ in range(2):
         promote(west.database, west.patroni())
-    wait_until(lambda: west.says("primary"), "Patroni agrees")
+    wait_until(lambda: west.reports("primary"), "Patroni agrees")
     west.write("INSERT INTO public.orders VALUES (2)")
     assert west.orders() == [(1,), (2,)]
     east.database.close()

@@ -45,7 +45,7 @@ def test_every_store_replicates_and_is_read_only(world: World) -> None:
     assert copies.keys() == set(STORES)
     assert {copy.role for copy in copies.values()} == {Role.COPY}
     assert not [copy.why_not for copy in copies.values() if copy.why_not]
-    picture = world.look()
+    picture = world.status()
     assert picture.primary == EAST
     watched = {series.of: value for series, value in lags_of(picture, {}).values.items()}
     assert {f"{WEST}, {store}" for store in STORES} <= watched.keys()
@@ -72,7 +72,7 @@ def test_drill_of_healthy_regions_passes_and_leaves_the_primary_running(world: W
     assert {one.text for one in report.measured} >= set(STORES)
     assert {phase.subject for phase in report.phases if phase.name == "step"} == set(Step)
     assert "passed" in title_of(report)
-    assert (world.look().primary, {copy.role for copy in world.copies().values()}) == (EAST, {Role.COPY})
+    assert (world.status().primary, {copy.role for copy in world.copies().values()}) == (EAST, {Role.COPY})
 
 
 def test_cut_link_is_reported_as_lag_and_replication_catches_up(world: World) -> None:
@@ -85,7 +85,7 @@ def test_cut_link_is_reported_as_lag_and_replication_catches_up(world: World) ->
             users.insert_one({"_id": 2, "name": "one"})
 
         def is_reported() -> bool:
-            problems = "\n".join(world.look().problems)
+            problems = "\n".join(world.status().problems)
             return all(f"{WEST}: {store} is " in problems for store in ("postgresql/main", "mongodb/main"))
 
         wait_until(is_reported, "the lag of both is reported")
@@ -112,7 +112,7 @@ def test_region_that_still_accepts_writes_is_not_replaced(world: World) -> None:
     with open_candidate(world.settings, POLICY, WEST) as candidate, refused:
         one.run(plan, candidate, "Ada", datetime.now(UTC))
     assert {copy.role for copy in world.copies().values()} == {Role.COPY}
-    assert world.look().primary == EAST
+    assert world.status().primary == EAST
 
 
 def _cut(world: World) -> None:
@@ -162,7 +162,7 @@ def test_failover_resumes_after_being_killed_at_every_step(world: World) -> None
     assert all(dict(done.reached)[store] for store in STORES)
 
     world.west.link.change(is_cut=False)
-    wait_until(lambda: world.look().primary == WEST, "the other region is seen as the primary")
+    wait_until(lambda: world.status().primary == WEST, "the other region is seen as the primary")
     with world.west.postgres.connect("trading") as connection, connection.cursor() as cursor:
         cursor.execute("INSERT INTO public.orders VALUES (2)")
         cursor.execute("SELECT n FROM public.orders ORDER BY n")

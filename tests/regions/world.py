@@ -38,11 +38,11 @@ class World:
     settings: Settings
     env: Path
 
-    def look(self) -> Picture:
+    def status(self) -> Picture:
         return collect_status(self.settings, POLICY)
 
     def copies(self) -> dict[str, Copy]:
-        return {copy.store: copy for copy in self.look().of(WEST).copies if copy.store in STORES}
+        return {copy.store: copy for copy in self.status().of(WEST).copies if copy.store in STORES}
 
 
 @contextmanager

@@ -52,7 +52,7 @@ from tiering.monitor.web import Server
 from tiering.policy.parser import parse_policies
 from tiering.query import export
 from tiering.recovery import evidence
-from tiering.recovery.notify import Notice, tell
+from tiering.recovery.notify import Notice, send
 from tiering.recovery.plan.report import markdown_of, summary_of
 from tiering.recovery.recover import RecoveryPlan, Step
 from tiering.service import Service, Tell
@@ -205,12 +205,12 @@ def test_service_log_is_escaped(text: str, tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-@covers("tiering/recovery/notify.py:tell_all")
+@covers("tiering/recovery/notify.py:send_to")
 def test_notifications_and_mails_are_escaped() -> None:
     with http_receiver() as (http, posts), mail_receiver() as (smtp, mails):
         urls = f"json://127.0.0.1:{http}/hook\nmailto://127.0.0.1:{smtp}?from=a@{'x.test'}&to=b@x.test&mode=insecure"
         for text in TEXTS.values():
-            assert not [told.problem for told in tell(SecretStr(urls), Notice(text[:200], text, True)) if told.problem]
+            assert not [told.problem for told in send(SecretStr(urls), Notice(text[:200], text, True)) if told.problem]
     for text, post, mail in zip(TEXTS.values(), posts, mails, strict=True):
         assert post["title"].strip() == one_line(text[:200]).strip()
         assert squeezed(post["message"]) == squeezed(lines(text))

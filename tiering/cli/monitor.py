@@ -178,7 +178,7 @@ def send_test(as_json: Json = False) -> None:
     Examples:
         tiering alerts test
     """
-    from tiering.recovery.notify import Notice, tell
+    from tiering.recovery.notify import Notice, send
     from tiering.settings import load_settings
 
     urls = load_settings().notify_urls
@@ -186,7 +186,7 @@ def send_test(as_json: Json = False) -> None:
         hint = "Set it to Apprise URLs (https://appriseit.com/services/), such as mailto://user:password@host."
         raise errors.SettingsError("send", "a test notification", "TIERING_NOTIFY_URLS is not set", hint)
     text = "This is a test. Storage tiering alerts will be sent to this channel."
-    deliveries = tell(urls, Notice("tiering: a test", text, is_good=True))
+    deliveries = send(urls, Notice("tiering: a test", text, is_good=True))
     rows = [(one.channel, one.problem or "sent") for one in deliveries]
     out.emit({"deliveries": deliveries}, as_json, out.Table("", ["channel", "result"], rows))
     if any(one.problem for one in deliveries):

@@ -62,7 +62,7 @@ def drill(
         advance(1, "done", 1)
     kept = api.keep_evidence(report, evidence)
     title, body = drill_report.title_of(report), drill_report.summary_of(report)
-    notices = api.tell(Notice(title, body, report.passed))
+    notices = api.send_notice(Notice(title, body, report.passed))
     document = drill_report.document_of(report) | {"evidence": kept, "told": notices}
     out.emit(document, as_json, *_tables(report))
     for notice in notices:
@@ -137,7 +137,7 @@ def recover(
         raise errors.HeldError(
             "recover", plan.moment, "a destination has data and overwriting it was not approved", f"Add {hint}."
         )
-    done = api.recover(to, places, plan, approve)
+    done = api.run_recovery(places, plan, approve)
     rows = [(str(result.store), result.place, result.is_good, result.text) for result in done]
     out.emit({"recovered": done}, as_json, out.Table("recovered", ["store", "destination", "ok", "detail"], rows))
     if not all(result.is_good for result in done):
@@ -223,7 +223,7 @@ def heartbeat(
         tiering heartbeat
         tiering heartbeat --seconds 60
     """
-    from tiering.recovery.heartbeat_service import Heartbeat
+    from tiering.recovery.heartbeat import Heartbeat
 
     service = Heartbeat(out.note, new_chain, math.inf if seconds is None else seconds)
     document, rows = run_in_foreground(service), service.rows()

@@ -146,7 +146,7 @@ class Monitor(Service):
         title, body = notices.format_notification(notification, states)
         self._report(f"{title}: {body}")
         if self._has_alerts:
-            notify.tell(self._settings.notify_urls, notify.Notice(title, body, is_good=not notification.firing))
+            notify.send(self._settings.notify_urls, notify.Notice(title, body, is_good=not notification.firing))
             self._also(notification, states)
 
     @override

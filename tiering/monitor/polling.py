@@ -83,7 +83,7 @@ class Poller:
 
     Args:
         targets: the stores.
-        notify: receives each notification that is due.
+        on_notification: receives each notification that is due.
         silences: returns the end of each alert's silence, in Unix time.
         has_channels: whether notifications go anywhere besides the log.
         answer_seconds: how long a poll waits for the stores; a later response counts in the next poll.
@@ -93,13 +93,13 @@ class Poller:
     def __init__(
         self,
         targets: Sequence[Target],
-        notify: Notify = lambda notification, states: None,
+        on_notification: Notify = lambda notification, states: None,
         silences: Callable[[], Mapping[str, float]] = dict,
         has_channels: bool = True,
         answer_seconds: float = 2.0,
         file: Path | None = None,
     ) -> None:
-        self._targets, self._notify, self._silences = targets, notify, silences
+        self._targets, self._on_notification, self._silences = targets, on_notification, silences
         self._answer_seconds = answer_seconds
         self._counts: Mapping[Series, float] = {}
         self._probes = History(PROBES_MAX)
@@ -135,7 +135,7 @@ class Poller:
             self.state = State(now, values, states, silenced, silent, self.state.has_channels)
         notification, self._sent = notices.choose_notification(states, self._sent, silenced, now)
         if notification is not None:
-            self._notify(notification, states)
+            self._on_notification(notification, states)
         if time.monotonic() - self._saved_at > SAVE_SECONDS:
             self.save()
 

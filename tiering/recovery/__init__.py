@@ -1,0 +1,4 @@
+"""Disaster recovery: drills with signed evidence, real recoveries, and the heartbeats that both rely on.
+
+Read `api.py` first, then `drill.py` or `recover.py`. Backups and the restore of a single store are in `backup/`.
+"""

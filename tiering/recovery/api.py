@@ -1,14 +1,16 @@
-"""The recovery kit, opened for the command line and for tasks: bucket, key, ways to restore, servers to restore on.
+"""Drills, recoveries and evidence, as commands and tasks call them.
 
-Made from `RecoverySettings` alone: but for `describe_primary`, nothing here knows where the primary is.
+They need only the recovery kit (`RecoverySettings`): the backup bucket and its key. Only `describe_primary` connects to
+the primary.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing, contextmanager, suppress
-from datetime import UTC, datetime, timedelta
+from contextlib import closing, suppress
+from datetime import UTC, datetime
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -19,45 +21,37 @@ from tiering.backup.api import backups_of
 from tiering.backup.catalogue import Catalogue
 from tiering.backup.interface import Restored, StoreBackups
 from tiering.backup.sources import database_of
+from tiering.backup.vault.encrypted import Vault
 from tiering.backup.vault.opening import vault_of
 from tiering.model.backup import StoreName
 from tiering.model.recovery import DrillReport, Incident
 from tiering.policy.backups import longest_pause, parse_strategy
 from tiering.policy.parser import parse_policies
 from tiering.policy.recovery import parse_objectives
-from tiering.recovery import evidence
-from tiering.recovery import notify as notices
-from tiering.recovery import recover as recovery
-from tiering.recovery import shapes as expect
-from tiering.recovery.corruption import Check
+from tiering.recovery import baseline, evidence, recover
 from tiering.recovery.drill import run_drill
 from tiering.recovery.evidence import signers_of
+from tiering.recovery.notify import Delivery, Notice, send
 from tiering.recovery.plan.report import document_of
 from tiering.recovery.run import Kit
 from tiering.settings import RecoverySettings, Settings, load_recovery_settings, load_settings, read_policies
 from tiering.stores.mongo.server.connection import with_database
-from tiering.stores.opening import Stores, open_stores
-
-NOWHERE = SecretStr("postgresql://nobody@127.0.0.1:1/nowhere")
-"""Stands for a server that was not restored: what asks it gets a refusal at once."""
+from tiering.stores.opening import open_stores
+from tiering.stores.postgres.connection import Postgres, fetch
 
 
 def kit_of(settings: RecoverySettings) -> Kit:
-    """Put the kit together from what the bucket says is there.
+    """Build a drill's kit from the contents of the vault.
 
     Raises:
-        NotFound: nobody described the primary, so that names and objectives are not known.
-        PolicyError: the policy file of then has no objectives.
+        NotFound: the vault has no baseline, so database names and objectives are unknown.
+        PolicyError: the baseline's policy file has no objectives.
     """
-    vault = vault_of(settings)
-    policies = expect.newest(vault).site.get("policies", "")
-    return Kit(
-        vault=vault,
-        sources=backed_up_sources(Catalogue(vault), settings.scratch_dir),
-        objectives=parse_objectives(policies, "the vault's policy file"),
-        cadence=cadence_of(policies),
-        opened=opened_copies,
-    )
+    vault, file = vault_of(settings), "the vault's policy file"
+    policies = baseline.newest(vault).site.get("policies", "")
+    sources = backed_up_sources(Catalogue(vault), settings.scratch_dir)
+    objectives, stores = parse_objectives(policies, file), parse_strategy(policies, file).stores
+    return Kit(vault, sources, objectives, {rules.store: min(map(longest_pause, rules.schedules)) for rules in stores})
 
 
 def backed_up_sources(catalogue: Catalogue, scratch_dir: Path | None) -> list[StoreBackups]:
@@ -66,115 +60,77 @@ def backed_up_sources(catalogue: Catalogue, scratch_dir: Path | None) -> list[St
     return [backups_of(catalogue, store, source, scratch_dir) for store, source in sorted(sources)]
 
 
-def cadence_of(policies: str) -> dict[StoreName, timedelta]:
-    """Say how often each store is backed up, by the owner's schedule."""
-    strategy = parse_strategy(policies, "the vault's policy file")
-    return {rules.store: min(longest_pause(schedule) for schedule in rules.schedules) for rules in strategy.stores}
-
-
-@contextmanager
-def opened_copies(site: Mapping[str, str], copies: Sequence[Restored]) -> Iterator[Stores]:
-    """Open restored servers as the platform opens its own."""
-    urls = {f"{copy.store}/{copy.source}": copy.url for copy in copies}
-    values: dict[str, Any] = {"s3_url": "http://127.0.0.1:1", "s3_access_key": "none", "s3_secret_key": "none"}
-    for tier in ("hot", "warm"):
-        url = urls.get("postgresql/main") or urls.get(f"postgresql/{tier}")
-        values[f"{tier}_pg_url"] = with_database(url, site[f"{tier}_pg"]) if url else NOWHERE
-        url = urls.get("mongodb/main") or urls.get(f"mongodb/{tier}")
-        if url and site.get(f"{tier}_mongo"):
-            values[f"{tier}_mongo_url"] = with_database(url, site[f"{tier}_mongo"])
-    for copy in copies:
-        if copy.store is StoreName.LAKE:
-            values |= {key: copy.facts[key] for key in ("s3_url", "s3_access_key", "s3_secret_key")}
-    values |= {key: site[key] for key in ("lake_bucket", "files_bucket") if key in site}
-    settings = Settings(_env_file=None, **values)  # type: ignore[call-arg]
-    with open_stores(settings, parse_policies(site["policies"], "the vault's policy file")) as stores:
-        yield stores
-
-
-# -- what commands and tasks do ------------------------------------------------------------------------------------
-
-
 def drill(
     tier: int, incident: Incident, seed: int, incident_at: datetime, check: str | None, *, is_quick: bool = False
 ) -> DrillReport:
-    """Run one drill with the kit of this machine.
+    """Run one drill. `check` is a query that returns rows only if the data is corrupt.
 
-    Where this machine reaches the primary, it is described meanwhile: a table that was changed since the last time, as
-    by a migration, would else seem to come back wrong.
+    If the primary is reachable, its baseline is updated meanwhile. Otherwise a table that a migration has changed since
+    the last baseline would be reported as wrongly restored.
     """
     kit = kit_of(load_recovery_settings())
-    with ThreadPoolExecutor(1, "describe") as beside:
-        beside.submit(_describe_if_there)
-        return run_drill(
-            kit, tier, incident, seed=seed, incident_at=incident_at, check=_check(check), is_quick=is_quick
-        )
+    is_good = None if check is None else partial(_finds_no_rows, kit.vault, check)
+    with ThreadPoolExecutor(1, "describe") as background:
+        background.submit(_describe_if_reachable)
+        return run_drill(kit, tier, incident, seed=seed, incident_at=incident_at, check=is_good, is_quick=is_quick)
 
 
-def _describe_if_there() -> None:
+def _describe_if_reachable() -> None:
     with suppress(errors.TieringError):
         describe_primary()
 
 
-def _check(statement: str | None) -> Check | None:
-    if statement is None:
-        return None
-    from tiering.stores.postgres.connection import Postgres, fetch
-
-    def is_good(restored: Restored) -> bool:
-        site = expect.newest(vault_of(load_recovery_settings())).site
-        with (
-            closing(Postgres(with_database(restored.url, site["hot_pg"]), "restored PostgreSQL")) as database,
-            database.transaction("check", "restored PostgreSQL", read_only=True) as connection,
-        ):
-            return not fetch(connection, statement)
-
-    return is_good
+def _finds_no_rows(vault: Vault, statement: str, restored: Restored) -> bool:
+    url = with_database(restored.url, baseline.newest(vault).site["hot_pg"])
+    with (
+        closing(Postgres(url, "restored PostgreSQL")) as database,
+        database.transaction("check", "restored PostgreSQL", read_only=True) as connection,
+    ):
+        return not fetch(connection, statement)
 
 
 def keep_evidence(report: DrillReport, file: Path | None = None) -> str:
-    """Sign a report and keep it; return its name in the vault."""
+    """Sign a report and store it; return its name in the vault."""
     settings = load_recovery_settings()
     evidence.keep(vault_of(settings), signers_of(settings)[0], report.drill_id, document_of(report), file)
     return f"{evidence.PREFIX}{report.drill_id}.json"
 
 
-def tell(notice: notices.Notice) -> tuple[notices.Delivery, ...]:
-    """Tell people through the channels of the settings."""
-    return notices.tell(load_recovery_settings().notify_urls, notice)
+def send_notice(notice: Notice) -> tuple[Delivery, ...]:
+    """Send a notification to the configured channels."""
+    return send(load_recovery_settings().notify_urls, notice)
 
 
 def history() -> list[tuple[str, dict[str, Any]]]:
-    """Return all evidence of the vault, verified."""
+    """Verify and return all evidence in the vault."""
     return evidence.history(vault_of(load_recovery_settings()), trusted_keys())
 
 
 def trusted_keys() -> list[str]:
-    """Return the public keys that evidence made here verifies with."""
+    """Return the public keys that verify this installation's evidence."""
     return [signer.public for signer in signers_of(load_recovery_settings())]
 
 
-def plan_recovery(to: str, into: Mapping[str, str]) -> recovery.RecoveryPlan:
-    """Plan a recovery with the kit of this machine."""
-    settings = load_recovery_settings()
-    return recovery.plan_recovery(backed_up_sources(Catalogue(vault_of(settings)), settings.scratch_dir), to, into)
+def plan_recovery(to: str, into: Mapping[str, str]) -> recover.RecoveryPlan:
+    """Plan a recovery from the configured vault; see `recover.plan_recovery`."""
+    return recover.plan_recovery(_sources(), to, into)
 
 
-def recover(
-    to: str, into: Mapping[str, str], plan: recovery.RecoveryPlan, approved_by: str
-) -> list[recovery.Recovered]:
-    """Carry a recovery out with the kit of this machine."""
+def run_recovery(into: Mapping[str, str], plan: recover.RecoveryPlan, approved_by: str) -> list[recover.Recovered]:
+    """Run a recovery from the configured vault; see `recover.recover`."""
+    return recover.recover(_sources(), into, plan, approved_by)
+
+
+def _sources() -> list[StoreBackups]:
     settings = load_recovery_settings()
-    return recovery.recover(
-        backed_up_sources(Catalogue(vault_of(settings)), settings.scratch_dir), into, plan, approved_by
-    )
+    return backed_up_sources(Catalogue(vault_of(settings)), settings.scratch_dir)
 
 
 def describe_primary() -> bool:
-    """Store a description of the primary in the vault; return whether it differs from the newest one there.
+    """Store the primary's baseline in the vault; return whether it has changed.
 
     Raises:
-        SettingsError: there is no key, and so no vault.
+        SettingsError: there is no backup key, and therefore no vault.
     """
     settings = load_settings()
     if settings.backup_key is None:
@@ -182,15 +138,15 @@ def describe_primary() -> bool:
     text = read_policies(settings.policies)
     site = site_of(settings, text)
     with open_stores(settings, parse_policies(text, str(settings.policies))) as stores:
-        described = expect.take(stores, site, datetime.now(UTC))
-    return expect.keep(vault_of(load_recovery_settings()), described)
+        described = baseline.take(stores, site, datetime.now(UTC))
+    return baseline.keep(vault_of(load_recovery_settings()), described)
 
 
 def site_of(settings: Settings, policies: str) -> dict[str, str]:
-    """Name databases and buckets: what a restored server is asked by. No secret."""
+    """Return the database and bucket names that are needed to query restored servers. They contain no secrets."""
     site = {"lake_bucket": settings.lake_bucket, "files_bucket": settings.files_bucket, "policies": policies}
     if settings.app_data_dir is None:
-        site[expect.WITHOUT] = StoreName.APPLICATION_DATA
+        site[baseline.WITHOUT] = StoreName.APPLICATION_DATA
     for key in ("hot_pg", "warm_pg", "hot_mongo", "warm_mongo"):
         url: SecretStr | None = getattr(settings, f"{key}_url")
         if url is not None:

@@ -1,7 +1,7 @@
-"""Look for the last good moment before a corruption, by restoring: replicas do not help, they have it too.
+"""Find the last good recovery target before a data corruption, by binary search over test restores.
 
-The heartbeats of the newest restore are the candidates, a second apart; what is bad stays bad, so log2(n) + 1 restores
-decide. Does not: know what is wrong with the data: `check` does.
+Replicas do not help, because they have the corruption too. The candidates are the heartbeats of the latest restore, one
+a second. Corrupt data stays corrupt, so log2(n) + 1 restores are enough. The caller's `check` detects the corruption.
 """
 
 from __future__ import annotations
@@ -14,48 +14,46 @@ from tiering import errors
 from tiering.backup.interface import Restored, StoreBackups
 from tiering.backup.plan.heartbeat import judge_chain
 from tiering.model.recovery import Beat, Window
+from tiering.model.text import plural
 from tiering.recovery.plan.drill import choose, last_good, next_to_try
 
 Check = Callable[[Restored], bool]
-"""Tells of a restored store whether its data is good."""
+"""Returns whether the data of a restored store is good."""
 
 CANDIDATES_MAX = 4096
 
 
 @dataclass(frozen=True, slots=True)
 class SearchResult:
-    """The end of a search.
+    """The result of a search.
 
     Attributes:
-        at: the moment to bring back; None: none in reach is good.
-        corrupted_at: the first moment that is bad, to a second; None: all are good.
-        restores: how many were made.
-        text: for people.
+        at: the recovery target; None if no recoverable time is good.
+        corrupted_at: the first bad time, to the second; None if all are good.
+        text: a summary for the report.
     """
 
     at: datetime | None
     corrupted_at: datetime | None
-    restores: int
     text: str
 
 
 def find_last_good(
     backups: StoreBackups, window: Window, latest: datetime, site: Mapping[str, str], seed: int, check: Check | None
 ) -> SearchResult:
-    """Find the last moment of a store that is good.
+    """Find the last time at which a store's data was good.
 
-    Where there is no `check`, all is taken for bad from a heartbeat on that `seed` chooses.
+    Without `check`, a corruption is simulated from a heartbeat that `seed` chooses.
 
     Raises:
-        TieringError: the newest moment cannot be restored, so that there is nothing to look at.
+        TieringError: the latest recoverable time cannot be restored.
     """
     with backups.restore_to_scratch(latest) as restored:
         beats = backups.heartbeats(restored, site) or []
         reach = [beat for beat in beats if window.begins <= beat.at <= latest][-CANDIDATES_MAX:]
         if not reach:
-            raise errors.NotFound(
-                "search", "last good point", "no heartbeat in reach", "Is `tiering heartbeat` running?"
-            )
+            cause = "there is no heartbeat in the recovery window"
+            raise errors.NotFound("search", "last good point", cause, "Is `tiering heartbeat` running?")
         since = None if check else reach[choose(seed, "corruption", len(reach) - 1) + 1 if len(reach) > 1 else 0]
         verdicts = {len(reach) - 1: _is_good(backups, restored, site, check, since)}
     while (index := next_to_try(len(reach), verdicts)) is not None:
@@ -63,15 +61,14 @@ def find_last_good(
             verdicts[index] = _is_good(backups, restored, site, check, since)
     good = last_good(verdicts)
     if good == len(reach) - 1:
-        return SearchResult(
-            latest, None, len(verdicts), "the newest moment is good: there is no corruption in the data"
-        )
+        return SearchResult(latest, None, "the latest recovery point is good: the data is not corrupt")
+    candidates = plural(len(reach), "candidate")
     if good is None:
-        return SearchResult(None, reach[0].at, len(verdicts), f"none of {len(reach)} moments is good")
-    text = f"last good heartbeat {reach[good].seq} of {len(reach)} moments, found by {len(verdicts)} restores"
+        return SearchResult(None, reach[0].at, f"no good recovery point among {candidates}")
+    text = f"last good heartbeat {reach[good].seq} among {candidates}, found with {plural(len(verdicts), 'restore')}"
     if since is not None:
         text += f"; corruption was assumed from heartbeat {since.seq} on"
-    return SearchResult(_just_before_next(reach, good), reach[good + 1].at, len(verdicts), text)
+    return SearchResult(_just_before_next(reach, good), reach[good + 1].at, text)
 
 
 def _is_good(
@@ -84,7 +81,7 @@ def _is_good(
 
 
 def _just_before_next(beats: list[Beat], index: int) -> datetime:
-    """Name the last moment at which this beat was the newest: it is there, the next one is not."""
+    """Return the last time at which this heartbeat was the newest one."""
     if index + 1 == len(beats):
         return beats[index].at
     return max(beats[index].at, beats[index + 1].at - timedelta(milliseconds=1))

@@ -1,9 +1,8 @@
-"""Drill a disaster: bring a tier back from the backup bucket alone, on servers of its own, measure, and report.
+"""The disaster recovery drill: restore a tier from the vault to scratch servers, and measure its RTO and RPO.
 
-Whatever goes wrong becomes a defect with a name and the drill goes on, so that one run tells everything that is wrong;
-a drill with a defect, or beyond an objective, has failed. It sees bucket and key, and nothing of the primary: neither
-its servers nor its secrets nor its catalogue.
-Does not: touch the primary, or repair what it finds.
+Every error is recorded as a named defect and the drill continues, so one run reports everything that is wrong. A drill
+fails if it has a defect or misses an objective. It uses only the backup bucket and its key, never the primary's
+servers, credentials or catalogue, and it repairs nothing.
 """
 
 from __future__ import annotations
@@ -12,28 +11,32 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, suppress
+from contextvars import copy_context
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
+from typing import TypeVar
 
 from tiering import errors
 from tiering.backup.interface import Restored, StoreBackups
 from tiering.backup.plan.heartbeat import common_beat, judge_chain
 from tiering.model.backup import StoreName
 from tiering.model.recovery import Beat, Component, DrillReport, Incident, Measured, Pick, Probe, RecoveryPoint, Window
-from tiering.recovery import shapes as expect
+from tiering.recovery import baseline
 from tiering.recovery.corruption import Check, find_last_good
 from tiering.recovery.plan import drill as plan
 from tiering.recovery.plan.shapes import compare
-from tiering.recovery.probes import RestoredPlatform, ask
+from tiering.recovery.probes import RestoredPlatform, open_restored, run_probe
 from tiering.recovery.run import Kit, Run, code_of
 
 GRACE = timedelta(hours=1)
-"""How late a backup may be before it is stale: it takes a while."""
+"""How long after its scheduled time a backup counts as stale; it needs time to run."""
 
 LAG_BEATS = 2
-"""So many beats a store may be behind the moment asked for: one is being written, one is being archived."""
+"""How many heartbeats a restore may end before its target: one is being written, and one is being archived."""
 
 Chains = Mapping[str, Sequence[Beat]]
+Item = TypeVar("Item")
+Result = TypeVar("Result")
 
 
 def run_drill(
@@ -45,31 +48,27 @@ def run_drill(
     incident_at: datetime | None = None,
     check: Check | None = None,
     is_quick: bool = False,
-    clock: Callable[[], datetime] = lambda: datetime.now(UTC),
 ) -> DrillReport:
-    """Run one drill to its end.
+    """Run one drill and return its report, whether it passed or not.
 
-    RTO and RPO count from `incident_at`, or else from the drill's begin. Where there is no `check`, a corruption is
-    assumed, at a random heartbeat. `is_quick`: only the newest moment is brought back, none of the older ones.
-
-    Returns:
-        The report, whatever happened.
+    RTO and RPO are measured from `incident_at`, by default the start of the drill. Without `check`, a corruption is
+    simulated at a random heartbeat. `is_quick`: restore only the latest recovery point, not the older ones.
     """
-    began_at, began = clock(), time.monotonic()
+    began_at, began = datetime.now(UTC), time.monotonic()
     objective = kit.objectives.of(tier)
     absent = _find_absent(kit)
     scope = plan.scope_of(objective, incident, kit.objectives.recoveries[incident], seed, absent)
     happened = incident_at or began_at
     run = Run(kit, objective, incident, scope, seed, happened, happened, began_at, began=began)
-    run.notes += [f"this platform has no {store}: none was brought back" for store in absent]
+    run.notes += [f"this platform has no {store}, so none was restored" for store in absent]
     with run.phase("choose"):
         pairs = _find_windows(run)
     points = plan.choose_points([window for _, window in pairs], seed)
     if not points:
-        reach = [f"{window.store} reaches from {window.begins} to {window.ends}" for _, window in pairs]
-        text = "; ".join(reach) or "nothing can be brought back"
-        run.add_defect("no_recovery_point", f"tier {tier}", f"no moment is in reach of all stores: {text}")
-        return _report(run, (), None, clock())
+        reach = [f"{window.store} is recoverable from {window.begins} to {window.ends}" for _, window in pairs]
+        text = "; ".join(reach) or "nothing can be restored"
+        run.add_defect("no_recovery_point", f"tier {tier}", f"the stores have no common recoverable time: {text}")
+        return _report(run, (), None)
     with ExitStack() as servers:
         latest = points[0].at
         if incident is Incident.DATA_CORRUPTION:
@@ -78,26 +77,32 @@ def run_drill(
         restored = _restore_all(run, servers, [backups for backups, _ in pairs], latest)
         chains = _verify(run, restored, latest)
         common = _find_common(run, chains)
-        _ask_all(run, [copy for _, copy in restored])
+        _probe_all(run, [copy for _, copy in restored])
     points = points[:1] if is_quick else points
     for point in points[1:]:
         _try_older(run, point, [backups for backups, _ in pairs], chains)
-    return _report(run, points, common, clock())
+    return _report(run, points, common)
+
+
+def _in_parallel(function: Callable[[Item], Result], items: Sequence[Item]) -> list[Result]:
+    """Map over items in threads. They inherit the context, so that their log lines reach the calling flow run."""
+    with ThreadPoolExecutor(max(1, len(items)), "drill") as pool:
+        return [future.result() for future in [pool.submit(copy_context().run, function, item) for item in items]]
 
 
 # -- choosing ------------------------------------------------------------------------------------------------------
 
 
 def _find_absent(kit: Kit) -> frozenset[StoreName]:
-    """Name the stores that the platform never had, as its description says."""
-    with suppress(errors.TieringError):  # the drill meets it again, and tells
-        without = expect.newest(kit.vault).site.get(expect.WITHOUT, "")
+    """Return the stores that the platform does not have, according to its baseline."""
+    with suppress(errors.TieringError):  # a later phase reports the same error
+        without = baseline.newest(kit.vault).site.get(baseline.WITHOUT, "")
         return frozenset(store for store in StoreName if store == without)
     return frozenset()
 
 
 def _find_windows(run: Run) -> list[tuple[StoreBackups, Window]]:
-    """Find out what can be brought back; a store without a backup, or with a stale one, is a defect."""
+    """Find each store's recovery window. A missing or stale backup is a defect."""
     pairs = []
     for backups in run.kit.sources:
         if backups.store not in run.scope.stores:
@@ -115,7 +120,7 @@ def _find_windows(run: Run) -> list[tuple[StoreBackups, Window]]:
         every = run.kit.cadence.get(backups.store)
         late = plan.stale_by(newest, every, run.began_at, GRACE) if every else None
         if late is not None:
-            text = f"the newest backup is of {newest:%Y-%m-%d %H:%M}Z: the next one is overdue by {late}"
+            text = f"the newest backup is from {newest:%Y-%m-%d %H:%M}Z; the next one is overdue by {late}"
             run.add_defect("stale_backup", subject, text)
     for store in run.scope.stores:
         if not any(backups.store is store for backups in run.kit.sources):
@@ -124,21 +129,21 @@ def _find_windows(run: Run) -> list[tuple[StoreBackups, Window]]:
 
 
 def _search(run: Run, pairs: Sequence[tuple[StoreBackups, Window]], latest: datetime, check: Check | None) -> datetime:
-    """Find the last moment before the corruption, by restoring; without one, the latest is brought back and judged."""
+    """Find the last recovery target before the corruption; if there is none, return the latest."""
     chosen = plan.choose_searched([window for _, window in pairs])
     if chosen is None:
-        run.add_defect("no_recovery_point", "data_corruption", "no store in scope keeps a log to search in")
+        run.add_defect("no_recovery_point", "data_corruption", "no store in scope supports point-in-time recovery")
         return latest
     with run.phase("search", "last good point"):
         backups = next(backups for backups, window in pairs if window is chosen)
         window = replace(chosen, begins=plan.earliest([window for _, window in pairs]))
-        site = expect.newest(run.kit.vault).site
+        site = baseline.newest(run.kit.vault).site
         result = find_last_good(backups, window, latest, site, run.seed, check)
         run.notes.append(result.text)
         if result.at is None:
             run.add_defect("no_recovery_point", "data_corruption", result.text)
             return latest
-        # What was written after the corruption is no loss: nobody wants it back.
+        # Writes after the corruption are discarded on purpose, so they do not count as lost.
         run.loss_until = result.corrupted_at or run.loss_until
         return result.at
     return latest
@@ -150,7 +155,7 @@ def _search(run: Run, pairs: Sequence[tuple[StoreBackups, Window]], latest: date
 def _restore_all(
     run: Run, servers: ExitStack, sources: Sequence[StoreBackups], at: datetime
 ) -> list[tuple[StoreBackups, Restored]]:
-    """Bring every store back to one moment, side by side; those that fail are defects."""
+    """Restore all stores to one time in parallel. Failures become defects."""
 
     def restore(backups: StoreBackups) -> tuple[StoreBackups, Restored] | None:
         with run.phase("restore", f"{backups.store}/{backups.source}"):
@@ -161,23 +166,20 @@ def _restore_all(
             return backups, restored
         return None
 
-    if not sources:
-        return []
-    with ThreadPoolExecutor(len(sources), "drill") as pool:
-        return [pair for pair in pool.map(restore, sources) if pair is not None]
+    return [pair for pair in _in_parallel(restore, sources) if pair is not None]
 
 
 def _verify(run: Run, restored: Sequence[tuple[StoreBackups, Restored]], at: datetime) -> dict[str, list[Beat]]:
-    """Check each restored store by its own tools, by its shape and by its heartbeats; return the latter."""
+    """Verify each restored store with its own checks, the baseline and its heartbeats; return the heartbeats."""
     before, after = None, None
     with run.phase("expectations"):
-        before, after = expect.around_moment(run.kit.vault, at)
+        before, after = baseline.around(run.kit.vault, at)
     chains: dict[str, list[Beat]] = {}
     described = before or after
     if described is None:
-        return chains  # without the names of databases there is nothing to look into
+        return chains  # nothing can be queried without the database names
     if before is None:
-        run.notes.append(f"nobody had described the primary by {at:%Y-%m-%d %H:%M:%S}Z: shapes were not compared")
+        run.notes.append(f"there is no baseline from before {at:%Y-%m-%d %H:%M:%S}Z, so schemas were not compared")
     site = described.site
 
     def verify(pair: tuple[StoreBackups, Restored]) -> None:
@@ -194,17 +196,16 @@ def _verify(run: Run, restored: Sequence[tuple[StoreBackups, Restored]], at: dat
             beats = backups.heartbeats(copy, site)
             if beats is not None:
                 chains[subject] = beats
-                _judge_beats(run, copy, beats)
+                _verify_beats(run, copy, beats)
             else:
                 run.reached[copy.store] = copy.at
 
-    with ThreadPoolExecutor(max(1, len(restored)), "drill") as pool:
-        list(pool.map(verify, restored))
-    _demand_moment(run, restored, chains, at)
+    _in_parallel(verify, restored)
+    _verify_target(run, restored, chains, at)
     return chains
 
 
-def _judge_beats(run: Run, copy: Restored, beats: Sequence[Beat]) -> None:
+def _verify_beats(run: Run, copy: Restored, beats: Sequence[Beat]) -> None:
     subject = f"{copy.store}/{copy.source}"
     verdict = judge_chain(subject, beats)
     if verdict.problem:
@@ -214,10 +215,10 @@ def _judge_beats(run: Run, copy: Restored, beats: Sequence[Beat]) -> None:
         run.reached[copy.store] = min(known, verdict.last.at) if known else verdict.last.at
 
 
-def _demand_moment(run: Run, restored: Sequence[tuple[StoreBackups, Restored]], chains: Chains, at: datetime) -> None:
-    """Demand that each store is exactly at the moment: nothing after it, and nothing missing before it.
+def _verify_target(run: Run, restored: Sequence[tuple[StoreBackups, Restored]], chains: Chains, at: datetime) -> None:
+    """Check that each store was restored exactly to the target: nothing after it, and nothing missing before it.
 
-    What should be there is told by the store that reaches furthest.
+    The expected heartbeats are those of the store that reaches furthest.
     """
     everywhere = {beat.seq: beat for beats in chains.values() for beat in beats if beats}
     for _, copy in restored:
@@ -227,15 +228,15 @@ def _demand_moment(run: Run, restored: Sequence[tuple[StoreBackups, Restored]], 
             continue
         if beats[-1].at > at:
             late = (beats[-1].at - at).total_seconds()
-            run.add_defect("overshoot", subject, f"it has a write {late:.3f} s after the moment {at.isoformat()}")
+            run.add_defect("overshoot", subject, f"it has a write {late:.3f} s after the target {at.isoformat()}")
         due = max((beat.seq for beat in everywhere.values() if beat.at <= copy.at), default=0)
         if due - beats[-1].seq > LAG_BEATS and copy.at <= at:
-            text = f"it ends {due - beats[-1].seq} heartbeats before the moment {copy.at.isoformat()}"
+            text = f"it ends {due - beats[-1].seq} heartbeats before the target {copy.at.isoformat()}"
             run.add_defect("undershoot", subject, text)
 
 
 def _find_common(run: Run, chains: Chains) -> Beat | None:
-    """Find the recovery point that all stores share, or say that they are not of one history."""
+    """Find the newest heartbeat that all stores share. Different histories are a defect."""
     if not chains:
         return None
     common, problem = common_beat(chains)
@@ -245,60 +246,56 @@ def _find_common(run: Run, chains: Chains) -> Beat | None:
 
 
 def _try_older(run: Run, point: RecoveryPoint, sources: Sequence[StoreBackups], newest: Chains) -> None:
-    """Bring an older moment back too: that the newest one works proves nothing about the others that are promised.
+    """Restore an older recovery point too: that the latest one works says nothing about the rest of the window.
 
-    Its heartbeats must be those that the newest restore has of that time.
+    Its heartbeats must match those of the same time in the latest restore.
     """
     with ExitStack() as servers, run.phase(f"{point.pick} point", f"{point.at:%Y-%m-%d %H:%M:%S}Z"):
         restored = _restore_all(run, servers, sources, point.at)
         before = len(run.defects)
         reached = dict(run.reached)
         chains = _verify(run, restored, point.at)
-        run.reached = reached  # the RPO is of the latest point
+        run.reached = reached  # the RPO refers to the latest point
         _find_common(run, chains)
         for subject, beats in chains.items():
             expected = {beat.seq: beat for beat in newest.get(subject, ())}
             other = [beat.seq for beat in beats if beat.seq in expected and expected[beat.seq] != beat]
             if other:
-                run.add_defect("other_history", subject, f"heartbeat {other[0]} is not the one of the newest restore")
+                run.add_defect("other_history", subject, f"heartbeat {other[0]} differs from the latest restore")
         if len(run.defects) == before:
-            run.notes.append(f"the {point.pick} point, {point.at:%Y-%m-%d %H:%M:%S}Z, was brought back and is good")
+            run.notes.append(f"the {point.pick} point, {point.at:%Y-%m-%d %H:%M:%S}Z, was restored and verified")
 
 
-# -- asking and judging --------------------------------------------------------------------------------------------
+# -- probing and reporting -----------------------------------------------------------------------------------------
 
 
-def _ask_all(run: Run, restored: Sequence[Restored]) -> None:
-    """Ask the restored stores what the components ask; the time of the last right answer is the component's RTO."""
-    present = {copy.store for copy in restored}
-    questions = plan.probes_of(run.scope)
-    for probe in questions:
-        if not probe.stores <= present:
-            run.failed.add(probe.component)
-    answerable = [probe for probe in questions if probe.stores <= present]
-    if not answerable:
+def _probe_all(run: Run, restored: Sequence[Restored]) -> None:
+    """Run each component's probes on the restored stores. The end of its last probe determines its RTO."""
+    copies = {copy.store: copy for copy in restored}
+    probes = plan.probes_of(run.scope)
+    run.failed.update(probe.component for probe in probes if not probe.stores <= copies.keys())
+    runnable = [probe for probe in probes if probe.stores <= copies.keys()]
+    if not runnable:
         return
     with run.phase("open"):
-        site = expect.newest(run.kit.vault).site
-        with run.kit.opened(site, restored) as stores:
-            platform = RestoredPlatform(stores, site, {copy.store: copy for copy in restored})
-            for probe in answerable:
-                _ask_one(run, platform, probe)
+        with open_restored(baseline.newest(run.kit.vault).site, restored) as stores:
+            for probe in runnable:
+                _probe(run, RestoredPlatform(stores, copies), probe)
         return
-    run.failed.update(probe.component for probe in answerable)
+    run.failed.update(probe.component for probe in runnable)
 
 
-def _ask_one(run: Run, platform: RestoredPlatform, probe: Probe) -> None:
+def _probe(run: Run, platform: RestoredPlatform, probe: Probe) -> None:
     seconds, answer = 0.0, ""
     before = len(run.defects)
     with run.phase("ask", f"{probe.component}: {probe.name}"):
         began = time.monotonic()
-        answer = ask(platform, probe)
+        answer = run_probe(platform, probe)
         seconds = time.monotonic() - began
         if run.incident is Incident.PERFORMANCE_DEGRADATION:
-            # The first question also pays for connecting and for a cold cache.
+            # Time a second run, because the first includes connecting and a cold cache.
             began = time.monotonic()
-            ask(platform, probe)
+            run_probe(platform, probe)
             seconds = time.monotonic() - began
             if timedelta(seconds=seconds) > run.kit.objectives.probe:
                 run.add_defect("slow_probe", probe.component, f"{probe.name}: {seconds:.2f} s")
@@ -309,14 +306,14 @@ def _ask_one(run: Run, platform: RestoredPlatform, probe: Probe) -> None:
     run.answered[probe.component] = (run.elapsed(), [*answers, f"{probe.name}: {answer} ({seconds:.2f} s)"])
 
 
-def _report(run: Run, points: Sequence[RecoveryPoint], common: Beat | None, ended_at: datetime) -> DrillReport:
+def _report(run: Run, points: Sequence[RecoveryPoint], common: Beat | None) -> DrillReport:
     waited = max(timedelta(0), run.began_at - run.incident_at)
     measured = []
     for component in run.scope.components:
-        asked = run.answered.get(component)
-        is_back = asked is not None and component not in run.failed
-        rto = waited + run.kit.objectives.detection + timedelta(seconds=asked[0]) if is_back and asked else None
-        text = "; ".join(asked[1]) if asked else "nothing was answered"
+        probed = run.answered.get(component)
+        is_back = probed is not None and component not in run.failed
+        rto = waited + run.kit.objectives.detection + timedelta(seconds=probed[0]) if is_back and probed else None
+        text = "; ".join(probed[1]) if probed else "no probe succeeded"
         rpo = _rpo(run, component)
         measured.append(Measured(component, is_back, rto, rpo, run.objective.rto, run.objective.rpo, text))
     _note_snapshots(run)
@@ -329,7 +326,7 @@ def _report(run: Run, points: Sequence[RecoveryPoint], common: Beat | None, ende
         seed=run.seed,
         incident_at=run.incident_at,
         began_at=run.began_at,
-        ended_at=ended_at,
+        ended_at=datetime.now(UTC),
         points=tuple(points),
         common_seq=common.seq if common else 0,
         phases=tuple(sorted(run.phases, key=lambda phase: phase.ended_after_s)),
@@ -340,21 +337,21 @@ def _report(run: Run, points: Sequence[RecoveryPoint], common: Beat | None, ende
 
 
 def _note_snapshots(run: Run) -> None:
-    """Tell the age of what no RPO is measured by."""
+    """Note the age of the Redis snapshot, which does not count towards any RPO."""
     ages = {store: run.loss_until - at for store, at in run.reached.items() if store in run.scope.stores}
     if age := ages.get(StoreName.REDIS):
         run.notes.append(
-            f"Redis is a cache: its snapshot was {age.total_seconds():.0f} s old; what it lacks is filled from "
-            "PostgreSQL and MongoDB when it is asked for, and its RPO is theirs"
+            f"Redis is a cache: its snapshot was {age.total_seconds():.0f} s old; missing values are loaded from "
+            "PostgreSQL and MongoDB on demand, so its RPO is theirs"
         )
 
 
 def _rpo(run: Run, component: Component) -> timedelta | None:
-    """Measure what is lost: from the last write that is back in all of the component's stores to the incident."""
+    """Measure the data loss: from the last write that all of the component's stores have to the incident."""
     stores = {store for probe in plan.probes_of(run.scope) if probe.component is component for store in probe.stores}
     records = stores - {StoreName.CONFIGURATION, StoreName.REDIS}
     if not records:
-        # A cache loses nothing that its records do not lose; those that did not fail lose nothing at all.
+        # A cache loses only what its databases lose, and databases that did not fail lose nothing.
         records = {store for store in run.scope.failed if store in (StoreName.POSTGRESQL, StoreName.MONGODB)}
         if not records:
             return timedelta(0)

@@ -1,7 +1,7 @@
-"""Evidence of a drill: its report as signed JSON, kept in the vault and as a file, which auditors verify themselves.
+"""Drill evidence: the report as signed JSON, stored in the vault and as a file that auditors can verify.
 
-Signed with Ed25519. The key is derived from the backup key, or from a key of its own; each record names the one before
-it by its hash, so that a missing one is noticed. Does not: judge the report; it signs failures just the same.
+Records are signed with Ed25519, with a key derived from the backup key or from a separate evidence key. Each contains
+the hash of the previous one, so a missing record is detected. Failed drills are signed too.
 """
 
 from __future__ import annotations
@@ -33,14 +33,14 @@ from tiering.stores.limits import parse_json
 PREFIX = "evidence/"
 KIND = "tiering drill evidence 1"
 NEWEST = 20
-"""Who asks for the last drill that passed looks at no more."""
+"""The search for the last passed drill reads at most this many records."""
 
 _PURPOSE = b"tiering evidence ed25519"
 
 
 @dataclass(frozen=True, slots=True)
 class Signer:
-    """An Ed25519 key made from a secret; `repr` shows its public half only."""
+    """An Ed25519 key derived from a secret. `repr` shows only the public key."""
 
     _private: Ed25519PrivateKey
 
@@ -54,20 +54,20 @@ class Signer:
 
     @property
     def public(self) -> str:
-        """The public key, base64: what an auditor needs."""
+        """The public key in base64, which an auditor needs."""
         return b64encode(self._private.public_key().public_bytes_raw()).decode()
 
     def sign(self, document: Mapping[str, Any], previous: str = "") -> dict[str, Any]:
-        """Wrap a document into a signed record, which names the one before it by its sha256."""
+        """Wrap a document in a signed record. `previous` is the SHA-256 of the previous record."""
         record = {"kind": KIND, "previous": previous, "public_key": self.public, "document": document}
         return record | {"signature": b64encode(self._private.sign(_canonical(record))).decode()}
 
 
 def keep(vault: Vault, signer: Signer, name: str, document: Mapping[str, Any], file: Path | None) -> dict[str, Any]:
-    """Sign a document, and keep it in the vault and, if asked for, in a private file.
+    """Sign a document and store it in the vault, and optionally in a file with mode 0600.
 
     Raises:
-        AlreadyExists: there is evidence of this name.
+        AlreadyExists: evidence with this name exists.
     """
     before = max((stat.key for stat in vault.names(PREFIX)), default="")
     previous = hashlib.sha256(vault.read(before)).hexdigest() if before else ""
@@ -83,14 +83,14 @@ def keep(vault: Vault, signer: Signer, name: str, document: Mapping[str, Any], f
 
 
 def verify(data: bytes, trusted: Sequence[str]) -> dict[str, Any]:
-    """Return the document of a signed record, if one of the trusted keys signed exactly this.
+    """Verify a record's signature and return its document.
 
-    `trusted` are public keys, base64: a key that stands only in the record proves nothing.
+    `trusted` are public keys in base64. The key inside the record is not trusted by itself.
 
     Raises:
-        CorruptCopy: it is no record, was changed, or was signed with another key.
+        CorruptCopy: the data is not a record, was modified, or was signed with another key.
     """
-    hint = "Give the file that `tiering drill` wrote."
+    hint = "Pass the file that `tiering drill` wrote."
     try:
         record = parse_json(data, "verify", "evidence", hint)
         signature, public = b64decode(record.pop("signature"), validate=True), record["public_key"]
@@ -98,21 +98,21 @@ def verify(data: bytes, trusted: Sequence[str]) -> dict[str, Any]:
         if record["kind"] != KIND or not isinstance(document, dict):
             raise KeyError("kind")
     except (ValueError, KeyError, TypeError, AttributeError, NotBase64, errors.CorruptCopy):
-        raise _refuse("it is no evidence record", hint) from None
+        raise _refuse("it is not an evidence record", hint) from None
     if public not in trusted:
-        raise _refuse("its key is not among the trusted ones", "Give the public key: --public-key.")
+        raise _refuse("its key is not among the trusted ones", "Pass the public key with --public-key.")
     try:
         Ed25519PublicKey.from_public_bytes(b64decode(public)).verify(signature, _canonical(record))
     except (InvalidSignature, ValueError, RecursionError):
-        raise _refuse("it is not what was signed", "Somebody changed it: look for the copy in the vault.") from None
+        raise _refuse("the signature does not match", "It was modified; use the copy in the vault.") from None
     return document
 
 
 def history(vault: Vault, trusted: Sequence[str]) -> list[tuple[str, dict[str, Any]]]:
-    """Return all evidence in the vault, oldest first, each checked, and that none between was taken out.
+    """Verify the hash chain and every signature of the evidence in the vault; return the records, oldest first.
 
     Raises:
-        CorruptCopy: a record was changed or taken out.
+        CorruptCopy: a record was modified or removed.
     """
     records: list[tuple[str, dict[str, Any]]] = []
     previous = ""
@@ -120,21 +120,21 @@ def history(vault: Vault, trusted: Sequence[str]) -> list[tuple[str, dict[str, A
         data = vault.read(stat.key)
         document = verify(data, trusted)
         if json.loads(data)["previous"] != previous:
-            raise _refuse(f"a record before {stat.key} was taken out or exchanged")
+            raise _refuse(f"a record before {stat.key} was removed or replaced")
         previous = hashlib.sha256(data).hexdigest()
         records.append((stat.key, document))
     return records
 
 
 def newest_passed(vault: Vault, trusted: Sequence[str]) -> datetime | None:
-    """Say when the newest drill began that passed; None: none did among the last.
+    """Return the start of the newest drill that passed; None if none of the last `NEWEST` did.
 
     Raises:
-        CorruptCopy: a record was changed.
+        CorruptCopy: a record was modified.
     """
     for stat in reversed(deque(vault.names(PREFIX), NEWEST)):
         document = verify(vault.read(stat.key), trusted)
-        if document["passed"] and document.get("incident") != RegionIncident.REGION_OUTAGE:  # that needs no backup
+        if document["passed"] and document.get("incident") != RegionIncident.REGION_OUTAGE:  # it restores no backup
             return datetime.fromisoformat(document["began_at"])
     return None
 
@@ -148,7 +148,7 @@ def _refuse(cause: str, hint: str = "") -> errors.CorruptCopy:
 
 
 def signers_of(settings: Settings | RecoverySettings) -> list[Signer]:
-    """Make the signing keys: the first one signs.
+    """Derive the signing keys. The first one signs; all of them verify.
 
     Raises:
         SettingsError: TIERING_EVIDENCE_KEY is not 32 bytes in base64.

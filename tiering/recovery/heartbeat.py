@@ -1,51 +1,64 @@
-"""Keep the heartbeat ledger: one beat a second into every store, each store by a thread of its own.
+"""Write a heartbeat a second to every store. Drills measure the RPO by them, and regions the replication lag.
 
-A store that is down gets its beats when it is back, in order, so that its chain has no hole; the others go on. After a
-pause of the daemon itself every store first gets the beats that it lacks. Stores that disagree about the past stop it:
-going on would hide what a drill is to find.
+Each store has its own thread. One that is down receives its heartbeats in order when it is back, so its chain has no
+gap. After a restart of the writer, every store first receives those that it lacks. If the stores disagree about past
+heartbeats, the writer refuses to start: continuing would hide what a drill should detect.
 """
 
 from __future__ import annotations
 
 import logging
+import math
 import secrets
 import threading
 from collections import deque
 from collections.abc import Callable, Sequence
+from contextlib import ExitStack, suppress
 from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
+from functools import partial
 from urllib.parse import urlsplit
 
 from pydantic import SecretStr
+from typing_extensions import override
 
 from tiering import errors
 from tiering.backup.plan.heartbeat import continue_from, first_beat, next_beat
+from tiering.context import load_policies
 from tiering.model.recovery import Beat
-from tiering.stores.opening import Stores
+from tiering.recovery.api import describe_primary
+from tiering.recovery.notify import Notice, send
+from tiering.service import Service, Tell
+from tiering.settings import load_settings
+from tiering.stores.opening import Stores, open_stores
+from tiering.stores.postgres.connection import Postgres
 from tiering.stores.servers.heartbeat import BeatLedger, MongoBeats, ObjectBeats, PostgresBeats, RedisBeats
 
 log = logging.getLogger(__name__)
 
 TAIL = 7200
-"""Beats that are looked at when the daemon starts: stores that were apart for longer than two hours need a person."""
+"""Heartbeats compared at startup. Stores that are more than two hours apart need manual action."""
 
 KEEP_FOR = timedelta(days=2)
 PENDING_MAX = 86_400
 FORGET_EVERY = 3600
 ALARM_SECONDS = 60.0
-"""A store that took no beat for so long is told to a person."""
+"""An operator is notified when a store has accepted no heartbeat for this long."""
 
 BATCH = 500
+LOCK_SECONDS, LOCKS_PER_BASELINE = 20.0, 15
+_EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
+_SECOND = timedelta(seconds=1)
 
 
 @dataclass
 class Lane:
-    """One store's queue of beats, and how it fares.
+    """One store's queue of heartbeats, and its status.
 
     Attributes:
-        pending: beats that it has not acknowledged.
+        pending: the heartbeats that it has not acknowledged.
         acknowledged: the newest one that it has.
-        problem: why the last attempt failed; empty if it did not.
+        problem: why the last write failed; empty if it succeeded.
     """
 
     ledger: BeatLedger
@@ -56,15 +69,15 @@ class Lane:
 
 
 class HeartbeatWriter:
-    """Writes heartbeats while its `with` block runs; `lanes` tell how each store fares.
+    """Writes heartbeats for the duration of its `with` block. `lanes` has the status of each store.
 
     Args:
-        ledgers: one for every store.
-        alarm: told (store, problem) once when a store has been silent for `ALARM_SECONDS`.
-        new_chain: begin another history, after a restore made the stores disagree about the old one.
+        ledgers: one for each store.
+        alarm: called once with the store and the problem when writes to it have failed for `ALARM_SECONDS`.
+        new_chain: start a new chain, after a restore has left the stores with different histories.
 
     Raises:
-        VerificationError: on entering, the stores disagree about the past.
+        VerificationError: on entry, if the stores disagree about past heartbeats.
     """
 
     def __init__(
@@ -72,7 +85,7 @@ class HeartbeatWriter:
     ) -> None:
         self.lanes = [Lane(ledger) for ledger in ledgers]
         self.last: Beat | None = None
-        self._alarm = alarm or (lambda store, problem: log.error("%s takes no heartbeat: %s", store, problem))
+        self._alarm = alarm or partial(log.error, "%s does not accept heartbeats: %s")
         self._new_chain = new_chain
         self._ending = threading.Event()
         self._threads: list[threading.Thread] = []
@@ -96,13 +109,13 @@ class HeartbeatWriter:
         tails: dict[str, list[Beat]] = {}
         for lane in self.lanes:
             try:
-                tails[lane.ledger.name] = lane.ledger.read(TAIL) if lane.ledger.every <= timedelta(seconds=1) else []
+                tails[lane.ledger.name] = lane.ledger.read(TAIL) if lane.ledger.every <= _SECOND else []
             except errors.TransientError as exc:
                 lane.problem = exc.cause
         now = _now()
         newest, missing, disagreement = continue_from(tails)
         if disagreement and not self._new_chain:
-            hint = "After a restore to different moments: `tiering heartbeat --new-chain`. Else look for who wrote."
+            hint = "After restores to different times, run `tiering heartbeat --new-chain`; otherwise find the writer."
             raise errors.VerificationError("continue", "heartbeat", disagreement, hint)
         if self._new_chain or newest is None:
             self.last = first_beat(secrets.token_hex(4), now)
@@ -112,7 +125,7 @@ class HeartbeatWriter:
         self.last = newest
         every = max(tails.values(), key=lambda beats: (beats[-1].at, beats[-1].seq) if beats else (_EPOCH, 0))
         for lane in self.lanes:
-            # A store that is down now may lack any beat: it is offered all of them, and takes those it lacks.
+            # An unreachable store may lack any heartbeat, so it gets all of them and ignores the duplicates.
             lane.pending.extend(missing.get(lane.ledger.name, every) if lane.ledger.every <= _SECOND else [newest])
 
     def _beat(self) -> None:
@@ -126,14 +139,14 @@ class HeartbeatWriter:
                     lane.wakes.set()
 
     def _write(self, lane: Lane) -> None:
-        silent_since, is_told, written = _now(), False, 0
+        silent_since, has_alarmed, written = _now(), False, 0
         while not self._ending.is_set() or (lane.pending and not lane.problem):
             batch = [lane.pending[index] for index in range(min(BATCH, len(lane.pending)))]
             try:
                 if batch:
                     lane.ledger.append(batch)
                     lane.acknowledged, lane.problem = batch[-1], ""
-                    silent_since, is_told = _now(), False
+                    silent_since, has_alarmed = _now(), False
                     for _ in batch:
                         lane.pending.popleft()
                     written += len(batch)
@@ -141,16 +154,16 @@ class HeartbeatWriter:
                         lane.ledger.forget(batch[-1].at - KEEP_FOR)
             except errors.TieringError as exc:
                 lane.problem = exc.cause
-                if (_now() - silent_since).total_seconds() > ALARM_SECONDS and not is_told:
+                if (_now() - silent_since).total_seconds() > ALARM_SECONDS and not has_alarmed:
                     self._alarm(lane.ledger.name, exc.cause)
-                    is_told = True
+                    has_alarmed = True
             if len(lane.pending) == 0 or lane.problem:
                 lane.wakes.wait(1.0)
                 lane.wakes.clear()
 
 
 def ledgers_of(stores: Stores) -> list[BeatLedger]:
-    """Name the ledgers of a platform: every server that is backed up by itself has one, and the files bucket."""
+    """Open a heartbeat ledger for every separately backed-up server, and one for the files bucket."""
     ledgers: list[BeatLedger] = []
     if _server(stores.hot.url) == _server(stores.warm.url):
         ledgers.append(PostgresBeats("postgresql/main", stores.hot))
@@ -170,15 +183,91 @@ def _server(url: SecretStr) -> str:
     return urlsplit(url.get_secret_value()).netloc.rpartition("@")[2]
 
 
-_EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
-_SECOND = timedelta(seconds=1)
-
-
 def _now() -> datetime:
-    # Milliseconds: what every kind of store keeps.
+    # Truncated to milliseconds, the precision that every store keeps.
     now = datetime.now(UTC)
     return now.replace(microsecond=now.microsecond // 1000 * 1000)
 
 
 def _until_next_second() -> float:
     return 1.0 - datetime.now(UTC).microsecond / 1_000_000
+
+
+class Claim:
+    """The PostgreSQL lock that allows only one heartbeat service. It is taken again after a server restart."""
+
+    def __init__(self, database: Postgres) -> None:
+        self._database, self._held = database, ExitStack()
+        self._is_held: Callable[[], bool] = lambda: False
+
+    def __enter__(self) -> Claim:
+        self.renew()
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._held.close()
+
+    def renew(self) -> None:
+        """Take the lock unless it is held. An unreachable server is ignored, so the other stores still get heartbeats.
+
+        Raises:
+            LeaseHeld: another heartbeat service is running.
+        """
+        if self._is_held():
+            return
+        self._held.close()
+        hint = "`make up` runs one, and `make status` shows its process. Stop it first to start a new chain."
+        with suppress(errors.StoreUnavailable):
+            self._is_held = self._held.enter_context(self._database.exclusive("heartbeat", "the stores", hint))
+
+
+class Heartbeat(Service):
+    """The `tiering heartbeat` service: writes the heartbeats, and keeps the primary's baseline up to date."""
+
+    def __init__(self, report: Tell, new_chain: bool = False, seconds: float = math.inf) -> None:
+        self._report, self._new_chain, self._seconds = report, new_chain, seconds
+        self._settings = load_settings()
+        self._lanes: Sequence[Lane] = ()
+
+    @override
+    def run(self, stop: threading.Event) -> None:
+        with (
+            open_stores(self._settings, load_policies(self._settings.policies)) as stores,
+            Claim(stores.hot) as claim,
+            HeartbeatWriter(ledgers_of(stores), self._alarm, new_chain=self._new_chain) as writer,
+        ):
+            self._lanes = writer.lanes
+            self._report(f"writing heartbeats to {', '.join(lane.ledger.name for lane in writer.lanes)}")
+            left, cycle = self._seconds, 0
+            while left > 0:
+                claim.renew()
+                if cycle % LOCKS_PER_BASELINE == 0:
+                    self._update_baseline()
+                if stop.wait(min(LOCK_SECONDS, left)):
+                    break
+                left, cycle = left - LOCK_SECONDS, cycle + 1
+
+    @override
+    def status(self) -> str:
+        return ", ".join(f"{name} {seq}" for name, seq, _ in self.rows())
+
+    @override
+    def result(self) -> dict[str, object]:
+        return {"stores": [dict(zip(("store", "seq", "problem"), row, strict=True)) for row in self.rows()]}
+
+    def rows(self) -> list[tuple[str, int, str]]:
+        """List each store with its last acknowledged heartbeat and its current problem."""
+        return [
+            (lane.ledger.name, lane.acknowledged.seq if lane.acknowledged else 0, lane.problem) for lane in self._lanes
+        ]
+
+    def _alarm(self, store: str, problem: str) -> None:
+        send(self._settings.notify_urls, Notice(f"{store} does not accept heartbeats", problem, is_good=False))
+
+    def _update_baseline(self) -> None:
+        try:
+            describe_primary()
+        except errors.SettingsError as exc:
+            self._report(f"the baseline for drills is not saved: {exc.cause}")
+        except errors.TransientError as exc:
+            self._report(f"the baseline for drills will be saved later: {exc.cause}")

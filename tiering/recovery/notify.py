@@ -1,7 +1,6 @@
-"""Tell people: by the log always, and by webhook, e-mail, Slack and what else Apprise knows, as the settings say.
+"""Send notifications: always to the log, and to the configured Apprise channels (webhook, email, Slack and others).
 
-A channel that does not answer neither fails nor hides what it was to tell: each is tried by itself, for a bounded time,
-and what became of it is returned and shown beside the result.
+A failing channel never raises. Each is tried independently with a timeout, and its outcome is returned.
 """
 
 from __future__ import annotations
@@ -9,7 +8,6 @@ from __future__ import annotations
 import logging
 from collections.abc import Iterable
 from concurrent.futures import ThreadPoolExecutor
-from concurrent.futures import TimeoutError as TooLate
 from dataclasses import dataclass
 from urllib.parse import urlsplit
 
@@ -26,12 +24,12 @@ CONNECT_SECONDS, READ_SECONDS = 5, 10
 
 @dataclass(frozen=True, slots=True)
 class Notice:
-    """What people are told.
+    """A notification.
 
     Attributes:
         title: one line.
-        body: plain text; no secret.
-        is_good: nothing to be done.
+        body: plain text without secrets.
+        is_good: no action is needed.
     """
 
     title: str
@@ -41,28 +39,26 @@ class Notice:
 
 @dataclass(frozen=True, slots=True)
 class Delivery:
-    """What became of one channel: its kind (never its address), and why it failed; empty if it did not."""
+    """The outcome for one channel: its URL scheme (never its address), and why it failed; empty on success."""
 
     channel: str
     problem: str = ""
 
 
-def tell(urls: SecretStr | None, notice: Notice) -> tuple[Delivery, ...]:
-    """Tell a notice through every channel.
+def send(urls: SecretStr | None, notice: Notice) -> tuple[Delivery, ...]:
+    """Send a notice to every channel.
 
-    Args:
-        urls: of Apprise, parted by blanks or line ends: `json://host/path`, `mailto://user:password@host?to=…`,
-            `slack://…`; see https://appriseit.com/services/.
-        notice: what to tell.
+    `urls` are Apprise URLs separated by whitespace, such as `json://host/path`, `mailto://user:password@host?to=…` or
+    `slack://…`; see https://appriseit.com/services/.
     """
     log.log(logging.INFO if notice.is_good else logging.ERROR, "%s: %s", notice.title, " ".join(notice.body.split()))
-    words = urls.get_secret_value().split() if urls else []
-    return (Delivery("log"), *tell_all(((_kind(word), _open(word)) for word in words), notice))
+    each = urls.get_secret_value().split() if urls else []
+    return (Delivery("log"), *send_to(((_kind(url), _open(url)) for url in each), notice))
 
 
-def tell_all(channels: Iterable[tuple[str, apprise.NotifyBase | None]], notice: Notice) -> tuple[Delivery, ...]:
-    """Tell a notice through opened channels, side by side, none of them waited for longer than `SECONDS_MAX`."""
-    # Its debug lines quote addresses, which hold tokens.
+def send_to(channels: Iterable[tuple[str, apprise.NotifyBase | None]], notice: Notice) -> tuple[Delivery, ...]:
+    """Send a notice to open channels in parallel, waiting at most `SECONDS_MAX` for each."""
+    # Apprise's debug lines contain URLs, and so tokens.
     logging.getLogger("apprise").setLevel(logging.CRITICAL)
     opened = list(channels)
     if not opened:
@@ -77,13 +73,13 @@ def tell_all(channels: Iterable[tuple[str, apprise.NotifyBase | None]], notice: 
     deliveries = []
     for (name, _), future in zip(opened, sent, strict=True):
         if future is None:
-            deliveries.append(Delivery(name, "its address cannot be read; see https://appriseit.com/services/"))
+            deliveries.append(Delivery(name, "its URL is invalid; see https://appriseit.com/services/"))
             continue
         try:
             failure = future.exception(timeout=SECONDS_MAX)
-            problem = type(failure).__name__ if failure else "" if future.result() else "it refused or did not answer"
-        except TooLate:
-            problem = f"no answer within {SECONDS_MAX:.0f} s"
+            problem = type(failure).__name__ if failure else "" if future.result() else "refused or unreachable"
+        except TimeoutError:
+            problem = f"no response within {SECONDS_MAX:.0f} s"
         deliveries.append(Delivery(name, problem))
     pool.shutdown(wait=False, cancel_futures=True)
     for delivery in deliveries:
@@ -100,6 +96,6 @@ def _kind(url: str) -> str:
 
 
 def _open(url: str) -> apprise.NotifyBase | None:
-    # As text: a mail would else be HTML, and a chat's message its markup, with whatever stands in the data.
+    # Force plain text; otherwise values from the data would be interpreted as HTML or chat markup.
     bounded = url + ("&" if "?" in url else "?") + f"cto={CONNECT_SECONDS}&rto={READ_SECONDS}&format=text"
     return apprise.Apprise.instantiate(bounded, suppress_exceptions=True)

@@ -1,12 +1,16 @@
-"""Ask restored stores what the platform's components ask: only a right answer says that a component is back.
+"""Probes: the queries that the platform's components make, run on restored stores.
 
-One function for each of `PROBES` in `recovery/plan/drill.py`, by its name. Does not: judge how long it took.
+A component counts as recovered only if all of its probes succeed. `PROBES` in `plan/drill.py` lists them.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass
+from typing import Any
+
+from pydantic import SecretStr
 
 from tiering import errors
 from tiering.backup.interface import Restored
@@ -16,127 +20,112 @@ from tiering.lifecycle.plan import audit as chain
 from tiering.model import Form
 from tiering.model.backup import StoreName
 from tiering.model.recovery import Probe
+from tiering.model.text import plural
+from tiering.policy.parser import parse_policies
 from tiering.query.api import query
-from tiering.recovery.stores import probes as questions
+from tiering.recovery.stores import probes as queries
+from tiering.settings import Settings
 from tiering.stores.ledger import audit
-from tiering.stores.opening import Stores
+from tiering.stores.mongo.server.connection import with_database
+from tiering.stores.opening import Stores, open_stores
+
+NOWHERE = SecretStr("postgresql://nobody@127.0.0.1:1/nowhere")
+"""The URL of a server that was not restored: connections are refused immediately."""
 
 
 @dataclass(frozen=True, slots=True)
 class RestoredPlatform:
-    """Where a probe asks: the restored stores, opened as the platform's own."""
+    """The restored servers, and the same servers opened as the platform's stores."""
 
     stores: Stores
-    site: Mapping[str, str]
     copies: Mapping[StoreName, Restored]
 
 
-def ask(platform: RestoredPlatform, probe: Probe) -> str:
-    """Ask one question; return the answer in words.
+@contextmanager
+def open_restored(site: Mapping[str, str], copies: Sequence[Restored]) -> Iterator[Stores]:
+    """Open restored servers the way the platform opens its own."""
+    urls = {f"{copy.store}/{copy.source}": copy.url for copy in copies}
+    values: dict[str, Any] = {"s3_url": "http://127.0.0.1:1", "s3_access_key": "none", "s3_secret_key": "none"}
+    for tier in ("hot", "warm"):
+        url = urls.get("postgresql/main") or urls.get(f"postgresql/{tier}")
+        values[f"{tier}_pg_url"] = with_database(url, site[f"{tier}_pg"]) if url else NOWHERE
+        url = urls.get("mongodb/main") or urls.get(f"mongodb/{tier}")
+        if url and site.get(f"{tier}_mongo"):
+            values[f"{tier}_mongo_url"] = with_database(url, site[f"{tier}_mongo"])
+    for copy in copies:
+        if copy.store is StoreName.LAKE:
+            values |= {key: copy.facts[key] for key in ("s3_url", "s3_access_key", "s3_secret_key")}
+    values |= {key: site[key] for key in ("lake_bucket", "files_bucket") if key in site}
+    settings = Settings(_env_file=None, **values)  # type: ignore[call-arg]
+    with open_stores(settings, parse_policies(site["policies"], "the vault's policy file")) as stores:
+        yield stores
+
+
+def run_probe(platform: RestoredPlatform, probe: Probe) -> str:
+    """Run one probe and return a summary of its result.
 
     Raises:
-        TieringError: there is no answer, or it is not right.
+        TieringError: the query failed, or its result is wrong.
     """
-    return _QUESTIONS[probe.name](platform)
-
-
-def _redis(platform: RestoredPlatform) -> str:
-    slots, keys = questions.ask_redis(platform.copies[StoreName.REDIS].url)
-    return f"{slots} slots, {keys:,} keys"
+    return _BY_NAME[probe.name](platform)
 
 
 def _postgres(platform: RestoredPlatform) -> str:
-    number = questions.write_to_postgres(platform.stores.hot)
-    broken = audit_break(platform.stores)
-    if broken:
-        raise errors.VerificationError("ask", "PostgreSQL", f"the audit trail is broken: {broken}")
-    return f"transaction {number} committed, audit trail unbroken"
+    """Commit a transaction, and verify the audit trail's hash chain without its anchors in the lake's bucket."""
+    number = queries.write_to_postgres(platform.stores.hot)
+    links = (chain.Link(*link) for link in audit.links(platform.stores.warm))
+    if broken := next(chain.breaks(links, ()), None):
+        cause = f"the audit trail is broken: {broken.subject}: {broken.text}"
+        raise errors.VerificationError("probe", "PostgreSQL", cause)
+    return f"transaction {number} committed, audit trail intact"
 
 
-def _week(platform: RestoredPlatform) -> str:
-    symbol, bars, close = questions.week_of_a_symbol(platform.stores.warm)
-    return f"{bars:,} bars of {symbol}, the last at {close}"
-
-
-def _positions(platform: RestoredPlatform) -> str:
-    return f"{questions.count_of(platform.stores.hot, 'positions'):,} positions"
-
-
-def _mongo(platform: RestoredPlatform) -> str:
-    return f"a document written and read, {questions.write_to_mongo(platform.stores.hot_documents)} collections"
-
-
-def _sentiment(platform: RestoredPlatform) -> str:
-    return f"{questions.sentiment_by_symbol(platform.stores.hot_documents):,} symbols"
-
-
-def _results(platform: RestoredPlatform) -> str:
-    counts = questions.newest_documents(platform.stores.hot_documents, ["analysis_results"], "created_at")
-    return f"{counts['analysis_results']} results"
-
-
-def _sessions(platform: RestoredPlatform) -> str:
-    names = ["analysis_sessions", "research_reports"]
-    counts = questions.newest_documents(platform.stores.hot_documents, names, "created_at")
-    return " and ".join(f"{count} {name}" for name, count in counts.items())
-
-
-def _settings(platform: RestoredPlatform) -> str:
-    return f"settings of {questions.count_of(platform.stores.hot, 'user_configurations'):,} users"
-
-
-def _months(platform: RestoredPlatform) -> str:
+def _bars_by_month(platform: RestoredPlatform) -> str:
     statement = """SELECT date_trunc('month', ts) AS month, count(*) AS bars FROM market_bars
                    GROUP BY month ORDER BY month"""
     table = query(platform.stores, statement)
     if not table.num_rows:
-        raise errors.VerificationError("ask for", "market_bars", "no tier has one bar")
-    return f"{sum(table.column('bars').to_pylist()):,} bars in {table.num_rows} months"
+        raise errors.VerificationError("query", "market_bars", "no tier has any bars")
+    return f"{plural(sum(table.column('bars').to_pylist()), 'bar')} in {plural(table.num_rows, 'month')}"
 
 
-def _due(platform: RestoredPlatform) -> str:
+def _due_moves(platform: RestoredPlatform) -> str:
     stores = platform.stores
     moving = [d for d in stores.policies.datasets if d.state == "moves" and d.form is not Form.FILES]
     known = [d for d in moving if stores.ledger.knows(d.name)]
     plans = [lifecycle.plan_dataset(stores, dataset, platform.copies[StoreName.POSTGRESQL].at) for dataset in known]
-    units = questions.units_by_tier(stores.warm)
-    summary = ", ".join(f"{count} {tier}" for tier, count in units.items()) or "no units"
-    return f"{sum(len(plan.moves) for plan in plans)} moves due of {len(known)} datasets; {summary}"
+    units = ", ".join(f"{count} {tier}" for tier, count in queries.units_by_tier(stores.warm).items()) or "no units"
+    return f"{plural(sum(len(plan.moves) for plan in plans), 'move')} due in {plural(len(known), 'dataset')}; {units}"
 
 
-def _objects(platform: RestoredPlatform) -> str:
+def _fsck(platform: RestoredPlatform) -> str:
     checked = fsck(platform.stores, platform.copies[StoreName.POSTGRESQL].at, deep=True)
-    bad = [finding for finding in checked.findings if not finding.is_note]
-    if bad:
-        raise errors.FingerprintMismatch("check", bad[0].subject, f"{bad[0].text} ({len(bad)} findings)")
-    return f"{checked.units:,} units and {checked.objects:,} objects agree, {checked.rows:,} rows read again"
+    if bad := [finding for finding in checked.findings if not finding.is_note]:
+        raise errors.FingerprintMismatch("check", bad[0].subject, f"{bad[0].text} ({plural(len(bad), 'finding')})")
+    units, objects = plural(checked.units, "unit"), plural(checked.objects, "object")
+    return f"{units} and {objects} verified, {plural(checked.rows, 'row')} read"
 
 
 def _files(platform: RestoredPlatform) -> str:
     facts = platform.copies[StoreName.APPLICATION_DATA].facts
-    return f"{facts.get('files', 0)} files of {facts.get('bytes', 0)} bytes"
+    return f"files: {facts.get('files', 0)}, bytes: {facts.get('bytes', 0)}"
 
 
-def audit_break(stores: Stores) -> str:
-    """Compute the audit trail's chain again, without the heads noted in the lake's bucket; empty if it is unbroken."""
-    links = (chain.Link(*link) for link in audit.links(stores.warm))
-    first_break = next(chain.breaks(links, ()), None)
-    return f"{first_break.subject}: {first_break.text}" if first_break else ""
-
-
-_QUESTIONS: Mapping[str, Callable[[RestoredPlatform], str]] = {
-    "every slot answers and the snapshot's keys are there": _redis,
-    "it takes writes, and its ledger's chain is whole": _postgres,
-    "the last 7 days of one symbol": _week,
-    "the open positions": _positions,
-    "the cache in front of the bars": _redis,
-    "it takes writes, and every collection is there": _mongo,
-    "sentiment by symbol": _sentiment,
-    "the newest analysis results": _results,
-    "the newest sessions and reports": _sessions,
-    "the users' settings": _settings,
-    "bars by month over all tiers": _months,
-    "what is due to move, by the restored ledger": _due,
-    "every object that the ledger names": _objects,
+_BY_NAME: Mapping[str, Callable[[RestoredPlatform], str]] = {
+    "every slot is served": lambda p: queries.write_to_redis(p.copies[StoreName.REDIS].url),
+    "PostgreSQL accepts writes and the audit trail is intact": _postgres,
+    "the last 7 days of one symbol": lambda p: queries.week_of_a_symbol(p.stores.warm),
+    "the open positions": lambda p: plural(queries.count_rows(p.stores.hot, "positions"), "position"),
+    "the cache for the bars": lambda p: queries.write_to_redis(p.copies[StoreName.REDIS].url),
+    "MongoDB accepts writes and lists its collections": lambda p: queries.write_to_mongo(p.stores.hot_documents),
+    "sentiment by symbol": lambda p: queries.sentiment_by_symbol(p.stores.hot_documents),
+    "the newest analysis results": lambda p: queries.newest_documents(p.stores.hot_documents, "analysis_results"),
+    "the newest sessions and reports": lambda p: queries.newest_documents(
+        p.stores.hot_documents, "analysis_sessions", "research_reports"
+    ),
+    "the users' settings": lambda p: plural(queries.count_rows(p.stores.hot, "user_configurations"), "user"),
+    "bars by month over all tiers": _bars_by_month,
+    "the moves that are due": _due_moves,
+    "every object in the ledger": _fsck,
     "every file of the snapshot": _files,
 }

@@ -1,8 +1,7 @@
-"""Recover for real: bring stores back into the places where the platform will use them, all to one common moment.
+"""Disaster recovery: restore stores to the destinations that the platform will use, all to one recovery target.
 
-What lives in a place is overwritten only when a person approved, in words that name the moment and the places. What was
-brought back is verified as in a drill before it is said to be good.
-Does not: start the platform; that is a person's decision, by docs/runbooks/restore.md.
+A destination that is not empty is overwritten only after approval with a phrase that names the stores and the time.
+Restored data is verified as in a drill. The platform is not started afterwards; see docs/runbooks/restore.md.
 """
 
 from __future__ import annotations
@@ -26,7 +25,7 @@ LATEST = "latest"
 
 @dataclass(frozen=True, slots=True)
 class Step:
-    """One store's part: where it goes, what is there now (empty: nothing), what it rests on."""
+    """The recovery of one store: its destination, what that contains now (empty if nothing), and its backup."""
 
     store: StoreName
     source: str
@@ -37,49 +36,45 @@ class Step:
 
 @dataclass(frozen=True, slots=True)
 class RecoveryPlan:
-    """What a recovery will do, for a person to decide on. Holds no secret: places are shown without passwords."""
+    """The plan of a recovery, for approval. Destinations are shown without passwords."""
 
     at: datetime
     steps: tuple[Step, ...]
 
     @property
     def moment(self) -> str:
-        """The moment in words."""
+        """The recovery target as text."""
         return f"{self.at:%Y-%m-%d %H:%M:%S}Z"
 
     @property
     def needs_approval(self) -> bool:
-        """Tell whether anything lives in a place."""
+        """Whether any destination is not empty."""
         return any(step.occupant for step in self.steps)
 
     @property
     def phrase(self) -> str:
-        """The words with which a person approves."""
+        """The confirmation phrase that approves it."""
         stores = " ".join(step.store for step in self.steps if step.occupant) or "nothing"
         return f"overwrite {stores} with {self.moment}"
 
     @property
     def markdown(self) -> str:
-        """The plan as a page."""
-        lines = [
-            f"# Recovery to {self.moment}",
-            "",
-            "| store | rests on | goes to | what lives there |",
-            "|---|---|---|---|",
-        ]
+        """The plan as shown for approval."""
+        lines = [f"# Recovery to {self.moment}", ""]
+        lines += ["| store | backup | destination | current contents |", "|---|---|---|---|"]
         lines += [
             f"| {step.store}/{step.source} | {step.backup_id} "
             f"| {markdown(step.place)} | {markdown(step.occupant or 'nothing')} |"
             for step in self.steps
         ]
         if self.needs_approval:
-            lines += ["", f"**Something lives there and will be overwritten.** To approve, write: `{self.phrase}`"]
+            lines += ["", f"**Existing data will be overwritten.** To approve, write: `{self.phrase}`"]
         return "\n".join(lines)
 
 
 @dataclass(frozen=True, slots=True)
 class Recovered:
-    """What became of one store."""
+    """The outcome of one store's recovery."""
 
     store: StoreName
     place: str
@@ -88,26 +83,26 @@ class Recovered:
 
 
 def plan_recovery(sources: Sequence[StoreBackups], to: str, into: Mapping[str, str]) -> RecoveryPlan:
-    """Choose the common moment and look into the places. Changes nothing.
+    """Validate the recovery target and inspect the destinations, without changing anything.
 
-    `to` is an instant with time zone, or `latest`; `into` has places by `store` or `store/source`.
+    `to` is a time with a time zone, or `latest`. `into` has a destination for each `store` or `store/source`.
 
     Raises:
-        BadArgument: no such store, or the moment is in reach of none; the message says what is.
+        BadArgument: a store has no backups, or the target is not recoverable; the message gives the window.
     """
     chosen = _chosen(sources, into)
     windows = [backups.window() for backups, _ in chosen]
     points = choose_points(windows, 0)
     if not points:
-        raise errors.BadArgument("recover to", to, "there is no moment that all these stores can be brought back to")
+        raise errors.BadArgument("recover to", to, "these stores have no common recoverable time")
     newest, oldest = points[0].at, points[-1].at
     at = newest if to == LATEST else parse_instant(to, f"Write {LATEST}, or {EXAMPLE}.")
     if not oldest <= at <= newest:
-        cause = f"all these stores reach from {oldest.isoformat()} to {newest.isoformat()}"
-        raise errors.BadArgument("recover to", to, cause, "Choose a moment between; or fewer stores.")
+        cause = f"these stores are recoverable from {oldest.isoformat()} to {newest.isoformat()}"
+        raise errors.BadArgument("recover to", to, cause, "Choose a time in that window, or fewer stores.")
     if hole := find_hole(windows, at):
         cause = f"the archived oplog has a gap from {hole[0].isoformat()} to {hole[1].isoformat()}"
-        raise errors.BadArgument("recover to", to, cause, "Choose a moment before or after it; or fewer stores.")
+        raise errors.BadArgument("recover to", to, cause, "Choose a time before or after it, or fewer stores.")
     steps = tuple(
         Step(
             backups.store,
@@ -124,12 +119,11 @@ def plan_recovery(sources: Sequence[StoreBackups], to: str, into: Mapping[str, s
 def recover(
     sources: Sequence[StoreBackups], into: Mapping[str, str], plan: RecoveryPlan, approved_by: str
 ) -> list[Recovered]:
-    """Carry a plan out.
-
-    Where nobody approved, nothing that lives is touched.
+    """Run a plan. Without approval, only empty destinations are written.
 
     Raises:
-        HeldError: a place lives and nobody approved, or it did not live when the plan was made. Nothing was written.
+        HeldError: a destination is not empty, and either there is no approval or it was empty when the plan was made.
+            Nothing was written.
     """
     chosen = _chosen(sources, into)
     planned = {(step.store, step.source): step for step in plan.steps}
@@ -137,9 +131,10 @@ def recover(
         step = planned[backups.store, backups.source]
         occupant = backups.occupant(place)
         if occupant and (not approved_by or not step.occupant):
-            cause = f"{step.place} lives: {occupant}"
-            raise errors.HeldError("recover", backups.store, cause, f"A person has to approve: {plan.phrase!r}.")
-    log.warning("recovery to %s approved by %s", plan.moment, approved_by or "nobody: all places are empty")
+            cause = f"{step.place} is not empty: {occupant}"
+            raise errors.HeldError("recover", backups.store, cause, f"Approve it with {plan.phrase!r}.")
+    approval = f"approved by {approved_by}" if approved_by else "needs no approval: all destinations are empty"
+    log.warning("recovery to %s %s", plan.moment, approval)
     outcomes = []
     for backups, place in chosen:
         step = planned[backups.store, backups.source]
@@ -158,5 +153,5 @@ def _chosen(sources: Sequence[StoreBackups], into: Mapping[str, str]) -> list[tu
     for name, place in into.items():
         if name not in known or not place:
             hint = f"There are backups of {', '.join(sorted({f'{o.store}/{o.source}' for o in sources}))}."
-            raise errors.BadArgument("recover", name, "no backup of such a store, or no place for it", hint)
+            raise errors.BadArgument("recover", name, "it has no backups, or no destination was given", hint)
     return [(known[name], place) for name, place in into.items()]

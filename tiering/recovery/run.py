@@ -1,44 +1,41 @@
-"""What the parts of a drill share: its kit, its phases, its defects. What goes wrong is noted, and it goes on."""
+"""The state that the parts of a drill share: its kit, phases and defects."""
 
 from __future__ import annotations
 
 import logging
 import threading
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, contextmanager
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta
 
 from tiering import errors
-from tiering.backup.interface import Restored, StoreBackups
+from tiering.backup.interface import StoreBackups
 from tiering.backup.vault.encrypted import Vault
 from tiering.model.backup import StoreName
 from tiering.model.recovery import Component, Defect, Incident, Objective, Objectives, Phase, Scope
-from tiering.stores.opening import Stores
 
 log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True)
 class Kit:
-    """What a drill has.
+    """The inputs of a drill.
 
     Attributes:
-        cadence: how often each store is backed up, by the owner's schedule.
-        opened: opens the restored servers as the stores of the platform.
+        cadence: the backup interval of each store, according to the policy.
     """
 
     vault: Vault
     sources: Sequence[StoreBackups]
     objectives: Objectives
     cadence: Mapping[StoreName, timedelta]
-    opened: Callable[[Mapping[str, str], Sequence[Restored]], AbstractContextManager[Stores]]
 
 
 @dataclass(kw_only=True)
 class Findings:
-    """What a drill finds: phases and defects as they come, from several threads."""
+    """The phases, defects and notes of a drill. Thread-safe."""
 
     began: float = field(default_factory=time.monotonic)
     phases: list[Phase] = field(default_factory=list)
@@ -47,18 +44,18 @@ class Findings:
     lock: threading.Lock = field(default_factory=threading.Lock)
 
     def elapsed(self) -> float:
-        """Count the seconds since the drill began."""
+        """Return the seconds since the drill started."""
         return time.monotonic() - self.began
 
     def add_defect(self, code: str, subject: str, text: str) -> None:
-        """Note a defect."""
+        """Record a defect."""
         with self.lock:
             self.defects.append(Defect(code, subject, " ".join(text.split())))
         log.warning("drill: %s: %s: %s", code, subject, text)
 
     @contextmanager
     def phase(self, name: str, subject: str = "", code: str = "") -> Iterator[None]:
-        """Measure a phase; what goes wrong in it becomes a defect, of this `code` if one is given, and it goes on."""
+        """Time a phase. A TieringError in it is suppressed and recorded as a defect, with `code` if that is given."""
         began = self.elapsed()
         try:
             yield
@@ -73,14 +70,14 @@ class Findings:
 
 @dataclass
 class Run(Findings):
-    """The state of one drill of a recovery.
+    """The state of one recovery drill.
 
     Attributes:
-        incident_at: from where the RTO counts.
-        loss_until: back from where the RPO counts: the incident, or the corruption before it.
-        answered: when a component's last question was answered, in seconds from the drill's begin, and the answers.
-        failed: components one of whose questions was not answered.
-        reached: up to which moment each store's data is back.
+        incident_at: the RTO is measured from this time.
+        loss_until: the RPO is measured back from this time: the incident, or the corruption before it.
+        answered: for each component, when its last probe succeeded (seconds since the start), and the results.
+        failed: the components with a failed probe.
+        reached: the time up to which each store's data was restored.
     """
 
     kit: Kit
@@ -97,7 +94,7 @@ class Run(Findings):
 
 
 def code_of(error: errors.TieringError) -> str:
-    """Name the kind of defect that an error is."""
+    """Return the defect code for an error."""
     kinds: tuple[tuple[type[errors.TieringError], str], ...] = (
         (errors.KeyMissing, "wrong_key"),
         (errors.CorruptCopy, "corrupt_backup"),

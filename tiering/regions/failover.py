@@ -25,7 +25,7 @@ from tiering import errors
 from tiering.backup.plan.heartbeat import first_beat
 from tiering.model.recovery import Beat
 from tiering.model.regions import Picture, RegionPolicy, Role, Step, Switch, SwitchPlan
-from tiering.recovery.notify import Notice, tell
+from tiering.recovery.notify import Notice, send
 from tiering.regions.config import load_places, open_bucket, open_lease
 from tiering.regions.lease import TTL, RegionLease, Tenure
 from tiering.regions.plan.failover import plan_failover, still_writing
@@ -260,7 +260,7 @@ def open_failover(
         raise errors.SettingsError("fail over to", to, f"the witness {policy.witness} is not configured", hint)
 
     def announce(title: str, text: str) -> None:
-        tell(settings.notify_urls, Notice(title, text, is_good=True))
+        send(settings.notify_urls, Notice(title, text, is_good=True))
         report(f"{title}. {text}")
 
     return Failover(policy, to, partial(collect_status, settings, policy), lease, report, announce)

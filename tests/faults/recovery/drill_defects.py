@@ -24,8 +24,7 @@ from tiering.backup.plan.heartbeat import first_beat, next_beat
 from tiering.backup.vault.opening import vault_of
 from tiering.model.backup import StoreName, encode_position
 from tiering.model.recovery import Incident
-from tiering.recovery import api as cli_kit
-from tiering.recovery import shapes as expect
+from tiering.recovery import api, baseline
 from tiering.recovery.run import Kit
 from tiering.settings import RecoverySettings
 from tiering.stores.postgres.connection import execute
@@ -209,7 +208,7 @@ def wrong_key(p: Planting) -> None:
     other = SecretStr(base64.b64encode(secrets.token_bytes(32)).decode())
     settings = p.settings.model_copy(update={"backup_key": other})
     vault = vault_of(settings)
-    p.kit = lambda kit: replace(kit, sources=cli_kit.backed_up_sources(Catalogue(vault), None), vault=kit.vault)
+    p.kit = lambda kit: replace(kit, sources=api.backed_up_sources(Catalogue(vault), None), vault=kit.vault)
 
 
 def shipping_stopped(p: Planting) -> None:
@@ -230,8 +229,8 @@ def slow_copy(p: Planting) -> None:
 
 
 def never_described(p: Planting) -> None:
-    kit = cli_kit.kit_of(p.settings)
-    p.drop(*p.keys(expect.PREFIX))
+    kit = api.kit_of(p.settings)
+    p.drop(*p.keys(baseline.PREFIX))
     p.prepared = kit
 
 
@@ -240,14 +239,14 @@ def _missing_thing(thing: str) -> Callable[[Planting], None]:
 
     def plant(p: Planting) -> None:
         vault = vault_of(p.settings)
-        last = expect.newest(vault)
+        last = baseline.newest(vault)
         shapes = {name: dict(shape) for name, shape in last.shapes.items()}
         kind = "mongodb" if thing.startswith(("collection", "ttl")) else "postgresql"
         for name in shapes:
             if name.startswith(kind):
                 shapes[name][thing] = "as it was"
-        p.drop(*p.keys(expect.PREFIX))
-        expect.keep(vault, replace(last, shapes=shapes))
+        p.drop(*p.keys(baseline.PREFIX))
+        baseline.keep(vault, replace(last, shapes=shapes))
 
     return plant
 

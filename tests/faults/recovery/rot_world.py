@@ -51,8 +51,7 @@ from tiering.errors import CorruptCopy
 from tiering.model import Transition
 from tiering.model.backup import Backup, BackupKind, BackupState, StoreName, lsn_number
 from tiering.model.hash_slots import Slots
-from tiering.recovery import evidence
-from tiering.recovery import shapes as expect
+from tiering.recovery import baseline, evidence
 from tiering.stores.objects.s3 import S3Objects
 
 KEY = SecretStr(b64encode(bytes(range(32))).decode())
@@ -133,7 +132,7 @@ class RotWorld:
         steps += [Step(f"checks in the {RECORDS}{one.backup_id}", partial(self._checks, one)) for one in self.backups]
         steps += [Step(f"{one.store} {one.backup_id}", self._reads_of(one)) for one in self.backups]
         steps += [Step(f"log of timeline {number}", partial(self._log, number)) for number in self._timelines()]
-        steps.append(Step("expected", lambda: expect.around_moment(self.vault, self.taken_at)))
+        steps.append(Step("expected", lambda: baseline.around(self.vault, self.taken_at)))
         steps.append(Step("evidence", lambda: evidence.history(self.vault, [SIGNER.public])))
         return [self.watched(step) for step in steps]
 
@@ -328,6 +327,8 @@ def _fill_records(world: RotWorld) -> None:
         for state in (BackupState.VERIFIED, BackupState.FAILED, BackupState.PROVEN):
             catalogue.mark(backup, state, datetime.now(UTC), {"bytes": backup.size_bytes}, "of the past")
     world.taken_at = datetime.now(UTC)
-    expect.keep(vault, expect.Expected(world.taken_at, {"hot_pg": "trading"}, {"postgresql/trading": {"table a": "b"}}))
+    baseline.keep(
+        vault, baseline.Baseline(world.taken_at, {"hot_pg": "trading"}, {"postgresql/trading": {"table a": "b"}})
+    )
     for number in range(2):
         evidence.keep(vault, SIGNER, f"drill-{number}", {"passed": True, "rto_s": 41.2}, None)

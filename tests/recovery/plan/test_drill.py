@@ -1,4 +1,4 @@
-"""What an incident needs, which moments, and how a search for the last good one goes."""
+"""Drill planning: objectives, scope, recovery points, and the search for the last good one."""
 
 from __future__ import annotations
 
@@ -25,10 +25,10 @@ OBJECTIVES = parse_objectives(TEXT, "policies.yaml")
 NOON = datetime(2026, 11, 23, 12, tzinfo=UTC)
 
 
-def test_the_owners_objectives() -> None:
-    told = {one.tier: (set(map(str, one.components)), one.rto, one.rpo) for one in OBJECTIVES.tiers}
+def test_shipped_objectives() -> None:
+    found = {one.tier: (set(map(str, one.components)), one.rto, one.rpo) for one in OBJECTIVES.tiers}
     minutes = {n: timedelta(minutes=n) for n in (1, 15, 60, 240)}
-    assert told == {
+    assert found == {
         1: ({"redis", "postgresql_primary", "trading_api"}, minutes[15], minutes[1]),
         2: ({"mongodb", "analytics_api", "user_interface"}, minutes[60], minutes[15]),
         3: ({"reporting", "batch_jobs", "archival_data"}, minutes[240], minutes[60]),
@@ -58,11 +58,11 @@ BREAKS: list[tuple[str, Callable[[dict[str, Any]], Any]]] = [
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("said", "break_it"), BREAKS)
-def test_a_rule_that_is_broken_is_named(said: str, break_it: Callable[[dict[str, Any]], Any]) -> None:
+@pytest.mark.parametrize(("expected", "break_it"), BREAKS)
+def test_invalid_objectives_name_the_broken_rule(expected: str, break_it: Callable[[dict[str, Any]], Any]) -> None:
     document = yaml.safe_load(TEXT)
     break_it(document)
-    with pytest.raises(PolicyError, match=said):
+    with pytest.raises(PolicyError, match=expected):
         parse_objectives(yaml.safe_dump(document), "policies.yaml")
 
 
@@ -70,7 +70,7 @@ ABSENT = st.sampled_from([frozenset[StoreName](), frozenset({StoreName.APPLICATI
 
 
 @given(st.sampled_from(OBJECTIVES.tiers), st.sampled_from(list(Incident)), st.integers(0, 10**6), ABSENT)
-def test_every_component_in_scope_is_asked_something_that_the_restored_stores_can_answer(
+def test_every_component_in_scope_has_a_probe_for_the_restored_stores(
     objective: Any, incident: Incident, seed: int, absent: frozenset[StoreName]
 ) -> None:
     scope = drills.scope_of(objective, incident, OBJECTIVES.recoveries[incident], seed, absent)
@@ -95,7 +95,7 @@ def test_seeds_reach_every_store_of_a_partial_outage() -> None:
     assert failed == {(StoreName.POSTGRESQL,), (StoreName.REDIS,)}
 
 
-def test_points_are_the_latest_a_random_and_the_oldest_that_all_logs_reach() -> None:
+def test_points_are_the_latest_a_random_and_the_oldest_common_time() -> None:
     windows = [
         Window(StoreName.POSTGRESQL, "main", NOON - timedelta(days=3), NOON),
         Window(StoreName.MONGODB, "main", NOON - timedelta(days=2), NOON - timedelta(seconds=4)),
@@ -123,7 +123,7 @@ def test_no_point_lies_in_a_hole_of_any_store() -> None:
         assert all(hours[2] <= at <= hours[3] or hours[4] <= at <= hours[5] for at in points)
 
 
-def test_windows_that_do_not_meet_have_no_point() -> None:
+def test_disjoint_windows_have_no_point() -> None:
     early = Window(StoreName.POSTGRESQL, "main", NOON - timedelta(days=3), NOON - timedelta(days=2))
     late = Window(StoreName.MONGODB, "main", NOON - timedelta(days=1), NOON)
     assert drills.choose_points([early, late], 1) == ()
@@ -141,7 +141,7 @@ def test_the_last_good_point_is_found_in_at_most_log2_n_plus_1_restores(count: i
     assert len(verdicts) <= int(math.log2(count)) + 1
 
 
-def test_a_corruption_is_looked_for_where_a_query_can_tell_it() -> None:
+def test_corruption_search_prefers_postgresql() -> None:
     lake = Window(StoreName.LAKE, "main", NOON, NOON, (NOON,))
     mongo, pg = (Window(store, "main", NOON, NOON) for store in (StoreName.MONGODB, StoreName.POSTGRESQL))
     assert drills.choose_searched([lake, mongo, pg]) is pg

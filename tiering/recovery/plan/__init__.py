@@ -1,0 +1,1 @@
+"""Decisions of a drill and the format of its report, without I/O."""

@@ -1,7 +1,4 @@
-"""Decide about drills: what an incident needs brought back, which moments, and whether what was measured is enough.
-
-Does not: restore, ask a clock, or choose by chance: `seed` is given.
-"""
+"""Plan a drill: which stores to restore for an incident, to which recovery points, and which probes to run."""
 
 from __future__ import annotations
 
@@ -26,25 +23,25 @@ PG, MONGO, REDIS = StoreName.POSTGRESQL, StoreName.MONGODB, StoreName.REDIS
 LAKE, FILES, CONFIG = StoreName.LAKE, StoreName.APPLICATION_DATA, StoreName.CONFIGURATION
 
 PROBES = (
-    Probe("every slot answers and the snapshot's keys are there", Component.REDIS, frozenset({REDIS})),
-    Probe("it takes writes, and its ledger's chain is whole", Component.POSTGRESQL_PRIMARY, frozenset({PG})),
+    Probe("every slot is served", Component.REDIS, frozenset({REDIS})),
+    Probe("PostgreSQL accepts writes and the audit trail is intact", Component.POSTGRESQL_PRIMARY, frozenset({PG})),
     Probe("the last 7 days of one symbol", Component.TRADING_API, frozenset({PG})),
     Probe("the open positions", Component.TRADING_API, frozenset({PG})),
-    Probe("the cache in front of the bars", Component.TRADING_API, frozenset({REDIS})),
-    Probe("it takes writes, and every collection is there", Component.MONGODB, frozenset({MONGO})),
+    Probe("the cache for the bars", Component.TRADING_API, frozenset({REDIS})),
+    Probe("MongoDB accepts writes and lists its collections", Component.MONGODB, frozenset({MONGO})),
     Probe("sentiment by symbol", Component.ANALYTICS_API, frozenset({MONGO})),
     Probe("the newest analysis results", Component.ANALYTICS_API, frozenset({MONGO})),
     Probe("the newest sessions and reports", Component.USER_INTERFACE, frozenset({MONGO})),
     Probe("the users' settings", Component.USER_INTERFACE, frozenset({PG})),
     Probe("bars by month over all tiers", Component.REPORTING, frozenset({PG, LAKE})),
-    Probe("what is due to move, by the restored ledger", Component.BATCH_JOBS, frozenset({PG, MONGO, CONFIG})),
-    Probe("every object that the ledger names", Component.ARCHIVAL_DATA, frozenset({PG, LAKE})),
+    Probe("the moves that are due", Component.BATCH_JOBS, frozenset({PG, MONGO, CONFIG})),
+    Probe("every object in the ledger", Component.ARCHIVAL_DATA, frozenset({PG, LAKE})),
     Probe("every file of the snapshot", Component.ARCHIVAL_DATA, frozenset({FILES})),
 )
-"""What "recovered" means for each component: these questions are answered by the restored stores alone."""
+"""A component is recovered when its probes succeed on the restored stores alone. `recovery/probes.py` runs them."""
 
 
-# -- what to bring back --------------------------------------------------------------------------------------------
+# -- what to restore -----------------------------------------------------------------------------------------------
 
 
 def scope_of(
@@ -54,48 +51,48 @@ def scope_of(
     seed: int,
     absent: frozenset[StoreName] = frozenset(),
 ) -> Scope:
-    """Say which components and stores a recovery brings back; `absent` are stores that this platform does not have.
+    """Choose the components and stores to recover. `absent` are stores that this platform does not have.
 
-    Full: all of the tier and all that its components ask. Partial: of an outage, one store that failed (the seed says
-    which) and the components that ask it; of a degradation, a second, untouched copy of the tier's busiest store to
-    read from, since the one in place is up. What those components ask besides is restored as a stand-in.
+    A full recovery covers the tier and every store that its components use. A partial one covers one store and the
+    components that use it: after an outage, the failed store (chosen by `seed`); after a degradation, a separate copy
+    of the tier's busiest store to read from. Other stores that those components use are restored as stand-ins.
     """
     probes = [probe for probe in PROBES if probe.component in objective.components and not probe.stores & absent]
-    asked_of = {store for probe in probes for store in probe.stores}
-    stores = tuple(store for store in StoreName if store in asked_of)
+    used = {store for probe in probes for store in probe.stores}
+    stores = tuple(store for store in StoreName if store in used)
     if recovery is Recovery.FULL:
-        reason = "everything of the tier, and what its components ask"
+        reason = "the whole tier, and the stores that its components use"
         return Scope(recovery, objective.components, stores, stores, reason)
     if incident is Incident.PERFORMANCE_DEGRADATION:
         failed = max(stores, key=lambda store: sum(store in one.stores for one in probes))
-        why = "a copy to read from, of the busiest"
+        why = "a read copy of the busiest store"
     else:
-        failed, why = stores[choose(seed, f"{incident} tier {objective.tier}", len(stores))], "the one that failed"
-    asked = [probe for probe in probes if failed in probe.stores]
+        failed, why = stores[choose(seed, f"{incident} tier {objective.tier}", len(stores))], "the failed store"
+    affected = [probe for probe in probes if failed in probe.stores]
     components = tuple(
-        component for component in objective.components if any(probe.component is component for probe in asked)
+        component for component in objective.components if any(probe.component is component for probe in affected)
     )
-    needed = {store for probe in asked for store in probe.stores}
+    needed = {store for probe in affected for store in probe.stores}
     ordered = tuple(store for store in StoreName if store in needed)
     stand_ins = ", ".join(store for store in ordered if store is not failed)
-    reason = f"{why}: {failed}" + (f"; stand-ins for what is still up: {stand_ins}" if stand_ins else "")
+    reason = f"{why}: {failed}" + (f"; stand-ins for stores that are still up: {stand_ins}" if stand_ins else "")
     return Scope(recovery, components, (failed,), ordered, reason)
 
 
 def probes_of(scope: Scope) -> tuple[Probe, ...]:
-    """List the questions that the restored stores must answer: those that ask one of the failed ones."""
+    """List the probes to run: those of the scope's components that use a failed store."""
     failed, restored = set(scope.failed), set(scope.stores)
     mine = [probe for probe in PROBES if probe.component in scope.components and probe.stores <= restored]
     return tuple(probe for probe in mine if probe.stores & failed)
 
 
-# -- which moments -------------------------------------------------------------------------------------------------
+# -- which recovery points -----------------------------------------------------------------------------------------
 
 
 def choose_points(windows: Sequence[Window], seed: int) -> tuple[RecoveryPoint, ...]:
-    """Choose latest, random and oldest moment that every store can be brought back to.
+    """Choose the latest, a random and the oldest time to which every store can be restored.
 
-    Stores without a log follow with their last snapshot before the moment: they only say how early it may be.
+    A store without PITR uses its last snapshot before the target, so it only limits how early the target can be.
     """
     logged = [window for window in windows if not window.moments] or list(windows)
     if not logged:
@@ -124,24 +121,23 @@ def find_hole(windows: Sequence[Window], at: datetime) -> tuple[datetime, dateti
 
 
 def earliest(windows: Sequence[Window]) -> datetime:
-    """Return the first moment that every store can be brought back to."""
+    """Return the earliest time to which every store can be restored."""
     return max(min((*window.moments, window.ends)) if window.moments else window.begins for window in windows)
 
 
 def choose_searched(windows: Sequence[Window]) -> Window | None:
-    """Choose the store in which the last good moment is looked for: one with a log, PostgreSQL if it is among them.
+    """Choose the store to search for a corruption: one with PITR, preferably PostgreSQL.
 
-    What a person gives to tell good data from bad is a query for it, and its restores are the shortest.
+    The user's check is a PostgreSQL query, and PostgreSQL restores are the fastest.
     """
     logged = [window for window in windows if not window.moments]
     return min(logged, key=lambda window: window.store is not PG, default=None)
 
 
 def next_to_try(count: int, verdicts: Mapping[int, bool]) -> int | None:
-    """Choose the candidate to restore next when looking for the last good one; None when it is known.
+    """Choose the next candidate of the binary search for the last good one; None when the search is finished.
 
-    Candidates are ordered by age, the oldest first: what is bad stays bad. The last good one is then the greatest
-    index with a good verdict; there is none if even the oldest is bad. At most log2(count) + 1 are tried.
+    Candidates are ordered oldest first, and corrupt data stays corrupt. At most log2(count) + 1 are tried.
     """
     good = max((index for index, is_good in verdicts.items() if is_good), default=-1)
     bad = min((index for index, is_good in verdicts.items() if not is_good), default=count)
@@ -149,19 +145,16 @@ def next_to_try(count: int, verdicts: Mapping[int, bool]) -> int | None:
 
 
 def last_good(verdicts: Mapping[int, bool]) -> int | None:
-    """Name the last good candidate of a finished search."""
+    """Return the last good candidate of a finished search; None if even the oldest is bad."""
     return max((index for index, is_good in verdicts.items() if is_good), default=None)
 
 
 def choose(seed: int, purpose: str, count: int) -> int:
-    """Choose a number below `count`: the same for the same seed, another for another purpose."""
+    """Choose a number below `count`, deterministically from the seed and the purpose."""
     return int.from_bytes(hashlib.sha256(f"{seed} {purpose}".encode()).digest()[:8], "big") % max(1, count)
 
 
-# -- is that enough ------------------------------------------------------------------------------------------------
-
-
 def stale_by(newest: datetime, every: timedelta, now: datetime, grace: timedelta) -> timedelta | None:
-    """Say by how much the next backup is overdue; None if it is not."""
+    """Return by how much the next backup is overdue; None if it is not."""
     late = now - newest - every - grace
     return late if late > timedelta(0) else None

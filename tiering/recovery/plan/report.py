@@ -1,4 +1,4 @@
-"""Write a drill's report for people: what was promised, what was measured, what is wrong and what to do about it."""
+"""Format a drill's report: the objectives, the measurements, the defects and the next actions."""
 
 from __future__ import annotations
 
@@ -12,55 +12,55 @@ from tiering.model.recovery import DrillReport, Measured
 from tiering.model.text import markdown
 
 ACTIONS = {
-    "missing_backup": "Run the store's backup now, and find out why the scheduled one is not there: `tiering backups`.",
-    "stale_backup": "Look at the schedule and the last runs of the backup's deployment; run it now.",
-    "corrupt_backup": "Run a full backup now. Compare the bucket's versions of the object; look for who changed it.",
+    "missing_backup": "Back up the store now, and find out why the scheduled backup is missing: `tiering backups`.",
+    "stale_backup": "Check the schedule and the last runs of the backup's deployment, and run it now.",
+    "corrupt_backup": "Take a full backup now. Compare the object's versions in the bucket to find who changed it.",
     "wrong_key": "Fetch the key from its escrow (docs/runbooks/lost-key.md) before the backups are needed.",
-    "failed_verification": "Keep everything as it is, and look at the restored server's log of this run.",
-    "restore_failed": "Read the defect's text: it names the step. Repeat by hand with `tiering restore`.",
-    "unavailable": "Run the drill again; if the bucket stays away, see docs/runbooks/lost-region.md.",
-    "log_gap": "Take a full backup now: moments behind the gap cannot be brought back. Why was the log not shipped?",
-    "no_recovery_point": "The stores' logs do not reach a common moment: look at `tiering backups` for gaps.",
-    "no_common_point": "Heartbeats differ between stores: is `tiering heartbeat` running once, for all stores?",
-    "broken_chain": "Rows of the past were changed or lost: compare an older recovery point, find who wrote.",
-    "overshoot": "A restore ended after its moment: check clocks and the store's target handling.",
-    "undershoot": "A restore ended too early: part of the log is missing. Check the log's shipping.",
-    "other_history": "An older point is of another history: was there a restore in between? Take a full backup.",
-    "missing_extension": "Install the extension on the recovery servers, or note that it was dropped on purpose.",
+    "failed_verification": "Change nothing, and read the restored server's log from this run.",
+    "restore_failed": "The defect names the failed step. Repeat it manually with `tiering restore`.",
+    "unavailable": "Run the drill again. If the bucket stays unreachable, see docs/runbooks/lost-region.md.",
+    "log_gap": "Take a full backup now: times after the gap are not recoverable. Find out why archiving stopped.",
+    "no_recovery_point": "The stores have no common recoverable time: check `tiering backups` for archive gaps.",
+    "no_common_point": "Heartbeats differ between stores: check that one `tiering heartbeat` writes to all of them.",
+    "broken_chain": "Past rows were changed or lost: compare with an older recovery point, and find the writer.",
+    "overshoot": "A restore ended after its recovery target: check the clocks and how the store applies the target.",
+    "undershoot": "A restore ended before its recovery target: WAL or oplog is missing. Check the archiving.",
+    "other_history": "An older point has a different history, probably because of a restore. Take a full backup.",
+    "missing_extension": "Install the extension on the recovery servers, unless it was dropped on purpose.",
     "lost_role": "Roles are missing after a restore: check that the whole server is backed up, not one database.",
-    "lost_grant": "Rights are missing after a restore: applications would be refused.",
+    "lost_grant": "Privileges are missing after a restore, so applications would be denied access.",
     "lost_table": "A table or view is not in the backup.",
-    "lost_index": "An index is not there: queries would be slow. Check the backup's verification.",
+    "lost_index": "An index is missing, so queries would be slow. Check the backup's verification.",
     "lost_collection": "A collection is not in the backup.",
-    "ttl_deletion": "Drop the expiring index, or restore with expiry switched off: it deletes what was restored.",
-    "empty_redis": "The snapshot loads as nothing: check that it is started without the append-only file.",
-    "wrong_slot_map": "Slots of the snapshot and of the restored cluster differ: take a new snapshot set.",
-    "slow_probe": "Queries of the restored copy are too slow: larger servers, or warm them.",
+    "ttl_deletion": "Drop the TTL index, or restore with expiry disabled: it deletes restored documents.",
+    "empty_redis": "The snapshot loads no keys: check that the server starts without the append-only file.",
+    "wrong_slot_map": "The hash slots of the snapshot and the restored cluster differ: take a new snapshot set.",
+    "slow_probe": "Queries on the restored servers are too slow: use larger servers, or warm their caches.",
     "wrong_region": "Correct the address in that region's .env file: a failover would not reach that region.",
-    "copy_silent": "Start the server there, or correct its address in that region's .env file.",
-    "copy_unfit": "Do what the defect's text says: until then a failover is refused.",
-    "copy_stands_still": "It runs and gets nothing: read its log. A PostgreSQL whose slot is gone is copied anew.",
-    "object_missing": "Run `tiering mirror --once`, and find out why the mirror did not bring it.",
-    "object_differs": "See which of the two is right (`tiering fsck`); a wrong one is copied anew once it is deleted.",
-    "no_mirror": "Create the bucket there; `tiering mirror` fills it.",
+    "copy_silent": "Start the server in that region, or correct its address in the region's .env file.",
+    "copy_unfit": "Fix what the defect describes; until then a failover is refused.",
+    "copy_stands_still": "Replication has stalled: read the replica's log. Clone a standby again if its slot is gone.",
+    "object_missing": "Run `tiering mirror --once`, and find out why the mirror did not copy the object.",
+    "object_differs": "Find the correct copy with `tiering fsck`. Delete a wrong mirror copy to have it copied again.",
+    "no_mirror": "Create the bucket in that region; `tiering mirror` fills it.",
     "no_guard": "Run `tiering guard` in the primary region, as a service.",
-    "guard_silent": "The primary region's guard does not run, or does not reach the witness: read its log.",
-    "witness_unwritable": "Nobody could take over: check address, keys and rights of the witness's bucket.",
-    "failover_failed": "Read the defect's text: it names the step that people would have stood before.",
+    "guard_silent": "The primary region's guard is not running or cannot reach the witness: read its log.",
+    "witness_unwritable": "No failover is possible: check the witness bucket's address, credentials and permissions.",
+    "failover_failed": "The defect names the step at which a real failover would have stopped.",
 }
-"""Defect → what to do next."""
+"""The next action for each defect code."""
 
-_ANY_ACTION = "Read the defect's text and look at the run's log."
+_ANY_ACTION = "Read the defect's description and the run's log."
 
 
 def title_of(report: DrillReport) -> str:
-    """Say the result in one line."""
+    """Return the result in one line."""
     result = "passed" if report.passed else "FAILED"
     return f"Drill {f'tier {report.tier}, ' if report.tier else ''}{report.incident}: {result}"
 
 
 def summary_of(report: DrillReport) -> str:
-    """Say the result in a few lines of plain text, for notifications."""
+    """Return the result in a few lines of plain text, for notifications."""
     lines = [title_of(report)]
     lines += [
         f"{measured.component}: {_light(measured)}; RTO {_span(measured.rto)} of {_span(measured.rto_objective)}, "
@@ -72,15 +72,15 @@ def summary_of(report: DrillReport) -> str:
 
 
 def markdown_of(report: DrillReport, notifications: Sequence[tuple[str, str]] = (), evidence: str = "") -> str:
-    """Write the page that a manager reads. `notifications`: (channel, problem) of each."""
+    """Return the full report as Markdown. `notifications` has the channel and the problem of each delivery."""
     took = (report.ended_at - report.began_at).total_seconds()
     lines = [f"# {title_of(report)}", ""]
-    bad = "**Do not rely on this recovery before it is repaired.**"
-    lines += ["Everything came back in time." if report.passed else bad, ""]
+    bad = "**Do not rely on this recovery until the problems below are fixed.**"
+    lines += ["Every component was recovered within its objectives." if report.passed else bad, ""]
     lines += [
-        f"{report.recovery.capitalize()} recovery: {report.scope}. Begun {_at(report.began_at)}, {took:.0f} s in all.",
+        f"{report.recovery.capitalize()} recovery: {report.scope}. Started {_at(report.began_at)}, took {took:.0f} s.",
         "",
-        "| component | result | RTO measured | promised | RPO measured | promised |",
+        "| component | result | RTO measured | objective | RPO measured | objective |",
         "|---|---|---|---|---|---|",
     ]
     lines += [
@@ -91,19 +91,19 @@ def markdown_of(report: DrillReport, notifications: Sequence[tuple[str, str]] = 
     lines += ["", "## Defects" if report.defects else "No defects.", ""]
     lines += [f"- **{defect.code}** ({markdown(defect.subject)}): {markdown(defect.text)}" for defect in report.defects]
     lines += ["", "## Next actions", "", *(f"1. {action}" for action in actions_of(report)), ""]
-    lines += ["## What was brought back", ""]
+    lines += ["## Recovery points", ""]
     lines += [f"- {point.pick}: {_at(point.at)}" for point in report.points]
     if report.common_seq:
         lines.append(f"- all stores agree up to heartbeat {report.common_seq:,}")
     lines += [f"- {markdown(note)}" for note in report.notes]
-    lines += ["", "## What was asked", ""]
+    lines += ["", "## Probes", ""]
     lines += [f"- {measured.component}: {markdown(measured.text)}" for measured in report.measured]
-    lines += ["", "## Where the time went", "", "| phase | of | seconds |", "|---|---|---|"]
+    lines += ["", "## Timing", "", "| phase | subject | seconds |", "|---|---|---|"]
     lines += [f"| {phase.name} | {markdown(phase.subject)} | {phase.seconds:.1f} |" for phase in report.phases]
     if notifications:
-        lines += ["", "## Who was told", ""]
+        lines += ["", "## Notifications", ""]
         lines += [
-            f"- {channel}: {'NOT REACHED: ' + markdown(problem) if problem else 'told'}"
+            f"- {channel}: {'NOT REACHED: ' + markdown(problem) if problem else 'sent'}"
             for channel, problem in notifications
         ]
     if evidence:
@@ -112,22 +112,20 @@ def markdown_of(report: DrillReport, notifications: Sequence[tuple[str, str]] = 
 
 
 def actions_of(report: DrillReport) -> list[str]:
-    """List what to do next, each thing once."""
+    """List the next actions, without duplicates."""
     actions = [ACTIONS.get(defect.code, _ANY_ACTION) for defect in report.defects]
     for measured in report.measured:
         if measured.rto is not None and measured.rto > measured.rto_objective:
-            actions.append(
-                f"{measured.component} took too long: see where the time went; larger servers, or smaller backups."
-            )
+            actions.append(f"{measured.component} missed its RTO: see Timing; use larger servers or smaller backups.")
         if measured.rpo is not None and measured.rpo > measured.rpo_objective:
-            actions.append(f"{measured.component} lost more than promised: back up or ship its log more often.")
+            actions.append(f"{measured.component} missed its RPO: back up, or archive WAL or oplog, more often.")
         if not measured.is_recovered and not report.defects:
-            actions.append(f"{measured.component} did not come back.")
-    return list(dict.fromkeys(actions)) or ["None. The next drill comes by its schedule."]
+            actions.append(f"{measured.component} was not recovered.")
+    return list(dict.fromkeys(actions)) or ["None. The next drill runs on schedule."]
 
 
 def codes_of(report: DrillReport) -> tuple[str, ...]:
-    """List why a drill failed, in codes: its defects, and the objectives that were missed."""
+    """List the codes of a drill's defects and missed objectives."""
     missed = []
     for measured in report.measured:
         missed += ["rto_missed"] if measured.rto is not None and measured.rto > measured.rto_objective else []
@@ -137,7 +135,7 @@ def codes_of(report: DrillReport) -> tuple[str, ...]:
 
 
 def document_of(report: DrillReport) -> dict[str, Any]:
-    """Turn a report into JSON, with its verdict: what evidence signs."""
+    """Convert a report and its verdict to the JSON document that is signed as evidence."""
     plain: dict[str, Any] = _plain(asdict(report))
     return plain | {"passed": report.passed, "failed_by": list(codes_of(report))}
 
@@ -159,7 +157,7 @@ def _light(measured: Measured) -> str:
         return "GREEN: met"
     if not measured.is_recovered:
         return "RED: not recovered"
-    return "RED: too late" if measured.rto is None or measured.rto > measured.rto_objective else "RED: too much lost"
+    return "RED: RTO missed" if measured.rto is None or measured.rto > measured.rto_objective else "RED: RPO missed"
 
 
 def _span(length: timedelta | None) -> str:

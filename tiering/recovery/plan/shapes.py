@@ -1,12 +1,11 @@
-"""Compare what a restored server has with what the primary had: extensions, roles, grants, tables, indexes.
+"""Compare the schema of a restored server with the primary's: extensions, roles, grants, tables and indexes.
 
-A shape is a mapping of thing to description, as `stores/servers/shapes.py` takes it. Data is none of it.
+A shape maps each schema object to its description; see `stores/servers/shapes.py`. It contains no data.
 """
 
 from __future__ import annotations
 
 from collections.abc import Mapping
-from datetime import datetime
 
 from tiering.model.recovery import Defect
 
@@ -25,32 +24,25 @@ CODES = {
     "index": "lost_index",
     "ttl": "ttl_deletion",
 }
-"""First word of a thing → the defect that its absence is."""
-
-
-def around(instants: Mapping[str, datetime], at: datetime) -> tuple[str | None, str | None]:
-    """Name the last shape taken at or before a moment, and the first one after it."""
-    before = max((item for item in instants.items() if item[1] <= at), key=lambda item: item[1], default=None)
-    after = min((item for item in instants.items() if item[1] > at), key=lambda item: item[1], default=None)
-    return (before[0] if before else None, after[0] if after else None)
+"""The defect code for a missing object, by the first word of its name."""
 
 
 def compare(subject: str, before: Shape, after: Shape | None, restored: Shape) -> tuple[Defect, ...]:
-    """List what a restored server lacks or has otherwise.
+    """List the objects that are missing or different on a restored server.
 
-    Only what was the same before and after the moment is demanded: in between anybody may have changed it. An index
-    that lets documents expire is a defect where the primary had none.
+    Only objects that were the same before and after the recovery target are required, because the others changed at an
+    unknown time. A TTL index that the primary did not have is also a defect.
     """
     defects = []
     for item, description in before.items():
         if after is not None and after.get(item) != description:
             continue
         if item not in restored:
-            defects.append(Defect(CODES.get(item.split()[0], "changed"), subject, f"{item} is not there"))
+            defects.append(Defect(CODES.get(item.split()[0], "changed"), subject, f"{item} is missing"))
         elif restored[item] != description:
             defects.append(Defect("changed", subject, f"{item}: {restored[item]}, expected {description}"))
     known = set(before) | set(after or {})
     for item in restored:
         if item.split()[0] == "ttl" and item not in known:
-            defects.append(Defect("ttl_deletion", subject, f"{item} lets documents expire that the primary kept"))
+            defects.append(Defect("ttl_deletion", subject, f"{item} expires documents that the primary kept"))
     return tuple(defects)

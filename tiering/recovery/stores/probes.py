@@ -1,8 +1,8 @@
-"""Questions that the platform's components ask of their stores, for probes of restored servers. They keep nothing."""
+"""The queries of the drill's probes. They leave no data behind; most return a summary for the report."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from contextlib import closing
 from datetime import timedelta
 from typing import Any
 
@@ -11,6 +11,7 @@ from pymongo import DESCENDING
 
 from tiering import errors
 from tiering.model.hash_slots import SLOTS
+from tiering.model.text import plural
 from tiering.stores.mongo.documents import Documents
 from tiering.stores.mongo.errors import mapped
 from tiering.stores.postgres.connection import Postgres, execute, fetch, fetch_one
@@ -19,7 +20,7 @@ from tiering.stores.servers.heartbeat import TAGS
 
 
 def write_to_postgres(database: Postgres) -> int:
-    """Make it commit a transaction that leaves nothing; return the transaction's number.
+    """Commit a transaction that changes nothing, and return its ID.
 
     Raises:
         StoreUnavailable: it is still in recovery, or read-only.
@@ -33,37 +34,36 @@ def write_to_postgres(database: Postgres) -> int:
     return int(number[0]) if number else 0
 
 
-def week_of_a_symbol(database: Postgres) -> tuple[str, int, Any]:
-    """Read the last 7 days of the newest bar's symbol: its name, the number of bars, the last close."""
-    with database.transaction("ask for", "market_bars", read_only=True) as connection:
+def week_of_a_symbol(database: Postgres) -> str:
+    """Read the last 7 days of the symbol that has the newest bar."""
+    with database.transaction("query", "market_bars", read_only=True) as connection:
         newest = fetch_one(connection, "SELECT symbol, ts FROM live.market_bars ORDER BY ts DESC LIMIT 1")
         if newest is None:
-            raise errors.VerificationError("ask for", "market_bars", "there is not one bar")
+            raise errors.VerificationError("query", "market_bars", "it has no bars")
         statement = """SELECT count(*), (array_agg(close ORDER BY ts DESC))[1] FROM live.market_bars
                        WHERE symbol = %s AND ts > %s"""
-        row = fetch_one(connection, statement, (newest[0], newest[1] - timedelta(days=7)))
-    return (newest[0], row[0], row[1]) if row else (newest[0], 0, None)
+        [(bars, close)] = fetch(connection, statement, (newest[0], newest[1] - timedelta(days=7)))
+    return f"{plural(bars, 'bar')} of {newest[0]}, last close {close}"
 
 
-def count_of(database: Postgres, table: str) -> int:
-    """Count the rows of one of the state tables of the hot tier, reading each."""
+def count_rows(database: Postgres, table: str) -> int:
+    """Count the rows of a state table in the hot tier, reading each of them."""
     statements = {
         "positions": "SELECT count(*), count(DISTINCT user_id || symbol), sum(quantity) FROM hot.positions",
         "user_configurations": "SELECT count(*), sum(length(settings::text)) FROM hot.user_configurations",
     }
-    with database.transaction("ask for", table, read_only=True) as connection:
-        row = fetch_one(connection, statements[table])
-    return int(row[0]) if row else 0
+    with database.transaction("query", table, read_only=True) as connection:
+        return int(fetch(connection, statements[table])[0][0])
 
 
 def units_by_tier(database: Postgres) -> dict[str, int]:
-    """Count the units of the ledger."""
-    with database.transaction("ask for", "the ledger", read_only=True) as connection:
+    """Count the ledger's units in each tier."""
+    with database.transaction("query", "the ledger", read_only=True) as connection:
         return dict(fetch(connection, "SELECT tier, count(*) FROM tiering.unit GROUP BY tier ORDER BY tier"))
 
 
-def write_to_mongo(database: Documents) -> int:
-    """Make it store and return one document, and drop it; return the number of collections."""
+def write_to_mongo(database: Documents) -> str:
+    """Write, read and drop one document, and list the collections."""
     with mapped("write to", database.name):
         probe = database._collection("tiering_drill_probe")
         probe.insert_one({"_id": "probe"})
@@ -71,52 +71,45 @@ def write_to_mongo(database: Documents) -> int:
         probe.drop()
         names = database._database.list_collection_names()
     if count != 1:
-        raise errors.VerificationError("write to", database.name, "what was written is not there")
-    return len(names)
+        raise errors.VerificationError("write to", database.name, "a write could not be read back")
+    return f"a document written and read, {plural(len(names), 'collection')}"
 
 
-def sentiment_by_symbol(database: Documents) -> int:
-    """Average the sentiment by symbol, as the analytics do; return the number of symbols."""
+def sentiment_by_symbol(database: Documents) -> str:
+    """Average the sentiment by symbol, as the analytics do."""
     pipeline: list[dict[str, Any]] = [
         {"$match": {"score": {"$exists": True}}},
         {"$group": {"_id": "$symbol", "score": {"$avg": "$score"}, "posts": {"$sum": "$post_count"}}},
     ]
-    with mapped("ask for", "social_sentiment"):
-        return len(list(database._collection("social_sentiment").aggregate(pipeline)))
+    with mapped("query", "social_sentiment"):
+        return plural(len(list(database._collection("social_sentiment").aggregate(pipeline))), "symbol")
 
 
-def newest_documents(database: Documents, collections: Sequence[str], time_field: str) -> dict[str, int]:
-    """Read the 20 newest documents of each collection; return how many came."""
-    counts = {}
-    with mapped("ask for", ", ".join(collections)):
-        for name in collections:
-            cursor = database._collection(name).find().sort(time_field, DESCENDING).limit(20)
-            counts[name] = sum(1 for _ in cursor)
-    return counts
+def newest_documents(database: Documents, *collections: str) -> str:
+    """Read the 20 newest documents of each collection."""
+    with mapped("query", ", ".join(collections)):
+        cursors = {name: database._collection(name).find().sort("created_at", DESCENDING) for name in collections}
+        return " and ".join(f"{len(list(cursor.limit(20)))} {name}" for name, cursor in cursors.items())
 
 
-def ask_redis(url: SecretStr) -> tuple[int, int]:
-    """Write and read a key in every eighth of the slots; return how many slots are served, and how many keys there are.
+def write_to_redis(url: SecretStr) -> str:
+    """Write and read a key in every eighth of the hash slots, and count all keys.
 
     Raises:
-        VerificationError: a slot is not served, or a key did not come back.
+        VerificationError: a slot is not served, or a key could not be read back.
     """
-    with redis_mapped("ask", "Redis"):
-        client = connect_redis(url)
-        try:
-            for tag in TAGS:
-                key = f"tiering:drill:{{{tag}}}"
-                client.set(key, tag, ex=60)
-                if client.get(key) != tag:
-                    raise errors.VerificationError("ask", "Redis", f"what was written to {key} did not come back")
-                client.unlink(key)
-            if not hasattr(client, "cluster_info"):
-                return SLOTS, int(client.dbsize())
-            info = client.cluster_info()
+    with redis_mapped("probe", "Redis"), closing(connect_redis(url)) as client:
+        for tag in TAGS:
+            key = f"tiering:drill:{{{tag}}}"
+            client.set(key, tag, ex=60)
+            if client.get(key) != tag:
+                raise errors.VerificationError("probe", "Redis", f"{key} could not be read back")
+            client.unlink(key)
+        where = {}
+        if hasattr(client, "cluster_info"):
+            info, where = client.cluster_info(), {"target_nodes": client.PRIMARIES}
             first = info if "cluster_state" in info else next(iter(info.values()))
             served = int(first["cluster_slots_ok"])
             if first["cluster_state"] != "ok" or served != SLOTS:
-                raise errors.VerificationError("ask", "Redis", f"{served} of {SLOTS} slots are served")
-            return served, int(client.dbsize(target_nodes=client.PRIMARIES))
-        finally:
-            client.close()
+                raise errors.VerificationError("probe", "Redis", f"{served} of {SLOTS} slots are served")
+        return f"{SLOTS} slots, {plural(int(client.dbsize(**where)), 'key')}"

@@ -1,6 +1,6 @@
-"""The heartbeat ledger in each kind of store: a table, a collection, streams, and an object now and then.
+"""The heartbeat ledger in each kind of store: a table, a collection, Redis streams, and objects in a bucket.
 
-Does not: know what follows from what (backup/plan/heartbeat.py), or when to write (recovery/heartbeat.py).
+`backup/plan/heartbeat.py` defines the chain of heartbeats, and `recovery/heartbeat.py` writes it.
 """
 
 from __future__ import annotations
@@ -10,10 +10,10 @@ import io
 import json
 import threading
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
-from typing import Any, Protocol, cast
+from typing import Any, Protocol
 
 from psycopg2.extras import execute_values
 from pydantic import SecretStr
@@ -34,9 +34,10 @@ PREFIX = "heartbeat/"
 _BYTES_MAX = 1 << 20
 KEY = "tiering:heartbeat:{%s}"
 TAGS = ("03", "0b", "02", "0c", "01", "0d", "00", "0a")
-"""Hash tags of eight slots, one in every eighth of the slots: a beat reaches every master of up to eight."""
+"""Hash tags that map to one slot in every eighth of the slots, so a heartbeat reaches each of up to eight masters."""
 
 STREAM_LENGTH = 900
+_EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 
 _TABLE = """
 CREATE SCHEMA IF NOT EXISTS tiering;
@@ -52,7 +53,7 @@ CREATE INDEX IF NOT EXISTS heartbeat_at ON tiering.heartbeat (at);
 
 
 class BeatLedger(Protocol):
-    """The heartbeats of one store. Methods raise StoreUnavailable while it does not answer; trying again is allowed."""
+    """The heartbeats of one store. Methods raise StoreUnavailable while it is unreachable, and can be retried."""
 
     @property
     def name(self) -> str:
@@ -60,16 +61,16 @@ class BeatLedger(Protocol):
 
     @property
     def every(self) -> timedelta:
-        """How often it takes a beat."""
+        """The interval between its heartbeats."""
 
     def append(self, beats: Sequence[Beat]) -> None:
-        """Store beats in order, safe from a crash of the server when it returns; one that is there already stays."""
+        """Store heartbeats durably and in order. Duplicates are ignored."""
 
     def read(self, limit: int) -> list[Beat]:
-        """Return the newest beats, the oldest of them first."""
+        """Return the newest heartbeats, oldest first."""
 
     def forget(self, before: datetime) -> None:
-        """Drop beats older than this; they were only good for restores to their time."""
+        """Delete the heartbeats older than a time; only restores to their time needed them."""
 
 
 @dataclass(frozen=True)
@@ -81,31 +82,30 @@ class PostgresBeats:
     every: timedelta = timedelta(seconds=1)
 
     def prepare(self) -> None:
-        """Create the table; may be called again."""
+        """Create the table if it does not exist."""
         with self.database.transaction("prepare heartbeat", self.name) as connection:
-            # Two who create the same thing at once collide in the catalogue: `tiering install` makes the schema, too.
+            # `tiering install` also creates the schema, and concurrent CREATEs conflict in the system catalog.
             execute(connection, "SELECT pg_advisory_xact_lock(hashtextextended('tiering.install', 0))")
             execute(connection, _TABLE)
 
     def append(self, beats: Sequence[Beat]) -> None:
-        """See `BeatLedger.append`."""
-        rows = [(beat.chain, beat.seq, beat.at, beat.digest) for beat in beats]
-        statement = "INSERT INTO tiering.heartbeat (chain, seq, at, digest) VALUES %s ON CONFLICT DO NOTHING"
+        """Insert heartbeats, ignoring duplicates."""
         try:
-            self._insert(statement, rows)
+            self._insert(beats)
         except errors.NotFound:
             self.prepare()
-            self._insert(statement, rows)
+            self._insert(beats)
 
-    def _insert(self, statement: str, rows: list[tuple[Any, ...]]) -> None:
+    def _insert(self, beats: Sequence[Beat]) -> None:
+        statement = "INSERT INTO tiering.heartbeat (chain, seq, at, digest) VALUES %s ON CONFLICT DO NOTHING"
         with (
             self.database.transaction("append heartbeat", self.name, lock_timeout_ms=2000) as connection,
             connection.cursor() as cursor,
         ):
-            execute_values(cursor, statement, rows, page_size=1000)
+            execute_values(cursor, statement, [(b.chain, b.seq, b.at, b.digest) for b in beats], page_size=1000)
 
     def read(self, limit: int) -> list[Beat]:
-        """See `BeatLedger.read`."""
+        """Return the newest heartbeats, oldest first."""
         statement = "SELECT chain, seq, at, digest FROM tiering.heartbeat ORDER BY at DESC, seq DESC LIMIT %s"
         with self.database.transaction("read heartbeat", self.name, read_only=True) as connection:
             try:
@@ -116,7 +116,7 @@ class PostgresBeats:
         return [Beat(chain, seq, at.astimezone(UTC), digest) for chain, seq, at, digest in reversed(rows)]
 
     def forget(self, before: datetime) -> None:
-        """See `BeatLedger.forget`."""
+        """Delete the heartbeats older than a time."""
         with self.database.transaction("forget heartbeats", self.name) as connection:
             execute(connection, "DELETE FROM tiering.heartbeat WHERE at < %s", (before,))
 
@@ -130,12 +130,8 @@ class MongoBeats:
     every: timedelta = timedelta(seconds=1)
 
     def append(self, beats: Sequence[Beat]) -> None:
-        """See `BeatLedger.append`."""
-        documents = [
-            {"_id": f"{beat.chain}:{beat.seq:012d}", "chain": beat.chain, "seq": beat.seq, "at": beat.at}
-            | {"digest": beat.digest}
-            for beat in beats
-        ]
+        """Insert heartbeats, ignoring duplicates."""
+        documents = [{"_id": f"{beat.chain}:{beat.seq:012d}", **_fields(beat), "at": beat.at} for beat in beats]
         with mapped("append heartbeat", self.name):
             try:
                 self.database._collection(COLLECTION).insert_many(documents, ordered=False)
@@ -144,25 +140,21 @@ class MongoBeats:
                     raise
 
     def read(self, limit: int) -> list[Beat]:
-        """See `BeatLedger.read`."""
+        """Return the newest heartbeats, oldest first."""
         with mapped("read heartbeat", self.name):
             order = [("at", DESCENDING), ("seq", DESCENDING)]
             documents = list(self.database._collection(COLLECTION).find().sort(order).limit(limit))
-        # Dates come as milliseconds, since the store of documents keeps those beyond Python's years.
-        epoch = datetime(1970, 1, 1, tzinfo=UTC)
-        beats = [
-            (d["chain"], int(d["seq"]), epoch + timedelta(milliseconds=int(d["at"])), d["digest"]) for d in documents
-        ]
-        return [Beat(*beat) for beat in reversed(beats)]
+        # The client returns dates as milliseconds, to support those beyond Python's range of years.
+        return [_beat(document, COLLECTION) for document in reversed(documents)]
 
     def forget(self, before: datetime) -> None:
-        """See `BeatLedger.forget`."""
+        """Delete the heartbeats older than a time."""
         with mapped("forget heartbeats", self.name):
             self.database._collection(COLLECTION).delete_many({"at": {"$lt": before}})
 
 
 class RedisBeats:
-    """Eight streams, spread over the slots, so that every master has one. What counts is what all of them have."""
+    """Eight streams spread over the hash slots, so that every master has one."""
 
     every = timedelta(seconds=1)
 
@@ -173,7 +165,7 @@ class RedisBeats:
         self._lock = threading.Lock()
 
     def append(self, beats: Sequence[Beat]) -> None:
-        """See `BeatLedger.append`. As safe from a crash as the server's `appendfsync` makes it: a second."""
+        """Append to every stream. Durability depends on the server's `appendfsync`: usually one second."""
         with self._answering("append heartbeat"):
             for tag in TAGS:
                 tail = self._connected().xrevrange(KEY % tag, count=1)
@@ -181,12 +173,11 @@ class RedisBeats:
                 pipeline = self._connected().pipeline(transaction=False)
                 for beat in beats:
                     if last is None or last.chain != beat.chain or last.seq < beat.seq:
-                        fields = {"chain": beat.chain, "seq": beat.seq, "at": _ms(beat.at), "digest": beat.digest}
-                        pipeline.xadd(KEY % tag, fields, maxlen=STREAM_LENGTH, approximate=True)
+                        pipeline.xadd(KEY % tag, _fields(beat), maxlen=STREAM_LENGTH, approximate=True)
                 pipeline.execute()
 
     def read(self, limit: int) -> list[Beat]:
-        """See `BeatLedger.read`: only beats that every stream has."""
+        """Return the newest heartbeats that every stream has."""
         by_stream: list[list[Beat]] = []
         with self._answering("read heartbeat"):
             for tag in TAGS:
@@ -196,10 +187,10 @@ class RedisBeats:
         return [beat for beat in by_stream[0] if beat in shared]
 
     def forget(self, before: datetime) -> None:
-        """See `BeatLedger.forget`; Redis itself keeps the streams short."""
+        """Do nothing: XADD trims the streams."""
 
     def close(self) -> None:
-        """Close the connections; the object may be used again."""
+        """Close the connections; the object stays usable."""
         if self._client is not None:
             self._client.close()
             self._client = None
@@ -216,49 +207,45 @@ class RedisBeats:
             with redis_mapped(operation, self.name):
                 yield
         except errors.StoreUnavailable:
-            self.close()  # the cluster may have another shape when it is back
+            self.close()  # the cluster's topology may have changed when it is back
             raise
 
 
 @dataclass(frozen=True)
 class ObjectBeats:
-    """A small object a minute in a bucket of the platform."""
+    """One small object a minute in a bucket."""
 
     name: str
     objects: ObjectStore
     every: timedelta = timedelta(minutes=1)
 
     def append(self, beats: Sequence[Beat]) -> None:
-        """See `BeatLedger.append`: of several only the newest."""
+        """Store only the newest of the heartbeats."""
         beat = beats[-1]
-        data = json.dumps({"chain": beat.chain, "seq": beat.seq, "at": _ms(beat.at), "digest": beat.digest}).encode()
+        data = json.dumps(_fields(beat)).encode()
         key = f"{PREFIX}{beat.at:%Y%m%dT%H%M%S}-{beat.seq:012d}.json"
-        try:
+        with suppress(errors.AlreadyExists):
             self.objects.put_new(key, io.BytesIO(data), len(data), hashlib.sha256(data).hexdigest())
-        except errors.AlreadyExists:
-            return
 
     def read(self, limit: int) -> list[Beat]:
-        """See `BeatLedger.read`. There are gaps: a minute between one and the next."""
+        """Return the newest heartbeats. They are a minute apart, so the chain has gaps."""
         keys = [stat.key for stat in self.objects.list(PREFIX)][-limit:]
-        beats = []
-        for key in keys:
-            beats.append(_beat(parse_json(fetch_bytes(self.objects, key, _BYTES_MAX), "read", key), key))
-        return beats
+        return [_beat(parse_json(fetch_bytes(self.objects, key, _BYTES_MAX), "read", key), key) for key in keys]
 
     def forget(self, before: datetime) -> None:
-        """See `BeatLedger.forget`."""
+        """Delete the heartbeats older than a time."""
         bound = f"{PREFIX}{before:%Y%m%dT%H%M%S}"
         self.objects.delete([stat.key for stat in self.objects.list(PREFIX) if stat.key < bound])
 
 
 def _beat(fields: Any, subject: str) -> Beat:
     try:
-        at = datetime(1970, 1, 1, tzinfo=UTC) + timedelta(milliseconds=int(fields["at"]))
-        return Beat(cast(str, fields["chain"]), int(fields["seq"]), at, cast(str, fields["digest"]))
+        at = _EPOCH + timedelta(milliseconds=int(fields["at"]))
+        return Beat(fields["chain"], int(fields["seq"]), at, fields["digest"])
     except (ValueError, TypeError, KeyError, OverflowError) as exc:
-        raise errors.CorruptCopy("read", subject, f"it is no sign of life: {exc}") from exc
+        raise errors.CorruptCopy("read", subject, f"it is not a valid heartbeat: {exc}") from exc
 
 
-def _ms(at: datetime) -> int:
-    return (at - datetime(1970, 1, 1, tzinfo=UTC)) // timedelta(milliseconds=1)
+def _fields(beat: Beat) -> dict[str, Any]:
+    milliseconds = (beat.at - _EPOCH) // timedelta(milliseconds=1)
+    return {"chain": beat.chain, "seq": beat.seq, "at": milliseconds, "digest": beat.digest}

@@ -1,7 +1,7 @@
-"""The ports of scratch servers: real servers for proofs, drills and restores, apart from everything that is live.
+"""The interface of scratch servers: temporary servers for test restores and drills, isolated from everything live.
 
-Isolated: on 127.0.0.1 with a free port, no archiving, no slots, in a private directory, and ended by their pid when the
-body is left, whatever happened. `tiering/embedded/scratch*.py` implements them with the embedded servers.
+They listen on a free port of 127.0.0.1, use a private directory, have no archiving or replication slots, and are always
+stopped by their PID on exit. `tiering/embedded/scratch/` implements them.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from pydantic import SecretStr
 
 @dataclass(frozen=True, slots=True)
 class ScratchServer:
-    """A PostgreSQL server on a restored directory: recovered, promoted, accepting connections of its owner only.
+    """A PostgreSQL server on a restored directory: recovered, promoted, and open only to its owner.
 
     Attributes:
         user: a superuser.
@@ -29,7 +29,7 @@ class ScratchServer:
     password: SecretStr
 
     def url(self, database: str = "postgres") -> SecretStr:
-        """Build the URL of a database; an empty name leaves it out."""
+        """Return the URL of a database; an empty name is omitted."""
         user, password = quote(self.user, safe=""), quote(self.password.get_secret_value(), safe="")
         return SecretStr(f"postgresql://{user}:{password}@127.0.0.1:{self.port}/{quote(database, safe='')}")
 
@@ -38,14 +38,14 @@ class ScratchPostgres(Protocol):
     """Starts PostgreSQL on restored directories."""
 
     def directory(self) -> AbstractContextManager[Path]:
-        """Give an empty private directory that the server can read; gone afterwards."""
+        """Create an empty private directory that the server can read, and delete it on exit."""
 
     def start(self, directory: Path, superuser: str) -> AbstractContextManager[ScratchServer]:
-        """Start a server on a restored directory, wait until it has recovered, and stop it in good order at the end.
+        """Start a server on a restored directory, wait until recovery is complete, and shut it down cleanly on exit.
 
-        Extensions' background workers are off: a restored job must not act on the world. The directory is below one of
-        `directory()`; `superuser` is the role that made the cluster.
+        Background workers of extensions are disabled, so that restored jobs do not run. The directory must be inside
+        one from `directory()`; `superuser` is the role that initialized the cluster.
 
         Raises:
-            VerificationError: the server did not recover, with its own last words.
+            VerificationError: recovery failed; the message has the end of the server's log.
         """

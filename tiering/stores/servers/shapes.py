@@ -1,7 +1,7 @@
-"""Describe a server without its data: extensions, roles, grants, tables, collections, indexes.
+"""Describe a server's schema (its "shape"): extensions, roles, grants, tables, collections and indexes.
 
-Taken of the primary now and then, and of what was restored, so that a drill can tell what is missing.
-Partitions are left out: they come and go every day. Does not: hold a password or a row.
+A drill compares the shape of a restored server with the primary's. Partitions are omitted, because they change daily.
+A shape contains no passwords or rows.
 """
 
 from __future__ import annotations
@@ -49,10 +49,10 @@ _QUERIES = (
 
 
 def postgres_shape(database: Postgres) -> dict[str, str]:
-    """Describe one database and its server's roles. Long descriptions are kept as their hash.
+    """Describe one database and its server's roles. Long descriptions are shortened and hashed.
 
     Raises:
-        TieringError: it does not answer.
+        TieringError: the server is unreachable.
     """
     shape: dict[str, str] = {}
     with database.transaction("describe", database.name, read_only=True) as connection:
@@ -62,7 +62,7 @@ def postgres_shape(database: Postgres) -> dict[str, str]:
 
 
 def mongo_shape(database: Documents) -> dict[str, str]:
-    """Describe the collections of one database and their indexes; `ttl` for an index that lets documents expire."""
+    """Describe the collections and indexes of one database. A TTL index has an additional `ttl` entry."""
     shape: dict[str, str] = {}
     with mapped("describe", database.name):
         for name in database.collections():

@@ -1,0 +1,99 @@
+"""The baseline of the primary: its database names, schemas and policy file, stored in the vault. It has no secrets.
+
+The heartbeat service saves it while the primary is up. Drills compare restored servers with it.
+"""
+
+from __future__ import annotations
+
+import json
+from bisect import bisect_right
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from datetime import UTC, datetime
+
+from tiering import errors
+from tiering.backup.vault.encrypted import Vault
+from tiering.stores.limits import parse_json
+from tiering.stores.opening import Stores
+from tiering.stores.servers.shapes import mongo_shape, postgres_shape
+
+PREFIX = "expected/"
+NAME_FORMAT = "%Y%m%dT%H%M%S%fZ"
+WITHOUT = "without"
+"""The key in `site` that names a store the platform does not have."""
+
+
+@dataclass(frozen=True, slots=True)
+class Baseline:
+    """The primary at one time.
+
+    Attributes:
+        site: hot_pg, warm_pg, hot_mongo and warm_mongo (database names), lake_bucket, files_bucket, and policies (the
+            text of the policy file).
+        shapes: the schema objects of each `<store>/<database>`.
+    """
+
+    taken_at: datetime
+    site: Mapping[str, str]
+    shapes: Mapping[str, Mapping[str, str]] = field(default_factory=dict)
+
+
+def take(stores: Stores, site: Mapping[str, str], now: datetime) -> Baseline:
+    """Describe the databases that `site` names."""
+    shapes: dict[str, Mapping[str, str]] = {}
+    for key, database in (("hot_pg", stores.hot), ("warm_pg", stores.warm)):
+        if site.get(key):
+            shapes[f"postgresql/{site[key]}"] = postgres_shape(database)
+    for key, documents in (("hot_mongo", stores.hot_documents), ("warm_mongo", stores.warm_documents)):
+        if site.get(key):
+            shapes[f"mongodb/{site[key]}"] = mongo_shape(documents)
+    return Baseline(now, dict(site), shapes)
+
+
+def keep(vault: Vault, baseline: Baseline) -> bool:
+    """Store a baseline if it differs from the newest one; return whether it was stored."""
+    if names := _names(vault):
+        last = _read(vault, names[-1])
+        if (last.site, last.shapes) == (baseline.site, baseline.shapes):
+            return False
+    body = {"site": baseline.site, "shapes": baseline.shapes, "taken_at": baseline.taken_at.isoformat()}
+    vault.put(f"{PREFIX}{baseline.taken_at.astimezone(UTC):{NAME_FORMAT}}.json", json.dumps(body).encode())
+    return True
+
+
+def around(vault: Vault, at: datetime) -> tuple[Baseline | None, Baseline | None]:
+    """Return the last baseline at or before a time, and the first one after it; None where there is none.
+
+    Raises:
+        NotFound: the vault has no baseline.
+    """
+    names = _names(vault)
+    if not names:
+        hint = "Run `tiering heartbeat` next to the primary; it saves one."
+        raise errors.NotFound("read", "expectations", "the vault has no baseline of the primary", hint)
+    index = bisect_right(names, at, key=_taken_at)
+    before = _read(vault, names[index - 1]) if index else None
+    return before, _read(vault, names[index]) if index < len(names) else None
+
+
+def newest(vault: Vault) -> Baseline:
+    """Return the newest baseline. Raises NotFound if there is none."""
+    baseline = around(vault, datetime.max.replace(tzinfo=UTC))[0]
+    assert baseline is not None
+    return baseline
+
+
+def _names(vault: Vault) -> list[str]:
+    return sorted((stat.key for stat in vault.names(PREFIX)), key=_taken_at)
+
+
+def _taken_at(name: str) -> datetime:
+    return datetime.strptime(name[len(PREFIX) :].removesuffix(".json"), NAME_FORMAT).replace(tzinfo=UTC)
+
+
+def _read(vault: Vault, name: str) -> Baseline:
+    body = parse_json(vault.read(name), "read", name)
+    try:
+        return Baseline(datetime.fromisoformat(body["taken_at"]), body["site"], body["shapes"])
+    except (ValueError, TypeError, KeyError) as exc:
+        raise errors.CorruptCopy("read", name, f"it is not a valid baseline: {exc}") from exc
