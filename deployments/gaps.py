@@ -28,7 +28,7 @@ class GapWatch(Service):
     def run(self, stop: threading.Event) -> None:
         while not stop.wait(EVERY_SECONDS):
             try:
-                gaps = kit.log_problems(*kit.opened(), datetime.now(UTC), LATE)
+                gaps = kit.check_archives(*kit.opened(), datetime.now(UTC), LATE)
                 found = frozenset((str(gap.store), gap.source) for gap in gaps)
                 if found != self._known:
                     run_deployment(DEPLOYMENT, timeout=0, as_subflow=False)

@@ -28,13 +28,13 @@ def make_service(name: str, log: Tell) -> Service:
     """Create the service of this name, importing only what it needs."""
     match name:
         case "postgresql-log":
-            from tiering.backup.postgres.service import PostgresLog
+            from tiering.backup.postgres.service import WalArchiveService
 
-            return PostgresLog(log)
+            return WalArchiveService(log)
         case "mongodb-log":
-            from tiering.backup.mongo.service import MongoLog
+            from tiering.backup.mongo.service import OplogArchiveService
 
-            return MongoLog(log)
+            return OplogArchiveService(log)
         case "heartbeat":
             from tiering.recovery.heartbeat import Heartbeat
 

@@ -12,7 +12,6 @@ from typing import TYPE_CHECKING
 
 from prefect import task
 
-import tiering.sql
 from tasks.artifacts import artifact_key, publish_table
 from tasks.options import EFFECT, PLAN
 from tasks.stores import opened
@@ -42,7 +41,7 @@ def copy() -> Result:
     from tiering.ingest.platform.api import make_ready
 
     with opened() as stores, _platform() as platform:
-        make_ready(stores, tiering.sql.read_all())
+        make_ready(stores)
         return ops.copy(stores, platform, _silent)
 
 
@@ -52,7 +51,7 @@ def follow() -> Round:
     from tiering.ingest.platform.api import follow_once, make_ready
 
     with opened() as stores, _platform() as platform:
-        make_ready(stores, tiering.sql.read_all())
+        make_ready(stores)
         return follow_once(stores, platform, _silent)
 
 

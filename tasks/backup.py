@@ -111,7 +111,7 @@ def check_archive_gaps(now: datetime, late: timedelta) -> list[LogGap]:
     """Check the WAL and oplog archives for gaps and lag."""
     from tiering.backup import api
 
-    return api.log_problems(*api.opened(), now, late)
+    return api.check_archives(*api.opened(), now, late)
 
 
 @task(name="look after the monitor", **NO_RETRIES)

@@ -7,7 +7,6 @@ from typing import TYPE_CHECKING
 
 from prefect import task
 
-import tiering.sql
 from tasks.artifacts import artifact_key, publish_table
 from tasks.options import EFFECT
 from tasks.stores import opened
@@ -25,7 +24,7 @@ def compact_dataset(dataset: str, owner: str, dry_run: bool) -> list[Joined]:
 
     with opened() as stores:
         if not dry_run:
-            install.install_schemas(stores, tiering.sql.read("rooms"), tiering.sql.read("ledger"))
+            install.install_schemas(stores)
         return compact.compact(stores, lifecycle.dataset_named(stores, dataset), owner, dry_run=dry_run)
 
 

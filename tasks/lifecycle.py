@@ -8,7 +8,6 @@ from typing import TYPE_CHECKING
 
 from prefect import task
 
-import tiering.sql
 from tasks import report
 from tasks.options import CHAIN, EFFECT, PLAN
 from tasks.stores import opened
@@ -38,7 +37,7 @@ def prepare_dataset(dataset: str, now: datetime, owner: str) -> None:
     from tiering.lifecycle import moves as lifecycle
 
     with opened() as stores:
-        install.install_schemas(stores, tiering.sql.read("rooms"), tiering.sql.read("ledger"))
+        install.install_schemas(stores)
         found = lifecycle.dataset_named(stores, dataset)
         install.install_dataset(stores, found)
         install.prepare_units(stores, found, now)

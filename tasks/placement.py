@@ -7,7 +7,6 @@ from typing import TYPE_CHECKING
 
 from prefect import task
 
-import tiering.sql
 from tasks.artifacts import artifact_key, publish_table
 from tasks.options import EFFECT
 from tasks.stores import opened
@@ -26,7 +25,7 @@ def place_dataset(dataset: str, now: datetime, owner: str, dry_run: bool) -> App
     with opened() as stores:
         found = lifecycle.dataset_named(stores, dataset)
         if not dry_run:
-            install.install_schemas(stores, tiering.sql.read("rooms"), tiering.sql.read("ledger"))
+            install.install_schemas(stores)
             install.install_dataset(stores, found)
         outcome = placement.place(stores, stores.heat, found, now)
         return placement.Applied(outcome) if dry_run else placement.apply(stores, outcome, owner)

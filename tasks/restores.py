@@ -9,7 +9,6 @@ from typing import TYPE_CHECKING
 from prefect import task
 from prefect.events import emit_event
 
-import tiering.sql
 from tasks.artifacts import artifact_key, publish_table
 from tasks.options import EFFECT
 from tasks.stores import opened
@@ -50,7 +49,7 @@ def poll_restores(now: datetime, owner: str) -> list[Change]:
     from tiering.lifecycle import install
 
     with opened() as stores:
-        install.install_schemas(stores, tiering.sql.read("rooms"), tiering.sql.read("ledger"))
+        install.install_schemas(stores)
         return restores.poll(stores, now, owner)
 
 

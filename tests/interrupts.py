@@ -8,7 +8,7 @@ from collections.abc import Callable
 from deployments.interrupts import ignore_interrupts, install_handlers, stop_children
 
 
-def run_in_charge(name: str, run: Callable[[], int]) -> int:
+def run_interruptible(name: str, run: Callable[[], int]) -> int:
     """Run a program and then stop all its descendants; on Ctrl-C or SIGTERM, report that and return 1."""
     install_handlers()
     try:

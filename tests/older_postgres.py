@@ -15,7 +15,7 @@ import pytest
 from tests.wait import wait_until
 from tiering.backup.stores.postgres.programs import find_programs
 from tiering.embedded.ports import choose_port
-from tiering.embedded.processes import Command, bare_environment, give_away, run_tool, spawn, stop
+from tiering.embedded.processes import Command, bare_environment, chown_to_nobody, run_tool, spawn, stop
 
 MAJORS = (15, 16, 17)
 OPTIONS = ("--username", "tiering", "--auth", "trust", "--no-sync", "--encoding", "UTF8", "--locale", "C.UTF-8")
@@ -30,7 +30,7 @@ def older_postgres(major: int, parent: Path | None = None, *options: str) -> Ite
     directory = Path(tempfile.mkdtemp(prefix="tiering-old-", dir=parent))
     with contextlib.ExitStack() as closing:
         closing.callback(shutil.rmtree, directory, ignore_errors=True)
-        give_away([directory])
+        chown_to_nobody([directory])
         data, log, port, home = directory / "data", directory / "log", choose_port(set()), bare_environment(directory)
         run_tool(Command("initdb", [programs / "initdb", "-D", data, *OPTIONS], log, home, directory, True))
         settings = [f"port={port}", f"unix_socket_directories={directory}", "track_commit_timestamp=on", "fsync=off"]

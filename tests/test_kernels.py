@@ -3,24 +3,25 @@
 from __future__ import annotations
 
 import importlib
-import pkgutil
 import subprocess
 import sys
+from pathlib import Path
 
 import pytest
 from numba.core.registry import CPUDispatcher
 
-import tiering.stores
+import tiering
 from tiering import kernels
+from tiering.cli.platform import LAST_KERNEL
 
 
 def test_every_kernel_is_compiled_at_installation() -> None:
     for part in kernels.PARTS:
         part()
-    found = pkgutil.walk_packages(tiering.stores.__path__, "tiering.stores.")
-    modules = [
-        importlib.import_module(module.name) for module in found if ".operators." not in module.name
-    ]  # optional dependency
+    package = Path(tiering.__file__).parent
+    assert any(package.glob(LAST_KERNEL)), "`tiering up` would compile them again each time"
+    files = [file for file in package.rglob("*.py") if "native.compiled" in file.read_text(encoding="utf-8")]
+    modules = [importlib.import_module(".".join(f.relative_to(package.parent).with_suffix("").parts)) for f in files]
     known = {kernel for module in modules for kernel in vars(module).values() if isinstance(kernel, CPUDispatcher)}
     assert len(known) > 50
     # A kernel that other kernels call is compiled into them.

@@ -19,7 +19,7 @@ from numba import types
 from tiering.backup.stores.postgres import base_backup
 from tiering.backup.vault import chunking
 from tiering.model import Dataset, Field, Kind, Policy, Span
-from tiering.stores.bson.batches import RawBatch, print_of
+from tiering.stores.bson.batches import RawBatch, hash_batches
 from tiering.stores.bson.typed import typed
 from tiering.stores.native import compiled
 from tiering.stores.parquet import radix
@@ -83,7 +83,7 @@ def warm_documents() -> None:
     fields = tuple(Field(str(kind), str(kind), kind) for kind in FIELD_KINDS)
     ageless = Policy("", None, None, None, None)
     typed(batch, Dataset("", ageless, "mongodb", "mongodb", "at", ("_id",), Span(days=1), fields=fields))
-    print_of([batch])
+    hash_batches([batch])
 
 
 def warm_chunking() -> None:

@@ -9,7 +9,6 @@ from typing import Any
 
 from psycopg2 import sql
 
-import tiering.sql
 from deployments.demo.expectations import scale_of
 from deployments.demo.report import Broken
 from tiering.ingest.seed import api as ops_seed
@@ -44,9 +43,7 @@ def _moving(stores: Stores) -> list[Dataset]:
 
 def install(stores: Stores, now: datetime) -> None:
     """Do what `tiering install` does."""
-    ops_install.install_schemas(stores, tiering.sql.read("rooms"), tiering.sql.read("ledger"))
-    with stores.hot.transaction("install", "application tables") as connection:
-        execute(connection, tiering.sql.read_tables())
+    ops_install.install_tables(stores)
     for dataset in _moving(stores):
         ops_install.install_dataset(stores, dataset)
         ops_install.prepare_units(stores, dataset, now)

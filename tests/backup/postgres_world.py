@@ -26,7 +26,7 @@ from tiering.backup.stores.postgres.programs import PgTools
 from tiering.backup.stores.postgres.wal import WalServer
 from tiering.backup.vault.encrypted import Keyring, Vault
 from tiering.embedded import Stack
-from tiering.embedded.processes import give_away
+from tiering.embedded.processes import chown_to_nobody
 from tiering.embedded.scratch.postgres import LocalScratchPostgres
 from tiering.model.backup import Backup, BackupKind, lsn_number
 from tiering.stores.ports import ObjectStore
@@ -153,7 +153,7 @@ class PgWorld:
     def come_back(self, target: Target | None = None) -> RestoredDirectory:
         """Restore into the lost server's data directory, and start it."""
         restored = self.restore(target or Target(TargetKind.LATEST), self.data)
-        give_away([self.data, *self.data.rglob("*")])
+        chown_to_nobody([self.data, *self.data.rglob("*")])
         self.stack.restart("postgres")
         return restored
 

@@ -27,7 +27,7 @@ from tiering.backup.postgres.restore import restore
 from tiering.backup.postgres.wal import archive as wal_archive
 from tiering.backup.postgres.wal.fetch import fetch
 from tiering.backup.postgres.wal.stream import push
-from tiering.backup.postgres.wal.watch import Watch, check_log
+from tiering.backup.postgres.wal.watch import Watch, check_wal_archive
 from tiering.backup.stores.postgres.base_backup import base_backup
 from tiering.backup.stores.postgres.wal import WalServer
 from tiering.backup.vault.encrypted import Keyring, Vault
@@ -248,14 +248,14 @@ def test_wal_gap_never_shortens_a_recovery_and_triggers_a_full_backup(history: H
     with pytest.raises(errors.NotFound, match="the recoverable WAL ends at"):
         world.restore(parse_target(at(history.entries[-1])), ground / "hole")
     world.restore(parse_target(victim.begins, inclusive=False), ground / "before-hole")
-    found = check_log(world.catalogue, world.url, SOURCE, patience_seconds=0)
+    found = check_wal_archive(world.catalogue, world.url, SOURCE, patience_seconds=0)
     assert found.report.needs_full
     assert any("has a gap" in problem for problem in found.problems)
     told: list[str] = []
     watch = Watch(world.catalogue, world.url, SOURCE, told.append, world.backup, patience_seconds=0)
     watch.check()
     assert any("ALARM" in line and "has a gap" in line for line in told)
-    assert not check_log(world.catalogue, world.url, SOURCE, patience_seconds=0).report.needs_full
+    assert not check_wal_archive(world.catalogue, world.url, SOURCE, patience_seconds=0).report.needs_full
 
 
 @pytest.mark.slow

@@ -23,7 +23,7 @@ from tests.bench.growth import documents as hourly
 from tests.bench.growth import history, lake, many, persons, platform, queries, upkeep
 from tests.bench.moves import compression, documents, erase, export, fidelity, metadata, plan, stream
 from tests.bench.rows import Group, Row
-from tests.interrupts import run_in_charge
+from tests.interrupts import run_interruptible
 from tests.runner.groups import (
     CPU_SECONDS_MAX,
     FULL,
@@ -157,4 +157,4 @@ def show(rows: list[Row], size: str) -> None:
 
 
 if __name__ == "__main__":
-    raise SystemExit(run_in_charge("bench", main))
+    raise SystemExit(run_interruptible("bench", main))

@@ -170,7 +170,7 @@ def libpq_environment(url: str) -> dict[str, str]:
 
 def lay_out(stores: Stores, dataset: Dataset) -> None:
     """Create the tables, and bars of today."""
-    install.install_schemas(stores, tiering.sql.read("rooms"), tiering.sql.read("ledger"))
+    install.install_schemas(stores)
     with stores.hot.transaction("create", "tables") as connection:
         execute(connection, tiering.sql.read("market_data"))
     install.install_dataset(stores, dataset)

@@ -13,7 +13,6 @@ from typing import Any
 import numpy as np
 from pymongo import MongoClient
 
-import tiering.sql
 from tests.bench.ground import Ground, as_values
 from tests.bench.rows import WITH_MONGO, Group, Row, alternate, at_most, higher
 from tests.bench.world import YEAR, opened
@@ -105,7 +104,7 @@ def _servers(ground: Ground, *names: str) -> list[int]:
 
 def _make_ready(settings: Settings) -> None:
     with opened(settings, YEAR) as (stores, _):
-        make_ready(stores, tiering.sql.read_all())
+        make_ready(stores)
         install.create_units(stores, dataset_named(stores, "index_bars"), [(FIRST, FIRST.replace(year=2025))])
 
 

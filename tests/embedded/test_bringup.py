@@ -29,7 +29,7 @@ from tests.seeds import choose_seed
 from tests.wait import wait_until
 from tiering import errors
 from tiering.backup.catalogue import Catalogue
-from tiering.backup.postgres.wal.watch import check_log
+from tiering.backup.postgres.wal.watch import check_wal_archive
 from tiering.backup.vault.opening import vault_of
 from tiering.embedded import Stack
 from tiering.model.backup import StoreName
@@ -147,7 +147,7 @@ def test_up_starts_backups_archiving_and_the_heartbeat(project: Path) -> None:
         wait_until(lambda store=store: catalogue.entries(store, "main"), f"a full backup of {store}")
     with Stack(project / ".stack").postgres.connect("trading") as connection, connection.cursor() as cursor:
         cursor.execute("CREATE TABLE precious AS SELECT 1")
-    assert check_log(catalogue, settings.hot_pg_url, "main", LIMIT_SECONDS).problems == ()
+    assert check_wal_archive(catalogue, settings.hot_pg_url, "main", LIMIT_SECONDS).problems == ()
     wait_until(lambda: catalogue.logs(StoreName.MONGODB, "main"), "MongoDB's log")
     beats = PostgresBeats("postgresql/main", Postgres(settings.hot_pg_url, "hot"))
     wait_until(lambda: beats.read(1), "heartbeats")

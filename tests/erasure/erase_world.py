@@ -8,7 +8,6 @@ from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from datetime import datetime
 
-import tiering.sql
 from tests.lifecycle.world import NOW, POLICIES, World, days_ago
 from tiering.lifecycle import install
 from tiering.lifecycle import moves as lifecycle
@@ -103,7 +102,7 @@ def open_people(settings: Settings, *, lock: bool = False, compress: bool = True
             dataset = replace(dataset, state="moves", lock=lock and dataset.lock, suite="")
         changed.append(dataset)
     with open_stores(settings, replace(policies, datasets=tuple(changed))) as stores:
-        install.install_schemas(stores, tiering.sql.read("rooms"), tiering.sql.read("ledger"))
+        install.install_schemas(stores)
         with stores.hot.transaction("create", "tables") as connection:
             for script in (ACTIVITY, AUDIT_LOG, STATE):
                 execute(connection, script)

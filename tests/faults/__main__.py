@@ -17,7 +17,7 @@ from pathlib import Path
 
 from tests.faults.campaign import ROUND_KILLS, Campaign, Tally
 from tests.faults.grounds import GROUNDS, warm_up
-from tests.interrupts import run_in_charge
+from tests.interrupts import run_interruptible
 from tests.logins import make_logins_cheap
 from tiering.embedded import Stack
 
@@ -101,4 +101,4 @@ def say(text: str) -> None:
 
 
 if __name__ == "__main__":
-    sys.exit(run_in_charge("faults", main))
+    sys.exit(run_interruptible("faults", main))

@@ -22,7 +22,7 @@ from tests.faults.rows import OUT, merge
 from tests.faults.verdict import Verdict
 from tests.ingest.platform.adoption import Adoption, open_adoption, quiet
 from tests.ingest.platform.platform_database import HOURS, LATE, identity
-from tests.interrupts import run_in_charge
+from tests.interrupts import run_interruptible
 from tests.lifecycle.world import POLICIES
 from tiering.embedded import Stack
 from tiering.ingest.platform import api
@@ -183,4 +183,4 @@ def main() -> int:
 
 
 if __name__ == "__main__":
-    sys.exit(run_in_charge("adopt kills", main))
+    sys.exit(run_interruptible("adopt kills", main))

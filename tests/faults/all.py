@@ -15,7 +15,7 @@ from functools import partial
 from pathlib import Path
 
 from tests.faults.rows import OUT, merge
-from tests.interrupts import run_in_charge
+from tests.interrupts import run_interruptible
 from tests.runner.groups import CPU_SECONDS_MAX, FULL, FULL_CPU_SECONDS_MAX, SMALL, Result, Run, describe_cost, say
 
 KILLS = 1000
@@ -172,4 +172,4 @@ def main() -> int:
 
 
 if __name__ == "__main__":
-    sys.exit(run_in_charge("faults", main))
+    sys.exit(run_interruptible("faults", main))

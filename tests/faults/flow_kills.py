@@ -32,7 +32,7 @@ from deployments import apply, bringup
 from deployments.demo import data as history
 from tests.bench.flow.runs import Api, install_history
 from tests.faults.rows import OUT, merge
-from tests.interrupts import run_in_charge
+from tests.interrupts import run_interruptible
 from tests.wait import wait_until
 from tiering.embedded import Stack
 from tiering.embedded.processes import Process, find_descendants, is_running, read_start
@@ -292,4 +292,4 @@ def main() -> int:
 
 
 if __name__ == "__main__":
-    sys.exit(run_in_charge("flow kills", main))
+    sys.exit(run_interruptible("flow kills", main))

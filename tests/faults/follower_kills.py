@@ -14,7 +14,7 @@ from tests.faults.campaign import Campaign
 from tests.faults.grounds import warm_up
 from tests.faults.rows import OUT, merge
 from tests.faults.tables.followers import GROUND
-from tests.interrupts import run_in_charge
+from tests.interrupts import run_interruptible
 from tiering.embedded import Stack
 
 ROUND_KILLS = 40
@@ -57,4 +57,4 @@ def say(text: str) -> None:
 
 
 if __name__ == "__main__":
-    sys.exit(run_in_charge("follower kills", main))
+    sys.exit(run_interruptible("follower kills", main))

@@ -21,7 +21,7 @@ from pathlib import Path
 from pydantic import SecretStr
 
 from tests.faults.rows import OUT, merge
-from tests.interrupts import run_in_charge
+from tests.interrupts import run_interruptible
 from tiering.embedded import Stack
 from tiering.regions.mirror import OWN, Mirror, Pair
 from tiering.stores.objects.inventory import Kind
@@ -105,4 +105,4 @@ def main() -> int:
 
 
 if __name__ == "__main__":
-    sys.exit(run_in_charge("mirror kills", main))
+    sys.exit(run_interruptible("mirror kills", main))

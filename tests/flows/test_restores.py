@@ -13,7 +13,6 @@ import pytest
 from prefect.client.orchestration import get_client
 from pydantic import SecretStr
 
-import tiering.sql
 from flows.lifecycle import archive
 from flows.restores import rehydrate_objects
 from tasks.restores import AVAILABLE_EVENT
@@ -50,7 +49,7 @@ def files(prefect: None, fresh_settings: Settings, tmp_path: Path, monkeypatch: 
         with open_stores(settings, parse_policies(POLICIES, "test")) as stores:
             stores.objects.ensure_bucket(versioned=True)
             stores.files.ensure_bucket(versioned=True)
-            install_schemas(stores, tiering.sql.read("rooms"), tiering.sql.read("ledger"))
+            install_schemas(stores)
             dataset = lifecycle.dataset_named(stores, "charts")
             made = Files(stores, dataset, unit_of(datetime.now(UTC), dataset.unit)[0])
             for name in ("old1", "old2", "new"):

@@ -16,7 +16,7 @@ import pytest
 import tiering.sql
 from tests.lifecycle.world import NOW, World, days_ago, open_world
 from tiering import errors
-from tiering.lifecycle.audit import check_chain, note_head
+from tiering.lifecycle.audit import anchor_head, check_chain
 from tiering.settings import Settings
 from tiering.stores.ledger.units import audit
 from tiering.stores.postgres.connection import execute, fetch, fetch_one
@@ -72,7 +72,7 @@ def test_moves_are_recorded_in_an_intact_chain(world: World) -> None:
         )
     assert rows is not None
     assert rows[0] == rows[1] > 6
-    assert note_head(world.stores, NOW) == note_head(world.stores, NOW)
+    assert anchor_head(world.stores, NOW) == anchor_head(world.stores, NOW)
     assert found(world) == []
 
 
@@ -103,9 +103,9 @@ def test_row_inserted_without_the_trigger_is_detected(world: World) -> None:
 
 
 def test_truncation_is_detected_by_the_anchors(world: World) -> None:
-    note_head(world.stores, NOW)
+    anchor_head(world.stores, NOW)
     write(world, 2)
-    note_head(world.stores, NOW)
+    anchor_head(world.stores, NOW)
     tamper(world, "DELETE FROM tiering.audit WHERE audit_id > 5", "DELETE FROM tiering.audit_chain WHERE position > 5")
     assert found(world) == ["audit link 6"]
     write(world, 5)  # the chain grows past the anchors again, with other rows

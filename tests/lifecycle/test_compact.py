@@ -23,7 +23,7 @@ from tiering.lifecycle.sweep import sweep
 from tiering.model import State, Transition
 from tiering.query.api import query
 from tiering.settings import Settings
-from tiering.stores.lake.compact import list_joined
+from tiering.stores.lake.compact import list_compacted
 from tiering.stores.postgres.connection import execute
 
 DAYS = (803, 802, 801, 800)
@@ -194,7 +194,7 @@ def test_kill_never_loses_or_duplicates_rows(fresh_settings: Settings, world: Wo
     join(world)
     assert published(world) == 1
     with world.stores.warm.transaction("list", "joined") as connection:
-        assert len(list_joined(connection, "market_bars")) == 1
+        assert len(list_compacted(connection, "market_bars")) == 1
     assert fsck(world.stores, NOW, deep=True).is_clean
 
 

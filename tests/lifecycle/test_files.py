@@ -10,7 +10,6 @@ from multiprocessing.connection import Connection
 
 import pytest
 
-import tiering.sql
 from tests.children import GO, Child
 from tests.lifecycle.file_world import POLICIES, Files
 from tests.wait import wait_until
@@ -29,7 +28,7 @@ from tiering.stores.opening import open_stores
 def files(fresh_settings: Settings) -> Iterator[Files]:
     policies = parse_policies(POLICIES, "test")
     with open_stores(fresh_settings, policies) as stores:
-        install_schemas(stores, tiering.sql.read("rooms"), tiering.sql.read("ledger"))
+        install_schemas(stores)
         dataset = lifecycle.dataset_named(stores, "charts")
         # All objects of a test must fall into one unit, which is one day.
         wait_until(lambda: f"{datetime.now(UTC):%H:%M}" != "23:59", "the next day")

@@ -12,7 +12,6 @@ import psycopg2
 import pytest
 from pydantic import SecretStr
 
-import tiering.sql
 from tests.growth import calls
 from tests.lifecycle.world import NOW, World, days_ago, open_world
 from tests.wait import wait_until
@@ -42,7 +41,7 @@ def test_two_urls_for_one_database_are_rejected(world: World, fresh_settings: Se
         open_stores(changed, world.stores.policies) as stores,
         pytest.raises(errors.SettingsError, match=r"TIERING_HOT_PG_URL: points to the same database.*HINT: Set both"),
     ):
-        install.install_schemas(stores, tiering.sql.read("rooms"), tiering.sql.read("ledger"))
+        install.install_schemas(stores)
 
 
 def test_two_databases_on_one_server_are_accepted(fresh_two_database_settings: Settings) -> None:

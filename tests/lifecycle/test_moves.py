@@ -222,7 +222,7 @@ def test_a_second_run_cannot_take_a_leased_move_and_a_fenced_one_cannot_commit(w
         with world.stores.warm.transaction("take over", "the lease") as connection:
             execute(connection, "UPDATE tiering.move SET lease_epoch = lease_epoch + 1 WHERE move_id=%s", (move_id,))
         with pytest.raises(errors.LeaseHeld, match="lost"):
-            world.stores.ledger.advance_alone(record, State.SEALED)
+            world.stores.ledger.advance_and_commit(record, State.SEALED)
 
 
 def test_copy_that_fails_verification_is_quarantined_and_repeated_after_release(world: World) -> None:

@@ -11,7 +11,6 @@ import pytest
 from psycopg2 import sql
 from psycopg2.extensions import connection as Connection
 
-import tiering.sql
 from tests.lifecycle.world import NOW, POLICIES, World, days_ago
 from tiering.lifecycle import install
 from tiering.lifecycle import moves as lifecycle
@@ -75,7 +74,7 @@ def tortured(settings: Settings) -> Iterator[World]:
     """Open the stores with a dataset of every difficult type, with rows from 30 days ago and one from today."""
     policies = parse_policies(POLICIES.read_text() + DATASET, str(POLICIES))
     with open_stores(settings, policies) as stores:
-        install.install_schemas(stores, tiering.sql.read("rooms"), tiering.sql.read("ledger"))
+        install.install_schemas(stores)
         for database in {stores.hot, stores.warm}:
             with database.transaction("create", "type") as connection:
                 execute(connection, TYPES)

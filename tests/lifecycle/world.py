@@ -11,7 +11,6 @@ from pathlib import Path
 
 from psycopg2 import sql
 
-import tiering.sql
 from tiering.lifecycle import install
 from tiering.lifecycle import moves as lifecycle
 from tiering.lifecycle.lake_file import fetched
@@ -93,9 +92,7 @@ def own_policies() -> Policies:
 def open_world(settings: Settings, dataset: str = "market_bars") -> Iterator[World]:
     """Open stores on empty databases and install one dataset."""
     with open_stores(settings, own_policies()) as stores:
-        install.install_schemas(stores, tiering.sql.read("rooms"), tiering.sql.read("ledger"))
-        with stores.hot.transaction("create", "tables") as connection:
-            execute(connection, tiering.sql.read_tables())
+        install.install_tables(stores)
         found = lifecycle.dataset_named(stores, dataset)
         install.install_dataset(stores, found)
         yield World(stores, found)

@@ -17,7 +17,7 @@ import traceback
 from multiprocessing.context import ForkProcess
 from pathlib import Path
 
-from tests.interrupts import run_in_charge
+from tests.interrupts import run_interruptible
 from tests.matrix.servers import SERVERS, Server, places_of
 from tests.wait import IDLE_SECONDS_MAX
 from tiering import errors
@@ -134,4 +134,4 @@ def say(text: str) -> None:
 
 
 if __name__ == "__main__":
-    sys.exit(run_in_charge("matrix", main))
+    sys.exit(run_interruptible("matrix", main))

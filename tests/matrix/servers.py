@@ -32,7 +32,7 @@ from tiering.backup.vault.opening import bucket_of
 from tiering.embedded import Stack
 from tiering.embedded.binaries import find_mongod, find_postgres_bin, find_redis_server, find_weed, read_version
 from tiering.embedded.ports import choose_port
-from tiering.embedded.processes import Command, bare_environment, give_away, spawn, stop
+from tiering.embedded.processes import Command, bare_environment, chown_to_nobody, spawn, stop
 from tiering.embedded.state import write_private
 from tiering.settings import Settings
 from tiering.stores.mongo.server.connection import MongoServer
@@ -201,7 +201,7 @@ def _pgbouncer(ignored: str, running: ExitStack, programs: Path, directory: Path
     lines = ["[databases]", f"* = {known}", "[pgbouncer]", "listen_addr = 127.0.0.1", f"listen_port = {port}"]
     lines += ["auth_type = any", "unix_socket_dir =", f"ignore_startup_parameters = {ignored}"]
     write_private(home / "pgbouncer.ini", "\n".join([*lines, ""]))
-    give_away([home, home / "pgbouncer.ini"])
+    chown_to_nobody([home, home / "pgbouncer.ini"])
     (home / "log").touch(mode=0o600)
     command = Command("pgbouncer", [programs, home / "pgbouncer.ini"], home / "log", bare_environment(home), home, True)
     running.callback(stop, spawn(command), signal.SIGINT, STOP_SECONDS)

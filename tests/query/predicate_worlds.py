@@ -11,7 +11,6 @@ from typing import Any, Protocol
 
 from psycopg2 import sql
 
-import tiering.sql
 from tests.lifecycle.documents.document_world import ANCHOR, DocumentWorld, open_documents
 from tests.lifecycle.world import NOW, POLICIES
 from tests.query.predicate_rows import (
@@ -167,9 +166,7 @@ def open_source(settings: Settings, name: str, dice: random.Random) -> Iterator[
         return
     others = tuple(d for d in policies.datasets if d.name != name)
     with open_stores(settings, replace(policies, datasets=(*others, dataset))) as stores:
-        install.install_schemas(stores, tiering.sql.read("rooms"), tiering.sql.read("ledger"))
-        with stores.hot.transaction("create", "tables") as connection:
-            execute(connection, tiering.sql.read_tables())
+        install.install_tables(stores)
         columns = install.install_dataset(stores, dataset)
         source = TableSource(stores, dataset, columns, LABELS[name], dice)
         (source.anchor,) = source.insert([NOW])

@@ -14,7 +14,6 @@ from pathlib import Path
 
 from pydantic import SecretStr
 
-import tiering.sql
 from tests.lifecycle.world import World
 from tests.wait import wait_until
 from tiering.backup import api as cli_backup_kit
@@ -37,7 +36,6 @@ from tiering.recovery.heartbeat import HeartbeatWriter, ledgers_of
 from tiering.recovery.run import Kit
 from tiering.settings import RecoverySettings, Settings
 from tiering.stores.opening import Stores, open_stores
-from tiering.stores.postgres.connection import execute
 
 log = logging.getLogger(__name__)
 POLICIES = Path(__file__).parents[2] / "deployments" / "policies.yaml"
@@ -113,9 +111,7 @@ def open_drill_world(stack: Stack, scale: seed.Scale = SMALL) -> Iterator[DrillW
 
 def _fill(stores: Stores, scale: seed.Scale) -> None:
     now = _now()
-    install.install_schemas(stores, tiering.sql.read("rooms"), tiering.sql.read("ledger"))
-    with stores.hot.transaction("install", "application tables") as connection:
-        execute(connection, tiering.sql.read_tables())
+    install.install_tables(stores)
     for name in DATASETS:
         dataset = stores.policies.dataset(name)
         assert dataset is not None

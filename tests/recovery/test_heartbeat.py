@@ -11,7 +11,7 @@ from pydantic import SecretStr
 
 from tests.wait import wait_until
 from tiering import errors
-from tiering.backup.plan.heartbeat import common_beat, first_beat, judge_chain, next_beat
+from tiering.backup.plan.heartbeat import common_beat, first_beat, next_beat, validate_chain
 from tiering.embedded import Stack
 from tiering.model.recovery import Beat, ChainVerdict
 from tiering.recovery.heartbeat import Claim, HeartbeatWriter
@@ -25,7 +25,7 @@ from tiering.stores.servers.heartbeat import BeatLedger, MongoBeats, ObjectBeats
 def verify(ledgers: Sequence[BeatLedger]) -> tuple[list[ChainVerdict], Beat | None, str]:
     """Verify every store's chain; find the newest common heartbeat, or why there is none."""
     chains = {ledger.name: ledger.read(86_400) for ledger in ledgers}
-    return [judge_chain(name, beats) for name, beats in chains.items()], *common_beat(chains)
+    return [validate_chain(name, beats) for name, beats in chains.items()], *common_beat(chains)
 
 
 @pytest.fixture

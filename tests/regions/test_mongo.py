@@ -154,7 +154,7 @@ def test_regions_of_an_earlier_release_join_fail_over_and_keep_what_was_not_repl
     """There, each region had a replica set of its own, and a process copied the oplog of one into the other."""
     with Stack(tmp_path, {"mongo"}) as east:
         earlier = Stack(tmp_path / "regions" / "west", {"mongo"})
-        earlier.state.take_secrets(east.state)
+        earlier.state.copy_secrets(east.state)
         earlier.up()
         write(earlier, "of the old copy")
         with MongoClient(earlier.mongo.url("admin")) as client, members(earlier) as there:

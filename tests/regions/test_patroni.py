@@ -19,7 +19,7 @@ from tests.wait import wait_until
 from tiering import errors
 from tiering.embedded.binaries import find_postgres_bin
 from tiering.embedded.ports import choose_port
-from tiering.embedded.processes import give_away
+from tiering.embedded.processes import chown_to_nobody
 from tiering.model.regions import Role
 from tiering.regions.stores.fence import PostgresFence
 from tiering.regions.stores.patroni import Patroni
@@ -92,7 +92,7 @@ def start_cluster(until_end, home, name, etcd, follows=None):
 def clusters():
     with ExitStack() as until_end:
         home = Path(until_end.enter_context(tempfile.TemporaryDirectory(prefix="tiering-patroni-")))
-        give_away([home])
+        chown_to_nobody([home])
         etcd = start_etcd(until_end, home)
         east = start_cluster(until_end, home, "east", etcd)
         yield east, start_cluster(until_end, home, "west", etcd, follows=east)

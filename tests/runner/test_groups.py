@@ -21,7 +21,7 @@ RUNNER = """
 import json, sys
 from dataclasses import asdict
 from pathlib import Path
-from tests.interrupts import run_in_charge
+from tests.interrupts import run_interruptible
 from tests.runner.groups import Run
 
 here, options = Path(sys.argv[1]), json.loads(sys.argv[2])
@@ -30,7 +30,7 @@ commands = {
     for name, script in options.pop("groups").items()
 }
 run = Run(commands, here / "report.json", code=here, **options)
-sys.exit(run_in_charge("run", lambda: print(json.dumps([asdict(one) for one in run.results()])) or 0))
+sys.exit(run_interruptible("run", lambda: print(json.dumps([asdict(one) for one in run.results()])) or 0))
 """
 GOOD = 'echo ran >> "$1/runs"; echo "[{\\"seed\\": $3}]" > "$2"'
 SERVER = 'setsid sleep 9999 & echo "$! $TMPDIR" >> "$1/servers"; '

@@ -20,7 +20,7 @@ from tests.stores.faulty_proxy import Fault, FaultyProxy
 from tiering import errors
 from tiering.policy.spans import EARLIEST, LATEST
 from tiering.settings import Settings
-from tiering.stores.bson.batches import RawBatch, ids, print_of
+from tiering.stores.bson.batches import RawBatch, hash_batches, ids
 from tiering.stores.mongo.documents import Documents
 from tiering.stores.mongo.remove import Removal
 from tiering.stores.servers.shapes import mongo_shape
@@ -74,7 +74,7 @@ def test_difficult_values_round_trip_byte_for_byte(store: Documents) -> None:
     assert store.insert_missing("news", batch) == len(raw)
     got = list(store.read("news", "t", DAY, DAY + SECOND, batch_bytes=100_000))
     assert [d for part in got for d in part.documents()] == raw
-    assert print_of(got) == print_of([batch])
+    assert hash_batches(got) == hash_batches([batch])
     store.put("news", batch)
     assert sorted(store.find("news", ids(batch)).documents()) == sorted(raw)
     assert [key for part in store.read_ids("news", "t", DAY, DAY + SECOND) for key in part] == ids(batch)

@@ -135,7 +135,7 @@ def gaps_of(catalogue: Catalogue, entries: list[CatalogueEntry]) -> list[LogGap]
     ]
 
 
-def log_problems(settings: Settings, catalogue: Catalogue, now: datetime, late: timedelta) -> list[LogGap]:
+def check_archives(settings: Settings, catalogue: Catalogue, now: datetime, late: timedelta) -> list[LogGap]:
     """Check that every WAL and oplog archive has no gaps and is at most `late` behind its server.
 
     Servers that have never been backed up are skipped, because their archive has no backup to start from.

@@ -51,7 +51,7 @@ from tiering.model.backup import (
     encode_position,
 )
 from tiering.stores.ledger import catalogue as backup_rows
-from tiering.stores.limits import RECORD_RATIO_MAX, STORED_BYTES_MAX, parse_json, plain_limit, too_much
+from tiering.stores.limits import RECORD_RATIO_MAX, STORED_BYTES_MAX, over_limit, parse_json, plain_limit
 from tiering.stores.ports import ObjectStat
 from tiering.stores.postgres.connection import Postgres
 
@@ -418,7 +418,7 @@ def _stored(fields: Mapping[str, Any], name: str) -> StoredObject:
         (stored.size_bytes, plain_limit(stored.stored_bytes, RECORD_RATIO_MAX)),
     ):
         if not 0 <= size <= most:
-            raise too_much("read", name, f"bytes of {stored.name}", size, most, _HINT)
+            raise over_limit("read", name, f"bytes of {stored.name}", size, most, _HINT)
     return stored
 
 

@@ -187,7 +187,7 @@ def restore(
     into: Annotated[
         str, typer.Option(help="An empty directory (postgresql), a server's URL, or env:NAME to read the URL.")
     ],
-    to: Annotated[str, typer.Option(help="Recovery target: `latest`, a time with zone, or a log position.")] = "latest",
+    to: Annotated[str, typer.Option(help="`latest`, a time with zone, an LSN or an oplog timestamp.")] = "latest",
     source: Annotated[str, typer.Option(help="The server that was backed up: main, hot or warm.")] = "main",
     backup_id: Annotated[
         str | None, typer.Option("--backup", help="Base backup ID. Default: the newest that fits.")
@@ -305,9 +305,9 @@ def stream_postgresql(
         tiering stream postgresql
         tiering stream postgresql --source warm --no-full
     """
-    from tiering.backup.postgres.service import PostgresLog
+    from tiering.backup.postgres.service import WalArchiveService
 
-    document = run_in_foreground(PostgresLog(out.note, source, slot, name, full))
+    document = run_in_foreground(WalArchiveService(out.note, source, slot, name, full))
     out.emit(document, as_json, out.record("streamed", document))
 
 
@@ -327,9 +327,9 @@ def stream_mongodb(
         tiering stream mongodb
         tiering stream mongodb --source warm --no-full
     """
-    from tiering.backup.mongo.service import MongoLog
+    from tiering.backup.mongo.service import OplogArchiveService
 
-    document = run_in_foreground(MongoLog(out.note, source, full))
+    document = run_in_foreground(OplogArchiveService(out.note, source, full))
     out.emit(document, as_json, out.record("archived", document))
 
 
@@ -369,7 +369,7 @@ def wal_fetch(
         tiering wal-fetch 000000010000000000000002 pg_wal/RECOVERYXLOG
     """
     from tiering.backup.catalogue import Catalogue
-    from tiering.backup.postgres.wal.fetch import CANNOT_TELL, fetch
+    from tiering.backup.postgres.wal.fetch import ABORT_RECOVERY, fetch
     from tiering.backup.vault.opening import vault_of
     from tiering.settings import load_recovery_settings
 
@@ -377,5 +377,5 @@ def wal_fetch(
         is_delivered = fetch(Catalogue(vault_of(load_recovery_settings())), source, name, path)
     except (errors.TieringError, OSError) as exc:
         out.print_error(exc, False)
-        sys.exit(CANNOT_TELL)
+        sys.exit(ABORT_RECOVERY)
     sys.exit(0 if is_delivered else 1)

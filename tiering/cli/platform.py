@@ -26,6 +26,9 @@ secrets_app = typer.Typer()
 
 SPACE_BYTES, FULL_BYTES = 3_000_000_000, 50_000_000
 
+LAST_KERNEL = "backup/vault/__pycache__/*.nbi"
+"""This exists in the package once `tiering.kernels` has run."""
+
 
 def _deployments(name: str) -> Any:
     """Import a module of `deployments`, even if the working directory has packages with the same names."""
@@ -40,7 +43,7 @@ def _start_compiling(stack: Any, report: Report) -> Any:
     from tiering.embedded.processes import Command, inherited_environment, spawn
     from tiering.launch import command_of
 
-    if any(Path(__file__).parents[1].glob("stores/vault/__pycache__/*.nbi")):
+    if any(Path(__file__).parents[1].glob(LAST_KERNEL)):
         return None
     report("kernels", "compiling functions for this CPU, once per installation")
     log = stack.directory / "logs" / "kernels.log"

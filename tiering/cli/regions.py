@@ -76,7 +76,7 @@ def failover(
 
     Run it on a host that can reach the new region's stores. It needs neither the old region nor Prefect. If it is
     interrupted, anyone can resume it with the same phrase. With --dry-run it exits with 3 if a failover is not possible
-    now. See docs/runbooks/lost-region.md.
+    now. See docs/guides/regions.md.
 
     Examples:
         tiering failover --to us-west-2 --dry-run

@@ -13,7 +13,7 @@ from psycopg2 import sql
 from psycopg2.extensions import encrypt_password
 
 from tiering.embedded.errors import read_log_tail
-from tiering.embedded.processes import Command, bare_environment, give_away, may_serve, run_tool
+from tiering.embedded.processes import Command, bare_environment, chown_to_nobody, may_serve, run_tool
 from tiering.embedded.programs import program_path
 from tiering.embedded.state import State, write_private
 
@@ -183,7 +183,7 @@ class Postgres:
         new.mkdir(mode=0o700)
         password = self._data.with_name("postgres.pw")
         write_private(password, self._state.secret("postgres"))
-        give_away([new, password])
+        chown_to_nobody([new, password])
         options: list[str | Path] = ["--username", USER, "--pwfile", password, "--auth", "scram-sha-256"]
         options += ["--encoding", "UTF8"]
         options += ["--locale-provider", "builtin", "--builtin-locale", "C.UTF-8", "--locale", "C", "--data-checksums"]

@@ -267,7 +267,7 @@ def is_open_to_all(path: Path) -> bool:
     return all(parent.stat().st_mode & 0o001 for parent in path.resolve().parents)
 
 
-def give_away(paths: Iterable[Path]) -> None:
+def chown_to_nobody(paths: Iterable[Path]) -> None:
     """Make `nobody`, who runs the unprivileged servers, the owner of the files. Does nothing unless we are root."""
     if os.geteuid() == 0:
         for path in paths:

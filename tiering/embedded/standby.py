@@ -11,7 +11,7 @@ import psycopg2
 from typing_extensions import override
 
 from tiering.embedded.postgres import USER, Postgres
-from tiering.embedded.processes import give_away, run_tool
+from tiering.embedded.processes import chown_to_nobody, run_tool
 from tiering.embedded.state import State, write_private
 
 CONFIGURATION = """
@@ -60,7 +60,7 @@ class Standby(Postgres):
     def _write_password(self) -> None:
         password = self._state.secret("postgres").replace("\\", "\\\\").replace(":", "\\:")
         write_private(self._passfile, f"127.0.0.1:*:*:{USER}:{password}\n")
-        give_away([self._passfile])
+        chown_to_nobody([self._passfile])
 
     @override
     def is_ready(self) -> bool:
@@ -109,14 +109,14 @@ class Standby(Postgres):
         self._remove_partial_backups()
         new = self._data.with_name(f"{self.name}.{secrets.token_hex(4)}.new")
         new.mkdir(mode=0o700)
-        give_away([new])
+        chown_to_nobody([new])
         arguments: list[str | Path] = [self.bin / "pg_basebackup", "-h", "127.0.0.1", "-p", str(self._primary_port())]
         arguments += ["-U", USER, "-w", "-D", new, "-X", "stream", "-c", "fast", "-S", self.slot]
         run_tool(
             self._command("pg_basebackup", arguments, PGPASSFILE=str(self._passfile), PGAPPNAME=self._backup_label)
         )
         (new / "standby.signal").touch()
-        give_away([new / "standby.signal"])
+        chown_to_nobody([new / "standby.signal"])
         new.rename(self._data)
 
     def _remove_partial_backups(self) -> None:

@@ -83,7 +83,7 @@ class State:
         with self._editing("secrets") as known:
             return str(known.setdefault(name, generate_key()))
 
-    def take_secrets(self, other: State) -> None:
+    def copy_secrets(self, other: State) -> None:
         """Use the passwords of the stack that this one replicates. One that differs starts a rotation."""
         for name, value in other._read("secrets").items():
             with self._editing("secrets") as known:

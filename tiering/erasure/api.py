@@ -28,7 +28,7 @@ from tiering.erasure.stores import redis as person_redis
 from tiering.erasure.stores.ledger import Erasure
 from tiering.lifecycle import moves as lifecycle
 from tiering.lifecycle import readable
-from tiering.lifecycle.audit import note_head
+from tiering.lifecycle.audit import anchor_head
 from tiering.model import Dataset, Form
 from tiering.policy.spans import due, unit_of
 from tiering.stores.ledger.units import audit
@@ -117,7 +117,7 @@ def erase(
         LeaseHeld: a move did not finish in time, or another erasure is running. Retry.
     """
     with stores.warm.exclusive("erase", "a person", "Try again when the other erasure has finished."):
-        readable.ask_for_datasets(stores, [dataset.name for dataset in datasets(stores)], now)
+        readable.require_datasets_readable(stores, [dataset.name for dataset in datasets(stores)], now)
         plan = plan_erasure(stores, person)
         if plan.obstacles and not except_locked:
             raise refused(plan.obstacles)
@@ -209,7 +209,7 @@ def _finish(
             audit(connection, actor, "erase-unfinished", "", None, {"erasure": erasure.erasure_id, "sha256": sha256})
     else:
         erasures.close_erasure(stores.warm, erasure, certificate, sha256, actor)
-    note_head(stores, now)
+    anchor_head(stores, now)
     log.info("erased erasure=%d places=%d hits=%d", erasure.erasure_id, len(certificate["places"]), len(proof.hits))
     return certificate | {"object": stores.location(key), "sha256": sha256}
 

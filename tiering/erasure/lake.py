@@ -26,9 +26,9 @@ from tiering.lifecycle.documents import rehydrate as rehydrate_documents
 from tiering.lifecycle.documents.collections import raw_of
 from tiering.lifecycle.lake_file import fetched, lake_key
 from tiering.lifecycle.readable import is_out_of_lake
-from tiering.lifecycle.work import demand_equal
+from tiering.lifecycle.work import require_equal
 from tiering.model import Column, Dataset, Fingerprint, Form, Tier, Unit
-from tiering.stores.bson.batches import print_of
+from tiering.stores.bson.batches import hash_batches
 from tiering.stores.bson.columns import RAW_COLUMN
 from tiering.stores.lake.compact import change_files
 from tiering.stores.lake.file import LakeFile
@@ -136,7 +136,7 @@ def _rewrite(stores: Stores, dataset: Dataset, record: UnitRecord, person: Perso
         written.sha256,
     )  # fmt: skip
     with fetched(stores, made) as file:
-        demand_equal(
+        require_equal(
             str(record.unit), expected, _fingerprint(dataset, parquet.read_parquet_batches(file, columns), compared)
         )
     return Rewritten(record, made, removed.row_count)
@@ -152,7 +152,7 @@ def _fingerprint_columns(dataset: Dataset, record: UnitRecord, columns: tuple[Co
 
 def _fingerprint(dataset: Dataset, batches: Iterable[pa.RecordBatch], columns: tuple[Column, ...]) -> Fingerprint:
     if dataset.form is Form.DOCUMENTS:
-        return print_of(raw_of(batch.column(RAW_COLUMN)) for batch in batches)
+        return hash_batches(raw_of(batch.column(RAW_COLUMN)) for batch in batches)
     return pghash.fingerprint_batches(
         (batch.select([*(c.name for c in columns), "_exact"]) for batch in batches), columns, dataset.key
     )

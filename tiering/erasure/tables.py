@@ -29,7 +29,7 @@ from tiering.erasure.stores.postgres import (
     vacuum_and_analyze,
 )
 from tiering.lifecycle.plan.columns import plan_columns
-from tiering.lifecycle.work import demand_equal
+from tiering.lifecycle.work import require_equal
 from tiering.model import Dataset, Fingerprint, Tier, Unit
 from tiering.policy.spans import EPOCH, unit_of
 from tiering.stores.ledger.records import UnitRecord, fingerprint_to_json
@@ -196,7 +196,7 @@ def _rebuild(
         insert = sql.SQL("INSERT INTO {0} ({1}) SELECT {1} FROM {2} WHERE ({3}) IS NOT TRUE")
         execute(connection, insert.format(identifier(stage), listed, rows, mine))
         after = pghash.fingerprint(connection, identifier(stage), columns, dataset.key)
-        demand_equal(str(unit), minus(before, removed), after)
+        require_equal(str(unit), minus(before, removed), after)
         _swap(stores, connection, dataset, record, stage, after.row_count, erasure)
         details = {"before": _digest(before), "after": _digest(after), "rows_before": before.row_count,
                    "rows_after": after.row_count}  # fmt: skip

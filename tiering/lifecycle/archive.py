@@ -23,7 +23,7 @@ def seal(work: Work) -> MoveRecord:
     unit = work.home(Tier.COLD)
     step = next_class(work.dataset.storage, unit.storage_class, unit.unit.end, work.now)
     wanted = step[0] if step and step[1] <= work.now else unit.storage_class
-    return work.advance_alone(
+    return work.advance_and_commit(
         State.SEALED,
         source=unit.location,
         target=unit.location,
@@ -41,7 +41,7 @@ def copy(work: Work) -> MoveRecord:
     if stat.storage_class != wanted and RANKS[wanted] > RANKS[StorageClass(work.record.details["class_before"])]:
         stat = objects.change_class(key, wanted, stat.etag, keep_source=True)
     created = {"etag": stat.etag, "key": key}
-    return work.advance_alone(State.COPIED, bytes_after=stat.size, details=created)
+    return work.advance_and_commit(State.COPIED, bytes_after=stat.size, details=created)
 
 
 def verify(work: Work) -> MoveRecord:

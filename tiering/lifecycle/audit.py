@@ -24,7 +24,7 @@ ANCHOR_KEPT = Span(months=12)
 """The object lock period of an anchor, if the bucket supports object lock."""
 
 
-def note_head(stores: Stores, now: datetime) -> chain.Anchor | None:
+def anchor_head(stores: Stores, now: datetime) -> chain.Anchor | None:
     """Store the chain's head as a small object in the lake bucket, once per head. Return None if the chain is empty.
 
     Best effort: if the bucket is unavailable, the next run writes the anchor.

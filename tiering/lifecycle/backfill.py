@@ -118,7 +118,7 @@ def _load_copies(
     columns = record_layout(stores, dataset.name).stored
     time = sql.Identifier(dataset.time_column)
     homes = [home for unit in units if (home := stores.ledger.unit(dataset.name, unit.begin))]
-    readable.ask_for_all(stores, [home for home in homes if home.tier is Tier.COLD], now)
+    readable.require_all_readable(stores, [home for home in homes if home.tier is Tier.COLD], now)
     for home in homes:
         ((first, last),) = fetch(
             connection,

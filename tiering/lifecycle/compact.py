@@ -21,11 +21,11 @@ from tiering.lifecycle.columns import record_layout
 from tiering.lifecycle.documents.collections import fingerprint_file, sum_of
 from tiering.lifecycle.lake_file import fetched
 from tiering.lifecycle.plan.compact import SMALL_BYTES, TARGET_BYTES, Group, Part, compacted_key, plan_groups
-from tiering.lifecycle.work import compared_columns, demand_equal
+from tiering.lifecycle.work import compared_columns, require_equal
 from tiering.model import Column, Dataset, Fingerprint, Form, Tier, Unit
 from tiering.stores.arrow.types import arrow_schema, columns_in
 from tiering.stores.bson.columns import document_columns
-from tiering.stores.lake.compact import JoinedFile, change_files, list_joined, lock_publisher, put_joined
+from tiering.stores.lake.compact import CompactedFile, change_files, list_compacted, lock_publisher, put_compacted
 from tiering.stores.lake.file import LakeFile
 from tiering.stores.ledger.records import UnitRecord
 from tiering.stores.ledger.survey import homes as list_homes
@@ -86,7 +86,7 @@ def compact(
 def find_groups(stores: Stores, dataset: Dataset, target_bytes: int, small_bytes: int) -> tuple[Group, ...]:
     """Choose the groups of files to compact. Read-only."""
     with stores.warm.transaction("list compacted files of", dataset.name, read_only=True) as connection:
-        joined = list_joined(connection, dataset.name)
+        joined = list_compacted(connection, dataset.name)
     in_lake = {file.location for file in stores.lake.files(dataset.name)} | {p for file in joined for p in file.parts}
     cold = [
         r
@@ -130,7 +130,7 @@ def _compact_group(
         file.seek(0)
         with suppress(errors.AlreadyExists):  # the key contains the content hash: an earlier attempt uploaded it
             stores.objects.put_new(key, file, written.size_bytes, written.sha256)
-    made = JoinedFile(
+    made = CompactedFile(
         dataset.name,
         stores.location(key),
         group.begin,
@@ -140,7 +140,7 @@ def _compact_group(
         written.sha256,
         tuple(part.location for part in group.parts),
     )
-    demand_equal(str(group), sum_of(prints), _read_back(stores, dataset, made, columns))
+    require_equal(str(group), sum_of(prints), _read_back(stores, dataset, made, columns))
     _publish(stores, dataset, group, made, actor)
     log.info("compacted files=%d rows=%d bytes=%d to=%s", len(records), made.row_count, made.size_bytes, made.location)
     return replace(_describe(dataset, group), bytes_after=made.size_bytes, location=made.location)
@@ -179,7 +179,7 @@ def _widened(batches: Iterable[pa.RecordBatch], columns: Sequence[Column]) -> It
         yield pa.RecordBatch.from_arrays(arrays, names=schema.names)
 
 
-def _read_back(stores: Stores, dataset: Dataset, made: JoinedFile, columns: tuple[Column, ...]) -> Fingerprint:
+def _read_back(stores: Stores, dataset: Dataset, made: CompactedFile, columns: tuple[Column, ...]) -> Fingerprint:
     unit = Unit(made.dataset, made.begin, made.end)
     record = UnitRecord(unit, Tier.COLD, made.location, False, made.row_count, made.size_bytes, sha256=made.sha256)
     with fetched(stores, record) as file:
@@ -188,7 +188,7 @@ def _read_back(stores: Stores, dataset: Dataset, made: JoinedFile, columns: tupl
         )
 
 
-def _publish(stores: Stores, dataset: Dataset, group: Group, made: JoinedFile, actor: str) -> None:
+def _publish(stores: Stores, dataset: Dataset, group: Group, made: CompactedFile, actor: str) -> None:
     """Replace the parts, and earlier compacted files of them, with the new file in one transaction."""
     with stores.warm.transaction("compact", str(group), lock_timeout_ms=10 * LOCK_TIMEOUT_MS) as connection:
         lock_publisher(connection, dataset.name)
@@ -198,6 +198,6 @@ def _publish(stores: Stores, dataset: Dataset, group: Group, made: JoinedFile, a
             raise errors.CommitConflict("compact", str(group), "a unit changed meanwhile", "Run it again.")
         file = LakeFile(made.location, made.size_bytes, made.row_count)
         change_files(connection, stores.lake, dataset.name, add=[file], remove=made.parts)
-        put_joined(connection, made)
+        put_compacted(connection, made)
         details = {"files": len(made.parts), "rows": made.row_count, "into": made.location, "sha256": made.sha256}
         audit(connection, actor, "join-files", dataset.name, None, details)

@@ -202,7 +202,7 @@ def _head_of(work: Work, listed: ObjectRecord, known: ObjectRecord | None) -> Ob
 def copy(work: Work) -> MoveRecord:
     """Change the class of every object that is still in a warmer one. A retry continues with the rest."""
     if work.record.transition is Transition.EXPIRE:
-        return work.advance_alone(State.COPIED)
+        return work.advance_and_commit(State.COPIED)
     wanted = StorageClass(work.record.details["storage_class"])
     todo = [r for r in _sealed(work) if RANKS[known_class(r.storage_class)] < RANKS[wanted]]
     least = BILLED_BYTES_MIN.get(wanted, 0)
@@ -212,7 +212,7 @@ def copy(work: Work) -> MoveRecord:
     for chunk in _chunks(todo):
         changed = _map_parallel(chunk, lambda record: _changed(work, record, wanted))
         _update_records(work, chunk, changed)
-    return work.advance_alone(State.COPIED, target=work.stores.files.location(work.dataset.prefix))
+    return work.advance_and_commit(State.COPIED, target=work.stores.files.location(work.dataset.prefix))
 
 
 def _changed(work: Work, record: ObjectRecord, wanted: StorageClass) -> ObjectRecord | None:
@@ -231,7 +231,7 @@ def verify(work: Work) -> MoveRecord:
         FingerprintMismatch: an object is not in the target class.
     """
     if work.record.transition is Transition.EXPIRE:
-        return work.advance_alone(State.VERIFIED)
+        return work.advance_and_commit(State.VERIFIED)
     wanted = StorageClass(work.record.details["storage_class"])
     kept: list[ObjectRecord] = []
     for chunk in _chunks(_sealed(work)):
@@ -301,7 +301,7 @@ def _update_records(work: Work, before: Iterable[ObjectRecord], after: Iterable[
     lost = [was.key for was, now in pairs if now is None]
     if changed or lost:
         with work.stores.warm.transaction("record objects of", str(work.unit)) as connection:
-            work.stores.ledger.demand_lease(connection, work.record)
+            work.stores.ledger.require_lease(connection, work.record)
             put_objects(connection, changed)
             forget_objects(connection, work.stores.files.bucket, lost)
 

@@ -27,7 +27,7 @@ from tiering.model import Dataset, Fingerprint, Form, Tier
 from tiering.model.text import plural
 from tiering.policy.spans import subtract
 from tiering.stores.bson.columns import RAW_COLUMN, document_columns
-from tiering.stores.lake.compact import JoinedFile, list_joined
+from tiering.stores.lake.compact import CompactedFile, list_compacted
 from tiering.stores.ledger.records import OPEN_STATES, TrashRecord, UnitRecord
 from tiering.stores.opening import Stores
 from tiering.stores.parquet import file as parquet
@@ -180,9 +180,9 @@ class _DatasetCheck:
         for location in sorted(listed.keys() - named):
             yield Finding(Code.ORPHAN_OBJECT, location, f"{listed[location].size} bytes that nothing refers to")
 
-    def _joined(self) -> list[JoinedFile]:
+    def _joined(self) -> list[CompactedFile]:
         with self.stores.warm.transaction("list compacted files of", self.dataset.name, read_only=True) as connection:
-            return list_joined(connection, self.dataset.name)
+            return list_compacted(connection, self.dataset.name)
 
     def _lake(self, records: list[UnitRecord]) -> Iterator[Finding]:
         name = self.dataset.name

@@ -18,7 +18,7 @@ from tiering.stores.postgres import partitions as tables
 def require_tierable(stores: Stores, dataset: Dataset, columns: Sequence[Column]) -> None:
     """Raise SchemaMismatch, with the first problem and its remedy, if the hot table cannot be tiered."""
     with stores.hot.transaction("inspect", dataset.name, read_only=True) as connection:
-        for cause, remedy in misfits(connection, dataset, columns):
+        for cause, remedy in find_problems(connection, dataset, columns):
             raise errors.SchemaMismatch("install", dataset.name, cause, remedy)
 
 
@@ -28,7 +28,7 @@ def reject_foreign_keys(connection: Connection, dataset: Dataset) -> None:
         raise errors.SchemaMismatch("install", dataset.name, cause, remedy)
 
 
-def misfits(connection: Connection, dataset: Dataset, columns: Sequence[Column]) -> Iterator[tuple[str, str]]:
+def find_problems(connection: Connection, dataset: Dataset, columns: Sequence[Column]) -> Iterator[tuple[str, str]]:
     """Yield each problem with a hot table, and its remedy."""
     parent, late = tables.hot_parent(dataset.name), tables.late_partition(dataset.name)
     kinds = {column.name: column.kind for column in columns}

@@ -14,6 +14,7 @@ from datetime import datetime
 from psycopg2 import sql
 from psycopg2.extensions import connection as Connection
 
+import tiering.sql
 from tiering import errors
 from tiering.lifecycle.columns import Layout, record_layout, wanted
 from tiering.lifecycle.documents import places
@@ -28,7 +29,7 @@ from tiering.stores.opening import Stores
 from tiering.stores.postgres import partitions as tables
 from tiering.stores.postgres.adopt import adopt_rows, has_late_rows
 from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS, Postgres, execute, fetch, fetch_one, identifier, names
-from tiering.stores.postgres.locks import lock_alone
+from tiering.stores.postgres.locks import lock_exclusively
 
 log = logging.getLogger(__name__)
 
@@ -39,18 +40,25 @@ INDEXED_FIELDS = ("symbol", "session_id")
 """The document fields that applications filter by (docs/guides/queries.md). They are indexed, as the time is."""
 
 
-def install_schemas(stores: Stores, rooms: str, ledger: str) -> None:
+def install_schemas(stores: Stores) -> None:
     """Run the DDL scripts (tiering/sql) for the schemas, write fence and ledger. Idempotent and safe concurrently.
 
     Raises:
         SettingsError: the hot and warm URLs differ but point to the same database.
     """
     _require_two_databases(stores)
-    for database, scripts in ((stores.warm, (rooms, ledger)), (stores.hot, (rooms,))):
+    for database, scripts in ((stores.warm, ("schemas", "ledger")), (stores.hot, ("schemas",))):
         with database.transaction("install", database.name) as connection:
             execute(connection, "SELECT pg_advisory_xact_lock(hashtextextended('tiering.install', 0))")
             for script in scripts:
-                execute(connection, script)
+                execute(connection, tiering.sql.read(script))
+
+
+def install_tables(stores: Stores) -> None:
+    """Run `install_schemas`, and create the shipped application tables in the hot database."""
+    install_schemas(stores)
+    with stores.hot.transaction("install", "application tables") as connection:
+        execute(connection, tiering.sql.read("market_data") + tiering.sql.read("user_data"))
 
 
 def _require_two_databases(stores: Stores) -> None:
@@ -104,7 +112,7 @@ def install_dataset(stores: Stores, dataset: Dataset) -> tuple[Column, ...]:
         execute(connection, "SELECT pg_advisory_xact_lock(hashtextextended('tiering.install', 0))")
         late, sealed = tables.late_partition(dataset.name), tables.sealed_parent(dataset.name)
         if not tables.exists(connection, late):
-            lock_alone(connection, parent)
+            lock_exclusively(connection, parent)
             execute(
                 connection,
                 sql.SQL("CREATE TABLE {} PARTITION OF {} DEFAULT").format(identifier(late), identifier(parent)),
@@ -128,7 +136,7 @@ def install_dataset(stores: Stores, dataset: Dataset) -> tuple[Column, ...]:
         _follow(connection, dataset, [(table, w) for table, w in companions if tables.exists(connection, table)])
         if is_new and stores.is_one_database:
             for table in (tables.warm_parent(dataset.name), f"{tables.warm_parent(dataset.name)}_packed"):
-                tables.order_text_alike(connection, table, parent)
+                tables.copy_collations(connection, table, parent)
         warm = stores.warm_tables.every_row(dataset, layout.live)
         warm_within = stores.warm_tables.every_row(dataset, layout.live, within=True)
         _create_view(connection, dataset, layout, hot=stores.is_one_database, warm=warm, warm_within=warm_within)
@@ -202,7 +210,7 @@ def _taken(connection: Connection, dataset: Dataset) -> list[tuple[datetime, dat
 def _create_unit(stores: Stores, dataset: Dataset, unit: Unit) -> None:
     table, parent = tables.hot_partition(unit), tables.hot_parent(dataset.name)
     with stores.hot.transaction("create", str(unit), lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
-        lock_alone(connection, parent, tables.late_partition(dataset.name))
+        lock_exclusively(connection, parent, tables.late_partition(dataset.name))
         # Table first, ledger second: if another scheduler has created and moved this unit since the survey, its name
         # is free again but the ledger lists it. Recreating it would make its rows appear twice.
         if tables.exists(connection, table) or stores.ledger.unit(dataset.name, unit.begin):

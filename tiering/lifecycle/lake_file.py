@@ -88,12 +88,12 @@ def write_batches(
         table.result()
         key = lake_key(unit, dataset.unit, written.sha256)
         location = stores.location(key)
-        work = work.at(work.advance_alone(State.SEALED, target=location))
+        work = work.at(work.advance_and_commit(State.SEALED, target=location))
         file.seek(0)
         # If the key exists, an earlier attempt uploaded the same content. The verify step reads it back.
         with suppress(errors.AlreadyExists):
             _put(work, key, file, written)
-    return work.advance_alone(
+    return work.advance_and_commit(
         state,
         row_count=written.row_count,
         bytes_after=written.size_bytes,

@@ -38,7 +38,7 @@ def require_readable(
         raise _not_yet(str(record.unit), record.unit.dataset, row.key, status.ready_at)
 
 
-def ask_for_all(stores: Stores, records: Iterable[UnitRecord], now: datetime) -> None:
+def require_all_readable(stores: Stores, records: Iterable[UnitRecord], now: datetime) -> None:
     """Like `require_readable` for several units: request every restore, then raise for the one that finishes last."""
     waiting: list[errors.InDeepArchive] = []
     for record in records:
@@ -50,8 +50,8 @@ def ask_for_all(stores: Stores, records: Iterable[UnitRecord], now: datetime) ->
         raise max(waiting, key=lambda exc: exc.ready_about or now)
 
 
-def ask_for_datasets(stores: Stores, datasets: Iterable[str], now: datetime) -> None:
-    """Like `ask_for_all` for every lake object of the datasets.
+def require_datasets_readable(stores: Stores, datasets: Iterable[str], now: datetime) -> None:
+    """Like `require_all_readable` for every lake object of the datasets.
 
     This includes superseded objects, which no unit refers to and whose content is known only by reading them.
     """

@@ -21,7 +21,7 @@ from tiering.lifecycle.documents import rehydrate as document_copies
 from tiering.lifecycle.lake_file import fetched
 from tiering.lifecycle.plan.rehydrate import RequestedUnit, Verb, plan_rehydration
 from tiering.lifecycle.survey import survey
-from tiering.lifecycle.work import demand_equal, retrying
+from tiering.lifecycle.work import require_equal, retrying
 from tiering.model import Dataset, Form, Span, Tier, Unit
 from tiering.policy.spans import add
 from tiering.stores.arrow.types import columns_in
@@ -163,7 +163,7 @@ def _copy(
         if record.fingerprint is not None:
             expected, compared = recorded_fingerprint(file, record.fingerprint, known)
             actual = pghash.fingerprint(connection, identifier(table), compared, dataset.key)
-            demand_equal(f"{unit} (read copy)", expected, actual)
+            require_equal(f"{unit} (read copy)", expected, actual)
         lock_copy(connection, name, unit.begin)
         _require_unchanged(connection, record)
         drop_copy(connection, stores.warm_tables, dataset, unit.begin)

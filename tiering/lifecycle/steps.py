@@ -197,7 +197,7 @@ def _check(work: Work) -> StepResult:
     if not report.passed and not record.forced_because:
         return StepResult(_quarantine(work, report.problem, record.state), seconds, report)
     counted = dict(report.metrics).get("row_count")
-    record = work.advance_alone(
+    record = work.advance_and_commit(
         State.SEALED,
         checkpoints_passed=int(report.passed),
         row_count=record.row_count if counted is None else counted,

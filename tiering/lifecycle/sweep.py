@@ -25,7 +25,7 @@ from psycopg2.extensions import connection as Connection
 
 from tiering.errors import CorruptCopy, ObjectLocked, PermanentError, TransientError
 from tiering.lifecycle import rehydrate
-from tiering.lifecycle.audit import note_head
+from tiering.lifecycle.audit import anchor_head
 from tiering.lifecycle.documents.collections import read_trash_location
 from tiering.lifecycle.tables import hot_to_warm
 from tiering.model import Dataset, Form, Unit
@@ -90,7 +90,7 @@ def sweep(stores: Stores, now: datetime, actor: str, *, dry_run: bool = False) -
         problem = problem or exc
     if not dry_run:
         _close_moves(stores)
-        note_head(stores, now)
+        anchor_head(stores, now)
     if problem:
         raise problem
     return swept

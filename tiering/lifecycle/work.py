@@ -42,7 +42,7 @@ def copied_at_check(work: Work) -> MoveRecord | None:
     """Advance the move to COPIED if its check step made the copy. Return None if a copy is still needed."""
     if not work.record.details.get(AT_CHECK):
         return None
-    return work.advance_alone(State.COPIED, details={AT_CHECK: None})
+    return work.advance_and_commit(State.COPIED, details={AT_CHECK: None})
 
 
 def require_no_hold(work: Work, connection: Connection) -> None:
@@ -110,19 +110,19 @@ class Work:
         """Advance the move in the transaction that holds the step's effects."""
         return self.stores.ledger.advance(connection, self.record, state, **columns)
 
-    def advance_alone(self, state: State, **columns: Any) -> MoveRecord:
+    def advance_and_commit(self, state: State, **columns: Any) -> MoveRecord:
         """Advance the move in its own transaction."""
-        return self.stores.ledger.advance_alone(self.record, state, **columns)
+        return self.stores.ledger.advance_and_commit(self.record, state, **columns)
 
     def seal_unit(self, unit: UnitRecord) -> MoveRecord:
         """Advance the move to SEALED with a unit's current copy as its source."""
-        return self.advance_alone(
+        return self.advance_and_commit(
             State.SEALED, source=unit.location, bytes_before=unit.size_bytes, row_count=unit.row_count
         )
 
     def verified(self, **columns: Any) -> MoveRecord:
         """Advance the move to VERIFIED and count the verification as a passed checkpoint."""
-        return self.advance_alone(State.VERIFIED, checkpoints_passed=self.record.checkpoints_passed + 1, **columns)
+        return self.advance_and_commit(State.VERIFIED, checkpoints_passed=self.record.checkpoints_passed + 1, **columns)
 
     @contextmanager
     def commit(self) -> Iterator[Connection]:
@@ -194,7 +194,7 @@ def fingerprint_of(
         return pghash.fingerprint(connection, relation, compared, dataset.key)
 
 
-def demand_equal(subject: str, source: Fingerprint, copy: Fingerprint) -> None:
+def require_equal(subject: str, source: Fingerprint, copy: Fingerprint) -> None:
     """Raise FingerprintMismatch, listing the differences, if a copy does not equal its source."""
     differences = source.differences(copy)
     if differences:
@@ -212,7 +212,7 @@ def verify_copy(subject: str, source: Fingerprint, copy: Fingerprint, size_bytes
     Raises:
         FingerprintMismatch: the copy differs from its source.
     """
-    demand_equal(subject, source, copy)
+    require_equal(subject, source, copy)
     report = check_copy(subject, "copied", source, copy, size_bytes)
     if not report.passed:
         raise errors.FingerprintMismatch("verify", subject, report.problem, "Both copies are kept. See the report.")

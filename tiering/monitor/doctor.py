@@ -14,7 +14,7 @@ from tiering.backup.sources import sources_of
 from tiering.backup.stores.postgres.programs import find_programs, major_of
 from tiering.embedded.binaries import find_mongod, find_postgres_bin, find_redis_server
 from tiering.embedded.errors import StackError
-from tiering.lifecycle.hot_table import misfits
+from tiering.lifecycle.hot_table import find_problems
 from tiering.lifecycle.plan.columns import plan_columns
 from tiering.model import Dataset, Form, Policies
 from tiering.model.backup import StoreName
@@ -91,5 +91,5 @@ def _hot_tables(stores: Stores, datasets: Iterable[Dataset]) -> Iterator[Remark]
                 yield Remark(table, "table", Verdict.LIMIT, "there is no such table", remedy)
                 continue
             columns = plan_columns(tables.described_columns(connection, table))
-            problems = misfits(connection, dataset, columns)
+            problems = find_problems(connection, dataset, columns)
             yield from summarize(table, "table", Verdict.PROBLEM, problems, "its units can move")

@@ -50,7 +50,7 @@ def fetch(engine: Any, stores: Stores, scan: Scan, progress: Progress) -> list[d
         raise NotFound("query", dataset.name, "units moved while being read")
     cold = [r for r in before if r.tier is Tier.COLD and r.unit.end > begin and r.unit.begin < end]
     if scan.now:
-        readable.ask_for_all(stores, cold, scan.now)
+        readable.require_all_readable(stores, cold, scan.now)
     _fill_superseded(engine, stores, scan, cold)
     define_view(engine, scan, [record.location for record in cold])
     progress("cold files", len(cold))

@@ -54,19 +54,19 @@ def fetch(engine: Any, stores: Stores, scan: Scan, progress: Progress) -> list[d
             records = [copies.get(r.unit, r) for r in homes_of(warm, name) if r.tier is not Tier.EXPIRED]
             gone = {record.unit.begin for record in records}
             _fill(engine, scan, hot, "late", [identifier(p) for p in late], progress)
-            tables.demand_same_files(hot, late)
+            tables.require_not_rewritten(hot, late)
             parts = [p for p in attached if scan.overlaps(p.begin, p.end)]
             once = paged(hot, [p.name for p in parts if p.begin not in gone])
             _fill(engine, scan, hot, "hot", map(identifier, once), progress)
             twice = [p for p in parts if p.begin in gone] + [p for p in sealed if scan.overlaps(p.begin, p.end)]
             _fill(engine, scan, hot, "sealed", map(identifier, paged(hot, [p.name for p in twice])), progress)
-            tables.demand_same_files(hot, [*once, *(p.name for p in twice)])
+            tables.require_not_rewritten(hot, [*once, *(p.name for p in twice)])
             homes = [r for r in records if r.tier is Tier.WARM and scan.overlaps(r.unit.begin, r.unit.end)]
             _fill(engine, scan, warm, "warm", _relations(stores, warm, scan, homes), progress)
-            tables.demand_same_files(warm, [record.location for record in homes])
+            tables.require_not_rewritten(warm, [record.location for record in homes])
     cold = [r for r in records if r.tier is Tier.COLD and scan.overlaps(r.unit.begin, r.unit.end)]
     if scan.now:
-        readable.ask_for_all(stores, cold, scan.now)
+        readable.require_all_readable(stores, cold, scan.now)
     define_view(engine, scan, [record.location for record in cold])
     progress("cold files", len(cold))
     return [p.begin for p in parts if p.begin] + [record.unit.begin for record in [*homes, *cold]]

@@ -12,7 +12,7 @@ from datetime import datetime, timedelta
 
 from tiering import errors
 from tiering.backup.interface import Restored, StoreBackups
-from tiering.backup.plan.heartbeat import judge_chain
+from tiering.backup.plan.heartbeat import validate_chain
 from tiering.model.recovery import Beat, Window
 from tiering.model.text import plural
 from tiering.recovery.plan.drill import choose, last_good, next_to_try
@@ -77,7 +77,7 @@ def _is_good(
     if check is not None:
         return check(restored)
     beats = backups.heartbeats(restored, site) or []
-    return not judge_chain(backups.store, beats).problem and since is not None and beats[-1].at < since.at
+    return not validate_chain(backups.store, beats).problem and since is not None and beats[-1].at < since.at
 
 
 def _just_before_next(beats: list[Beat], index: int) -> datetime:

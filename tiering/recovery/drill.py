@@ -18,7 +18,7 @@ from typing import TypeVar
 
 from tiering import errors
 from tiering.backup.interface import Restored, StoreBackups
-from tiering.backup.plan.heartbeat import common_beat, judge_chain
+from tiering.backup.plan.heartbeat import common_beat, validate_chain
 from tiering.model.backup import StoreName
 from tiering.model.recovery import Beat, Component, DrillReport, Incident, Measured, Pick, Probe, RecoveryPoint, Window
 from tiering.recovery import baseline
@@ -207,7 +207,7 @@ def _verify(run: Run, restored: Sequence[tuple[StoreBackups, Restored]], at: dat
 
 def _verify_beats(run: Run, copy: Restored, beats: Sequence[Beat]) -> None:
     subject = f"{copy.store}/{copy.source}"
-    verdict = judge_chain(subject, beats)
+    verdict = validate_chain(subject, beats)
     if verdict.problem:
         run.add_defect("broken_chain", subject, verdict.problem)
     if verdict.last is not None:

@@ -271,7 +271,7 @@ def _open_mirrors(
         for name, setting in (("lake", "lake_bucket"), ("files", "files_bucket"), ("backups", "backup_bucket")):
             here, there = (open_bucket(at, getattr(at, setting)) for at in (places[source], places[region]))
             with suppress(NotFound):
-                there.demand_bucket()
+                there.require_bucket()
                 pair = Pair(name, region, here, there, ("lease/",) if name == "backups" else ())
                 mirrors.append(Mirror(pair, undo_window, regions.settings.scratch_dir, may_run))
     return mirrors

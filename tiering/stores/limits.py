@@ -46,11 +46,11 @@ class _Bounded:
         """Write to the file; CorruptCopy if that would exceed the limit."""
         self._size += memoryview(data).nbytes
         if self._size > self._most:
-            raise too_much("fetch", self._subject, "bytes or more", self._size, self._most)
+            raise over_limit("fetch", self._subject, "bytes or more", self._size, self._most)
         return self._file.write(data)
 
 
-def too_much(operation: str, subject: str, what: str, declared: int, most: int, hint: str = "") -> CorruptCopy:
+def over_limit(operation: str, subject: str, what: str, declared: int, most: int, hint: str = "") -> CorruptCopy:
     """Return the error for a declared size or count that exceeds its limit."""
     cause = f"it declares {declared:,} {what}, above the limit of {most:,}: it is damaged or forged"
     return CorruptCopy(operation, subject, cause, hint or "Use another copy. See docs/reference/limits.md.")
@@ -82,7 +82,7 @@ def parse_json(data: bytes, operation: str, subject: str, hint: str = "") -> Any
     count = sum(data.count(mark) for mark in (b",", b"[", b"{"))
     most = max(JSON_VALUES_MAX, len(data) // JSON_BYTES_PER_VALUE)
     if count > most:
-        raise too_much(operation, subject, "values", count, most, hint)
+        raise over_limit(operation, subject, "values", count, most, hint)
     try:
         return json.loads(data)
     except (ValueError, RecursionError) as exc:
@@ -102,7 +102,7 @@ def gunzip(data: bytes, most: int, subject: str, hint: str = "") -> bytes:
         except zlib.error as exc:
             raise CorruptCopy("decompress", subject, str(exc), hint) from exc
         if plain.tell() > most:
-            raise too_much("decompress", subject, "bytes or more", plain.tell(), most, hint)
+            raise over_limit("decompress", subject, "bytes or more", plain.tell(), most, hint)
     if not inflating.eof or inflating.unused_data:
         cause = "it has trailing bytes" if inflating.eof else "it is truncated"
         raise CorruptCopy("decompress", subject, cause, hint)

@@ -154,7 +154,7 @@ class ObjectStore(Protocol):
             NotFound: no such object.
         """
 
-    def made_of(self, key: str, version_id: str) -> str:
+    def source_version(self, key: str, version_id: str) -> str:
         """Return the source version of a copy made by a change of storage class; empty for any other version.
 
         Raises:

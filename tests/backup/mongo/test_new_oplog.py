@@ -18,7 +18,7 @@ from tiering.backup.catalogue import Catalogue
 from tiering.backup.mongo.backups import MongoBackups
 from tiering.backup.mongo.oplog import needs_backup
 from tiering.backup.mongo.restore import restore
-from tiering.backup.mongo.service import MongoLog
+from tiering.backup.mongo.service import OplogArchiveService
 from tiering.backup.mongo.take import backup
 from tiering.backup.retention import retain
 from tiering.backup.vault.opening import vault_of
@@ -95,12 +95,12 @@ def test_archiver_continues_when_its_url_points_to_a_new_replica_set(fresh_setti
         settings = fresh_settings.model_copy(update={"hot_mongo_url": url, "warm_mongo_url": url})
         for name, value in environment(settings).items():
             monkeypatch.setenv(name, value)
-        service = pool.submit(MongoLog(messages.append, again_seconds=0.2).run, stop)
+        service = pool.submit(OplogArchiveService(messages.append, again_seconds=0.2).run, stop)
         until_end.callback(stop.set)
         wait_until(lambda: any("took full backup" in message for message in messages))
         before = write_archived(catalogue, url, "before")
         new = Stack(tmp_path / "new", {"mongo"})
-        new.state.take_secrets(old.state)
+        new.state.copy_secrets(old.state)
         with new:
             new_url = SecretStr(new.mongo.url(""))
             write_archived(catalogue, url, "last archived")

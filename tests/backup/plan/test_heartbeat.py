@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from tiering.backup.plan.heartbeat import common_beat, continue_from, first_beat, judge_chain, next_beat
+from tiering.backup.plan.heartbeat import common_beat, continue_from, first_beat, next_beat, validate_chain
 from tiering.model.recovery import Beat
 
 START = datetime(2026, 11, 23, 8, 0, tzinfo=UTC)
@@ -23,12 +23,12 @@ def chain_of(count: int, name: str = "c0ffee") -> list[Beat]:
 
 
 def test_unbroken_chain_is_valid_and_reports_its_end() -> None:
-    verdict = judge_chain("postgresql", chain_of(100))
+    verdict = validate_chain("postgresql", chain_of(100))
     assert (verdict.problem, verdict.last) == ("", chain_of(100)[-1])
 
 
 def test_chain_with_a_pruned_start_is_valid() -> None:
-    assert judge_chain("postgresql", chain_of(100)[40:]).problem == ""
+    assert validate_chain("postgresql", chain_of(100)[40:]).problem == ""
 
 
 def test_beat_time_never_decreases() -> None:
@@ -46,12 +46,12 @@ def test_every_change_inside_a_chain_is_detected(place: int, change: str) -> Non
         "twice": lambda b: [b, b],
         "seq": lambda b: [replace(b, seq=b.seq + 1000)],
     }[change]
-    assert judge_chain("x", beats[:place] + broken(beats[place]) + beats[place + 1 :]).problem
+    assert validate_chain("x", beats[:place] + broken(beats[place]) + beats[place + 1 :]).problem
 
 
 @pytest.mark.parametrize("beats", [[], [replace(chain_of(1)[0], digest="0" * 64)]])
 def test_empty_chain_and_wrong_first_beat_are_invalid(beats: list[Beat]) -> None:
-    assert judge_chain("x", beats).problem
+    assert validate_chain("x", beats).problem
 
 
 def test_common_beat_is_the_newest_in_all_stores() -> None:

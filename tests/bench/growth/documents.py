@@ -10,7 +10,6 @@ from datetime import datetime, timedelta
 import bson
 from pydantic import SecretStr
 
-import tiering.sql
 from tests.bench.ground import Ground
 from tests.bench.growth.cost import cost, in_step, level, unit_counts
 from tests.bench.rows import WITH_MONGO, Group, Row
@@ -61,7 +60,7 @@ def opened_hourly(ground: Ground, name: str) -> Iterator[tuple[Stores, Dataset]]
     changed = tuple(replace(d, unit=Span(hours=1)) if d.name == DATASET else d for d in policies.datasets)
     with open_stores(settings, replace(policies, datasets=changed)) as stores:
         dataset = dataset_named(stores, DATASET)
-        install.install_schemas(stores, tiering.sql.read("rooms"), tiering.sql.read("ledger"))
+        install.install_schemas(stores)
         install.install_dataset(stores, dataset)
         yield stores, dataset
     ground.drop(name)

@@ -114,7 +114,7 @@ def _prepared(url: str) -> Connection:
             cursor.execute("SELECT set_config(%s, %s, false)", (name, value))
         for statement in (
             "CREATE EXTENSION IF NOT EXISTS timescaledb",
-            *map(tiering.sql.read, ("rooms", "market_data")),
+            *map(tiering.sql.read, ("schemas", "market_data")),
         ):
             cursor.execute(statement)
     connection.commit()

@@ -17,7 +17,6 @@ from bson.raw_bson import RawBSONDocument
 from pydantic import SecretStr
 from pymongo import MongoClient
 
-import tiering.sql
 from tests.bench.ground import Ground, as_values
 from tests.bench.rows import WITH_MONGO, Group, Row, alternate, at_most, higher
 from tests.bench.world import NOW, opened_documents
@@ -63,7 +62,7 @@ def run(ground: Ground) -> Iterator[Row]:
     settings = _settings(ground)
     spare = NOW.replace(hour=0)
     with opened_documents(settings) as (stores, dataset):
-        install.install_schemas(stores, tiering.sql.read("rooms"), tiering.sql.read("ledger"))
+        install.install_schemas(stores)
         install.install_dataset(stores, dataset)
     _fill(settings, spare, count, ground.seed)
     ground.say(f"{count:,} documents hot to warm, then to cold, against a raw cursor and raw inserts")

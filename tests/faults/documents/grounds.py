@@ -20,7 +20,6 @@ from pydantic import SecretStr
 from pymongo import MongoClient
 from pymongo.database import Database
 
-import tiering.sql
 from tests.faults import mover
 from tests.faults.access import outages
 from tests.faults.documents.journal import DocumentJournal, Version, document
@@ -258,7 +257,7 @@ def open_ground(
     # share the parent's open connections.
     own = settings.model_copy(update={"s3_url": settings.s3_url.replace("127.0.0.1", "localhost")})
     with open_stores(own, policies) as stores:
-        install.install_schemas(stores, tiering.sql.read("rooms"), tiering.sql.read("ledger"))
+        install.install_schemas(stores)
         dataset = lifecycle.dataset_named(stores, DATASET)
         install.install_dataset(stores, dataset)
         groups = [(YOUNG, young), (OLD, old), (ANCIENT, ancient)]

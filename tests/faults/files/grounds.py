@@ -19,7 +19,6 @@ from typing import Any
 from psycopg2 import sql
 from pydantic import SecretStr
 
-import tiering.sql
 from tests.faults import mover
 from tests.faults.access import outages
 from tests.faults.files.writer import FilesJournal, body, client
@@ -176,7 +175,7 @@ def open_ground(stack: Stack, directory: Path, seed: int, kills: Mapping[str, in
     # By another name of the same host, as in bars.py.
     own = settings.model_copy(update={"s3_url": settings.s3_url.replace("127.0.0.1", "localhost")})
     with open_stores(own, policies) as stores:
-        install.install_schemas(stores, tiering.sql.read("rooms"), tiering.sql.read("ledger"))
+        install.install_schemas(stores)
         dataset = lifecycle.dataset_named(stores, DATASET)
         ground = FilesGround(stack, settings, policies, stores, dataset, directory)
         due = min(kills.get(Transition.ARCHIVE, 0) * 3 // 2 + 4, ENDED_MONTHS - DUE_MONTHS - 4)

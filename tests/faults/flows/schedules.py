@@ -41,7 +41,7 @@ from deployments import bringup
 from deployments.demo import data as history
 from tests.bench.flow.runs import Api, install_history
 from tests.faults.rows import OUT, merge
-from tests.interrupts import run_in_charge
+from tests.interrupts import run_interruptible
 from tests.wait import wait_until
 from tiering import errors
 from tiering.backup import api as backup_kit
@@ -382,7 +382,7 @@ class Campaign:
         print(f"backups: {dict(states)}", flush=True)
         failed = [entry for entry in entries if entry.state is BackupState.FAILED]
         self.outcome.alarms += [f"backup {one.backup.backup_id} is FAILED: {one}" for one in failed]
-        gaps = backup_kit.log_problems(settings, catalogue, datetime.now(UTC), LOG_LATE)
+        gaps = backup_kit.check_archives(settings, catalogue, datetime.now(UTC), LOG_LATE)
         self.outcome.alarms += [f"log of {gap.store}/{gap.source}: {gap.text}" for gap in gaps]
 
     def judge_rows(self, stores: Stores, bars: Bars, news: News) -> None:
@@ -437,4 +437,4 @@ def main() -> int:
 
 
 if __name__ == "__main__":
-    sys.exit(run_in_charge("schedules", main))
+    sys.exit(run_interruptible("schedules", main))

@@ -33,7 +33,7 @@ import pytest
 
 from tests.faults.regions.pair import Pair, Rows, Writer, execute, open_pair
 from tests.faults.rows import OUT, merge
-from tests.interrupts import run_in_charge
+from tests.interrupts import run_interruptible
 from tests.regions.world import EAST, POLICY
 from tests.wait import wait_until
 from tiering import errors
@@ -239,4 +239,4 @@ def main() -> int:
 
 
 if __name__ == "__main__":
-    sys.exit(run_in_charge("cuts", main))
+    sys.exit(run_interruptible("cuts", main))

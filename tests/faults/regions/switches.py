@@ -12,7 +12,7 @@ from statistics import median
 
 from tests.faults.regions.pair import Documents, Keys, Pair, Rows, Writer, open_pair
 from tests.faults.rows import OUT, merge
-from tests.interrupts import run_in_charge
+from tests.interrupts import run_interruptible
 from tests.regions.world import POLICY
 from tiering.model.regions import Step
 from tiering.regions.failover import open_failover, switch
@@ -55,4 +55,4 @@ def main() -> int:
 
 
 if __name__ == "__main__":
-    sys.exit(run_in_charge("switches", main))
+    sys.exit(run_interruptible("switches", main))

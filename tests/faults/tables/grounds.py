@@ -232,7 +232,7 @@ def open_ground(
     # share the parent's open connections.
     own = settings.model_copy(update={"s3_url": settings.s3_url.replace("127.0.0.1", "localhost")})
     with open_stores(own, policies) as stores:
-        install.install_schemas(stores, tiering.sql.read("rooms"), tiering.sql.read("ledger"))
+        install.install_schemas(stores)
         with stores.hot.transaction("create", "tables") as connection:
             execute(connection, tiering.sql.read(shape.script))
         writers_url = surround(settings)

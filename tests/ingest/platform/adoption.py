@@ -11,7 +11,6 @@ from typing import Any
 
 from pymongo import MongoClient
 
-import tiering.sql
 from tests.ingest.platform.platform_database import PASSWORD, Expected, PlatformDatabase
 from tests.lifecycle.world import POLICIES
 from tiering.ingest.platform.api import make_ready
@@ -58,7 +57,7 @@ def open_adoption(fresh_settings: Settings) -> Iterator[Adoption]:
         client.drop_database(HOME)
         database = PlatformDatabase(client, other)
         expected = database.fill()
-        make_ready(stores, tiering.sql.read_all())
+        make_ready(stores)
         platform = Platform(url, [other])
         yield Adoption(stores, platform, database, expected, fresh_settings, other, client)
         platform.close()

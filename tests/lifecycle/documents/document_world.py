@@ -14,7 +14,6 @@ import bson
 from pymongo import MongoClient
 from pymongo.collection import Collection
 
-import tiering.sql
 from tests.lifecycle.world import NOW
 from tiering.lifecycle import install
 from tiering.lifecycle import moves as lifecycle
@@ -97,7 +96,7 @@ def open_documents(settings: Settings, name: str = "news", **changed: Any) -> It
     dataset = replace(dataset, state="moves", **changed)
     others = tuple(d for d in policies.datasets if d.name != name)
     with open_stores(settings, replace(policies, datasets=(*others, dataset))) as stores:
-        install.install_schemas(stores, tiering.sql.read("rooms"), tiering.sql.read("ledger"))
+        install.install_schemas(stores)
         install.install_dataset(stores, dataset)
         assert settings.hot_mongo_url
         assert settings.warm_mongo_url

@@ -125,7 +125,7 @@ def test_next_run_retires_the_source_after_a_crash(world: DocumentWorld) -> None
         step(world.stores, move_id, NOW, "test")
     record = world.stores.ledger.move(move_id)
     with world.stores.ledger.lease(move_id, "test") as leased:
-        world.stores.ledger.advance_alone(leased, State.COMMITTED, details={"unsettled": True})
+        world.stores.ledger.advance_and_commit(leased, State.COMMITTED, details={"unsettled": True})
     world.insert(articles[:50])
     assert record.state is State.COMMITTED
     assert world.seen() == raw(articles)

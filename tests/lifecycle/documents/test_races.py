@@ -33,7 +33,7 @@ def world(fresh_settings: Settings) -> Iterator[DocumentWorld]:
 def unsettled(world: DocumentWorld, move_id: int) -> None:
     """Simulate a crash after a committed move's source was retired but before that was recorded."""
     with world.stores.ledger.lease(move_id, "died") as leased:
-        world.stores.ledger.advance_alone(leased, State.COMMITTED, details={"unsettled": True})
+        world.stores.ledger.advance_and_commit(leased, State.COMMITTED, details={"unsettled": True})
 
 
 @pytest.mark.slow

@@ -38,7 +38,7 @@ from tests.stores.bson.bson_torture import (
 from tiering.errors import CorruptCopy
 from tiering.model import Dataset, Field, Kind, Policy, Span
 from tiering.stores.arrow.types import batch_schema
-from tiering.stores.bson.batches import RawBatch, digests, ids, locate, print_of
+from tiering.stores.bson.batches import RawBatch, digests, hash_batches, ids, locate
 from tiering.stores.bson.columns import document_columns
 from tiering.stores.bson.text import id_element, id_text
 from tiering.stores.bson.typed import typed
@@ -156,7 +156,7 @@ def test_damage_is_reported_and_never_followed(contents: list[dict[str, Any]], d
         assert b"".join(batch.documents()) == raw
         rows, _ = typed(batch, make_dataset("v.x"))
         rows.validate(full=True)
-        print_of([batch])
+        hash_batches([batch])
     except CorruptCopy:
         pass
 
@@ -185,7 +185,7 @@ def test_malformed_documents_raise_corrupt_copy(raw: bytes) -> None:
 
 
 def test_document_without_id_raises_corrupt_copy() -> None:
-    for read in (ids, lambda batch: print_of([batch]), lambda batch: typed(batch, make_dataset())):
+    for read in (ids, lambda batch: hash_batches([batch]), lambda batch: typed(batch, make_dataset())):
         with pytest.raises(CorruptCopy, match="no _id"):
             read(RawBatch.from_bytes(document(element(16, "v", int32(1)))))
 
@@ -245,7 +245,7 @@ def test_difficult_values_round_trip_through_parquet(tmp_path: Any) -> None:
         cell for batch in read_parquet_batches(tmp_path / "t.parquet", columns) for cell in batch["_raw"].to_pylist()
     ]
     assert sorted(back) == sorted(raw)
-    assert print_of([RawBatch.from_documents(back)]) == print_of([RawBatch.from_documents(raw)])
+    assert hash_batches([RawBatch.from_documents(back)]) == hash_batches([RawBatch.from_documents(raw)])
 
 
 def test_field_ids_follow_the_declaration() -> None:
@@ -331,14 +331,14 @@ def test_slicing_and_selecting_batches_preserves_bytes() -> None:
 
 def test_fingerprint_ignores_order_and_detects_every_bit() -> None:
     raw = torture(KEPT, 0)
-    whole = print_of([RawBatch.from_documents(raw)])
-    assert print_of([RawBatch.from_documents(raw[i : i + 1]) for i in reversed(range(len(raw)))]) == whole
+    whole = hash_batches([RawBatch.from_documents(raw)])
+    assert hash_batches([RawBatch.from_documents(raw[i : i + 1]) for i in reversed(range(len(raw)))]) == whole
     small = document(element(16, "_id", int32(1)), element(16, "v", int32(7)))
-    other = {print_of([RawBatch.from_bytes(flipped(small, bit))]) for bit in range(16 * 8, 20 * 8)}
-    assert len(other | {print_of([RawBatch.from_bytes(small)])}) == 33
+    other = {hash_batches([RawBatch.from_bytes(flipped(small, bit))]) for bit in range(16 * 8, 20 * 8)}
+    assert len(other | {hash_batches([RawBatch.from_bytes(small)])}) == 33
     a, b = (document(element(16, "_id", int32(i)), element(16, "v", int32(v))) for i, v in ((1, 7), (2, 8)))
     c, d = (document(element(16, "_id", int32(i)), element(16, "v", int32(v))) for i, v in ((1, 8), (2, 7)))
-    assert print_of([RawBatch.from_bytes(a + b)]) != print_of([RawBatch.from_bytes(c + d)])
+    assert hash_batches([RawBatch.from_bytes(a + b)]) != hash_batches([RawBatch.from_bytes(c + d)])
 
 
 def flipped(raw: bytes, bit: int) -> bytes:

@@ -97,7 +97,7 @@ class DirectoryObjects:
         self.stat(key)
         return None
 
-    def made_of(self, key: str, version_id: str) -> str:
+    def source_version(self, key: str, version_id: str) -> str:
         """A directory has no storage classes."""
         return ""
 

@@ -17,7 +17,7 @@ from tests.embedded.etcd import run_server, start_etcd
 from tests.wait import wait_until
 from tiering.embedded.certificates import make_certificate
 from tiering.embedded.ports import choose_port
-from tiering.embedded.processes import give_away
+from tiering.embedded.processes import chown_to_nobody
 
 APISERVER, NAMESPACE = shutil.which("kube-apiserver"), "tiering-stores"
 USERS = {"admin": "admin,1,system:masters", "east": "system:serviceaccount:tiering:operators,2", "stranger": "nobody,3"}
@@ -75,7 +75,7 @@ def open_apiserver():
         (home / "tokens").write_text("".join(f"{tokens[name]},{user}\n" for name, user in USERS.items()))
         for name, text in zip(("crt", "key"), make_certificate("kubernetes"), strict=True):
             (home / name).write_text(text)
-        give_away([home, *home.iterdir()])
+        chown_to_nobody([home, *home.iterdir()])
         etcd, port = start_etcd(until_end, home), choose_port(set())
         url = f"https://127.0.0.1:{port}"
         options = f"""--etcd-servers={etcd} --bind-address=127.0.0.1 --advertise-address=127.0.0.1 --secure-port={port}

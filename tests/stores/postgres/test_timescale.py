@@ -73,7 +73,7 @@ def connection(url: str) -> Iterator[Connection]:
         for name, value in SESSION.items():
             cursor.execute("SELECT set_config(%s, %s, false)", (name, value))
         cursor.execute("CREATE EXTENSION IF NOT EXISTS timescaledb")
-        cursor.execute(tiering.sql.read("rooms"))
+        cursor.execute(tiering.sql.read("schemas"))
         cursor.execute(tiering.sql.read("market_data"))
     opened.commit()
     yield opened

@@ -33,7 +33,7 @@ from tiering.access.preload.plan.habits import FEATURES, SLOT_SECONDS, SLOTS, Ha
 from tiering.access.preload.plan.model import PROBABILITY_MIN, Model, Prediction, Scores, may_be_read, rejection_reason
 from tiering.access.preload.reads import Index
 from tiering.model.text import plural
-from tiering.stores.limits import fetch_bytes, gunzip, parse_json, too_much
+from tiering.stores.limits import fetch_bytes, gunzip, over_limit, parse_json
 from tiering.stores.opening import Stores
 from tiering.stores.redis.reads import MANIFEST_BYTES_MAX, MODEL_PREFIX
 
@@ -167,7 +167,7 @@ def unpack_arrays(data: bytes, subject: str) -> dict[str, NDArray[Any]]:
         with zipfile.ZipFile(io.BytesIO(plain)) as archive:
             members = archive.infolist()
             if (size := sum(member.file_size for member in members)) > MODEL_BYTES_MAX:
-                raise too_much("load", subject, "bytes", size, MODEL_BYTES_MAX, _HINT)
+                raise over_limit("load", subject, "bytes", size, MODEL_BYTES_MAX, _HINT)
             return {member.filename.removesuffix(".npy"): _array(archive.read(member)) for member in members}
     except (ValueError, OSError, EOFError, TypeError, NotImplementedError, zipfile.BadZipFile, zlib.error) as exc:
         raise errors.CorruptCopy("load", subject, str(exc), _HINT) from exc

@@ -23,7 +23,7 @@ from tiering.access.plan.calendars import ZONES
 from tiering.access.preload.keys import day_before, habit_of, open_days
 from tiering.access.preload.plan.habits import SLOT_SECONDS, DayReads, Ints
 from tiering.stores.arrow.pages import check_pages, open_parquet
-from tiering.stores.limits import fetch_bytes, too_much
+from tiering.stores.limits import fetch_bytes, over_limit
 from tiering.stores.opening import Stores
 from tiering.stores.redis import reads
 
@@ -106,7 +106,7 @@ def parse_log(data: bytes, subject: str) -> pa.Table:
     try:
         with open_parquet(file) as found:
             if found.metadata.num_rows > ROWS_MAX:
-                raise too_much("read", subject, "rows", found.metadata.num_rows, ROWS_MAX)
+                raise over_limit("read", subject, "rows", found.metadata.num_rows, ROWS_MAX)
             check_pages(file, found.metadata, subject)
             table = found.read(use_threads=False)
     except (pa.ArrowException, OSError) as exc:

@@ -23,7 +23,7 @@ from tiering import errors
 from tiering.access.stores.breaker import Breaker
 from tiering.access.stores.fair_timeout import FairTimeout
 from tiering.stores.login import log_in_async
-from tiering.stores.postgres.connection import ARE_OURS, POOLER, READ_ONLY, SESSION, family_of
+from tiering.stores.postgres.connection import HAS_SESSION_SETTINGS, POOLER_HINT, READ_ONLY, SESSION, family_of
 
 CONNECT_SECONDS = 2.0
 POOL_MAX = 16
@@ -164,9 +164,9 @@ class AsyncPostgres:
             lambda: asyncpg.connect(*arguments, **more),
             lambda exc: isinstance(exc, asyncpg.InvalidPasswordError),
         )
-        if not self._is_server and not await connection.fetchval(ARE_OURS):
+        if not self._is_server and not await connection.fetchval(HAS_SESSION_SETTINGS):
             connection.terminate()
-            raise errors.SettingsError("connect", self.name, "the session settings were not applied", POOLER)
+            raise errors.SettingsError("connect", self.name, "the session settings were not applied", POOLER_HINT)
         self._is_server = True
         return connection
 

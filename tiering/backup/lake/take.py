@@ -176,9 +176,9 @@ def _renamed(
     for version in fresh:
         if done[version.identity][2]:
             with suppress(NotFound):
-                made_of = buckets[version.bucket].made_of(version.key, version.version_id)
-                kept = by_version.get((version.bucket, version.key, made_of))
-                if kept and made_of and kept.version.size == version.size:
+                source_version = buckets[version.bucket].source_version(version.key, version.version_id)
+                kept = by_version.get((version.bucket, version.key, source_version))
+                if kept and source_version and kept.version.size == version.size:
                     found[version.identity] = kept
     return found
 

@@ -20,7 +20,7 @@ from tiering.backup.mongo.restore import ends_wall, reach_of, read_newest, resto
 from tiering.backup.mongo.take import Dumped, collections_of
 from tiering.backup.mongo.take import backup as take_backup
 from tiering.backup.mongo.window import read_window
-from tiering.backup.plan.heartbeat import judge_chain
+from tiering.backup.plan.heartbeat import validate_chain
 from tiering.backup.stores.mongo import layout
 from tiering.embedded.scratch.servers import scratch_mongo
 from tiering.errors import FingerprintMismatch, PermanentError, Unsupported
@@ -28,7 +28,7 @@ from tiering.model.backup import Backup, BackupKind, BackupState, LogRange, Stor
 from tiering.model.recovery import Beat, Defect, Window
 from tiering.model.text import plural
 from tiering.settings import Settings
-from tiering.stores.bson.batches import print_of
+from tiering.stores.bson.batches import hash_batches
 from tiering.stores.mongo.documents import Documents
 from tiering.stores.mongo.server.connection import MongoServer, with_database
 from tiering.stores.mongo.server.entries import Position, wall_of_raw
@@ -75,7 +75,7 @@ class MongoBackups(StoreBackups):
         if dumped.objects:
             with self.catalogue.vault.stream(dumped.objects) as stream:
                 for batch in layout.cut(stream):
-                    fingerprint = print_of([batch])
+                    fingerprint = hash_batches([batch])
                     count, total = count + fingerprint.row_count, (total + fingerprint.columns[0].hash_sum) % 2**64
                     progress(batch.size_bytes, dumped.namespace)
         if (count, total) != (dumped.count, dumped.hash_sum):
@@ -227,7 +227,7 @@ def _check_heartbeats(url: SecretStr) -> int:
     for database in databases:
         with _connect(url, database) as documents:
             beats = MongoBeats(f"mongodb/{database}", documents).read(BEATS_MAX)
-        if beats and (problem := judge_chain(f"mongodb/{database}", beats).problem):
+        if beats and (problem := validate_chain(f"mongodb/{database}", beats).problem):
             hint = "The backup is inconsistent, or the oplog has a gap. Take a new full backup."
             raise FingerprintMismatch("prove", f"heartbeat of {database}", problem, hint)
         count += len(beats)

@@ -120,7 +120,7 @@ def restore(
         clear_server(server, is_approved)
         name = uuid4().hex[:16]
         note = f"restore of {source} to {plan.until} from {plan.backup.backup_id}"
-        server.name_incarnation(name, is_restoring=True, note=note, now=now)
+        server.record_incarnation(name, is_restoring=True, note=note, now=now)
         replay = Replay(server)
         load_backup(catalogue, plan.backup, replay, progress)
         for entries in read_log(catalogue, plan):
@@ -132,7 +132,7 @@ def restore(
             raise FingerprintMismatch("restore", source, "; ".join(differences[:5]), hint)
         progress(0, "indexes")
         replay.finish()
-        server.name_incarnation(name, is_restoring=False, note=note, now=now)
+        server.record_incarnation(name, is_restoring=False, note=note, now=now)
     documents = sum(content.count for content in replay.contents.values())
     at = max(replay.at or plan.until, Position.parse(plan.backup.ends))
     return RestoredServer(plan.backup.backup_id, str(at), replay.written_at, name, documents, replay.entries)

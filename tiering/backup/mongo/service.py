@@ -20,7 +20,7 @@ from tiering.settings import load_recovery_settings, load_settings
 RETRY_SECONDS = 30.0
 
 
-class MongoLog(Service):
+class OplogArchiveService(Service):
     """Archives majority-committed oplog entries within a second or two.
 
     With `full` it takes a full backup whenever no backup reaches the end of the archive: initially, after a gap, and

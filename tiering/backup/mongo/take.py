@@ -23,7 +23,7 @@ from tiering.backup.mongo.window import OplogWindow
 from tiering.backup.stores.mongo import layout
 from tiering.errors import CommitConflict, StoreUnavailable
 from tiering.model.backup import Backup, BackupKind, StoredObject, StoreName
-from tiering.stores.bson.batches import RawBatch, print_of
+from tiering.stores.bson.batches import RawBatch, hash_batches
 from tiering.stores.mongo.server import dump as mongo_dump
 from tiering.stores.mongo.server.connection import Incarnation, MongoServer, Shape
 
@@ -130,7 +130,7 @@ class _DocumentStream:
             batch = next(self.batches, None)
             if batch is None:
                 return 0
-            fingerprint = print_of([batch])
+            fingerprint = hash_batches([batch])
             self.count += fingerprint.row_count
             self.hash_sum = (self.hash_sum + fingerprint.columns[0].hash_sum) % 2**64
             self.size_bytes += batch.size_bytes

@@ -28,7 +28,7 @@ def next_beat(previous: Beat, at: datetime) -> Beat:
     return Beat(previous.chain, previous.seq + 1, at, _digest(previous.digest, previous.chain, previous.seq + 1, at))
 
 
-def judge_chain(store: str, beats: Sequence[Beat]) -> ChainVerdict:
+def validate_chain(store: str, beats: Sequence[Beat]) -> ChainVerdict:
     """Validate the chain to which a store's newest beat belongs. `beats` is ordered oldest first.
 
     The oldest beat is trusted, because earlier ones are pruned over time, unless it is the first of its chain.

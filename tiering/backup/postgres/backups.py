@@ -18,7 +18,7 @@ from tiering.backup.plan.wal import Target, TargetKind, parse_target
 from tiering.backup.postgres.restore import check_reached, restore, verify_backup, window
 from tiering.backup.postgres.take import backup as take_backup
 from tiering.backup.postgres.wal.archive import LogArchive, inspect_archive, segment_bytes_of
-from tiering.backup.postgres.wal.watch import check_log
+from tiering.backup.postgres.wal.watch import check_wal_archive
 from tiering.backup.stores.postgres.inspect import inspect
 from tiering.backup.stores.postgres.programs import PgTools, find_programs
 from tiering.embedded.binaries import find_postgres_bin
@@ -169,7 +169,7 @@ class PostgresBackups(StoreBackups):
 
     @override
     def check_archive(self, newest: Backup, url: SecretStr, now: datetime, max_lag: timedelta) -> list[str]:
-        return list(check_log(self.catalogue, url, self.source, max_lag.total_seconds()).problems)
+        return list(check_wal_archive(self.catalogue, url, self.source, max_lag.total_seconds()).problems)
 
     @property
     def _site_key(self) -> str:

@@ -21,7 +21,7 @@ SHUTDOWN_SECONDS = 5.0
 """How long shutdown waits for a running full backup. Retention deletes what an abandoned one has stored."""
 
 
-class PostgresLog(Service):
+class WalArchiveService(Service):
     """Streams WAL over a replication connection, and checks the archive for gaps and lag at least once a minute.
 
     The replication slot is created if it is missing. `name` is the application name for synchronous_standby_names. With

@@ -48,7 +48,7 @@ from tiering.errors import (
     Throttled,
 )
 from tiering.model.backup import StoredObject
-from tiering.stores.limits import RECORD_RATIO_MAX, fetch_bytes, plain_limit, too_much
+from tiering.stores.limits import RECORD_RATIO_MAX, fetch_bytes, over_limit, plain_limit
 from tiering.stores.ports import ObjectStat, ObjectStore
 
 MAGIC = b"TIERBK1\n"
@@ -252,7 +252,7 @@ class Vault:
         plain, most = io.BytesIO(), max(most, plain_limit(len(body), ratio))
         for block in self._decrypt_frames(name, body):
             if plain.tell() + len(block) > most:
-                raise too_much("decrypt", name, "bytes or more", plain.tell() + len(block), most, _HINT)
+                raise over_limit("decrypt", name, "bytes or more", plain.tell() + len(block), most, _HINT)
             plain.write(block)
         return plain.getvalue()
 

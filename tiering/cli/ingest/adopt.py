@@ -12,7 +12,6 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-import tiering.sql
 from tiering import errors
 from tiering.cli import output as out
 from tiering.cli.common import At, Json, instant
@@ -98,7 +97,7 @@ def follow(
 
     limit_heaps()
     with closing(platform_of(platform)) as source, opened() as stores, _until_signalled() as stop:
-        make_ready(stores, tiering.sql.read_all())
+        make_ready(stores)
         while True:
             try:
                 with out.progress("following") as advance:
@@ -159,7 +158,7 @@ def switch(platform: Source, at: At = None, as_json: Json = False) -> None:
     limit_heaps()
     now = instant(at)
     with closing(platform_of(platform)) as source, opened() as stores, out.progress("switching") as advance:
-        make_ready(stores, tiering.sql.read_all())
+        make_ready(stores)
         done, found = ops.switch(stores, source, now, advance)
     tables = [datasets_table(found)] if found else []
     out.emit({"switched_at": done.at, "datasets": found}, as_json, *tables, out.record("", {"cutover": done.at}))
@@ -203,7 +202,7 @@ def _run(platform: str, as_json: bool, *, is_copy: bool) -> bool:
     title = "copying" if is_copy else "comparing"
     with closing(platform_of(platform)) as source, opened() as stores, out.progress(title) as advance:
         if is_copy:
-            make_ready(stores, tiering.sql.read_all())
+            make_ready(stores)
         found, counts = (ops.copy if is_copy else ops.verify)(stores, source, advance)
     out.emit({"datasets": found, "collections": counts}, as_json, datasets_table(found), flaws_table(counts))
     return not any(one.missing or one.different for one in found)

@@ -9,7 +9,6 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-import tiering.sql
 from tiering import errors
 from tiering.cli import output as out
 from tiering.cli.common import At, Class, Json, instant
@@ -153,7 +152,7 @@ def _load_documents(files: dict[Path, str], dataset: str, on_conflict: str, *, d
             out.emit({"dry_run": True, "collections": counts}, as_json, shown, flaws_table(counts))
             return
         there = {BECOMES[one.name] for one in exported.collections()}
-        make_ready(stores, tiering.sql.read_all(), [name for name in DATASETS if name in there])
+        make_ready(stores, [name for name in DATASETS if name in there])
         found, counts = exports.load(stores, exported, on_conflict, advance)
     out.emit({"datasets": found, "collections": counts}, as_json, datasets_table(found), flaws_table(counts))
 

@@ -29,15 +29,11 @@ def install(data_class: Class = None, as_json: Json = False, at: At = None) -> N
         tiering install
         tiering install --class market_data
     """
-    import tiering.sql
     from tiering.lifecycle import install as ops
-    from tiering.stores.postgres.connection import execute
 
     now = instant(at)
     with opened() as stores:
-        ops.install_schemas(stores, tiering.sql.read("rooms"), tiering.sql.read("ledger"))
-        with stores.hot.transaction("install", "application tables") as connection:
-            execute(connection, tiering.sql.read_tables())
+        ops.install_tables(stores)
         rows = []
         for dataset in select_datasets(stores.policies, data_class=data_class):
             columns = ops.install_dataset(stores, dataset)

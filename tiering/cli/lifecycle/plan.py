@@ -211,9 +211,9 @@ def explain(
 
 
 def _show_resting(dataset: Dataset, now: datetime, as_json: bool) -> None:
-    from tiering.lifecycle.plan.moves import resting_reason
+    from tiering.lifecycle.plan.moves import unmoved_reason
 
-    reason = resting_reason(dataset)
+    reason = unmoved_reason(dataset)
     document = {"now": now, "dataset": dataset.name, "reference": None, "notes": [reason], "units": []}
     out.emit(document, as_json)
     out.note(f"{dataset.name}: {reason.code}: {reason.text}")

@@ -37,7 +37,7 @@ class RegionStack(Stack):
         place = directory or home.directory / REGIONS / name
         super().__init__(place, report=lambda service, message: report(f"{name} {service}", message))
         self.name, self._home = name, home
-        self.state.take_secrets(home.state)
+        self.state.copy_secrets(home.state)
         targets: Mapping[str, Callable[[], int]] = {
             "postgres": lambda: home.state.port("postgres"),
             "mongo": lambda: home.state.port("mongo"),
@@ -109,7 +109,7 @@ class WitnessStack(Stack):
         directory = home.directory / REGIONS / name
         super().__init__(directory, {"s3"}, lambda service, message: report(f"{name} {service}", message))
         self.name = name
-        self.state.take_secrets(home.state)
+        self.state.copy_secrets(home.state)
 
     @override
     def up(self, tell_clients: Callable[[], None] = lambda: None) -> None:

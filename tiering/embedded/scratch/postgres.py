@@ -22,8 +22,8 @@ from tiering.embedded.processes import (
     Command,
     Process,
     bare_environment,
+    chown_to_nobody,
     find_descendants,
-    give_away,
     is_running,
     send_signal,
     spawn,
@@ -88,7 +88,7 @@ class LocalScratchPostgres(ScratchPostgres):
     @contextlib.contextmanager
     def directory(self) -> Iterator[Path]:
         with scratch_directory(self._parent, "tpg-") as directory:
-            give_away([directory])
+            chown_to_nobody([directory])
             yield directory
 
     @override
@@ -108,7 +108,7 @@ class LocalScratchPostgres(ScratchPostgres):
         write_private(hba, HBA)
         log.touch(mode=0o600)
         if os.geteuid() == 0:  # other users need not list the files
-            give_away([private, hba, directory, *directory.rglob("*")])
+            chown_to_nobody([private, hba, directory, *directory.rglob("*")])
         major = int((directory / "PG_VERSION").read_text())
         programs = self._find_programs(major, self.bin)
         if programs is None:

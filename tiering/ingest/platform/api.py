@@ -23,7 +23,6 @@ from tiering.model.text import plural
 from tiering.query.api import query
 from tiering.query.engine import quoted
 from tiering.stores.opening import Stores
-from tiering.stores.postgres.connection import execute
 
 ROUNDS_PER_COMPARISON = 20
 
@@ -58,12 +57,9 @@ class Round:
         return text
 
 
-def make_ready(stores: Stores, scripts: tuple[str, str, str], datasets: Iterable[str] = DATASETS) -> None:
+def make_ready(stores: Stores, datasets: Iterable[str] = DATASETS) -> None:
     """Create the schemas, ledger, tables and datasets that a migration needs, unless they exist."""
-    schemas_sql, ledger_sql, tables_sql = scripts
-    install.install_schemas(stores, schemas_sql, ledger_sql)
-    with stores.hot.transaction("install", "application tables") as connection:
-        execute(connection, tables_sql)
+    install.install_tables(stores)
     for name in datasets:
         install.install_dataset(stores, dataset_named(stores, name))
 

@@ -27,7 +27,7 @@ from tiering.lifecycle.documents.places import Place, hot, warm
 from tiering.lifecycle.work import Work, made_at, verify_copy
 from tiering.model import Column, Dataset, Fingerprint, Form, State, Transition, Unit
 from tiering.model.text import plural
-from tiering.stores.bson.batches import RawBatch, digests, ids, print_of, sum_of_ids
+from tiering.stores.bson.batches import RawBatch, digests, hash_batches, ids, sum_of_ids
 from tiering.stores.bson.columns import RAW_COLUMN, document_columns
 from tiering.stores.bson.typed import typed
 from tiering.stores.ledger.records import MoveRecord, UnitRecord, fingerprint_from_json, fingerprint_to_json
@@ -68,7 +68,7 @@ def fenced(work: Work) -> Iterator[None]:
         LeaseHeld: another run has already taken over; nothing was written.
     """
     with work.stores.warm.transaction("fence", str(work.record)) as connection:
-        work.stores.ledger.demand_lease(connection, work.record)
+        work.stores.ledger.require_lease(connection, work.record)
         yield
 
 
@@ -88,7 +88,7 @@ class Tally:
 
     def note(self, batch: RawBatch) -> None:
         """Add documents that are not in the tally yet."""
-        self._prints.append(print_of([batch]))
+        self._prints.append(hash_batches([batch]))
         self._ids += sum_of_ids(ids(batch))
         self.size_bytes += batch.size_bytes
 
@@ -129,7 +129,7 @@ def unseen(batch: RawBatch, seen: Set[bytes]) -> RawBatch:
 
 def sum_of(prints: Iterable[Fingerprint]) -> Fingerprint:
     """Sum the fingerprints of parts, column by column. Fingerprints do not depend on row order."""
-    total, *others = [*prints] or [print_of([])]
+    total, *others = [*prints] or [hash_batches([])]
     for part in others:
         columns = tuple(
             replace(a, value_count=a.value_count + b.value_count, hash_sum=(a.hash_sum + b.hash_sum) % (1 << 64))
@@ -156,7 +156,7 @@ def raw_of(column: pa.Array) -> RawBatch:
 def fingerprint_file(dataset: Dataset, batches: Iterable[pa.RecordBatch], columns: tuple[Column, ...]) -> Fingerprint:
     """Fingerprint the batches of a lake file: its raw documents or, for a table, the given columns."""
     if dataset.form is Form.DOCUMENTS:
-        return print_of(raw_of(batch.column(RAW_COLUMN)) for batch in batches)
+        return hash_batches(raw_of(batch.column(RAW_COLUMN)) for batch in batches)
     return pghash.fingerprint_batches(batches, columns, dataset.key)
 
 
@@ -221,7 +221,10 @@ def displace(work: Work, place: Place, older: RawBatch) -> None:
 def verify_written(work: Work, written: Iterable[RawBatch]) -> None:
     """Compare a copy, read back in full, with what its source sent. Raises FingerprintMismatch if they differ."""
     verify_copy(
-        str(work.unit), copied_fingerprint(work), sum_of(print_of([b]) for b in written), work.record.bytes_after
+        str(work.unit),
+        copied_fingerprint(work),
+        sum_of(hash_batches([b]) for b in written),
+        work.record.bytes_after,
     )
 
 
@@ -268,7 +271,7 @@ def recopy_if_outdated(
         except CopyOutdated:
             if attempt == RECOPIES_MAX:
                 raise
-            work = work.at(work.advance_alone(State.SEALED))
+            work = work.at(work.advance_and_commit(State.SEALED))
             for step in steps:
                 work = work.at(step(work))
     return work
@@ -325,7 +328,7 @@ def retire_source(work: Work) -> None:
                 place.documents.remove_unchanged(place.collection, batch, place.time_field)
     if work.record.details.get("key"):
         _record_superseded(work)
-    work.advance_alone(work.record.state, details={"unsettled": None})
+    work.advance_and_commit(work.record.state, details={"unsettled": None})
 
 
 def _record_superseded(work: Work) -> None:
@@ -338,7 +341,7 @@ def _record_superseded(work: Work) -> None:
             keys = _keys_outside_unit(work, place.documents.find(place.collection, ids(batch)))
             if keys:
                 with work.stores.warm.transaction("supersede", str(work.unit)) as connection:
-                    work.stores.ledger.demand_lease(connection, work.record)
+                    work.stores.ledger.require_lease(connection, work.record)
                     put_superseded(connection, work.unit, keys)
 
 

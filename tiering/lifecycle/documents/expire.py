@@ -20,13 +20,13 @@ def seal(work: Work) -> MoveRecord:
 def copy(work: Work) -> MoveRecord:
     """If the unit has already expired, copy its late documents to the move's trash. Otherwise copy nothing."""
     if work.home().tier is not Tier.EXPIRED:
-        return work.advance_alone(State.COPIED)
+        return work.advance_and_commit(State.COPIED)
     source, trash = documents.hot_of(work), documents.trash_of(work)
     tally = documents.Tally()
     for batch in tally.passing(source.read(work.unit)):
         with documents.fenced(work):
             trash.documents.insert_missing(trash.collection, batch)
-    return work.advance_alone(
+    return work.advance_and_commit(
         State.COPIED,
         row_count=tally.fingerprint.row_count,
         bytes_before=tally.size_bytes,
@@ -36,7 +36,7 @@ def copy(work: Work) -> MoveRecord:
 
 def verify(work: Work) -> MoveRecord:
     """Advance the move. `retire_source` compares each document with the trash byte by byte before removing it."""
-    return work.advance_alone(State.VERIFIED)
+    return work.advance_and_commit(State.VERIFIED)
 
 
 def commit(work: Work) -> MoveRecord:

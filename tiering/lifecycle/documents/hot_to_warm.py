@@ -19,7 +19,7 @@ from tiering.stores.ledger.records import MoveRecord, UnitRecord
 
 def seal(work: Work) -> MoveRecord:
     """Record the source. Writes cannot be blocked, so a document changed from now on stays and supersedes its copy."""
-    return work.advance_alone(State.SEALED, source=documents.hot_of(work).collection)
+    return work.advance_and_commit(State.SEALED, source=documents.hot_of(work).collection)
 
 
 def check(work: Work) -> CheckpointReport:
@@ -42,7 +42,7 @@ def _copy(work: Work, validator: Validator | None) -> MoveRecord:
     if work.record.target:
         # An earlier attempt wrote here, and the documents it copied may have been changed or deleted since.
         _remove_copy(work)
-    begun = work.at(work.advance_alone(State.SEALED, target=target.collection))
+    begun = work.at(work.advance_and_commit(State.SEALED, target=target.collection))
     tally, state = documents.Tally(), State.SEALED if validator else State.COPIED
     with closing(read_ahead(source.read(unit))) as batches:
         unique = documents.deduplicated(batches)
@@ -51,7 +51,7 @@ def _copy(work: Work, validator: Validator | None) -> MoveRecord:
             tally.note(batch)
     if validator:
         validator.require_passed()
-    return begun.advance_alone(
+    return begun.advance_and_commit(
         state,
         row_count=tally.fingerprint.row_count,
         bytes_before=tally.size_bytes,
@@ -83,7 +83,7 @@ def verify(work: Work) -> MoveRecord:
             is_fewer = place.count(work.unit) < documents.copied_fingerprint(work).row_count
             if not is_fewer or attempt == documents.RECOPIES_MAX:
                 raise
-            work = work.at(work.advance_alone(State.SEALED))
+            work = work.at(work.advance_and_commit(State.SEALED))
             work = work.at(copy(work))
     return work.verified()
 

@@ -13,7 +13,7 @@ from tiering.lifecycle.documents.hot_to_warm import seal as seal
 from tiering.lifecycle.documents.validate import Validator
 from tiering.lifecycle.work import Work
 from tiering.model import State, Tier
-from tiering.stores.bson.batches import RawBatch, ids, print_of
+from tiering.stores.bson.batches import RawBatch, hash_batches, ids
 from tiering.stores.ledger.records import MoveRecord, UnitRecord, fingerprint_to_json
 from tiering.stores.ledger.superseded import clear_superseded, list_superseded
 
@@ -37,10 +37,10 @@ def copy(work: Work) -> MoveRecord:
         readable.require_readable(work.stores, old, work.now)
         return warm_to_cold.write_file(work, _merged(work, old))
     source, target = documents.hot_of(work), documents.warm_of(work)
-    work = work.at(work.advance_alone(State.SEALED, target=target.collection))
+    work = work.at(work.advance_and_commit(State.SEALED, target=target.collection))
     for batch in source.read(work.unit):
         _verify_batch(work, target, documents.put(work, target, batch))
-    return work.advance_alone(State.COPIED)
+    return work.advance_and_commit(State.COPIED)
 
 
 def verify(work: Work) -> MoveRecord:
@@ -101,7 +101,7 @@ def _merged(work: Work, old: UnitRecord) -> Iterator[RawBatch]:
 def _verify_batch(work: Work, target: places.Place, batch: RawBatch) -> None:
     """Read back a batch that was just written. The source may change, so it cannot be compared later."""
     back = target.documents.find(target.collection, ids(batch))
-    if print_of([back]) != print_of([batch]):
+    if hash_batches([back]) != hash_batches([batch]):
         raise errors.FingerprintMismatch(
             "merge", str(work.unit), "the warm collection did not store the documents unchanged", "Run it again."
         )

@@ -14,9 +14,9 @@ from psycopg2.extensions import connection as Connection
 
 from tiering import errors
 from tiering.lifecycle.documents import collections as documents
-from tiering.lifecycle.work import demand_equal
+from tiering.lifecycle.work import require_equal
 from tiering.model import Dataset, Form, Unit
-from tiering.stores.bson.batches import print_of
+from tiering.stores.bson.batches import hash_batches
 from tiering.stores.ledger.records import UnitRecord
 from tiering.stores.mongo.documents import Documents
 from tiering.stores.opening import Stores
@@ -55,8 +55,10 @@ def make(
     for batch in documents.file_batches(stores, dataset, record):
         server.insert_missing(stage, batch)
     if record.fingerprint is not None:
-        written = documents.sum_of(print_of([b]) for b in server.read(stage, dataset.time_column, unit.begin, unit.end))
-        demand_equal(f"{unit} (read copy)", record.fingerprint, written)
+        written = documents.sum_of(
+            hash_batches([b]) for b in server.read(stage, dataset.time_column, unit.begin, unit.end)
+        )
+        require_equal(f"{unit} (read copy)", record.fingerprint, written)
     if server.exists(stage):  # an empty unit has no collection
         server.rename(stage, name)
     size = server.size_bytes(name, record.row_count)

@@ -121,7 +121,7 @@ def _policy(dataset: Dataset, home: Residence, pins: Pins) -> Policy:
 def _decide(case: _Case, only: Collection[Transition]) -> Move | tuple[Reason, ...]:
     dataset, home = case.dataset, case.home
     if dataset.state != "moves":
-        return (resting_reason(dataset),)
+        return (unmoved_reason(dataset),)
     if home.lease_owner and home.move_transition is not None:
         text = f"{home.lease_owner} is moving it: {home.move_transition} at {home.move_state}"
         return (Reason("leased", f"{text}; if that run dies, the next one resumes the move"),)
@@ -163,7 +163,7 @@ def store_to_back_up(dataset: Dataset, tier: Tier) -> StoreName:
     return StoreName.LAKE if is_object else StoreName(dataset.hot)
 
 
-def resting_reason(dataset: Dataset) -> Reason:
+def unmoved_reason(dataset: Dataset) -> Reason:
     """Return the reason why a dataset does not move by age."""
     if dataset.state == "state":
         return Reason("state_table", f"{dataset.name} is a state table: it is backed up, but never moves by age")

@@ -5,7 +5,7 @@ A later merge reverses this: it reads the compressed copy as rows and replaces i
 
 from __future__ import annotations
 
-from tiering.lifecycle.work import Work, compared_columns, demand_equal, fingerprint_of
+from tiering.lifecycle.work import Work, compared_columns, fingerprint_of, require_equal
 from tiering.model import State, Tier
 from tiering.stores.ledger.records import MoveRecord, UnitRecord, fingerprint_from_json, fingerprint_to_json
 from tiering.stores.postgres import fingerprint as pghash
@@ -17,7 +17,7 @@ def seal(work: Work) -> MoveRecord:
     unit = work.home(Tier.WARM)
     with work.stores.warm.transaction("measure", str(work.unit)) as connection:
         size = tables.size_bytes(connection, unit.location) or unit.size_bytes
-    return work.advance_alone(State.SEALED, source=unit.location, bytes_before=size, row_count=unit.row_count)
+    return work.advance_and_commit(State.SEALED, source=unit.location, bytes_before=size, row_count=unit.row_count)
 
 
 def copy(work: Work) -> MoveRecord:
@@ -30,16 +30,16 @@ def copy(work: Work) -> MoveRecord:
     warm, dataset, subject = work.stores.warm_tables, work.dataset, str(work.unit)
     compared = compared_columns(dataset, columns)
     with work.stores.warm.transaction("compress", subject) as connection:
-        work.stores.ledger.demand_lease(connection, work.record)
+        work.stores.ledger.require_lease(connection, work.record)
         rows = warm.relation(connection, dataset, unit, columns)
         source = pghash.fingerprint(connection, rows, compared, dataset.key)
         target = warm.compress(connection, dataset, unit, work.unit, columns)
         if target == unit.location:
             relation = warm.compressed_relation(connection, dataset, work.unit, target, columns)
-            demand_equal(subject, source, pghash.fingerprint(connection, relation, compared, dataset.key))
+            require_equal(subject, source, pghash.fingerprint(connection, relation, compared, dataset.key))
         size = warm.size_bytes(connection, dataset, target)
     details = {"rows": fingerprint_to_json(source)}
-    return work.advance_alone(State.COPIED, target=target, bytes_after=size, details=details)
+    return work.advance_and_commit(State.COPIED, target=target, bytes_after=size, details=details)
 
 
 def verify(work: Work) -> MoveRecord:
@@ -49,8 +49,8 @@ def verify(work: Work) -> MoveRecord:
         copy = stores.warm_tables.compressed_relation(connection, work.dataset, work.unit, work.record.target, columns)
     source = fingerprint_from_json(work.record.details["rows"])
     assert source is not None, "written by copy"
-    demand_equal(subject, source, fingerprint_of(stores.warm, copy, work.dataset, columns, subject))
-    return work.advance_alone(State.VERIFIED, row_count=source.row_count)
+    require_equal(subject, source, fingerprint_of(stores.warm, copy, work.dataset, columns, subject))
+    return work.advance_and_commit(State.VERIFIED, row_count=source.row_count)
 
 
 def commit(work: Work) -> MoveRecord:

@@ -23,12 +23,12 @@ def seal(work: Work) -> MoveRecord:
 
 def copy(work: Work) -> MoveRecord:
     """Advance the move; an expiry copies nothing."""
-    return work.advance_alone(State.COPIED)
+    return work.advance_and_commit(State.COPIED)
 
 
 def verify(work: Work) -> MoveRecord:
     """Advance the move; there is no copy to verify."""
-    return work.advance_alone(State.VERIFIED)
+    return work.advance_and_commit(State.VERIFIED)
 
 
 def commit(work: Work) -> MoveRecord:

@@ -18,7 +18,7 @@ from tiering.stores.ledger.records import MoveRecord, UnitRecord
 from tiering.stores.postgres import copy as pgcopy
 from tiering.stores.postgres import partitions as tables
 from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS, identifier
-from tiering.stores.postgres.locks import lock_alone
+from tiering.stores.postgres.locks import lock_exclusively
 
 
 def seal(work: Work) -> MoveRecord:
@@ -37,7 +37,7 @@ def seal(work: Work) -> MoveRecord:
         raise errors.NotFound(
             "seal", str(work.unit), "no such hot partition", "It may have been detached by hand: `tiering fsck`."
         )
-    return work.advance_alone(State.SEALED, source=sealed.name, bytes_before=sealed.size_bytes)
+    return work.advance_and_commit(State.SEALED, source=sealed.name, bytes_before=sealed.size_bytes)
 
 
 def _add_bounds_constraint(work: Work) -> None:
@@ -45,7 +45,7 @@ def _add_bounds_constraint(work: Work) -> None:
     hot, subject = work.stores.hot, f"bounds of {work.unit}"
     with hot.transaction("state", subject, lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
         partition = tables.find(connection, tables.hot_parent(work.dataset.name), work.unit)
-        if partition is None or not tables.state_bounds(
+        if partition is None or not tables.add_bounds_check(
             connection, partition.name, work.unit, work.dataset.time_column
         ):
             return
@@ -58,7 +58,7 @@ def _fence(work: Work) -> tables.Partition | None:
     with work.stores.hot.transaction("seal", str(work.unit), lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
         partition = tables.find(connection, hot, work.unit)
         if partition:
-            lock_alone(connection, hot, partition.name, tables.late_partition(work.dataset.name))
+            lock_exclusively(connection, hot, partition.name, tables.late_partition(work.dataset.name))
             tables.detach(connection, hot, partition.name)
             tables.drop_foreign_keys(connection, partition.name)
             tables.fence(connection, partition.name)
@@ -77,16 +77,16 @@ def check(work: Work) -> CheckpointReport:
 def copy(work: Work) -> MoveRecord:
     """Stream the rows into a stage table of the warm database. With one database there is nothing to copy."""
     if work.stores.is_one_database:
-        return work.advance_alone(State.COPIED, target=tables.warm_partition(work.unit))
+        return work.advance_and_commit(State.COPIED, target=tables.warm_partition(work.unit))
     stage = tables.stage_table(work.unit, "rows")
     rows = copy_to_stage(work, work.record.source, stage)
-    return work.advance_alone(State.COPIED, target=stage, row_count=rows)
+    return work.advance_and_commit(State.COPIED, target=stage, row_count=rows)
 
 
 def create_stage(work: Work, stage: str) -> None:
     """Create an empty stage table in the warm database, replacing that of an earlier attempt."""
     with work.stores.warm.transaction("stage", str(work.unit)) as connection:
-        work.stores.ledger.demand_lease(connection, work.record)
+        work.stores.ledger.require_lease(connection, work.record)
         tables.drop(connection, stage)
         parent = tables.warm_parent(work.dataset.name)
         tables.create_like(connection, stage, parent, work.unit, work.dataset.time_column)
@@ -107,7 +107,7 @@ def copy_to_stage(work: Work, source: str, stage: str) -> int:
 def verify(work: Work) -> MoveRecord:
     """Compare the fingerprints that the two databases compute. With one database, the copy is the source."""
     if work.stores.is_one_database:
-        return work.advance_alone(State.VERIFIED)
+        return work.advance_and_commit(State.VERIFIED)
     columns, subject = work.columns(), str(work.unit)
     source, target = both(
         lambda: fingerprint_of(work.stores.hot, identifier(work.record.source), work.dataset, columns, subject),

@@ -13,7 +13,7 @@ from tiering.lifecycle import lake_file, readable
 from tiering.lifecycle.columns import recorded_fingerprint
 from tiering.lifecycle.tables import hot_to_warm
 from tiering.lifecycle.tables.hot_to_warm import check as check
-from tiering.lifecycle.work import Work, demand_equal, fingerprint_of, verify_copy
+from tiering.lifecycle.work import Work, fingerprint_of, require_equal, verify_copy
 from tiering.model import Column, Fingerprint, State, Tier
 from tiering.stores.arrow.types import columns_in
 from tiering.stores.ledger.records import MoveRecord, UnitRecord, fingerprint_to_json
@@ -23,7 +23,7 @@ from tiering.stores.postgres import fingerprint as pghash
 from tiering.stores.postgres import partitions as tables
 from tiering.stores.postgres.adopt import adopt_rows
 from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS, execute, fetch_one, identifier, names
-from tiering.stores.postgres.locks import lock_alone
+from tiering.stores.postgres.locks import lock_exclusively
 from tiering.stores.warm.rehydrate import forget_copy
 
 
@@ -36,12 +36,12 @@ def seal(work: Work) -> MoveRecord:
             tables.create_like(
                 connection, table, tables.hot_parent(work.dataset.name), work.unit, work.dataset.time_column
             )
-            lock_alone(connection, sealed)
+            lock_exclusively(connection, sealed)
             adopt_rows(connection, table, work.unit, work.dataset.time_column)
             tables.fence(connection, table)
             tables.attach(connection, sealed, table, work.unit)
         size = tables.size_bytes(connection, table)
-    return work.advance_alone(State.SEALED, source=table, bytes_before=size)
+    return work.advance_and_commit(State.SEALED, source=table, bytes_before=size)
 
 
 def copy(work: Work) -> MoveRecord:
@@ -62,10 +62,10 @@ def copy(work: Work) -> MoveRecord:
         execute(connection, sql.SQL("ANALYZE {}").format(identifier(stage)))
         rows = fetch_one(connection, sql.SQL("SELECT count(*) FROM {}").format(identifier(stage)))
     assert rows is not None
-    work = work.at(work.advance_alone(State.SEALED, row_count=rows[0], details={"stage": stage, "late": late}))
+    work = work.at(work.advance_and_commit(State.SEALED, row_count=rows[0], details={"stage": stage, "late": late}))
     if old.tier is Tier.COLD:
         return lake_file.write_object(work, identifier(stage), stored)
-    return work.advance_alone(State.COPIED, target=stage)
+    return work.advance_and_commit(State.COPIED, target=stage)
 
 
 def verify(work: Work) -> MoveRecord:
@@ -86,7 +86,7 @@ def verify(work: Work) -> MoveRecord:
     verify_copy(f"{subject} (late rows)", source, replaced, work.record.bytes_before)
     if before is not None:
         kept = _fingerprint(work, identifier(stage), late, stored, is_late=False)
-        demand_equal(f"{subject} (older rows)", before, kept)
+        require_equal(f"{subject} (older rows)", before, kept)
     return work.verified(details=details)
 
 
@@ -143,7 +143,7 @@ def _load_cold(work: Work, old: UnitRecord, stage: str, columns: tuple[Column, .
     if expected is not None:
         with stores.warm.transaction("fingerprint", str(old.unit), read_only=True) as connection:
             loaded = pghash.fingerprint(connection, identifier(stage), compared, work.dataset.key)
-        demand_equal(f"{old.unit} (loaded from the lake)", expected, loaded)
+        require_equal(f"{old.unit} (loaded from the lake)", expected, loaded)
 
 
 def _insert(connection: Connection, stage: str, relation: sql.Composable, columns: tuple[Column, ...]) -> None:

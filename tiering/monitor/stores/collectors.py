@@ -138,7 +138,7 @@ class BucketCollector:
     def __call__(self) -> Sample:
         """Send one request."""
         began = time.perf_counter()
-        self._bucket.demand_bucket()
+        self._bucket.require_bucket()
         seconds = time.perf_counter() - began
         if not self._has_client:  # the first measurement includes creating the client
             self._has_client = True

@@ -13,7 +13,7 @@ from typing import IO, Any
 import pyarrow.parquet as pq
 
 from tiering.errors import CorruptCopy
-from tiering.stores.limits import LOG_RATIO_MAX, plain_limit, too_much
+from tiering.stores.limits import LOG_RATIO_MAX, over_limit, plain_limit
 
 CONTAINER_SIZE_MAX = 100_000
 """Maximum row groups or columns in a file. Arrow allocates memory for each before reading it."""
@@ -47,11 +47,11 @@ def check_pages(file: Any, metadata: pq.FileMetaData, subject: str) -> None:
     for number in range(metadata.num_row_groups):
         group = metadata.row_group(number)
         if not 0 <= group.num_rows <= GROUP_ROWS_MAX:
-            raise too_much("read parquet", subject, "rows in a row group", group.num_rows, GROUP_ROWS_MAX)
+            raise over_limit("read parquet", subject, "rows in a row group", group.num_rows, GROUP_ROWS_MAX)
         for place in range(group.num_columns):
             column = group.column(place)
             if column.num_values != group.num_rows:
-                raise too_much("read parquet", subject, "values in a column", column.num_values, group.num_rows)
+                raise over_limit("read parquet", subject, "values in a column", column.num_values, group.num_rows)
             begins = [at for at in (column.dictionary_page_offset, column.data_page_offset) if at]
             _check_column(file, min(begins, default=0), column.total_compressed_size, group.num_rows, subject)
 
@@ -64,11 +64,11 @@ def _check_column(file: IO[bytes], at: int, size: int, rows: int, subject: str) 
         if stored < 0 or plain < 0 or at + header_bytes + stored > end:
             raise CorruptCopy("read parquet", subject, f"a page of {stored:,} bytes does not fit its column")
         if plain > (most := plain_limit(stored, LOG_RATIO_MAX, PAGE_BYTES_MAX)):
-            raise too_much("read parquet", subject, "bytes in a page", plain, most)
+            raise over_limit("read parquet", subject, "bytes in a page", plain, most)
         values = _number(page.get(_DATA) or page.get(_DATA_2) or page.get(_DICTIONARY), _VALUES)
         found += values if _DICTIONARY not in page else 0
         if not 0 <= values <= rows or found > rows:
-            raise too_much("read parquet", subject, "values in a column", max(values, found), rows)
+            raise over_limit("read parquet", subject, "values in a column", max(values, found), rows)
         at += header_bytes + stored
     if found != rows:
         raise CorruptCopy("read parquet", subject, f"a column has {found:,} of {rows:,} values")

@@ -11,7 +11,7 @@ import struct
 import pyarrow as pa
 
 from tiering.errors import CorruptCopy
-from tiering.stores.limits import too_much
+from tiering.stores.limits import over_limit
 
 _HEADER, _COMPRESSION, _BATCH = 2, 3, 1
 
@@ -31,7 +31,7 @@ def read_stream(data: bytes, subject: str) -> pa.Table:
     except (pa.ArrowException, OSError, ValueError, struct.error, RecursionError) as exc:
         raise CorruptCopy("read", subject, f"not a valid Arrow stream: {exc}") from exc
     if table.num_rows > (most := 8 * len(data)):  # a value takes at least one bit
-        raise too_much("read", subject, "rows", table.num_rows, most)
+        raise over_limit("read", subject, "rows", table.num_rows, most)
     return table
 
 

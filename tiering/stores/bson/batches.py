@@ -205,7 +205,7 @@ def sum_of_ids(identities: Iterable[bytes]) -> int:
     return sum(int.from_bytes(hashlib.blake2b(i, digest_size=DIGEST_BYTES).digest(), "little") for i in identities)
 
 
-def print_of(batches: Iterable[RawBatch]) -> Fingerprint:
+def hash_batches(batches: Iterable[RawBatch]) -> Fingerprint:
     """Fingerprint documents regardless of their order: the sum of their hashes, each seeded by its `_id`.
 
     Raises:

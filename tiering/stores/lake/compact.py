@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
 
 @dataclass(frozen=True, slots=True)
-class JoinedFile:
+class CompactedFile:
     """A compacted file: one row of tiering.joined.
 
     Attributes:
@@ -39,7 +39,7 @@ class JoinedFile:
     parts: tuple[str, ...]
 
 
-def list_joined(connection: Connection, dataset: str) -> list[JoinedFile]:
+def list_compacted(connection: Connection, dataset: str) -> list[CompactedFile]:
     """List a dataset's compacted files, oldest first."""
     rows = fetch(
         connection,
@@ -47,10 +47,10 @@ def list_joined(connection: Connection, dataset: str) -> list[JoinedFile]:
            WHERE dataset = %s ORDER BY begin_at""",
         (dataset,),
     )
-    return [JoinedFile(*(*row, tuple(parts))) for *row, parts in rows]
+    return [CompactedFile(*(*row, tuple(parts))) for *row, parts in rows]
 
 
-def put_joined(connection: Connection, file: JoinedFile) -> None:
+def put_compacted(connection: Connection, file: CompactedFile) -> None:
     """Record a compacted file."""
     execute(
         connection,
@@ -83,16 +83,16 @@ def change_files(
     """
     lock_publisher(connection, dataset)
     gone = set(remove)
-    broken = [file for file in list_joined(connection, dataset) if gone & set(file.parts)]
+    broken = [file for file in list_compacted(connection, dataset) if gone & set(file.parts)]
     apart = {part for file in broken for part in file.parts}
     again = _files(connection, dataset, apart - gone)
     staged = lake.stage(dataset, add=[*add, *again], remove=[*(gone - apart), *(file.location for file in broken)])
     lake.apply(connection, staged)
     for file in broken:
-        forget_joined(connection, file)
+        forget_compacted(connection, file)
 
 
-def forget_joined(connection: Connection, file: JoinedFile) -> None:
+def forget_compacted(connection: Connection, file: CompactedFile) -> None:
     """Drop the record of a compacted file. Its object becomes an orphan once no snapshot refers to it."""
     execute(
         connection, "DELETE FROM tiering.joined WHERE dataset = %s AND location = %s", (file.dataset, file.location)

@@ -195,7 +195,7 @@ class Ledger:
             raise _lost("advance", record)
         return _move(row)
 
-    def demand_lease(self, connection: Connection, record: MoveRecord) -> None:
+    def require_lease(self, connection: Connection, record: MoveRecord) -> None:
         """Check the lease and prevent a takeover until the caller's transaction ends.
 
         Needed for writes to a name that the next run also uses: a run that lost its lease without noticing must not
@@ -208,7 +208,7 @@ class Ledger:
         if fetch_one(connection, statement, (record.move_id, record.lease_epoch)) is None:
             raise _lost("hold lease", record)
 
-    def advance_alone(self, record: MoveRecord, state: State, **kwargs: Any) -> MoveRecord:
+    def advance_and_commit(self, record: MoveRecord, state: State, **kwargs: Any) -> MoveRecord:
         """Call `advance` in its own transaction."""
         with self.database.transaction("advance", str(record)) as connection:
             return self.advance(connection, record, state, **kwargs)

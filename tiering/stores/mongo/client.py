@@ -19,7 +19,7 @@ from tiering.stores.mongo.errors import bad_url, is_refused, no_url
 LOGIN_SECONDS = 1.0
 
 
-def ask_mean_bytes(collection: Collection[Any]) -> int:
+def mean_document_bytes(collection: Collection[Any]) -> int:
     """Return the mean document size of a collection; 0 if it is empty or its statistics cannot be read.
 
     Cursor batches are sized in documents, and a 16 MiB batch takes about 100 MB on its way through the driver.
@@ -29,7 +29,7 @@ def ask_mean_bytes(collection: Collection[Any]) -> int:
     return 0
 
 
-class KeptClient:
+class LazyClient:
     """The client for one URL. Thread-safe. `name` identifies the server in errors; `options` go to the driver."""
 
     def __init__(self, url: SecretStr, name: str, **options: Any) -> None:

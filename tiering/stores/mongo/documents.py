@@ -22,7 +22,7 @@ from pymongo.collection import Collection
 from pymongo.database import Database
 from pymongo.errors import BulkWriteError, PyMongoError
 
-from tiering.stores.mongo.client import KeptClient, ask_mean_bytes
+from tiering.stores.mongo.client import LazyClient, mean_document_bytes
 from tiering.stores.mongo.errors import bad_url, is_known_id, mapped
 
 if TYPE_CHECKING:
@@ -51,7 +51,7 @@ class Documents:
         self.name = name
         self.url = url
         self._mean_bytes: dict[str, int] = {}
-        self._client = KeptClient(
+        self._client = LazyClient(
             url,
             name,
             appname="tiering",
@@ -196,7 +196,7 @@ class Documents:
 
         with mapped("read", collection):
             if collection not in self._mean_bytes:
-                self._mean_bytes[collection] = ask_mean_bytes(self._collection(collection)) or _ASSUMED_BYTES
+                self._mean_bytes[collection] = mean_document_bytes(self._collection(collection)) or _ASSUMED_BYTES
             size = batch_bytes // self._mean_bytes[collection]
             cursor = self._collection(collection).find_raw_batches(
                 _dated(time_field, to_ms(begin), to_ms(end)),
@@ -286,7 +286,7 @@ class Documents:
             source = self._collection(collection)
             if count is None:
                 count = source.estimated_document_count()
-            return count * (ask_mean_bytes(source) or _ASSUMED_BYTES) if count else 0
+            return count * (mean_document_bytes(source) or _ASSUMED_BYTES) if count else 0
 
     def rename(self, old: str, new: str) -> None:
         """Rename a collection; NotFound if it does not exist, AlreadyExists if the new name is taken."""

@@ -231,7 +231,7 @@ class ClassedBucket(VersionedBucket):
         if made not in names or source not in names:
             return  # finished by another run, or overwritten and cleaned up by another writer
         others = [name for name in names[: names.index(source)] if name != made]
-        if any(self.made_of(key, other) != source for other in others):
+        if any(self.source_version(key, other) != source for other in others):
             raise self._overwritten(key)
         with suppress(ObjectLocked):  # deleted once its lock expires
             self.delete_versions((key, name) for name in (*others, source))
@@ -239,7 +239,7 @@ class ClassedBucket(VersionedBucket):
     def _overwritten(self, key: str) -> CommitConflict:
         """Delete our copies of versions that still exist, so that the other writer's object is current."""
         names = self._names_of(key)
-        copies = [name for name in names if self.made_of(key, name) in names] if len(names) > 1 else []
+        copies = [name for name in names if self.source_version(key, name) in names] if len(names) > 1 else []
         with suppress(ObjectLocked):
             self.delete_versions((key, name) for name in copies)
         return CommitConflict("change class", self.location(key), "another writer replaced the object")
@@ -249,7 +249,7 @@ class ClassedBucket(VersionedBucket):
         return [version.version_id for version in self.versions_of(key) if not version.is_delete_marker]
 
     @override
-    def made_of(self, key: str, version_id: str) -> str:
+    def source_version(self, key: str, version_id: str) -> str:
         return str(self._head(key, version_id)["Metadata"].get(COPIED_FROM, ""))
 
     def _stat_copy(self, key: str, storage_class: str) -> ObjectStat:

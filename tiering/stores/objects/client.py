@@ -81,7 +81,7 @@ class S3Bucket:
                 on = {"Status": "Enabled"}
                 self._client.put_bucket_versioning(Bucket=self.bucket, VersioningConfiguration=on)
 
-    def demand_bucket(self) -> None:
+    def require_bucket(self) -> None:
         """Raise NotFound if the bucket does not exist."""
         with mapped("inspect bucket", self.bucket):
             self._client.head_bucket(Bucket=self.bucket)

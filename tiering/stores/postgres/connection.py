@@ -46,8 +46,8 @@ LOCK_TIMEOUT_MS = 2000
 READ_ONLY = "25006"
 """The SQLSTATE of a write to a former primary, whose connections survive a failover."""
 
-POOLER = "Connect to the server directly: poolers such as PgBouncer do not preserve session locks and settings."
-ARE_OURS = "SELECT current_setting('row_security') = 'off' AND current_setting('extra_float_digits') = '3'"
+POOLER_HINT = "Connect to the server directly: poolers such as PgBouncer do not preserve session locks and settings."
+HAS_SESSION_SETTINGS = "SELECT current_setting('row_security') = 'off' AND current_setting('extra_float_digits') = '3'"
 """Checks that a session has our settings, which a pooler may be configured to ignore. Neither is a server default."""
 
 _BY_CODE: tuple[tuple[str, type[errors.TieringError], str], ...] = (  # {} is the server
@@ -116,7 +116,7 @@ def translate(exc: psycopg2.Error, operation: str, subject: str) -> errors.Tieri
         if 'database "' in detail and "does not exist" in detail:
             return errors.NotFound(operation, subject, detail, _BY_CODE[1][2])
         if "unsupported startup parameter" in detail:
-            return errors.SettingsError(operation, subject, detail, POOLER)
+            return errors.SettingsError(operation, subject, detail, POOLER_HINT)
         return errors.StoreUnavailable(
             operation, subject, detail, "Check that the server is running: `tiering stack status`."
         )
@@ -179,9 +179,9 @@ class Postgres:
 
     def _reject_pooler(self, connection: Connection) -> None:
         """Reject a connection pooler: moves depend on session locks and on fixed text forms of values."""
-        if fetch(connection, ARE_OURS) != [(True,)]:
+        if fetch(connection, HAS_SESSION_SETTINGS) != [(True,)]:
             connection.close()
-            raise errors.SettingsError("connect", self.name, "the session settings were not applied", POOLER)
+            raise errors.SettingsError("connect", self.name, "the session settings were not applied", POOLER_HINT)
         connection.rollback()
         self._is_server = True
 

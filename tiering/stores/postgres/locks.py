@@ -19,7 +19,7 @@ from tiering.stores.postgres.partitions import regclass
 _PAUSE_SECONDS = 0.01
 
 
-def lock_alone(connection: Connection, *tables: str) -> None:
+def lock_exclusively(connection: Connection, *tables: str) -> None:
     """Take ACCESS EXCLUSIVE locks until the caller's transaction ends. Partitions are not locked with their parent.
 
     Queueing for this lock blocks all later statements. So this first waits, outside the queue, for the transactions

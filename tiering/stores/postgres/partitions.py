@@ -99,7 +99,7 @@ def existing(connection: Connection, names: Sequence[str]) -> list[str]:
     return [by_quoted[quoted] for (quoted,) in fetch(connection, statement, (list(by_quoted),))]
 
 
-def demand_same_files(connection: Connection, names: Sequence[str]) -> None:
+def require_not_rewritten(connection: Connection, names: Sequence[str]) -> None:
     """Raise NotFound if a partition was rewritten since the transaction's snapshot, to which it may appear empty.
 
     Changing a column's type rewrites a table, and so does moving late rows under logical replication (`adopt.py`).
@@ -247,7 +247,7 @@ def virtual_columns(connection: Connection, table: str) -> list[str]:
     return [name for name, how in generated_kinds(connection, table).items() if how == "v"]
 
 
-def order_text_alike(connection: Connection, table: str, like: str) -> None:
+def copy_collations(connection: Connection, table: str, like: str) -> None:
     """Give an empty table's columns the collations of the columns with the same names in another table."""
     rows = fetch(
         connection,
@@ -271,7 +271,7 @@ def detach(connection: Connection, parent: str, table: str) -> None:
     execute(connection, sql.SQL("ALTER TABLE {} DETACH PARTITION {}").format(identifier(parent), identifier(table)))
 
 
-def state_bounds(connection: Connection, table: str, unit: Unit, time_column: str) -> bool:
+def add_bounds_check(connection: Connection, table: str, unit: Unit, time_column: str) -> bool:
     """Add a NOT VALID CHECK on a partition's bounds, like the one we create partitions with; False if it has one.
 
     Without it, every attach scans the table while blocking all users of the parent. `validate_bounds`, in a separate

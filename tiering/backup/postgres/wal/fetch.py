@@ -18,7 +18,7 @@ from tiering.backup.stores.postgres.wal import HISTORY_NAME, SEGMENT_NAME, parse
 from tiering.errors import NotFound, TransientError
 from tiering.model.backup import StoreName
 
-CANNOT_TELL = 200
+ABORT_RECOVERY = 200
 ATTEMPTS = 5
 _PAUSE_SECONDS = 1.0
 

@@ -48,7 +48,7 @@ class LogCheck:
     problems: tuple[str, ...]
 
 
-def check_log(
+def check_wal_archive(
     catalogue: Catalogue,
     url: SecretStr,
     source: str,
@@ -102,7 +102,7 @@ class Watch:
 
     def check(self, stop: threading.Event | None = None) -> LogCheck:
         """Check once, and act on the result unless `stop` was set in the meantime."""
-        checked = check_log(self.catalogue, self.url, self.source, self.patience_seconds, stop)
+        checked = check_wal_archive(self.catalogue, self.url, self.source, self.patience_seconds, stop)
         if stop is not None and stop.is_set():
             return checked
         for problem in checked.problems:

@@ -13,7 +13,7 @@ from bson.errors import BSONError
 
 from tiering.errors import CorruptCopy
 from tiering.stores.bson.batches import RawBatch
-from tiering.stores.limits import parse_json, too_much
+from tiering.stores.limits import over_limit, parse_json
 from tiering.stores.mongo.server.connection import CODEC, Shape
 
 OPLOG = "oplog.bson"
@@ -75,7 +75,7 @@ def cut(stream: BinaryIO) -> Iterator[RawBatch]:
             if size < _DOCUMENT_BYTES_MIN:
                 raise CorruptCopy("read", "dump", "it is not a sequence of BSON documents")
             if size > DOCUMENT_BYTES_MAX:
-                raise too_much("read", "dump", "bytes of a document", size, DOCUMENT_BYTES_MAX)
+                raise over_limit("read", "dump", "bytes of a document", size, DOCUMENT_BYTES_MAX)
             if at + size > len(data):
                 break
             at += size

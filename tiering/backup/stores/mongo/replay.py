@@ -21,7 +21,7 @@ import bson
 from tiering.errors import CorruptCopy, Unsupported
 from tiering.model.text import plural
 from tiering.stores.bson import edit
-from tiering.stores.bson.batches import RawBatch, ids, print_of
+from tiering.stores.bson.batches import RawBatch, hash_batches, ids
 from tiering.stores.bson.edit import Element
 from tiering.stores.mongo.server import dump
 from tiering.stores.mongo.server.connection import CODEC, INTERNAL, RECOVERY, MongoServer, Shape, split_namespace
@@ -152,7 +152,7 @@ class Replay:
         problems = []
         for namespace, content in sorted(self.contents.items()):
             if content.kind == "collection" and not content.is_capped:
-                present = print_of(dump.documents(self._server, namespace))
+                present = hash_batches(dump.documents(self._server, namespace))
                 if (present.row_count, present.columns[0].hash_sum) != (content.count, content.total):
                     counts = f"found {plural(present.row_count, 'document')}, expected {content.count:,}"
                     problems.append(f"{namespace}: the count or checksum differs: {counts}")
@@ -375,7 +375,7 @@ class Replay:
         content = self.contents[namespace]
         for documents, event in ((gone, -1), (come, 1)):
             if documents:
-                fingerprint = print_of([RawBatch.from_documents(list(map(_id_first, documents)))])
+                fingerprint = hash_batches([RawBatch.from_documents(list(map(_id_first, documents)))])
                 content.count += event * fingerprint.row_count
                 content.total = (content.total + event * fingerprint.columns[0].hash_sum) % _SUM
 

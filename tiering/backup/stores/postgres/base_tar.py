@@ -23,7 +23,7 @@ from tiering.backup.stores.postgres.manifest import (
 )
 from tiering.backup.vault.encrypted import BLOCK_BYTES
 from tiering.errors import CorruptCopy
-from tiering.stores.limits import too_much
+from tiering.stores.limits import over_limit
 
 _BLOCK = 512
 _UNLISTED_BYTES_MAX = 1 << 30
@@ -133,7 +133,7 @@ def _check_size(manifest: Manifest, name: str, size: int, manifest_bytes: int, s
     listed = manifest.files.get(name)
     most = manifest_bytes if name == NAME else listed.size_bytes if listed else _UNLISTED_BYTES_MAX
     if not 0 <= size <= most:
-        raise too_much("unpack", subject, f"bytes of {name}", size, most, "Choose another backup: `tiering backups`.")
+        raise over_limit("unpack", subject, f"bytes of {name}", size, most, "Choose another backup: `tiering backups`.")
 
 
 def _members(stream: IO[bytes], subject: str) -> Iterator[tuple[str, bool, int]]:

@@ -23,7 +23,7 @@ from pymongo.collection import Collection
 from pymongo.errors import PyMongoError
 
 from tiering.errors import BadArgument, SettingsError
-from tiering.stores.mongo.client import KeptClient, ask_mean_bytes
+from tiering.stores.mongo.client import LazyClient, mean_document_bytes
 from tiering.stores.mongo.errors import mapped
 from tiering.stores.mongo.remove import raw
 
@@ -127,7 +127,7 @@ class Platform:
     def __init__(self, url: SecretStr, databases: Sequence[str]) -> None:
         self.databases = tuple(dict.fromkeys((HOME, *databases)))
         self.address = urlsplit(url.get_secret_value()).netloc.rpartition("@")[2]
-        self._kept = KeptClient(url, "the platform's MongoDB", appname="tiering adopt", serverSelectionTimeoutMS=10_000)
+        self._kept = LazyClient(url, "the platform's MongoDB", appname="tiering adopt", serverSelectionTimeoutMS=10_000)
 
     def collections(self) -> list[CollectionStats]:
         """List the non-empty collections, sorted by name."""
@@ -195,7 +195,7 @@ class Platform:
 
 
 def _batch_size(place: Collection[dict[str, Any]]) -> int:
-    return min(BATCH, 1 + BATCH_BYTES // (ask_mean_bytes(place) or 1))
+    return min(BATCH, 1 + BATCH_BYTES // (mean_document_bytes(place) or 1))
 
 
 def _mark(

@@ -23,7 +23,7 @@ from pymongo.database import Database
 from pymongo.read_concern import ReadConcern
 
 from tiering.errors import PermanentError, StoreUnavailable
-from tiering.stores.mongo.client import KeptClient
+from tiering.stores.mongo.client import LazyClient
 from tiering.stores.mongo.errors import mapped
 from tiering.stores.mongo.server.entries import Position
 
@@ -79,7 +79,7 @@ class MongoServer:
     ) -> None:
         self.name = name
         connect_ms = int(connect_seconds * 1000)
-        self._client = KeptClient(
+        self._client = LazyClient(
             url,
             name,
             appname="tiering backup",
@@ -212,7 +212,7 @@ class MongoServer:
             document = self._recovery().find_one({"_id": "current"})
         return Incarnation(str(document["name"]), bool(document.get("is_restoring"))) if document else None
 
-    def name_incarnation(self, name: str, *, is_restoring: bool, note: str, now: datetime) -> None:
+    def record_incarnation(self, name: str, *, is_restoring: bool, note: str, now: datetime) -> None:
         """Record a new incarnation."""
         document = {"_id": "current", "name": name, "is_restoring": is_restoring, "note": note, "at": now}
         with mapped("name", self.name):

@@ -24,7 +24,13 @@ _WRITE_DOCUMENTS, _WRITE_BYTES = 1000, 16 << 20
 _DROPPED_CODES = (26, 43, 175, 237)
 """Error codes of a cursor whose collection was dropped: namespace or cursor not found, cursor or query plan killed."""
 
-AT_THE_END = ("validator", "validationLevel", "validationAction", "expireAfterSeconds", "changeStreamPreAndPostImages")
+SET_LAST = (
+    "validator",
+    "validationLevel",
+    "validationAction",
+    "expireAfterSeconds",
+    "changeStreamPreAndPostImages",
+)
 """Options that would reject, expire or copy documents during a load, and are therefore set afterwards."""
 _READ_ONLY_OPTIONS = ("uuid", "autoIndexId", "temp", "recordIdsReplicated")
 """Collection options that the server reports but `create` does not accept."""
@@ -106,7 +112,7 @@ def find(server: MongoServer, namespace: str, wanted: Sequence[Element]) -> dict
 def create(server: MongoServer, namespace: str, options: Mapping[str, Any]) -> None:
     """Create a collection or view, without the options that `set_late_options` applies after the load."""
     database, name = split_namespace(namespace)
-    wanted = {key: value for key, value in options.items() if key not in (*AT_THE_END, *_READ_ONLY_OPTIONS)}
+    wanted = {key: value for key, value in options.items() if key not in (*SET_LAST, *_READ_ONLY_OPTIONS)}
     with mapped("create", namespace):
         server.database(database).command("create", name, **wanted)
 
@@ -150,7 +156,7 @@ def create_indexes(
 
 def set_late_options(server: MongoServer, namespace: str, options: Mapping[str, Any]) -> None:
     """Set the collection options that `create` left out."""
-    if late := {key: options[key] for key in AT_THE_END if key in options}:
+    if late := {key: options[key] for key in SET_LAST if key in options}:
         modify(server, namespace, late)
 
 
