@@ -109,7 +109,7 @@ class PgWorld:
     @contextmanager
     def streaming(self) -> Iterator[Receiver]:
         """Stream WAL while the body runs. All received WAL is stored on exit."""
-        receiver, stop = Receiver(self.catalogue, self.url, SOURCE, notify=self.told.append), threading.Event()
+        receiver, stop = Receiver(self.catalogue, self.url, SOURCE, report=self.told.append), threading.Event()
         thread = threading.Thread(target=receiver.run, args=(stop,))
         thread.start()
         try:

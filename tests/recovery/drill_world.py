@@ -160,11 +160,11 @@ def _archiving(world: DrillWorld) -> Iterator[None]:
             on_trouble=lambda exc: world.problems.append(str(exc)),
         )
 
-    receiver = Receiver(world.catalogue, world.settings.hot_pg_url, "main", notify=world.problems.append)
+    receiver = Receiver(world.catalogue, world.settings.hot_pg_url, "main", report=world.problems.append)
     threads = [threading.Thread(target=archive_mongo, daemon=True)]
     threads.append(threading.Thread(target=receiver.run, args=(stop,), daemon=True))
     # As `tiering stream postgresql` does: without its merges a restore would fetch thousands of small objects.
-    watch = Watch(world.catalogue, world.settings.hot_pg_url, "main", notify=log.info)
+    watch = Watch(world.catalogue, world.settings.hot_pg_url, "main", report=log.info)
     threads.append(threading.Thread(target=watch.run, args=(stop,), daemon=True))
     for thread in threads:
         thread.start()

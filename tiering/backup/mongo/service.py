@@ -28,9 +28,9 @@ class OplogArchiveService(Service):
     """
 
     def __init__(
-        self, notify: Tell, source: str | None = None, full: bool = True, again_seconds: float = RETRY_SECONDS
+        self, report: Tell, source: str | None = None, full: bool = True, again_seconds: float = RETRY_SECONDS
     ) -> None:
-        self._notify, self._full, self._again_seconds = notify, full, again_seconds
+        self._report, self._full, self._again_seconds = report, full, again_seconds
         self.source, self._url = choose_source(load_settings(), StoreName.MONGODB, source)
         self._catalogue = Catalogue(vault_of(load_recovery_settings()))
         self._archived: oplog.Archived | None = None
@@ -41,7 +41,7 @@ class OplogArchiveService(Service):
 
     @override
     def run(self, stop: threading.Event) -> None:
-        self._notify(f"archiving the oplog of MongoDB {self.source}; press Ctrl-C to stop")
+        self._report(f"archiving the oplog of MongoDB {self.source}; press Ctrl-C to stop")
 
         def on_archived(archived: oplog.Archived) -> None:
             self._archived = archived
@@ -67,13 +67,13 @@ class OplogArchiveService(Service):
 
     def _on_gap(self, gap: oplog.Gap) -> None:
         self._gaps += 1
-        self._notify(f"ALARM {self.source}: a gap in the archive after {gap.after or 'its end'}: {gap.reason}")
+        self._report(f"ALARM {self.source}: a gap in the archive after {gap.after or 'its end'}: {gap.reason}")
         self._is_check_due = self._full
 
     def _on_trouble(self, error: errors.TransientError) -> None:
         if str(error) != self._trouble:
             self._trouble = str(error)
-            self._notify(f"{self.source}: {error}")
+            self._report(f"{self.source}: {error}")
 
     def _ensure_backup(self, stop: threading.Event) -> None:
         """Take a full backup if one is needed, and retry until there is one: the oplog alone restores nothing."""
@@ -82,10 +82,10 @@ class OplogArchiveService(Service):
                 try:
                     if self._archived and oplog.needs_backup(self._catalogue, self._archived):
                         taken = backup(self._catalogue, self._url, self.source, datetime.now(UTC))
-                        self._notify(f"{self.source}: took full backup {taken.backup_id}")
+                        self._report(f"{self.source}: took full backup {taken.backup_id}")
                     return
                 except errors.LeaseHeld as exc:
-                    self._notify(f"{self.source}: the full backup has to wait: {exc}")
+                    self._report(f"{self.source}: the full backup has to wait: {exc}")
                 except errors.TieringError as exc:
-                    self._notify(f"ALARM {self.source}: no full backup could be taken: {exc}")
+                    self._report(f"ALARM {self.source}: no full backup could be taken: {exc}")
                 stop.wait(self._again_seconds)

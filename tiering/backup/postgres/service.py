@@ -29,18 +29,18 @@ class WalArchiveService(Service):
     """
 
     def __init__(
-        self, notify: Tell, source: str | None = None, slot: str = "tiering", name: str = "tiering", full: bool = True
+        self, report: Tell, source: str | None = None, slot: str = "tiering", name: str = "tiering", full: bool = True
     ) -> None:
-        self._notify = notify
+        self._report = report
         self.source, self._url = choose_source(load_settings(), StoreName.POSTGRESQL, source)
         self._catalogue = Catalogue(vault_of(load_recovery_settings()))
-        self._receiver = Receiver(self._catalogue, self._url, self.source, slot, name, notify=notify)
+        self._receiver = Receiver(self._catalogue, self._url, self.source, slot, name, report=report)
         take_full = self._take_full if full else None
-        self._watch = Watch(self._catalogue, self._url, self.source, notify=notify, take_full=take_full)
+        self._watch = Watch(self._catalogue, self._url, self.source, report=report, take_full=take_full)
 
     @override
     def run(self, stop: threading.Event) -> None:
-        self._notify(f"streaming the WAL of PostgreSQL {self.source}; press Ctrl-C to stop")
+        self._report(f"streaming the WAL of PostgreSQL {self.source}; press Ctrl-C to stop")
         ending = threading.Event()
         watcher = threading.Thread(target=self._watch.run, args=(ending,), name="watch", daemon=True)
         watcher.start()
@@ -62,4 +62,4 @@ class WalArchiveService(Service):
 
     def _take_full(self) -> None:
         taken = backup(self._catalogue, self._url, self.source, BackupKind.FULL, datetime.now(UTC))
-        self._notify(f"{self.source}: took full backup {taken.backup_id}")
+        self._report(f"{self.source}: took full backup {taken.backup_id}")

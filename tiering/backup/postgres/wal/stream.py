@@ -83,7 +83,7 @@ class Receiver:
     """Streams a server's WAL to the vault.
 
     The user must be allowed to replicate and to read pg_replication_slots. The slot is created if it is missing.
-    `application_name` identifies the receiver in synchronous_standby_names, and `notify` reports gaps and
+    `application_name` identifies the receiver in synchronous_standby_names, and `report` receives gaps and
     reconnections. An empty commit every `MARK_SECONDS` advances the latest recoverable time of an idle server.
     """
 
@@ -92,7 +92,7 @@ class Receiver:
     source: str
     slot: str = SLOT
     application_name: str = APPLICATION_NAME
-    notify: Tell = log.warning
+    report: Tell = log.warning
     progress: ReceiverProgress = field(default_factory=ReceiverProgress, init=False)
     incarnation: str = field(default="", init=False)
     _is_gap_accepted: bool = field(default=False, init=False)
@@ -113,11 +113,11 @@ class Receiver:
                 self._stream(stop)
             except TransientError as exc:
                 self.progress.problem = str(exc)
-                self.notify(f"{self.source}: WAL streaming was interrupted and will be retried: {exc}")
+                self.report(f"{self.source}: WAL streaming was interrupted and will be retried: {exc}")
                 stop.wait(_RETRY_SECONDS)
             except NotFound as exc:
                 self.progress.problem = str(exc)
-                self.notify(f"{self.source}: GAP in the WAL; a new full backup is needed: {exc}")
+                self.report(f"{self.source}: GAP in the WAL; a new full backup is needed: {exc}")
                 self._is_gap_accepted = True
                 stop.wait(_RETRY_SECONDS)
 
@@ -169,7 +169,7 @@ class Receiver:
         """Create the replication slot if it is missing or invalidated, and return its restart LSN."""
         slot = self._server.slot(self.slot)
         if slot is not None and slot.is_lost:
-            self.notify(f"{self.source}: the server invalidated replication slot {self.slot}; recreating it")
+            self.report(f"{self.source}: the server invalidated replication slot {self.slot}; recreating it")
             self._server.drop_slot(self.slot)
             slot = None
         return (slot or self._server.create_slot(self.slot)).restart
@@ -203,7 +203,7 @@ class Receiver:
         try:
             self._server.mark()
         except TieringError as exc:
-            self.notify(f"{self.source}: the periodic empty commit failed: {exc}")
+            self.report(f"{self.source}: the periodic empty commit failed: {exc}")
 
     def _store(self, timeline: int, stop: threading.Event) -> Callable[[int, bytes], None]:
         def store(begins: int, data: bytes) -> None:

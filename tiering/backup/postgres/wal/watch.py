@@ -79,14 +79,14 @@ def check_wal_archive(
 class Watch:
     """Checks the archive periodically, merges small objects, and calls `take_full` when a full backup is needed.
 
-    `notify` reports each problem once, and when all have resolved. The interval and the timeout of a check add up
+    `report` receives each problem once, and when all have resolved. The interval and the timeout of a check add up
     to less than the minute within which an alert must fire.
     """
 
     catalogue: Catalogue
     url: SecretStr
     source: str
-    notify: Tell = log.warning
+    report: Tell = log.warning
     take_full: Callable[[], object] | None = None
     patience_seconds: float = PATIENCE_SECONDS
     _reported: set[str] = field(default_factory=set, init=False)
@@ -97,7 +97,7 @@ class Watch:
             try:
                 self.check(stop)
             except TieringError as exc:
-                self.notify(f"{self.source}: the WAL archive could not be checked: {exc}")
+                self.report(f"{self.source}: the WAL archive could not be checked: {exc}")
             stop.wait(EVERY_SECONDS)
 
     def check(self, stop: threading.Event | None = None) -> LogCheck:
@@ -107,9 +107,9 @@ class Watch:
             return checked
         for problem in checked.problems:
             if problem not in self._reported:
-                self.notify(f"{self.source}: ALARM: {problem}")
+                self.report(f"{self.source}: ALARM: {problem}")
         if self._reported and not checked.problems:
-            self.notify(f"{self.source}: the WAL archive is healthy again")
+            self.report(f"{self.source}: the WAL archive is healthy again")
         self._reported = set(checked.problems)
         if checked.report.needs_full and self.take_full is not None:
             self.take_full()
