@@ -9,7 +9,7 @@ from prefect.deployments import run_deployment
 from typing_extensions import override
 
 from flows.backup import LATE
-from tiering.backup import api as kit
+from tiering.backup import api
 from tiering.errors import TieringError
 from tiering.service import Service, Tell
 
@@ -28,7 +28,7 @@ class GapWatch(Service):
     def run(self, stop: threading.Event) -> None:
         while not stop.wait(EVERY_SECONDS):
             try:
-                gaps = kit.check_archives(*kit.opened(), datetime.now(UTC), LATE)
+                gaps = api.check_archives(*api.opened(), datetime.now(UTC), LATE)
                 found = frozenset((str(gap.store), gap.source) for gap in gaps)
                 if found != self._known:
                     run_deployment(DEPLOYMENT, timeout=0, as_subflow=False)

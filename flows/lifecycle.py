@@ -137,9 +137,8 @@ def _run_transitions(
             get_run_logger().exception("%s failed", name)
     quarantined += [str(receipt.unit) for receipt in receipts if receipt.state.value == "QUARANTINED"]
     done = sum(receipt.state.value in ("COMMITTED", "RECLAIMED") for receipt in receipts)
-    return _conclude(
-        "dry run, nothing was changed" if dry_run else f"{plural(done, 'unit')} done", problems, quarantined
-    )
+    summary = "dry run, nothing was changed" if dry_run else f"{plural(done, 'unit')} done"
+    return _conclude(summary, problems, quarantined)
 
 
 def _plan(dataset: str, transitions: Sequence[Transition], now: datetime, dry_run: bool) -> Plan:

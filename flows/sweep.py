@@ -8,7 +8,7 @@ from pydantic import AwareDatetime
 
 from flows.lifecycle import name_run, owner, run_now
 from tasks import report
-from tasks.sweep import sweep_copies
+from tasks.lifecycle import sweep_copies
 from tiering.model.text import plural
 
 

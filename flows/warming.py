@@ -13,6 +13,7 @@ from pydantic import AwareDatetime
 
 from flows.lifecycle import run_now
 from tasks import warming as tasks
+from tiering.model.text import plural
 
 Market = Literal["CN", "HK", "US"]
 MARKETS: tuple[Market, ...] = ("CN", "HK", "US")
@@ -42,10 +43,10 @@ def warm_cache(
     """
     now, log = run_now(at), get_run_logger()
     reasons = {one: tasks.closed(one, now) for one in ([market] if market else MARKETS)}
-    said, problems = [f"nothing to do: {reason}" for reason in reasons.values() if reason], []
+    summaries, problems = [f"nothing to do: {reason}" for reason in reasons.values() if reason], []
     todo = [one for one, reason in reasons.items() if not reason]
     if not todo:
-        return Completed(message="; ".join(said))
+        return Completed(message="; ".join(summaries))
     expected = tasks.predict_keys(now, return_state=True)
     if not expected.is_completed():
         log.warning("no predictions: %s", expected.message)
@@ -57,10 +58,10 @@ def warm_cache(
             continue
         warmed = ended.result()
         tasks.show_warmed(warmed)
-        said.append(f"{one}: {warmed}")
+        summaries.append(f"{one}: {warmed}")
         log.info("%s: %s %s", one, warmed, " ".join(warmed.notes))
         if warmed.failed:
-            problems.append(f"{one}: {len(warmed.failed)} keys, the first {warmed.failed[0].left_out}")
+            problems.append(f"{one}: {plural(len(warmed.failed), 'key')}, the first {warmed.failed[0].left_out}")
     if problems:
-        return Failed(message=f"{'; '.join(problems)}. {'; '.join(said)}")
-    return Completed(message=f"{'dry run, nothing was loaded: ' if dry_run else ''}{'; '.join(said)}")
+        return Failed(message=f"{'; '.join(problems)}. {'; '.join(summaries)}")
+    return Completed(message=f"{'dry run, nothing was loaded: ' if dry_run else ''}{'; '.join(summaries)}")

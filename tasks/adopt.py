@@ -37,31 +37,30 @@ def survey() -> list[Count]:
 @task(name="copy from platform", **EFFECT)
 def copy() -> Result:
     """Copy missing and changed documents. A retry resumes."""
-    from tiering.ingest.platform import api as ops
-    from tiering.ingest.platform.api import make_ready
+    from tiering.ingest.platform import api
 
     with opened() as stores, _platform() as platform:
-        make_ready(stores)
-        return ops.copy(stores, platform, _silent)
+        api.make_ready(stores)
+        return api.copy(stores, platform, _silent)
 
 
 @task(name="follow platform", **EFFECT)
 def follow() -> Round:
     """Copy what the platform has written since the last round."""
-    from tiering.ingest.platform.api import follow_once, make_ready
+    from tiering.ingest.platform import api
 
     with opened() as stores, _platform() as platform:
-        make_ready(stores)
-        return follow_once(stores, platform, _silent)
+        api.make_ready(stores)
+        return api.follow_once(stores, platform, _silent)
 
 
 @task(name="compare with platform", **PLAN)
 def verify() -> Result:
     """Compare the platform's database with the datasets, in every tier."""
-    from tiering.ingest.platform import api as ops
+    from tiering.ingest.platform import api
 
     with opened() as stores, _platform() as platform:
-        return ops.verify(stores, platform, _silent)
+        return api.verify(stores, platform, _silent)
 
 
 def _platform() -> closing[Platform]:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import re
 from collections.abc import Mapping, Sequence
+from datetime import datetime
 from typing import Any, cast
 from uuid import UUID
 
@@ -27,6 +28,11 @@ ROWS_MAX = 500
 def artifact_key(*words: str) -> str:
     """Join words into a valid artifact key: lowercase letters, digits and dashes."""
     return re.sub("[^a-z0-9]", "-", "-".join(words).lower())
+
+
+def format_time(instant: datetime | None) -> str:
+    """Format a UTC time to the minute; None becomes an empty cell."""
+    return f"{instant:%Y-%m-%d %H:%M}Z" if instant else ""
 
 
 def publish_table(rows: Sequence[Mapping[str, Any]], key: str, text: str) -> None:

@@ -5,14 +5,13 @@ from __future__ import annotations
 import logging
 from collections.abc import Sequence
 from datetime import datetime, timedelta
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from prefect import get_run_logger, task
-from prefect.cache_policies import NO_CACHE
 from prefect.events import emit_event
 
 from tasks.artifacts import artifact_key, publish_table
-from tasks.options import CHAIN, EFFECT, PLAN
+from tasks.options import EFFECT, ONCE, PLAN
 from tiering.errors import LeaseHeld, TieringError, Unsupported
 from tiering.model.backup import BackupKind, CatalogueEntry, StoreName
 from tiering.model.text import plural
@@ -21,9 +20,6 @@ from tiering.settings import load_settings
 if TYPE_CHECKING:
     from tiering.backup.api import LogGap
     from tiering.backup.retention import Retained
-
-NO_RETRIES: dict[str, Any] = {"cache_policy": NO_CACHE}
-"""No retries for a test restore: one that passes only on the second attempt is not trustworthy."""
 
 FAILED_EVENT, GAP_EVENT = "tiering.backup.failed", "tiering.log.gap"
 
@@ -58,7 +54,7 @@ def verify(backup_id: str, now: datetime) -> None:
     api.backups_of(catalogue, backup.store, backup.source).verify(backup, now)
 
 
-@task(name="prove backup", task_run_name="prove {backup_id}", **NO_RETRIES)
+@task(name="prove backup", task_run_name="prove {backup_id}", **ONCE)
 def prove(backup_id: str, now: datetime) -> CatalogueEntry:
     """Verify a backup by a test restore, and return its updated catalogue entry."""
     from tiering.backup import api
@@ -69,7 +65,7 @@ def prove(backup_id: str, now: datetime) -> CatalogueEntry:
     return catalogue.entry(backup_id)
 
 
-@task(name="back up and prove", task_run_name="back up and verify {store}/{source} {kind}", **CHAIN)
+@task(name="back up and prove", task_run_name="back up and verify {store}/{source} {kind}", **ONCE)
 def backup_and_verify(
     store: StoreName, kind: BackupKind, source: str, now: datetime, proof: bool, if_changed: bool
 ) -> tuple[CatalogueEntry | None, str]:
@@ -114,7 +110,7 @@ def check_archive_gaps(now: datetime, late: timedelta) -> list[LogGap]:
     return api.check_archives(*api.opened(), now, late)
 
 
-@task(name="look after the monitor", **NO_RETRIES)
+@task(name="look after the monitor", **ONCE)
 def check_monitor_liveness() -> str:
     """Send a notification if the monitor has stopped, and return the problem, or "" if there is none."""
     from tiering.monitor.liveness import check_monitor

@@ -19,13 +19,12 @@ if TYPE_CHECKING:
 @task(name="join files", task_run_name="join files of {dataset}", **EFFECT)
 def compact_dataset(dataset: str, owner: str, dry_run: bool) -> list[Joined]:
     """Compact a dataset's small lake files, or list what would be compacted."""
-    from tiering.lifecycle import compact, install
-    from tiering.lifecycle import moves as lifecycle
+    from tiering.lifecycle import compact, install, survey
 
     with opened() as stores:
         if not dry_run:
             install.install_schemas(stores)
-        return compact.compact(stores, lifecycle.dataset_named(stores, dataset), owner, dry_run=dry_run)
+        return compact.compact(stores, survey.dataset_named(stores, dataset), owner, dry_run=dry_run)
 
 
 def show_compacted(joined: Sequence[Joined], dry_run: bool) -> str:

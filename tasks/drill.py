@@ -7,20 +7,17 @@ from datetime import datetime
 from typing import TYPE_CHECKING, Any, cast
 
 from prefect import pause_flow_run, task
-from prefect.cache_policies import NO_CACHE
 from prefect.input import RunInput
 from pydantic import create_model
 
 from tasks.artifacts import artifact_key, publish_page
+from tasks.options import ONCE
 from tiering.model.recovery import Approval, DrillReport, Incident
 from tiering.model.text import markdown
 
 if TYPE_CHECKING:
     from tiering.model.regions import SwitchPlan
     from tiering.recovery.recover import Recovered, RecoveryPlan
-
-ONCE: dict[str, Any] = {"cache_policy": NO_CACHE}
-"""No retries: a drill that needs a second attempt has missed its objective, and a recovery needs a new approval."""
 
 
 @task(name="drill", task_run_name="drill tier {tier}: {incident}", **ONCE)

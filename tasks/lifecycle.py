@@ -1,4 +1,4 @@
-"""Prefect tasks for moves. Each opens the stores, calls the library and returns a small value."""
+"""Prefect tasks for moves and the sweep. Each opens the stores, calls the library and returns a small value."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 from prefect import task
 
 from tasks import report
-from tasks.options import CHAIN, EFFECT, PLAN
+from tasks.options import EFFECT, ONCE, PLAN
 from tasks.stores import opened
 from tiering.context import load_policies, select_datasets
 from tiering.lifecycle.plan.steps import Step, group_moves, name_units
@@ -18,6 +18,7 @@ from tiering.settings import load_settings
 
 if TYPE_CHECKING:
     from tiering.lifecycle.steps import Outcome
+    from tiering.lifecycle.sweep import Swept
 
 Problems = dict[str, str]
 """Error messages by unit or dataset name."""
@@ -64,7 +65,7 @@ def begin_moves(plan: Plan) -> dict[str, dict[int, Unit]]:
     return {name_units(units): {next(ids): unit for unit in units} for units in groups}
 
 
-@task(name="move units", task_run_name="move {subject}", **CHAIN)
+@task(name="move units", task_run_name="move {subject}", **ONCE)
 def move_units(subject: str, units: Mapping[int, Unit], now: datetime, owner: str) -> tuple[Problems, Problems]:
     """Move a group of units of one dataset, with one task run per step.
 
@@ -106,3 +107,12 @@ def take_receipts(move_ids: Sequence[int]) -> list[Receipt]:
 
     with opened() as stores:
         return lifecycle.receipts(stores, move_ids)
+
+
+@task(name="sweep copies", **EFFECT)
+def sweep_copies(now: datetime, owner: str, dry_run: bool) -> list[Swept]:
+    """Delete, or only list, superseded copies past their undo window and the leftovers of crashed runs."""
+    from tiering.lifecycle.sweep import sweep
+
+    with opened() as stores:
+        return sweep(stores, now, owner, dry_run=dry_run)

@@ -45,8 +45,11 @@ EFFECT: dict[str, Any] = PLAN | {"retries": len(_PAUSES), "retry_delay_seconds":
 MongoDB aborts a killed client's transaction within 90 s: its lifetime is 60 s, and is checked every 30 s.
 """
 
-CHAIN: dict[str, Any] = {"cache_policy": NO_CACHE}
-"""For tasks that only call other tasks, which have their own retries."""
+ONCE: dict[str, Any] = {"cache_policy": NO_CACHE}
+"""No retries: for tasks that only call other tasks, which have their own, and for those that must pass the first time.
+
+A test restore or a drill that needs a second attempt has failed, and a repeated recovery needs a new approval.
+"""
 
 
 def open_runner() -> TaskRunner[Any]:

@@ -19,11 +19,10 @@ if TYPE_CHECKING:
 @task(name="place dataset", task_run_name="place {dataset}", **EFFECT)
 def place_dataset(dataset: str, now: datetime, owner: str, dry_run: bool) -> Applied:
     """Score heat, age and importance, and record the resulting pins unless this is a dry run."""
-    from tiering.lifecycle import install, placement
-    from tiering.lifecycle import moves as lifecycle
+    from tiering.lifecycle import install, placement, survey
 
     with opened() as stores:
-        found = lifecycle.dataset_named(stores, dataset)
+        found = survey.dataset_named(stores, dataset)
         if not dry_run:
             install.install_schemas(stores)
             install.install_dataset(stores, found)
@@ -47,6 +46,6 @@ def _row(decision: Decision) -> dict[str, object]:
     score = decision.score
     subject = f"{score.dataset} {score.begin:%Y-%m-%dT%H:%M}Z" if score.begin else score.dataset
     terms = {term.name: f"{term.value} ({term.threshold}): {term.contribution:+d}" for term in score.terms}
-    judged = {"total": score.total, "belongs": str(score.tier or "unknown")}
-    return {"subject": subject, **terms, **judged, "transition": str(decision.transition or ""),
-            "does": decision.verb, "what": decision.text}  # fmt: skip
+    total = {"total": score.total, "belongs": str(score.tier or "unknown")}
+    action = {"transition": str(decision.transition or ""), "does": decision.verb, "what": decision.text}
+    return {"subject": subject} | terms | total | action

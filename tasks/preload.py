@@ -28,10 +28,10 @@ def train(now: datetime, market: str) -> Trained:
 @task(name="collect reads", **EFFECT)
 def collect() -> int:
     """Store the reads that clients have logged since the last run."""
-    from tiering.access.preload import reads as preload_log
+    from tiering.access.preload import reads
 
     with opened() as stores:
-        return preload_log.collect(stores)
+        return reads.collect(stores)
 
 
 def show_trained(trained: Trained) -> None:

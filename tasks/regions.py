@@ -8,8 +8,7 @@ from datetime import datetime
 from prefect import task
 
 from tasks.artifacts import artifact_key, publish_table
-from tasks.drill import ONCE
-from tasks.options import PLAN
+from tasks.options import ONCE, PLAN
 from tiering.model.recovery import DrillReport
 from tiering.model.regions import Picture, Switch, SwitchPlan
 from tiering.regions.plan.failover import without_loss

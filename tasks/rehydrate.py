@@ -21,32 +21,29 @@ if TYPE_CHECKING:
 @task(name="find cold units", task_run_name="find cold units of {dataset}", **PLAN)
 def find_units(dataset: str, begin: datetime, end: datetime) -> tuple[RequestedUnit, ...]:
     """Plan what to do for each unit in the range. Writes nothing."""
-    from tiering.lifecycle import moves as lifecycle
-    from tiering.lifecycle import rehydrate
+    from tiering.lifecycle import rehydrate, survey
 
     with opened() as stores:
-        return rehydrate.preview(stores, lifecycle.dataset_named(stores, dataset), begin, end)
+        return rehydrate.preview(stores, survey.dataset_named(stores, dataset), begin, end)
 
 
 @task(name="prepare rehydration", task_run_name="prepare {dataset}", **EFFECT)
 def prepare(dataset: str) -> None:
     """Update the warm table's columns before read copies are attached to it."""
-    from tiering.lifecycle import install
-    from tiering.lifecycle import moves as lifecycle
+    from tiering.lifecycle import install, survey
 
     with opened() as stores:
-        install.install_dataset(stores, lifecycle.dataset_named(stores, dataset))
+        install.install_dataset(stores, survey.dataset_named(stores, dataset))
 
 
 @task(name="bring unit", task_run_name="bring {subject}", **EFFECT)
 def rehydrate_unit(subject: str, unit: RequestedUnit, now: datetime, keep_for: str, owner: str) -> Rehydrated:
     """Create or extend one unit's read copy, or request the restore of its archived object."""
-    from tiering.lifecycle import moves as lifecycle
-    from tiering.lifecycle import rehydrate
+    from tiering.lifecycle import rehydrate, survey
     from tiering.policy.spans import add, parse_span
 
     with opened() as stores:
-        dataset = lifecycle.dataset_named(stores, unit.unit.dataset)
+        dataset = survey.dataset_named(stores, unit.unit.dataset)
         return rehydrate.rehydrate_unit(stores, dataset, unit, now, add(now, parse_span(keep_for)), owner)
 
 

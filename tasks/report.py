@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 from datetime import datetime
 from typing import TYPE_CHECKING, Any
 
-from tasks.artifacts import ROWS_MAX, artifact_key, publish_page, publish_table
+from tasks.artifacts import ROWS_MAX, artifact_key, format_time, publish_page, publish_table
 from tiering.model import Plan, Receipt, Stay
 from tiering.model.text import markdown, one_line, plural
 
@@ -28,12 +28,12 @@ def show_plan(flow_name: str, plan: Plan) -> None:
             "transition": move.transition.value,
             "rows": move.row_count,
             "bytes": move.size_bytes,
-            "due at": _at(move.due_at),
+            "due at": format_time(move.due_at),
         }
         for move in plan.moves
     ]
     due = f"{plural(len(rows), 'move')} due{_shown(len(rows))}"
-    text = f"Dry run at {_at(plan.now)}: {due}, {plural(len(plan.stays), 'unit stays', 'units stay')}."
+    text = f"Dry run at {format_time(plan.now)}: {due}, {plural(len(plan.stays), 'unit stays', 'units stay')}."
     publish_table(rows, artifact_key(flow_name, plan.dataset, "plan"), text)
     show_stays(flow_name, plan)
 
@@ -47,7 +47,7 @@ def show_stays(flow_name: str, plan: Plan) -> None:
             "unit": str(stay.unit),
             "tier": stay.tier.value,
             "why": "; ".join(f"{reason.code}: {reason.text}" for reason in stay.reasons),
-            "until": _at(_next_date(stay)),
+            "until": format_time(_next_date(stay)),
         }
         for stay in sorted(plan.stays, key=_urgency)[:STAYS_MAX]
     ]
@@ -116,16 +116,12 @@ def show_swept(flow_name: str, swept: Sequence[Swept], dry_run: bool) -> None:
     ]
     size = sum(item.size_bytes for item in swept)
     copies = f"{plural(len(rows), 'copy', 'copies')}{_shown(len(rows))}"
-    text = f"{copies}, {size:,} bytes {'to delete' if dry_run else 'deleted'}."
+    text = f"{copies}, {plural(size, 'byte')} {'to delete' if dry_run else 'deleted'}."
     publish_table(rows, artifact_key(flow_name), text)
 
 
 def _shown(count: int) -> str:
     return f" ({ROWS_MAX} shown)" if count > ROWS_MAX else ""
-
-
-def _at(instant: datetime | None) -> str:
-    return f"{instant:%Y-%m-%d %H:%M}Z" if instant else ""
 
 
 def _next_date(stay: Stay) -> datetime | None:

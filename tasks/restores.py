@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 from prefect import task
 from prefect.events import emit_event
 
-from tasks.artifacts import artifact_key, publish_table
+from tasks.artifacts import artifact_key, format_time, publish_table
 from tasks.options import EFFECT
 from tasks.stores import opened
 from tiering.model.text import plural
@@ -33,31 +33,29 @@ def request_restores(
     speed: str,
 ) -> list[ObjectRecord]:
     """Request the restore of the Deep Archive objects of a dataset, a range or a prefix."""
-    from tiering.lifecycle import deep_archive as restores
-    from tiering.lifecycle import moves as lifecycle
+    from tiering.lifecycle import deep_archive, survey
 
     with opened() as stores:
-        chosen = lifecycle.dataset_named(stores, dataset) if dataset else None
-        found = restores.find(stores, dataset=chosen, begin=begin, end=end, prefix=prefix)
-        return restores.request(stores, found, now, owner, days=days, speed=speed)
+        chosen = survey.dataset_named(stores, dataset) if dataset else None
+        found = deep_archive.find(stores, dataset=chosen, begin=begin, end=end, prefix=prefix)
+        return deep_archive.request(stores, found, now, owner, days=days, speed=speed)
 
 
 @task(name="poll restores", **EFFECT)
 def poll_restores(now: datetime, owner: str) -> list[Change]:
     """Poll each restore in progress once."""
-    from tiering.lifecycle import deep_archive as restores
-    from tiering.lifecycle import install
+    from tiering.lifecycle import deep_archive, install
 
     with opened() as stores:
         install.install_schemas(stores)
-        return restores.poll(stores, now, owner)
+        return deep_archive.poll(stores, now, owner)
 
 
 def report_changes(changes: Sequence[Change]) -> None:
     """Emit an event per change, which automations can forward, and publish all changes."""
     for change in changes:
         record = change.record
-        payload = {"dataset": record.dataset, "unit": record.begin.isoformat(), "until": _at(record.until)}
+        payload = {"dataset": record.dataset, "unit": record.begin.isoformat(), "until": format_time(record.until)}
         event = AVAILABLE_EVENT if record.restore_state.value == "AVAILABLE" else GONE_EVENT
         emit_event(event, {"prefect.resource.id": f"tiering.object.{record.location}"}, payload=payload)
     if changes:
@@ -76,13 +74,9 @@ def _show(key: str, records: Sequence[ObjectRecord], text: str) -> None:
             "object": record.location,
             "dataset": record.dataset,
             "state": record.restore_state.value or "archived",
-            "ready about": _at(record.ready_at),
-            "until": _at(record.until),
+            "ready about": format_time(record.ready_at),
+            "until": format_time(record.until),
         }
         for record in records
     ]
     publish_table(rows, artifact_key(key), text)
-
-
-def _at(instant: datetime | None) -> str:
-    return f"{instant:%Y-%m-%d %H:%M}Z" if instant else ""

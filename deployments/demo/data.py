@@ -11,11 +11,12 @@ from psycopg2 import sql
 
 from deployments.demo.expectations import scale_of
 from deployments.demo.report import Broken
-from tiering.ingest.seed import api as ops_seed
-from tiering.lifecycle import install as ops_install
+from tiering.context import select_datasets
+from tiering.ingest.seed import api as seeding
 from tiering.lifecycle import moves as lifecycle
 from tiering.lifecycle.fsck import fsck
-from tiering.model import Dataset, Form, Receipt, Tier, Unit
+from tiering.lifecycle.install import install_dataset, install_tables, prepare_units
+from tiering.model import Form, Receipt, Tier, Unit
 from tiering.model.text import plural
 from tiering.query.api import query
 from tiering.stores.opening import Stores
@@ -37,24 +38,20 @@ class Inventory:
         return sum(count for count, _ in self.groups.values())
 
 
-def _moving(stores: Stores) -> list[Dataset]:
-    return [dataset for dataset in stores.policies.datasets if dataset.state == "moves"]
-
-
 def install(stores: Stores, now: datetime) -> None:
     """Do what `tiering install` does."""
-    ops_install.install_tables(stores)
-    for dataset in _moving(stores):
-        ops_install.install_dataset(stores, dataset)
-        ops_install.prepare_units(stores, dataset, now)
+    install_tables(stores)
+    for dataset in select_datasets(stores.policies):
+        install_dataset(stores, dataset)
+        prepare_units(stores, dataset, now)
 
 
-def seed(stores: Stores, now: datetime) -> list[ops_seed.Seeded]:
+def seed(stores: Stores, now: datetime) -> list[seeding.Seeded]:
     """Do what `tiering seed --class …` does for each class."""
     return [
         seeded
         for policy in stores.policies.classes
-        for seeded in ops_seed.seed(stores, now, scale_of(policy.name), data_class=policy.name)
+        for seeded in seeding.seed(stores, now, scale_of(policy.name), data_class=policy.name)
     ]
 
 
@@ -88,7 +85,7 @@ def insert_late(stores: Stores, units: Sequence[Unit], count: int) -> None:
 def take_inventory(stores: Stores) -> Inventory:
     """Count and hash every row of every dataset, through one SELECT over all tiers."""
     groups: dict[tuple[str, str], tuple[int, int]] = {}
-    for dataset in _moving(stores):
+    for dataset in select_datasets(stores.policies):
         if dataset.form is Form.FILES:
             continue
         names = ["_id", "_raw", "_exact"]
@@ -109,7 +106,12 @@ def take_inventory(stores: Stores) -> Inventory:
 
 def require_quarantined(stores: Stores, expected: Mapping[Unit, str]) -> None:
     """Check that exactly these units are in quarantine, each for the rule that it violates."""
-    bad = {r.unit.name: r.quarantine for d in _moving(stores) for r in lifecycle.survey(stores, d)[0] if r.quarantine}
+    bad = {
+        r.unit.name: r.quarantine
+        for d in select_datasets(stores.policies)
+        for r in lifecycle.survey(stores, d)[0]
+        if r.quarantine
+    }
     if bad.keys() != {unit.name for unit in expected}:
         raise Broken(f"in quarantine: {', '.join(bad) or 'nothing'}, expected {', '.join(u.name for u in expected)}")
     for unit, rule in expected.items():
@@ -139,7 +141,7 @@ def require_merged(stores: Stores, units: Sequence[Unit]) -> None:
 
 def require_settled(stores: Stores, now: datetime) -> None:
     """Check that no move is due, so that running everything again would change nothing."""
-    due = [move for d in _moving(stores) for move in lifecycle.plan_dataset(stores, d, now).moves]
+    due = [move for d in select_datasets(stores.policies) for move in lifecycle.plan_dataset(stores, d, now).moves]
     if due:
         raise Broken(f"still due after every transition ran: {', '.join(map(str, due[:5]))}")
 
@@ -166,7 +168,7 @@ def require_nothing_lost(stores: Stores, before: Inventory, expected: Inventory)
             for record in stores.ledger.units(dataset.name)
             if record.tier is Tier.EXPIRED
         ]
-        for dataset in _moving(stores)
+        for dataset in select_datasets(stores.policies)
     }
 
     def has_expired(group: tuple[str, str]) -> bool:
@@ -194,7 +196,10 @@ def require_sound(stores: Stores, now: datetime) -> str:
         found = "; ".join(f"{f.code} {f.subject}: {f.text}" for f in checked.findings if not f.is_note)
         raise Broken(f"fsck: {found}")
     cold = sum(
-        r.tier is Tier.COLD for d in _moving(stores) if d.form is not Form.FILES for r in stores.ledger.units(d.name)
+        r.tier is Tier.COLD
+        for d in select_datasets(stores.policies)
+        if d.form is not Form.FILES
+        for r in stores.ledger.units(d.name)
     )
     if checked.objects != cold:
         raise Broken(f"{plural(checked.objects, 'lake object')} for {plural(cold, 'cold unit')}")
