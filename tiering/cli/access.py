@@ -3,21 +3,21 @@
 from __future__ import annotations
 
 import time
-from dataclasses import asdict
 from datetime import datetime
 from typing import TYPE_CHECKING, Annotated
 
 import typer
-from pydantic import SecretStr
 
 from tiering import errors
-from tiering.access.plan.warming import Mode
+from tiering.access.plan.warming import Mode, mode_at
 from tiering.cli import output as out
 from tiering.cli.common import At, Json, instant
 from tiering.context import opened
 from tiering.model.text import plural
 
 if TYPE_CHECKING:
+    from pydantic import SecretStr
+
     from tiering.access.preload.plan.model import Prediction
     from tiering.access.warm.warming import Warmed
     from tiering.stores.opening import Stores
@@ -49,7 +49,6 @@ def warm(
         tiering warm --dry-run
         tiering warm --market HK --mode pre-market
     """
-    from tiering.access.plan.warming import mode_at
     from tiering.access.warm.warming import warm_market
     from tiering.settings import load_settings
 
@@ -61,28 +60,13 @@ def warm(
         policies = stores.policies
     runs = []
     for market_code in [market] if market else MARKETS:
+        chosen = mode or mode_at(market_code, now)
         with out.progress(f"warming {market_code}") as advance:
-            last = 0
-
-            def report(done: int, total: int) -> None:
-                nonlocal last
-                advance(done - last, total=total)
-                last = done
-
-            chosen = mode or mode_at(market_code, now)
-            runs.append(
-                warm_market(
-                    settings,
-                    policies,
-                    market_code,
-                    chosen,
-                    now,
-                    predicted=predicted,
-                    dry_run=dry_run,
-                    any_day=any_day,
-                    advance=report,
-                )  # fmt: skip
-            )
+            warmed = warm_market(
+                settings, policies, market_code, chosen, now, predicted=predicted, dry_run=dry_run, any_day=any_day,
+                advance=lambda done, total: advance(total=total, done=done),
+            )  # fmt: skip
+        runs.append(warmed)
     _show_warmed(runs, as_json, dry_run)
     if any(warmed.failed for warmed in runs):
         raise typer.Exit(out.FAILED)
@@ -103,16 +87,8 @@ def _show_warmed(runs: list[Warmed], as_json: bool, dry_run: bool) -> None:
     heads = ["key", "bytes", "probability", "reason", "skipped"]
     tables = []
     for run in runs:
-        rows = [
-            (
-                choice.candidate.key,
-                choice.size_bytes,
-                choice.candidate.probability,
-                choice.candidate.why,
-                choice.left_out,
-            )
-            for choice in (*run.failed, *run.loaded[:ROWS_MAX], *run.left_out[: ROWS_MAX // 4])
-        ]
+        shown = (*run.failed, *run.loaded[:ROWS_MAX], *run.left_out[: ROWS_MAX // 4])
+        rows = [(c.candidate.key, c.size_bytes, c.candidate.probability, c.candidate.why, c.left_out) for c in shown]
         title = f"{run.market} {run.mode}{' (dry run)' if dry_run else ''}: {run}"
         if rows:
             tables.append(out.Table(title, heads, rows, ["probability", "bytes"]))
@@ -137,7 +113,7 @@ def train(at: At = None, as_json: Json = False) -> None:
 
     with opened() as stores:
         trained = preload.train(stores, instant(at))
-    out.emit(asdict(trained), as_json)
+    out.emit(trained, as_json)
     out.note(str(trained))
 
 
@@ -155,11 +131,7 @@ def show_preload(at: At = None, as_json: Json = False) -> None:
         trained, expected = preload.show(stores), preload.predict(stores, now)
     rows = [[prediction.key, f"{prediction.probability:.2f}"] for prediction in expected]
     title = f"keys expected at {now:%Y-%m-%d %H:%M}Z"
-    document = {
-        "training": asdict(trained) if trained else None,
-        "expected": [asdict(prediction) for prediction in expected],
-    }
-    out.emit(document, as_json, out.Table(title, ["key", "probability"], rows))
+    out.emit({"training": trained, "expected": expected}, as_json, out.Table(title, ["key", "probability"], rows))
     out.note(f"last training: {trained or 'none yet'}")
 
 

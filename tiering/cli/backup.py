@@ -312,11 +312,7 @@ def stream_postgresql(
 
 
 @stream_app.command("mongodb")
-def stream_mongodb(
-    source: Source = None,
-    full: FullOnGap = True,
-    as_json: Json = False,
-) -> None:
+def stream_mongodb(source: Source = None, full: FullOnGap = True, as_json: Json = False) -> None:
     """Stream MongoDB's oplog to the backup bucket.
 
     Run it as a service; it stops on SIGTERM or Ctrl-C. Majority-committed entries are archived within a second or two,

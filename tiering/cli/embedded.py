@@ -203,11 +203,9 @@ def verify(
 
     with show_progress() as report:
         found = installer.verify(report, repair)
-    if as_json:
-        out.emit(found, as_json)
-    else:
-        verdict = f"{len(found.damaged):,} {'repaired' if found.repaired else 'damaged'}"
-        out.print_text("\n".join([*found.damaged, f"{found.directory}: {plural(found.files, 'file')}, {verdict}"]))
+    verdict = f"{len(found.damaged):,} {'repaired' if found.repaired else 'damaged'}"
+    summary = f"{found.directory}: {plural(found.files, 'file')}, {verdict}"
+    out.emit_text(found, as_json, "\n".join([*found.damaged, summary]))
     if found.damaged and not found.repaired:
         out.note("HINT: Run `tiering servers verify --repair`.")
         raise typer.Exit(out.DIFFERENCES)

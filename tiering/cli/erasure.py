@@ -74,10 +74,7 @@ def _erase(stores: Stores, person: Person, reason: str, now: datetime, except_lo
         out.emit({"refused": True, "obstacles": exc.obstacles, "hint": exc.hint}, as_json, _obstacles(exc.obstacles))
         out.note(exc.hint)
         raise typer.Exit(out.FAILED) from exc
-    if as_json:
-        out.emit(certificate, True)
-    else:
-        out.print_text(certificate["text"] + f"\nCertificate: {certificate['object']}", wrap=True)
+    out.emit_text(certificate, as_json, f"{certificate['text']}\nCertificate: {certificate['object']}", wrap=True)
     if not certificate["complete"]:
         raise typer.Exit(out.DIFFERENCES)
 
@@ -86,9 +83,8 @@ def _show_plan(plan: ErasurePlan, as_json: bool) -> None:
     rows = [(f.store, f.place, f.dataset, f.row_count) for f in plan.found]
     table = out.Table("data of this person", ["store", "place", "dataset", "rows"], rows)
     places = [{"store": f.store, "place": f.place, "dataset": f.dataset, "rows": f.row_count} for f in plan.found]
-    out.emit(
-        {"dry_run": True, "places": places, "obstacles": plan.obstacles}, as_json, table, _obstacles(plan.obstacles)
-    )
+    document = {"dry_run": True, "places": places, "obstacles": plan.obstacles}
+    out.emit(document, as_json, table, _obstacles(plan.obstacles))
     if plan.obstacles:
         raise typer.Exit(out.FAILED)
 

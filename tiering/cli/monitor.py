@@ -92,20 +92,14 @@ def health(as_json: Json = False) -> None:
         poller.poll()
         problems = {one.name: one.problem or "it did not answer in time" for one in targets if not one.newest()}
     state = poller.state
-    beyond: dict[tuple[str, str], str] = {}
-    for name, of in state.alerts:
-        beyond[BY_NAME[name].metric, of] = name
-    found = [(metric, series) for metric in METRICS for series in sorted(state.values) if series.name == metric.name]
-    rows = [
-        {"number": metric.name, "of": series.of, "value": state.values[series], "unit": metric.unit}
-        | {"alert": beyond.get((metric.name, series.of), "")}
-        for metric, series in found
-    ]
-    shown_rows = [
-        (metric.name, series.of, shown(metric, state.values[series]), beyond.get((metric.name, series.of), ""))
-        for metric, series in found
-    ]
-    tables = [out.Table("", ["metric", "subject", "value", "alert"], shown_rows)]
+    beyond = {(BY_NAME[name].metric, of): name for name, of in state.alerts}
+    rows, cells = [], []
+    for metric in METRICS:
+        for series in sorted(series for series in state.values if series.name == metric.name):
+            value, alert = state.values[series], beyond.get((metric.name, series.of), "")
+            rows.append({"number": metric.name, "of": series.of, "value": value, "unit": metric.unit, "alert": alert})
+            cells.append((metric.name, series.of, shown(metric, value), alert))
+    tables = [out.Table("", ["metric", "subject", "value", "alert"], cells)]
     if problems:
         tables.append(out.Table("no data", ["store", "reason"], problems.items()))
     out.emit({"numbers": rows, "silent": problems}, as_json, *tables)
@@ -205,10 +199,7 @@ def write_rules(as_json: Json = False) -> None:
     from tiering.monitor.plan.rules import write_rules
 
     text = write_rules()
-    if as_json:
-        out.emit({"rules": text}, as_json)
-    else:
-        out.print_text(text.rstrip())
+    out.emit_text({"rules": text}, as_json, text.rstrip())
 
 
 @alerts_app.command("dashboard")
@@ -221,7 +212,4 @@ def write_dashboard(as_json: Json = False) -> None:
     from tiering.monitor.plan.dashboard import write_dashboard
 
     text = write_dashboard()
-    if as_json:
-        out.emit({"dashboard": text}, as_json)
-    else:
-        out.print_text(text.rstrip())
+    out.emit_text({"dashboard": text}, as_json, text.rstrip())

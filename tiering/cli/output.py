@@ -52,6 +52,14 @@ def emit(document: Any, as_json: bool, *tables: Table) -> None:
     sys.stdout.flush()
 
 
+def emit_text(document: Any, as_json: bool, text: str, *, wrap: bool = False) -> None:
+    """Print a command's result: the document with --json, and the text otherwise."""
+    if as_json:
+        emit(document, as_json)
+    else:
+        print_text(text, wrap=wrap)
+
+
 def record(title: str, fields: Mapping[str, Any]) -> Table:
     """Make a table of one row."""
     return Table(title, [name.replace("_", " ") for name in fields], [fields.values()])
@@ -124,9 +132,12 @@ def _width() -> int:
 
 @contextmanager
 def progress(title: str, total: int | None = None) -> Iterator[Any]:
-    """Show a progress bar on a terminal while the body runs; yield `advance(count, text="", total=None)`."""
+    """Show a progress bar on a terminal while the body runs; yield `advance(count, text, total)`.
+
+    `advance(done=…)` sets the position instead of adding to it.
+    """
     if not sys.stderr.isatty():
-        yield lambda count=1, text="", total=None: None
+        yield lambda count=1, text="", total=None, done=None: None
         return
     from rich.console import Console
     from rich.progress import BarColumn, MofNCompleteColumn, Progress, SpinnerColumn, TextColumn, TimeElapsedColumn
@@ -136,7 +147,9 @@ def progress(title: str, total: int | None = None) -> Iterator[Any]:
     with Progress(*columns, console=Console(stderr=True), transient=True) as bar:
         task = bar.add_task(one_line(title), total=total)
 
-        def advance(count: int = 1, text: str = "", total: int | None = None) -> None:
-            bar.update(task, advance=count, description=one_line(f"{title} {text}".strip()), total=total)
+        def advance(count: int = 1, text: str = "", total: int | None = None, done: int | None = None) -> None:
+            bar.update(
+                task, advance=count, completed=done, description=one_line(f"{title} {text}".strip()), total=total
+            )
 
         yield advance

@@ -17,7 +17,7 @@ from tiering.cli import output as out
 from tiering.cli.common import Json
 from tiering.cli.embedded import DEFAULT_DIRECTORY, Directory, show_progress
 from tiering.cli.embedded import status as stack_status
-from tiering.launch import PROJECT
+from tiering.launch import PROJECT, command_of, prefer_our_packages
 
 if TYPE_CHECKING:
     from tiering.embedded.stack import Report
@@ -32,21 +32,17 @@ LAST_KERNEL = "backup/vault/__pycache__/*.nbi"
 
 def _deployments(name: str) -> Any:
     """Import a module of `deployments`, even if the working directory has packages with the same names."""
-    from tiering.launch import prefer_our_packages
-
     prefer_our_packages()
     return importlib.import_module(f"deployments.{name}")
 
 
-def _start_compiling(stack: Any, report: Report) -> Any:
+def _start_compiling(log: Path, report: Report) -> Any:
     """Compile the numba kernels in the background, so that the first flow runs do not each compile them."""
     from tiering.embedded.processes import Command, inherited_environment, spawn
-    from tiering.launch import command_of
 
     if any(Path(__file__).parents[1].glob(LAST_KERNEL)):
         return None
     report("kernels", "compiling functions for this CPU, once per installation")
-    log = stack.directory / "logs" / "kernels.log"
     return spawn(Command("kernels", command_of("tiering.kernels"), log, inherited_environment()))
 
 
@@ -81,11 +77,10 @@ def up(directory: Directory = DEFAULT_DIRECTORY, as_json: Json = False) -> None:
         tiering up
     """
     with show_progress() as report, _all_or_nothing(directory, report) as bringup:
-        stack = bringup.Stack(directory)
-        compiling = _start_compiling(stack, report)
+        log = bringup.Stack(directory).directory / "logs" / "kernels.log"
+        compiling = _start_compiling(log, report)
         timings = bringup.up(directory, Path.cwd(), report)
         if compiling:
-            log = stack.directory / "logs" / "kernels.log"
             bringup.wait_ready("kernels", compiling, log, lambda: not bringup.is_running(compiling))
     out.note(bringup.next_steps(directory, "make down" if Path.cwd() == Path(PROJECT).resolve() else "tiering down"))
     if as_json:
@@ -101,8 +96,7 @@ def down(directory: Directory = DEFAULT_DIRECTORY, as_json: Json = False) -> Non
     """
     with show_progress() as report:
         _deployments("bringup").down(directory, report)
-    if as_json:
-        out.emit({"stopped": directory.resolve()}, as_json)
+    out.emit({"stopped": directory.resolve()}, as_json)
 
 
 def status(directory: Directory = DEFAULT_DIRECTORY, as_json: Json = False) -> None:
@@ -167,8 +161,7 @@ def change_secrets(
         _deployments("rotation").change_secrets(list(dict.fromkeys(chosen)), directory, Path.cwd(), report)
     if "backup" in chosen:
         out.note("TIERING_BACKUP_KEY in .env now starts with a new key. Update your off-site copy of that line.")
-    if as_json:
-        out.emit({"changed": chosen}, as_json)
+    out.emit({"changed": chosen}, as_json)
 
 
 def _is_external(name: str) -> bool:
@@ -211,8 +204,6 @@ def demo(
         tiering demo
         tiering demo --full --keep
     """
-    from tiering.launch import command_of
-
     flags = {"--full": full, "--keep": keep, "--stop": stop}
     options = [*(flag for flag, is_set in flags.items() if is_set), *(["--at", at] if at else [])]
     command = command_of("deployments.demo", *options)

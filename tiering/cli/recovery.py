@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from datetime import datetime, timedelta
+from datetime import datetime
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -64,14 +64,14 @@ def drill(
     title, body = drill_report.title_of(report), drill_report.summary_of(report)
     notices = api.send_notice(Notice(title, body, report.passed))
     document = drill_report.document_of(report) | {"evidence": kept, "told": notices}
-    out.emit(document, as_json, *_tables(report))
+    out.emit(document, as_json, *_tables(report, title))
     for notice in notices:
         if notice.problem:
             out.note(f"could not notify {notice.channel}: {notice.problem}")
     out.note(f"{title}. Evidence: {kept}")
-    for action in drill_report.actions_of(report) if not report.passed else ():
-        out.note(f"next: {action}")
     if not report.passed:
+        for action in drill_report.actions_of(report):
+            out.note(f"next: {action}")
         raise typer.Exit(out.FAILED)
 
 
@@ -85,24 +85,14 @@ def _drill_regions(now: datetime) -> DrillReport:
     raise errors.SettingsError("drill", "a failover", "there is only one region", hint)
 
 
-def _tables(report: DrillReport) -> list[out.Table]:
-    from tiering.recovery.plan import report as drill_report
-
-    def seconds(length: timedelta | None) -> float | None:
-        return length.total_seconds() if length is not None else None
-
-    measured = [
-        (
-            str(result.component),
-            "met" if result.is_met else "MISSED",
-            seconds(result.rto),
-            seconds(result.rto_objective),
-        )
-        + (seconds(result.rpo), seconds(result.rpo_objective))
-        for result in report.measured
-    ]
+def _tables(report: DrillReport, title: str) -> list[out.Table]:
+    measured = []
+    for result in report.measured:
+        times = (result.rto, result.rto_objective, result.rpo, result.rpo_objective)
+        seconds = (None if time is None else time.total_seconds() for time in times)
+        measured.append((str(result.component), "met" if result.is_met else "MISSED", *seconds))
     heads = ["component", "result", "RTO (s)", "RTO objective", "RPO (s)", "RPO objective"]
-    tables = [out.Table(drill_report.title_of(report), heads, measured, keep_empty=True)]
+    tables = [out.Table(title, heads, measured, keep_empty=True)]
     phases = [(phase.name, phase.subject, phase.seconds) for phase in report.phases]
     tables.append(out.Table("phases", ["phase", "subject", "seconds"], phases))
     if report.defects:
@@ -133,10 +123,8 @@ def recover(
     plan = api.plan_recovery(to, places)
     out.note(plan.markdown)
     if plan.needs_approval and (not approve or confirm != plan.phrase):
-        hint = f"--approve NAME --confirm {plan.phrase!r}"
-        raise errors.HeldError(
-            "recover", plan.moment, "a destination has data and overwriting it was not approved", f"Add {hint}."
-        )
+        cause = "a destination has data and overwriting it was not approved"
+        raise errors.HeldError("recover", plan.moment, cause, f"Add --approve NAME --confirm {plan.phrase!r}.")
     done = api.run_recovery(places, plan, approve)
     rows = [(str(result.store), result.place, result.is_good, result.text) for result in done]
     out.emit({"recovered": done}, as_json, out.Table("recovered", ["store", "destination", "ok", "detail"], rows))
@@ -170,11 +158,8 @@ def verify_evidence(
         out.print_error(exc, as_json)
         raise typer.Exit(out.DIFFERENCES) from exc
     rows = [(document["drill_id"], document["passed"], ", ".join(document["failed_by"]))]
-    out.emit(
-        {"verified": True, "document": document},
-        as_json,
-        out.Table("signature is valid", ["drill", "passed", "failures"], rows),
-    )
+    table = out.Table("signature is valid", ["drill", "passed", "failures"], rows)
+    out.emit({"verified": True, "document": document}, as_json, table)
 
 
 @evidence_app.command("list")

@@ -84,12 +84,7 @@ def failover(
     _switch(to, dry_run, approve, confirm, as_json)
 
 
-def failback(
-    dry_run: DryRun = False,
-    approve: Approve = "",
-    confirm: Confirm = "",
-    as_json: Json = False,
-) -> None:
+def failback(dry_run: DryRun = False, approve: Approve = "", confirm: Confirm = "", as_json: Json = False) -> None:
     """Return writes to the policy's primary region.
 
     Its stores must be replicas of the current primary, and all stores of the current primary must respond. No data is
@@ -220,9 +215,8 @@ def _compare(service: Mirrors, read: bool, as_json: bool) -> None:
         "differences": different,
         "first": [dict(zip(columns, row, strict=True)) for row in shown],
     }
-    out.emit(
-        document, as_json, out.Table(f"differences ({different:,} in {plural(objects, 'object')})", columns, shown)
-    )
+    title = f"differences ({different:,} in {plural(objects, 'object')})"
+    out.emit(document, as_json, out.Table(title, columns, shown))
     if different:
         raise typer.Exit(out.DIFFERENCES)
 

@@ -20,6 +20,7 @@ from tiering.model.text import format_bytes
 
 if TYPE_CHECKING:
     from tiering.ingest.platform.reading import Count
+    from tiering.ingest.platform.stores.mongo import Platform
     from tiering.ingest.platform.sync import Compared
 
 app = typer.Typer(
@@ -44,14 +45,12 @@ def survey(platform: Source, as_json: Json = False) -> None:
         tiering adopt survey ../TradingAgents-CN/.env
     """
     from tiering.ingest.platform import reading
-    from tiering.ingest.platform.reading import estimate_copy
-    from tiering.ingest.platform.stores.mongo import platform_of
 
     began = time.monotonic()
-    with closing(platform_of(platform)) as source, out.progress("reading") as advance:
+    with _connect(platform) as source, out.progress("reading") as advance:
         found, counts = reading.survey(source, advance)
     size_bytes = sum(one.size_bytes for one in found if not reading.reason_to_stay(one.name))
-    estimate = estimate_copy(size_bytes, time.monotonic() - began)
+    estimate = reading.estimate_copy(size_bytes, time.monotonic() - began)
     becomes = {count.collection: count.dataset for count in counts}
     rows = [
         (one.name, one.documents, format_bytes(one.size_bytes), becomes.get(one.name, ""),
@@ -59,7 +58,7 @@ def survey(platform: Source, as_json: Json = False) -> None:
         for one in found
     ]  # fmt: skip
     heads = ["collection", "documents", "size", "dataset", "why not copied"]
-    document = {"collections": [out.plain(one) for one in found], "adopted": counts, "estimate": estimate}
+    document = {"collections": found, "adopted": counts, "estimate": estimate}
     needs = [(f"{estimate.seconds / 60:,.0f} min", format_bytes(estimate.size_bytes))]
     needed = out.Table("estimate for a copy", ["time", "disk space in the hot tier"], needs)
     out.emit(document, as_json, out.Table("source database", heads, rows), flaws_table(counts), needed)
@@ -92,17 +91,16 @@ def follow(
     Examples:
         tiering adopt follow ../TradingAgents-CN/.env --every 30
     """
-    from tiering.ingest.platform.api import follow_once, make_ready
-    from tiering.ingest.platform.stores.mongo import platform_of
+    from tiering.ingest.platform import api
 
     limit_heaps()
-    with closing(platform_of(platform)) as source, opened() as stores, _until_signalled() as stop:
-        make_ready(stores)
+    with _connect(platform) as source, opened() as stores, _until_signalled() as stop:
+        api.make_ready(stores)
         while True:
             try:
                 with out.progress("following") as advance:
-                    done = follow_once(stores, source, advance)
-                out.emit(done, True) if as_json else out.print_text(str(done), wrap=True)
+                    done = api.follow_once(stores, source, advance)
+                out.emit_text(done, as_json, str(done), wrap=True)
             except errors.TransientError as exc:
                 if once:
                     raise
@@ -151,15 +149,13 @@ def switch(platform: Source, at: At = None, as_json: Json = False) -> None:
     Examples:
         tiering adopt switch ../TradingAgents-CN/.env
     """
-    from tiering.ingest.platform import api as ops
-    from tiering.ingest.platform.api import make_ready
-    from tiering.ingest.platform.stores.mongo import platform_of
+    from tiering.ingest.platform import api
 
     limit_heaps()
     now = instant(at)
-    with closing(platform_of(platform)) as source, opened() as stores, out.progress("switching") as advance:
-        make_ready(stores)
-        done, found = ops.switch(stores, source, now, advance)
+    with _connect(platform) as source, opened() as stores, out.progress("switching") as advance:
+        api.make_ready(stores)
+        done, found = api.switch(stores, source, now, advance)
     tables = [datasets_table(found)] if found else []
     out.emit({"switched_at": done.at, "datasets": found}, as_json, *tables, out.record("", {"cutover": done.at}))
 
@@ -174,14 +170,19 @@ def back(platform: Source, as_json: Json = False) -> None:
     Examples:
         tiering adopt back ../TradingAgents-CN/.env
     """
-    from tiering.ingest.platform import api as ops
-    from tiering.ingest.platform.stores.mongo import platform_of
+    from tiering.ingest.platform import api
 
-    with closing(platform_of(platform)) as source, opened() as stores:
-        done, since = ops.go_back(stores, source)
+    with _connect(platform) as source, opened() as stores:
+        done, since = api.go_back(stores, source)
     rows = out.Table("rows that the platform does not have", ["dataset", "rows since the cutover"], since.items())
     document = {"switched_at": done.at, "rows_since": since}
     out.emit(document, as_json, rows, out.record("", {"cutover": done.at}))
+
+
+def _connect(platform: str) -> closing[Platform]:
+    from tiering.ingest.platform.stores.mongo import platform_of
+
+    return closing(platform_of(platform))
 
 
 def limit_heaps() -> None:
@@ -194,16 +195,14 @@ def limit_heaps() -> None:
 
 
 def _run(platform: str, as_json: bool, *, is_copy: bool) -> bool:
-    from tiering.ingest.platform import api as ops
-    from tiering.ingest.platform.api import make_ready
-    from tiering.ingest.platform.stores.mongo import platform_of
+    from tiering.ingest.platform import api
 
     limit_heaps()
     title = "copying" if is_copy else "comparing"
-    with closing(platform_of(platform)) as source, opened() as stores, out.progress(title) as advance:
+    with _connect(platform) as source, opened() as stores, out.progress(title) as advance:
         if is_copy:
-            make_ready(stores)
-        found, counts = (ops.copy if is_copy else ops.verify)(stores, source, advance)
+            api.make_ready(stores)
+        found, counts = (api.copy if is_copy else api.verify)(stores, source, advance)
     out.emit({"datasets": found, "collections": counts}, as_json, datasets_table(found), flaws_table(counts))
     return not any(one.missing or one.different for one in found)
 

@@ -86,9 +86,8 @@ def load(
     wanted = dataset if is_dataset_given else ""
     if documents := collections_in(paths, wanted, source_kind):
         if constants or maps or ignored:
-            raise typer.BadParameter(
-                "not supported for exports of TradingAgents-CN", param_hint="--set, --map, --ignore"
-            )
+            cause = "not supported for exports of TradingAgents-CN"
+            raise typer.BadParameter(cause, param_hint="--set, --map, --ignore")
         _load_documents(documents, wanted, on_conflict, dry_run=dry_run, as_json=as_json)
         return
     options = ColumnOptions(_pairs(constants, "--set"), _pairs(maps, "--map"), ignored or (), source_kind)

@@ -167,11 +167,11 @@ def status(dataset: OneDataset = None, prefix: _Prefix = "", at: At = None, as_j
 
 def _find_objects(dataset: str | None, prefix: str, begin: str | None, end: str | None) -> list[ObjectRecord]:
     from tiering.lifecycle import deep_archive as ops
-    from tiering.lifecycle import moves as lifecycle
+    from tiering.lifecycle.survey import dataset_named
 
     first, last = (instant(text, option) if text else None for text, option in ((begin, "--from"), (end, "--to")))
     with opened() as stores:
-        chosen = lifecycle.dataset_named(stores, dataset) if dataset else None
+        chosen = dataset_named(stores, dataset) if dataset else None
         return ops.find(stores, dataset=chosen, begin=first, end=last, prefix=prefix)
 
 

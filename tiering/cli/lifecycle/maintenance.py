@@ -3,17 +3,14 @@
 from __future__ import annotations
 
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 import typer
 
 from tiering.cli import output as out
 from tiering.cli.common import At, Class, Json, actor, instant
-from tiering.context import opened, select_datasets
+from tiering.context import load_policies, opened, select_datasets
 from tiering.model.text import format_bytes, plural
-
-if TYPE_CHECKING:
-    pass
 
 policies_app = typer.Typer(help="Validate the policy file.", no_args_is_help=True)
 DEFAULT_POLICIES = Path("deployments/policies.yaml")
@@ -39,11 +36,8 @@ def install(data_class: Class = None, as_json: Json = False, at: At = None) -> N
             columns = ops.install_dataset(stores, dataset)
             adopted = ops.prepare_units(stores, dataset, now)
             rows.append({"dataset": dataset.name, "columns": len(columns), "units_adopted": len(adopted)})
-    out.emit(
-        {"installed": rows},
-        as_json,
-        out.Table("installed", ["dataset", "columns", "units adopted"], map(dict.values, rows)),
-    )
+    table = out.Table("installed", ["dataset", "columns", "units adopted"], map(dict.values, rows))
+    out.emit({"installed": rows}, as_json, table)
 
 
 def fsck(
@@ -114,7 +108,6 @@ def policies_lint(
     Examples:
         tiering policies lint deployments/policies.yaml
     """
-    from tiering.context import load_policies
     from tiering.settings import find_policies
 
     file = find_policies() if file == DEFAULT_POLICIES else file

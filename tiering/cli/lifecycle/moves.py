@@ -13,6 +13,7 @@ from tiering.cli.common import At, Json, OneDataset, actor, instant, parse_unit
 from tiering.context import opened, select_datasets
 from tiering.model import State, Transition
 from tiering.model.text import format_bytes
+from tiering.policy.spans import add, parse_span
 
 if TYPE_CHECKING:
     from tiering.lifecycle.rehydrate import Rehydrated
@@ -55,14 +56,12 @@ def run(
         (r.unit, r.state, r.row_count, *map(format_bytes, (r.bytes_before, r.bytes_after)), r.seconds) for r in receipts
     ]
     document = {"now": now, "receipts": receipts, "failed": [str(problem) for problem in problems]}
-    out.emit(
-        document, as_json, out.Table(f"{transition} moves at {now:%Y-%m-%d %H:%M}Z", heads, rows, ["seconds", "size"])
-    )
+    title = f"{transition} moves at {now:%Y-%m-%d %H:%M}Z"
+    out.emit(document, as_json, out.Table(title, heads, rows, ["seconds", "size"]))
     for receipt in receipts:
         if receipt.problem:
-            out.note(
-                f"{receipt.unit} is {receipt.state}: {receipt.problem}. HINT: `tiering release {receipt.unit.name}`."
-            )
+            hint = f"HINT: `tiering release {receipt.unit.name}`."
+            out.note(f"{receipt.unit} is {receipt.state}: {receipt.problem}. {hint}")
     out.exit_on_problems(problems)
     if any(receipt.state is State.QUARANTINED for receipt in receipts):
         raise typer.Exit(out.DIFFERENCES)
@@ -208,7 +207,6 @@ def rehydrate(
     from tiering.lifecycle import install
     from tiering.lifecycle import moves as lifecycle
     from tiering.lifecycle import rehydrate as ops
-    from tiering.policy.spans import add, parse_span
 
     now, first, last, span = instant(at), instant(begin, "--from"), instant(end, "--to"), parse_span(keep_for)
     copies: list[Rehydrated] = []

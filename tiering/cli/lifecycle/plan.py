@@ -20,7 +20,7 @@ from tiering.model.text import format_bytes, plural
 if TYPE_CHECKING:
     from tiering.lifecycle.plan.estimates import Totals
     from tiering.lifecycle.plan.placement import Decision
-    from tiering.lifecycle.plans import Applied, EstimatedPlans, Surveyed
+    from tiering.lifecycle.plans import EstimatedPlans, Surveyed
     from tiering.model import Dataset, Move, Pin, Reason, Residence, Stay
 
 UNITS_MAX = 60
@@ -139,15 +139,9 @@ def _total_tables(totals: Totals, bases: Sequence[str]) -> list[out.Table]:
 def _apply(path: Path, now: datetime, as_json: bool) -> None:
     from tiering.lifecycle import plans
 
-    document = plans.read(path)
-    with opened() as stores, out.progress("applying", len(document["moves"])) as advance:
-        applied = plans.apply(
-            stores, document, now, actor(), lambda unit, _done, total: advance(1, unit, total)
-        )  # fmt: skip
-    _show_applied(applied, path, now, as_json)
-
-
-def _show_applied(applied: Applied, path: Path, now: datetime, as_json: bool) -> None:
+    saved = plans.read(path)
+    with opened() as stores, out.progress("applying", len(saved["moves"])) as advance:
+        applied = plans.apply(stores, saved, now, actor(), lambda unit, _done, total: advance(1, unit, total))
     is_old = not applied.receipts and not applied.problems
     title = "already applied: nothing was changed" if is_old else f"applied {path}"
     if applied.done_before and not is_old:
@@ -182,9 +176,9 @@ def explain(
     now, name = instant(at), unit or unit_option
     in_full = bool(name) or everything
     with opened() as stores:
-        resting = stores.policies.dataset(dataset)
-        if resting and resting.state != "moves":
-            _show_resting(resting, now, as_json)
+        found = stores.policies.dataset(dataset)
+        if found and found.state != "moves":
+            _show_unmoved(found, now, as_json)
             return
         (target,) = select_datasets(stores.policies, dataset)
         wanted = parse_unit(stores, name) if name else None
@@ -200,9 +194,8 @@ def explain(
         if wanted is None or home.unit.begin == wanted.begin
     ]
     if wanted and not rows:
-        raise errors.BadArgument(
-            "read unit name", str(name), "this unit has no rows", f"See `tiering explain {dataset}`."
-        )
+        hint = f"See `tiering explain {dataset}`."
+        raise errors.BadArgument("read unit name", str(name), "this unit has no rows", hint)
     document = {"now": now, "dataset": target.name, "reference": survey.plan.reference, "notes": notes, "units": rows}
     document |= {"placement": terms.get(None, ())}
     out.emit(document, as_json, *(() if as_json else _explain_tables(survey, rows, in_full)))
@@ -210,7 +203,7 @@ def explain(
         out.note(f"{target.name}: {note.code}: {note.text}")
 
 
-def _show_resting(dataset: Dataset, now: datetime, as_json: bool) -> None:
+def _show_unmoved(dataset: Dataset, now: datetime, as_json: bool) -> None:
     from tiering.lifecycle.plan.moves import unmoved_reason
 
     reason = unmoved_reason(dataset)
