@@ -21,11 +21,11 @@ WEAK_LENGTH_MAX = 5
 """Names up to this length occur by chance: five bytes in a few gigabytes of compressed data, `12` in any JSON."""
 
 OUT_OF_REACH = (
-    "backups and their archived log (WAL): until their own retention is over; after a restore run the erasure again",
-    "the database servers' current log, and replicas until they have replayed it",
-    "free space inside pages and on disks, until it is written over",
-    "logs of the servers themselves, where they are set to log statements",
-    "journals on the applications' machines (TIERING_JOURNAL_DIR): until they are written on, or deleted",
+    "backups and archived WAL and oplog, until their retention ends; after a restore, run the erasure again",
+    "the database servers' current WAL and oplog, and replicas until they have replayed it",
+    "free space in pages and on disks, until it is overwritten",
+    "the servers' own logs, if they are configured to log statements",
+    "journals on the applications' machines (TIERING_JOURNAL_DIR), until they are flushed or deleted",
 )
 
 
@@ -134,7 +134,7 @@ def certificate_text(certificate: Mapping[str, Any]) -> str:
     lines = [
         f"Certificate of erasure {certificate['erasure_id']}",
         f"person (keyed hash): {certificate['subject_hash']}",
-        f"asked by: {certificate['asked_by']}",
+        f"requested by: {certificate['asked_by']}",
         f"reason: {certificate['reason']}",
         f"from {certificate['opened_at']} to {certificate['closed_at']}",
         "",
@@ -142,11 +142,12 @@ def certificate_text(certificate: Mapping[str, Any]) -> str:
         "",
         *_section("Kept:", [place for place in certificate["places"] if place["state"] == "KEPT"]),
         "",
-        f"Proof: {proof['objects']} object versions, {proof['tables']} tables, {proof['collections']} collections and "
-        f"{proof['keys']} keys read; found in {len(proof['hits'])} places.",
+        f"Verification: read {plural(proof['objects'], 'object version')}, {plural(proof['tables'], 'table')}, "
+        f"{plural(proof['collections'], 'collection')} and {plural(proof['keys'], 'key')}; "
+        f"found in {plural(len(proof['hits']), 'place')}.",
         *(f"  {hit['place']}: {hit['text']}" for hit in proof["hits"]),
         "",
-        "Out of reach:",
+        "Not covered:",
         *(f"  {text}" for text in certificate["out_of_reach"]),
     ]
     return "\n".join(map(one_line, lines)) + "\n"
@@ -162,4 +163,4 @@ def _place_line(place: Mapping[str, Any]) -> str:
         f", sha256 {details['before'][:16]} -> {(details.get('after') or 'none')[:16]}" if "before" in details else ""
     )
     kept = f", {details['reason']}, until {details.get('until') or 'lifted'}" if "reason" in details else ""
-    return f"  {place['store']} {place['place']}: {place['row_count']} rows{hashes}{kept}"
+    return f"  {place['store']} {place['place']}: {plural(place['row_count'], 'row')}{hashes}{kept}"

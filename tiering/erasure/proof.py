@@ -25,6 +25,7 @@ from tiering.erasure.stores import redis as person_redis
 from tiering.erasure.stores.postgres import mentions, statistics_mentions, tables_with_text
 from tiering.erasure.tables import databases
 from tiering.model import Dataset
+from tiering.model.text import plural
 from tiering.stores.limits import STORED_BYTES_MAX, gunzip
 from tiering.stores.opening import Stores
 from tiering.stores.ports import ObjectVersion
@@ -59,7 +60,7 @@ def verify(stores: Stores, person: Person) -> Proof:
     objects, in_objects = _objects(stores, person)
     tables, in_tables = _tables(stores, person)
     keys, kinds = person_redis.mentions(stores.heat, person.is_in)
-    in_redis = [Hit(f"redis {kind}", f"{kinds.count(kind)} keys") for kind in sorted(set(kinds))]
+    in_redis = [Hit(f"redis {kind}", plural(kinds.count(kind), "key")) for kind in sorted(set(kinds))]
     collections, in_documents = _documents(stores, person)
     return Proof(objects, tables, collections, keys, (*in_objects, *in_tables, *in_documents, *in_redis))
 
@@ -70,7 +71,7 @@ def _documents(stores: Stores, person: Person) -> tuple[int, list[Hit]]:
         for collection in documents.collections():
             count += 1
             if batches := person_documents.mentions(documents, collection, person.is_in):
-                hits.append(Hit(f"{store}:{collection}", f"{batches} batches of documents"))
+                hits.append(Hit(f"{store}:{collection}", f"{plural(batches, 'batch', 'batches')} of documents"))
     return count, hits
 
 
@@ -107,9 +108,9 @@ def _in_bytes(stores: Stores, key: str, file: IO[bytes], data: mmap.mmap, person
         subject = dataset.subject if dataset else ""
         try:
             for column, count in person_parquet.mentions(file, subject, person.name, person.is_in):
-                yield f"{count} values of column {column}"
+                yield f"{plural(count, 'value')} of column {column}"
         except pa.ArrowException:
-            yield "damaged Parquet, which cannot be looked into"
+            yield "damaged Parquet, which cannot be scanned"
     elif data[:4] == _AVRO or data[:2] == _GZIP:
         is_avro = data[:4] == _AVRO
         try:
@@ -117,7 +118,7 @@ def _in_bytes(stores: Stores, key: str, file: IO[bytes], data: mmap.mmap, person
             if any(_in_avro(block, person) if is_avro else person.is_in(block) for block in blocks):
                 yield "Avro block" if is_avro else "compressed text"
         except (errors.CorruptCopy, IndexError, ValueError, OSError, zlib.error):
-            yield f"damaged {'Avro' if is_avro else 'compressed text'}, which cannot be looked into"
+            yield f"damaged {'Avro' if is_avro else 'compressed text'}, which cannot be scanned"
     elif person.is_weak and person.is_in(data[:]):
         yield "text"
 
@@ -192,7 +193,7 @@ def _tables(stores: Stores, person: Person) -> tuple[int, list[Hit]]:
             listed = tables_with_text(connection)
             for table, columns in listed:
                 for column, value_count in mentions(connection, table, columns, person.name, person.is_weak):
-                    hits.append(Hit(table, f"{value_count} values of column {column}"))
+                    hits.append(Hit(table, f"{plural(value_count, 'value')} of column {column}"))
             hits += [Hit(column, "planner statistics") for column in statistics_mentions(connection, person.name)]
         count += len(listed)
     return count, hits
