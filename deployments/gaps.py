@@ -11,7 +11,7 @@ from typing_extensions import override
 from flows.backup import LATE
 from tiering.backup import api
 from tiering.errors import TieringError
-from tiering.service import Service, Tell
+from tiering.service import Reporter, Service
 
 EVERY_SECONDS = 60.0
 DEPLOYMENT = "log-gaps/all"
@@ -20,7 +20,7 @@ DEPLOYMENT = "log-gaps/all"
 class GapWatch(Service):
     """Checks the archives once a minute."""
 
-    def __init__(self, log: Tell) -> None:
+    def __init__(self, log: Reporter) -> None:
         self._log = log
         self._known: frozenset[tuple[str, str]] = frozenset()
 

@@ -17,14 +17,14 @@ from deployments.memory import release_memory_periodically
 from deployments.restart import DELAY_SECONDS, keep_running, log_to_stderr
 from tiering.errors import TieringError
 from tiering.model.text import lines
-from tiering.service import Service, Tell
+from tiering.service import Reporter, Service
 
 NAMES = ("postgresql-log", "mongodb-log", "heartbeat", "log-gaps", "monitor", "mirror")
 RESTART_DELAYS = (DELAY_SECONDS, 300.0)
 STOP_SECONDS_MAX = 12.0
 
 
-def make_service(name: str, log: Tell) -> Service:
+def make_service(name: str, log: Reporter) -> Service:
     """Create the service of this name, importing only what it needs."""
     match name:
         case "postgresql-log":
@@ -76,7 +76,7 @@ def run_services(names: Sequence[str], logs: Path | None) -> int:
 
 def supervise(
     name: str,
-    make: Callable[[str, Tell], Service],
+    make: Callable[[str, Reporter], Service],
     file: Path | None,
     stop: threading.Event,
     delays: tuple[float, float] = RESTART_DELAYS,

@@ -54,7 +54,7 @@ def verify(backup_id: str, now: datetime) -> None:
     api.backups_of(catalogue, backup.store, backup.source).verify(backup, now)
 
 
-@task(name="prove backup", task_run_name="prove {backup_id}", **ONCE)
+@task(name="test-restore backup", task_run_name="test-restore {backup_id}", **ONCE)
 def prove(backup_id: str, now: datetime) -> CatalogueEntry:
     """Verify a backup by a test restore, and return its updated catalogue entry."""
     from tiering.backup import api
@@ -65,7 +65,7 @@ def prove(backup_id: str, now: datetime) -> CatalogueEntry:
     return catalogue.entry(backup_id)
 
 
-@task(name="back up and prove", task_run_name="back up and verify {store}/{source} {kind}", **ONCE)
+@task(name="back up and verify", task_run_name="back up and verify {store}/{source} {kind}", **ONCE)
 def backup_and_verify(
     store: StoreName, kind: BackupKind, source: str, now: datetime, proof: bool, if_changed: bool
 ) -> tuple[CatalogueEntry | None, str]:
@@ -102,7 +102,7 @@ def retain(now: datetime, owner: str, dry_run: bool) -> list[Retained]:
     return api.retain(*api.opened(), now, owner, apply=not dry_run)
 
 
-@task(name="look after the logs", **PLAN)
+@task(name="check archives", **PLAN)
 def check_archive_gaps(now: datetime, late: timedelta) -> list[LogGap]:
     """Check the WAL and oplog archives for gaps and lag."""
     from tiering.backup import api
@@ -110,7 +110,7 @@ def check_archive_gaps(now: datetime, late: timedelta) -> list[LogGap]:
     return api.check_archives(*api.opened(), now, late)
 
 
-@task(name="look after the monitor", **ONCE)
+@task(name="check monitor", **ONCE)
 def check_monitor_liveness() -> str:
     """Send a notification if the monitor has stopped, and return the problem, or "" if there is none."""
     from tiering.monitor.liveness import check_monitor

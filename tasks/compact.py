@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from tiering.lifecycle.compact import Joined
 
 
-@task(name="join files", task_run_name="join files of {dataset}", **EFFECT)
+@task(name="compact files", task_run_name="compact {dataset}", **EFFECT)
 def compact_dataset(dataset: str, owner: str, dry_run: bool) -> list[Joined]:
     """Compact a dataset's small lake files, or list what would be compacted."""
     from tiering.lifecycle import compact, install, survey

@@ -31,7 +31,7 @@ def run_drill(
     return api.drill(tier, incident, seed, incident_at, check, is_quick=quick)
 
 
-@task(name="keep evidence", **ONCE)
+@task(name="store report", **ONCE)
 def keep_evidence(report: DrillReport) -> str:
     """Sign the report, store it in the vault, and return its location."""
     from tiering.recovery import api
@@ -45,15 +45,15 @@ def send_notification(title: str, body: str, is_good: bool) -> tuple[tuple[str, 
     from tiering.recovery import api
     from tiering.recovery.notify import Notice
 
-    return tuple((told.channel, told.problem) for told in api.send_notice(Notice(title, body, is_good)))
+    return tuple((outcome.channel, outcome.problem) for outcome in api.send_notice(Notice(title, body, is_good)))
 
 
-def show_report(report: DrillReport, told: tuple[tuple[str, str], ...], evidence: str) -> None:
+def show_report(report: DrillReport, outcomes: tuple[tuple[str, str], ...], evidence: str) -> None:
     """Publish the drill's report."""
     from tiering.recovery.plan.report import markdown_of
 
     key = artifact_key("drill", *([f"tier-{report.tier}"] if report.tier else []), report.incident)
-    publish_page(markdown_of(report, told, evidence), key, report.drill_id)
+    publish_page(markdown_of(report, outcomes, evidence), key, report.drill_id)
 
 
 def summary_of(report: DrillReport) -> tuple[str, str]:

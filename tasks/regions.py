@@ -17,7 +17,7 @@ from tiering.settings import load_settings
 log = logging.getLogger("tiering")
 
 
-@task(name="look at the regions", **PLAN)
+@task(name="check regions", **PLAN)
 def check_regions() -> Picture | None:
     """Collect the status that `tiering regions` shows."""
     from tiering.regions.config import find_regions
@@ -58,7 +58,7 @@ def plan_switch(to: str | None) -> SwitchPlan | None:
     return plan if to else without_loss(plan)
 
 
-@task(name="let a region take over", task_run_name="let {to} take over", **ONCE)
+@task(name="promote region", task_run_name="promote {to}", **ONCE)
 def switch(to: str, approved_by: str, confirm: str, is_lossless: bool = False) -> Switch:
     """Run the whole failover in one task, because Prefect's own database may be among those that are fenced."""
     from tiering.regions import failover

@@ -36,7 +36,7 @@ def prepare(dataset: str) -> None:
         install.install_dataset(stores, survey.dataset_named(stores, dataset))
 
 
-@task(name="bring unit", task_run_name="bring {subject}", **EFFECT)
+@task(name="rehydrate unit", task_run_name="rehydrate {subject}", **EFFECT)
 def rehydrate_unit(subject: str, unit: RequestedUnit, now: datetime, keep_for: str, owner: str) -> Rehydrated:
     """Create or extend one unit's read copy, or request the restore of its archived object."""
     from tiering.lifecycle import rehydrate, survey

@@ -6,7 +6,7 @@ import threading
 from abc import ABC, abstractmethod
 from collections.abc import Callable
 
-Tell = Callable[[str], None]
+Reporter = Callable[[str], None]
 """Receives a service's progress messages, one line at a time."""
 
 

@@ -55,7 +55,7 @@ from tiering.recovery import evidence
 from tiering.recovery.notify import Notice, send
 from tiering.recovery.plan.report import markdown_of, summary_of
 from tiering.recovery.recover import RecoveryPlan, Step
-from tiering.service import Service, Tell
+from tiering.service import Reporter, Service
 
 NOON = datetime(2026, 11, 23, 12, tzinfo=UTC)
 each = pytest.mark.parametrize("text", [*TEXTS.values(), NUL, HALF], ids=[*TEXTS, "NUL", "half a character"])
@@ -122,7 +122,7 @@ def terminal() -> Iterator[list[bytes]]:
 class Talker(Service):
     """A service that reports external text, and exits once its status was read."""
 
-    def __init__(self, text: str, tell: Tell = lambda text: None) -> None:
+    def __init__(self, text: str, tell: Reporter = lambda text: None) -> None:
         self.text, self.tell, self.seen = text, tell, threading.Event()
 
     def run(self, stop: threading.Event) -> None:
@@ -191,7 +191,7 @@ def test_log_record_stays_on_one_line(text: str) -> None:
 def test_service_log_is_escaped(text: str, tmp_path: Path) -> None:
     stop = threading.Event()
 
-    def make(_: str, tell: Tell) -> Service:
+    def make(_: str, tell: Reporter) -> Service:
         stop.set()
         return Talker(text, tell)
 

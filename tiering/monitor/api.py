@@ -38,7 +38,7 @@ from tiering.monitor.web import Server
 from tiering.recovery import notify
 from tiering.recovery.evidence import newest_passed, signers_of
 from tiering.regions.status import open_lag_collector
-from tiering.service import Service, Tell
+from tiering.service import Reporter, Service
 from tiering.settings import Settings, load_settings
 from tiering.stores.mongo.server.connection import MongoServer
 from tiering.stores.opening import open_stores
@@ -103,7 +103,7 @@ class Monitor(Service):
 
     def __init__(
         self,
-        report: Tell,
+        report: Reporter,
         listen: str = "",
         has_alerts: bool = True,
         also: Notify = lambda notification, states: None,

@@ -28,7 +28,7 @@ from tiering.context import load_policies
 from tiering.model.recovery import Beat
 from tiering.recovery.api import describe_primary
 from tiering.recovery.notify import Notice, send
-from tiering.service import Service, Tell
+from tiering.service import Reporter, Service
 from tiering.settings import load_settings
 from tiering.stores.opening import Stores, open_stores
 from tiering.stores.postgres.connection import Postgres
@@ -224,7 +224,7 @@ class Claim:
 class Heartbeat(Service):
     """The `tiering heartbeat` service: writes the heartbeats, and keeps the primary's baseline up to date."""
 
-    def __init__(self, report: Tell, new_chain: bool = False, seconds: float = math.inf) -> None:
+    def __init__(self, report: Reporter, new_chain: bool = False, seconds: float = math.inf) -> None:
         self._report, self._new_chain, self._seconds = report, new_chain, seconds
         self._settings = load_settings()
         self._lanes: Sequence[Lane] = ()

@@ -37,7 +37,7 @@ from tiering.regions.plan.failover import automatic_refusals, choose_successor
 from tiering.regions.servers import mongo_servers, postgres_fence, postgres_servers, redis_fence
 from tiering.regions.stores.fence import Fence
 from tiering.regions.stores.mongo import RegionMembers
-from tiering.service import Service, Tell
+from tiering.service import Reporter, Service
 from tiering.settings import RegionSettings, Settings, load_region_settings, load_settings
 
 RENEW_EVERY, FENCE_AFTER = timedelta(seconds=5), timedelta(seconds=30)
@@ -260,7 +260,7 @@ class RegionGuard(Service):
     Create it before starting any thread, because it forks the watchdog.
     """
 
-    def __init__(self, report: Tell) -> None:
+    def __init__(self, report: Reporter) -> None:
         settings = load_settings()
         regions = read_regions(settings)
         lease = regions.lease() if regions else None

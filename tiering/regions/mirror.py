@@ -32,7 +32,7 @@ from tiering.model.text import plural
 from tiering.policy.spans import subtract
 from tiering.regions.config import Regions, open_bucket, read_regions
 from tiering.regions.stores.witness import PlainRecords
-from tiering.service import Service, Tell
+from tiering.service import Reporter, Service
 from tiering.settings import Settings, load_settings
 from tiering.stores.limits import fetch_bytes, parse_json
 from tiering.stores.objects.inventory import LANES, Both, Difference, compare, has, paired
@@ -285,7 +285,7 @@ class Mirrors(Service):
         waits: with a single region, wait for another to be configured instead of raising PolicyError.
     """
 
-    def __init__(self, report: Tell, *, waits: bool = False) -> None:
+    def __init__(self, report: Reporter, *, waits: bool = False) -> None:
         self._report = report
         self.mirrors = [] if waits else self._open()
         if not self.mirrors and not waits:
@@ -351,5 +351,5 @@ class Mirrors(Service):
 
         return _open_mirrors(regions, regions.own, regions.places, is_primary)
 
-    def _reporter(self, mirror: Mirror) -> Tell:
+    def _reporter(self, mirror: Mirror) -> Reporter:
         return lambda problem: self._report(f"{mirror.pair.region}, {mirror.pair.name}: {problem}")

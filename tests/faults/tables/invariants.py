@@ -182,7 +182,7 @@ class Inspector:
             verdict.broken += [f"orphan metadata {orphan}" for orphan in sorted(orphans)]
 
     def _is_locked(self, location: str) -> bool:
-        """Tell whether nobody could have destroyed a superseded object."""
+        """Return whether a superseded object is under Object Lock."""
         until = self.ground.stores.objects.locked_until(self.ground.stores.key(location))
         return until is not None and until > datetime.now(UTC)
 

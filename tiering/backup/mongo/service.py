@@ -14,7 +14,7 @@ from tiering.backup.mongo.take import backup
 from tiering.backup.sources import choose_source
 from tiering.backup.vault.opening import vault_of
 from tiering.model.backup import StoreName
-from tiering.service import Service, Tell
+from tiering.service import Reporter, Service
 from tiering.settings import load_recovery_settings, load_settings
 
 RETRY_SECONDS = 30.0
@@ -28,7 +28,7 @@ class OplogArchiveService(Service):
     """
 
     def __init__(
-        self, report: Tell, source: str | None = None, full: bool = True, again_seconds: float = RETRY_SECONDS
+        self, report: Reporter, source: str | None = None, full: bool = True, again_seconds: float = RETRY_SECONDS
     ) -> None:
         self._report, self._full, self._again_seconds = report, full, again_seconds
         self.source, self._url = choose_source(load_settings(), StoreName.MONGODB, source)

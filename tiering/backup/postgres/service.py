@@ -14,7 +14,7 @@ from tiering.backup.postgres.wal.watch import Watch
 from tiering.backup.sources import choose_source
 from tiering.backup.vault.opening import vault_of
 from tiering.model.backup import BackupKind, StoreName
-from tiering.service import Service, Tell
+from tiering.service import Reporter, Service
 from tiering.settings import load_recovery_settings, load_settings
 
 SHUTDOWN_SECONDS = 5.0
@@ -29,7 +29,12 @@ class WalArchiveService(Service):
     """
 
     def __init__(
-        self, report: Tell, source: str | None = None, slot: str = "tiering", name: str = "tiering", full: bool = True
+        self,
+        report: Reporter,
+        source: str | None = None,
+        slot: str = "tiering",
+        name: str = "tiering",
+        full: bool = True,
     ) -> None:
         self._report = report
         self.source, self._url = choose_source(load_settings(), StoreName.POSTGRESQL, source)

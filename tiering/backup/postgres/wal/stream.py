@@ -37,7 +37,7 @@ from tiering.backup.stores.postgres.wal import (
 )
 from tiering.errors import AlreadyExists, NotFound, PermanentError, TieringError, TransientError
 from tiering.model.backup import lsn_text
-from tiering.service import Tell
+from tiering.service import Reporter
 
 log = logging.getLogger(__name__)
 
@@ -92,7 +92,7 @@ class Receiver:
     source: str
     slot: str = SLOT
     application_name: str = APPLICATION_NAME
-    report: Tell = log.warning
+    report: Reporter = log.warning
     progress: ReceiverProgress = field(default_factory=ReceiverProgress, init=False)
     incarnation: str = field(default="", init=False)
     _is_gap_accepted: bool = field(default=False, init=False)

@@ -21,7 +21,7 @@ from tiering.backup.postgres.wal import archive
 from tiering.backup.stores.postgres.wal import WalServer, WalStream
 from tiering.errors import TieringError
 from tiering.model.backup import LogRange, lsn_text
-from tiering.service import Tell
+from tiering.service import Reporter
 
 log = logging.getLogger(__name__)
 
@@ -86,7 +86,7 @@ class Watch:
     catalogue: Catalogue
     url: SecretStr
     source: str
-    report: Tell = log.warning
+    report: Reporter = log.warning
     take_full: Callable[[], object] | None = None
     patience_seconds: float = PATIENCE_SECONDS
     _reported: set[str] = field(default_factory=set, init=False)
