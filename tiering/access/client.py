@@ -21,11 +21,10 @@ from typing import Any, Literal
 from tiering import errors
 from tiering.access.blocking import StoreThreads
 from tiering.access.calendars import Calendars
-from tiering.access.calls import Calls
 from tiering.access.codec import encode
 from tiering.access.directory import Directory, tier_of
 from tiering.access.invalidation import row_key
-from tiering.access.metrics import Metrics
+from tiering.access.metrics import Calls, Metrics
 from tiering.access.plan import keys
 from tiering.access.plan.keys import Key
 from tiering.access.read.by_key import Answer, Budgets, KeyReader, Load

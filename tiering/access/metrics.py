@@ -1,10 +1,17 @@
-"""The client's Prometheus metrics: cache hits, latency, circuit breakers and the journal."""
+"""The client's Prometheus metrics, and the latency and error counts that it reports to the monitor."""
 
 from __future__ import annotations
 
-from functools import partial
+import time
+from collections import Counter, defaultdict
+from functools import cache, partial
 
-from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram
+from prometheus_client import CollectorRegistry, Gauge, Histogram
+from prometheus_client import Counter as PrometheusCounter
+
+from tiering import errors
+from tiering.access.plan.histogram import step_of
+from tiering.access.plan.reports import DATABASE, Report
 
 _SECONDS = (0.0001, 0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1, 2.5, 5, 10, 30)
 
@@ -14,7 +21,7 @@ class Metrics:
 
     def __init__(self, registry: CollectorRegistry | None = None) -> None:
         self.registry = registry or CollectorRegistry()
-        counter, gauge = partial(Counter, registry=self.registry), partial(Gauge, registry=self.registry)
+        counter, gauge = partial(PrometheusCounter, registry=self.registry), partial(Gauge, registry=self.registry)
         histogram = partial(Histogram, buckets=_SECONDS, registry=self.registry)
         self.reads = counter("tiering_access_reads", "Reads by key kind and outcome.", ["kind", "outcome"])
         self.seconds = histogram(
@@ -30,3 +37,62 @@ class Metrics:
         self.rejected = counter("tiering_access_rows_rejected", "Journal rows that their database rejected.")
         self.evicted = gauge("tiering_access_evicted_keys", "Keys that Redis has evicted since it started.")
         self.used_bytes = gauge("tiering_access_used_bytes", "Memory used by Redis.")
+
+
+class Calls:
+    """Counts calls and queries since the last report. Bound to one event loop."""
+
+    def __init__(self, metrics: Metrics) -> None:
+        self._metrics = metrics
+        self._reads: dict[str, int] = {}
+        self._errors: Counter[str] = Counter()
+        self._times: defaultdict[str, Counter[int]] = defaultdict(Counter)
+        self._histogram_of = cache(metrics.seconds.labels)
+
+    def timed(self, path: str) -> _TimedCall:
+        """Time the call in a `with` block, and count a transient error as a failure."""
+        return _TimedCall(self, path)
+
+    def note_call(self, path: str, seconds: float, problem: BaseException | None) -> None:
+        """Record a finished call."""
+        if isinstance(problem, errors.TransientError):
+            self._errors[path] += 1
+            self._metrics.errors.labels(path).inc()
+        self._histogram_of(path).observe(seconds)
+        self.note(path, seconds)
+
+    def note(self, name: str, seconds: float) -> None:
+        """Record a latency."""
+        self._times[name][step_of(seconds)] += 1
+
+    def note_query(self, database: str, seconds: float) -> None:
+        """Record a database query's latency, including the wait for a connection."""
+        self.note(f"{DATABASE} {database}", seconds)
+
+    def take(self) -> Report | None:
+        """Return and reset the counts; None if there was no activity."""
+        reads: Counter[str] = Counter()
+        for family in self._metrics.reads.collect():
+            for sample in family.samples:
+                if sample.name.endswith("_total"):
+                    reads[sample.labels["outcome"]] += int(sample.value)
+        new = {outcome: count - self._reads.get(outcome, 0) for outcome, count in reads.items()}
+        self._reads = dict(reads)
+        report = Report({name: count for name, count in new.items() if count}, self._errors, dict(self._times))
+        self._errors, self._times = Counter(), defaultdict(Counter)
+        return report if report.reads or report.times else None
+
+
+class _TimedCall:
+    """Times one call. `contextmanager` would be too slow for 10,000 single-row writes per second."""
+
+    __slots__ = ("_began", "_calls", "_path")
+
+    def __init__(self, calls: Calls, path: str) -> None:
+        self._calls, self._path = calls, path
+
+    def __enter__(self) -> None:
+        self._began = time.perf_counter()
+
+    def __exit__(self, kind: object, problem: BaseException | None, trace: object) -> None:
+        self._calls.note_call(self._path, time.perf_counter() - self._began, problem)

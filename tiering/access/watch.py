@@ -8,8 +8,7 @@ from collections.abc import Callable
 from datetime import UTC, datetime
 
 from tiering import errors
-from tiering.access.calls import Calls
-from tiering.access.metrics import Metrics
+from tiering.access.metrics import Calls, Metrics
 from tiering.access.plan.reports import FIELD, LENGTH_MAX, STREAM
 from tiering.access.stores.cache.client import Cache
 from tiering.access.stores.cache.memory import read_memory

@@ -26,8 +26,8 @@ from numpy.typing import NDArray
 
 from tiering import errors
 from tiering.access.plan.calendars import ZONES
-from tiering.access.preload import fit as preload_fit
-from tiering.access.preload import reads as preload_log
+from tiering.access.preload import fit
+from tiering.access.preload import reads as read_log
 from tiering.access.preload.keys import Lives, day_before, key_of, open_days, symbol_of
 from tiering.access.preload.plan.habits import FEATURES, SLOT_SECONDS, SLOTS, Habits
 from tiering.access.preload.plan.model import PROBABILITY_MIN, Model, Prediction, Scores, may_be_read, rejection_reason
@@ -77,8 +77,10 @@ class Trained:
         if self.scores is None:
             return outcome
         s = self.scores
-        beside = f"by frequency {s.frequency:.1%}, by recency {s.recency:.1%}"
-        return f"{outcome}. Of {plural(s.loads, 'key')} predicted on held-out days, {s.model:.1%} were read; {beside}"
+        baselines = f"by frequency {s.frequency:.1%}, by recency {s.recency:.1%}"
+        return (
+            f"{outcome}. Of {plural(s.loads, 'key')} predicted on held-out days, {s.model:.1%} were read; {baselines}"
+        )
 
 
 def train(stores: Stores, now: datetime, *, market: str = MARKET, seed: int = 0) -> Trained:
@@ -87,20 +89,19 @@ def train(stores: Stores, now: datetime, *, market: str = MARKET, seed: int = 0)
     Raises:
         StoreUnavailable: Redis or the object store does not respond.
     """
-    preload_log.collect(stores)
+    read_log.collect(stores)
     today = now.astimezone(ZONES[market]).date()
-    days = [day for day in preload_log.load(stores, market, now - HISTORY) if day.day < today]
-    index = preload_log.make_index(market, days, HABITS_MAX, READERS_MAX)
+    days = [day for day in read_log.load(stores, market, now - HISTORY) if day.day < today]
+    index = read_log.make_index(market, days, HABITS_MAX, READERS_MAX)
     symbols = {name: number for number, name in enumerate(sorted(set(map(symbol_of, index.habits))))}
     habits = Habits(np.array([symbols[symbol_of(name)] for name in index.habits], np.int64), len(index.readers))
-    numbered = [preload_log.numbered(market, day, index) for day in days]
+    numbered = [read_log.numbered(market, day, index) for day in days]
     try:
-        model, scores = preload_fit.fit(habits, numbered, Lives(index.habits, market), seed)
-    except preload_fit.NothingToLearn as exc:
+        model, scores = fit.fit(habits, numbered, Lives(index.habits, market), seed)
+    except fit.NothingToLearn as exc:
         return Trained(now, market, len(days), exc.cause)
-    return deploy(
-        stores, Trained(now, market, len(days), rejection_reason(scores), scores, until=today), index, habits, model
-    )
+    trained = Trained(now, market, len(days), rejection_reason(scores), scores, until=today)
+    return deploy(stores, trained, index, habits, model)
 
 
 def deploy(stores: Stores, trained: Trained, index: Index, habits: Habits, model: Model) -> Trained:
@@ -246,14 +247,14 @@ def predict(stores: Stores, now: datetime, *, least: float = PROBABILITY_MIN) ->
 def _catch_up(stores: Stores, trained: Trained, habits: Habits, index: Index, now: datetime, slot: int) -> None:
     """Update the habits with the reads since training, up to the start of `slot`."""
     try:
-        preload_log.collect(stores)
+        read_log.collect(stores)
     except errors.StoreUnavailable as exc:
         log.warning("the most recent reads are unavailable: %s", exc)
     assert trained.until is not None
     today = now.astimezone(ZONES[trained.market]).date()
     since = datetime.combine(trained.until, time(), ZONES[trained.market])
-    for day in preload_log.load(stores, trained.market, since):
-        reads = preload_log.numbered(trained.market, day, index)
+    for day in read_log.load(stores, trained.market, since):
+        reads = read_log.numbered(trained.market, day, index)
         for past_slot in range(SLOTS if day.day < today else slot):
             if day.day <= today:
                 habits.note(past_slot, *reads.within(past_slot))

@@ -72,8 +72,8 @@ async def find_interest(
     indicators, timeframes = await asyncio.gather(
         query(_INDICATORS, examples, since), query(_TIMEFRAMES, examples, since)
     )
-    words = tuple(row[0] for row in indicators), tuple(row[0] for row in timeframes) or (TIMEFRAME,)
-    return replace(interest, indicators=words[0], timeframes=words[1]), note
+    names, frames = tuple(row[0] for row in indicators), tuple(row[0] for row in timeframes) or (TIMEFRAME,)
+    return replace(interest, indicators=names, timeframes=frames), note
 
 
 def _read_heat(heat: HeatCounters, now: datetime) -> tuple[dict[str, float], str]:
