@@ -13,14 +13,13 @@ from deployments.demo import terminal
 from deployments.demo.report import Broken
 from deployments.demo.terminal import say
 from tiering.backup.api import backups_of
-from tiering.backup.catalogue import Catalogue
+from tiering.backup.catalogue import Catalogue, open_catalogue
 from tiering.backup.mongo import oplog
 from tiering.backup.mongo import take as backup_mongo
 from tiering.backup.postgres import take as backup_postgres
 from tiering.backup.postgres.wal.stream import Receiver
 from tiering.backup.redis import take as backup_redis
 from tiering.backup.sources import database_of
-from tiering.backup.vault.opening import vault_of
 from tiering.embedded.progress import Progress
 from tiering.model.backup import Backup, BackupKind, StoreName, lsn_number
 from tiering.model.text import format_bytes
@@ -91,7 +90,7 @@ class Archiving:
 @contextmanager
 def archiving(stores: Stores, settings: Settings, *, with_oplog: bool) -> Iterator[Archiving]:
     """Run the heartbeat and the archivers in this process, as `tiering heartbeat` and `tiering stream` do."""
-    catalogue = Catalogue(vault_of(settings))
+    catalogue = open_catalogue(settings)
     site = site_of(settings, read_policies(settings.policies))
     baseline.keep(catalogue.vault, baseline.take(stores, site, datetime.now(UTC)))
     stop = threading.Event()

@@ -13,10 +13,9 @@ from pydantic import SecretStr
 from tiering import errors
 from tiering.backup import catalogue as catalogues
 from tiering.backup import retention
-from tiering.backup.catalogue import Catalogue, Progress, no_progress
+from tiering.backup.catalogue import Catalogue, Progress, no_progress, open_catalogue
 from tiering.backup.interface import StoreBackups
 from tiering.backup.sources import sources_of
-from tiering.backup.vault.opening import vault_of
 from tiering.model.backup import Backup, BackupKind, BackupStrategy, CatalogueEntry, StoreName
 from tiering.policy.backups import KINDS, parse_strategy
 from tiering.settings import Settings, load_settings, read_policies
@@ -64,7 +63,7 @@ def backups_of(catalogue: Catalogue, store: StoreName, source: str, scratch_dir:
 def opened() -> tuple[Settings, Catalogue]:
     """Load the settings and open the catalogue; raise SettingsError if no encryption key is set."""
     settings = load_settings()
-    return settings, Catalogue(vault_of(settings))
+    return settings, open_catalogue(settings)
 
 
 def strategy_of(settings: Settings) -> BackupStrategy:
@@ -140,24 +139,21 @@ def check_archives(settings: Settings, catalogue: Catalogue, now: datetime, late
 
     Servers that have never been backed up are skipped, because their archive has no backup to start from.
     """
+
+    def problems(store: StoreName, source: str, url: SecretStr) -> list[str]:
+        if entries := catalogue.entries(store, source):
+            return backups_of(catalogue, store, source).check_archive(entries[-1].backup, url, now, late)
+        if began := _newest_in_mirror(settings).get((str(store), source)):
+            return [f"the bucket has no backup of it any more, but PostgreSQL lists one from {began:%F %TZ}"]
+        return []
+
     logged = [strategy.store for strategy in strategy_of(settings).stores if strategy.log_window is not None]
     return [
         LogGap(store, source, text)
         for store in logged
         for source, url in sources_of(settings, store).items()
-        for text in _check_archive(settings, catalogue, store, source, url, now, late)
+        for text in problems(store, source, url)
     ]
-
-
-def _check_archive(
-    settings: Settings, catalogue: Catalogue, store: StoreName, source: str, url: SecretStr, now: datetime,
-    late: timedelta,
-) -> list[str]:  # fmt: skip
-    if entries := catalogue.entries(store, source):
-        return backups_of(catalogue, store, source).check_archive(entries[-1].backup, url, now, late)
-    if began := _newest_in_mirror(settings).get((str(store), source)):
-        return [f"the bucket has no backup of it any more, but PostgreSQL lists one from {began:%F %TZ}"]
-    return []
 
 
 def _newest_in_mirror(settings: Settings) -> dict[tuple[str, str], datetime]:

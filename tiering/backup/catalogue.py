@@ -19,13 +19,14 @@ import secrets
 import time
 from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import asdict, dataclass, field, replace
 from datetime import UTC, datetime, timedelta
 from typing import Any
 
 from tiering.backup.lease import EXPIRES_AFTER, Lease, take
 from tiering.backup.vault.encrypted import Vault
+from tiering.backup.vault.opening import vault_of
 from tiering.errors import (
     AccessDenied,
     AlreadyExists,
@@ -50,6 +51,7 @@ from tiering.model.backup import (
     decode_position,
     encode_position,
 )
+from tiering.settings import RecoverySettings, Settings, load_recovery_settings
 from tiering.stores.ledger import catalogue as backup_rows
 from tiering.stores.limits import RECORD_RATIO_MAX, STORED_BYTES_MAX, over_limit, parse_json, plain_limit
 from tiering.stores.ports import ObjectStat
@@ -199,6 +201,10 @@ class Catalogue:
                 return self._entry(listed)
         raise NotFound("find", backup_id, "no such backup in the catalogue", _HINT)
 
+    def backups(self, store: StoreName, source: str) -> list[Backup]:
+        """Return the backups that are not FAILED, oldest first. Unlike `usable`, the result may be empty."""
+        return [entry.backup for entry in self.entries(store, source) if entry.state is not BackupState.FAILED]
+
     def usable(self, store: StoreName, source: str, at: datetime | None = None) -> list[CatalogueEntry]:
         """Return the backups that started at or before `at` and are not FAILED, oldest first.
 
@@ -294,10 +300,8 @@ class Catalogue:
     def mark_removed(self, listed: Listed, reason: str, now: datetime) -> None:
         """Mark a backup as expired, which hides it from all readers. Its objects are deleted afterwards."""
         record = {"reason": reason, "at": now.isoformat()}
-        try:
+        with suppress(AlreadyExists):
             self.vault.put(listed.place + REMOVED, json.dumps(record, sort_keys=True).encode())
-        except AlreadyExists:
-            return
 
     def _entry(self, listed: Listed) -> CatalogueEntry:
         name = listed.place + UPLOADED
@@ -352,6 +356,11 @@ class Catalogue:
             if present != data:
                 raise
             return stored
+
+
+def open_catalogue(settings: Settings | RecoverySettings | None = None) -> Catalogue:
+    """Open the configured catalogue. Without `settings`, only those of the bucket and the key are loaded."""
+    return Catalogue(vault_of(settings or load_recovery_settings()))
 
 
 def new_backup_id(kind: BackupKind, now: datetime) -> str:

@@ -22,7 +22,7 @@ from typing import Any, cast
 from tiering.backup.catalogue import Catalogue
 from tiering.backup.vault.chunking import cut, gear_of
 from tiering.backup.vault.encrypted import THREADS, Vault
-from tiering.errors import AlreadyExists, CorruptCopy, NotFound
+from tiering.errors import AlreadyExists, CorruptCopy
 from tiering.model.backup import Backup, BackupState, CatalogueEntry, StoredObject, StoreName
 from tiering.stores.limits import parse_json
 
@@ -50,29 +50,6 @@ def corrupt_chunks(catalogue: Catalogue, entries: Iterable[CatalogueEntry]) -> s
     failed = [entry.backup for entry in entries if entry.problem or entry.state is BackupState.FAILED]
     details = [cast("dict[str, object]", check["details"]) for backup in failed for check in catalogue.checks(backup)]
     return {str(name) for detail in details for name in cast("list[str]", detail.get("spoiled", []))}
-
-
-def read_back(vault: Vault, backup: Backup, details: dict[str, object]) -> None:
-    """Read and check every object of a backup, and record the byte count and any corrupt objects in `details`.
-
-    Raises:
-        CorruptCopy: objects are corrupt or missing.
-    """
-    problems: dict[str, str] = {}
-
-    def read(stored: StoredObject) -> int:
-        try:
-            return len(vault.fetch(stored))
-        except (CorruptCopy, NotFound) as exc:
-            problems[stored.name] = str(exc)
-            return 0
-
-    with ThreadPoolExecutor(THREADS, "verify") as pool:
-        details.update(objects=len(backup.objects), bytes=sum(pool.map(read, backup.objects)))
-    if problems:
-        details.update(spoiled=sorted(problems))
-        cause = f"{len(problems)} of {len(backup.objects)} parts are damaged: {next(iter(problems.values()))}"
-        raise CorruptCopy("verify", backup.backup_id, cause, "Take a backup now. `tiering backups` lists older ones.")
 
 
 class ChunkWriter:

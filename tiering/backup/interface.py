@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
@@ -17,7 +18,9 @@ from urllib.parse import urlsplit
 from pydantic import SecretStr
 
 from tiering.backup.catalogue import Catalogue, Progress, no_progress
-from tiering.model.backup import Backup, BackupKind, CatalogueEntry, StoreName
+from tiering.backup.vault.encrypted import THREADS, Vault
+from tiering.errors import CorruptCopy, NotFound
+from tiering.model.backup import Backup, BackupKind, BackupState, CatalogueEntry, StoredObject, StoreName
 from tiering.model.recovery import Beat, Defect, Window
 from tiering.settings import Settings
 
@@ -92,7 +95,6 @@ class StoreBackups(ABC):
             LeaseHeld: another backup of this source is running.
         """
 
-    @abstractmethod
     def verify(self, backup: Backup, now: datetime, progress: Progress = no_progress) -> Details:
         """Read back every byte of a backup, including the WAL or oplog that it needs, and mark it VERIFIED.
 
@@ -100,6 +102,9 @@ class StoreBackups(ABC):
             VerificationError, NotFound: the backup is damaged and was marked FAILED.
             TransientError, KeyMissing: the check could not run, and the state is unchanged.
         """
+        with self.catalogue.checking(backup, BackupState.VERIFIED, now) as details:
+            read_back(self.catalogue.vault, backup, details)
+        return details
 
     @abstractmethod
     def prove(self, backup: Backup, now: datetime, progress: Progress = no_progress) -> Details:
@@ -170,6 +175,29 @@ class StoreBackups(ABC):
     def check_archive(self, newest: Backup, url: SecretStr, now: datetime, max_lag: timedelta) -> list[str]:
         """Describe the gaps in the archive, and its lag behind the server if that exceeds `max_lag`."""
         return []
+
+
+def read_back(vault: Vault, backup: Backup, details: dict[str, object]) -> None:
+    """Read and check every object of a backup, and record the byte count and any corrupt objects in `details`.
+
+    Raises:
+        CorruptCopy: objects are corrupt or missing.
+    """
+    problems: dict[str, str] = {}
+
+    def read(stored: StoredObject) -> int:
+        try:
+            return len(vault.fetch(stored))
+        except (CorruptCopy, NotFound) as exc:
+            problems[stored.name] = str(exc)
+            return 0
+
+    with ThreadPoolExecutor(THREADS, "verify") as pool:
+        details.update(objects=len(backup.objects), bytes=sum(pool.map(read, backup.objects)))
+    if problems:
+        details.update(spoiled=sorted(problems))
+        cause = f"{len(problems)} of {len(backup.objects)} parts are damaged: {next(iter(problems.values()))}"
+        raise CorruptCopy("verify", backup.backup_id, cause, "Take a backup now. `tiering backups` lists older ones.")
 
 
 def move_aside(directory: Path) -> str:

@@ -129,9 +129,9 @@ def _free_epoch(epochs: Epochs, expires_after: timedelta) -> int:
     """Return the epoch for the next holder, closing that of an expired lease first."""
     epoch, objects = epochs.newest()
     if objects and CLOSED not in objects:
-        signs = epochs.state(epoch)
-        silent_for = signs.silent_for()
-        if silent_for is not None and CLOSED not in signs.objects and silent_for < expires_after:
+        state = epochs.state(epoch)
+        silent_for = state.silent_for()
+        if silent_for is not None and CLOSED not in state.objects and silent_for < expires_after:
             holder = epochs.read(epoch, HELD)
             raise epochs.refusal(f"{holder.get('owner')} has held it since {holder.get('since')}")
         epochs.close(epoch, "")

@@ -27,13 +27,12 @@ def back_up_migrated(stack: Stack, env: Path, report: Report) -> None:
 
 def _back_up(env: Path) -> str:
     from tiering.backup.api import backups_of, take
-    from tiering.backup.catalogue import Catalogue
+    from tiering.backup.catalogue import open_catalogue
     from tiering.backup.sources import choose_source
-    from tiering.backup.vault.opening import vault_of
     from tiering.model.backup import BackupKind, StoreName
 
     settings, now = load_settings(env), datetime.now(UTC)
-    catalogue = Catalogue(vault_of(settings))
+    catalogue = open_catalogue(settings)
     source, _ = choose_source(settings, StoreName.MONGODB, None)
     backup = take(settings, catalogue, StoreName.MONGODB, BackupKind.FULL, source, now)
     backups_of(catalogue, StoreName.MONGODB, source, settings.scratch_dir).prove(backup, now)

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Iterable, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 from datetime import datetime, timedelta
 
 from tiering.backup.catalogue import REMOVED, Catalogue, Listed, began_at
@@ -50,7 +50,7 @@ class Retained:
 class _Sweep:
     catalogue: Catalogue
     now: datetime
-    progress: Callable[[int], None] = field(default=lambda _: None)
+    progress: Callable[[int], None]
 
 
 def retain(
@@ -68,18 +68,14 @@ def retain(
     Idempotent, and safe to run at any time. A store that the strategy does not mention keeps everything.
     """
     sweep = _Sweep(catalogue, now, progress)
-    accounts = []
+    results = []
     for rules in strategy.stores:
         if store in (None, rules.store):
-            accounts += [_retain(sweep, rules, source, owner, apply) for source in _sources(catalogue, rules.store)]
+            sources = sorted({listed.source for listed in catalogue.listed(rules.store)})
+            results += [_retain(sweep, rules, source, owner, apply) for source in sources]
     if apply:
         _discard(sweep, past_epoch_names(catalogue.vault, now - LEFTOVER_AFTER))
-    return accounts
-
-
-def _sources(catalogue: Catalogue, store: StoreName) -> list[str]:
-    """Return the names of a store's sources in the catalogue."""
-    return sorted({listed.source for listed in catalogue.listed(store)})
+    return results
 
 
 def _retain(sweep: _Sweep, strategy: StoreStrategy, source: str, owner: str, apply: bool) -> Retained:
@@ -101,9 +97,8 @@ def _plan(sweep: _Sweep, strategy: StoreStrategy, source: str) -> Retained:
     logs = sweep.catalogue.logs(strategy.store, source)
     plan = plan_retention(strategy, source, entries, logs, sweep.now, _forks(sweep, strategy.store, source))
     kept = [verdict.entry for verdict in plan.backups if verdict.is_kept]
-    return Retained(
-        plan, (*_leftovers(sweep, strategy.store, source), *_unreferenced_chunks(sweep, strategy.store, source, kept))
-    )
+    leftovers = _leftovers(sweep, strategy.store, source)
+    return Retained(plan, (*leftovers, *_unreferenced_chunks(sweep, strategy.store, source, kept)))
 
 
 def _forks(sweep: _Sweep, store: StoreName, source: str) -> dict[tuple[str, int], str]:

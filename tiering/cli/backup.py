@@ -341,12 +341,10 @@ def wal_push(
     Examples:
         tiering wal-push pg_wal/000000010000000000000002
     """
-    from tiering.backup.catalogue import Catalogue
+    from tiering.backup.catalogue import open_catalogue
     from tiering.backup.postgres.wal.stream import push
-    from tiering.backup.vault.opening import vault_of
-    from tiering.settings import load_recovery_settings
 
-    done = push(Catalogue(vault_of(load_recovery_settings())), source, path)
+    done = push(open_catalogue(), source, path)
     out.emit({"file": path.name, "done": done}, as_json, out.record("", {"file": path.name, "result": done}))
 
 
@@ -364,13 +362,11 @@ def wal_fetch(
     Examples:
         tiering wal-fetch 000000010000000000000002 pg_wal/RECOVERYXLOG
     """
-    from tiering.backup.catalogue import Catalogue
+    from tiering.backup.catalogue import open_catalogue
     from tiering.backup.postgres.wal.fetch import ABORT_RECOVERY, fetch
-    from tiering.backup.vault.opening import vault_of
-    from tiering.settings import load_recovery_settings
 
     try:
-        is_delivered = fetch(Catalogue(vault_of(load_recovery_settings())), source, name, path)
+        is_delivered = fetch(open_catalogue(), source, name, path)
     except (errors.TieringError, OSError) as exc:
         out.print_error(exc, False)
         sys.exit(ABORT_RECOVERY)

@@ -376,7 +376,7 @@ class Campaign:
             rang |= ringing
 
     def judge_backups(self, settings: Settings) -> None:
-        catalogue = backup_kit.Catalogue(backup_kit.vault_of(settings))
+        catalogue = backup_kit.open_catalogue(settings)
         entries = catalogue.entries(None)
         states = Counter(f"{entry.backup.store} {entry.state.value}" for entry in entries)
         print(f"backups: {dict(states)}", flush=True)

@@ -13,7 +13,6 @@ from pydantic import SecretStr
 from typing_extensions import override
 
 from tiering.backup.catalogue import Progress, no_progress
-from tiering.backup.chunks import read_back
 from tiering.backup.files.restore import check, restore
 from tiering.backup.files.take import Sources
 from tiering.backup.files.take import backup as take_backup
@@ -56,12 +55,6 @@ class FileBackups(StoreBackups):
         return take_backup(
             self.catalogue, self.store, self.collect(settings), now, source=self.source, progress=progress
         )
-
-    @override
-    def verify(self, backup: Backup, now: datetime, progress: Progress = no_progress) -> Details:
-        with self.catalogue.checking(backup, BackupState.VERIFIED, now) as details:
-            read_back(self.catalogue.vault, backup, details)
-        return details
 
     @override
     def prove(self, backup: Backup, now: datetime, progress: Progress = no_progress) -> Details:

@@ -25,7 +25,7 @@ from tiering.backup.chunks import ChunkWriter, Piece, corrupt_chunks, place_of, 
 from tiering.backup.stores.file_tree import DIRECTORY, FILE, Node, RetryingReader, walk
 from tiering.backup.vault.encrypted import Vault
 from tiering.errors import CorruptCopy
-from tiering.model.backup import Backup, BackupKind, BackupState, StoredObject, StoreName
+from tiering.model.backup import Backup, BackupKind, StoredObject, StoreName
 
 LIST = "list."
 NAMED_MAX = 20
@@ -98,8 +98,8 @@ def backup_if_changed(
     catalogue: Catalogue, store: StoreName, sources: Sources, now: datetime, *, source: str = "main"
 ) -> Backup | None:
     """Take a snapshot, or return None if it would equal the newest usable one."""
-    entries = [entry for entry in catalogue.entries(store, source) if entry.state is not BackupState.FAILED]
-    if entries and digest_of(read_nodes(sources)) == entries[-1].backup.facts["digest"]:
+    usable = catalogue.backups(store, source)
+    if usable and digest_of(read_nodes(sources)) == usable[-1].facts["digest"]:
         return None
     return backup(catalogue, store, sources, now, source=source)
 

@@ -15,7 +15,7 @@ from pydantic import SecretStr
 from typing_extensions import override
 
 from tiering.backup.catalogue import Progress, no_progress
-from tiering.backup.chunks import ChunkReader, read_back
+from tiering.backup.chunks import ChunkReader
 from tiering.backup.interface import LATEST, Details, Restored, RestoreRequest, StoreBackups
 from tiering.backup.lake.restore import check_tables, restore
 from tiering.backup.lake.take import backup as take_backup
@@ -57,12 +57,6 @@ class LakeBackups(StoreBackups):
                 self.catalogue, buckets, partial(pointers, warm), now, source=self.source, names=names,
                 progress=progress,
             )  # fmt: skip
-
-    @override
-    def verify(self, backup: Backup, now: datetime, progress: Progress = no_progress) -> Details:
-        with self.catalogue.checking(backup, BackupState.VERIFIED, now) as details:
-            read_back(self.catalogue.vault, backup, details)
-        return details
 
     @override
     def prove(self, backup: Backup, now: datetime, progress: Progress = no_progress) -> Details:

@@ -25,7 +25,7 @@ from tiering.backup.mongo.window import read_window
 from tiering.backup.plan.wal import choose_run
 from tiering.backup.stores.mongo.oplog import OplogCursor, RawEntry
 from tiering.errors import AlreadyExists, CommitConflict, CorruptCopy, StoreUnavailable, TransientError
-from tiering.model.backup import BackupState, StoreName
+from tiering.model.backup import StoreName
 from tiering.stores.mongo.server.connection import RECOVERY, MongoServer
 from tiering.stores.mongo.server.entries import Position, joined, merged, parse, wall_of_raw
 
@@ -121,13 +121,10 @@ def stream(
 
 def needs_backup(catalogue: Catalogue, archived: Archived) -> bool:
     """Return whether no usable backup reaches this point of the archive without a gap."""
-    entries = catalogue.entries(StoreName.MONGODB, archived.source)
+    backups = catalogue.backups(StoreName.MONGODB, archived.source)
     logs = catalogue.logs(StoreName.MONGODB, archived.source, archived.incarnation)
-    return not any(
-        reach_of(entry.backup, logs) >= Position.parse(archived.through)
-        for entry in reversed(entries)
-        if entry.backup.incarnation == archived.incarnation and entry.state is not BackupState.FAILED
-    )
+    own = [backup for backup in reversed(backups) if backup.incarnation == archived.incarnation]
+    return not any(reach_of(backup, logs) >= Position.parse(archived.through) for backup in own)
 
 
 def merge(catalogue: Catalogue, source: str, incarnation: str, count: int = SMALL_COUNT) -> int:
@@ -221,10 +218,8 @@ class _Archiver:
         return _Archive(at, Position.parse(newest.ends), [raw for position, raw in entries if position == at])
 
     def _resume_backup(self, incarnation: str) -> _Archive | None:
-        entries = self.catalogue.entries(StoreName.MONGODB, self.source)
-        usable = [
-            e.backup for e in entries if e.backup.incarnation == incarnation and e.state is not BackupState.FAILED
-        ]
+        backups = self.catalogue.backups(StoreName.MONGODB, self.source)
+        usable = [backup for backup in backups if backup.incarnation == incarnation]
         if not usable:
             return None
         ends = Position.parse(usable[-1].ends)

@@ -23,7 +23,7 @@ from tiering.backup.stores.mongo import layout
 from tiering.backup.stores.mongo.oplog import RawEntry
 from tiering.backup.stores.mongo.replay import Replay
 from tiering.errors import BadArgument, CorruptCopy, FingerprintMismatch, HeldError, NotFound
-from tiering.model.backup import Backup, BackupState, LogRange, StoreName
+from tiering.model.backup import Backup, LogRange, StoreName
 from tiering.model.text import plural
 from tiering.policy.instants import EXAMPLE, parse_instant
 from tiering.stores.limits import LOG_RATIO_MAX
@@ -170,8 +170,7 @@ def _choose(catalogue: Catalogue, target: Target, source: str, backup_id: str | 
         if not _is_before(backup, target):
             raise _unreachable(target, source, f"backup {backup_id} ends at {backup.ends}, after the target")
         return backup
-    entries = catalogue.entries(StoreName.MONGODB, source)
-    usable = [entry.backup for entry in entries if entry.state is not BackupState.FAILED]
+    usable = catalogue.backups(StoreName.MONGODB, source)
     fitting = [backup for backup in usable if _is_before(backup, target)]
     if not fitting:
         oldest = min((backup.ends for backup in usable), key=Position.parse, default="")
@@ -240,18 +239,13 @@ def _last(
 ) -> Position:
     """Read the ranges, and return the last position to apply."""
     last = Position.parse(backup.ends)
-    is_passed = False
     for entries in read_log(catalogue, Plan(backup, tuple(ranges), target.position or reach)):
         progress(len(entries), "verify oplog")
         for position, raw in entries:
-            wall = wall_of_raw(raw) if target.time is not None else None
-            if target.time is not None and wall is not None and wall > target.time:
-                is_passed = True
-                break
+            if target.time is not None and (wall := wall_of_raw(raw)) is not None and wall > target.time:
+                return last
             last = position
-        if is_passed:
-            break
-    if target.time is not None and not is_passed:
+    if target.time is not None:
         raise _unreachable(target, backup.source, f"the archived oplog ends with {last}, before that time")
     return target.position or last
 

@@ -8,14 +8,13 @@ from datetime import UTC, datetime
 from typing_extensions import override
 
 from tiering import errors
-from tiering.backup.catalogue import Catalogue
+from tiering.backup.catalogue import open_catalogue
 from tiering.backup.mongo import oplog
 from tiering.backup.mongo.take import backup
 from tiering.backup.sources import choose_source
-from tiering.backup.vault.opening import vault_of
 from tiering.model.backup import StoreName
 from tiering.service import Reporter, Service
-from tiering.settings import load_recovery_settings, load_settings
+from tiering.settings import load_settings
 
 RETRY_SECONDS = 30.0
 
@@ -32,7 +31,7 @@ class OplogArchiveService(Service):
     ) -> None:
         self._report, self._full, self._again_seconds = report, full, again_seconds
         self.source, self._url = choose_source(load_settings(), StoreName.MONGODB, source)
-        self._catalogue = Catalogue(vault_of(load_recovery_settings()))
+        self._catalogue = open_catalogue()
         self._archived: oplog.Archived | None = None
         self._gaps = 0
         self._is_check_due = full

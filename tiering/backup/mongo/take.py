@@ -62,7 +62,11 @@ def backup(
         begins = server.oldest_transaction() or server.now()
         prefix = f"backups/{StoreName.MONGODB}/{source}/{backup_id}/"
         with OplogWindow(server, begins, catalogue.vault, prefix) as window:
-            shapes, dumped = _dump(catalogue, server, prefix, progress)
+            shapes, dumped = [], []
+            for shape in server.shapes():
+                shapes.append(shape)
+                if shape.kind == "collection":
+                    dumped.append(_dump_collection(catalogue, server, prefix, shape, progress))
             ends = window.finish()
         if ensure_incarnation(server, now) != incarnation:
             raise CommitConflict("back up", source, "the server was restored during the backup", "Retry.")
@@ -139,17 +143,6 @@ class _DocumentStream:
         taken, self._now = self._now[: len(buffer)], self._now[len(buffer) :]
         buffer[: len(taken)] = taken
         return len(taken)
-
-
-def _dump(
-    catalogue: Catalogue, server: MongoServer, prefix: str, progress: Progress
-) -> tuple[list[Shape], list[Dumped]]:
-    shapes, dumped = [], []
-    for shape in server.shapes():
-        shapes.append(shape)
-        if shape.kind == "collection":
-            dumped.append(_dump_collection(catalogue, server, prefix, shape, progress))
-    return shapes, dumped
 
 
 def _dump_collection(

@@ -150,8 +150,7 @@ def _reasons(
     parents = {entry.backup.backup_id: entry.backup.parent_id for entry in entries}
     # Newest first: a parent that is kept for a child's sake keeps its own parent.
     for entry in reversed(entries):
-        parent = parents[entry.backup.backup_id]
-        if reasons[entry.backup.backup_id] and parent in reasons:
+        if reasons[entry.backup.backup_id]:
             _keep_chain(entry.backup.backup_id, parents, reasons)
     return reasons
 

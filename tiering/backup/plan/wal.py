@@ -277,9 +277,8 @@ def refuse_early(bases: Sequence[Backup], target: Target) -> NotFound:
         cause = "it is not in the WAL that was archived since the oldest backup"
         return NotFound("restore", str(target), cause, "Check the source name, or specify a time instead.")
     oldest = min(bases, key=lambda base: lsn_number(base.ends))
-    cause = (
-        f"it is before the oldest backup {oldest.backup_id}, which ends at {oldest.ends} ({ended_at(oldest):%F %T.%f}Z)"
-    )
+    ends = f"{oldest.ends} ({ended_at(oldest):%F %T.%f}Z)"
+    cause = f"it is before the oldest backup {oldest.backup_id}, which ends at {ends}"
     return NotFound("restore", str(target), cause, "A backup can only be restored to its end or later.")
 
 
@@ -368,11 +367,10 @@ def _chain(group: Sequence[LogRange]) -> list[LogRange]:
     """Select the contiguous ranges of a segment, starting with the first."""
     run: list[LogRange] = []
     for log in sorted(group, key=lambda log: (lsn_number(log.begins), -lsn_number(log.ends))):
-        if not run or lsn_number(run[-1].begins) < lsn_number(log.begins) <= lsn_number(run[-1].ends) < lsn_number(
-            log.ends
-        ):
+        begins, ends = lsn_number(log.begins), lsn_number(log.ends)
+        if not run or lsn_number(run[-1].begins) < begins <= lsn_number(run[-1].ends) < ends:
             run.append(log)
-        elif lsn_number(log.begins) > lsn_number(run[-1].ends):
+        elif begins > lsn_number(run[-1].ends):
             break
     return run
 

@@ -117,7 +117,8 @@ def restore(
         StoreFull: there is not enough disk space.
         StoreUnavailable: the bucket is unreachable.
     """
-    require_empty(into)
+    if into.exists() and (not into.is_dir() or any(into.iterdir())):
+        raise AlreadyExists("restore", str(into), "it is not an empty directory", "Choose an empty or new directory.")
     into.parent.mkdir(parents=True, exist_ok=True)
     with (
         _raising_store_full(into),
@@ -128,7 +129,7 @@ def restore(
         progress(0, str(moment))
         _put_base(catalogue, moment.links, into, scan.tools, progress)
         (into / "pg_wal").mkdir(mode=0o700, exist_ok=True)
-        ends = max(moment.beyond, scan.archive.covered_until(moment.stop) if not moment.beyond else 0)
+        ends = moment.beyond or scan.archive.covered_until(moment.stop)
         scan.deliver(into / "pg_wal", lsn_number(moment.links[-1].begins), ends, moment.timeline)
         configure_recovery(into, CONFIGURATION.format(stop=lsn_text(moment.stop), timeline=moment.timeline))
         configure_libraries(into, str(moment.links[-1].facts.get("preload", "")), scan.tools)
@@ -158,12 +159,7 @@ def resolve(
 
 @contextmanager
 def scan_of(
-    catalogue: Catalogue,
-    source: str,
-    tools: PgTools,
-    near: Path,
-    timeline: int = 0,
-    incarnation: str | None = None,
+    catalogue: Catalogue, source: str, tools: PgTools, near: Path, timeline: int = 0, incarnation: str | None = None
 ) -> Iterator[Scan]:
     """Open a source's archived WAL for searching. The fetched segments are deleted on exit.
 
@@ -172,8 +168,7 @@ def scan_of(
     """
     newest = newest_of(catalogue, source, incarnation)
     tools = tools.of_version(int(str(newest.facts["server_version"])), f"postgresql/{source}")
-    segment_bytes = segment_bytes_of(newest)
-    archive = LogArchive(catalogue, source, newest.incarnation, segment_bytes, timeline)
+    archive = LogArchive(catalogue, source, newest.incarnation, segment_bytes_of(newest), timeline)
     with tempfile.TemporaryDirectory(prefix=".tiering-log-", dir=near) as private:
         yield Scan(archive, tools, Path(private), newest.incarnation)
 
@@ -189,12 +184,6 @@ def newest_of(catalogue: Catalogue, source: str, incarnation: str | None = None)
         hint = "Check that this is the right bucket, or take a backup: `tiering backup postgresql`."
         raise NotFound("restore", f"postgresql/{source}", "there is no readable backup", hint)
     return entries[-1]
-
-
-def require_empty(into: Path) -> None:
-    """Raise AlreadyExists unless `into` is an empty or new directory: a restore never overwrites files."""
-    if into.exists() and (not into.is_dir() or any(into.iterdir())):
-        raise AlreadyExists("restore", str(into), "it is not an empty directory", "Choose an empty or new directory.")
 
 
 def verify_backup(catalogue: Catalogue, backup: Backup) -> None:

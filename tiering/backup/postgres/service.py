@@ -7,15 +7,14 @@ from datetime import UTC, datetime
 
 from typing_extensions import override
 
-from tiering.backup.catalogue import Catalogue
+from tiering.backup.catalogue import open_catalogue
 from tiering.backup.postgres.take import backup
 from tiering.backup.postgres.wal.stream import Receiver
 from tiering.backup.postgres.wal.watch import Watch
 from tiering.backup.sources import choose_source
-from tiering.backup.vault.opening import vault_of
 from tiering.model.backup import BackupKind, StoreName
 from tiering.service import Reporter, Service
-from tiering.settings import load_recovery_settings, load_settings
+from tiering.settings import load_settings
 
 SHUTDOWN_SECONDS = 5.0
 """How long shutdown waits for a running full backup. Retention deletes what an abandoned one has stored."""
@@ -38,7 +37,7 @@ class WalArchiveService(Service):
     ) -> None:
         self._report = report
         self.source, self._url = choose_source(load_settings(), StoreName.POSTGRESQL, source)
-        self._catalogue = Catalogue(vault_of(load_recovery_settings()))
+        self._catalogue = open_catalogue()
         self._receiver = Receiver(self._catalogue, self._url, self.source, slot, name, report=report)
         take_full = self._take_full if full else None
         self._watch = Watch(self._catalogue, self._url, self.source, report=report, take_full=take_full)

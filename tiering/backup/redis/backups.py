@@ -12,8 +12,7 @@ from pydantic import SecretStr
 from typing_extensions import override
 
 from tiering.backup.catalogue import Progress, no_progress
-from tiering.backup.chunks import read_back
-from tiering.backup.interface import LATEST, Details, Restored, RestoreRequest, StoreBackups
+from tiering.backup.interface import LATEST, Details, Restored, RestoreRequest, StoreBackups, read_back
 from tiering.backup.redis.restore import Servers, check_map, load, restore
 from tiering.backup.redis.take import backup as take_backup
 from tiering.backup.redis.take import moment_of, parts_of, snapshot_at

@@ -138,8 +138,8 @@ def _check_loaded(backup: Backup, part: Part, url: SecretStr) -> int:
     expired = part.keys - state.keys if part.files else state.expired
     is_whole = 0 <= expired <= part.expiring if part.files else state.loaded + expired == part.keys
     if not is_whole:
-        there = state.keys if part.files else state.loaded
-        cause = f"{there} keys were loaded and {expired} expired, but it records {part.keys} ({part.expiring} with TTL)"
+        there = plural(state.keys if part.files else state.loaded, "key was", "keys were")
+        cause = f"{there} loaded and {expired} expired, but it records {part.keys} ({part.expiring} with TTL)"
         raise CorruptCopy("load", subject, cause, "Choose another backup: `tiering backups`.")
     foreign = state.slots - {slot for begin, end in part.slots for slot in range(begin, end + 1)}
     if foreign:

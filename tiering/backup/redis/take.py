@@ -16,7 +16,7 @@ from pydantic import SecretStr
 from tiering.backup.catalogue import Catalogue, Progress, new_backup_id, no_progress
 from tiering.backup.stores.redis.append_only import FilePrefix, open_aof_files
 from tiering.errors import CommitConflict, NotFound, PermanentError, StoreUnavailable
-from tiering.model.backup import Backup, BackupKind, BackupState, StoredObject, StoreName
+from tiering.model.backup import Backup, BackupKind, StoredObject, StoreName
 from tiering.model.hash_slots import SLOTS, Slots
 from tiering.stores.redis.slots import read_topology
 from tiering.stores.redis.snapshot import snapshot
@@ -121,9 +121,7 @@ def moment_of(backup: Backup) -> datetime:
 
 def snapshot_at(catalogue: Catalogue, source: str, at: datetime) -> Backup:
     """Return the newest usable backup taken at or before `at`; raise NotFound if there is none."""
-    entries = catalogue.entries(StoreName.REDIS, source)
-    usable = [entry.backup for entry in entries if entry.state is not BackupState.FAILED]
-    before = [backup for backup in usable if moment_of(backup) <= at]
+    before = [backup for backup in catalogue.backups(StoreName.REDIS, source) if moment_of(backup) <= at]
     if not before:
         cause = f"there is no usable backup from {at:%Y-%m-%d %H:%M:%S} UTC or before"
         raise NotFound("find", f"redis/{source}", cause, "`tiering backups` lists the backups.")

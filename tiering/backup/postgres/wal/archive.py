@@ -75,7 +75,9 @@ class LogArchive:
                     raise
         for span, data in zip(ranges, read, strict=True):
             if len(data) != lsn_number(span.ends) - lsn_number(span.begins):
-                cause = f"it has {len(data)} bytes, and its name says {lsn_number(span.ends) - lsn_number(span.begins)}"
+                cause = (
+                    f"it has {len(data)} bytes, but its name states {lsn_number(span.ends) - lsn_number(span.begins)}"
+                )
                 raise NotFound("read", span.stored.name, cause, "Choose an earlier recovery target.")
             yield lsn_number(span.begins), data
 

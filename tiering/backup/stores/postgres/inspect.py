@@ -16,6 +16,7 @@ from psycopg2 import sql
 from pydantic import SecretStr
 
 from tiering.model.backup import lsn_number
+from tiering.model.text import plural
 from tiering.stores.postgres.connection import execute, fetch, mapped
 
 _RELATIONS = """
@@ -170,5 +171,5 @@ def _check_indexes(connection: Any, database: str, findings: Findings) -> None:
             continue
         findings.indexes += 1
         if walked != counts[schema, table] or wrong:
-            cause = f"returns {walked} rows, {wrong} out of order, and the table has {counts[schema, table]}"
+            cause = f"returns {plural(walked, 'row')}, {wrong} out of order, and the table has {counts[schema, table]}"
             findings.problems.append(f"{database}: index {schema}.{index} {cause}")
