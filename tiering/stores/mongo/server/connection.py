@@ -129,10 +129,13 @@ class MongoServer:
 
         Raises:
             PermanentError: the server is not in a replica set, and so has no oplog.
+            StoreUnavailable: it has just started, and has no majority commit point yet.
         """
         with mapped("query", self.name):
             hello = self.client.admin.command("hello")
         newest = hello.get("lastWrite", {}).get("majorityOpTime", {}).get("ts")
+        if newest is None and ("setName" in hello or hello.get("isreplicaset")):
+            raise StoreUnavailable("query", self.name, "the replica set has no majority-committed entry yet")
         if newest is None:
             hint = "Start mongod with --replSet (one member is enough): a standalone server has no oplog."
             raise PermanentError("back up", self.name, "the server is not in a replica set", hint)
