@@ -155,14 +155,14 @@ def _move(plan: Plan, now: datetime, problems: Problems, waited: float) -> list[
     began = time.monotonic()
     groups = lifecycle.begin_moves(replace(plan, stays=()))
     with open_runner() as runner:
-        opened = time.monotonic()
+        submitted = time.monotonic()
         found = _watch(plan, _submit(runner, groups, now))
     problems.update(found)
     receipts = lifecycle.take_receipts([move_id for units in groups.values() for move_id in units])
     seconds = {
         "submit to flow": waited,
-        "plan to first unit": opened - began,
-        "units": time.monotonic() - opened,
+        "plan to first unit": submitted - began,
+        "units": time.monotonic() - submitted,
         "of which in the stores, all lanes": sum(receipt.seconds for receipt in receipts),
     }
     report.show_receipts(runtime.flow_run.flow_name, plan.dataset, receipts, found, seconds)
@@ -187,7 +187,7 @@ def _watch(plan: Plan, futures: dict[PrefectFuture[Any], list[str]]) -> Problems
     log = get_run_logger()
     done, total = 0, len(plan.moves)
     key = artifacts.artifact_key(runtime.flow_run.flow_name, plan.dataset, "progress")
-    progress = artifacts.start_progress(key, f"{plan.dataset}: {plural(total, 'unit')}")
+    advance = artifacts.start_progress(key, f"{plan.dataset}: {plural(total, 'unit')}")
     problems: Problems = {}
     for future in as_completed(list(futures)):
         future.wait()
@@ -197,8 +197,8 @@ def _watch(plan: Plan, futures: dict[PrefectFuture[Any], list[str]]) -> Problems
         problems |= failed
         for unit, reason in left.items():
             log.info("%s is leased by another run: %s", unit, reason)
-        artifacts.move_progress(progress, done, done + len(units), total)
         done += len(units)
+        advance(done, total)
     return problems
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from datetime import datetime
 from typing import Any, cast
 from uuid import UUID
@@ -46,12 +46,16 @@ def publish_page(page: str, key: str, text: str | None = None) -> None:
     create_markdown_artifact(page, key, text and markdown(text))
 
 
-def start_progress(key: str, text: str) -> UUID:
-    """Publish a progress bar."""
-    return cast(UUID, create_progress_artifact(0.0, key, markdown(text)))  # typed for async callers too
+def start_progress(key: str, text: str) -> Callable[[int, int], None]:
+    """Publish a progress bar, and return a function that updates it with the numbers done and in total."""
+    progress = cast(UUID, create_progress_artifact(0.0, key, markdown(text)))  # typed for async callers too
+    before = 0
 
+    def advance(done: int, total: int) -> None:
+        nonlocal before
+        total = max(total, 1)
+        if done == total or done * 20 // total > before * 20 // total:  # steps of 5 %: each update is a request
+            update_progress_artifact(progress, 100.0 * done / total)
+        before = done
 
-def move_progress(progress: UUID, before: int, done: int, total: int) -> None:
-    """Update a progress bar in steps of at least 5 %, because each update is a request to the server."""
-    if done == total or done * 20 // total > before * 20 // total:
-        update_progress_artifact(progress, 100.0 * done / total)
+    return advance

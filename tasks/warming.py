@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from datetime import datetime
 from itertools import chain
 from typing import TYPE_CHECKING
 
 from prefect import task
 
-from tasks.artifacts import ROWS_MAX, artifact_key, move_progress, publish_table, start_progress
+from tasks.artifacts import ROWS_MAX, artifact_key, publish_table, start_progress
 from tasks.options import EFFECT, PLAN
 from tasks.stores import opened
 from tiering.context import load_policies
@@ -43,24 +43,12 @@ def warm_market(market: str, mode: str, now: datetime, predicted: Sequence[Predi
     from tiering.access.plan.warming import Mode
     from tiering.access.warm import warming
 
-    settings, advance = load_settings(), _progress(mode, market)
+    settings = load_settings()
+    advance = start_progress(artifact_key("warm-cache", mode, market, "progress"), f"{mode} {market}")
     policies = load_policies(settings.policies)
     return warming.warm_market(
         settings, policies, market, Mode(mode), now, predicted=predicted, dry_run=dry_run, advance=advance
     )
-
-
-def _progress(mode: str, market: str) -> Callable[[int, int], None]:
-    """Publish a progress bar, and return the function that updates it."""
-    key = artifact_key("warm-cache", mode, market, "progress")
-    progress, before = start_progress(key, f"{mode} {market}"), 0
-
-    def advance(done: int, total: int) -> None:
-        nonlocal before
-        move_progress(progress, before, done, max(total, 1))
-        before = done
-
-    return advance
 
 
 def show_warmed(warmed: Warmed) -> None:
