@@ -88,8 +88,7 @@ class Scan:
 
     def last_commit(self, begins: int) -> Commit | None:
         """Return the last commit that is recoverable from a base backup that starts at `begins`."""
-        ends = self.archive.covered_until(begins)
-        return self._last_commit_before(begins, ends)
+        return self._last_commit_before(begins, self.archive.covered_until(begins))
 
     def deliver(self, directory: Path, begins: int, ends: int, timeline: int) -> None:
         """Write all history files, and the segments of `[begins, ends)` as a recovery to `timeline` expects them.
@@ -222,13 +221,13 @@ class Scan:
     def _fetch_segments(self, starts: range) -> None:
         """Fetch the segments that are not in the directory yet."""
 
-        def bring(start: int) -> None:
+        def fetch(start: int) -> None:
             named_by, data = max(self.archive.segment(start).items())
             write_private(self._path(start), data)
             self._here[start] = named_by
 
         with ThreadPoolExecutor(_READERS, "log-read") as pool:
-            list(pool.map(bring, [start for start in starts if start not in self._here]))
+            list(pool.map(fetch, [start for start in starts if start not in self._here]))
 
     def _path(self, start: int) -> Path:
         return self.directory / segment_name(_NAMED_BY, start, self.archive.segment_bytes)

@@ -19,6 +19,7 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from concurrent.futures import TimeoutError as FutureTimeout
 from contextlib import closing
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 
 from pydantic import SecretStr
@@ -180,7 +181,8 @@ class Receiver:
         progress.received = progress.stored = begins
         is_waited_for = self._server.waits_for(self.application_name)
         confirmed = marked = time.monotonic()
-        with _Uploader(self._store(timeline, stop), begins, self._server.segment_bytes(), is_waited_for) as storing:
+        store = partial(self._store, timeline, stop)
+        with _Uploader(store, begins, self._server.segment_bytes(), is_waited_for) as storing:
             while True:
                 is_over = stop.is_set() or (ends is not None and progress.received >= ends)
                 if not is_over and storing.has_capacity:
@@ -205,23 +207,20 @@ class Receiver:
         except TieringError as exc:
             self.report(f"{self.source}: the periodic empty commit failed: {exc}")
 
-    def _store(self, timeline: int, stop: threading.Event) -> Callable[[int, bytes], None]:
-        def store(begins: int, data: bytes) -> None:
-            """Store a range, retrying through a bucket outage. The server retains the WAL until it is confirmed."""
-            where = (self.source, self.incarnation, timeline, lsn_text(begins), lsn_text(begins + len(data)))
-            while True:
-                try:
-                    self.catalogue.put_log(STORE, *where, data)
-                    return
-                except TransientError as exc:
-                    self.progress.problem = str(exc)
-                    if stop.wait(_RETRY_SECONDS):
-                        raise
-                except AlreadyExists as exc:
-                    hint = "Two servers are writing the same timeline. Stop one, or give it its own source."
-                    raise PermanentError("stream WAL", self.source, str(exc), hint) from exc
-
-        return store
+    def _store(self, timeline: int, stop: threading.Event, begins: int, data: bytes) -> None:
+        """Store a range, retrying through a bucket outage. The server retains the WAL until it is confirmed."""
+        where = (self.source, self.incarnation, timeline, lsn_text(begins), lsn_text(begins + len(data)))
+        while True:
+            try:
+                self.catalogue.put_log(STORE, *where, data)
+                return
+            except TransientError as exc:
+                self.progress.problem = str(exc)
+                if stop.wait(_RETRY_SECONDS):
+                    raise
+            except AlreadyExists as exc:
+                hint = "Two servers are writing the same timeline. Stop one, or give it its own source."
+                raise PermanentError("stream WAL", self.source, str(exc), hint) from exc
 
 
 class _Uploader:

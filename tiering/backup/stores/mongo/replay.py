@@ -226,9 +226,6 @@ class Replay:
             for operation in inner(part, part.change[b"applyOps"]):
                 self._enter(operation, len(operation.document))
 
-    def _content(self, namespace: str) -> Content:
-        return self.contents.setdefault(namespace, Content())
-
     def _create(self, namespace: str, command: Mapping[str, Any]) -> None:
         if namespace in self.contents:
             if not self._may_be_newer:
@@ -272,15 +269,15 @@ class Replay:
         flat = {key: value for key, value in command.items() if key not in ("createIndexes", "indexes")}
         for spec in command.get("indexes", [flat]):
             # Creating an index implicitly creates its collection.
-            self._exist(namespace).indexes[str(spec["name"])] = dict(spec)
+            self._ensure_collection(namespace).indexes[str(spec["name"])] = dict(spec)
 
     def _unindex(self, namespace: str, which: object) -> None:
-        content = self._content(namespace)
+        content = self.contents.setdefault(namespace, Content())
         for name in list(content.indexes) if which == "*" else [str(which)]:
             content.indexes.pop(name, None)
 
     def _modify(self, namespace: str, command: Mapping[str, Any]) -> None:
-        content = self._exist(namespace)
+        content = self._ensure_collection(namespace)
         for key, value in command.items():
             if key == "index":
                 index = content.indexes.get(str(value.get("name")))
@@ -292,7 +289,7 @@ class Replay:
             elif key != "collMod":
                 content.options[key] = value
 
-    def _exist(self, namespace: str) -> Content:
+    def _ensure_collection(self, namespace: str) -> Content:
         """Return a collection's content, creating the collection implicitly as an insert or an index would."""
         if namespace not in self.contents:
             self.begin(Shape(*split_namespace(namespace)))
@@ -300,7 +297,7 @@ class Replay:
 
     def _write(self, namespace: str, entries: list[Entry]) -> None:
         """Apply a batch of entries in memory, and write each affected document once."""
-        content = self._exist(namespace)
+        content = self._ensure_collection(namespace)
         if content.is_capped and self._may_be_newer:
             self._repeat(namespace, content, entries)
             return
@@ -371,13 +368,13 @@ class Replay:
         hint = "An earlier oplog entry is missing, or the oplog belongs to another history. Replay was stopped."
         return CorruptCopy("replay", f"{entry.namespace} at {entry.position}", text, hint)
 
-    def _count(self, namespace: str, gone: list[bytes], come: list[bytes]) -> None:
+    def _count(self, namespace: str, gone: list[bytes], added: list[bytes]) -> None:
         content = self.contents[namespace]
-        for documents, event in ((gone, -1), (come, 1)):
+        for documents, sign in ((gone, -1), (added, 1)):
             if documents:
                 fingerprint = hash_batches([RawBatch.from_documents(list(map(_id_first, documents)))])
-                content.count += event * fingerprint.row_count
-                content.total = (content.total + event * fingerprint.columns[0].hash_sum) % _SUM
+                content.count += sign * fingerprint.row_count
+                content.total = (content.total + sign * fingerprint.columns[0].hash_sum) % _SUM
 
     def _remember(self, key: tuple[str, Element], document: bytes | None) -> None:
         old = self._known.pop(key, None)

@@ -131,21 +131,15 @@ def base_backup(url: SecretStr, label: str, parent_manifest: bytes | None = None
             copy.start(f"BASE_BACKUP ({options})", is_out=True)
         else:
             _upload(CopyStream(connection, "back up", label), parent_manifest)
-            with _suggest_full_backup():
+            try:
                 copy.start(f"BASE_BACKUP ({options}, INCREMENTAL)", is_out=True)
+            except PermanentError as exc:
+                hint = "Take a full backup: the server no longer has the WAL summaries since the last one."
+                raise PermanentError(exc.operation, exc.subject, exc.cause, hint) from exc
         with BaseBackup(connection, copy) as stream:
             yield stream
     finally:
         connection.close()
-
-
-@contextmanager
-def _suggest_full_backup() -> Iterator[None]:
-    try:
-        yield
-    except PermanentError as exc:
-        hint = "Take a full backup: the server no longer has the WAL summaries since the last one."
-        raise PermanentError(exc.operation, exc.subject, exc.cause, hint) from exc
 
 
 def _upload(copy: CopyStream, manifest: bytes) -> None:

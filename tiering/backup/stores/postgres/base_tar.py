@@ -5,7 +5,7 @@ from __future__ import annotations
 import hashlib
 import os
 import tarfile
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from pathlib import Path
 from typing import IO
 
@@ -56,7 +56,7 @@ class HashedTar:
             CorruptCopy: the stream is malformed or truncated.
         """
         if len(block) % _BLOCK:
-            raise self._cut()
+            raise self._truncated()
         at = 0
         while at < len(block) and not self._is_over:
             if self._left:
@@ -76,14 +76,14 @@ class HashedTar:
             CorruptCopy: a file differs from what the server read, or the stream is truncated.
         """
         if not self._is_over:
-            raise self._cut()
+            raise self._truncated()
         manifest = rehash(server_manifest, self._files, self._subject)
         member = tarfile.TarInfo(NAME)
         member.size = len(manifest)
         padding = bytes(-len(manifest) % _BLOCK + 2 * _BLOCK)
         return manifest, member.tobuf(tarfile.USTAR_FORMAT) + manifest + padding
 
-    def _cut(self) -> CorruptCopy:
+    def _truncated(self) -> CorruptCopy:
         return CorruptCopy("back up", self._subject, "its tar stream is truncated", "Repeat the backup.")
 
     def _begin(self, header: bytes) -> None:
@@ -113,7 +113,8 @@ def unpack(stream: IO[bytes], manifest_data: bytes, directory: Path | None, subj
     """
     manifest = parse_manifest(manifest_data, subject)
     files: dict[str, ManifestFile] = {}
-    for name, is_directory, size in _members(stream, subject):
+    while any(header := _exactly(stream, _BLOCK, subject)):
+        name, is_directory, size = _parse_header(header, subject)
         path = _inside(directory, name) if directory is not None else os.devnull
         if not is_directory:
             _check_size(manifest, name, size, len(manifest_data), subject)
@@ -134,12 +135,6 @@ def _check_size(manifest: Manifest, name: str, size: int, manifest_bytes: int, s
     most = manifest_bytes if name == NAME else listed.size_bytes if listed else _UNLISTED_BYTES_MAX
     if not 0 <= size <= most:
         raise over_limit("unpack", subject, f"bytes of {name}", size, most, "Choose another backup: `tiering backups`.")
-
-
-def _members(stream: IO[bytes], subject: str) -> Iterator[tuple[str, bool, int]]:
-    """Yield (name, is_directory, size) for each member. The caller must consume the member's bytes."""
-    while any(header := _exactly(stream, _BLOCK, subject)):
-        yield _parse_header(header, subject)
 
 
 def _parse_header(header: bytes, subject: str) -> tuple[str, bool, int]:

@@ -113,7 +113,8 @@ def compare(manifest: Manifest, files: Mapping[str, ManifestFile], subject: str)
     for path, file in files.items():
         listed = manifest.files.get(path)
         if listed is None:
-            problems += [] if is_unlisted(path) else [f"{path} is not in the manifest"]
+            if path not in UNLISTED and not path.startswith("pg_wal/"):
+                problems.append(f"{path} is not in the manifest")
         elif listed.size_bytes != file.size_bytes:
             problems.append(f"{path} has {file.size_bytes} bytes, not {listed.size_bytes}")
         elif listed.sha256 != file.sha256:
@@ -127,11 +128,6 @@ def verify_directory(directory: Path, subject: str) -> Manifest:
     manifest = parse_manifest((directory / NAME).read_bytes(), subject)
     compare(manifest, {file.path: file for file in _hashed(directory)}, subject)
     return manifest
-
-
-def is_unlisted(path: str) -> bool:
-    """Return whether a file is expected in a data directory although the manifest does not list it."""
-    return path in UNLISTED or path.startswith("pg_wal/")
 
 
 def _hashed(directory: Path) -> Iterator[ManifestFile]:

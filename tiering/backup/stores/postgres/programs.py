@@ -117,7 +117,8 @@ class PgTools:
             check=False,
         )
         if done.returncode != 0:
-            raise _failed(name, subject, done.stderr or done.stdout, done.returncode)
+            cause = " ".join((done.stderr or done.stdout).split())[-800:] or f"exit code {done.returncode}"
+            raise PermanentError(f"run {name}", subject, cause, "See the program's message. Nothing was published.")
         return done.stdout
 
     def clone(self, url: SecretStr, into: Path) -> None:
@@ -288,8 +289,3 @@ def _record(match: re.Match[str]) -> WalRecord:
 def _clean_environment() -> dict[str, str]:
     """Return an environment without the user's PG* variables, and with UTC as the time zone."""
     return {"PATH": os.defpath, "LC_ALL": "C", "TZ": "UTC", "PGTZ": "UTC"}
-
-
-def _failed(name: str, subject: str, output: str, code: int) -> TieringError:
-    cause = " ".join(output.split())[-800:] or f"exit code {code}"
-    return PermanentError(f"run {name}", subject, cause, "See the program's message. Nothing was published.")
