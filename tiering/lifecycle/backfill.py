@@ -33,7 +33,7 @@ from tiering.stores.opening import Stores
 from tiering.stores.parquet import file as parquet
 from tiering.stores.postgres import copy as pgcopy
 from tiering.stores.postgres import partitions as tables
-from tiering.stores.postgres.connection import execute, fetch, identifier, mapped, names
+from tiering.stores.postgres.connection import execute, execute_format, fetch, identifier, mapped, names
 
 ATTEMPTS = 60
 """Retries while another run has leased a unit; about a minute in total."""
@@ -87,15 +87,12 @@ def _stage(
     """Load the rows into a temporary table with the hot table's types, and return their units."""
     hot = identifier(tables.hot_parent(dataset.name))
     for table in (_GIVEN, _THERE):
-        execute(
-            connection,
-            sql.SQL("CREATE TEMP TABLE {} AS SELECT * FROM {} WITH NO DATA").format(identifier(table), hot),
-        )
+        execute_format(connection, "CREATE TEMP TABLE {} AS SELECT * FROM {} WITH NO DATA", table, hot)
     statement = sql.SQL("COPY {} ({}) FROM STDIN").format(identifier(_GIVEN), names(columns))
     for part in lines:
         with connection.cursor() as cursor:
             cursor.copy_expert(statement, BytesIO(part))
-    execute(connection, sql.SQL("ANALYZE {}").format(identifier(_GIVEN)))
+    execute_format(connection, "ANALYZE {}", _GIVEN)
     rows = fetch(
         connection,
         sql.SQL("SELECT DISTINCT date_trunc({}, {}, 'UTC') FROM {}").format(

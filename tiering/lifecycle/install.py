@@ -28,7 +28,16 @@ from tiering.stores.ledger.records import OPEN_STATES
 from tiering.stores.opening import Stores
 from tiering.stores.postgres import partitions as tables
 from tiering.stores.postgres.adopt import adopt_rows, has_late_rows
-from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS, Postgres, execute, fetch, fetch_one, identifier, names
+from tiering.stores.postgres.connection import (
+    LOCK_TIMEOUT_MS,
+    Postgres,
+    execute,
+    execute_format,
+    fetch,
+    fetch_one,
+    identifier,
+    names,
+)
 from tiering.stores.postgres.locks import lock_exclusively
 
 log = logging.getLogger(__name__)
@@ -113,10 +122,7 @@ def install_dataset(stores: Stores, dataset: Dataset) -> tuple[Column, ...]:
         late, sealed = tables.late_partition(dataset.name), tables.sealed_parent(dataset.name)
         if not tables.exists(connection, late):
             lock_exclusively(connection, parent)
-            execute(
-                connection,
-                sql.SQL("CREATE TABLE {} PARTITION OF {} DEFAULT").format(identifier(late), identifier(parent)),
-            )
+            execute_format(connection, "CREATE TABLE {} PARTITION OF {} DEFAULT", late, parent)
         _create_parent(connection, sealed, parent, dataset)
         _follow(connection, dataset, [(sealed, wanted(layout.stored))])
         if not stores.is_one_database:
@@ -224,19 +230,20 @@ def _create_unit(stores: Stores, dataset: Dataset, unit: Unit) -> None:
 
 
 def _create_parent(connection: Connection, table: str, like: str, dataset: Dataset) -> None:
-    execute(
+    execute_format(
         connection,
-        sql.SQL(
-            "CREATE TABLE IF NOT EXISTS {} (LIKE {} INCLUDING ALL EXCLUDING GENERATED EXCLUDING IDENTITY) "
-            "PARTITION BY RANGE ({})"
-        ).format(identifier(table), identifier(like), sql.Identifier(dataset.time_column)),
+        "CREATE TABLE IF NOT EXISTS {} (LIKE {} INCLUDING ALL EXCLUDING GENERATED EXCLUDING IDENTITY) "
+        "PARTITION BY RANGE ({})",
+        table,
+        like,
+        sql.Identifier(dataset.time_column),
     )
 
 
 def _follow(connection: Connection, dataset: Dataset, companions: Sequence[tuple[str, Sequence[Wanted]]]) -> None:
     """Apply the hot table's schema to its companions. Widening a type requires dropping the view first."""
     if any(changes_types(connection, table, columns) for table, columns in companions):
-        execute(connection, sql.SQL("DROP VIEW IF EXISTS {}").format(identifier(f"live.{dataset.name}")))
+        execute_format(connection, "DROP VIEW IF EXISTS {}", f"live.{dataset.name}")
     for table, columns in companions:
         follow(connection, table, columns)
 
@@ -293,7 +300,7 @@ def _replace_function(
     The body is a string, so the catalog records no dependencies and the function never blocks an ALTER TABLE.
     """
     parameters = sql.SQL("{}(timestamptz, timestamptz)").format(identifier(name))
-    execute(connection, sql.SQL("DROP FUNCTION IF EXISTS {}").format(parameters))
+    execute_format(connection, "DROP FUNCTION IF EXISTS {}", parameters)
     listed = sql.SQL(", ").join(sql.SQL("{} {}").format(sql.Identifier(n), sql.SQL(kind)) for n, kind in columns)
     create = sql.SQL("CREATE FUNCTION {} RETURNS TABLE ({}) LANGUAGE sql STABLE ROWS 100000 AS {}")
     execute(connection, create.format(parameters, listed, sql.Literal(definition.as_string(connection))))
@@ -311,8 +318,8 @@ def _replace_view(
         have = [(column, kind) for column, kind, _ in tables.described_columns(connection, name)]
         if have != list(columns[: len(have)]):
             grants = [(row[0], row[1], row[2]) for row in fetch(connection, _GRANTS, (tables.regclass(name),))]
-            execute(connection, sql.SQL("DROP VIEW {}").format(identifier(name)))
-    execute(connection, sql.SQL("CREATE OR REPLACE VIEW {} AS {}").format(identifier(name), definition))
+            execute_format(connection, "DROP VIEW {}", name)
+    execute_format(connection, "CREATE OR REPLACE VIEW {} AS {}", name, definition)
     for grantee, privilege, may_grant in grants:
         statement = sql.SQL("GRANT {} ON {} TO {}{}").format(
             sql.SQL(privilege),

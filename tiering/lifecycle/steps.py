@@ -17,19 +17,18 @@ from datetime import datetime
 from types import ModuleType
 
 from tiering import errors
-from tiering.lifecycle import archive, checkpoints, columns, files
+from tiering.lifecycle import archive, checkpoints, columns, expire, files
 from tiering.lifecycle.checkpoints import CheckpointReport
 from tiering.lifecycle.documents import collections as documents
-from tiering.lifecycle.documents import expire as document_expire
 from tiering.lifecycle.documents import hot_to_warm as document_hot_to_warm
 from tiering.lifecycle.documents import merge as document_merge
 from tiering.lifecycle.documents import warm_to_cold as document_warm_to_cold
 from tiering.lifecycle.plan.steps import Step
 from tiering.lifecycle.survey import dataset_named
-from tiering.lifecycle.tables import compress, expire, hot_to_warm, merge, warm_to_cold
+from tiering.lifecycle.tables import compress, hot_to_warm, merge, warm_to_cold
 from tiering.lifecycle.work import Work, retrying
 from tiering.model import Form, State, Transition
-from tiering.stores.ledger.records import MoveRecord
+from tiering.stores.ledger.records import STEPS, MoveRecord
 from tiering.stores.opening import Stores
 
 log = logging.getLogger(__name__)
@@ -45,7 +44,7 @@ EFFECTS: dict[tuple[Form, Transition], ModuleType] = {
     (Form.DOCUMENTS, Transition.MERGE): document_merge,
     (Form.DOCUMENTS, Transition.WARM_TO_COLD): document_warm_to_cold,
     (Form.DOCUMENTS, Transition.ARCHIVE): archive,
-    (Form.DOCUMENTS, Transition.EXPIRE): document_expire,
+    (Form.DOCUMENTS, Transition.EXPIRE): expire,
     (Form.FILES, Transition.ARCHIVE): files,
     (Form.FILES, Transition.EXPIRE): files,
 }
@@ -57,7 +56,6 @@ CHECKED = (Transition.HOT_TO_WARM, Transition.MERGE, Transition.WARM_TO_COLD)
 REACHES = {Step.SEAL: State.SEALED, Step.COPY: State.COPIED, Step.VERIFY: State.VERIFIED, Step.COMMIT: State.COMMITTED}
 """The state after each step. A check leaves the move SEALED and sets `checked` in its details."""
 
-ORDER = (State.PLANNED, *REACHES.values())
 NAMED_MAX = 5
 
 _retry_conflicts = retrying(errors.CommitConflict, attempts=8, pause=0.05)
@@ -149,8 +147,7 @@ def run_step(
     layout = functools.cache(lambda dataset: columns.record_layout(stores, dataset, owner))
     done: dict[int, StepResult] = {}
     leased: dict[int, errors.LeaseHeld] = {}
-    failed: list[int] = []
-    causes: list[Exception] = []
+    failed: dict[int, Exception] = {}
     with stores.ledger.leases(move_ids, owner) as leases:
         for move_id in move_ids:
             try:
@@ -160,15 +157,14 @@ def run_step(
             except errors.LeaseHeld as exc:
                 leased[move_id] = exc
             except Exception as exc:  # the other moves continue; all failures are raised at the end
-                failed.append(move_id)
-                causes.append(exc)
+                failed[move_id] = exc
     if seconds := {move_id: result.seconds for move_id, result in done.items() if result.seconds is not None}:
         stores.ledger.note_seconds(step, seconds)
     for result in done.values():
         if on_quarantine and result.report and result.record.state is State.QUARANTINED:
             on_quarantine(result.report)
-    outcome = Outcome(done, leased, dict(zip(failed, causes, strict=True)))
-    if causes:
+    outcome = Outcome(done, leased, failed)
+    if failed:
         raise UnitsFailed.of(outcome)
     return outcome
 
@@ -218,7 +214,7 @@ def _advance(work: Work, step: Step) -> StepResult:
         if state is record.state is State.COMMITTED:
             retire_source(work)
         return StepResult(record)
-    previous = ORDER[ORDER.index(state) - 1]
+    previous = STEPS[STEPS.index(state) - 1]
     if record.state is not previous:
         raise errors.PermanentError(
             state.lower(), str(record), f"the move is {record.state}, not {previous}", "Run the steps in order."

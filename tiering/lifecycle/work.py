@@ -17,9 +17,8 @@ from tiering import errors
 from tiering.lifecycle import columns
 from tiering.lifecycle.checkpoints import check_copy
 from tiering.lifecycle.columns import Layout
-from tiering.model import Column, Dataset, Fingerprint, Form, State, StorageClass, Tier, Transition
+from tiering.model import Column, Dataset, Fingerprint, Form, State, Tier, Transition
 from tiering.stores.bson.columns import document_columns
-from tiering.stores.lake.compact import change_files, lock_publisher
 from tiering.stores.ledger import units as ledger
 from tiering.stores.ledger.records import MoveRecord, UnitRecord
 from tiering.stores.ledger.survey import rows_before
@@ -52,15 +51,6 @@ def require_no_hold(work: Work, connection: Connection) -> None:
         raise errors.HeldError(
             "expire", str(work.unit), f"under legal hold: {reason}", "Lift the hold first: `tiering hold lift`."
         )
-
-
-def retire_object(work: Work, connection: Connection, unit: UnitRecord) -> None:
-    """Remove a cold unit's file from the Iceberg table and trash its object, in the commit's transaction."""
-    name = work.dataset.name
-    lock_publisher(connection, name)
-    if unit.storage_class is not StorageClass.DEEP_ARCHIVE:  # such a file was removed when it was archived
-        change_files(connection, work.stores.lake, name, remove=[unit.location])
-    work.trash(connection, "lake", unit.location, unit.size_bytes)
 
 
 @dataclass(frozen=True, slots=True)

@@ -22,7 +22,7 @@ from tiering.stores.postgres import copy as pgcopy
 from tiering.stores.postgres import fingerprint as pghash
 from tiering.stores.postgres import partitions as tables
 from tiering.stores.postgres.adopt import adopt_rows
-from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS, execute, fetch_one, identifier, names
+from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS, execute_format, fetch_one, identifier, names
 from tiering.stores.postgres.locks import lock_exclusively
 from tiering.stores.warm.rehydrate import forget_copy
 
@@ -59,7 +59,7 @@ def copy(work: Work) -> MoveRecord:
             relation = work.stores.warm_tables.relation(connection, work.dataset, old, stored)
             _insert(connection, stage, relation, stored)
         _overlay(connection, stage, late, work, columns)
-        execute(connection, sql.SQL("ANALYZE {}").format(identifier(stage)))
+        execute_format(connection, "ANALYZE {}", stage)
         rows = fetch_one(connection, sql.SQL("SELECT count(*) FROM {}").format(identifier(stage)))
     assert rows is not None
     work = work.at(work.advance_and_commit(State.SEALED, row_count=rows[0], details={"stage": stage, "late": late}))
@@ -148,19 +148,13 @@ def _load_cold(work: Work, old: UnitRecord, stage: str, columns: tuple[Column, .
 
 def _insert(connection: Connection, stage: str, relation: sql.Composable, columns: tuple[Column, ...]) -> None:
     listed = names([c.name for c in columns])
-    execute(
-        connection,
-        sql.SQL("INSERT INTO {} ({}) SELECT {} FROM {}").format(identifier(stage), listed, listed, relation),
-    )
+    execute_format(connection, "INSERT INTO {} ({}) SELECT {} FROM {}", stage, listed, listed, relation)
 
 
 def _overlay(connection: Connection, stage: str, late: str, work: Work, columns: tuple[Column, ...]) -> None:
     """Upsert the late rows into the stage table by key."""
     same = sql.SQL(" AND ").join(sql.SQL("s.{0} = l.{0}").format(sql.Identifier(name)) for name in work.dataset.key)
-    execute(
-        connection,
-        sql.SQL("DELETE FROM {} s USING {} l WHERE {}").format(identifier(stage), identifier(late), same),
-    )
+    execute_format(connection, "DELETE FROM {} s USING {} l WHERE {}", stage, late, same)
     _insert(connection, stage, identifier(late), columns)
 
 

@@ -14,7 +14,7 @@ from psycopg2 import sql
 from psycopg2.extensions import connection as Connection
 
 from tiering.model import LakeColumn
-from tiering.stores.postgres.connection import execute, fetch, fetch_one, identifier
+from tiering.stores.postgres.connection import execute, execute_format, fetch, fetch_one
 from tiering.stores.postgres.partitions import numbered_columns, regclass
 
 _TAG = "tiering field "
@@ -118,10 +118,8 @@ def follow(connection: Connection, table: str, wanted: Sequence[Wanted]) -> None
             if not_null and column.is_nullable:
                 _alter(connection, table, "ALTER COLUMN {} DROP NOT NULL", column.name)
         if tagged.get(column.field_id) != column.name:
-            comment = sql.SQL("COMMENT ON COLUMN {} IS {}").format(
-                sql.Identifier(*table.split(".", 1), column.name), sql.Literal(f"{_TAG}{column.field_id}")
-            )
-            execute(connection, comment)
+            qualified = sql.Identifier(*table.split(".", 1), column.name)
+            execute_format(connection, "COMMENT ON COLUMN {} IS {}", qualified, sql.Literal(f"{_TAG}{column.field_id}"))
 
 
 def _existing(connection: Connection, table: str, wanted: Sequence[Wanted]) -> dict[int, str]:
@@ -136,6 +134,5 @@ def _rename(connection: Connection, table: str, old: str, new: str) -> None:
     _alter(connection, table, "RENAME COLUMN {} TO {}", old, sql.Identifier(new))
 
 
-def _alter(connection: Connection, table: str, clause: str, *parts: str | sql.Composable) -> None:
-    safe = [sql.Identifier(part) if isinstance(part, str) else part for part in parts]
-    execute(connection, sql.SQL("ALTER TABLE {} " + clause).format(identifier(table), *safe))
+def _alter(connection: Connection, table: str, clause: str, column: str, *parts: sql.Composable) -> None:
+    execute_format(connection, "ALTER TABLE {} " + clause, table, sql.Identifier(column), *parts)

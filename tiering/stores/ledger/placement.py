@@ -7,7 +7,6 @@ place. `lifecycle/plan/placement.py` makes the decisions.
 from __future__ import annotations
 
 import json
-from collections.abc import Sequence
 from dataclasses import asdict
 
 from psycopg2.extensions import connection as Connection
@@ -37,13 +36,8 @@ def put_pin(connection: Connection, pin: Pin, expected: Pin | None) -> bool:
 
     Without the comparison, two concurrent placement runs could each start a residency and change the shift twice.
     """
-    values = (
-        pin.shift_seconds,
-        json.dumps([asdict(term) for term in pin.terms]),
-        pin.decided_at,
-        pin.until,
-        *_key(pin),
-    )
+    key = (pin.dataset, pin.begin, pin.symbol, pin.transition)
+    values = (pin.shift_seconds, json.dumps([asdict(term) for term in pin.terms]), pin.decided_at, pin.until, *key)
     if expected is None:
         statement = """INSERT INTO tiering.pin (shift_seconds, terms, decided_at, until_at,
                                                 dataset, begin_at, symbol, transition)
@@ -54,7 +48,3 @@ def put_pin(connection: Connection, pin: Pin, expected: Pin | None) -> bool:
                      AND shift_seconds = %s AND decided_at = %s AND until_at = %s"""
     previous = (expected.shift_seconds, expected.decided_at, expected.until)
     return execute(connection, statement, (*values, *previous)) == 1
-
-
-def _key(pin: Pin) -> Sequence[object]:
-    return (pin.dataset, pin.begin, pin.symbol, pin.transition)

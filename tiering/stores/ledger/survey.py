@@ -11,11 +11,11 @@ from typing import Any
 from psycopg2 import sql
 from psycopg2.extensions import connection as Connection
 
-from tiering.model import StorageClass, Tier, Unit
+from tiering.model import Unit
 from tiering.stores.ledger.records import UnitRecord
-from tiering.stores.ledger.units import LEASE_SPACE
+from tiering.stores.ledger.units import LEASE_SPACE, unit_record
 from tiering.stores.postgres.connection import fetch, fetch_one, fetch_value, identifier
-from tiering.stores.postgres.partitions import regclass
+from tiering.stores.postgres.partitions import is_dated, regclass
 
 PROBES_MAX = 100
 """Tables probed per statement. Longer statements cost more in planning than they save in round trips."""
@@ -62,25 +62,15 @@ def filled(connection: Connection, tables: Sequence[str]) -> set[str]:
 
 def newest_in(connection: Connection, table: str, time_column: str) -> datetime | None:
     """Return the newest time in a table, ignoring times outside the supported range of years."""
-    row = fetch_one(
-        connection,
-        sql.SQL("SELECT max({ts}) FROM {t} WHERE {ts} < '9999-01-01' AND {ts} >= '0001-01-02'").format(
-            ts=sql.Identifier(time_column), t=identifier(table)
-        ),
-    )
+    statement = sql.SQL("SELECT max({}) FROM {} WHERE {}")
+    row = fetch_one(connection, statement.format(sql.Identifier(time_column), identifier(table), is_dated(time_column)))
     return row[0] if row else None
 
 
 def undated_rows(connection: Connection, table: str, time_column: str) -> int:
     """Count the rows whose time is outside the supported range of years. They belong to no unit and never move."""
-    return int(
-        fetch_value(
-            connection,
-            sql.SQL("SELECT count(*) FROM {t} WHERE {ts} >= '9999-01-01' OR {ts} < '0001-01-02'").format(
-                ts=sql.Identifier(time_column), t=identifier(table)
-            ),
-        )
-    )
+    statement = sql.SQL("SELECT count(*) FROM {} WHERE NOT ({})").format(identifier(table), is_dated(time_column))
+    return int(fetch_value(connection, statement))
 
 
 def homes(
@@ -92,26 +82,13 @@ def homes(
     """
     rows = fetch(
         connection,
-        """SELECT begin_at, end_at, generation, tier, location, is_compressed, row_count, size_bytes, storage_class,
-                  changed_at
+        """SELECT begin_at, end_at, generation, tier, location, is_compressed, row_count, size_bytes, NULL, '',
+                  storage_class, changed_at
            FROM tiering.unit WHERE dataset = %s AND begin_at >= coalesce(%s, '-infinity'::timestamptz)
              AND begin_at < coalesce(%s, 'infinity'::timestamptz) ORDER BY begin_at""",
         (dataset, *within),
     )
-    tiers, classes = {str(tier): tier for tier in Tier}, {str(name): name for name in StorageClass}
-    return [
-        UnitRecord(
-            Unit(dataset, begin, end, generation),
-            tiers[tier],
-            location,
-            is_compressed,
-            row_count,
-            size_bytes,
-            storage_class=classes[storage],
-            changed_at=changed,
-        )
-        for begin, end, generation, tier, location, is_compressed, row_count, size_bytes, storage, changed in rows
-    ]
+    return [unit_record(dataset, row) for row in rows]
 
 
 def rows_before(connection: Connection, unit: Unit) -> int | None:

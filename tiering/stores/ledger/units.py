@@ -32,8 +32,14 @@ from tiering.stores.postgres.connection import Postgres, execute, fetch, fetch_o
 LEASE_SPACE = 0x7 << 28
 """The first of our two advisory lock keys, chosen to avoid collisions with applications' locks."""
 
+Leases = dict[int, MoveRecord | errors.LeaseHeld | errors.NotFound]
+"""Move id → the leased move, or the error that prevented its lease."""
+
 _MOVE_COLUMNS = """move_id, dataset, begin_at, end_at, generation, transition, state, source, target, details,
     row_count, bytes_before, bytes_after, checkpoints_passed, stage_seconds, problem, forced_because, lease_epoch"""
+
+# Calling an enum is slow enough to show when listing thousands of units.
+_TIERS, _CLASSES = {str(tier): tier for tier in Tier}, {str(name): name for name in StorageClass}
 
 
 def _move(row: Sequence[Any]) -> MoveRecord:
@@ -82,11 +88,8 @@ class Ledger:
             (unit.dataset, unit.begin, [str(state) for state in OPEN_STATES]),
         )
         if move_id is None:  # another scheduler has committed it since we planned
-            move_id = fetch_value(
-                connection,
-                "SELECT max(move_id) FROM tiering.move WHERE dataset = %s AND begin_at = %s",
-                (unit.dataset, unit.begin),
-            )
+            latest = "SELECT max(move_id) FROM tiering.move WHERE dataset = %s AND begin_at = %s"
+            move_id = fetch_value(connection, latest, (unit.dataset, unit.begin))
         return int(move_id)
 
     def move(self, move_id: int) -> MoveRecord:
@@ -130,10 +133,8 @@ class Ledger:
             yield held_move
 
     @contextlib.contextmanager
-    def leases(
-        self, move_ids: Sequence[int], owner: str
-    ) -> Iterator[dict[int, MoveRecord | errors.LeaseHeld | errors.NotFound]]:
-        """Hold the leases of several moves on one connection. Moves that could not be leased map to an error.
+    def leases(self, move_ids: Sequence[int], owner: str) -> Iterator[Leases]:
+        """Hold the leases of several moves on one connection.
 
         The locks end with the connection, so a killed run blocks nobody. The epoch is the fencing token: a run that
         only seemed dead cannot advance a move after another run has taken over.
@@ -279,10 +280,9 @@ class Ledger:
 
     def knows(self, dataset: str) -> bool:
         """Return whether any move of a dataset was ever recorded."""
+        statement = "SELECT EXISTS (SELECT 1 FROM tiering.move WHERE dataset = %s)"
         with self.database.transaction("find moves of", dataset) as connection:
-            return bool(
-                fetch_value(connection, "SELECT EXISTS (SELECT 1 FROM tiering.move WHERE dataset = %s)", (dataset,))
-            )
+            return bool(fetch_value(connection, statement, (dataset,)))
 
     # -- trash, holds, audit -------------------------------------------------------------------------------
 
@@ -348,21 +348,16 @@ class Ledger:
         return [HoldRecord(*row) for row in rows]
 
 
-def _lease(
-    connection: Connection, move_ids: Sequence[int], owner: str
-) -> dict[int, MoveRecord | errors.LeaseHeld | errors.NotFound]:
-    locked = fetch(
-        connection,
-        "SELECT id FROM unnest(%s::int[]) AS id WHERE pg_try_advisory_lock(%s, id)",
-        (list(move_ids), LEASE_SPACE),
-    )
+def _lease(connection: Connection, move_ids: Sequence[int], owner: str) -> Leases:
+    try_locks = "SELECT id FROM unnest(%s::int[]) AS id WHERE pg_try_advisory_lock(%s, id)"
+    locked = fetch(connection, try_locks, (list(move_ids), LEASE_SPACE))
     rows = fetch(
         connection,
         f"""UPDATE tiering.move SET lease_epoch = lease_epoch + 1, lease_owner = %s
             WHERE move_id = ANY(%s) RETURNING {_MOVE_COLUMNS}""",
         (owner, [move_id for (move_id,) in locked]),
     )
-    leased: dict[int, MoveRecord | errors.LeaseHeld | errors.NotFound] = {row[0]: _move(row) for row in rows}
+    leased: Leases = {row[0]: _move(row) for row in rows}
     if len(leased) < len(move_ids):
         known = "SELECT move_id, lease_owner FROM tiering.move WHERE move_id = ANY(%s)"
         holders = dict(fetch(connection, known, (list(move_ids),)))
@@ -404,25 +399,19 @@ def units(
     rows = fetch(
         connection,
         """SELECT begin_at, end_at, generation, tier, location, is_compressed, row_count, size_bytes,
-                  CASE WHEN %(fingerprints)s THEN fingerprint END, coalesce(sha256, ''), storage_class
+                  CASE WHEN %(fingerprints)s THEN fingerprint END, coalesce(sha256, ''), storage_class, NULL
            FROM tiering.unit WHERE dataset = %(dataset)s
              AND (%(begin)s::timestamptz IS NULL OR begin_at = %(begin)s) ORDER BY begin_at""",
         {"dataset": dataset, "begin": begin, "fingerprints": fingerprints},
     )
-    return [
-        UnitRecord(
-            unit=Unit(dataset, row[0], row[1], row[2]),
-            tier=Tier(row[3]),
-            location=row[4],
-            is_compressed=row[5],
-            row_count=row[6],
-            size_bytes=row[7],
-            fingerprint=fingerprint_from_json(row[8]),
-            sha256=row[9],
-            storage_class=StorageClass(row[10]),
-        )
-        for row in rows
-    ]
+    return [unit_record(dataset, row) for row in rows]
+
+
+def unit_record(dataset: str, row: Sequence[Any]) -> UnitRecord:
+    """Convert a row of tiering.unit whose columns are in the order of `UnitRecord`'s fields."""
+    begin, end, generation, tier, location, is_compressed, rows, size, fingerprint, sha256, kind, at = row
+    unit, parsed = Unit(dataset, begin, end, generation), fingerprint_from_json(fingerprint)
+    return UnitRecord(unit, _TIERS[tier], location, is_compressed, rows, size, parsed, sha256, _CLASSES[kind], at)
 
 
 def held(connection: Connection, unit: Unit) -> str:

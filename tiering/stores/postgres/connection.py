@@ -90,11 +90,11 @@ def mapped(operation: str, subject: str) -> Iterator[None]:
         raise translate(exc, operation, subject) from exc
 
 
-def family_of(code: str) -> tuple[type[errors.TieringError], str]:
+def family_of(code: str, server: str = "the server") -> tuple[type[errors.TieringError], str]:
     """Return the exception class and hint for an SQLSTATE, from any driver."""
     for prefix, family, hint in _BY_CODE:
         if code.startswith(prefix):
-            return family, hint.format("the server")
+            return family, hint.format(server)
     return errors.PermanentError, "Read the server's message; nothing was changed."
 
 
@@ -105,11 +105,9 @@ def translate(exc: psycopg2.Error, operation: str, subject: str) -> errors.Tieri
     """
     code = exc.pgcode or ""
     detail = " ".join(str(exc).split()) or type(exc).__name__
-    for prefix, family, hint in _BY_CODE:
-        if code.startswith(prefix):
-            return family(operation, subject, detail, hint.format(_server_of(exc)))
     if code:
-        return errors.PermanentError(operation, subject, detail, "Read the server's message; nothing was changed.")
+        family, hint = family_of(code, _server_of(exc))
+        return family(operation, subject, detail, hint)
     if isinstance(exc, psycopg2.OperationalError | psycopg2.InterfaceError | psycopg2.DatabaseError):
         if "authentication failed" in detail or "no password supplied" in detail or "no pg_hba.conf" in detail:
             return errors.AccessDenied(operation, subject, detail, _BY_CODE[0][2])
@@ -267,6 +265,12 @@ def execute(connection: Connection, statement: str | sql.Composable, arguments: 
     with connection.cursor() as cursor:
         cursor.execute(statement, arguments)
         return int(cursor.rowcount)
+
+
+def execute_format(connection: Connection, template: str, *parts: str | sql.Composable) -> None:
+    """Fill the template's `{}` and run it, for DDL, which takes no parameters. A plain string is a table name."""
+    quoted = [identifier(part) if isinstance(part, str) else part for part in parts]
+    execute(connection, sql.SQL(template).format(*quoted))
 
 
 def fetch(connection: Connection, statement: str | sql.Composable, arguments: Any = None) -> list[tuple[Any, ...]]:

@@ -8,7 +8,7 @@ from datetime import datetime
 from psycopg2 import sql
 from psycopg2.extensions import connection as Connection
 
-from tiering.stores.postgres.connection import execute, fetch, identifier
+from tiering.stores.postgres.connection import execute, execute_format, fetch, identifier
 from tiering.stores.postgres.partitions import regclass
 
 NOTE = "without a row at "
@@ -49,7 +49,7 @@ def drop_empty(connection: Connection, parent: str, tables: Collection[str]) -> 
         execute(connection, lock.format(sql.SQL(", ").join(map(identifier, empty))))
     # Check again: until that lock, a row could be inserted directly into a partition.
     if empty := _still_empty(connection, parent, empty):
-        execute(connection, sql.SQL("DROP TABLE {}").format(sql.SQL(", ").join(map(identifier, empty))))
+        execute_format(connection, "DROP TABLE {}", sql.SQL(", ").join(map(identifier, empty)))
     return empty
 
 

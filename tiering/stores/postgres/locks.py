@@ -9,11 +9,10 @@ from __future__ import annotations
 import time
 from collections.abc import Sequence
 
-from psycopg2 import sql
 from psycopg2.extensions import connection as Connection
 
 from tiering import errors
-from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS, execute, fetch, identifier
+from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS, execute_format, fetch
 from tiering.stores.postgres.partitions import regclass
 
 _PAUSE_SECONDS = 0.01
@@ -37,7 +36,7 @@ def lock_exclusively(connection: Connection, *tables: str) -> None:
         time.sleep(_PAUSE_SECONDS)
         awaited &= _holders(connection, tables)
     for table in tables:
-        execute(connection, sql.SQL("LOCK TABLE ONLY {} IN ACCESS EXCLUSIVE MODE").format(identifier(table)))
+        execute_format(connection, "LOCK TABLE ONLY {} IN ACCESS EXCLUSIVE MODE", table)
 
 
 def _holders(connection: Connection, tables: Sequence[str]) -> set[tuple[str, str]]:

@@ -17,7 +17,7 @@ from psycopg2.extensions import connection as Connection
 
 from tiering import errors
 from tiering.model import Dataset, Unit
-from tiering.stores.postgres.connection import execute, fetch, fetch_one, fetch_value, identifier
+from tiering.stores.postgres.connection import execute_format, fetch, fetch_one, fetch_value, identifier
 
 _FIRST, _LAST = (instant.replace(tzinfo=UTC) for instant in (datetime.min, datetime.max))
 _WITHOUT_BOUND = {"MINVALUE": _FIRST, "-infinity": _FIRST, "MAXVALUE": _LAST, "infinity": _LAST}
@@ -187,15 +187,15 @@ def _bounds(bound: str, name: str) -> tuple[datetime | None, datetime | None]:
 
 def create_like(connection: Connection, table: str, like: str, unit: Unit, time_column: str) -> None:
     """Create a standalone table like `like`, with a CHECK on the unit's bounds, unless it exists."""
-    statement = sql.SQL("CREATE TABLE IF NOT EXISTS {} (LIKE {} INCLUDING ALL EXCLUDING IDENTITY, CHECK ({}))")
-    execute(connection, statement.format(identifier(table), identifier(like), within(unit, time_column)))
+    statement = "CREATE TABLE IF NOT EXISTS {} (LIKE {} INCLUDING ALL EXCLUDING IDENTITY, CHECK ({}))"
+    execute_format(connection, statement, table, like, within(unit, time_column))
 
 
 def create_partition(connection: Connection, table: str, parent: str, unit: Unit, time_column: str) -> None:
     """Create an empty partition with a CHECK on its bounds. This is cheaper for the server than attaching one."""
-    statement = sql.SQL("CREATE TABLE {} PARTITION OF {} (CHECK ({})) FOR VALUES FROM ({}) TO ({})")
+    statement = "CREATE TABLE {} PARTITION OF {} (CHECK ({})) FOR VALUES FROM ({}) TO ({})"
     bounds = sql.Literal(unit.begin), sql.Literal(unit.end)
-    execute(connection, statement.format(identifier(table), identifier(parent), within(unit, time_column), *bounds))
+    execute_format(connection, statement, table, parent, within(unit, time_column), *bounds)
 
 
 def within(unit: Unit, time_column: str) -> sql.Composed:
@@ -207,12 +207,8 @@ def within(unit: Unit, time_column: str) -> sql.Composed:
 def attach(connection: Connection, parent: str, table: str, unit: Unit) -> None:
     """Attach a standalone table as the unit's partition. Its CHECK constraint avoids a scan."""
     fit(connection, parent, table)
-    execute(
-        connection,
-        sql.SQL("ALTER TABLE {} ATTACH PARTITION {} FOR VALUES FROM ({}) TO ({})").format(
-            identifier(parent), identifier(table), sql.Literal(unit.begin), sql.Literal(unit.end)
-        ),
-    )
+    statement = "ALTER TABLE {} ATTACH PARTITION {} FOR VALUES FROM ({}) TO ({})"
+    execute_format(connection, statement, parent, table, sql.Literal(unit.begin), sql.Literal(unit.end))
 
 
 def fit(connection: Connection, parent: str, table: str) -> None:
@@ -228,7 +224,7 @@ def fit(connection: Connection, parent: str, table: str) -> None:
             change = sql.SQL("ALTER COLUMN {} DROP EXPRESSION").format(column)
         else:
             continue
-        execute(connection, sql.SQL("ALTER TABLE {} {}").format(identifier(table), change))
+        execute_format(connection, "ALTER TABLE {} {}", table, change)
 
 
 def generated_kinds(connection: Connection, table: str) -> dict[str, str]:
@@ -258,17 +254,14 @@ def copy_collations(connection: Connection, table: str, like: str) -> None:
              AND own.attcollation NOT IN (0, other.attcollation) ORDER BY own.attnum""",
         (regclass(table), regclass(like)),
     )
-    statement = sql.SQL("ALTER TABLE {} ALTER COLUMN {} TYPE {} COLLATE {}")
+    statement = "ALTER TABLE {} ALTER COLUMN {} TYPE {} COLLATE {}"
     for name, pg_type, *collation in rows:
-        execute(
-            connection,
-            statement.format(identifier(table), sql.Identifier(name), sql.SQL(pg_type), sql.Identifier(*collation)),
-        )
+        execute_format(connection, statement, table, sql.Identifier(name), sql.SQL(pg_type), sql.Identifier(*collation))
 
 
 def detach(connection: Connection, parent: str, table: str) -> None:
     """Detach a partition, keeping its rows. Waits for its writers, up to the transaction's lock_timeout."""
-    execute(connection, sql.SQL("ALTER TABLE {} DETACH PARTITION {}").format(identifier(parent), identifier(table)))
+    execute_format(connection, "ALTER TABLE {} DETACH PARTITION {}", parent, table)
 
 
 def add_bounds_check(connection: Connection, table: str, unit: Unit, time_column: str) -> bool:
@@ -285,15 +278,15 @@ def add_bounds_check(connection: Connection, table: str, unit: Unit, time_column
     )
     if is_stated:
         return False
-    execute(connection, sql.SQL("ALTER TABLE {} DROP CONSTRAINT IF EXISTS tiering_bounds").format(identifier(table)))
+    execute_format(connection, "ALTER TABLE {} DROP CONSTRAINT IF EXISTS tiering_bounds", table)
     statement = "ALTER TABLE {} ADD CONSTRAINT tiering_bounds CHECK ({}) NOT VALID"
-    execute(connection, sql.SQL(statement).format(identifier(table), within(unit, time_column)))
+    execute_format(connection, statement, table, within(unit, time_column))
     return True
 
 
 def validate_bounds(connection: Connection, table: str) -> None:
     """Validate the bounds constraint with one scan, under a lock that allows reads and writes."""
-    execute(connection, sql.SQL("ALTER TABLE {} VALIDATE CONSTRAINT tiering_bounds").format(identifier(table)))
+    execute_format(connection, "ALTER TABLE {} VALIDATE CONSTRAINT tiering_bounds", table)
 
 
 def drop_foreign_keys(connection: Connection, table: str) -> None:
@@ -304,9 +297,7 @@ def drop_foreign_keys(connection: Connection, table: str) -> None:
         (regclass(table),),
     )
     for (name,) in keys:
-        execute(
-            connection, sql.SQL("ALTER TABLE {} DROP CONSTRAINT {}").format(identifier(table), sql.Identifier(name))
-        )
+        execute_format(connection, "ALTER TABLE {} DROP CONSTRAINT {}", table, sql.Identifier(name))
 
 
 def rename(connection: Connection, table: str, to: str) -> None:
@@ -314,17 +305,16 @@ def rename(connection: Connection, table: str, to: str) -> None:
     schema, name = to.split(".", 1)
     old_schema, old_name = table.split(".", 1)
     if schema != old_schema:
-        execute(connection, sql.SQL("ALTER TABLE {} SET SCHEMA {}").format(identifier(table), sql.Identifier(schema)))
+        execute_format(connection, "ALTER TABLE {} SET SCHEMA {}", table, sql.Identifier(schema))
     if name != old_name:
-        execute(
-            connection,
-            sql.SQL("ALTER TABLE {} RENAME TO {}").format(sql.Identifier(schema, old_name), sql.Identifier(name)),
+        execute_format(
+            connection, "ALTER TABLE {} RENAME TO {}", sql.Identifier(schema, old_name), sql.Identifier(name)
         )
 
 
 def lock(connection: Connection, table: str, mode: str) -> None:
     """Lock a table in a LOCK TABLE `mode` until the transaction ends, waiting up to its lock_timeout."""
-    execute(connection, sql.SQL("LOCK TABLE {} IN {} MODE").format(identifier(table), sql.SQL(mode)))
+    execute_format(connection, "LOCK TABLE {} IN {} MODE", table, sql.SQL(mode))
 
 
 def fence(connection: Connection, table: str) -> None:
@@ -334,7 +324,7 @@ def fence(connection: Connection, table: str) -> None:
         ("sealed_table", "BEFORE TRUNCATE ON {} FOR EACH STATEMENT"),
     ):
         statement = "CREATE OR REPLACE TRIGGER {} " + when + " EXECUTE FUNCTION tiering.refuse_sealed_write()"
-        execute(connection, sql.SQL(statement).format(sql.Identifier(name), identifier(table)))
+        execute_format(connection, statement, sql.Identifier(name), table)
 
 
 def references_to(connection: Connection, table: str) -> list[str]:
@@ -351,14 +341,12 @@ def references_to(connection: Connection, table: str) -> list[str]:
 
 def drop(connection: Connection, table: str) -> None:
     """Drop a table if it exists. Only the sweep may call this on a former copy of a unit."""
-    execute(connection, sql.SQL("DROP TABLE IF EXISTS {}").format(identifier(table)))
+    execute_format(connection, "DROP TABLE IF EXISTS {}", table)
 
 
 def size_bytes(connection: Connection, table: str) -> int:
     """Return a table's size including indexes and TOAST; 0 if it does not exist."""
-    return int(
-        fetch_value(connection, "SELECT coalesce(pg_total_relation_size(to_regclass(%s)), 0)", (regclass(table),))
-    )
+    return int(fetch_value(connection, "SELECT pg_total_relation_size(to_regclass(%s))", (regclass(table),)) or 0)
 
 
 def numbered_columns(connection: Connection, table: str) -> list[tuple[int, str, str, bool]]:
@@ -426,17 +414,14 @@ def late_counts(connection: Connection, dataset: Dataset) -> list[tuple[datetime
     sees them.
     """
     step = "hour" if dataset.unit.hours else "day"
-    return fetch(
-        connection,
-        sql.SQL(
-            """SELECT date_trunc({step}, {ts}, 'UTC'), count(*) FROM {late}
-               WHERE {ts} >= '0001-01-02' AND {ts} < '9999-01-01' GROUP BY 1 ORDER BY 1"""
-        ).format(
-            step=sql.Literal(step),
-            ts=sql.Identifier(dataset.time_column),
-            late=identifier(late_partition(dataset.name)),
-        ),
-    )
+    statement = sql.SQL("SELECT date_trunc({}, {}, 'UTC'), count(*) FROM {} WHERE {} GROUP BY 1 ORDER BY 1")
+    time, late = sql.Identifier(dataset.time_column), identifier(late_partition(dataset.name))
+    return fetch(connection, statement.format(sql.Literal(step), time, late, is_dated(dataset.time_column)))
+
+
+def is_dated(time_column: str) -> sql.Composed:
+    """Return the condition for rows whose time is within the supported range of years."""
+    return sql.SQL("{0} >= '0001-01-02' AND {0} < '9999-01-01'").format(sql.Identifier(time_column))
 
 
 def has_rows(connection: Connection, table: str) -> bool:

@@ -18,7 +18,7 @@ from psycopg2.extensions import connection as Connection
 from tiering.model import Column, Dataset, Unit
 from tiering.stores.ledger.records import UnitRecord
 from tiering.stores.postgres import partitions as tables
-from tiering.stores.postgres.connection import execute, identifier, names
+from tiering.stores.postgres.connection import execute, execute_format, identifier, names
 
 SEGMENT_ROWS = 1000
 """Maximum rows per segment: enough to compress well, few enough that reading one symbol's day is cheap."""
@@ -81,20 +81,10 @@ class NativeWarm:
 
     def install(self, connection: Connection, dataset: Dataset, columns: Sequence[Column]) -> None:
         """Create `warm.x` with the hot table's columns, and `warm.x_packed` with arrays for the non-group columns."""
-        execute(
-            connection,
-            sql.SQL("CREATE TABLE IF NOT EXISTS {} ({}) PARTITION BY RANGE ({})").format(
-                identifier(tables.warm_parent(dataset.name)),
-                definition(dataset, columns),
-                sql.Identifier(dataset.time_column),
-            ),
-        )
-        execute(
-            connection,
-            sql.SQL("CREATE TABLE IF NOT EXISTS {} ({}) PARTITION BY RANGE (unit_begin)").format(
-                identifier(_compressed_parent(dataset)), _compressed_definition(dataset, columns)
-            ),
-        )
+        create = "CREATE TABLE IF NOT EXISTS {} ({}) PARTITION BY RANGE ({})"
+        time, begin = sql.Identifier(dataset.time_column), sql.SQL("unit_begin")
+        execute_format(connection, create, tables.warm_parent(dataset.name), definition(dataset, columns), time)
+        execute_format(connection, create, _compressed_parent(dataset), _compressed_definition(dataset, columns), begin)
 
     def compressed_types(self, dataset: Dataset, columns: Sequence[Column]) -> dict[str, str]:
         """Return an array type for every column except the grouping columns."""
@@ -110,14 +100,10 @@ class NativeWarm:
 
     def every_row(self, dataset: Dataset, columns: Sequence[Column], *, within: bool = False) -> list[sql.Composable]:
         """Return one SELECT over the heap partitions and one over the compressed ones."""
-        plain = sql.SQL("SELECT {} FROM {}").format(
-            names([c.name for c in columns]), identifier(tables.warm_parent(dataset.name))
-        )
         compressed = decompressed(_compressed_parent(dataset), dataset, columns)
-        return [
-            plain,
-            compressed + sql.SQL(" WHERE p.unit_begin >= $1 AND p.unit_begin < $2") if within else compressed,
-        ]
+        if within:
+            compressed += sql.SQL(" WHERE p.unit_begin >= $1 AND p.unit_begin < $2")
+        return [select_all(tables.warm_parent(dataset.name), columns), compressed]
 
     def put(self, connection: Connection, dataset: Dataset, unit: Unit, table: str) -> str:
         """Rename the table into the warm schema, block writes to it and attach it."""
@@ -140,17 +126,10 @@ class NativeWarm:
         """Write the unit's segments to a table in the staging schema."""
         stage = tables.stage_table(unit, "packed")
         tables.drop(connection, stage)
-        execute(
-            connection,
-            sql.SQL("CREATE TABLE {} (LIKE {} INCLUDING ALL, CHECK (unit_begin >= {} AND unit_begin < {}))").format(
-                identifier(stage),
-                identifier(_compressed_parent(dataset)),
-                sql.Literal(unit.begin),
-                sql.Literal(unit.end),
-            ),
-        )
+        create = "CREATE TABLE {} (LIKE {} INCLUDING ALL, CHECK ({}))"
+        execute_format(connection, create, stage, _compressed_parent(dataset), tables.within(unit, "unit_begin"))
         execute(connection, _compress_statement(dataset, unit, record.location, stage, columns))
-        execute(connection, sql.SQL("ANALYZE {}").format(identifier(stage)))
+        execute_format(connection, "ANALYZE {}", stage)
         return stage
 
     def swap_compressed(
@@ -178,15 +157,15 @@ class NativeWarm:
 
 def definition(dataset: Dataset, columns: Sequence[Column]) -> sql.Composed:
     """Return the column and key definitions of the hot table, which may be in another database."""
-    parts = [
-        sql.SQL("{} {}{}").format(
-            sql.Identifier(c.name), sql.SQL(c.pg_type), sql.SQL("" if c.nullable else " NOT NULL")
-        )
-        for c in columns
-    ]
+    parts = [_column(c.name, c.pg_type if c.nullable else f"{c.pg_type} NOT NULL") for c in columns]
     if not any(c.nullable for c in columns if c.name in dataset.key):
         parts.append(sql.SQL("PRIMARY KEY ({})").format(names(dataset.key)))
     return sql.SQL(", ").join(parts)
+
+
+def select_all(table: str, columns: Sequence[Column]) -> sql.Composed:
+    """Build the SELECT of the given columns of a table."""
+    return sql.SQL("SELECT {} FROM {}").format(names([c.name for c in columns]), identifier(table))
 
 
 def decompressed(table: str, dataset: Dataset, columns: Sequence[Column]) -> sql.Composed:
@@ -240,6 +219,10 @@ def _compress_statement(
     )
 
 
+def _column(name: str, kind: str) -> sql.Composed:
+    return sql.SQL("{} {}").format(sql.Identifier(name), sql.SQL(kind))
+
+
 def _group(dataset: Dataset) -> list[str]:
     return [name for name in dataset.key if name != dataset.time_column]
 
@@ -260,8 +243,6 @@ def _compressed_types(dataset: Dataset, columns: Sequence[Column]) -> list[tuple
 
 def _compressed_definition(dataset: Dataset, columns: Sequence[Column]) -> sql.Composed:
     own = sql.SQL("unit_begin timestamptz NOT NULL, segment integer NOT NULL, row_count integer NOT NULL")
-    rest = [
-        sql.SQL("{} {}").format(sql.Identifier(n), sql.SQL(kind)) for n, kind in _compressed_types(dataset, columns)
-    ]
+    rest = [_column(name, kind) for name, kind in _compressed_types(dataset, columns)]
     key = sql.SQL("PRIMARY KEY ({})").format(names([*_group(dataset), "unit_begin", "segment"]))
     return sql.SQL(", ").join([own, *rest, key])

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Sequence
-from datetime import UTC, datetime, timedelta
+from datetime import timedelta
 from typing import Any
 
 from psycopg2 import sql
@@ -19,13 +19,19 @@ from psycopg2.extensions import connection as Connection
 
 from tiering import errors
 from tiering.model import Column, Dataset, Unit
+from tiering.policy.spans import EPOCH
 from tiering.stores.ledger.records import UnitRecord
 from tiering.stores.postgres import partitions as tables
-from tiering.stores.postgres.connection import Postgres, execute, fetch_one, fetch_value, identifier, names
+from tiering.stores.postgres.connection import (
+    Postgres,
+    execute,
+    execute_format,
+    fetch_one,
+    fetch_value,
+    identifier,
+)
 from tiering.stores.postgres.partitions import regclass
-from tiering.stores.warm.native import NativeWarm, WarmTables, definition
-
-EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
+from tiering.stores.warm.native import NativeWarm, WarmTables, definition, select_all
 
 
 class TimescaleWarm:
@@ -34,10 +40,7 @@ class TimescaleWarm:
     def install(self, connection: Connection, dataset: Dataset, columns: Sequence[Column]) -> None:
         """Create the hypertable with the hot table's columns and key, and configure its columnstore."""
         parent = tables.warm_parent(dataset.name)
-        execute(
-            connection,
-            sql.SQL("CREATE TABLE IF NOT EXISTS {} ({})").format(identifier(parent), definition(dataset, columns)),
-        )
+        execute_format(connection, "CREATE TABLE IF NOT EXISTS {} ({})", parent, definition(dataset, columns))
         if not _is_hypertable(connection, parent):
             _create_hypertable(connection, parent, dataset)
 
@@ -55,8 +58,7 @@ class TimescaleWarm:
 
     def every_row(self, dataset: Dataset, columns: Sequence[Column], *, within: bool = False) -> list[sql.Composable]:
         """Return one SELECT over the hypertable, which prunes chunks by the rows' time."""
-        listed = names([c.name for c in columns])
-        return [sql.SQL("SELECT {} FROM {}").format(listed, identifier(tables.warm_parent(dataset.name)))]
+        return [select_all(tables.warm_parent(dataset.name), columns)]
 
     def put(self, connection: Connection, dataset: Dataset, unit: Unit, table: str) -> str:
         """Rename the table into the warm schema, attach it as a chunk and freeze it.
@@ -84,8 +86,7 @@ class TimescaleWarm:
         location = record.location
         _unfreeze(connection, location)
         if _is_columnstore(connection, location):
-            copy = sql.SQL("CREATE TABLE {} AS TABLE {}").format(identifier(trash), identifier(location))
-            execute(connection, copy)
+            execute_format(connection, "CREATE TABLE {} AS TABLE {}", trash, location)
             tables.drop(connection, location)
         else:
             execute(connection, "CALL detach_chunk(%s::regclass)", (regclass(location),))
@@ -104,7 +105,7 @@ class TimescaleWarm:
             connection, "SELECT compress_chunk(%s::regclass, if_not_compressed => true)", (regclass(record.location),)
         )
         _freeze(connection, record.location)
-        execute(connection, sql.SQL("ANALYZE {}").format(identifier(record.location)))
+        execute_format(connection, "ANALYZE {}", record.location)
         return record.location
 
     def swap_compressed(
@@ -117,7 +118,7 @@ class TimescaleWarm:
         self, connection: Connection, dataset: Dataset, unit: Unit, compressed: str, columns: Sequence[Column]
     ) -> sql.Composable:
         """Return the chunk as a subquery: columnstore rows have no ctid, so they cannot be read in block ranges."""
-        return sql.SQL("(SELECT {} FROM {}) AS packed").format(names([c.name for c in columns]), identifier(compressed))
+        return sql.SQL("({}) AS packed").format(select_all(compressed, columns))
 
     def size_bytes(self, connection: Connection, dataset: Dataset, location: str) -> int:
         """Return the size of a chunk (heap and columnstore) or of a plain table, including indexes and TOAST."""
@@ -190,15 +191,9 @@ def choose_for(connection: Connection, dataset: Dataset) -> WarmTables:
 
 
 def _is_hypertable(connection: Connection, table: str) -> bool:
-    schema, name = table.split(".", 1)
-    return bool(
-        fetch_value(
-            connection,
-            """SELECT compression_enabled FROM timescaledb_information.hypertables
-           WHERE hypertable_schema = %s AND hypertable_name = %s""",
-            (schema, name),
-        )
-    )
+    statement = """SELECT compression_enabled FROM timescaledb_information.hypertables
+                   WHERE hypertable_schema = %s AND hypertable_name = %s"""
+    return bool(fetch_value(connection, statement, tuple(table.split(".", 1))))
 
 
 def _create_hypertable(connection: Connection, table: str, dataset: Dataset) -> None:
@@ -215,16 +210,12 @@ def _create_hypertable(connection: Connection, table: str, dataset: Dataset) -> 
     options = sql.SQL("timescaledb.enable_columnstore, timescaledb.orderby = {}").format(sql.Literal(_listed(order)))
     if segment:
         options += sql.SQL(", timescaledb.segmentby = {}").format(sql.Literal(_listed(segment)))
-    execute(connection, sql.SQL("ALTER TABLE {} SET ({})").format(identifier(table), options))
+    execute_format(connection, "ALTER TABLE {} SET ({})", table, options)
     # A statement trigger on the hypertable: before 2.29 a frozen columnstore chunk still allows DELETE, and a row
     # outside any unit would create an unrecorded chunk. Applications write to the hot table.
-    execute(
-        connection,
-        sql.SQL(
-            """CREATE OR REPLACE TRIGGER sealed_table BEFORE INSERT OR UPDATE OR DELETE OR TRUNCATE ON {}
-               FOR EACH STATEMENT EXECUTE FUNCTION tiering.refuse_sealed_write()"""
-        ).format(identifier(table)),
-    )
+    trigger = """CREATE OR REPLACE TRIGGER sealed_table BEFORE INSERT OR UPDATE OR DELETE OR TRUNCATE ON {}
+                 FOR EACH STATEMENT EXECUTE FUNCTION tiering.refuse_sealed_write()"""
+    execute_format(connection, trigger, table)
 
 
 def _attach(connection: Connection, dataset: Dataset, unit: Unit, location: str) -> None:
@@ -247,13 +238,8 @@ def _unfreeze(connection: Connection, location: str) -> None:
 
 def _is_columnstore(connection: Connection, location: str) -> bool:
     """Query the server, not the ledger: a move may have compressed the chunk and stopped before its commit."""
-    return bool(
-        fetch_value(
-            connection,
-            "SELECT is_compressed FROM timescaledb_information.chunks WHERE chunk_schema = %s AND chunk_name = %s",
-            tuple(location.split(".", 1)),
-        )
-    )
+    statement = "SELECT is_compressed FROM timescaledb_information.chunks WHERE chunk_schema = %s AND chunk_name = %s"
+    return bool(fetch_value(connection, statement, tuple(location.split(".", 1))))
 
 
 def _listed(columns: Sequence[str]) -> str:

@@ -1,0 +1,100 @@
+"""EXPIRE for tables and documents: hide a unit whose retention has ended. The sweep deletes it after the undo window.
+
+Legal holds are checked inside the commit's transaction, so a hold placed just before it still stops the expiry.
+"""
+
+from __future__ import annotations
+
+from psycopg2.extensions import connection as Connection
+
+from tiering.lifecycle.documents import collections as documents
+from tiering.lifecycle.documents import rehydrate
+from tiering.lifecycle.tables import hot_to_warm, merge
+from tiering.lifecycle.work import Work, require_no_hold
+from tiering.model import Form, State, StorageClass, Tier
+from tiering.stores.lake.compact import change_files, lock_publisher
+from tiering.stores.ledger.records import MoveRecord, UnitRecord, fingerprint_to_json
+from tiering.stores.ledger.superseded import clear_superseded
+from tiering.stores.postgres import partitions as tables
+
+
+def seal(work: Work) -> MoveRecord:
+    """Record the source. For a table's unit that has already expired, seal the late rows that have arrived since."""
+    unit = work.home()
+    return merge.seal(work) if unit.tier is Tier.EXPIRED and work.dataset.form is Form.TABLE else work.seal_unit(unit)
+
+
+def copy(work: Work) -> MoveRecord:
+    """Copy the late documents of a unit that has already expired to the move's trash. Otherwise copy nothing."""
+    if work.dataset.form is Form.TABLE or work.home().tier is not Tier.EXPIRED:
+        return work.advance_and_commit(State.COPIED)
+    source, trash = documents.hot_of(work), documents.trash_of(work)
+    tally = documents.Tally()
+    for batch in tally.passing(source.read(work.unit)):
+        with documents.fenced(work):
+            trash.documents.insert_missing(trash.collection, batch)
+    details = {"print": fingerprint_to_json(tally.fingerprint), "late": True}
+    return work.advance_and_commit(
+        State.COPIED, row_count=tally.fingerprint.row_count, bytes_before=tally.size_bytes, details=details
+    )
+
+
+def verify(work: Work) -> MoveRecord:
+    """Advance the move. `retire_source` compares each late document with the trash byte by byte before removing it."""
+    return work.advance_and_commit(State.VERIFIED)
+
+
+def commit(work: Work) -> MoveRecord:
+    """Hide the unit from all readers. Its last fingerprint stays in the ledger and the audit trail.
+
+    Raises:
+        HeldError: the unit is under legal hold; nothing was changed.
+    """
+    with work.commit() as connection:
+        require_no_hold(work, connection)
+        unit = work.home()
+        if unit.tier is Tier.COLD:
+            _retire_object(work, connection, unit)
+        details = None
+        if work.dataset.form is Form.DOCUMENTS:
+            _retire_documents(work, connection, unit)
+            details = {"unsettled": unit.tier is Tier.EXPIRED or None}
+        elif unit.tier is Tier.EXPIRED:
+            _retire_late_rows(work, connection)
+        elif unit.tier is not Tier.COLD:
+            work.trash_partition(connection, unit, "expired")
+        last = UnitRecord(work.unit, Tier.EXPIRED, "", False, 0, 0, unit.fingerprint, unit.sha256)
+        work.stores.ledger.put_unit(connection, last)
+        work.audit(
+            connection, "expire", rows=unit.row_count, bytes=unit.size_bytes, location=unit.location, sha256=unit.sha256
+        )
+        return work.advance(connection, State.COMMITTED, details=details)
+
+
+def _retire_object(work: Work, connection: Connection, unit: UnitRecord) -> None:
+    """Drop a cold unit's read copy, remove its file from the Iceberg table and trash its object."""
+    name = work.dataset.name
+    rehydrate.forget(work.stores, connection, work.dataset, work.unit.begin)
+    if work.dataset.form is Form.DOCUMENTS:
+        clear_superseded(connection, work.unit)
+    lock_publisher(connection, name)
+    if unit.storage_class is not StorageClass.DEEP_ARCHIVE:  # such a file was removed when it was archived
+        change_files(connection, work.stores.lake, name, remove=[unit.location])
+    work.trash(connection, "lake", unit.location, unit.size_bytes)
+
+
+def _retire_documents(work: Work, connection: Connection, unit: UnitRecord) -> None:
+    if unit.tier in (Tier.COLD, Tier.WARM):
+        # Also for a cold unit: documents that changed during its export may still be in the warm collection.
+        place = documents.warm_of(work)
+        work.trash(connection, "documents", documents.trash_location(place, "warm", work.unit), unit.size_bytes)
+    else:
+        trash = documents.trash_of(work)
+        work.trash(connection, "documents", documents.trash_location(trash, "hot"), work.record.bytes_before)
+
+
+def _retire_late_rows(work: Work, connection: Connection) -> None:
+    trash = tables.trash_table(work.unit, work.record.move_id, "hot")
+    work.trash(connection, "hot", trash, work.record.bytes_before)
+    if work.stores.is_one_database:
+        hot_to_warm.retire_hot(connection, work.dataset.name, work.record.source, trash)
