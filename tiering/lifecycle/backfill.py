@@ -93,14 +93,9 @@ def _stage(
         with connection.cursor() as cursor:
             cursor.copy_expert(statement, BytesIO(part))
     execute_format(connection, "ANALYZE {}", _GIVEN)
-    rows = fetch(
-        connection,
-        sql.SQL("SELECT DISTINCT date_trunc({}, {}, 'UTC') FROM {}").format(
-            sql.Literal("hour" if dataset.unit.hours else "day"),
-            sql.Identifier(dataset.time_column),
-            identifier(_GIVEN),
-        ),
-    )
+    step, time = sql.Literal("hour" if dataset.unit.hours else "day"), sql.Identifier(dataset.time_column)
+    distinct = sql.SQL("SELECT DISTINCT date_trunc({}, {}, 'UTC') FROM {}").format(step, time, identifier(_GIVEN))
+    rows = fetch(connection, distinct)
     connection.commit()  # hold no locks while units move
     if any(instant is None for (instant,) in rows):
         hint = "The time column is part of the key."
@@ -177,10 +172,7 @@ def _insert(connection: Connection, dataset: Dataset, columns: tuple[str, ...]) 
 
 
 def _same(key: Iterable[str], other: str) -> sql.Composed:
-    return sql.SQL(" AND ").join(
-        sql.SQL("{}.{} = g.{}").format(sql.Identifier(other), sql.Identifier(name), sql.Identifier(name))
-        for name in key
-    )
+    return sql.SQL(" AND ").join(sql.SQL("{0}.{1} = g.{1}").format(sql.SQL(other), sql.Identifier(n)) for n in key)
 
 
 def _run_moves(

@@ -18,17 +18,11 @@ from tiering import errors
 from tiering.lifecycle.plan.columns import Lineage, plan_columns, trace_columns
 from tiering.model import Column, Fingerprint, Kind, LakeColumn
 from tiering.stores.arrow.types import fields_in
-from tiering.stores.ledger.columns import (
-    Wanted,
-    identity_of,
-    known_columns,
-    put_columns,
-    tagged_columns,
-)
+from tiering.stores.ledger.columns import Wanted, identity_of, known_columns, put_columns, tagged_columns
 from tiering.stores.ledger.units import audit
 from tiering.stores.opening import Stores
 from tiering.stores.postgres import partitions as tables
-from tiering.stores.postgres.connection import execute
+from tiering.stores.postgres.connection import lock_name
 
 HINT = (
     "Change the column back to its old type, or add the new type as a separate column. Then run `tiering release` "
@@ -85,7 +79,7 @@ def record_layout(stores: Stores, dataset: str, actor: str = "tiering") -> Layou
     if known[0] == source and _same(lineage, known[1]):
         return _layout(dataset, described, lineage)
     with stores.warm.transaction("record columns of", dataset) as connection:
-        execute(connection, "SELECT pg_advisory_xact_lock(hashtextextended(%s, 0))", (f"tiering.columns.{dataset}",))
+        lock_name(connection, f"tiering.columns.{dataset}")
         known = known_columns(connection, dataset)
         lineage = _trace(stores, dataset, described, source, *known)
         put_columns(connection, dataset, source, lineage.columns)

@@ -34,7 +34,7 @@ from tiering.stores.lake.compact import (
     put_compacted,
 )
 from tiering.stores.ledger.records import UnitRecord
-from tiering.stores.ledger.survey import homes as list_homes
+from tiering.stores.ledger.survey import homes
 from tiering.stores.ledger.units import audit
 from tiering.stores.opening import Stores
 from tiering.stores.parquet import file as parquet
@@ -80,11 +80,10 @@ def compact(
     if dataset.form is Form.FILES or not stores.lake.exists(dataset.name):
         return []
     groups = find_groups(stores, dataset, target_bytes, small_bytes)
-    if dry_run:
+    if dry_run or not groups:
         return [_describe(dataset, group) for group in groups]
-    if not groups:
-        return []
-    columns = _columns(stores, dataset, actor)
+    is_table = dataset.form is Form.TABLE
+    columns = record_layout(stores, dataset.name, actor).stored if is_table else document_columns(dataset)
     known = {record.location: record for record in stores.ledger.units(dataset.name, fingerprints=False)}
     return [_compact_group(stores, dataset, group, known, columns, actor) for group in groups]
 
@@ -94,11 +93,8 @@ def find_groups(stores: Stores, dataset: Dataset, target_bytes: int, small_bytes
     with stores.warm.transaction("list compacted files of", dataset.name, read_only=True) as connection:
         joined = list_compacted(connection, dataset.name)
     in_lake = {file.location for file in stores.lake.files(dataset.name)} | {p for file in joined for p in file.parts}
-    cold = [
-        r
-        for r in stores.ledger.units(dataset.name, fingerprints=False)
-        if r.tier is Tier.COLD and r.location in in_lake
-    ]
+    records = stores.ledger.units(dataset.name, fingerprints=False)
+    cold = [r for r in records if r.tier is Tier.COLD and r.location in in_lake]
     parts = [Part(r.unit, r.location, r.size_bytes, r.row_count) for r in cold]
     partition = stores.lake.partition(dataset.name)
     return plan_groups(
@@ -109,12 +105,6 @@ def find_groups(stores: Stores, dataset: Dataset, target_bytes: int, small_bytes
 def _describe(dataset: Dataset, group: Group) -> Joined:
     rows = sum(part.row_count for part in group.parts)
     return Joined(dataset.name, group.begin, group.end, len(group.parts), rows, group.size_bytes)
-
-
-def _columns(stores: Stores, dataset: Dataset, actor: str) -> tuple[Column, ...]:
-    if dataset.form is Form.DOCUMENTS:
-        return document_columns(dataset)
-    return record_layout(stores, dataset.name, actor).stored
 
 
 def _compact_group(
@@ -198,8 +188,8 @@ def _publish(stores: Stores, dataset: Dataset, group: Group, made: CompactedFile
     """Replace the parts, and earlier compacted files of them, with the new file in one transaction."""
     with stores.warm.transaction("compact", str(group), lock_timeout_ms=10 * LOCK_TIMEOUT_MS) as connection:
         lock_publisher(connection, dataset.name)
-        homes = list_homes(connection, dataset.name, (group.begin, group.end))
-        now = {home.location: home for home in homes if home.tier is Tier.COLD}
+        current = homes(connection, dataset.name, (group.begin, group.end))
+        now = {home.location: home for home in current if home.tier is Tier.COLD}
         if any(part.location not in now or now[part.location].unit != part.unit for part in group.parts):
             raise errors.CommitConflict("compact", str(group), "a unit changed meanwhile", "Run it again.")
         file = LakeFile(made.location, made.size_bytes, made.row_count)

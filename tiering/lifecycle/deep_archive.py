@@ -14,6 +14,7 @@ from datetime import datetime
 from tiering import errors
 from tiering.lifecycle.plan.storage_class import RESTORE_HOURS, known_class, ready_about
 from tiering.model import Dataset, StorageClass
+from tiering.model.text import plural
 from tiering.stores.ledger.objects import ObjectRecord, list_objects, note_restore, put_objects
 from tiering.stores.ledger.units import audit
 from tiering.stores.objects.s3 import S3Objects
@@ -66,7 +67,7 @@ def request(
     """
     if days < 1 or speed not in RESTORE_HOURS:
         hint = f"Specify at least one day, and {' or '.join(RESTORE_HOURS)}."
-        raise errors.PermanentError("request restore", f"{days} days, {speed}", "not a valid request", hint)
+        raise errors.PermanentError("request restore", f"{plural(days, 'day')}, {speed}", "not a valid request", hint)
     requested = []
     for record in records:
         if known_class(record.storage_class) is not StorageClass.DEEP_ARCHIVE:

@@ -33,7 +33,7 @@ from tiering.stores.opening import Stores
 from tiering.stores.parquet import file as parquet
 from tiering.stores.ports import ObjectStat
 from tiering.stores.postgres import partitions as tables
-from tiering.stores.postgres.connection import fetch, fetch_one
+from tiering.stores.postgres.connection import fetch, fetch_value
 from tiering.stores.warm.rehydrate import list_copies
 
 STALE_AFTER = timedelta(days=1)
@@ -115,7 +115,7 @@ class _DatasetCheck:
         stores, name = self.stores, self.dataset.name
         warm = {record.location: record for record in records if record.tier is Tier.WARM}
         with stores.warm.transaction("check", name, read_only=True) as connection:
-            parents = (tables.warm_parent(name), f"{tables.warm_parent(name)}_packed")
+            parents = (tables.warm_parent(name), tables.compressed_parent(name))
             attached = {child for parent in parents for child in tables.children(connection, parent)}
             copies = {copy.location: copy for copy in list_copies(connection, name)}
         for location in sorted(attached):
@@ -132,11 +132,7 @@ class _DatasetCheck:
             text = f"the ledger points to {record.location}, which is not attached to the warm table"
             yield Finding(Code.MISSING_TABLE, str(record.unit), text)
         with stores.hot.transaction("check", name, read_only=True) as connection:
-            hot = [
-                part
-                for parent in (tables.hot_parent(name), tables.sealed_parent(name))
-                for part in tables.partitions(connection, parent)
-            ]
+            hot = tables.hot_and_sealed(connection, name)
         left = {record.unit.begin: record for record in records}
         open_moves = {move.unit.begin for move in stores.ledger.moves(name, OPEN_STATES)}
         for part in hot:
@@ -174,13 +170,13 @@ class _DatasetCheck:
                     Code.WRONG_SIZE, unit, f"{record.location} has {stat.size} bytes, not {record.size_bytes}"
                 )
         named = {record.location for record in records}
-        named |= {file.location for file in self._joined()}
+        named |= {file.location for file in self._compacted()}
         named |= {item.location for item in self.stores.ledger.trash(self.dataset.name)}
         named |= {move.target for move in self.stores.ledger.moves(self.dataset.name, OPEN_STATES)}
         for location in sorted(listed.keys() - named):
             yield Finding(Code.ORPHAN_OBJECT, location, f"{listed[location].size} bytes that nothing refers to")
 
-    def _joined(self) -> list[CompactedFile]:
+    def _compacted(self) -> list[CompactedFile]:
         with self.stores.warm.transaction("list compacted files of", self.dataset.name, read_only=True) as connection:
             return list_compacted(connection, self.dataset.name)
 
@@ -188,7 +184,7 @@ class _DatasetCheck:
         name = self.dataset.name
         cold = {r.location: r for r in records if r.tier is Tier.COLD and not is_out_of_lake(r)}
         files = {f.location: f for f in self.stores.lake.files(name)} if self.stores.lake.exists(name) else {}
-        joined = {file.location: file for file in self._joined()}
+        joined = {file.location: file for file in self._compacted()}
         hidden = {part for file in joined.values() for part in file.parts}
         for location in sorted(joined.keys() - files.keys()):
             yield Finding(Code.NOT_IN_LAKE, location, "a compacted file that is not in the Iceberg table")
@@ -272,22 +268,17 @@ def _deep(stores: Stores, dataset: Dataset, damaged: set[str], progress: Progres
 
 def _deep_warm(stores: Stores, dataset: Dataset, record: UnitRecord) -> list[Finding]:
     if dataset.form is Form.DOCUMENTS:
-        return _deep_warm_documents(stores, dataset, record)
+        # An open move may be changing the documents.
+        is_moving = stores.ledger.moves(dataset.name, OPEN_STATES, record.unit.begin)
+        return [] if is_moving else _counted(record, places.warm(stores, dataset).count(record.unit))
     try:
         with stores.warm.transaction("count", str(record.unit), read_only=True) as connection:
             columns = plan_columns(tables.described_columns(connection, tables.warm_parent(dataset.name)))
             relation = stores.warm_tables.relation(connection, dataset, record, columns)
-            row = fetch_one(connection, sql.SQL("SELECT count(*) FROM {}").format(relation))
+            count = fetch_value(connection, sql.SQL("SELECT count(*) FROM {}").format(relation))
     except errors.NotFound as exc:
         return [Finding(Code.MISSING_TABLE, str(record.unit), exc.cause)]
-    return _counted(record, row[0] if row else 0)
-
-
-def _deep_warm_documents(stores: Stores, dataset: Dataset, record: UnitRecord) -> list[Finding]:
-    """Count a warm unit's documents, unless an open move may be changing them."""
-    if record.unit.begin in {move.unit.begin for move in stores.ledger.moves(dataset.name, OPEN_STATES)}:
-        return []
-    return _counted(record, places.warm(stores, dataset).count(record.unit))
+    return _counted(record, count)
 
 
 def _counted(record: UnitRecord, count: int) -> list[Finding]:
@@ -301,7 +292,6 @@ def _deep_cold(stores: Stores, dataset: Dataset, record: UnitRecord) -> list[Fin
     unit = str(record.unit)
     try:
         with fetched(stores, record) as file:
-            file.seek(0)
             if hashlib.file_digest(file, "sha256").hexdigest() != record.sha256:  # type: ignore[arg-type]
                 return [Finding(Code.WRONG_HASH, unit, f"{record.location} differs from what was written")]
             file.seek(0)

@@ -36,9 +36,10 @@ from tiering.stores.postgres.connection import (
     fetch,
     fetch_one,
     identifier,
-    names,
+    lock_name,
 )
 from tiering.stores.postgres.locks import lock_exclusively
+from tiering.stores.warm.native import select_all
 
 log = logging.getLogger(__name__)
 
@@ -58,7 +59,7 @@ def install_schemas(stores: Stores) -> None:
     _require_two_databases(stores)
     for database, scripts in ((stores.warm, ("schemas", "ledger")), (stores.hot, ("schemas",))):
         with database.transaction("install", database.name) as connection:
-            execute(connection, "SELECT pg_advisory_xact_lock(hashtextextended('tiering.install', 0))")
+            lock_name(connection, "tiering.install")
             for script in scripts:
                 execute(connection, tiering.sql.read(script))
 
@@ -88,13 +89,11 @@ def _identity(database: Postgres) -> tuple[object, ...]:
     except on servers that do not report it (PGlite returns the epoch).
     """
     with database.transaction("install", database.name) as connection:
-        row = fetch_one(
+        [(*identity, permitted)] = fetch(
             connection,
             """SELECT current_database(), pg_postmaster_start_time(),
                       has_function_privilege('pg_control_system()', 'EXECUTE')""",
         )
-        assert row is not None
-        *identity, permitted = row
         if permitted:
             identity += fetch_one(connection, "SELECT system_identifier FROM pg_control_system()") or ()
         return tuple(identity)
@@ -118,18 +117,20 @@ def install_dataset(stores: Stores, dataset: Dataset) -> tuple[Column, ...]:
     layout = record_layout(stores, dataset.name)
     require_tierable(stores, dataset, layout.live)
     with stores.hot.transaction("install", dataset.name, lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
-        execute(connection, "SELECT pg_advisory_xact_lock(hashtextextended('tiering.install', 0))")
+        lock_name(connection, "tiering.install")
         late, sealed = tables.late_partition(dataset.name), tables.sealed_parent(dataset.name)
         if not tables.exists(connection, late):
             lock_exclusively(connection, parent)
             execute_format(connection, "CREATE TABLE {} PARTITION OF {} DEFAULT", late, parent)
-        _create_parent(connection, sealed, parent, dataset)
+        create = """CREATE TABLE IF NOT EXISTS {} (LIKE {} INCLUDING ALL EXCLUDING GENERATED EXCLUDING IDENTITY)
+                    PARTITION BY RANGE ({})"""
+        execute_format(connection, create, sealed, parent, sql.Identifier(dataset.time_column))
         _follow(connection, dataset, [(sealed, wanted(layout.stored))])
         if not stores.is_one_database:
             _create_view(connection, dataset, layout, hot=True)
     in_stage = _staged(stores, dataset)
     with stores.warm.transaction("install", dataset.name, lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
-        execute(connection, "SELECT pg_advisory_xact_lock(hashtextextended('tiering.install', 0))")
+        lock_name(connection, "tiering.install")
         is_new = not tables.exists(connection, tables.warm_parent(dataset.name))
         stores.warm_tables.install(connection, dataset, layout.stored)
         compressed = stores.warm_tables.compressed_types(dataset, layout.stored)
@@ -137,11 +138,11 @@ def install_dataset(stores: Stores, dataset: Dataset) -> tuple[Column, ...]:
         companions += [(table, wanted(layout.stored)) for kind, table in in_stage if kind != "packed"]
         if compressed:
             types = [replace(w, pg_type=compressed[w.name], is_nullable=False) for w in wanted(layout.stored)]
-            companions += [(f"{tables.warm_parent(dataset.name)}_packed", types)]
+            companions += [(tables.compressed_parent(dataset.name), types)]
             companions += [(table, types) for kind, table in in_stage if kind == "packed"]
         _follow(connection, dataset, [(table, w) for table, w in companions if tables.exists(connection, table)])
         if is_new and stores.is_one_database:
-            for table in (tables.warm_parent(dataset.name), f"{tables.warm_parent(dataset.name)}_packed"):
+            for table in (tables.warm_parent(dataset.name), tables.compressed_parent(dataset.name)):
                 tables.copy_collations(connection, table, parent)
         warm = stores.warm_tables.every_row(dataset, layout.live)
         warm_within = stores.warm_tables.every_row(dataset, layout.live, within=True)
@@ -205,12 +206,7 @@ def _taken(connection: Connection, dataset: Dataset) -> list[tuple[datetime, dat
 
     Both bounds matter, because a partition created by the user may not have the unit's length.
     """
-    return joined(
-        (part.begin, part.end)
-        for parent in (tables.hot_parent(dataset.name), tables.sealed_parent(dataset.name))
-        for part in tables.partitions(connection, parent)
-        if part.begin is not None and part.end is not None
-    )
+    return joined((p.begin, p.end) for p in tables.hot_and_sealed(connection, dataset.name) if p.begin and p.end)
 
 
 def _create_unit(stores: Stores, dataset: Dataset, unit: Unit) -> None:
@@ -227,17 +223,6 @@ def _create_unit(stores: Stores, dataset: Dataset, unit: Unit) -> None:
             tables.attach(connection, parent, table, unit)
         else:
             tables.create_partition(connection, table, parent, unit, dataset.time_column)
-
-
-def _create_parent(connection: Connection, table: str, like: str, dataset: Dataset) -> None:
-    execute_format(
-        connection,
-        "CREATE TABLE IF NOT EXISTS {} (LIKE {} INCLUDING ALL EXCLUDING GENERATED EXCLUDING IDENTITY) "
-        "PARTITION BY RANGE ({})",
-        table,
-        like,
-        sql.Identifier(dataset.time_column),
-    )
 
 
 def _follow(connection: Connection, dataset: Dataset, companions: Sequence[tuple[str, Sequence[Wanted]]]) -> None:
@@ -274,19 +259,16 @@ def _create_view(
         columns = [(c.name, c.pg_type) for c in layout.live]
         _replace_view(connection, view, definition, columns)
         _replace_function(connection, f"{view}_within", within, columns)
-        comment = sql.SQL("COMMENT ON VIEW {} IS {}")
-        execute(connection, comment.format(identifier(view), sql.Literal(digest)))
+        execute_format(connection, "COMMENT ON VIEW {} IS {}", view, sql.Literal(digest))
 
 
 def _live_rows(dataset: Dataset, layout: Layout, hot: bool, warm: Sequence[sql.Composable]) -> sql.Composed:
-    listed = names([c.name for c in layout.live])
     parts: list[sql.Composable] = []
     over: list[str] = []
     if hot:
         late, sealed = tables.late_partition(dataset.name), tables.sealed_parent(dataset.name)
-        parts.append(sql.SQL("SELECT {} FROM {}").format(listed, identifier(tables.hot_parent(dataset.name))))
-        select_sealed = sql.SQL("SELECT {} FROM {}").format(listed, identifier(sealed))
-        parts.append(_without(select_sealed, [late], dataset))
+        parts.append(select_all(tables.hot_parent(dataset.name), layout.live))
+        parts.append(_without(select_all(sealed, layout.live), [late], dataset))
         over = [late, sealed]
     parts += [_without(select, over, dataset) for select in warm]
     return sql.SQL(" UNION ALL ").join(parts)
@@ -321,13 +303,9 @@ def _replace_view(
             execute_format(connection, "DROP VIEW {}", name)
     execute_format(connection, "CREATE OR REPLACE VIEW {} AS {}", name, definition)
     for grantee, privilege, may_grant in grants:
-        statement = sql.SQL("GRANT {} ON {} TO {}{}").format(
-            sql.SQL(privilege),
-            identifier(name),
-            sql.Identifier(grantee) if grantee else sql.SQL("PUBLIC"),
-            sql.SQL(" WITH GRANT OPTION" if may_grant else ""),
-        )
-        execute(connection, statement)
+        role = sql.Identifier(grantee) if grantee else sql.SQL("PUBLIC")
+        grant = "GRANT {} ON {} TO {} WITH GRANT OPTION" if may_grant else "GRANT {} ON {} TO {}"
+        execute_format(connection, grant, sql.SQL(privilege), name, role)
 
 
 _GRANTS = """SELECT CASE a.grantee WHEN 0 THEN '' ELSE pg_get_userbyid(a.grantee) END, a.privilege_type, a.is_grantable

@@ -167,10 +167,9 @@ def publish(work: Work, connection: Connection, replaces: UnitRecord | None) -> 
     """
     stores, name, record = work.stores, work.dataset.name, work.record
     file = LakeFile(record.target, record.bytes_after, record.row_count)
-    if replaces is None or replaces.storage_class is StorageClass.DEEP_ARCHIVE:  # such a file is not in the table
-        change_files(connection, stores.lake, name, add=[file])
-    else:
-        change_files(connection, stores.lake, name, add=[file], remove=[replaces.location])
+    # A deep-archived file is not in the table.
+    gone = [replaces.location] if replaces and replaces.storage_class is not StorageClass.DEEP_ARCHIVE else []
+    change_files(connection, stores.lake, name, add=[file], remove=gone)
     fingerprint = fingerprint_from_json(record.details.get("fingerprint"))
     stores.ledger.put_unit(connection, replace(written_unit(work), fingerprint=fingerprint))
     if replaces is not None:

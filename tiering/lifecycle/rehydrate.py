@@ -35,8 +35,8 @@ from tiering.stores.postgres import partitions as tables
 from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS, identifier
 from tiering.stores.warm.rehydrate import (
     CopyRecord,
-    drop_copy,
     extend_copy,
+    forget_copy,
     list_copies,
     lock_copies,
     lock_copy,
@@ -166,7 +166,7 @@ def _copy(
             require_equal(f"{unit} (read copy)", expected, actual)
         lock_copy(connection, name, unit.begin)
         _require_unchanged(connection, record)
-        drop_copy(connection, stores.warm_tables, dataset, unit.begin)
+        forget_copy(connection, stores.warm_tables, dataset, unit.begin)
         location = stores.warm_tables.put(connection, dataset, unit, table)
         size = stores.warm_tables.size_bytes(connection, dataset, location)
         copy = CopyRecord(unit, location, record.row_count, size, now, until)
@@ -177,9 +177,8 @@ def _copy(
 def _record(connection: Connection, copy: CopyRecord, actor: str) -> None:
     unit = copy.unit
     put_copy(connection, copy)
-    audit(
-        connection, actor, "rehydrate", unit.dataset, unit.begin, {"generation": unit.generation, "until": copy.until}
-    )
+    details = {"generation": unit.generation, "until": copy.until}
+    audit(connection, actor, "rehydrate", unit.dataset, unit.begin, details)
 
 
 def _require_unchanged(connection: Connection, record: UnitRecord) -> None:

@@ -107,8 +107,7 @@ def _first_overlap(unit: Unit, taken: Sequence[Unit]) -> str:
 def _survey_hot(stores: Stores, dataset: Dataset) -> tuple[list[Residence], list[tuple[Unit, int]], datetime | None]:
     """Return the hot units, the late row count per unit, and the time of the newest row."""
     with stores.hot.transaction("survey", dataset.name, read_only=True) as connection:
-        parents = (tables.hot_parent(dataset.name), tables.sealed_parent(dataset.name))
-        parts = [part for parent in parents for part in tables.partitions(connection, parent, with_sizes=True)]
+        parts = tables.hot_and_sealed(connection, dataset.name, with_sizes=True)
         waiting = late_units(connection, dataset)
         newest = newest_in(connection, tables.late_partition(dataset.name), dataset.time_column)
     hot = _hot_units(stores, dataset, parts)

@@ -11,7 +11,6 @@ either seen, or placed after the destruction.
 
 from __future__ import annotations
 
-import functools
 import itertools
 import logging
 import time
@@ -20,6 +19,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from dataclasses import dataclass
 from datetime import datetime
+from functools import partial
 
 from psycopg2.extensions import connection as Connection
 
@@ -36,7 +36,7 @@ from tiering.stores.ledger.units import audit
 from tiering.stores.objects.inventory import LANES, is_proven
 from tiering.stores.opening import Stores
 from tiering.stores.postgres import partitions as tables
-from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS, Postgres, execute, fetch, fetch_one
+from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS, Postgres, execute, fetch, fetch_value
 from tiering.stores.postgres.empty import drop_empty, list_empty, note_empty
 from tiering.stores.redis import reads, sessions
 
@@ -61,21 +61,24 @@ class Swept:
     reason: str
 
 
+Job = Callable[[], list[Swept]]
+
+
 def sweep(stores: Stores, now: datetime, actor: str, *, dry_run: bool = False) -> list[Swept]:
     """Destroy everything that is no longer needed, and list it. Idempotent and safe to run concurrently.
 
     The undo window and the grace period count back from `now`. `actor` is recorded in the audit trail. A dry run only
     lists what would be destroyed.
     """
-    jobs: list[Callable[[], list[Swept]]] = []
+    jobs: list[Job] = []
     for dataset in stores.policies.datasets:
         if dataset.state == "moves" and stores.ledger.knows(dataset.name):
             jobs += _jobs(stores, dataset, now, actor, dry_run)
         if dataset.state == "moves" and dataset.form is Form.TABLE:  # also before its first move
-            jobs.append(functools.partial(_sweep_empty, stores, dataset, now, dry_run))
-    jobs.append(functools.partial(_sweep_stage, stores, dry_run))
-    jobs.append(functools.partial(_sweep_reads, stores, now, dry_run))
-    jobs.append(functools.partial(_sweep_sessions, stores, now, dry_run))
+            jobs.append(partial(_sweep_empty, stores, dataset, now, dry_run))
+    jobs.append(partial(_sweep_stage, stores, dry_run))
+    jobs.append(partial(_sweep_reads, stores, now, dry_run))
+    jobs.append(partial(_sweep_sessions, stores, now, dry_run))
     swept: list[Swept] = []
     problem: TransientError | PermanentError | None = None
     for job in jobs:
@@ -96,9 +99,7 @@ def sweep(stores: Stores, now: datetime, actor: str, *, dry_run: bool = False) -
     return swept
 
 
-def _jobs(
-    stores: Stores, dataset: Dataset, now: datetime, actor: str, dry_run: bool
-) -> list[Callable[[], list[Swept]]]:
+def _jobs(stores: Stores, dataset: Dataset, now: datetime, actor: str, dry_run: bool) -> list[Job]:
     """List a dataset's sweep jobs. A hold also protects superseded copies, which may contain other values."""
     held = {hold.begin for hold in stores.ledger.holds(dataset.name)}
     over = stores.ledger.trash(dataset.name, before=subtract(now, stores.policies.undo_window))
@@ -108,15 +109,11 @@ def _jobs(
         Swept(item.store, item.location, 0, unreplicated[item.begin]) for item in over if item.begin in unreplicated
     ]
     over = [item for item in over if item.begin not in unreplicated]
-    jobs: list[Callable[[], list[Swept]]] = [lambda: kept] if kept else []
-    jobs += [
-        functools.partial(_drop_trash, stores, item, actor, dry_run)
-        for item in over
-        if item.store not in ("lake", "files")
-    ]
-    jobs += [functools.partial(_drop_files, stores, item, actor, dry_run) for item in over if item.store == "files"]
+    jobs: list[Job] = [lambda: kept] if kept else []
+    jobs += [partial(_drop_trash, stores, t, actor, dry_run) for t in over if t.store not in ("lake", "files")]
+    jobs += [partial(_drop_files, stores, item, actor, dry_run) for item in over if item.store == "files"]
     if dataset.form is not Form.FILES and stores.lake.exists(dataset.name):
-        jobs.append(functools.partial(_sweep_lake, stores, dataset, over, now, actor, dry_run))
+        jobs.append(partial(_sweep_lake, stores, dataset, over, now, actor, dry_run))
     return jobs
 
 
@@ -130,11 +127,8 @@ def _unreplicated(stores: Stores, dataset: Dataset, over: Sequence[TrashRecord])
     if not mirrors:
         return {}
     begins, lake = {item.begin for item in over}, stores.location("")
-    units = [
-        u
-        for u in stores.ledger.units(dataset.name, fingerprints=False)
-        if u.unit.begin in begins and u.location.startswith(lake)
-    ]
+    known = stores.ledger.units(dataset.name, fingerprints=False)
+    units = [record for record in known if record.unit.begin in begins and record.location.startswith(lake)]
 
     def lacks(record: UnitRecord) -> str:
         for region, mirror in mirrors.items():
@@ -380,7 +374,5 @@ def _close_moves(stores: Stores) -> None:
 
 def _server_time(database: Postgres) -> datetime:
     with database.transaction("read the clock of", database.name) as connection:
-        row = fetch_one(connection, "SELECT clock_timestamp()")
-    assert row is not None
-    now: datetime = row[0]
+        now: datetime = fetch_value(connection, "SELECT clock_timestamp()")
     return now

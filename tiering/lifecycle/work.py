@@ -151,8 +151,8 @@ class Work:
     def trash_partition(self, connection: Connection, unit: UnitRecord, kind: str) -> None:
         """Detach a unit from the warm table and trash it, in the commit's transaction. `kind` ends the trash name."""
         name = tables.trash_table(self.unit, self.record.move_id, kind)
-        if location := self.stores.warm_tables.take(connection, self.dataset, unit, name):
-            self.trash(connection, "warm", location, unit.size_bytes)
+        location = self.stores.warm_tables.take(connection, self.dataset, unit, name)
+        self.trash(connection, "warm", location, unit.size_bytes)
 
 
 def retrying(*retried: type[Exception], attempts: int, pause: float) -> Retrying:

@@ -220,12 +220,8 @@ def displace(work: Work, place: Place, older: RawBatch) -> None:
 
 def verify_written(work: Work, written: Iterable[RawBatch]) -> None:
     """Compare a copy, read back in full, with what its source sent. Raises FingerprintMismatch if they differ."""
-    verify_copy(
-        str(work.unit),
-        copied_fingerprint(work),
-        sum_of(hash_batches([b]) for b in written),
-        work.record.bytes_after,
-    )
+    actual = sum_of(hash_batches([batch]) for batch in written)
+    verify_copy(str(work.unit), copied_fingerprint(work), actual, work.record.bytes_after)
 
 
 def verify_file(work: Work) -> None:

@@ -18,7 +18,6 @@ from tiering.lifecycle.work import require_equal
 from tiering.model import Dataset, Form, Unit
 from tiering.stores.bson.batches import hash_batches
 from tiering.stores.ledger.records import UnitRecord
-from tiering.stores.mongo.documents import Documents
 from tiering.stores.opening import Stores
 from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS
 from tiering.stores.warm.rehydrate import CopyRecord, forget_copy, list_copies, lock_copies, lock_copy, take_record
@@ -55,9 +54,8 @@ def make(
     for batch in documents.file_batches(stores, dataset, record):
         server.insert_missing(stage, batch)
     if record.fingerprint is not None:
-        written = documents.sum_of(
-            hash_batches([b]) for b in server.read(stage, dataset.time_column, unit.begin, unit.end)
-        )
+        batches = server.read(stage, dataset.time_column, unit.begin, unit.end)
+        written = documents.sum_of(hash_batches([batch]) for batch in batches)
         require_equal(f"{unit} (read copy)", record.fingerprint, written)
     if server.exists(stage):  # an empty unit has no collection
         server.rename(stage, name)
@@ -65,22 +63,21 @@ def make(
     return CopyRecord(unit, name, record.row_count, size, now, until)
 
 
-def forget(stores: Stores, connection: Connection, dataset: Dataset, begin: datetime) -> bool:
-    """Drop the read copy of a unit that is changing, whether table or collection, and return whether there was one.
+def forget(stores: Stores, connection: Connection, dataset: Dataset, begin: datetime) -> None:
+    """Drop the read copy of a unit that is changing, whether table or collection.
 
     A collection is dropped before the commit. A copy that is recorded but missing is recreated on the next request.
     """
     if dataset.form is not Form.DOCUMENTS:
-        return forget_copy(connection, stores.warm_tables, dataset, begin)
+        forget_copy(connection, stores.warm_tables, dataset, begin)
+        return
     lock_copy(connection, dataset.name, begin)
-    copies = take_record(connection, dataset.name, begin)
-    for copy in copies:
+    for copy in take_record(connection, dataset.name, begin):
         stores.warm_documents.drop(copy.location)
-    return bool(copies)
 
 
-def sweep_leftovers(stores: Stores, dataset: Dataset, *, dry_run: bool = False) -> list[str]:
-    """Drop the collections that a crash left behind, and return their names.
+def sweep_leftovers(stores: Stores, dataset: Dataset, *, dry_run: bool = False) -> None:
+    """Drop the collections that a crash left behind.
 
     Does nothing while a read copy is being made; the next sweep catches up.
     """
@@ -90,13 +87,7 @@ def sweep_leftovers(stores: Stores, dataset: Dataset, *, dry_run: bool = False) 
     ):
         lock_copies(connection, dataset.name, shared=False)
         known = {copy.location for copy in list_copies(connection, dataset.name)}
-        left = [name for name in _collections(stores.warm_documents, dataset) if name not in known]
-        for name in left if not dry_run else ():
-            stores.warm_documents.drop(name)
-        return left
-    return []
-
-
-def _collections(server: Documents, dataset: Dataset) -> list[str]:
-    starts = tuple(f"{prefix}{dataset.name}_" for prefix in (PREFIX, STAGE_PREFIX))
-    return [name for name in server.collections() if name.startswith(starts)]
+        prefixes = (f"{PREFIX}{dataset.name}_", f"{STAGE_PREFIX}{dataset.name}_")
+        for name in stores.warm_documents.collections():
+            if name.startswith(prefixes) and name not in known and not dry_run:
+                stores.warm_documents.drop(name)

@@ -35,7 +35,7 @@ def copy(work: Work) -> MoveRecord:
         source = pghash.fingerprint(connection, rows, compared, dataset.key)
         target = warm.compress(connection, dataset, unit, work.unit, columns)
         if target == unit.location:
-            relation = warm.compressed_relation(connection, dataset, work.unit, target, columns)
+            relation = warm.compressed_relation(connection, dataset, target, columns)
             require_equal(subject, source, pghash.fingerprint(connection, relation, compared, dataset.key))
         size = warm.size_bytes(connection, dataset, target)
     details = {"rows": fingerprint_to_json(source)}
@@ -46,7 +46,7 @@ def verify(work: Work) -> MoveRecord:
     """Compare the decompressed copy with the fingerprint that was taken before compression."""
     columns, subject, stores = work.stored_columns(), str(work.unit), work.stores
     with stores.warm.transaction("find", subject) as connection:
-        copy = stores.warm_tables.compressed_relation(connection, work.dataset, work.unit, work.record.target, columns)
+        copy = stores.warm_tables.compressed_relation(connection, work.dataset, work.record.target, columns)
     source = fingerprint_from_json(work.record.details["rows"])
     assert source is not None, "written by copy"
     require_equal(subject, source, fingerprint_of(stores.warm, copy, work.dataset, columns, subject))

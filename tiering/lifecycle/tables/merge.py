@@ -22,7 +22,13 @@ from tiering.stores.postgres import copy as pgcopy
 from tiering.stores.postgres import fingerprint as pghash
 from tiering.stores.postgres import partitions as tables
 from tiering.stores.postgres.adopt import adopt_rows
-from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS, execute_format, fetch_one, identifier, names
+from tiering.stores.postgres.connection import (
+    LOCK_TIMEOUT_MS,
+    execute_format,
+    fetch_value,
+    identifier,
+    names,
+)
 from tiering.stores.postgres.locks import lock_exclusively
 from tiering.stores.warm.rehydrate import forget_copy
 
@@ -30,12 +36,11 @@ from tiering.stores.warm.rehydrate import forget_copy
 def seal(work: Work) -> MoveRecord:
     """Move the current late rows into a sealed table. Rows that arrive afterwards wait for the next merge."""
     work.columns()  # raises on an incompatible type change before anything has moved
-    table, sealed = tables.hot_partition(work.unit), tables.sealed_parent(work.dataset.name)
+    table = tables.hot_partition(work.unit)
+    parent, sealed = tables.hot_parent(work.dataset.name), tables.sealed_parent(work.dataset.name)
     with work.stores.hot.transaction("seal", str(work.unit), lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
         if not tables.exists(connection, table):
-            tables.create_like(
-                connection, table, tables.hot_parent(work.dataset.name), work.unit, work.dataset.time_column
-            )
+            tables.create_like(connection, table, parent, work.unit, work.dataset.time_column)
             lock_exclusively(connection, sealed)
             adopt_rows(connection, table, work.unit, work.dataset.time_column)
             tables.fence(connection, table)
@@ -60,9 +65,8 @@ def copy(work: Work) -> MoveRecord:
             _insert(connection, stage, relation, stored)
         _overlay(connection, stage, late, work, columns)
         execute_format(connection, "ANALYZE {}", stage)
-        rows = fetch_one(connection, sql.SQL("SELECT count(*) FROM {}").format(identifier(stage)))
-    assert rows is not None
-    work = work.at(work.advance_and_commit(State.SEALED, row_count=rows[0], details={"stage": stage, "late": late}))
+        rows = fetch_value(connection, sql.SQL("SELECT count(*) FROM {}").format(identifier(stage)))
+    work = work.at(work.advance_and_commit(State.SEALED, row_count=rows, details={"stage": stage, "late": late}))
     if old.tier is Tier.COLD:
         return lake_file.write_object(work, identifier(stage), stored)
     return work.advance_and_commit(State.COPIED, target=stage)

@@ -15,6 +15,7 @@ import numpy as np
 
 from tiering.errors import CorruptCopy
 from tiering.model import ColumnPrint, Fingerprint
+from tiering.model.text import plural
 from tiering.stores.bson.edit import join
 
 Array = np.ndarray[Any, np.dtype[Any]]
@@ -105,7 +106,9 @@ class RawBatch:
         np.cumsum([len(document) for document in documents], out=offsets[1:])
         batch = cls(b"".join(documents), offsets)
         if len(documents) and not kernels.check_documents(batch.bytes_view, offsets):
-            raise CorruptCopy("read documents", f"{len(documents)} documents", "one does not have its declared length")
+            raise CorruptCopy(
+                "read documents", plural(len(documents), "document"), "one does not have its declared length"
+            )
         return batch
 
 
@@ -169,7 +172,7 @@ def _tree(paths: Sequence[str]) -> tuple[Array, Array]:
 def _locate_ids(batch: RawBatch) -> Cells:
     cells = locate(batch, ["_id"])
     if len(batch) and not cells.kinds.all():
-        raise CorruptCopy("read documents", f"{len(batch)} documents", "one has no _id")
+        raise CorruptCopy("read documents", plural(len(batch), "document"), "one has no _id")
     return cells
 
 

@@ -14,6 +14,7 @@ import pyarrow as pa
 
 from tiering.errors import CorruptCopy
 from tiering.model import Dataset, Kind
+from tiering.model.text import plural
 from tiering.stores.arrow.buffers import bitmap, texts
 from tiering.stores.arrow.exact import exact_array
 from tiering.stores.arrow.types import batch_schema, batch_type
@@ -48,7 +49,7 @@ def typed(batch: RawBatch, dataset: Dataset) -> tuple[pa.RecordBatch, dict[str, 
 
 def _id_array(batch: RawBatch, cells: Cells) -> pa.Array:
     if not cells.kinds[0].all():
-        raise CorruptCopy("read documents", f"{len(batch)} documents", "one has no _id")
+        raise CorruptCopy("read documents", plural(len(batch), "document"), "one has no _id")
     array, states = _text(batch, cells, 0, pa.string())
     kernels.mark_quoted(batch.bytes_view, cells.kinds[0], cells.starts[0], cells.lengths[0], states)
     others = np.flatnonzero(states != kernels.FOUND).tolist()

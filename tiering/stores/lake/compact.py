@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 
 from psycopg2.extensions import connection as Connection
 
-from tiering.stores.postgres.connection import execute, fetch
+from tiering.stores.postgres.connection import execute, fetch, lock_name
 
 if TYPE_CHECKING:
     from tiering.stores.lake.tables import IcebergLake
@@ -70,7 +70,7 @@ def put_compacted(connection: Connection, file: CompactedFile) -> None:
 
 def lock_publisher(connection: Connection, dataset: str) -> None:
     """Serialise the publishers of a lake table; the loser of a race would have to write its metadata again."""
-    execute(connection, "SELECT pg_advisory_xact_lock(hashtextextended(%s, 0))", (f"tiering.publish.{dataset}",))
+    lock_name(connection, f"tiering.publish.{dataset}")
 
 
 def change_files(

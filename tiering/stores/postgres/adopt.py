@@ -16,7 +16,7 @@ from psycopg2.extensions import connection as Connection
 from tiering import errors
 from tiering.model import Unit
 from tiering.stores.postgres import partitions as tables
-from tiering.stores.postgres.connection import execute, fetch, identifier, names
+from tiering.stores.postgres.connection import execute, execute_format, fetch, identifier, names
 from tiering.stores.postgres.partitions import regclass
 
 _ENABLED = {"O": "ENABLE", "R": "ENABLE REPLICA", "A": "ENABLE ALWAYS"}
@@ -58,23 +58,19 @@ def _unlogged(connection: Connection, late: str, table: str) -> Iterator[None]:
     At the end both tables are written to the WAL in full. That makes them durable again and is invisible to logical
     decoding. It also rewrites them, which is why it is only done if there is a slot.
     """
-    if not fetch(
-        connection,
-        """SELECT 1 FROM pg_replication_slots
-           WHERE slot_type = 'logical' AND database = current_database() LIMIT 1""",
-    ):
+    slots = "SELECT 1 FROM pg_replication_slots WHERE slot_type = 'logical' AND database = current_database() LIMIT 1"
+    if not fetch(connection, slots):
         yield
         return
-    _refuse_publications(connection, late)
-    alter = sql.SQL("ALTER TABLE {} SET {}")
+    _reject_publications(connection, late)
     for name in (late, table):
-        execute(connection, alter.format(identifier(name), sql.SQL("UNLOGGED")))
+        execute_format(connection, "ALTER TABLE {} SET UNLOGGED", name)
     yield
     for name in (late, table):
-        execute(connection, alter.format(identifier(name), sql.SQL("LOGGED")))
+        execute_format(connection, "ALTER TABLE {} SET LOGGED", name)
 
 
-def _refuse_publications(connection: Connection, late: str) -> None:
+def _reject_publications(connection: Connection, late: str) -> None:
     """Reject publications that list the late partition: PostgreSQL cannot make a published table unlogged."""
     publications = fetch(
         connection,
@@ -103,9 +99,8 @@ def _without_triggers(connection: Connection, table: str) -> Iterator[None]:
              AND (NOT t.tgisinternal OR t.tgparentid <> 0)""",
         (regclass(table),),
     )
-    alter = sql.SQL("ALTER TABLE {} {} TRIGGER {}")
     for name, _ in triggers:
-        execute(connection, alter.format(identifier(table), sql.SQL("DISABLE"), sql.Identifier(name)))
+        execute_format(connection, "ALTER TABLE {} DISABLE TRIGGER {}", table, sql.Identifier(name))
     yield
     for name, mode in triggers:
-        execute(connection, alter.format(identifier(table), sql.SQL(_ENABLED[mode]), sql.Identifier(name)))
+        execute_format(connection, "ALTER TABLE {} {} TRIGGER {}", table, sql.SQL(_ENABLED[mode]), sql.Identifier(name))

@@ -294,6 +294,12 @@ def fetch_value(connection: Connection, statement: str | sql.Composable, argumen
     return None if row is None else row[0]
 
 
+def lock_name(connection: Connection, name: str, *, shared: bool = False) -> None:
+    """Take the advisory lock with this name until the transaction ends."""
+    function = "pg_advisory_xact_lock_shared" if shared else "pg_advisory_xact_lock"
+    execute(connection, f"SELECT {function}(hashtextextended(%s, 0))", (name,))
+
+
 def identifier(qualified: str) -> sql.Identifier:
     """Quote `schema.table` (or `table`) as an identifier."""
     return sql.Identifier(*qualified.split(".", 1))

@@ -67,6 +67,11 @@ def warm_parent(dataset: str) -> str:
     return f"warm.{dataset}"
 
 
+def compressed_parent(dataset: str) -> str:
+    """Return the name of the parent of compressed warm units."""
+    return f"warm.{dataset}_packed"
+
+
 def hot_partition(unit: Unit) -> str:
     """Return the name of a unit's table in the hot schema."""
     return f"hot.{unit.dataset}_{unit.slug}" + (f"_g{unit.generation}" if unit.generation > 1 else "")
@@ -159,6 +164,12 @@ def partitions(connection: Connection, parent: str, name: str = "", *, with_size
     )
     attached = [Partition(name, *_bounds(bound, name), estimate, size) for name, bound, estimate, size in rows]
     return sorted(attached, key=lambda p: (p.begin is None, p.begin, p.name) if p.begin else (True, p.name, p.name))
+
+
+def hot_and_sealed(connection: Connection, dataset: str, *, with_sizes: bool = False) -> list[Partition]:
+    """List the partitions of a dataset's hot table, and then its sealed ones."""
+    parents = (hot_parent(dataset), sealed_parent(dataset))
+    return [part for parent in parents for part in partitions(connection, parent, with_sizes=with_sizes)]
 
 
 def find(connection: Connection, parent: str, unit: Unit) -> Partition | None:
@@ -307,9 +318,7 @@ def rename(connection: Connection, table: str, to: str) -> None:
     if schema != old_schema:
         execute_format(connection, "ALTER TABLE {} SET SCHEMA {}", table, sql.Identifier(schema))
     if name != old_name:
-        execute_format(
-            connection, "ALTER TABLE {} RENAME TO {}", sql.Identifier(schema, old_name), sql.Identifier(name)
-        )
+        execute_format(connection, "ALTER TABLE {} RENAME TO {}", f"{schema}.{old_name}", sql.Identifier(name))
 
 
 def lock(connection: Connection, table: str, mode: str) -> None:

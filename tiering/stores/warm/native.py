@@ -51,8 +51,8 @@ class WarmTables(Protocol):
     def put(self, connection: Connection, dataset: Dataset, unit: Unit, table: str) -> str:
         """Make a standalone table the unit's warm copy and return its location. The unit must not have one yet."""
 
-    def take(self, connection: Connection, dataset: Dataset, record: UnitRecord, trash: str) -> str | None:
-        """Detach the unit's copy, hiding it from readers; return its location in the trash, or None."""
+    def take(self, connection: Connection, dataset: Dataset, record: UnitRecord, trash: str) -> str:
+        """Detach the unit's copy, hiding it from readers; return its location in the trash."""
 
     def compress(
         self, connection: Connection, dataset: Dataset, record: UnitRecord, unit: Unit, columns: Sequence[Column]
@@ -68,7 +68,7 @@ class WarmTables(Protocol):
         """Replace the uncompressed copy with the compressed one; return its location and the old one's in the trash."""
 
     def compressed_relation(
-        self, connection: Connection, dataset: Dataset, unit: Unit, compressed: str, columns: Sequence[Column]
+        self, connection: Connection, dataset: Dataset, compressed: str, columns: Sequence[Column]
     ) -> sql.Composable:
         """Return a relation with the rows of a compressed copy that is not yet swapped in."""
 
@@ -82,9 +82,9 @@ class NativeWarm:
     def install(self, connection: Connection, dataset: Dataset, columns: Sequence[Column]) -> None:
         """Create `warm.x` with the hot table's columns, and `warm.x_packed` with arrays for the non-group columns."""
         create = "CREATE TABLE IF NOT EXISTS {} ({}) PARTITION BY RANGE ({})"
-        time, begin = sql.Identifier(dataset.time_column), sql.SQL("unit_begin")
-        execute_format(connection, create, tables.warm_parent(dataset.name), definition(dataset, columns), time)
-        execute_format(connection, create, _compressed_parent(dataset), _compressed_definition(dataset, columns), begin)
+        plain, compressed = tables.warm_parent(dataset.name), tables.compressed_parent(dataset.name)
+        execute_format(connection, create, plain, definition(dataset, columns), sql.Identifier(dataset.time_column))
+        execute_format(connection, create, compressed, _compressed_definition(dataset, columns), sql.SQL("unit_begin"))
 
     def compressed_types(self, dataset: Dataset, columns: Sequence[Column]) -> dict[str, str]:
         """Return an array type for every column except the grouping columns."""
@@ -95,12 +95,12 @@ class NativeWarm:
     ) -> sql.Composable:
         """Return the partition itself, or a subquery that decompresses it."""
         if record.is_compressed:
-            return self.compressed_relation(connection, dataset, record.unit, record.location, columns)
+            return self.compressed_relation(connection, dataset, record.location, columns)
         return identifier(record.location)
 
     def every_row(self, dataset: Dataset, columns: Sequence[Column], *, within: bool = False) -> list[sql.Composable]:
         """Return one SELECT over the heap partitions and one over the compressed ones."""
-        compressed = decompressed(_compressed_parent(dataset), dataset, columns)
+        compressed = decompressed(tables.compressed_parent(dataset.name), dataset, columns)
         if within:
             compressed += sql.SQL(" WHERE p.unit_begin >= $1 AND p.unit_begin < $2")
         return [select_all(tables.warm_parent(dataset.name), columns), compressed]
@@ -113,9 +113,9 @@ class NativeWarm:
         tables.attach(connection, tables.warm_parent(dataset.name), location, unit)
         return location
 
-    def take(self, connection: Connection, dataset: Dataset, record: UnitRecord, trash: str) -> str | None:
+    def take(self, connection: Connection, dataset: Dataset, record: UnitRecord, trash: str) -> str:
         """Detach the unit's partition and rename it into the trash schema."""
-        parent = _compressed_parent(dataset) if record.is_compressed else tables.warm_parent(dataset.name)
+        parent = tables.compressed_parent(dataset.name) if record.is_compressed else tables.warm_parent(dataset.name)
         tables.detach(connection, parent, record.location)
         tables.rename(connection, record.location, trash)
         return trash
@@ -127,7 +127,8 @@ class NativeWarm:
         stage = tables.stage_table(unit, "packed")
         tables.drop(connection, stage)
         create = "CREATE TABLE {} (LIKE {} INCLUDING ALL, CHECK ({}))"
-        execute_format(connection, create, stage, _compressed_parent(dataset), tables.within(unit, "unit_begin"))
+        bounds = tables.within(unit, "unit_begin")
+        execute_format(connection, create, stage, tables.compressed_parent(dataset.name), bounds)
         execute(connection, _compress_statement(dataset, unit, record.location, stage, columns))
         execute_format(connection, "ANALYZE {}", stage)
         return stage
@@ -141,11 +142,11 @@ class NativeWarm:
         tables.rename(connection, record.location, trash)
         tables.rename(connection, compressed, location)
         tables.fence(connection, location)
-        tables.attach(connection, _compressed_parent(dataset), location, record.unit)
+        tables.attach(connection, tables.compressed_parent(dataset.name), location, record.unit)
         return location, trash
 
     def compressed_relation(
-        self, connection: Connection, dataset: Dataset, unit: Unit, compressed: str, columns: Sequence[Column]
+        self, connection: Connection, dataset: Dataset, compressed: str, columns: Sequence[Column]
     ) -> sql.Composable:
         """Return a subquery that decompresses the table."""
         return sql.SQL("({}) AS unpacked").format(decompressed(compressed, dataset, columns))
@@ -225,10 +226,6 @@ def _column(name: str, kind: str) -> sql.Composed:
 
 def _group(dataset: Dataset) -> list[str]:
     return [name for name in dataset.key if name != dataset.time_column]
-
-
-def _compressed_parent(dataset: Dataset) -> str:
-    return f"{tables.warm_parent(dataset.name)}_packed"
 
 
 def _is_array(column: Column) -> bool:

@@ -14,7 +14,7 @@ from psycopg2.extensions import connection as Connection
 from tiering.model import Dataset, Tier, Unit
 from tiering.stores.ledger.records import UnitRecord
 from tiering.stores.postgres import partitions as tables
-from tiering.stores.postgres.connection import execute, fetch
+from tiering.stores.postgres.connection import execute, fetch, lock_name
 from tiering.stores.warm.native import WarmTables
 
 
@@ -49,14 +49,12 @@ def list_copies(connection: Connection, dataset: str, begin: datetime | None = N
 
 def lock_copy(connection: Connection, dataset: str, begin: datetime) -> None:
     """Prevent others from creating or dropping this unit's copy until the transaction ends."""
-    key = f"tiering.rehydrate.{dataset}.{begin.isoformat()}"
-    execute(connection, "SELECT pg_advisory_xact_lock(hashtextextended(%s, 0))", (key,))
+    lock_name(connection, f"tiering.rehydrate.{dataset}.{begin.isoformat()}")
 
 
 def lock_copies(connection: Connection, dataset: str, *, shared: bool) -> None:
     """Lock all read copies of a dataset: shared while creating one, exclusive while searching for leftovers."""
-    function = "pg_advisory_xact_lock_shared" if shared else "pg_advisory_xact_lock"
-    execute(connection, f"SELECT {function}(hashtextextended(%s, 0))", (f"tiering.rehydrate.{dataset}",))
+    lock_name(connection, f"tiering.rehydrate.{dataset}", shared=shared)
 
 
 def take_record(connection: Connection, dataset: str, begin: datetime) -> list[CopyRecord]:
@@ -87,22 +85,13 @@ def extend_copy(connection: Connection, unit: Unit, until: datetime) -> datetime
     return rows[0][0] if rows else None
 
 
-def forget_copy(connection: Connection, warm: WarmTables, dataset: Dataset, begin: datetime) -> bool:
-    """Drop a unit's read copy because this transaction changes the unit; return whether there was one.
+def forget_copy(connection: Connection, warm: WarmTables, dataset: Dataset, begin: datetime) -> None:
+    """Drop a unit's read copy of any generation, and its record, under the copy's lock.
 
     Every merge, expiry and erasure of a cold unit calls this before it updates the ledger.
     """
     lock_copy(connection, dataset.name, begin)
-    return drop_copy(connection, warm, dataset, begin) is not None
-
-
-def drop_copy(connection: Connection, warm: WarmTables, dataset: Dataset, begin: datetime) -> CopyRecord | None:
-    """Drop a unit's read copy of any generation, and its record; return the record, or None."""
-    copies = list_copies(connection, dataset.name, begin)
-    for copy in copies:
+    for copy in take_record(connection, dataset.name, begin):
         if tables.exists(connection, copy.location):
-            left = warm.take(connection, dataset, copy.as_warm, tables.trash_table(copy.unit, 0, "copy"))
-            if left:
-                tables.drop(connection, left)
-    take_record(connection, dataset.name, begin)
-    return copies[0] if copies else None
+            trash = tables.trash_table(copy.unit, 0, "copy")
+            tables.drop(connection, warm.take(connection, dataset, copy.as_warm, trash))

@@ -53,7 +53,7 @@ class TimescaleWarm:
     ) -> sql.Composable:
         """Return the chunk. Reading it by name includes both heap and columnstore rows."""
         if _is_columnstore(connection, record.location):
-            return self.compressed_relation(connection, dataset, record.unit, record.location, columns)
+            return self.compressed_relation(connection, dataset, record.location, columns)
         return identifier(record.location)
 
     def every_row(self, dataset: Dataset, columns: Sequence[Column], *, within: bool = False) -> list[sql.Composable]:
@@ -77,7 +77,7 @@ class TimescaleWarm:
         _freeze(connection, location)
         return location
 
-    def take(self, connection: Connection, dataset: Dataset, record: UnitRecord, trash: str) -> str | None:
+    def take(self, connection: Connection, dataset: Dataset, record: UnitRecord, trash: str) -> str:
         """Detach the chunk and rename it into the trash schema.
 
         A columnstore chunk cannot be detached, so its rows are copied to the trash and the chunk is dropped in the same
@@ -115,7 +115,7 @@ class TimescaleWarm:
         return compressed, None
 
     def compressed_relation(
-        self, connection: Connection, dataset: Dataset, unit: Unit, compressed: str, columns: Sequence[Column]
+        self, connection: Connection, dataset: Dataset, compressed: str, columns: Sequence[Column]
     ) -> sql.Composable:
         """Return the chunk as a subquery: columnstore rows have no ctid, so they cannot be read in block ranges."""
         return sql.SQL("({}) AS packed").format(select_all(compressed, columns))
