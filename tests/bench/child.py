@@ -54,6 +54,7 @@ def move(values: dict[str, str], servers: dict[str, int]) -> Found:
     from tests.bench.world import NOW, OWNER, YEAR, begin, carry_out, opened
     from tiering.embedded.progress import measure_work
     from tiering.lifecycle import moves as lifecycle
+    from tiering.lifecycle.plan.steps import Step
     from tiering.model import Transition
 
     def used() -> dict[str, float]:
@@ -65,8 +66,8 @@ def move(values: dict[str, str], servers: dict[str, int]) -> Found:
         libraries_mb, before = peak_mb(), used()
         began = time.perf_counter()
         (move_id,) = begin(stores, dataset, Transition.WARM_TO_COLD)
-        lifecycle.seal(stores, move_id, NOW, OWNER)
-        _, report = lifecycle.check(stores, move_id, NOW, OWNER)
+        lifecycle.run_moves(stores, [move_id], NOW, OWNER, [Step.SEAL])
+        report = lifecycle.run_moves(stores, [move_id], NOW, OWNER, [Step.CHECK])[0].report
         (receipt,) = carry_out(stores, [move_id])
         seconds = time.perf_counter() - began
         processor = {name: total - before[name] for name, total in used().items()}
@@ -133,14 +134,16 @@ def _move_documents(stores: Any, dataset: Any, transition: Any) -> Found:
     """Time one move: until its copy is the authoritative one, and the removal of the source after that."""
     from tests.bench.world import NOW, OWNER, begin
     from tiering.lifecycle import moves as lifecycle
+    from tiering.lifecycle.plan.steps import Step
 
     began = time.perf_counter()
     (move_id,) = begin(stores, dataset, transition, NOW, 1)
     planned = time.perf_counter()
-    for step in (lifecycle.seal, lifecycle.check, lifecycle.copy, lifecycle.verify):
-        step(stores, move_id, NOW, OWNER)
+    for step in (Step.SEAL, Step.CHECK, Step.COPY, Step.VERIFY):
+        lifecycle.run_moves(stores, [move_id], NOW, OWNER, [step])
     verified = time.perf_counter()
-    lifecycle.commit(stores, move_id, NOW, OWNER)  # and settle, which its own time in the ledger leaves out
+    # This also retires the source, which the ledger's time for the commit leaves out.
+    lifecycle.run_moves(stores, [move_id], NOW, OWNER, [Step.COMMIT])
     done = time.perf_counter()
     receipt = lifecycle.receipt(stores, move_id)
     assert receipt.state == "COMMITTED", receipt

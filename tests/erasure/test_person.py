@@ -16,6 +16,7 @@ from tiering.erasure.plan import ErasureRefused, Person
 from tiering.lifecycle import moves as lifecycle
 from tiering.lifecycle.audit import check_chain
 from tiering.lifecycle.fsck import fsck
+from tiering.lifecycle.plan.steps import Step
 from tiering.model import Tier, Transition
 from tiering.settings import Settings
 from tiering.stores.postgres.connection import execute, fetch
@@ -120,10 +121,7 @@ def test_unfinished_moves_are_redone_without_the_person(people: People) -> None:
     people.insert(days_ago(900))
     ids = people.world(people.activity).begin(Transition.HOT_TO_WARM, Transition.MERGE)
     for move_id in ids:
-        lifecycle.seal(people.stores, move_id, NOW, "half")
-        lifecycle.check(people.stores, move_id, NOW, "half")
-        lifecycle.copy(people.stores, move_id, NOW, "half")
-        lifecycle.verify(people.stores, move_id, NOW, "half")
+        lifecycle.run_moves(people.stores, [move_id], NOW, "half", [Step.SEAL, Step.CHECK, Step.COPY, Step.VERIFY])
     before = people.others()
     certificate = erase(people.stores, WHO, "request 21", "test", NOW)
     assert certificate["complete"], certificate["proof"]
@@ -140,7 +138,7 @@ def test_erasure_waits_for_a_running_move(people: People) -> None:
     people.insert(days_ago(0))
     people.insert(days_ago(40))
     (move_id,) = people.world(people.activity).begin(Transition.HOT_TO_WARM)
-    lifecycle.seal(people.stores, move_id, NOW, "other")
+    lifecycle.run_moves(people.stores, [move_id], NOW, "other", [Step.SEAL])
     with people.stores.ledger.lease(move_id, "other"), pytest.raises(errors.LeaseHeld, match="other"):
         erase(people.stores, WHO, "request 22", "test", NOW, wait_seconds=0.5)
     assert erase(people.stores, WHO, "request 22", "test", NOW)["complete"]

@@ -15,6 +15,7 @@ from tests.lifecycle.world import World, days_ago, open_world
 from tiering import errors
 from tiering.lifecycle import moves as lifecycle
 from tiering.lifecycle.lake_file import fetched
+from tiering.lifecycle.plan.steps import Step
 from tiering.lifecycle.sweep import Swept, sweep
 from tiering.lifecycle.tables import hot_to_warm as handover
 from tiering.lifecycle.work import Work
@@ -154,8 +155,8 @@ def verified(world: World, days: int) -> int:
     """Run one unit's move to warm up to, but not including, its commit."""
     world.insert_day(days_ago(days))
     (move_id,) = world.begin(Transition.HOT_TO_WARM)
-    for step in (lifecycle.seal, lifecycle.check, lifecycle.copy, lifecycle.verify):
-        step(world.stores, move_id, world.now, "test")
+    for step in (Step.SEAL, Step.CHECK, Step.COPY, Step.VERIFY):
+        lifecycle.run_moves(world.stores, [move_id], world.now, "test", [step])
     return move_id
 
 
@@ -170,7 +171,8 @@ def test_conflict_while_retiring_the_source_does_not_repeat_the_commit(two: Worl
 
     wire = Tripwire(conflict)
     wire.arm(1, name=("", "hot.begin settle"))
-    assert lifecycle.commit(wired(two.stores, wire), move_id, two.now, "test").state is State.COMMITTED
+    (committed,) = lifecycle.run_moves(wired(two.stores, wire), [move_id], two.now, "test", [Step.COMMIT])
+    assert committed.record.state is State.COMMITTED
     assert wire.names.count("warm.begin commit") == 1
     assert wire.names.count("hot.begin settle") == 2
     with two.stores.hot.transaction("look", "sealed") as connection:
@@ -231,7 +233,7 @@ def test_undo_window_counts_from_the_run_that_commits(world: World) -> None:
     world.insert_day(days_ago(0))
     world.run(Transition.HOT_TO_WARM)
     (move_id,) = world.begin(Transition.COMPRESS)
-    lifecycle.seal(world.stores, move_id, world.now, "died")
+    lifecycle.run_moves(world.stores, [move_id], world.now, "died", [Step.SEAL])
     late = world.now + timedelta(days=40)
     assert lifecycle.run_move(world.stores, move_id, late, "late").state is State.COMMITTED
     assert [item.trashed_at for item in waiting(world)] == [late]

@@ -18,6 +18,7 @@ from tiering.lifecycle import moves as lifecycle
 from tiering.lifecycle import readable
 from tiering.lifecycle.fsck import fsck
 from tiering.lifecycle.lake_file import fetched
+from tiering.lifecycle.plan.steps import Step
 from tiering.lifecycle.plan.storage_class import ready_about
 from tiering.lifecycle.sweep import sweep
 from tiering.model import Span, State, StorageClass, Tier, Transition
@@ -127,11 +128,11 @@ def test_cold_object_moves_through_the_storage_classes(world: World) -> None:
 def test_crashed_archive_move_is_resumed(world: World, done: str) -> None:
     """The run changed the storage class and crashed before recording it."""
     (move_id,) = world.begin(Transition.ARCHIVE)
-    record = lifecycle.seal(world.stores, move_id, world.now, "dead")
+    record = lifecycle.run_moves(world.stores, [move_id], world.now, "dead", [Step.SEAL])[0].record
     key = world.stores.key(record.source)
     world.stores.objects.change_class(key, IA, world.stores.objects.stat(key).etag, keep_source=True)
     if done == "verify":
-        lifecycle.copy(world.stores, move_id, world.now, "dead")
+        lifecycle.run_moves(world.stores, [move_id], world.now, "dead", [Step.COPY])
         world.stores.objects.finish_change(key)
     receipt = lifecycle.run_move(world.stores, move_id, world.now, "next")
     assert receipt.state is State.COMMITTED
@@ -142,12 +143,12 @@ def test_crashed_archive_move_is_resumed(world: World, done: str) -> None:
 @pytest.mark.slow
 def test_object_that_differs_from_the_ledger_is_quarantined(world: World) -> None:
     (move_id,) = world.begin(Transition.ARCHIVE)
-    lifecycle.seal(world.stores, move_id, world.now, "test")
+    lifecycle.run_moves(world.stores, [move_id], world.now, "test", [Step.SEAL])
     key = world.stores.key(unit(world).location)
     world.stores.objects._client.put_object(Bucket=world.stores.lake_bucket, Key=key, Body=b"somebody's")
-    lifecycle.copy(world.stores, move_id, world.now, "test")
+    lifecycle.run_moves(world.stores, [move_id], world.now, "test", [Step.COPY])
     with pytest.raises(errors.CorruptCopy, match=key):
-        lifecycle.verify(world.stores, move_id, world.now, "test")
+        lifecycle.run_moves(world.stores, [move_id], world.now, "test", [Step.VERIFY])
     assert world.stores.ledger.move(move_id).state is State.QUARANTINED
 
 

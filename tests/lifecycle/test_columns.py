@@ -15,6 +15,7 @@ from tiering import errors
 from tiering.lifecycle import columns, install
 from tiering.lifecycle import moves as lifecycle
 from tiering.lifecycle.fsck import fsck
+from tiering.lifecycle.plan.steps import Step
 from tiering.model import State, Transition
 from tiering.query.api import query
 from tiering.query.stores import duck
@@ -169,8 +170,8 @@ def test_warm_units_follow_schema_changes_without_loss(world: World) -> None:
     moves = world.begin(Transition.COMPRESS)
     assert len(moves) == 3
     lifecycle.run_move(world.stores, moves[0], NOW, "test")
-    for step in (lifecycle.seal, lifecycle.copy, lifecycle.verify):
-        step(world.stores, moves[1], NOW, "test")
+    for step in (Step.SEAL, Step.COPY, Step.VERIFY):
+        lifecycle.run_moves(world.stores, [moves[1]], NOW, "test", [step])
     with world.stores.hot.transaction("grant", "view") as connection:
         execute(connection, "GRANT SELECT ON live.market_bars TO PUBLIC")
     alter(

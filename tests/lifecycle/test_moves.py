@@ -11,6 +11,7 @@ from tests.lifecycle.world import World, days_ago, open_world
 from tests.older_postgres import MAJORS, older_postgres
 from tiering import errors
 from tiering.lifecycle import moves as lifecycle
+from tiering.lifecycle.plan.steps import Step
 from tiering.lifecycle.sweep import sweep
 from tiering.model import State, Tier, Transition, Unit
 from tiering.policy.spans import add
@@ -196,7 +197,7 @@ def test_sealed_partition_rejects_direct_writes_and_the_hot_table_accepts_them(w
     world.insert_day(day)
     world.insert_day(days_ago(0))
     (move_id,) = world.begin()
-    record = lifecycle.seal(world.stores, move_id, world.now, "test")
+    record = lifecycle.run_moves(world.stores, [move_id], world.now, "test", [Step.SEAL])[0].record
     with (
         pytest.raises(errors.PermanentError, match="is sealed"),
         world.stores.hot.transaction("write", record.source) as connection,
@@ -218,7 +219,7 @@ def test_a_second_run_cannot_take_a_leased_move_and_a_fenced_one_cannot_commit(w
     assert world.begin() == [move_id]
     with world.stores.ledger.lease(move_id, "first") as record:
         with pytest.raises(errors.LeaseHeld, match="first"):
-            lifecycle.seal(world.stores, move_id, world.now, "second")
+            lifecycle.run_moves(world.stores, [move_id], world.now, "second", [Step.SEAL])
         with world.stores.warm.transaction("take over", "the lease") as connection:
             execute(connection, "UPDATE tiering.move SET lease_epoch = lease_epoch + 1 WHERE move_id=%s", (move_id,))
         with pytest.raises(errors.LeaseHeld, match="lost"):
@@ -232,9 +233,9 @@ def test_copy_that_fails_verification_is_quarantined_and_repeated_after_release(
     world.run(Transition.HOT_TO_WARM)
     rows = world.rows()
     (move_id,) = world.begin(Transition.WARM_TO_COLD)
-    lifecycle.seal(world.stores, move_id, world.now, "test")
-    lifecycle.check(world.stores, move_id, world.now, "test")
-    record = lifecycle.copy(world.stores, move_id, world.now, "test")
+    lifecycle.run_moves(world.stores, [move_id], world.now, "test", [Step.SEAL])
+    lifecycle.run_moves(world.stores, [move_id], world.now, "test", [Step.CHECK])
+    record = lifecycle.run_moves(world.stores, [move_id], world.now, "test", [Step.COPY])[0].record
     with world.stores.warm.transaction("spoil", "the hash") as connection:
         execute(
             connection,
@@ -242,7 +243,7 @@ def test_copy_that_fails_verification_is_quarantined_and_repeated_after_release(
             (move_id,),
         )
     with pytest.raises(errors.VerificationError, match="sha256"):
-        lifecycle.verify(world.stores, move_id, world.now, "test")
+        lifecycle.run_moves(world.stores, [move_id], world.now, "test", [Step.VERIFY])
     assert world.stores.ledger.move(move_id).state is State.QUARANTINED
     assert world.rows() == rows
     lifecycle.release(world.stores, record.unit, "test")

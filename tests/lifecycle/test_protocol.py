@@ -14,6 +14,7 @@ from tests.lifecycle.world import World, days_ago, open_world
 from tiering import errors
 from tiering.lifecycle import install
 from tiering.lifecycle import moves as lifecycle
+from tiering.lifecycle.plan.steps import Step
 from tiering.lifecycle.sweep import sweep
 from tiering.lifecycle.tables import compress as pack
 from tiering.lifecycle.tables import hot_to_warm as handover
@@ -108,8 +109,8 @@ def test_unit_that_moves_during_a_survey_is_still_found(world: World) -> None:
     for at in range(1, 9):
         world.insert_day(days_ago(30 + at), minutes=1)
         (move_id,) = lifecycle.begin_moves(world.stores, planned(world, Transition.HOT_TO_WARM))
-        for step in (lifecycle.seal, lifecycle.check, lifecycle.copy, lifecycle.verify):
-            step(world.stores, move_id, world.now, "second")
+        for step in (Step.SEAL, Step.CHECK, Step.COPY, Step.VERIFY):
+            lifecycle.run_moves(world.stores, [move_id], world.now, "second", [step])
         wire = Tripwire(lambda id=move_id: hand_over(world, id), statements=True)
         wire.arm(at, after=True)
         lifecycle.plan_dataset(wired(world.stores, wire), world.dataset, world.now)
@@ -124,8 +125,8 @@ def test_survey_terminates_even_if_a_unit_moves_at_each_of_its_reads(world: Worl
         world.insert_day(days_ago(days), symbols=1, minutes=1)
     leaving = lifecycle.begin_moves(world.stores, planned(world, Transition.HOT_TO_WARM))
     for move_id in leaving:
-        for step in (lifecycle.seal, lifecycle.check, lifecycle.copy, lifecycle.verify):
-            step(world.stores, move_id, world.now, "second")
+        for step in (Step.SEAL, Step.CHECK, Step.COPY, Step.VERIFY):
+            lifecycle.run_moves(world.stores, [move_id], world.now, "second", [step])
 
     class Busy(Tripwire):
         """Another run commits a move whenever the survey starts a transaction."""
@@ -166,12 +167,12 @@ def test_sweep_drops_the_hot_copy_that_a_crash_left_attached(fresh_two_database_
         learn = Tripwire()
         at = None
         for move_id in lifecycle.begin_moves(world.stores, plan):
-            for step in (lifecycle.seal, lifecycle.check, lifecycle.copy, lifecycle.verify):
-                step(world.stores, move_id, world.now, "test")
+            for step in (Step.SEAL, Step.CHECK, Step.COPY, Step.VERIFY):
+                lifecycle.run_moves(world.stores, [move_id], world.now, "test", [step])
             wire = learn if at is None else Tripwire(crash)
             wire.arm(at)
             with suppress(Crash):
-                lifecycle.commit(wired(world.stores, wire), move_id, world.now, "test")
+                lifecycle.run_moves(wired(world.stores, wire), [move_id], world.now, "test", [Step.COMMIT])
             at = learn.names.index("hot.begin settle") + 1
         assert lifecycle.receipt(world.stores, move_id).state is State.COMMITTED
 
@@ -189,17 +190,18 @@ def test_run_that_lost_its_lease_does_not_copy_again(fresh_two_database_settings
         world.insert_day(days_ago(0))
         world.insert_day(days_ago(30))
         (move_id,) = lifecycle.begin_moves(world.stores, planned(world, Transition.HOT_TO_WARM))
-        for step in (lifecycle.seal, lifecycle.check):
-            step(world.stores, move_id, world.now, "first")
+        for step in (Step.SEAL, Step.CHECK):
+            lifecycle.run_moves(world.stores, [move_id], world.now, "first", [step])
         with world.stores.ledger.lease(move_id, "first") as record:
             stale = Work(world.stores, world.dataset, record, world.now, "first")
-        for step in (lifecycle.copy, lifecycle.verify):
-            done = step(world.stores, move_id, world.now, "second")
+        for step in (Step.COPY, Step.VERIFY):
+            done = lifecycle.run_moves(world.stores, [move_id], world.now, "second", [step])[0].record
         with pytest.raises(errors.LeaseHeld, match="lost"):
             handover.copy(stale)
         with world.stores.warm.transaction("look", "stage") as connection:
             assert fetch(connection, f"SELECT count(*) FROM {done.target}") == [(60,)]
-        assert lifecycle.commit(world.stores, move_id, world.now, "second").state is State.COMMITTED
+        (committed,) = lifecycle.run_moves(world.stores, [move_id], world.now, "second", [Step.COMMIT])
+        assert committed.record.state is State.COMMITTED
 
 
 # --- leases -----------------------------------------------------------------------------------------------------
@@ -212,10 +214,10 @@ def test_run_that_lost_its_lease_does_not_compress_again(world: World) -> None:
     world.run(Transition.HOT_TO_WARM)
     rows = world.rows()
     (move_id,) = world.begin(Transition.COMPRESS)
-    lifecycle.seal(world.stores, move_id, world.now, "first")
+    lifecycle.run_moves(world.stores, [move_id], world.now, "first", [Step.SEAL])
     with world.stores.ledger.lease(move_id, "first") as record:
         stale = Work(world.stores, world.dataset, record, world.now, "first")
-    done = lifecycle.copy(world.stores, move_id, world.now, "second")
+    done = lifecycle.run_moves(world.stores, [move_id], world.now, "second", [Step.COPY])[0].record
     before = oid_of(world, done)
     with pytest.raises(errors.LeaseHeld, match="lost"):
         pack.copy(stale)

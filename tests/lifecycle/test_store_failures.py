@@ -21,6 +21,7 @@ from tiering import errors
 from tiering.embedded import Stack
 from tiering.lifecycle import install
 from tiering.lifecycle import moves as lifecycle
+from tiering.lifecycle.plan.steps import Step
 from tiering.model import State, Transition
 from tiering.settings import Settings
 from tiering.stores.opening import Stores, open_stores
@@ -138,20 +139,22 @@ def test_object_store_failure_in_each_step_of_an_export(
     proxy = FaultyProxy(fresh_settings.s3_url)
     try:
         with with_settings(world, fresh_settings, s3_url=proxy.url) as stores:
-            lifecycle.seal(stores, move_id, world.now, "test")
-            for step in (lifecycle.check, lifecycle.verify, lifecycle.commit):  # the check makes the copy
+            lifecycle.run_moves(stores, [move_id], world.now, "test", [Step.SEAL])
+            for step in (Step.CHECK, Step.VERIFY, Step.COMMIT):  # the check makes the copy
                 with proxy.fault(fault):
-                    error = error_of(lambda step=step: step(stores, move_id, world.now, "test"))
+                    error = error_of(
+                        lambda step=step: lifecycle.run_moves(stores, [move_id], world.now, "test", [step])
+                    )
                 assert error or not expected, step
                 if error:
                     assert_clear(error)
                 if not expected:
                     assert error is None or isinstance(error, errors.TransientError), error
-                if expected and step is lifecycle.check:
+                if expected and step is Step.CHECK:
                     assert isinstance(error, expected), error
                 assert world.rows() == rows
-                step(stores, move_id, world.now, "test")
-                lifecycle.copy(stores, move_id, world.now, "test")
+                lifecycle.run_moves(stores, [move_id], world.now, "test", [step])
+                lifecycle.run_moves(stores, [move_id], world.now, "test", [Step.COPY])
     finally:
         proxy.close()
     assert lifecycle.receipt(world.stores, move_id).state is State.COMMITTED
@@ -252,7 +255,7 @@ def test_postgres_restart_during_a_step(own_stack: Stack) -> None:
     """The server is killed at the fourth store call of each step and restarted. The step fails or completes."""
     with open_world(own_stack.settings()) as world:
         move_id, rows = begin_cold(world)
-        for step in (lifecycle.seal, lifecycle.check, lifecycle.copy, lifecycle.verify, lifecycle.commit):
+        for step in Step:
 
             def crash() -> None:
                 own_stack.kill("postgres")
@@ -260,10 +263,14 @@ def test_postgres_restart_during_a_step(own_stack: Stack) -> None:
 
             wire = Tripwire(crash)
             wire.arm(4)
-            error = error_of(lambda step=step, wire=wire: step(wired(world.stores, wire), move_id, world.now, "test"))
+            error = error_of(
+                lambda step=step, wire=wire: lifecycle.run_moves(
+                    wired(world.stores, wire), [move_id], world.now, "test", [step]
+                )
+            )
             assert error is None or isinstance(error, errors.TransientError), error
             assert world.rows() == rows
-            step(world.stores, move_id, world.now + timedelta(seconds=1), "test")
+            lifecycle.run_moves(world.stores, [move_id], world.now + timedelta(seconds=1), "test", [step])
         assert lifecycle.receipt(world.stores, move_id).state is State.COMMITTED
         assert world.rows() == rows
 
@@ -324,17 +331,19 @@ def test_server_change_during_a_move_is_reported_with_a_remedy_and_the_move_resu
     try:
         with open_world(settings) as world:
             move_id, rows = begin_cold(world)
-            for step in (lifecycle.seal, lifecycle.check, lifecycle.copy, lifecycle.verify, lifecycle.commit):
+            for step in Step:
                 for name, (change, back, expected, remedy) in CHANGES.items():
                     say(change)
-                    error = error_of(lambda step=step: step(world.stores, move_id, world.now, "test"))
+                    error = error_of(
+                        lambda step=step: lifecycle.run_moves(world.stores, [move_id], world.now, "test", [step])
+                    )
                     say(back)
                     if expected is None:
                         assert error is None or isinstance(error, errors.TransientError), (name, step, error)
                         continue
                     assert isinstance(error, expected), (name, step, error)
                     assert_clear(error, remedy, f"PostgreSQL at 127.0.0.1:{port}")
-                step(world.stores, move_id, world.now, "test")
+                lifecycle.run_moves(world.stores, [move_id], world.now, "test", [step])
                 assert world.rows() == rows
             assert lifecycle.receipt(world.stores, move_id).state is State.COMMITTED
     finally:

@@ -12,6 +12,7 @@ from tests.lifecycle.world import NOW, World, days_ago, open_world
 from tiering import errors
 from tiering.lifecycle import install
 from tiering.lifecycle import moves as lifecycle
+from tiering.lifecycle.plan.steps import Step
 from tiering.lifecycle.sweep import sweep
 from tiering.model import Transition
 from tiering.policy.spans import add
@@ -47,9 +48,9 @@ def test_result_is_the_same_in_every_tier_and_state(world: World) -> None:
 
     plan = lifecycle.plan_dataset(world.stores, world.dataset, NOW)
     for move_id in lifecycle.begin_moves(world.stores, plan):
-        for step in (lifecycle.seal, lifecycle.check, lifecycle.copy, lifecycle.verify, lifecycle.commit):
-            step(world.stores, move_id, NOW, "test")
-            assert select(world, COUNTS) == expected, step.__name__
+        for step in Step:
+            lifecycle.run_moves(world.stores, [move_id], NOW, "test", [step])
+            assert select(world, COUNTS) == expected, step
     assert select(world, "SELECT * FROM market_bars ORDER BY ALL") == everything
     for transition in (Transition.COMPRESS, Transition.WARM_TO_COLD):
         assert world.run(transition)
@@ -77,11 +78,11 @@ def test_late_row_wins_before_and_after_its_merge(world: World, days: int) -> No
     plan = lifecycle.plan_dataset(world.stores, world.dataset, NOW, [Transition.MERGE])
     assert select(world, corrected) == [{"volume": 7777, "close": Decimal("1.50000000")}]
     (move_id,) = lifecycle.begin_moves(world.stores, plan)
-    for step in (lifecycle.seal, lifecycle.check, lifecycle.copy, lifecycle.verify, lifecycle.commit):
-        step(world.stores, move_id, NOW, "test")
-        assert select(world, corrected) == [{"volume": 7777, "close": Decimal("1.50000000")}], step.__name__
+    for step in Step:
+        lifecycle.run_moves(world.stores, [move_id], NOW, "test", [step])
+        assert select(world, corrected) == [{"volume": 7777, "close": Decimal("1.50000000")}], step
         found = select(world, COUNTS)[0]
-        assert found["n"] == found["keys"], step.__name__
+        assert found["n"] == found["keys"], step
 
 
 @pytest.mark.slow

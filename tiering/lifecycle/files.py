@@ -153,9 +153,8 @@ def seal(work: Work) -> MoveRecord:
     before = _by_unit(stores, dataset).get(work.unit.begin, [])
     current, wanted = _classes(work, before)
     old = {record.key: record for record in _sealed(work)}
-    records = [
-        record for record in _map_parallel(before, lambda listed: _head_of(work, listed, old.get(listed.key))) if record
-    ]
+    heads = _map_parallel(before, lambda listed: _head_of(work, listed, old.get(listed.key)))
+    records = [record for record in heads if record]
     with stores.warm.transaction("seal", str(work.unit)) as connection:
         forget_objects(connection, stores.files.bucket, old.keys() - {record.key for record in records})
         put_objects(connection, records)

@@ -10,7 +10,6 @@ from collections.abc import Iterable, Sequence
 from datetime import datetime
 
 from tiering import errors
-from tiering.lifecycle.checkpoints import CheckpointReport
 from tiering.lifecycle.plan.steps import Step
 from tiering.lifecycle.steps import StepResult, retire_source, run_group, run_step
 from tiering.lifecycle.survey import dataset_named as dataset_named
@@ -47,32 +46,6 @@ def run_move(stores: Stores, move_id: int, now: datetime, owner: str) -> Receipt
     return receipt(stores, move_id)
 
 
-def seal(stores: Stores, move_id: int, now: datetime, owner: str) -> MoveRecord:
-    """Close the unit to writes. Rows that arrive afterwards go to the late partition."""
-    return run_moves(stores, [move_id], now, owner, [Step.SEAL])[0].record
-
-
-def check(stores: Stores, move_id: int, now: datetime, owner: str) -> tuple[MoveRecord, CheckpointReport | None]:
-    """Validate a sealed unit and quarantine it if it fails. The report is None if no check was needed."""
-    (result,) = run_moves(stores, [move_id], now, owner, [Step.CHECK])
-    return result.record, result.report
-
-
-def copy(stores: Stores, move_id: int, now: datetime, owner: str) -> MoveRecord:
-    """Copy the unit. Its checkpoint must have passed."""
-    return run_moves(stores, [move_id], now, owner, [Step.COPY])[0].record
-
-
-def verify(stores: Stores, move_id: int, now: datetime, owner: str) -> MoveRecord:
-    """Verify that the copy equals its source."""
-    return run_moves(stores, [move_id], now, owner, [Step.VERIFY])[0].record
-
-
-def commit(stores: Stores, move_id: int, now: datetime, owner: str) -> MoveRecord:
-    """Make the copy authoritative, in one transaction."""
-    return run_moves(stores, [move_id], now, owner, [Step.COMMIT])[0].record
-
-
 def finish_open(stores: Stores, dataset: Dataset, now: datetime, owner: str) -> int:
     """Retire the sources that a crash after the commit left in another store, and return their number."""
     if dataset.form is not Form.DOCUMENTS and stores.is_one_database:
@@ -81,7 +54,7 @@ def finish_open(stores: Stores, dataset: Dataset, now: datetime, owner: str) -> 
     if dataset.form is Form.DOCUMENTS:
         committed = [record for record in committed if record.details.get("unsettled")]
         for record in committed:
-            commit(stores, record.move_id, now, owner)
+            run_moves(stores, [record.move_id], now, owner, [Step.COMMIT])
         return len(committed)
     sealed = tables.sealed_parent(dataset.name)
     with stores.hot.transaction("list", sealed, read_only=True) as connection:

@@ -112,23 +112,17 @@ def make(
     surveys = [(dataset, *survey(stores, dataset)) for dataset in datasets]
     pins = [pins_of(stores, dataset, now) for dataset, _, _ in surveys]
     took = time.perf_counter() - began
-    surveyed = tuple(
-        Surveyed(
-            dataset,
-            tuple(residences),
-            newest,
-            pinned,
-            plan_moves(dataset, residences, newest, now, transitions or tuple(Transition), pinned),
-        )
-        for (dataset, residences, newest), pinned in zip(surveys, pins, strict=True)
-    )
+    surveyed = []
+    for (dataset, residences, newest), pinned in zip(surveys, pins, strict=True):
+        plan = plan_moves(dataset, residences, newest, now, transitions or tuple(Transition), pinned)
+        surveyed.append(Surveyed(dataset, tuple(residences), newest, pinned, plan))
     samples = (
         Sample(p.dataset, Transition(p.transition), p.bytes_before, p.bytes_after, p.stage_seconds) for p in past
     )
     estimator = Estimator(stores.policies.prices, learn(samples), stores.is_one_database)
     estimates = tuple(estimate for entry in surveyed for estimate in _estimates(estimator, entry))
     units = ((entry.dataset, home) for entry in surveyed for home in entry.residences)
-    return EstimatedPlans(now, surveyed, estimates, estimator.total(units, estimates), position, took)
+    return EstimatedPlans(now, tuple(surveyed), estimates, estimator.total(units, estimates), position, took)
 
 
 def _estimates(estimator: Estimator, surveyed: Surveyed) -> list[Estimate]:
@@ -166,10 +160,8 @@ def to_document(made: EstimatedPlans, policy_version: str) -> dict[str, Any]:
         "datasets": [entry.dataset.name for entry in made.surveyed],
         "ledger_position": made.position,
         "totals": asdict(made.totals),
-        "moves": [
-            _move_row(e, homes[e.move.unit.dataset, e.move.unit.begin]) for e in made.estimates
-        ],
-    }  # fmt: skip
+        "moves": [_move_row(e, homes[e.move.unit.dataset, e.move.unit.begin]) for e in made.estimates],
+    }
     return content | {"sha256": _digest(content)}
 
 
@@ -210,12 +202,12 @@ def write(document: Mapping[str, Any], path: Path) -> None:
     Raises:
         PermanentError: the file cannot be written.
     """
-    beside = path.with_name(f".{path.name}.{os.getpid()}")
+    temporary = path.with_name(f".{path.name}.{os.getpid()}")
     try:
-        with open(os.open(beside, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "w", encoding="utf-8") as file:
+        with open(os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "w", encoding="utf-8") as file:
             json.dump(document, file, indent=1)
             file.write("\n")
-        os.replace(beside, path)
+        os.replace(temporary, path)
     except OSError as exc:
         raise errors.PermanentError("write plan", str(path), exc.strerror or "failed", "Choose another path.") from exc
 
@@ -290,11 +282,9 @@ def _unfinished(stores: Stores, rows: Sequence[dict[str, Any]], position: int) -
             history: dict[datetime, list[tuple[Any, ...]]] = {}
             for move_id, begin, *rest in moves:
                 history.setdefault(begin, []).append((move_id, *rest))
-            done |= {
-                (dataset, row["begin"])
-                for row in own
-                if _is_done(row, history.get(_instant(row["begin"]), []), position)
-            }
+            for row in own:
+                if _is_done(row, history.get(_instant(row["begin"]), []), position):
+                    done.add((dataset, row["begin"]))
     return [row for row in rows if (row["dataset"], row["begin"]) not in done]
 
 

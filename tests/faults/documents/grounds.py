@@ -32,6 +32,7 @@ from tiering.embedded import Stack
 from tiering.lifecycle import install
 from tiering.lifecycle import moves as lifecycle
 from tiering.lifecycle.documents import merge as document_merge
+from tiering.lifecycle.plan.steps import Step
 from tiering.lifecycle.work import Work
 from tiering.model import Dataset, Policies, State, Tier, Transition
 from tiering.policy.parser import parse_policies
@@ -214,8 +215,8 @@ class DocumentsGround:
         job = replace(self._merge_of(dice.choice((Tier.WARM, Tier.COLD)), dice), moves_max=1, owner="unsettled")
         mover.finish(self.stores, self.dataset, job)
         for move_id in mover.due(self.stores, self.dataset, job):
-            for step in (lifecycle.seal, lifecycle.check, lifecycle.copy, lifecycle.verify):
-                step(self.stores, move_id, NOW, job.owner)
+            for step in (Step.SEAL, Step.CHECK, Step.COPY, Step.VERIFY):
+                lifecycle.run_moves(self.stores, [move_id], NOW, job.owner, [step])
             with self.stores.ledger.lease(move_id, job.owner) as record:
                 if record.state is State.VERIFIED:
                     document_merge.commit(Work(self.stores, self.dataset, record, NOW, job.owner))

@@ -15,13 +15,14 @@ from tests.lifecycle.documents.document_world import DocumentWorld, open_documen
 from tests.lifecycle.world import NOW, days_ago
 from tests.seeds import choose_seed
 from tiering.lifecycle import moves as lifecycle
+from tiering.lifecycle.plan.steps import Step
 from tiering.lifecycle.survey import survey
 from tiering.lifecycle.sweep import sweep
 from tiering.model import Span, State, Tier, Transition
 from tiering.policy.spans import add, unit_of
 from tiering.settings import Settings
 
-STEPS = (lifecycle.seal, lifecycle.check, lifecycle.copy, lifecycle.verify, lifecycle.commit)
+STEPS = tuple(Step)
 
 
 @pytest.fixture(params=["one server", "two databases"])
@@ -41,8 +42,8 @@ def test_every_document_is_seen_once_and_unchanged_at_every_step(world: Document
         assert moves, transition
         for move_id in moves:
             for step in STEPS:
-                step(world.stores, move_id, NOW, "test")
-                assert world.seen() == expected, (transition, step.__name__)
+                lifecycle.run_moves(world.stores, [move_id], NOW, "test", [step])
+                assert world.seen() == expected, (transition, step)
     assert world.left(world.hot) == 200
     assert world.left(world.warm) == 200
     assert [r.tier for r in world.stores.ledger.units("news")] == [Tier.COLD, Tier.WARM]
@@ -57,13 +58,13 @@ def test_documents_changed_during_the_copy_stay_and_supersede_it(world: Document
         changed = random.Random(seed).sample(articles, 40)
         for move_id in world.begin(transition):
             for step in STEPS[:3]:
-                step(world.stores, move_id, NOW, "test")
+                lifecycle.run_moves(world.stores, [move_id], NOW, "test", [step])
             for article in changed:
                 article["title"] = f"changed during {transition}"
                 collection.replace_one({"_id": article["_id"]}, article)
             assert world.seen() == raw(articles)
             for step in STEPS[3:]:
-                step(world.stores, move_id, NOW, "test")
+                lifecycle.run_moves(world.stores, [move_id], NOW, "test", [step])
             assert world.seen() == raw(articles)
         assert world.left(collection) == 40, "the changed ones stay"
         assert [r.state for r in world.run(Transition.MERGE)] == [State.COMMITTED]
@@ -78,13 +79,13 @@ def test_documents_deleted_during_the_copy_do_not_come_back(world: DocumentWorld
     for transition, collection in ((Transition.HOT_TO_WARM, world.hot), (Transition.WARM_TO_COLD, world.warm)):
         (move_id,) = world.begin(transition)
         for step in STEPS[:4]:
-            step(world.stores, move_id, NOW, "test")
+            lifecycle.run_moves(world.stores, [move_id], NOW, "test", [step])
         gone = articles.pop()
         collection.delete_one({"_id": gone["_id"]})
         moved = articles[0]
         moved["publish_time"] += timedelta(days=299)
         collection.replace_one({"_id": moved["_id"]}, moved)
-        lifecycle.commit(world.stores, move_id, NOW, "test")
+        lifecycle.run_moves(world.stores, [move_id], NOW, "test", [Step.COMMIT])
         seen = world.seen()
         assert raw([gone]).keys().isdisjoint(seen)
         if transition is Transition.HOT_TO_WARM:
@@ -122,7 +123,7 @@ def test_next_run_retires_the_source_after_a_crash(world: DocumentWorld) -> None
     world.insert(articles)
     (move_id,) = world.begin(Transition.HOT_TO_WARM)
     for step in STEPS:
-        step(world.stores, move_id, NOW, "test")
+        lifecycle.run_moves(world.stores, [move_id], NOW, "test", [step])
     record = world.stores.ledger.move(move_id)
     with world.stores.ledger.lease(move_id, "test") as leased:
         world.stores.ledger.advance_and_commit(leased, State.COMMITTED, details={"unsettled": True})

@@ -13,6 +13,7 @@ from tiering import errors
 from tiering.lifecycle import moves as lifecycle
 from tiering.lifecycle.documents import collections as documents
 from tiering.lifecycle.documents.pipe import read_ahead, write_behind
+from tiering.lifecycle.plan.steps import Step
 from tiering.lifecycle.work import Work
 from tiering.model import State, Transition
 from tiering.settings import Settings
@@ -35,7 +36,7 @@ def batches_of(world: DocumentWorld, count: int, each: int) -> list[RawBatch]:
 def sealed(world: DocumentWorld) -> Work:
     """Lease the due move as a step does, for the duration of a test."""
     (move_id,) = world.begin(Transition.HOT_TO_WARM)
-    lifecycle.seal(world.stores, move_id, NOW, "test")
+    lifecycle.run_moves(world.stores, [move_id], NOW, "test", [Step.SEAL])
     with world.stores.ledger.lease(move_id, "test") as record:
         return Work(world.stores, world.dataset, record, NOW, "test")
 

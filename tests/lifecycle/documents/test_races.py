@@ -16,12 +16,13 @@ from tiering.lifecycle import moves as lifecycle
 from tiering.lifecycle.documents import places
 from tiering.lifecycle.documents import warm_to_cold as document_export
 from tiering.lifecycle.fsck import fsck
+from tiering.lifecycle.plan.steps import Step
 from tiering.lifecycle.work import Work
 from tiering.model import State, Tier, Transition
 from tiering.query.api import query
 from tiering.settings import Settings
 
-STEPS = (lifecycle.seal, lifecycle.check, lifecycle.copy, lifecycle.verify, lifecycle.commit)
+STEPS = tuple(Step)
 
 
 @pytest.fixture
@@ -51,13 +52,13 @@ def test_retiring_an_old_merge_removes_nothing_from_its_unit_once_that_is_cold(
     # Another scheduler has already checked for unretired sources, and now moves the unit on.
     (move_id,) = world.begin(Transition.WARM_TO_COLD)
     for step in STEPS[:3]:
-        step(world.stores, move_id, NOW, "second")
+        lifecycle.run_moves(world.stores, [move_id], NOW, "second", [step])
     assert world.stores.ledger.move(merge).details.get("unsettled") is None, "retired before the unit moves on"
     unsettled(world, merge)
     articles[0]["title"] = "changed in the warm collection while it was copied"
     world.warm.replace_one({"_id": articles[0]["_id"]}, articles[0])
     for step in STEPS[3:]:
-        step(world.stores, move_id, NOW, "second")
+        lifecycle.run_moves(world.stores, [move_id], NOW, "second", [step])
     assert world.seen() == raw(articles)
     lifecycle.finish_open(world.stores, world.dataset, NOW, "third")
     assert world.seen() == raw(articles)
@@ -70,7 +71,7 @@ def test_merge_waits_until_the_previous_source_is_retired(world: DocumentWorld) 
     world.run(Transition.HOT_TO_WARM)
     (first,) = world.begin(Transition.WARM_TO_COLD)
     for step in STEPS[:4]:
-        step(world.stores, first, NOW, "first")
+        lifecycle.run_moves(world.stores, [first], NOW, "first", [step])
     with world.stores.ledger.lease(first, "first") as leased:
         document_export.commit(Work(world.stores, world.dataset, leased, NOW, "first"))
     articles[0]["title"] = "newer"
@@ -87,16 +88,16 @@ def test_hot_version_wins_over_warm_and_cold_after_the_merge(world: DocumentWorl
     world.run(Transition.HOT_TO_WARM)
     (move_id,) = world.begin(Transition.WARM_TO_COLD)
     for step in STEPS[:4]:
-        step(world.stores, move_id, NOW, "test")
+        lifecycle.run_moves(world.stores, [move_id], NOW, "test", [step])
     world.warm.replace_one({"_id": articles[0]["_id"]}, {**articles[0], "title": "changed while it was copied"})
-    lifecycle.commit(world.stores, move_id, NOW, "test")
+    lifecycle.run_moves(world.stores, [move_id], NOW, "test", [Step.COMMIT])
     articles[0]["title"] = "and written anew by an application that only knows the hot collection"
     world.insert(articles[:1])
     assert world.seen() == raw(articles)
     (merge,) = world.begin(Transition.MERGE)
     for step in STEPS:
-        step(world.stores, merge, NOW, "test")
-        assert world.seen() == raw(articles), step.__name__
+        lifecycle.run_moves(world.stores, [merge], NOW, "test", [step])
+        assert world.seen() == raw(articles), step
     assert world.left(world.hot) == world.left(world.warm) == 0
 
 
@@ -111,12 +112,12 @@ def test_documents_locked_by_a_killed_run_are_not_treated_as_removed(world: Docu
     world.insert(articles[:1])
     (merge,) = world.begin(Transition.MERGE)
     for step in STEPS[:2]:
-        step(world.stores, merge, NOW, "test")
+        lifecycle.run_moves(world.stores, [merge], NOW, "test", [step])
     with world.warm.database.client.start_session() as session:
         session.start_transaction()
         world.warm.delete_one({"_id": articles[0]["_id"]}, session=session)
         with pytest.raises(errors.CommitConflict):
-            lifecycle.copy(world.stores, merge, NOW, "test")
+            lifecycle.run_moves(world.stores, [merge], NOW, "test", [Step.COPY])
         assert world.seen() == raw(articles)
         session.abort_transaction()
     assert lifecycle.run_move(world.stores, merge, NOW, "test").state is State.COMMITTED
@@ -152,7 +153,7 @@ def test_slow_run_does_not_overwrite_a_newer_version_in_another_unit(
         here += late
     slow = world.begin(transition)[0]
     for step in STEPS[:2]:
-        step(world.stores, slow, NOW, "slow")
+        lifecycle.run_moves(world.stores, [slow], NOW, "slow", [step])
     wanderer = here[-1]
 
     def overtake() -> None:
@@ -167,10 +168,10 @@ def test_slow_run_does_not_overwrite_a_newer_version_in_another_unit(
         assert world.seen() == raw([*here, *there])
 
     stalled = replace(world.stores, hot_documents=Stalled(world.stores.hot_documents, overtake))
-    lifecycle.copy(stalled, slow, NOW, "slow")
+    lifecycle.run_moves(stalled, [slow], NOW, "slow", [Step.COPY])
     assert world.seen() == raw([*here, *there])
     for step in STEPS[3:]:
-        step(world.stores, slow, NOW, "slow")
+        lifecycle.run_moves(world.stores, [slow], NOW, "slow", [step])
     while world.run():
         assert world.seen() == raw([*here, *there])
     assert world.seen() == raw([*here, *there])
@@ -182,7 +183,7 @@ def test_document_that_left_for_another_unit_does_not_block_the_first(world: Doc
     world.insert([*here, *there])
     first, second = world.begin(Transition.HOT_TO_WARM)
     for step in STEPS[:3]:
-        step(world.stores, first, NOW, "first")
+        lifecycle.run_moves(world.stores, [first], NOW, "first", [step])
     here[0]["publish_time"] += timedelta(days=1)
     world.hot.replace_one({"_id": here[0]["_id"]}, here[0])
     assert lifecycle.run_move(world.stores, second, NOW, "second").state is State.COMMITTED

@@ -16,6 +16,7 @@ from tiering import errors
 from tiering.lifecycle import moves as lifecycle
 from tiering.lifecycle.checkpoints import run_checkpoint
 from tiering.lifecycle.plan.columns import plan_columns
+from tiering.lifecycle.plan.steps import Step
 from tiering.lifecycle.tables.warm_to_cold import Precheck
 from tiering.model import Dataset, State, Transition
 from tiering.settings import Settings
@@ -153,7 +154,7 @@ def world(fresh_settings: Settings) -> Iterator[World]:
 
 def seal(world: World) -> int:
     (move_id,) = world.begin(Transition.WARM_TO_COLD)
-    lifecycle.seal(world.stores, move_id, world.now, "test")
+    lifecycle.run_moves(world.stores, [move_id], world.now, "test", [Step.SEAL])
     return move_id
 
 
@@ -171,12 +172,13 @@ def stored(world: World) -> list[str]:
 
 def test_check_step_writes_the_object_that_is_committed(world: World) -> None:
     rows, move_id = world.rows(), seal(world)
-    record, report = lifecycle.check(world.stores, move_id, world.now, "test")
+    (checked,) = lifecycle.run_moves(world.stores, [move_id], world.now, "test", [Step.CHECK])
+    record, report = checked.record, checked.report
     assert report is not None
     assert report.passed
     assert (record.state, record.row_count) == (State.SEALED, 60)
     (key,) = stored(world)
-    assert lifecycle.copy(world.stores, move_id, world.now, "test").details["key"] == key
+    assert lifecycle.run_moves(world.stores, [move_id], world.now, "test", [Step.COPY])[0].record.details["key"] == key
     assert lifecycle.run_move(world.stores, move_id, world.now, "test").state is State.COMMITTED
     assert stored(world) == [key]
     assert world.rows() == rows
@@ -187,7 +189,8 @@ def test_check_step_writes_the_object_that_is_committed(world: World) -> None:
 def test_bad_unit_is_not_uploaded_until_it_is_forced(world: World, change: str) -> None:
     spoil(world, change)
     rows, move_id = world.rows(), seal(world)
-    record, report = lifecycle.check(world.stores, move_id, world.now, "test")
+    (checked,) = lifecycle.run_moves(world.stores, [move_id], world.now, "test", [Step.CHECK])
+    record, report = checked.record, checked.report
     assert record.state is State.QUARANTINED
     assert report is not None
     assert "symbol=S1" in report.failures[0].samples[0]
@@ -210,11 +213,11 @@ def test_bad_unit_is_not_uploaded_until_it_is_forced(world: World, change: str) 
 )
 def test_source_change_after_the_check_fails_verification(world: World, change: str, named: str) -> None:
     move_id = seal(world)
-    lifecycle.check(world.stores, move_id, world.now, "test")
-    lifecycle.copy(world.stores, move_id, world.now, "test")
+    lifecycle.run_moves(world.stores, [move_id], world.now, "test", [Step.CHECK])
+    lifecycle.run_moves(world.stores, [move_id], world.now, "test", [Step.COPY])
     spoil(world, change)
     with pytest.raises(errors.FingerprintMismatch, match=named):
-        lifecycle.verify(world.stores, move_id, world.now, "test")
+        lifecycle.run_moves(world.stores, [move_id], world.now, "test", [Step.VERIFY])
 
 
 @pytest.mark.slow

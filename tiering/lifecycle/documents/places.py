@@ -75,9 +75,8 @@ def survey_hot(stores: Stores, dataset: Dataset) -> tuple[list[Residence], list[
     newest = place.documents.newest(place.collection, place.time_field)
     waiting = _count_by_unit(place, dataset) if newest else Counter[Unit]()
     residences = [Residence(unit, Tier.HOT, place.collection, row_count=count) for unit, count in waiting.items()]
-    cold = {
-        r.unit.begin: r.unit.end for r in stores.ledger.units(dataset.name, fingerprints=False) if r.tier is Tier.COLD
-    }
+    records = stores.ledger.units(dataset.name, fingerprints=False)
+    cold = {record.unit.begin: record.unit.end for record in records if record.tier is Tier.COLD}
     if cold:
         left = _count_by_unit(warm(stores, dataset), dataset, until=max(cold.values()))
         waiting.update({unit: count for unit, count in left.items() if unit.begin in cold})
