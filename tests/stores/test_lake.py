@@ -26,7 +26,7 @@ from tiering.model import Column, Kind, Span
 from tiering.query.stores.duck import duckdb_connection
 from tiering.settings import Settings
 from tiering.stores.arrow.types import arrow_schema
-from tiering.stores.lake.compact import LakeFile
+from tiering.stores.lake.file import LakeFile
 from tiering.stores.lake.tables import IcebergLake, StagedCommit
 from tiering.stores.objects.s3 import S3Objects
 

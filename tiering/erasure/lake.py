@@ -30,7 +30,8 @@ from tiering.lifecycle.work import require_equal
 from tiering.model import Column, Dataset, Fingerprint, Form, Tier, Unit
 from tiering.stores.bson.batches import hash_batches
 from tiering.stores.bson.columns import RAW_COLUMN
-from tiering.stores.lake.compact import LakeFile, change_files
+from tiering.stores.lake.compact import change_files
+from tiering.stores.lake.file import LakeFile
 from tiering.stores.ledger.objects import forget_objects
 from tiering.stores.ledger.records import OPEN_STATES, UnitRecord
 from tiering.stores.ledger.units import audit, units

@@ -25,14 +25,8 @@ from tiering.lifecycle.work import compared_columns, require_equal
 from tiering.model import Column, Dataset, Fingerprint, Form, Tier, Unit
 from tiering.stores.arrow.types import arrow_schema, columns_in
 from tiering.stores.bson.columns import document_columns
-from tiering.stores.lake.compact import (
-    CompactedFile,
-    LakeFile,
-    change_files,
-    list_compacted,
-    lock_publisher,
-    put_compacted,
-)
+from tiering.stores.lake.compact import CompactedFile, change_files, list_compacted, lock_publisher, put_compacted
+from tiering.stores.lake.file import LakeFile
 from tiering.stores.ledger.records import UnitRecord
 from tiering.stores.ledger.survey import homes
 from tiering.stores.ledger.units import audit

@@ -24,7 +24,8 @@ from tiering.lifecycle.work import Work, both, compared_columns, fingerprint_of,
 from tiering.model import Column, Fingerprint, Span, State, StorageClass, Tier, Unit
 from tiering.policy.spans import due
 from tiering.policy.suites import unsigned_columns
-from tiering.stores.lake.compact import LakeFile, change_files
+from tiering.stores.lake.compact import change_files
+from tiering.stores.lake.file import LakeFile
 from tiering.stores.ledger.records import MoveRecord, UnitRecord, fingerprint_from_json
 from tiering.stores.limits import STORED_BYTES_MAX, fetch_into
 from tiering.stores.opening import Stores

@@ -147,7 +147,8 @@ def run_step(
     layout = functools.cache(lambda dataset: columns.record_layout(stores, dataset, owner))
     done: dict[int, StepResult] = {}
     leased: dict[int, errors.LeaseHeld] = {}
-    failed: dict[int, Exception] = {}
+    failed: list[int] = []
+    causes: list[Exception] = []
     with stores.ledger.leases(move_ids, owner) as leases:
         for move_id in move_ids:
             try:
@@ -157,14 +158,15 @@ def run_step(
             except errors.LeaseHeld as exc:
                 leased[move_id] = exc
             except Exception as exc:  # the other moves continue; all failures are raised at the end
-                failed[move_id] = exc
+                failed.append(move_id)
+                causes.append(exc)
     if seconds := {move_id: result.seconds for move_id, result in done.items() if result.seconds is not None}:
         stores.ledger.note_seconds(step, seconds)
     for result in done.values():
         if on_quarantine and result.report and result.record.state is State.QUARANTINED:
             on_quarantine(result.report)
-    outcome = Outcome(done, leased, failed)
-    if failed:
+    outcome = Outcome(done, leased, dict(zip(failed, causes, strict=True)))
+    if causes:
         raise UnitsFailed.of(outcome)
     return outcome
 

@@ -28,7 +28,7 @@ from tiering.policy.spans import unit_of
 from tiering.query.api import query
 from tiering.query.stores import duck
 from tiering.stores.arrow.types import arrow_schema
-from tiering.stores.lake.compact import LakeFile
+from tiering.stores.lake.file import LakeFile
 from tiering.stores.ledger.records import UnitRecord
 from tiering.stores.opening import Stores
 from tiering.stores.parquet.file import write_parquet

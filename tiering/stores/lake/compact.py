@@ -14,19 +14,11 @@ from typing import TYPE_CHECKING
 
 from psycopg2.extensions import connection as Connection
 
+from tiering.stores.lake.file import LakeFile
 from tiering.stores.postgres.connection import execute, fetch, lock_name
 
 if TYPE_CHECKING:
     from tiering.stores.lake.tables import IcebergLake
-
-
-@dataclass(frozen=True, slots=True)
-class LakeFile:
-    """A Parquet object in the lake, located by `s3://bucket/key`. Not in tables.py, which imports pyiceberg."""
-
-    location: str
-    size_bytes: int
-    row_count: int
 
 
 @dataclass(frozen=True, slots=True)

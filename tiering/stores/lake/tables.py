@@ -45,7 +45,7 @@ from tiering.stores.lake.catalog import (
     may_hold,
     open_catalog,
 )
-from tiering.stores.lake.compact import LakeFile
+from tiering.stores.lake.file import LakeFile
 from tiering.stores.lake.schema import evolve_schema, lake_schema, partition_spec, table_properties
 from tiering.stores.objects.s3 import S3Objects
 from tiering.stores.postgres import connection as postgres

@@ -1,0 +1,14 @@
+"""`LakeFile`, in a module of its own so that using it does not import pyiceberg."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+
+@dataclass(frozen=True, slots=True)
+class LakeFile:
+    """A Parquet object in the lake, located by `s3://bucket/key`."""
+
+    location: str
+    size_bytes: int
+    row_count: int
