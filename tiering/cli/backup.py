@@ -241,15 +241,12 @@ def _update_catalogue_table(settings: Settings, catalogue: Catalogue) -> None:
 def _due(strategy: BackupStrategy, entries: list[CatalogueEntry], now: datetime, store: StoreName | None) -> list[Due]:
     from tiering.policy.backups import due_next
 
+    usable = [entry.backup for entry in entries if entry.state is not BackupState.FAILED]
     due: list[Due] = []
-    for store_strategy in strategy.stores:
-        if store in (None, store_strategy.store):
-            begun = [
-                (entry.backup.kind, entry.backup.began_at)
-                for entry in entries
-                if entry.backup.store is store_strategy.store and entry.state is not BackupState.FAILED
-            ]
-            due += due_next(store_strategy, begun, now, GRACE)
+    for rules in strategy.stores:
+        if store in (None, rules.store):
+            begun = [(backup.kind, backup.began_at) for backup in usable if backup.store is rules.store]
+            due += due_next(rules, begun, now, GRACE)
     return due
 
 

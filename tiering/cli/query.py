@@ -70,9 +70,8 @@ def query(
     cells = zip(*(map(_unrounded, column.to_pylist()) for column in first.columns), strict=True)
     out.emit(None, False, out.Table("", names, cells, keep_empty=True))
     if first.num_rows < result.num_rows:
-        out.note(
-            f"Showing {first.num_rows:,} of {plural(result.num_rows, 'row')}. Use --limit, --json or --out for more."
-        )
+        total = plural(result.num_rows, "row")
+        out.note(f"Showing {first.num_rows:,} of {total}. Use --limit, --json or --out for more.")
 
 
 def _unrounded(value: object) -> object:

@@ -89,17 +89,11 @@ def compact(
             except errors.TieringError as exc:
                 problems.append(exc)
     heads = ["dataset", "from", "to", "files", "rows", "size", "new size"]
-    rows = [
-        (
-            group.dataset,
-            f"{group.begin:%Y-%m-%d}",
-            f"{group.end:%Y-%m-%d}",
-            group.files,
-            group.row_count,
-            *map(format_bytes, (group.bytes_before, group.bytes_after)),
-        )
-        for group in joined
-    ]
+    rows = []
+    for group in joined:
+        sizes = map(format_bytes, (group.bytes_before, group.bytes_after))
+        days = f"{group.begin:%Y-%m-%d}", f"{group.end:%Y-%m-%d}"
+        rows.append((group.dataset, *days, group.files, group.row_count, *sizes))
     document = {"dry_run": dry_run, "joined": joined, "failed": [str(problem) for problem in problems]}
     title = "would compact" if dry_run else "compacted"
     out.emit(document, as_json, out.Table(title, heads, rows))

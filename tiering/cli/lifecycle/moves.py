@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from datetime import datetime
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
@@ -183,7 +183,7 @@ def _parse_subject(stores: Stores, subject: str) -> tuple[str, datetime | None]:
 
 
 def _show_hold(state: str, subject: str, reason: str, as_json: bool) -> None:
-    document: dict[str, Any] = {state: subject, "reason": reason}
+    document = {state: subject, "reason": reason}
     out.emit(document, as_json, out.record("", document))
 
 

@@ -248,9 +248,7 @@ def _explain_tables(survey: Surveyed, rows: Sequence[dict[str, Any]], in_full: b
     heads = ["unit", "tier", "state", "rows", "late rows", "size", "next move, or why not"]
     optional = ["size", "late rows", "state", "rows"]
     table = out.Table(f"units of {survey.dataset.name}{ages}{few}", heads, map(_unit_row, shown), optional)
-    if not in_full:
-        return [table]
-    return [table, *(rules for row in shown for rules in _rule_tables(row))]
+    return [table, *(rules for row in shown for rules in _rule_tables(row))] if in_full else [table]
 
 
 def _unit_row(row: dict[str, Any]) -> tuple[Any, ...]:
