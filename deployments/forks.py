@@ -38,7 +38,7 @@ PRELOADED = (
     *("prefect.engine", "prefect.flow_engine", "prefect.task_engine", "prefect.flow_runs", "prefect._internal.metrics"),
     *("prefect.runner", "prefect.deployments.steps.pull", "prefect.utilities.visualization"),
     "anyio._backends._asyncio",
-    *("tiering.stores.opening", "tiering.lifecycle.install", "tiering.lifecycle.moves"),
+    *("tiering.stores.opening", "tiering.lifecycle.install", "tiering.lifecycle.api"),
     *("deployments.lateness", "deployments.gaps", "tiering.recovery.heartbeat"),
     *("tiering.backup.postgres.service", "tiering.backup.mongo.service"),
     *(f"tiering.backup.{store}.backups" for store in ("postgres", "mongo", "redis", "lake", "files")),

@@ -34,8 +34,8 @@ def choose_datasets(data_class: str | None, dataset: str | None) -> tuple[str, .
 @task(name="prepare dataset", task_run_name="prepare {dataset}", **EFFECT)
 def prepare_dataset(dataset: str, now: datetime, owner: str) -> None:
     """Create the dataset's supporting tables and finish what a crashed run left incomplete."""
+    from tiering.lifecycle import api as lifecycle
     from tiering.lifecycle import install
-    from tiering.lifecycle import moves as lifecycle
 
     with opened() as stores:
         install.install_schemas(stores)
@@ -48,7 +48,7 @@ def prepare_dataset(dataset: str, now: datetime, owner: str) -> None:
 @task(name="plan moves", task_run_name="plan {dataset}", **PLAN)
 def plan_moves(dataset: str, now: datetime, transitions: Sequence[Transition]) -> Plan:
     """Plan the moves that are due. Read-only."""
-    from tiering.lifecycle import moves as lifecycle
+    from tiering.lifecycle import api as lifecycle
 
     with opened() as stores:
         return lifecycle.plan_dataset(stores, lifecycle.dataset_named(stores, dataset), now, transitions)
@@ -57,7 +57,7 @@ def plan_moves(dataset: str, now: datetime, transitions: Sequence[Transition]) -
 @task(name="begin moves", **EFFECT)
 def begin_moves(plan: Plan) -> dict[str, dict[int, Unit]]:
     """Record the plan's moves in the ledger and return them in groups: group name → move id → unit."""
-    from tiering.lifecycle import moves as lifecycle
+    from tiering.lifecycle import api as lifecycle
 
     with opened() as stores:
         ids = iter(lifecycle.begin_moves(stores, plan))
@@ -103,7 +103,7 @@ STEPS = {step: take_step.with_options(name=f"{step} units") for step in Step}
 @task(name="take receipts", **PLAN)
 def take_receipts(move_ids: Sequence[int]) -> list[Receipt]:
     """Read the result or the progress of each move, in the given order."""
-    from tiering.lifecycle import moves as lifecycle
+    from tiering.lifecycle import api as lifecycle
 
     with opened() as stores:
         return lifecycle.receipts(stores, move_ids)

@@ -11,7 +11,7 @@ from deployments.demo.expectations import AUDIT, CHARTS, NEWS, Expected
 from deployments.demo.report import Broken
 from tiering.erasure import api as erase
 from tiering.erasure.plan import ErasureRefused, Person
-from tiering.lifecycle import moves as lifecycle
+from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle.documents import places
 from tiering.model import StorageClass, Tier, Unit
 from tiering.model.text import plural

@@ -13,7 +13,7 @@ from deployments.demo.expectations import scale_of
 from deployments.demo.report import Broken
 from tiering.context import select_datasets
 from tiering.ingest.seed import api as seeding
-from tiering.lifecycle import moves as lifecycle
+from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle.fsck import fsck
 from tiering.lifecycle.install import install_dataset, install_tables, prepare_units
 from tiering.model import Form, Receipt, Tier, Unit

@@ -12,7 +12,7 @@ from deployments.demo.expectations import DAYS, RELEASED, SEED, SYMBOLS, WAVES, 
 from deployments.demo.report import Report
 from deployments.demo.runs import Demo
 from deployments.demo.terminal import say, step
-from tiering.lifecycle import moves as lifecycle
+from tiering.lifecycle import api as lifecycle
 from tiering.model.text import plural
 
 LATE_ROWS = 25

@@ -15,7 +15,7 @@ from deployments.demo.bars import INDEX, Bar
 from deployments.demo.report import Broken
 from deployments.demo.runs import Demo
 from deployments.demo.terminal import say, step
-from tiering.lifecycle import moves as lifecycle
+from tiering.lifecycle import api as lifecycle
 from tiering.model import Tier
 from tiering.model.backup import BackupState, StoreName
 from tiering.model.text import format_bytes

@@ -16,8 +16,8 @@ from tests.access.world import TODAY, client, installed, run
 from tests.lifecycle.world import World, days_ago
 from tiering.access import Access
 from tiering.access.read.ranges import documents_where, make_range, select_with_ledger
+from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle import install
-from tiering.lifecycle import moves as lifecycle
 from tiering.model import Transition
 from tiering.settings import Settings
 from tiering.stores.postgres.connection import execute, fetch

@@ -17,8 +17,8 @@ from tests.access.world import EASY, bar, installed
 from tiering import errors
 from tiering.access import INFERENCE, SESSION, SyncAccess, open_sync_access, reading_as
 from tiering.access.read.reads import _reader
+from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle import install
-from tiering.lifecycle import moves as lifecycle
 from tiering.policy.parser import parse_policies
 from tiering.settings import Settings
 

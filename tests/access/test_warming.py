@@ -24,8 +24,8 @@ from tiering.access.stores.cache.memory import measure_entries, read_memory
 from tiering.access.warm.warming import Warmed, warm_market
 from tiering.access.watch import HEAT_NAME
 from tiering.cli.main import main
+from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle import install
-from tiering.lifecycle import moves as lifecycle
 from tiering.policy.parser import parse_policies
 from tiering.settings import Settings
 from tiering.stores.postgres.connection import execute

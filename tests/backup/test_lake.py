@@ -27,7 +27,7 @@ from tiering.backup.lake import take as backup_lake
 from tiering.backup.lake.backups import LakeBackups
 from tiering.backup.stores import lake as lake_walk
 from tiering.backup.vault.encrypted import Keyring, Vault
-from tiering.lifecycle import moves as lifecycle
+from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle.fsck import fsck
 from tiering.model import Transition
 from tiering.model.backup import Backup, BackupState

@@ -53,7 +53,7 @@ def move(values: dict[str, str], servers: dict[str, int]) -> Found:
     """The whole verified move of the one warm unit: plan, seal, check, copy, upload, read back, compare, commit."""
     from tests.bench.world import NOW, OWNER, YEAR, begin, carry_out, opened
     from tiering.embedded.progress import measure_work
-    from tiering.lifecycle import moves as lifecycle
+    from tiering.lifecycle import api as lifecycle
     from tiering.lifecycle.plan.steps import Step
     from tiering.model import Transition
 
@@ -133,7 +133,7 @@ def documents(values: dict[str, str]) -> Found:
 def _move_documents(stores: Any, dataset: Any, transition: Any) -> Found:
     """Time one move: until its copy is the authoritative one, and the removal of the source after that."""
     from tests.bench.world import NOW, OWNER, begin
-    from tiering.lifecycle import moves as lifecycle
+    from tiering.lifecycle import api as lifecycle
     from tiering.lifecycle.plan.steps import Step
 
     began = time.perf_counter()
@@ -307,7 +307,7 @@ def tier(values: dict[str, str], now: str, servers: list[int]) -> Found:
 
     from tests.bench.world import OWNER, YEAR, opened
     from tiering.ingest.platform.plan.routes import DATASETS
-    from tiering.lifecycle import moves
+    from tiering.lifecycle import api as moves
     from tiering.lifecycle.plan.steps import Step, group_moves
     from tiering.lifecycle.steps import run_step
     from tiering.model import Transition

@@ -40,7 +40,7 @@ def begin(
     stores: Stores, dataset: Dataset, transition: Transition, now: datetime = NOW, most: int | None = None
 ) -> list[int]:
     """Plan and record the due moves of one transition, oldest first, `most` of them."""
-    from tiering.lifecycle import moves as lifecycle
+    from tiering.lifecycle import api as lifecycle
 
     plan = plan_dataset(stores, dataset, now, [transition])
     return lifecycle.begin_moves(stores, replace(plan, moves=plan.moves[:most]))
@@ -48,7 +48,7 @@ def begin(
 
 def carry_out(stores: Stores, move_ids: Iterable[int], now: datetime = NOW) -> list[Receipt]:
     """Carry moves through, one after the other; every one of them must reach its end."""
-    from tiering.lifecycle import moves as lifecycle
+    from tiering.lifecycle import api as lifecycle
 
     receipts = [lifecycle.run_move(stores, move_id, now, OWNER) for move_id in move_ids]
     assert receipts, "nothing was due"

@@ -18,7 +18,7 @@ from pyiceberg.catalog.sql import SqlCatalog
 from tests.lifecycle.world import POLICIES
 from tests.wait import run_program
 from tiering.cli.main import main
-from tiering.lifecycle import moves as lifecycle
+from tiering.lifecycle import api as lifecycle
 from tiering.model import Transition
 from tiering.policy.parser import parse_policies
 from tiering.settings import Settings

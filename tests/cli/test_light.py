@@ -69,7 +69,7 @@ def test_read_only_commands_import_no_data_libraries(
     for words in (["plan", "--json"], ["explain", "market_bars", "--json"], ["hold", "list"]):
         found = imported_by(tmp_path, fresh_settings, *words)
         assert not packages(found) & NEVER, words
-        assert "tiering.lifecycle.moves" not in found, words
+        assert "tiering.lifecycle.api" not in found, words
 
 
 PRESSES_CTRL_C = """

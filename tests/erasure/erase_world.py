@@ -9,8 +9,8 @@ from dataclasses import dataclass, replace
 from datetime import datetime
 
 from tests.lifecycle.world import NOW, POLICIES, World, days_ago
+from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle import install
-from tiering.lifecycle import moves as lifecycle
 from tiering.model import Dataset, Span
 from tiering.policy.parser import parse_policies
 from tiering.settings import Settings

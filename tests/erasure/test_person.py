@@ -13,7 +13,7 @@ from tests.lifecycle.world import NOW, days_ago
 from tiering import errors
 from tiering.erasure.api import erase, plan_erasure, verify
 from tiering.erasure.plan import ErasureRefused, Person
-from tiering.lifecycle import moves as lifecycle
+from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle.audit import check_chain
 from tiering.lifecycle.fsck import fsck
 from tiering.lifecycle.plan.steps import Step

@@ -29,8 +29,8 @@ from tests.faults.recovery.mongo_wire import mongo_through_wire
 from tests.faults.wire import through_wire, wire_s3
 from tiering import errors
 from tiering.embedded.progress import POLL_SECONDS, Progress
+from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle import install
-from tiering.lifecycle import moves as lifecycle
 from tiering.lifecycle.sweep import sweep
 from tiering.model import Dataset, Policies, State, Transition
 from tiering.settings import Settings

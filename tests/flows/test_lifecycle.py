@@ -15,8 +15,8 @@ from flows.sweep import sweep
 from tests.flows.world import artifact, ask, environment, refuse_unit, run, states
 from tests.lifecycle.world import NOW, World, days_ago
 from tiering.ingest.seed.api import Scale, seed
+from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle import install
-from tiering.lifecycle import moves as lifecycle
 from tiering.model import Tier, Unit
 from tiering.policy.spans import add
 from tiering.settings import Settings

@@ -21,8 +21,8 @@ from tests.flows.world import artifact, environment
 from tests.lifecycle.file_world import POLICIES, Files
 from tests.wait import wait_until
 from tiering.cli.main import main
+from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle import files as ops
-from tiering.lifecycle import moves as lifecycle
 from tiering.lifecycle.install import install_schemas
 from tiering.policy.parser import parse_policies
 from tiering.policy.spans import unit_of

@@ -17,8 +17,8 @@ from tasks.options import EFFECT
 from tests.flows.world import artifact, ask, refuse_unit, run
 from tests.lifecycle.world import NOW, World, days_ago
 from tests.wait import wait_until
+from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle import install
-from tiering.lifecycle import moves as lifecycle
 from tiering.lifecycle.plan.steps import name_units
 from tiering.model import Transition, Unit
 from tiering.stores.postgres.connection import execute

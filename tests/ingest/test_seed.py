@@ -12,8 +12,8 @@ from tests.lifecycle.world import NOW, World, open_world
 from tiering.ingest.seed import plan as seeds
 from tiering.ingest.seed.api import Scale, seed, seed_dataset
 from tiering.ingest.seed.documents import load_documents, make_document
+from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle import install, plans
-from tiering.lifecycle import moves as lifecycle
 from tiering.model import Form, Tier, Transition, Unit
 from tiering.settings import Settings
 from tiering.stores.bson.encode import encode_documents

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 
-from tiering.lifecycle import moves as lifecycle
+from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle.plan.moves import plan_moves
 from tiering.model import Dataset, Plan, Receipt
 from tiering.stores.ledger.objects import ObjectRecord, list_objects

@@ -13,7 +13,7 @@ from tests.fakes import Tripwire, wired
 from tests.lifecycle.test_store_failures import assert_clear, with_settings
 from tests.lifecycle.world import World, days_ago, open_world
 from tiering import errors
-from tiering.lifecycle import moves as lifecycle
+from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle.lake_file import fetched
 from tiering.lifecycle.plan.steps import Step
 from tiering.lifecycle.sweep import Swept, sweep

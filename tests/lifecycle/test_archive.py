@@ -13,8 +13,8 @@ from pydantic import SecretStr
 from tests.embedded.moto import ACCESS_KEY, SECRET_KEY, Moto
 from tests.lifecycle.world import World, days_ago, open_world
 from tiering import errors
+from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle import deep_archive as restores
-from tiering.lifecycle import moves as lifecycle
 from tiering.lifecycle import readable
 from tiering.lifecycle.fsck import fsck
 from tiering.lifecycle.lake_file import fetched

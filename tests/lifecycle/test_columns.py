@@ -12,8 +12,8 @@ import pytest
 from tests.lifecycle.world import NOW, World, days_ago, open_world
 from tests.stores.test_lake import outside_catalog
 from tiering import errors
+from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle import columns, install
-from tiering.lifecycle import moves as lifecycle
 from tiering.lifecycle.fsck import fsck
 from tiering.lifecycle.plan.steps import Step
 from tiering.model import State, Transition

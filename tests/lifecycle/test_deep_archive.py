@@ -16,7 +16,7 @@ from tests.lifecycle.world import NOW, World, days_ago
 from tiering import errors
 from tiering.erasure.api import erase
 from tiering.erasure.plan import Person
-from tiering.lifecycle import moves as lifecycle
+from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle import rehydrate
 from tiering.lifecycle.fsck import fsck
 from tiering.model import Span, State, StorageClass, Tier, Transition

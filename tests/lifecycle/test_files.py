@@ -14,7 +14,7 @@ from tests.children import GO, Child
 from tests.lifecycle.file_world import POLICIES, Files
 from tests.wait import wait_until
 from tiering import errors
-from tiering.lifecycle import moves as lifecycle
+from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle.install import install_schemas
 from tiering.lifecycle.plan.steps import Step
 from tiering.lifecycle.sweep import sweep

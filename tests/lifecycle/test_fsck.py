@@ -8,8 +8,8 @@ from io import BytesIO
 import pytest
 
 from tests.lifecycle.world import NOW, World, days_ago, open_world
+from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle import install
-from tiering.lifecycle import moves as lifecycle
 from tiering.lifecycle.fsck import fsck
 from tiering.lifecycle.plan.fsck import REMEDIES, Code
 from tiering.settings import Settings

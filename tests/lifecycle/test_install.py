@@ -17,8 +17,8 @@ from tests.lifecycle.world import NOW, World, days_ago, open_world
 from tests.wait import wait_until
 from tiering import errors
 from tiering.embedded import Stack
+from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle import install
-from tiering.lifecycle import moves as lifecycle
 from tiering.model import Transition, Unit
 from tiering.query.api import query
 from tiering.settings import Settings

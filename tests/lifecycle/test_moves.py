@@ -10,7 +10,7 @@ from pydantic import SecretStr
 from tests.lifecycle.world import World, days_ago, open_world
 from tests.older_postgres import MAJORS, older_postgres
 from tiering import errors
-from tiering.lifecycle import moves as lifecycle
+from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle.plan.steps import Step
 from tiering.lifecycle.sweep import sweep
 from tiering.model import State, Tier, Transition, Unit

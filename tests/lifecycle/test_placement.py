@@ -17,8 +17,8 @@ from tests.cli.test_commands import environment
 from tests.lifecycle.world import NOW, World, days_ago, open_world
 from tiering.cli.main import main
 from tiering.embedded import Stack
+from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle import install, placement
-from tiering.lifecycle import moves as lifecycle
 from tiering.model import Plan, Tier, Transition
 from tiering.settings import Settings
 from tiering.stores.ledger import placement as pins

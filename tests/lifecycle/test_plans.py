@@ -22,8 +22,8 @@ from pydantic import SecretStr
 from tests.lifecycle.world import NOW, World, days_ago, open_world
 from tiering import errors
 from tiering.embedded import Stack
+from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle import install, plans
-from tiering.lifecycle import moves as lifecycle
 from tiering.lifecycle.plan.steps import Step
 from tiering.model import State, Tier, Transition
 from tiering.settings import Settings

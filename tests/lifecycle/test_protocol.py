@@ -12,8 +12,8 @@ import pytest
 from tests.fakes import Tripwire, wired
 from tests.lifecycle.world import World, days_ago, open_world
 from tiering import errors
+from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle import install
-from tiering.lifecycle import moves as lifecycle
 from tiering.lifecycle.plan.steps import Step
 from tiering.lifecycle.sweep import sweep
 from tiering.lifecycle.tables import compress as pack

@@ -16,8 +16,8 @@ from tests.seeds import choose_seed
 from tests.stores.test_lake import outside_catalog
 from tiering import errors
 from tiering.lifecycle import rehydrate
+from tiering.lifecycle.api import survey
 from tiering.lifecycle.fsck import fsck
-from tiering.lifecycle.moves import survey
 from tiering.lifecycle.sweep import sweep
 from tiering.model import Form, Span, State, Tier, Transition
 from tiering.query.api import query

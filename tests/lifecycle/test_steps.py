@@ -8,7 +8,7 @@ import pytest
 
 from tests.lifecycle.world import World, days_ago, open_world
 from tiering import errors
-from tiering.lifecycle import moves as lifecycle
+from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle.checkpoints import CheckpointReport
 from tiering.lifecycle.plan.steps import Step
 from tiering.lifecycle.steps import Outcome, UnitsFailed, run_step

@@ -19,8 +19,8 @@ from tests.stores.faulty_proxy import Fault, FaultyProxy, http_answer
 from tests.wait import wait_until
 from tiering import errors
 from tiering.embedded import Stack
+from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle import install
-from tiering.lifecycle import moves as lifecycle
 from tiering.lifecycle.plan.steps import Step
 from tiering.model import State, Transition
 from tiering.settings import Settings

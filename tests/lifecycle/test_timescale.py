@@ -13,8 +13,8 @@ import pytest
 from tests.lifecycle.world import World, days_ago, open_world
 from tiering import errors
 from tiering.embedded import Stack
+from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle import install
-from tiering.lifecycle import moves as lifecycle
 from tiering.lifecycle.fsck import fsck
 from tiering.lifecycle.plan.steps import Step
 from tiering.lifecycle.sweep import sweep

@@ -11,8 +11,8 @@ from pathlib import Path
 
 from psycopg2 import sql
 
+from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle import install
-from tiering.lifecycle import moves as lifecycle
 from tiering.lifecycle.lake_file import fetched
 from tiering.model import Dataset, Policies, Receipt, Transition
 from tiering.policy.parser import parse_policies

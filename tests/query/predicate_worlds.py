@@ -23,8 +23,8 @@ from tests.query.predicate_rows import (
     unit_times,
 )
 from tests.query.predicates import MICROSECOND, Predicate, source_sql, truth_of
+from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle import install
-from tiering.lifecycle import moves as lifecycle
 from tiering.model import Column, Dataset, Form, Span, State, Tier, Transition, Unit
 from tiering.policy.parser import parse_policies
 from tiering.policy.spans import subtract, unit_of

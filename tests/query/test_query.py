@@ -10,8 +10,8 @@ import pytest
 from tests.fakes import Tripwire, wired_databases
 from tests.lifecycle.world import NOW, World, days_ago, open_world
 from tiering import errors
+from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle import install
-from tiering.lifecycle import moves as lifecycle
 from tiering.lifecycle.plan.steps import Step
 from tiering.lifecycle.sweep import sweep
 from tiering.model import Transition

@@ -15,8 +15,8 @@ from tests.lifecycle.world import NOW, World, days_ago, open_world
 from tests.wait import wait_until
 from tiering.embedded import Stack
 from tiering.embedded.postgres import Postgres as Server
+from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle import install
-from tiering.lifecycle import moves as lifecycle
 from tiering.lifecycle.plan.steps import Step
 from tiering.query.api import query
 from tiering.query.replicas import last_end, with_replica

@@ -26,7 +26,7 @@ from tiering.erasure.proof import verify as verify
 from tiering.erasure.stores import ledger as erasures
 from tiering.erasure.stores import redis as person_redis
 from tiering.erasure.stores.ledger import Erasure
-from tiering.lifecycle import moves as lifecycle
+from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle import readable
 from tiering.lifecycle.audit import anchor_head
 from tiering.model import Dataset, Form

@@ -1,5 +1,5 @@
 """The data lifecycle: move units between the hot, warm and cold tiers, verify each copy, and expire old data.
 
-Read moves.py first, then steps.py (the driver) and one transition, such as tables/warm_to_cold.py. plan/ decides what
+Read api.py first, then steps.py (the driver) and one transition, such as tables/warm_to_cold.py. plan/ decides what
 is due, and sweep.py destroys superseded copies. Also here: compaction, rehydration, placement, the audit trail, fsck.
 """

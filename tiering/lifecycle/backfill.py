@@ -20,8 +20,8 @@ from psycopg2 import sql
 from psycopg2.extensions import connection as Connection
 
 from tiering import errors
+from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle import install, lake_file, readable
-from tiering.lifecycle import moves as lifecycle
 from tiering.lifecycle.columns import record_layout
 from tiering.lifecycle.plan.backfill import plan_backfill, require_due_for_lake
 from tiering.lifecycle.work import retrying

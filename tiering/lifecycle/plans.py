@@ -245,7 +245,7 @@ def apply(
         PermanentError: the plan is stale (too old, another policy, or a unit has moved). Nothing was changed.
         NotFound: a dataset is no longer in the policy file.
     """
-    from tiering.lifecycle.moves import run_move  # a slow import, which making a plan must not pay for
+    from tiering.lifecycle.api import run_move  # a slow import, which making a plan must not pay for
 
     rows: list[dict[str, Any]] = document["moves"]
     open_rows = _unfinished(stores, rows, document["ledger_position"])

@@ -14,7 +14,7 @@ from pydantic import SecretStr
 
 from tiering import errors
 from tiering.backup.interface import Restored
-from tiering.lifecycle import moves as lifecycle
+from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle.fsck import fsck
 from tiering.lifecycle.plan import audit as chain
 from tiering.model import Form

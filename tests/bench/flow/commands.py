@@ -21,7 +21,7 @@ DATABASE = "bench_commands"
 SECONDS_MAX = 1.5
 
 COMMAND = "from tiering.cli.main import main; main()"
-ALL = f"import tiering.lifecycle.moves, tiering.stores.lake.tables; {COMMAND}"
+ALL = f"import tiering.lifecycle.api, tiering.stores.lake.tables; {COMMAND}"
 """The modules that move data, which a command would import if imports were not deferred."""
 
 

@@ -15,7 +15,7 @@ from tests.bench.growth.documents import fill_hours, opened_hourly
 from tests.bench.moves import bars
 from tests.bench.rows import WITH_MONGO, Group, Row, at_most
 from tests.bench.world import DATASET, DAY, NOW, OWNER, opened
-from tiering.lifecycle import moves as lifecycle
+from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle.plan.steps import Step, group_moves
 from tiering.lifecycle.steps import run_step
 from tiering.lifecycle.survey import dataset_named

@@ -29,8 +29,8 @@ from tests.faults.ports import GroundKind, Send
 from tests.faults.tables.grounds import POLICIES, stop_writers
 from tests.faults.verdict import Verdict
 from tiering.embedded import Stack
+from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle import install
-from tiering.lifecycle import moves as lifecycle
 from tiering.lifecycle.documents import merge as document_merge
 from tiering.lifecycle.plan.steps import Step
 from tiering.lifecycle.work import Work

@@ -27,8 +27,8 @@ from tests.faults.ports import GroundKind, Send
 from tests.faults.tables.grounds import POLICIES, stop_writers
 from tests.faults.verdict import Verdict
 from tiering.embedded import Stack
+from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle import install
-from tiering.lifecycle import moves as lifecycle
 from tiering.lifecycle.sweep import sweep
 from tiering.model import Dataset, Policies, Span, State, Tier, Transition
 from tiering.policy.parser import parse_policies

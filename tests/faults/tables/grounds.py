@@ -30,8 +30,8 @@ from tests.faults.tables.journal import Journal, Key
 from tests.faults.tables.shapes import ACTIVITY, AUDIT, BARS, Shape
 from tests.faults.verdict import Verdict
 from tiering.embedded import Stack
+from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle import install
-from tiering.lifecycle import moves as lifecycle
 from tiering.model import Dataset, Policies, Tier, Transition
 from tiering.policy.parser import parse_policies
 from tiering.settings import Settings

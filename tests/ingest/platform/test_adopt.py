@@ -22,8 +22,8 @@ from tiering.ingest.platform import documents, reading
 from tiering.ingest.platform.plan.routes import UNKNOWN
 from tiering.ingest.platform.reading import estimate_copy
 from tiering.ingest.platform.stores.mongo import Platform
+from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle import install
-from tiering.lifecycle import moves as lifecycle
 from tiering.policy.parser import parse_policies
 from tiering.query.api import query
 from tiering.settings import Settings

@@ -22,8 +22,8 @@ from tiering.ingest.platform.api import ROUNDS_PER_COMPARISON, follow_once
 from tiering.ingest.platform.plan.routes import DATASETS
 from tiering.ingest.platform.stores import ledger
 from tiering.ingest.platform.stores.mongo import HOME
+from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle import install
-from tiering.lifecycle import moves as lifecycle
 from tiering.query.api import query
 
 pytestmark = pytest.mark.slow

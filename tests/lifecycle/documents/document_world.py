@@ -15,8 +15,8 @@ from pymongo import MongoClient
 from pymongo.collection import Collection
 
 from tests.lifecycle.world import NOW
+from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle import install
-from tiering.lifecycle import moves as lifecycle
 from tiering.model import Dataset, Receipt, Transition
 from tiering.policy.parser import parse_policies
 from tiering.query.api import query

@@ -12,7 +12,7 @@ from psycopg2 import sql
 from tests.builders import unit
 from tests.lifecycle.documents.document_world import open_documents
 from tests.lifecycle.world import days_ago
-from tiering.lifecycle import moves as lifecycle
+from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle.checkpoints import _number_violation
 from tiering.lifecycle.validate import count_violations
 from tiering.model import State, Transition

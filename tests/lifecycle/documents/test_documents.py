@@ -14,7 +14,7 @@ import pytest
 from tests.lifecycle.documents.document_world import DocumentWorld, open_documents, raw
 from tests.lifecycle.world import NOW, days_ago
 from tests.seeds import choose_seed
-from tiering.lifecycle import moves as lifecycle
+from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle.plan.steps import Step
 from tiering.lifecycle.survey import survey
 from tiering.lifecycle.sweep import sweep

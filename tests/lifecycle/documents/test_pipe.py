@@ -10,7 +10,7 @@ import pytest
 from tests.lifecycle.documents.document_world import DocumentWorld, open_documents, raw
 from tests.lifecycle.world import NOW, days_ago
 from tiering import errors
-from tiering.lifecycle import moves as lifecycle
+from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle.documents import collections as documents
 from tiering.lifecycle.documents.pipe import read_ahead, write_behind
 from tiering.lifecycle.plan.steps import Step

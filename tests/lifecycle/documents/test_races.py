@@ -12,7 +12,7 @@ import pytest
 from tests.lifecycle.documents.document_world import ANCHOR, DocumentWorld, open_documents, raw
 from tests.lifecycle.world import NOW, days_ago
 from tiering import errors
-from tiering.lifecycle import moves as lifecycle
+from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle.documents import places
 from tiering.lifecycle.documents import warm_to_cold as document_export
 from tiering.lifecycle.fsck import fsck

@@ -10,8 +10,8 @@ import pytest
 from tests.lifecycle.world import NOW, days_ago, open_world
 from tests.wait import wait_until
 from tiering import errors
+from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle import install
-from tiering.lifecycle import moves as lifecycle
 from tiering.lifecycle.plan.steps import Step
 from tiering.model import State, Transition
 from tiering.stores.postgres.connection import execute, fetch

@@ -13,7 +13,7 @@ from psycopg2.extras import execute_values
 from tests.builders import bars, dataset, unit
 from tests.lifecycle.world import World, days_ago, open_world
 from tiering import errors
-from tiering.lifecycle import moves as lifecycle
+from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle.checkpoints import run_checkpoint
 from tiering.lifecycle.plan.columns import plan_columns
 from tiering.lifecycle.plan.steps import Step

@@ -79,8 +79,8 @@ def _run_dataset(
 
     A move that another run has leased is reported, but is not a problem.
     """
+    from tiering.lifecycle import api as lifecycle
     from tiering.lifecycle import install
-    from tiering.lifecycle import moves as lifecycle
 
     install.install_dataset(stores, dataset)
     install.prepare_units(stores, dataset, now)
@@ -116,7 +116,7 @@ def release(
         tiering release market_bars/2024-01-05
         tiering release market_bars --force --reason "confirmed by the exchange"
     """
-    from tiering.lifecycle import moves as lifecycle
+    from tiering.lifecycle import api as lifecycle
 
     if force != bool(reason.strip()):
         raise typer.BadParameter("--force and --reason must be used together", param_hint="--force")
@@ -204,8 +204,8 @@ def rehydrate(
         tiering rehydrate market_bars --for 14d \
             --from 2024-01-05T00:00Z --to 2024-02-01T00:00Z
     """
+    from tiering.lifecycle import api as lifecycle
     from tiering.lifecycle import install
-    from tiering.lifecycle import moves as lifecycle
     from tiering.lifecycle import rehydrate as ops
 
     now, first, last, span = instant(at), instant(begin, "--from"), instant(end, "--to"), parse_span(keep_for)

@@ -21,8 +21,8 @@ from pyarrow import csv
 
 from tiering import errors
 from tiering.ingest.seed import documents, plan, samples, users
+from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle import install
-from tiering.lifecycle import moves as lifecycle
 from tiering.model import Dataset, Form, Unit
 from tiering.policy.spans import unit_of
 from tiering.stores.opening import Stores
