@@ -67,8 +67,10 @@ class Pool:
 
     def invalidate(self) -> None:
         """Reuse none of the current connections, including those in use: the primary has changed."""
-        self.close()
-        self._idle = []
+        stale, self._idle = self._idle, []
+        with suppress(IndexError):
+            while True:
+                stale.pop()[0].close()
 
     def close(self) -> None:
         """Close the idle connections; the pool stays usable."""
