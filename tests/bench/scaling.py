@@ -40,7 +40,7 @@ async def _measure(settings: Settings) -> Row:
     policies = parse_policies(POLICIES.read_text(), str(POLICIES))
     async with open_access(settings, policies=policies) as access:
         for server in await access.cache.masters(10):
-            await server.takes_values(10)
+            await server.wait_until_storing(10)
         until, failed, told = asyncio.Event(), list[str](), dict[str, int]()
         writers = [asyncio.create_task(_write(access, part, until, told, failed)) for part in range(WRITERS)]
         seconds = []

@@ -30,7 +30,7 @@ DEPLOYMENT = "hot-to-warm/market-data"
 UNITS = 12
 SECONDS_MAX = 6.0
 POLL_SECONDS = 0.25
-FIRST_LINE = "begun"
+FIRST_LINE = "after it was scheduled"
 """The flow's first log line reports how long after its scheduled time it started."""
 
 
