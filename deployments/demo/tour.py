@@ -141,7 +141,7 @@ def _drill(demo: Demo, archive: recovery.Archiving, written: Sequence[Bar]) -> N
     archive.await_archived()
     demo.run({"dr-drill/tier-1": {"at": datetime.now(UTC).isoformat(), "quick": True}})
     measured = recovery.show_drill(archive.catalogue, demo.settings)
-    answer = f"{len(written)} bars of {bars.SP500}, the last at {written[-1].close}"
+    answer = f"{len(written)} bars of {bars.SP500}, last close {written[-1].close}"
     if not any(answer in one["text"] for one in measured):
         raise Broken(f"the drill's restored server did not return {answer}: {[one['text'] for one in measured]}")
     say(f"The restored server returned {answer}.")

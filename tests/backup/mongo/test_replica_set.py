@@ -122,6 +122,8 @@ def test_missing_privilege_is_reported_early_and_without_values(regions):
 
 def test_backup_ends_after_everything_it_read_while_the_majority_lags(regions, catalogue):
     backup(catalogue, url_of(regions.ports, "plain"), "main", datetime.now(UTC))
+    # A new primary reports no operation times until it has loaded its keys for signing cluster times.
+    wait_until(lambda: "operationTime" in regions.client.admin.command("ping"))
     with ThreadPoolExecutor() as pool:
         with regions.behind([port for port in regions.ports if port != regions.client.primary[1]]):
             with regions.client.start_session() as session:
