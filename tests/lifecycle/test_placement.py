@@ -225,6 +225,7 @@ def test_command_shows_every_term_and_applies_only_on_request(
     for name, value in environment(cluster_settings).items():
         monkeypatch.setenv(name, value)
     monkeypatch.setenv("TIERING_REDIS_URL", cluster_settings.redis_url.get_secret_value())
+    monkeypatch.setenv("COLUMNS", "200")  # a narrow terminal hides the terms
 
     def run(*arguments: str) -> Any:
         capsys.readouterr()
