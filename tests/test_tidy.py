@@ -57,7 +57,7 @@ THIRD_PARTY = {
     # Features compose statements for a store to run, with identifiers quoted by the driver.
     "psycopg2.sql": (("tiering", "deployments/demo/data.py", "tests"), "compose SQL in the library"),
     "psycopg2.extensions.connection": (("tiering", "tests"), "connections stay in the library"),
-    "great_expectations": (("tiering/lifecycle/checkpoints.py", "tests"), "validate through checkpoints.py"),
+    "great_expectations": (("tiering/lifecycle/checkpoints", "tests"), "validate through the checkpoints package"),
     "prefect": (("tasks", "flows", "deployments", "tests"), "the library never imports Prefect: wrap it in tasks/"),
     "prefect.artifacts": (("tasks/artifacts.py", "tests"), "publish through it, so that user text is escaped"),
     "prefect_dask": (("tasks", "tests"), "choose the task runner in tasks/options.py"),

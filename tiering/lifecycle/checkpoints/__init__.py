@@ -62,6 +62,8 @@ class CheckpointReport:
         subject, stage: what was validated and when, for example "market_bars/2024-01-05/g1" and "sealed".
         warnings: anomalies that do not fail the checkpoint.
         seconds: the time to scan and evaluate, excluding the import of Great Expectations.
+        validation: the JSON of an ExpectationSuiteValidationResult for the unit's rows, with bounded sample rows.
+            None for a checkpoint that validates only metrics.
     """
 
     subject: str
@@ -71,6 +73,7 @@ class CheckpointReport:
     metrics: tuple[tuple[str, int | None], ...]
     seconds: float
     warnings: tuple[str, ...] = ()
+    validation: dict[str, Any] | None = None
 
     @property
     def passed(self) -> bool:
