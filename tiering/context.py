@@ -17,6 +17,7 @@ from tiering import errors
 
 if TYPE_CHECKING:
     from tiering.model import Dataset, Policies
+    from tiering.policy.lint import Finding
     from tiering.stores.opening import Stores
 
 _open: ContextVar[Stores | None] = ContextVar("stores", default=None)
@@ -31,6 +32,19 @@ def load_policies(file: Path) -> Policies:
     from tiering.settings import read_policies
 
     return _parse(read_policies(file), str(file))
+
+
+def lint_policies(file: Path) -> list[Finding]:
+    """Return what `tiering policies lint` and `tiering doctor` report about a policy file.
+
+    Raises:
+        PolicyError: the file is unreadable or invalid.
+    """
+    from tiering.policy.lint import PolicyFile, lint
+    from tiering.settings import read_policies
+
+    text = read_policies(file)
+    return lint(PolicyFile(str(file), text, _parse(text, str(file))))
 
 
 @functools.lru_cache(maxsize=4)

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Annotated, TypeVar
 
 from dotenv import dotenv_values
-from pydantic import AfterValidator, Field, SecretStr, ValidationError, ValidationInfo, field_validator
+from pydantic import AfterValidator, BeforeValidator, Field, SecretStr, ValidationError, ValidationInfo, field_validator
 from pydantic_settings import BaseSettings, SettingsConfigDict
 from pydantic_settings import PydanticBaseSettingsSource as Source
 
@@ -26,6 +26,8 @@ ENV_FILE = Path(".env")
 
 OfPostgres = Annotated[str, AfterValidator(lambda text: text and parse_operator(text, OF_POSTGRES).text)]
 OfRedis = Annotated[str, AfterValidator(lambda text: text and parse_operator(text, OF_REDIS).text)]
+OptionalUrl = Annotated[SecretStr | None, BeforeValidator(lambda url: url or None)]
+"""An empty variable means that there is no such server, and overrides a line of `.env`."""
 
 
 class BackupLocation(BaseSettings):
@@ -67,10 +69,10 @@ class Settings(BackupLocation):
 
     hot_pg_url: SecretStr = Field(description="postgresql://user:password@host:port/database of the hot tables")
     warm_pg_url: SecretStr = Field(description="same, of the warm tables, the ledger and the Iceberg catalog")
-    hot_mongo_url: SecretStr | None = None
-    warm_mongo_url: SecretStr | None = None
-    redis_url: SecretStr | None = None
-    platform_url: SecretStr | None = Field(
+    hot_mongo_url: OptionalUrl = None
+    warm_mongo_url: OptionalUrl = None
+    redis_url: OptionalUrl = None
+    platform_url: OptionalUrl = Field(
         default=None, description="mongodb://user:password@host:port/database of TradingAgents-CN, for the flow `adopt`"
     )
     s3_url: str = Field(description="http(s)://host:port of the object store, without credentials")
@@ -82,7 +84,7 @@ class Settings(BackupLocation):
         default=None, description="the backup encryption key, 32 bytes in base64; older keys follow, comma-separated"
     )
     files_bucket: str = "tiering-files"
-    notify_urls: SecretStr | None = Field(
+    notify_urls: OptionalUrl = Field(
         default=None,
         description="space-separated Apprise URLs (json://, mailto://, slack://) to notify of drills and alerts",
     )
@@ -114,10 +116,8 @@ class Settings(BackupLocation):
     region: str | None = Field(default=None, description="this region's name in `regions:`; default: the primary")
     regions_dir: Path = Field(default=Path("."), description="the directory of the other regions' `.env.<region>`")
     witness_bucket: str = Field(default="tiering-witness", description="the bucket that records the primary region")
-    hot_patroni_url: SecretStr | None = Field(default=None, description="http://user:password@host:8008, for failovers")
-    warm_patroni_url: SecretStr | None = Field(
-        default=None, description="same, where warm tables have their own server"
-    )
+    hot_patroni_url: OptionalUrl = Field(default=None, description="http://user:password@host:8008, for failovers")
+    warm_patroni_url: OptionalUrl = Field(default=None, description="same, where warm tables have their own server")
     hot_pg_operator: OfPostgres | None = Field(default=None, description="the CloudNativePG or Aurora that runs it")
     warm_pg_operator: OfPostgres | None = Field(default=None, description="same, for a server of the warm tables")
     redis_operator: OfRedis | None = Field(default=None, description="the RedisCluster or ElastiCache that runs it")
@@ -154,7 +154,7 @@ class RecoverySettings(BackupLocation):
     s3_region: str = "us-east-1"
     backup_key: SecretStr = Field(description="the backup encryption key from escrow, 32 bytes in base64")
     evidence_key: SecretStr | None = None
-    notify_urls: SecretStr | None = None
+    notify_urls: OptionalUrl = None
     scratch_dir: Path | None = None
 
     @field_validator("s3_url")
@@ -172,14 +172,14 @@ class RegionSettings(BackupLocation):
 
     hot_pg_url: SecretStr | None = None
     warm_pg_url: SecretStr | None = None
-    hot_patroni_url: SecretStr | None = None
-    warm_patroni_url: SecretStr | None = None
+    hot_patroni_url: OptionalUrl = None
+    warm_patroni_url: OptionalUrl = None
     hot_pg_operator: OfPostgres | None = None
     warm_pg_operator: OfPostgres | None = None
     redis_operator: OfRedis | None = None
-    hot_mongo_url: SecretStr | None = None
-    warm_mongo_url: SecretStr | None = None
-    redis_url: SecretStr | None = None
+    hot_mongo_url: OptionalUrl = None
+    warm_mongo_url: OptionalUrl = None
+    redis_url: OptionalUrl = None
     s3_url: str | None = None
     s3_access_key: SecretStr = SecretStr("")
     s3_secret_key: SecretStr = SecretStr("")
@@ -292,6 +292,12 @@ def find_policies() -> Path:
     """Return the path of this directory's policy file, or else of the shipped one."""
     default: Path = Settings.model_fields["policies"].default
     return default if default.exists() else Path(PROJECT, default)
+
+
+def configured_policies(env_file: Path | None = None) -> Path:
+    """Return the policy file that TIERING_POLICIES names, or else `find_policies()`. No other setting is needed."""
+    named = os.environ.get("TIERING_POLICIES") or _Lines(env_file or ENV_FILE).read("TIERING_POLICIES", "")
+    return Path(named) if named else find_policies()
 
 
 def read_policies(file: Path) -> str:

@@ -8,9 +8,11 @@ import pytest
 
 from tiering.errors import PolicyError
 from tiering.model import Span
-from tiering.policy.parser import CLASSES, NEVER, STAGES, parse_policies
+from tiering.policy.classes import NEVER, STAGES
+from tiering.policy.parser import parse_policies
 
 FILE = Path("deployments/policies.yaml")
+CLASSES = ("market_data", "news_data", "social_data", "analysis_results", "user_data", "audit_logs")
 OWNERS = """
 market_data: {hot_to_warm: 7d, warm_to_cold: 2y, compression: 7d, retention: 10y}
 news_data: 1d/6m/–/5y
@@ -121,7 +123,21 @@ def test_the_version_follows_the_meaning_and_not_the_spelling() -> None:
         ),
         ("market_data: {hot_to_warm: 7d}", "market_data.retention", "missing"),
         ("market_data: {hot_to_wram: 7d, retention: 1y}", "market_data.hot_to_wram", "Did you mean 'hot_to_warm'"),
-        ("market_dta: 7d/2y/7d/10y", "market_dta", "Did you mean 'market_data'"),
+        ("market_dta: 7d/2y/7d/10y\n" + BARS, "datasets.market_bars.class", "Did you mean 'market_dta'"),
+        ("backup_stratgy: {lake: {full: every 1h, retention: 7d}}", "backup_stratgy", "Did you mean 'backup_strategy'"),
+        ("backups: {lake: {full: every 1h, retention: 7d}}", "backups", "Did you mean 'backup_strategy'"),
+        (ONE_CLASS + BARS.replace("datasets", "dataset"), "dataset", "Did you mean 'datasets'"),
+        ("dataset:", "dataset", "Did you mean 'datasets'"),
+        ("swep: {retention: 1d, grace: 1d}", "swep", "Did you mean 'sweep'"),
+        ("telemetry: 7d", "telemetry", "A data class has ages"),
+        ("telemetry: {hot_to_wram: 7d}", "telemetry.hot_to_wram", "Did you mean 'hot_to_warm'"),
+        ("All: 7d/2y/–/5y", "All", "reserved"),
+        ("a_b: 7d/2y/–/5y\nA-b: 7d/2y/–/5y", "A-b", "named 'a-b', like those of 'a_b'"),
+        ("a/b: 7d/2y/–/5y", "a/b", "bad class name"),
+        ("a" * 41 + ": 7d/2y/–/5y", "a" * 41, "bad class name"),
+        ("on: 7d/2y/–/5y", "True", "in quotes"),
+        ("prices: 7d/2y/–/5y\n" + BARS.replace("market_data", "prices"), "datasets.market_bars.class", "a section"),
+        (ONE_CLASS + "cache: true", "cache", "redis"),
         ("market_data: 7d/2y/10y", "market_data", "4 parts"),
         ("market_data: {retention: 10y, retention: 9y}", "market_data.retention", "duplicate key"),
         (ONE_CLASS + ONE_CLASS, "market_data", "duplicate key"),

@@ -15,6 +15,7 @@ from tiering import errors
 from tiering.backup.location import MOVE_THEM, shared_disk
 from tiering.backup.sources import sources_of
 from tiering.backup.stores.postgres.programs import find_programs, major_of
+from tiering.context import lint_policies
 from tiering.embedded.binaries import find_mongod, find_postgres_bin, find_redis_server
 from tiering.embedded.errors import StackError
 from tiering.lifecycle import marks
@@ -36,6 +37,7 @@ from tiering.monitor.plan.doctor import (
 )
 from tiering.monitor.readers import check_readers
 from tiering.monitor.stores.facts import mongo_facts, postgres_facts, redis_facts
+from tiering.policy.lint import Severity
 from tiering.settings import Settings
 from tiering.sql import LEDGER_VERSION
 from tiering.stores.ledger.schema import MIGRATE_HINT
@@ -48,7 +50,8 @@ from tiering.stores.postgres.connection import Postgres
 
 
 def examine(settings: Settings, policies: Policies, stack_dir: Path = Path(".stack")) -> Iterator[Remark]:
-    """Check the servers, buckets and hot tables in turn. An unreachable one is reported as a finding."""
+    """Check the policy, servers, buckets and hot tables in turn. An unreachable one is reported as a finding."""
+    yield from _run_check("policy", partial(_policy, settings))
     kinds: tuple[tuple[StoreName, Callable[[str, SecretStr], Iterable[Remark]], Callable[[], object]], ...] = (
         (StoreName.POSTGRESQL, _postgres, find_postgres_bin),
         (StoreName.MONGODB, lambda name, url: check_mongo(name, mongo_facts(url, name)), find_mongod),
@@ -82,6 +85,12 @@ def _run_check(server: str, check: Callable[[], Iterable[Remark]]) -> list[Remar
         return list(check())
     except errors.TieringError as exc:
         return [Remark(server, "answer", Verdict.PROBLEM, exc.cause, exc.hint)]
+
+
+def _policy(settings: Settings) -> Iterator[Remark]:
+    for finding in lint_policies(settings.policies):
+        verdict = Verdict.PROBLEM if finding.severity is Severity.PROBLEM else Verdict.LIMIT
+        yield Remark("policy", finding.code, verdict, f"{finding.key}: {finding.text}", finding.remedy)
 
 
 def _missing_program(server: str, find: Callable[[], object]) -> Iterator[Remark]:

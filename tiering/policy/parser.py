@@ -1,6 +1,6 @@
 """Parse the text of the policy file into `Policies`, or raise a PolicyError that names the file, key and rule.
 
-This is the only validation that a policy gets. It does not check whether the datasets' tables exist.
+What is valid but cannot be meant is left to lint.py. Neither checks whether the datasets' tables exist.
 """
 
 from __future__ import annotations
@@ -29,16 +29,12 @@ from tiering.model import (
     StorageClass,
     TimeFormat,
 )
-from tiering.policy import backups, recovery, regions, scaling
+from tiering.policy import backups, recovery, regions, scaling, usage
+from tiering.policy.classes import check_stages, read_ages, read_classes
 from tiering.policy.reader import Key, read_yaml
 from tiering.policy.spans import never_longer, unit_problem
 from tiering.policy.suites import SUITES
 
-CLASSES = ("market_data", "news_data", "social_data", "analysis_results", "user_data", "audit_logs")
-STAGES = ("hot_to_warm", "warm_to_cold", "compression", "retention")
-"""In the order of the short form, `7d/2y/7d/10y`."""
-
-IN_TIME_ORDER = ("hot_to_warm", "compression", "warm_to_cold", "retention")
 STORES = ("postgresql", "mongodb", "s3")
 STATES = ("moves", "state", "declared")
 _READERS = {
@@ -48,7 +44,7 @@ _READERS = {
 }
 """Sections that are validated here but are not part of `Policies`."""
 
-SECTIONS = ("datasets", "sweep", "prices", "placement", *_READERS, regions.SECTION)
+SECTIONS = ("datasets", "sweep", "prices", "placement", usage.CACHE, *_READERS, regions.SECTION)
 PRICED = ("hot", "warm", *StorageClass)
 SWEEP = ("undo_window", "grace")
 REQUIRED = ("class", "time_column", "key", "unit")
@@ -68,8 +64,6 @@ FIELD_KINDS = {
 }
 """The types of declared document fields, under their MongoDB names."""
 
-NEVER = ("–", "—", "-", "", "none", "never")
-
 NAME_LENGTH_MAX = 40
 """PostgreSQL truncates identifiers at 63 bytes, and partition and stage names add up to 23 to a dataset's name."""
 
@@ -85,8 +79,12 @@ def parse_policies(text: str, file: str) -> Policies:
         PolicyError: the first violation, with its file, key path and remedy.
     """
     at = Key(file)
-    document = at.mapping(_load(text, at), (*CLASSES, *SECTIONS))
-    classes = {name: _policy(name, document[name], at / name) for name in CLASSES if name in document}
+    document = _load(text, at)
+    if not isinstance(document, dict):
+        raise at.error("must be a mapping of data classes and sections", "See docs/guides/own-policy.md.")
+    classes = read_classes(document, SECTIONS, at)
+    if document.get(usage.CACHE) is not None:
+        (at / usage.CACHE).one_of(document[usage.CACHE], (usage.REDIS, "none"), "cache")
     datasets = document.get("datasets") or {}
     if not isinstance(datasets, dict):
         raise (at / "datasets").error("must be a mapping of dataset names")
@@ -109,39 +107,6 @@ def parse_policies(text: str, file: str) -> Policies:
     return replace(policies, version=_version(policies))
 
 
-def _policy(name: str, body: object, at: Key) -> Policy:
-    if isinstance(body, str):
-        parts = [part.strip() for part in body.split("/")]
-        if len(parts) != len(STAGES):
-            raise at.error(f"the short form has {len(STAGES)} parts: {'/'.join(STAGES)}", "For example 7d/2y/–/10y.")
-        body = dict(zip(STAGES, parts, strict=True))
-    policy = Policy(name=name, **(dict.fromkeys(STAGES) | _ages(body, at)))
-    _check_stages(policy, at)
-    return policy
-
-
-def _ages(body: object, at: Key) -> dict[str, Span | None]:
-    ages: dict[str, Span | None] = {}
-    for stage, value in at.mapping(body, STAGES).items():
-        never = value is None or (isinstance(value, str) and value.strip().lower() in NEVER)
-        ages[stage] = None if never else (at / stage).span(value)
-        if ages[stage] == Span():
-            raise (at / stage).error("the age of a stage cannot be zero", "Write – to disable a stage.")
-    return ages
-
-
-def _check_stages(policy: Policy, at: Key) -> None:
-    if policy.retention is None:
-        raise (at / "retention").error("missing: every data class needs a retention", "For example retention: 10y.")
-    present = [(stage, age) for stage in IN_TIME_ORDER if (age := getattr(policy, stage)) is not None]
-    for (early, early_age), (late, late_age) in zip(present, present[1:], strict=False):
-        if not never_longer(early_age, late_age):
-            raise (at / late).error(
-                f"stages out of order: {late} ({late_age}) comes before {early} ({early_age})",
-                f"The order must be {' ≤ '.join(IN_TIME_ORDER)} in every month of the year.",
-            )
-
-
 def _dataset(name: object, body: object, classes: dict[str, Policy], at: Key) -> Dataset:
     if not isinstance(name, str) or not _DATASET_NAME.fullmatch(name) or len(name) > NAME_LENGTH_MAX:
         raise at.error(f"bad dataset name: use up to {NAME_LENGTH_MAX} of a-z, 0-9 and _, starting with a letter")
@@ -150,8 +115,8 @@ def _dataset(name: object, body: object, classes: dict[str, Policy], at: Key) ->
         if fields.get(required) is None:
             raise (at / required).error("missing", f"Every dataset needs {', '.join(REQUIRED)}.")
     policy = classes[(at / "class").one_of(fields["class"], classes, "data class")]
-    policy = replace(policy, **_ages(fields.get("overrides") or {}, at / "overrides"))  # type: ignore[arg-type]
-    _check_stages(policy, at / "overrides")
+    policy = replace(policy, **read_ages(fields.get("overrides") or {}, at / "overrides"))  # type: ignore[arg-type]
+    check_stages(policy, at / "overrides")
     dataset = Dataset(
         name=name,
         policy=policy,

@@ -10,7 +10,7 @@ import typer
 
 from tiering.cli import output as out
 from tiering.cli.common import At, Class, Json, Yes, actor, confirm_future, instant
-from tiering.context import load_policies, opened, select_datasets
+from tiering.context import lint_policies, load_policies, opened, select_datasets
 from tiering.model import Form, TimeFormat
 from tiering.model.text import format_bytes, plural
 
@@ -129,20 +129,29 @@ def _deleted(swept: Sequence[Swept], dry_run: bool) -> out.Table:
 
 @policies_app.command("lint")
 def policies_lint(
-    file: Annotated[Path, typer.Argument(dir_okay=False, help="The policy file.")] = DEFAULT_POLICIES,
+    context: typer.Context,
+    file: Annotated[
+        Path, typer.Argument(dir_okay=False, help="The policy file. TIERING_POLICIES overrides the default.")
+    ] = DEFAULT_POLICIES,
     as_json: Json = False,
 ) -> None:
     """Validate a policy file and show each dataset's ages.
 
-    Exits with 2 if the file is invalid, and names the key and the rule that it breaks. See docs/reference/policies.md.
+    Exits with 2 if the file is invalid, and names the key and the rule that it breaks. Exits with 3 if it has a
+    problem, for example if nothing can move. Warnings do not change the exit code. See docs/reference/policies.md.
 
     Examples:
+        tiering policies lint
         tiering policies lint deployments/policies.yaml
     """
-    from tiering.settings import find_policies
+    from tiering.policy.lint import Severity
+    from tiering.settings import configured_policies, find_policies
 
-    file = find_policies() if file == DEFAULT_POLICIES else file
-    policies = load_policies(file)
+    if file == DEFAULT_POLICIES:
+        source = context.get_parameter_source("file")
+        file = configured_policies() if source and source.name == "DEFAULT" else find_policies()
+    policies, findings = load_policies(file), lint_policies(file)
+    problems = sum(finding.severity is Severity.PROBLEM for finding in findings)
     rows = [
         {
             "dataset": d.name,
@@ -157,11 +166,17 @@ def policies_lint(
         for d in policies.datasets
     ]
     heads = list(rows[0]) if rows else ["dataset"]
-    table = out.Table(f"{file} is valid", heads, map(dict.values, rows), ["class", "unit"], keep_empty=True)
+    title = f"{file} has {plural(problems, 'problem')}" if problems else f"{file} is valid"
+    table = out.Table(title, heads, map(dict.values, rows), ["class", "unit"], keep_empty=True)
     formats = {d.name: str(d.time_format) for d in policies.datasets if d.form is Form.DOCUMENTS}
-    out.emit({"file": file, "version": policies.version, "datasets": rows, "time_formats": formats}, as_json, table)
+    document = {"file": file, "version": policies.version, "datasets": rows, "time_formats": formats}
+    out.emit(document | {"findings": findings, "problems": problems}, as_json, table)
+    for finding in findings:
+        out.note(f"{finding.severity}: {finding.key}: {finding.text}. {finding.remedy}")
     if not as_json and (dated := [name for name, one in formats.items() if one == TimeFormat.DATE]):
         out.note(
             f"Only BSON dates count as times in {plural(len(dated), 'dataset')} of documents. Where times are numbers "
             "or ISO text, set `time_format`; `tiering doctor` finds such documents."
         )
+    if problems:
+        raise typer.Exit(out.DIFFERENCES)

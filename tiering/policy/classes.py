@@ -1,0 +1,115 @@
+"""Parse the data classes: every top-level key of the policy file that is not a section."""
+
+from __future__ import annotations
+
+import difflib
+import re
+from collections.abc import Collection, Mapping
+
+from tiering.errors import PolicyError
+from tiering.model import Policy, Span
+from tiering.policy.reader import Key
+from tiering.policy.spans import never_longer
+
+STAGES = ("hot_to_warm", "warm_to_cold", "compression", "retention")
+"""In the order of the short form, `7d/2y/7d/10y`."""
+
+IN_TIME_ORDER = ("hot_to_warm", "compression", "warm_to_cold", "retention")
+NEVER = ("–", "—", "-", "", "none", "never")
+ALL = "all"
+"""The name of the deployments that cover every class."""
+
+_NAME = re.compile(r"[A-Za-z][A-Za-z0-9_-]{0,39}")
+_EXAMPLE = "{hot_to_warm: 7d, warm_to_cold: 6mo, retention: 5y}"
+
+
+def deployment_name(data_class: str) -> str:
+    """Return the name of a class's Prefect deployments: `market-data` for `market_data`."""
+    return data_class.lower().replace("_", "-")
+
+
+def read_classes(document: Mapping[str, object], sections: Collection[str], at: Key) -> dict[str, Policy]:
+    """Read the classes of a policy file, in file order."""
+    _reject_sections(document.get("datasets"), sections, at / "datasets")
+    classes: dict[str, Policy] = {}
+    deployed: dict[str, str] = {}
+    for name, body in document.items():
+        if name in sections:
+            continue
+        if not _has_ages(body):
+            advice = _suggest_section(name, sections, 0.6) or f"Sections: {', '.join(sections)}."
+            raise (at / name).error("unknown key", f"{advice} A data class has ages, such as {_EXAMPLE}.")
+        _check_name(name, deployed, at / name)
+        deployed[deployment_name(name)] = name
+        try:
+            classes[name] = _policy(name, body, at / name)
+        except PolicyError as exc:  # a misspelt section can have keys that are named after stages
+            if advice := _suggest_section(name, sections, 0.8):
+                raise PolicyError(exc.operation, exc.subject, exc.cause, f"{advice} If not: {exc.hint}") from None
+            raise
+    return classes
+
+
+def _reject_sections(datasets: object, sections: Collection[str], at: Key) -> None:
+    for name, body in datasets.items() if isinstance(datasets, dict) else ():
+        if isinstance(body, dict) and isinstance(named := body.get("class"), str) and named in sections:
+            raise (at / name / "class").error(f"{named!r} is a section of the policy file", "Rename the class.")
+
+
+def _has_ages(body: object) -> bool:
+    """Return whether a value is meant as the ages of a class, even if it has mistakes."""
+    if isinstance(body, dict):
+        return any(difflib.get_close_matches(str(key), STAGES, cutoff=0.8) for key in body)
+    return isinstance(body, str) and "/" in body
+
+
+def _suggest_section(name: object, sections: Collection[str], cutoff: float) -> str:
+    close = difflib.get_close_matches(str(name), sections, n=1, cutoff=cutoff)
+    return f"Did you mean {close[0]!r}?" if close else ""
+
+
+def _check_name(name: object, deployed: Mapping[str, str], at: Key) -> None:
+    if not isinstance(name, str) or not _NAME.fullmatch(name):
+        hint = "" if isinstance(name, str) else "YAML does not read this key as text: put it in quotes."
+        raise at.error("bad class name: use up to 40 of A-Z, a-z, 0-9, _ and -, starting with a letter", hint)
+    deployment = deployment_name(name)
+    if deployment == ALL:
+        raise at.error(f"the name {ALL!r} is reserved for the deployments that cover every class", "Rename the class.")
+    if deployment in deployed:
+        cause = f"its deployments would be named {deployment!r}, like those of {deployed[deployment]!r}"
+        raise at.error(cause, "Rename one of the two classes.")
+
+
+def _policy(name: str, body: object, at: Key) -> Policy:
+    if isinstance(body, str):
+        parts = [part.strip() for part in body.split("/")]
+        if len(parts) != len(STAGES):
+            raise at.error(f"the short form has {len(STAGES)} parts: {'/'.join(STAGES)}", "For example 7d/2y/–/10y.")
+        body = dict(zip(STAGES, parts, strict=True))
+    policy = Policy(name=name, **(dict.fromkeys(STAGES) | read_ages(body, at)))
+    check_stages(policy, at)
+    return policy
+
+
+def read_ages(body: object, at: Key) -> dict[str, Span | None]:
+    """Read the ages of a class, or a dataset's overrides. A disabled stage is None."""
+    ages: dict[str, Span | None] = {}
+    for stage, value in at.mapping(body, STAGES).items():
+        never = value is None or (isinstance(value, str) and value.strip().lower() in NEVER)
+        ages[stage] = None if never else (at / stage).span(value)
+        if ages[stage] == Span():
+            raise (at / stage).error("the age of a stage cannot be zero", "Write – to disable a stage.")
+    return ages
+
+
+def check_stages(policy: Policy, at: Key) -> None:
+    """Require a retention, and ages that are in order."""
+    if policy.retention is None:
+        raise (at / "retention").error("missing: every data class needs a retention", "For example retention: 10y.")
+    present = [(stage, age) for stage in IN_TIME_ORDER if (age := getattr(policy, stage)) is not None]
+    for (early, early_age), (late, late_age) in zip(present, present[1:], strict=False):
+        if not never_longer(early_age, late_age):
+            raise (at / late).error(
+                f"stages out of order: {late} ({late_age}) comes before {early} ({early_age})",
+                f"The order must be {' ≤ '.join(IN_TIME_ORDER)} in every month of the year.",
+            )

@@ -1,0 +1,92 @@
+"""The checks that only `tiering policies lint` and `tiering doctor` make.
+
+They find what is valid but cannot be meant. The parser accepts such a policy, so that a file that loaded with an
+earlier release still runs. To add a check, write a function like `_movement` and list it in `CHECKS`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator
+from dataclasses import dataclass
+from enum import StrEnum
+
+from tiering.model import Dataset, Form, Policies
+
+
+class Severity(StrEnum):
+    """A problem makes `lint` and `doctor` exit with 3. A warning is only reported."""
+
+    PROBLEM = "problem"
+    WARNING = "warning"
+
+
+@dataclass(frozen=True, slots=True)
+class Finding:
+    """One result of a check.
+
+    Attributes:
+        key: its position in the policy file, such as `datasets.readings`.
+        code: a stable name for scripts, such as `nothing_moves`.
+    """
+
+    severity: Severity
+    key: str
+    code: str
+    text: str
+    remedy: str
+
+
+@dataclass(frozen=True, slots=True)
+class PolicyFile:
+    """A policy file that the parser has accepted: its path, its text and the parser's result."""
+
+    file: str
+    text: str
+    policies: Policies
+
+
+Check = Callable[[PolicyFile], Iterable[Finding]]
+
+
+def lint(policy: PolicyFile) -> list[Finding]:
+    """Run every check, and return the problems before the warnings."""
+    found = [finding for check in CHECKS for finding in check(policy)]
+    return sorted(found, key=lambda finding: finding.severity is not Severity.PROBLEM)
+
+
+def _movement(policy: PolicyFile) -> Iterator[Finding]:
+    """Report the datasets that can never leave the hot tier, and a policy under which nothing can."""
+    datasets = policy.policies.datasets
+    tiered = [dataset for dataset in datasets if dataset.state == "moves"]
+    stuck = [dataset for dataset in tiered if dataset.form is not Form.FILES and not dataset.policy.hot_to_warm]
+    yield from map(_stays_hot, stuck)
+    if len(stuck) < len(tiered):
+        return
+    if not datasets:
+        cause, remedy = "there is no dataset", "Add one under `datasets:` (docs/guides/own-policy.md)."
+    elif not tiered:
+        cause, remedy = "every dataset is `state` or `declared`", "Remove `state:` from a dataset, or add another."
+    else:
+        cause, remedy = "no dataset has hot_to_warm", "Set hot_to_warm: every other stage comes after it."
+    yield Finding(Severity.PROBLEM, "datasets", "nothing_moves", f"nothing can move: {cause}", remedy)
+
+
+def _stays_hot(dataset: Dataset) -> Finding:
+    ages = dataset.policy
+    later = [stage for stage in ("compression", "warm_to_cold", "retention") if getattr(ages, stage)]
+    text = f"it never leaves the hot tier; without hot_to_warm, these have no effect: {', '.join(later)}"
+    remedy = f"Set hot_to_warm in the class {ages.name} or in `overrides`. If it should stay, write `state: state`."
+    return Finding(Severity.WARNING, f"datasets.{dataset.name}", "stays_hot", text, remedy)
+
+
+def _unused_classes(policy: PolicyFile) -> Iterator[Finding]:
+    used = {dataset.policy.name for dataset in policy.policies.datasets}
+    for name in (one.name for one in policy.policies.classes if one.name not in used):
+        remedy = f"Write `class: {name}` in a dataset, or remove the class."
+        yield Finding(Severity.WARNING, name, "unused_class", "no dataset has this class", remedy)
+
+
+CHECKS: tuple[Check, ...] = (
+    _movement,
+    _unused_classes,
+)

@@ -1,0 +1,52 @@
+"""Which stores a policy file uses. Nothing is started, scheduled or monitored for the others."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from tiering.policy.reader import Key, read_sections
+
+POSTGRESQL, MONGODB, REDIS, S3 = "postgresql", "mongodb", "redis", "s3"
+ALWAYS = frozenset({POSTGRESQL, S3})
+"""The ledger is in PostgreSQL and the lake in S3, whatever the datasets are."""
+OPTIONAL = (MONGODB, REDIS)
+CACHE = "cache"
+"""`cache: redis` asks for the cache of the access client."""
+
+
+def stores_named(text: str, file: str) -> frozenset[str]:
+    """Return the stores that a policy file uses, out of postgresql, mongodb, redis and s3.
+
+    Raises:
+        PolicyError: the text is not YAML. Nothing else is validated.
+    """
+    return ALWAYS | set(keys_naming(text, file))
+
+
+def keys_naming(text: str, file: str) -> dict[str, list[str]]:
+    """Return, for MongoDB and for Redis, the keys of the policy file that name it. An unused store is left out."""
+    found: dict[str, list[str]] = {}
+    for key, store in _mentions(read_sections(text, Key(file))):
+        if isinstance(store, str) and store in OPTIONAL:
+            found.setdefault(store, []).append(key)
+    return found
+
+
+def _mentions(document: dict[str, object]) -> Iterator[tuple[str, object]]:
+    """Yield each key whose value can be the name of a store, with that value."""
+    yield CACHE, document.get(CACHE)
+    for name, body in _mapping(document.get("datasets")).items():
+        yield f"datasets.{name}", _mapping(body).get("hot")
+    for section in ("backup_strategy", "auto_scaling"):
+        yield from ((f"{section}.{store}", store) for store in _mapping(document.get(section)))
+    recovery = _mapping(document.get("disaster_recovery"))
+    for name, body in _mapping(recovery.get("components")).items():
+        yield f"disaster_recovery.components.{name}", _mapping(body).get("store")
+    for number, body in _mapping(recovery.get("tiers")).items():
+        components = _mapping(body).get("components")
+        for component in components if isinstance(components, list) else ():
+            yield f"disaster_recovery.tiers.{number}", component
+
+
+def _mapping(value: object) -> dict[object, object]:
+    return value if isinstance(value, dict) else {}
