@@ -1,0 +1,88 @@
+"""Decide where Great Expectations can evaluate an expectation: in PostgreSQL, on pandas batches, or on a whole unit."""
+
+from __future__ import annotations
+
+import contextlib
+import difflib
+import io
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from tiering.lifecycle.checkpoints.gx import LOCK, expectation_of, prepare
+from tiering.model import Form
+from tiering.model.text import one_line
+
+PANDAS_ONLY = frozenset(
+    f"expect_column_values_to_{name}"
+    for name in (
+        *("be_dateutil_parseable", "be_decreasing", "be_increasing", "be_json_parseable"),
+        *("match_json_schema", "match_strftime_format"),
+    )
+)
+SQL_ONLY = frozenset(
+    f"expect_column_values_to_{negation}match_like_pattern{plural}"
+    for negation in ("", "not_")
+    for plural in ("", "_list")
+) | {"unexpected_rows_expectation"}
+OTHER_SOURCE = frozenset({"expect_query_results_to_match_comparison", "expect_table_row_count_to_equal_other_table"})
+
+_ACROSS_ROWS = ("to_be_unique", "to_be_increasing", "to_be_decreasing", "z_scores_to_be_less_than", "be_outliers")
+_ON_TYPES = ("to_be_of_type", "to_be_in_type_list")
+_COLUMN_ARGUMENTS = ("column", "column_A", "column_B")
+
+
+def needs_pandas(expectation: Mapping[str, Any]) -> bool:
+    """Return whether Great Expectations cannot evaluate an expectation in PostgreSQL."""
+    return expectation["type"] in PANDAS_ONLY or expectation.get("kwargs", {}).get("condition_parser") == "pandas"
+
+
+def is_row_wise(expectation: Mapping[str, Any]) -> bool:
+    """Return whether each row passes or fails by itself, so that the counts of batches can be added."""
+    prepare()
+    from great_expectations.expectations.registry import get_expectation_impl
+
+    is_map = bool(getattr(get_expectation_impl(expectation["type"]), "map_metric", None))
+    return is_map and not expectation["type"].endswith(_ACROSS_ROWS + _ON_TYPES)
+
+
+def columns_read(expectations: Sequence[Mapping[str, Any]]) -> frozenset[str] | None:
+    """Return the columns that the expectations read, or None if one of them may read any column."""
+    names: set[str] = set()
+    for expectation in expectations:
+        given = expectation.get("kwargs", {})
+        named = [*(given[name] for name in _COLUMN_ARGUMENTS if name in given), *given.get("column_list", ())]
+        if not named or given.get("row_condition") or given.get("column_index") is not None:
+            return None
+        names.update(named)
+    return frozenset(names)
+
+
+def find_problems(expectations: Sequence[Mapping[str, Any]], form: Form) -> list[str]:
+    """Describe each expectation that Great Expectations rejects, or cannot evaluate on a dataset of this form."""
+    prepare()
+    found = ((one, _problem(one, form)) for one in expectations)
+    return [f"{one['type']}: {problem}" for one, problem in found if problem]
+
+
+def _problem(expectation: Mapping[str, Any], form: Form) -> str:
+    from great_expectations.exceptions.exceptions import GreatExpectationsError
+    from great_expectations.expectations.registry import list_registered_expectation_implementations
+
+    kind, known = expectation["type"], list_registered_expectation_implementations()
+    if kind not in known:
+        close = difflib.get_close_matches(kind, known, 1)
+        return "unknown expectation" + (f". Did you mean {close[0]}?" if close else "")
+    if kind in OTHER_SOURCE:
+        return "a checkpoint has no second data source. For a table, use unexpected_rows_expectation with a query"
+    if kind in SQL_ONLY and form is not Form.TABLE:
+        return "it needs SQL, and documents are validated with pandas. Use a regular expression instead"
+    if any(isinstance(value, dict) and "$PARAMETER" in value for value in expectation.get("kwargs", {}).values()):
+        return "a checkpoint has no suite parameters. Write the value in place of $PARAMETER"
+    try:
+        with LOCK, contextlib.redirect_stdout(io.StringIO()):  # it prints advice, which would corrupt --json
+            expectation_of(expectation)
+    except (ValueError, TypeError, GreatExpectationsError) as exc:
+        listed = [f"{error['loc'][0]}: {error['msg']}" for error in getattr(exc, "errors", list)()]
+        return one_line("; ".join(dict.fromkeys(listed)).replace("__root__: ", "") or str(exc))[:400]
+    query = expectation.get("kwargs", {}).get("unexpected_rows_query", "{batch}")
+    return "" if "{batch}" in query else "the query lacks {batch}, which stands for the unit's rows"

@@ -1,0 +1,85 @@
+"""Import Great Expectations once per process, and run its Checkpoints."""
+
+from __future__ import annotations
+
+import functools
+import threading
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any
+
+from tiering.lifecycle.lazy_import import deferred_imports
+
+Json = dict[str, Any]
+"""An expectation or a validation result, in the JSON form of Great Expectations."""
+
+LOCK = threading.RLock()
+"""Guards the import, and the current Data Context, which Great Expectations keeps in module state."""
+
+_POSITION = "tiering_position"
+
+
+def prepare() -> None:
+    """Import Great Expectations. The first call takes about 2 CPU seconds; thread-safe."""
+    with LOCK:
+        _import()
+
+
+@functools.cache
+def _import() -> None:
+    # Only charts and statistical expectations need these two packages (docs/decisions/0028-deferred-imports.md).
+    with deferred_imports("altair", "scipy.stats"):
+        from great_expectations.data_context.data_context.context_factory import project_manager
+    from great_expectations.exceptions.exceptions import DataContextRequiredError
+
+    try:
+        project_manager.get_current_project()  # a user's flow may have a context of its own, which must stay current
+    except DataContextRequiredError:
+        project_manager.set_project(_new_context())
+
+
+def _new_context() -> Any:
+    from great_expectations.data_context.data_context.ephemeral_data_context import EphemeralDataContext
+    from great_expectations.data_context.types import base
+
+    config = base.DataContextConfig(
+        store_backend_defaults=base.InMemoryStoreBackendDefaults(init_temp_docs_sites=False),
+        progress_bars=base.ProgressBarsConfig(globally=False),
+        analytics_enabled=False,
+    )
+    return EphemeralDataContext(config)
+
+
+def expectation_of(expectation: Mapping[str, Any], **meta: object) -> Any:
+    """Build an `Expectation` from its JSON form. The result format and error handling are the checkpoint's."""
+    from great_expectations.expectations.registry import get_expectation_impl
+
+    given = {key: value for key, value in expectation.get("kwargs", {}).items() if key not in _OURS}
+    return get_expectation_impl(expectation["type"])(**given, meta=meta)
+
+
+_OURS = ("result_format", "catch_exceptions", "batch_id", "meta")
+
+
+def run_gx_checkpoint(
+    define_batch: Callable[[Any], Any],
+    expectations: Sequence[Mapping[str, Any]],
+    result_format: Json,
+    batch_parameters: Json | None = None,
+) -> list[Json]:
+    """Run a Checkpoint in a Data Context of its own, and return one result per expectation, in the same order.
+
+    `define_batch` adds a data source to the context's `data_sources` and returns its batch definition. Checkpoints of
+    different threads share nothing, so a long query does not delay the others.
+    """
+    prepare()
+    from great_expectations import Checkpoint, ExpectationSuite, ValidationDefinition
+
+    context = _new_context()
+    numbered = [expectation_of(one, **{_POSITION: position}) for position, one in enumerate(expectations)]
+    suite = context.suites.add(ExpectationSuite(name="unit", expectations=numbered))
+    definition = ValidationDefinition(name="unit", data=define_batch(context.data_sources), suite=suite)
+    definitions = [context.validation_definitions.add(definition)]
+    checkpoint = Checkpoint(name="unit", validation_definitions=definitions, result_format=result_format)
+    (validation,) = context.checkpoints.add(checkpoint).run(batch_parameters).run_results.values()
+    found = {result.expectation_config.meta[_POSITION]: result.to_json_dict() for result in validation.results}
+    return [found[position] | {"expectation_config": dict(one)} for position, one in enumerate(expectations)]

@@ -1,0 +1,81 @@
+"""Read-only access to a database for a library that manages its own transactions, or wants rows as Python objects."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable, Collection, Iterator
+from typing import Any
+
+import psycopg2
+from psycopg2 import sql
+from psycopg2.extensions import connection as Connection
+from psycopg2.extensions import cursor as Cursor
+from psycopg2.extras import register_default_json, register_default_jsonb
+
+from tiering import errors
+from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS, translate
+
+
+@contextlib.contextmanager
+def connector(like: Connection, operation: str) -> Iterator[Callable[[], Connection]]:
+    """Yield a function that opens read-only connections with the address, login and settings of `like`.
+
+    The connections are closed on exit.
+
+    Raises:
+        TransientError: a connection or a statement failed for a transient reason, even if the library caught the error.
+    """
+    given = like.get_dsn_parameters()
+    # With the time-out, a session that queues behind `like` for an exclusive lock cannot block both for ever.
+    options = f"{given.get('options', '')} -c default_transaction_read_only=on -c lock_timeout={LOCK_TIMEOUT_MS}"
+    opened: list[Connection] = []
+    transient: list[errors.TieringError] = []
+
+    @contextlib.contextmanager
+    def noting() -> Iterator[None]:
+        try:
+            yield
+        except psycopg2.Error as exc:
+            error = translate(exc, operation, like.info.dbname)
+            if isinstance(error, errors.TransientError) and not isinstance(exc, psycopg2.errors.ReadOnlySqlTransaction):
+                transient.append(error)
+            raise
+
+    class NotingCursor(Cursor):
+        def execute(self, query: Any, vars: Any = None) -> None:
+            """Run a statement, and note a transient failure."""
+            with noting():
+                super().execute(query, vars)
+
+    def connect() -> Connection:
+        login: dict[str, Any] = {**given, "password": like.info.password, "options": options}
+        with noting():
+            opened.append(psycopg2.connect(cursor_factory=NotingCursor, **login))
+        return opened[-1]
+
+    try:
+        yield connect
+    finally:
+        for connection in opened:
+            connection.close()
+        if transient:
+            raise transient[0]
+
+
+def read_rows(
+    connection: Connection, relation: sql.Composable, wanted: Collection[str] | None, batch_rows: int
+) -> Iterator[tuple[list[str], list[tuple[Any, ...]]]]:
+    """Yield the column names and rows of a relation in batches, at least one. JSON values stay text.
+
+    `wanted` limits the columns; names that the relation lacks are ignored.
+    """
+    with connection.cursor() as cursor:
+        cursor.execute(sql.SQL("SELECT * FROM {} LIMIT 0").format(relation))
+        names = [column.name for column in cursor.description or () if wanted is None or column.name in wanted]
+    with connection.cursor("tiering_guest") as cursor:
+        register_default_json(cursor, loads=str)
+        register_default_jsonb(cursor, loads=str)
+        cursor.execute(sql.SQL("SELECT {} FROM {}").format(sql.SQL(", ").join(map(sql.Identifier, names)), relation))
+        yield names, cursor.fetchmany(batch_rows)
+        while rows := cursor.fetchmany(batch_rows):
+            yield names, rows
