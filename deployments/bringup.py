@@ -21,7 +21,7 @@ import certifi
 from deployments.pause import resume
 from tiering import launch
 from tiering.backup.migration import back_up_migrated
-from tiering.embedded import SERVICES, Stack, find_given_services
+from tiering.embedded import SERVICES, Stack, find_given_services, find_unused_services
 from tiering.embedded.ports import keep_port
 from tiering.embedded.processes import (
     Command,
@@ -124,8 +124,9 @@ def up(stack_dir: Path, project: Path, report: Report = ignore_report, *, guarde
     """
     require_restored(stack_dir)
     marks = [time.monotonic()]
-    given = find_given_services(stack_dir)
-    stack = Stack(stack_dir, own_services(given), report)
+    unused = find_unused_services(stack_dir, project)
+    given = find_given_services(stack_dir) - unused
+    stack = Stack(stack_dir, own_services(given), report, unused=unused)
     if stack.changed_programs():  # their clients may be from the previous release too
         _stop(stack, STOP_ORDER, report)
     if stack.regions():
@@ -139,6 +140,7 @@ def up(stack_dir: Path, project: Path, report: Report = ignore_report, *, guarde
     back_up_migrated(stack, project / ".env", report)
     marks.append(time.monotonic())
     services = [name for name, servers in BACKGROUND_SERVICES.items() if guarded and not servers & given]
+    services = [name for name in services if _has_work(stack, name)]
     _start_fork_server(stack, project, services, report)  # it preloads while the deployments are applied
     _apply(stack, project, report)
     marks.append(time.monotonic())
@@ -165,6 +167,10 @@ def undo(stack_dir: Path, report: Report) -> None:
 def own_services(given: Collection[str]) -> list[str]:
     """Return the services that the stack runs. PostgreSQL is always one of them, because Prefect needs a database."""
     return [name for name in SERVICES if name == "postgres" or name not in given]
+
+
+def _has_work(stack: Stack, background_service: str) -> bool:
+    return not (background_service == "mongodb-log" and "mongo" in stack.unused)
 
 
 def has_old_login(stack: Stack) -> bool:
@@ -273,7 +279,7 @@ def _start_worker(stack: Stack, project: Path, report: Report, *, has_monitor: b
 
 def _start_fork_server(stack: Stack, project: Path, services: Collection[str], report: Report) -> None:
     for name, command in MANUAL_COMMANDS.items():
-        if services and name not in services:
+        if services and name not in services and _has_work(stack, name):
             report(name, f"not started, because it would use an external server: run `tiering {command}`")
     if is_running(stack.state.process(FORK_SERVER)):
         report(FORK_SERVER, "already up")

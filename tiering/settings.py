@@ -288,16 +288,16 @@ def load_settings(env_file: Path | None = None) -> Settings:
     return found.model_copy(update={"policies": find_policies()})
 
 
-def find_policies() -> Path:
-    """Return the path of this directory's policy file, or else of the shipped one."""
+def find_policies(project: Path = Path()) -> Path:
+    """Return the path of the project directory's policy file, or else of the shipped one."""
     default: Path = Settings.model_fields["policies"].default
-    return default if default.exists() else Path(PROJECT, default)
+    return project / default if (project / default).exists() else Path(PROJECT, default)
 
 
-def configured_policies(env_file: Path | None = None) -> Path:
-    """Return the policy file that TIERING_POLICIES names, or else `find_policies()`. No other setting is needed."""
+def configured_policies(env_file: Path | None = None, project: Path = Path()) -> Path:
+    """Return the policy file that TIERING_POLICIES names, or else `find_policies`. No other setting is needed."""
     named = os.environ.get("TIERING_POLICIES") or _Lines(env_file or ENV_FILE).read("TIERING_POLICIES", "")
-    return Path(named) if named else find_policies()
+    return project / named if named else find_policies(project)
 
 
 def read_policies(file: Path) -> str:

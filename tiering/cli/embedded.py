@@ -50,23 +50,27 @@ def up(
         int, typer.Option(min=1, max=2, help="2 adds replicas in a second region and a witness in a third.")
     ] = 1,
 ) -> None:
-    """Start PostgreSQL, Redis Cluster, MongoDB and S3.
+    """Start PostgreSQL and S3, and Redis Cluster and MongoDB if used.
 
     Installs the servers on first use, starts those that are not running, and writes their URLs to `.env`. A service
     whose TIERING_*_URL is set in the environment is external: it is not started or written to `.env`.
+
+    MongoDB and Redis start only if the policy file names them, or if the stack already has their data. To get the
+    cache, write `cache: redis` in the policy file.
 
     Examples:
         tiering stack up
         tiering stack up --regions 2
     """
     from tiering.backup.migration import back_up_migrated
-    from tiering.embedded import SERVICES, Stack, find_given_services
+    from tiering.embedded import SERVICES, Stack, find_given_services, find_unused_services
     from tiering.embedded.restored import require_restored
 
     require_restored(directory)
-    external = find_given_services(directory)
+    unused = find_unused_services(directory, env=env)
+    external = find_given_services(directory) - unused
     with show_progress(IN_TABLE) as report:
-        stack = Stack(directory, services=[name for name in SERVICES if name not in external], report=report)
+        stack = Stack(directory, [name for name in SERVICES if name not in external], report, unused=unused)
         if regions > 1:
             _start_regions(stack, env, external, report)
         else:

@@ -141,6 +141,7 @@ def list_secrets(context: typer.Context, directory: Directory = DEFAULT_DIRECTOR
             {"name": name, "variables": variables, "owner": "you" if _is_external(name) else "the stack"}
             | {"changed_at": state.changed_at(name), "is_unfinished": state.former_secret(name) is not None}
             for name, variables in bringup.SECRETS.items()
+            if name not in state.unused()
         ]
         shown = [(row["name"], ", ".join(row["variables"]), row["owner"], row["changed_at"] or "never") for row in rows]
         out.emit({"secrets": rows}, as_json, out.Table("", ["secret", "variables in .env", "set by", "changed"], shown))
@@ -171,7 +172,10 @@ def change_secrets(
         if _is_external(name):
             hint = "Change it on your own server (docs/concepts/security.md), or unset the variable."
             raise errors.BadArgument("change", name, "it is set in the environment, not by the stack", hint)
-    _running_state(directory)
+    unused = _running_state(directory).unused()
+    if lacking := sorted(unused & set(names or ())):
+        raise errors.BadArgument("change", lacking[0], "the stack has no such server", "`tiering secrets` lists them.")
+    chosen = [name for name in chosen if name not in unused]
     with show_progress() as report:
         _deployments("rotation").change_secrets(list(dict.fromkeys(chosen)), directory, Path.cwd(), report)
     if "backup" in chosen:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import os
-import re
 import signal
 import time
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
@@ -14,6 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from tiering.embedded.binaries import find_secantus
+from tiering.embedded.env_file import is_local, update_env
 from tiering.embedded.errors import StackError, start_failure
 from tiering.embedded.install import check_cpu
 from tiering.embedded.migration.secantus import is_unfinished, migrate, needs_migration
@@ -38,8 +38,8 @@ from tiering.embedded.redis_cluster import RedisCluster
 from tiering.embedded.replicas import Replica, Replicas
 from tiering.embedded.s3 import BUCKETS, REGION, S3
 from tiering.embedded.service import Service
-from tiering.embedded.state import Origin, Program, State, env_line, write_private
-from tiering.settings import Settings, read_text
+from tiering.embedded.state import Origin, Program, State
+from tiering.settings import Settings
 
 STOP_SECONDS_MAX = 20.0
 SERVICES = ("postgres", "redis", "mongo", "s3")
@@ -51,7 +51,6 @@ GIVEN_BY = {
     "s3": ("TIERING_S3_URL",),
 }
 PORT_NAMES = {"redis": "redis-1", "s3": "s3.s3"}
-BACKUP_KEY = "TIERING_BACKUP_KEY"
 REGIONS = "regions"
 """The directory of the other regions, each of which has its own stack there (see `regions/`)."""
 # Their files can be read without any password. PostgreSQL restricts its own directory.
@@ -67,7 +66,7 @@ def find_given_services(directory: Path | None = None) -> set[str]:
     environment, given = inherited_environment(), set()
     for service, variables in GIVEN_BY.items():
         port = State(directory).known_port(PORT_NAMES.get(service, service)) if directory else None
-        if any(not re.search(rf"[@/]127\.0\.0\.1:{port}\b", environment[v]) for v in variables if v in environment):
+        if any(not is_local(environment[v], port) for v in variables if v in environment):
             given.add(service)
     return given
 
@@ -84,6 +83,7 @@ class Stack:
         services: which of SERVICES to run; default: all.
         report: receives (service, message) for each step, from several threads.
         may_download: let `up` install the server programs if they are missing.
+        unused: services that are neither run nor downloaded (needs.py); default: as at the last `up`.
     """
 
     def __init__(
@@ -93,6 +93,7 @@ class Stack:
         report: Report = ignore_report,
         *,
         may_download: bool = True,
+        unused: Collection[str] | None = None,
     ) -> None:
         if unknown := set(services) - set(SERVICES):
             raise StackError("start", ", ".join(sorted(unknown)), "no such service", f"Known: {', '.join(SERVICES)}.")
@@ -106,7 +107,8 @@ class Stack:
         self.redis = RedisCluster(self.state)
         self.mongo = Mongo(self.state)
         every: tuple[Service, ...] = (self.postgres, self.redis, self.mongo, self.s3)
-        self._services = {service.name: service for service in every if service.name in services}
+        self.unused = self.state.unused() if unused is None else frozenset(unused)
+        self._services = {one.name: one for one in every if one.name in set(services) - self.unused}
 
     def __enter__(self) -> Stack:
         try:
@@ -131,7 +133,7 @@ class Stack:
         Raises:
             StackError: a server did not start; the message includes the end of its log.
         """
-        with self._undone_on_error(), self.state.locked(), ThreadPoolExecutor(len(self._services)) as pool:
+        with self._undone_on_error(), self.state.locked(), ThreadPoolExecutor(len(SERVICES) + 1) as pool:
             self.prepare_programs()
             for started in [pool.submit(self._start, service, tell_clients) for service in self._services.values()]:
                 started.result()
@@ -142,6 +144,7 @@ class Stack:
         # MongoDB first: if its migration fails, no new program has written to any directory.
         for name, program in sorted(self.changed_programs().items(), key=lambda item: item[0] != "mongo"):
             self._switch_program(name, program)
+        self.state.record_unused(self.unused)
 
     def changed_programs(self) -> dict[str, Program]:
         """Install what is missing; return the services that `up` will run on another program than the recorded one.
@@ -327,17 +330,8 @@ class Stack:
         """
         ours = self.variables() | dict(more or {})
         ours = {name: value for name, value in ours.items() if not any(name in GIVEN_BY[g] for g in given)}
-        is_changing = self.state.former_secret("backup") is not None
-        kept = read_text(file).splitlines() if file.exists() else []
-        are_set = {line.partition("=")[0].strip() for line in kept if line.partition("=")[2].strip()}
-        if "TIERING_BACKUP_S3_URL" in are_set:
-            ours.pop("TIERING_BACKUP_BUCKET", None)  # it names a bucket at that endpoint
-        if BACKUP_KEY in are_set and not is_changing:
-            # The user may have rotated the key in the file; overwriting that list would make backups undecryptable.
-            ours.pop(BACKUP_KEY, None)
-        kept = [line for line in kept if line.partition("=")[0].strip() not in ours]
-        lines = [*kept, *(env_line(name, value) for name, value in ours.items())]
-        write_private(file, "\n".join(lines) + "\n")
+        stale = {name: self.state.known_port(PORT_NAMES.get(one, one)) for one in self.unused for name in GIVEN_BY[one]}
+        update_env(file, ours, stale, is_key_changing=self.state.former_secret("backup") is not None)
 
     def _values(self, two_databases: bool) -> dict[str, str]:
         values: dict[str, str] = {}
@@ -378,7 +372,8 @@ class Stack:
     def _choose(self, service: str, may_download: bool) -> Program:
         is_region = self.directory.parent.name == REGIONS
         home = State(self.directory.parents[1]) if is_region else None
-        return choose_program(self.state, service, self._report, may_download=may_download, home=home)
+        unused = self.unused
+        return choose_program(self.state, service, self._report, may_download=may_download, home=home, unused=unused)
 
     def _is_recorded(self, service: str) -> bool:
         """Return whether the service's directory belongs to the recorded program."""

@@ -170,6 +170,16 @@ class State:
             else:
                 paused.pop(name, None)
 
+    def unused(self) -> frozenset[str]:
+        """Return the services that the last `up` left out, because nothing uses them."""
+        return frozenset(self._read("unused"))
+
+    def record_unused(self, services: Collection[str]) -> None:
+        """Record the services that the stack leaves out from now on."""
+        with self._editing("unused") as unused:
+            unused.clear()
+            unused.update(dict.fromkeys(sorted(services), True))
+
     def _read(self, section: str) -> dict[str, Any]:
         return dict(self._load().get(section, {}))
 

@@ -67,6 +67,20 @@ def test_it_installs_once_and_reports_size_and_licences_once(mirror):
     assert (len(reports), len(mirror.requests)) == before
 
 
+def test_programs_that_are_left_out_are_downloaded_when_they_are_needed(mirror):
+    directory = install(quiet, without=["mongod", "redis-server"])
+    assert (mirror.offsets(mirror.mongo), mirror.offsets(mirror.redis)) == ([], [])
+    assert (find_installed("postgres"), find_installed("mongod"), find_installed()) == (directory, None, None)
+    (directory / "initdb").unlink()
+    assert verify(quiet, repair=True).damaged == ["bin/initdb"]
+    running = (directory / "postgres").stat().st_ino
+    assert install(quiet, without=["mongod"]) == directory
+    assert (find_installed("redis-server"), mirror.offsets(mirror.mongo)) == (directory, [])
+    assert_works(install(quiet))
+    assert (directory / "postgres").stat().st_ino == running
+    assert mirror.offsets(mirror.postgres) == [0]
+
+
 def test_a_path_with_spaces_and_chinese_characters(mirror, place, monkeypatch):
     monkeypatch.delenv("TIERING_SERVERS_DIR")
     monkeypatch.setenv("XDG_CACHE_HOME", str(place / "my 缓存 #1 100%"))

@@ -15,7 +15,7 @@ import hashlib
 import json
 import os
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from pathlib import Path
@@ -31,15 +31,18 @@ INSTALLED_LOCK = "tiering-lock.json"
 """The packages that were installed: they differ from the lock's if the mirror lacked one of those."""
 
 PROGRAMS = ("postgres", "initdb", "redis-server", "mongod")
+OPTIONAL_PACKAGES = {"redis-server": "redis-server", "mongod": "mongodb"}
+"""The programs that an installation may be without, and their packages. They are added when they are needed."""
 ELSEWHERE = "Set TIERING_SERVERS_DIR to a writable directory with 1.5 GB of free space."
 
 
-def find_installed() -> Path | None:
-    """Return the `bin` directory of the locked servers if they are completely installed. Never downloads."""
+def find_installed(program: str = "") -> Path | None:
+    """Return the `bin` directory of the locked servers if this program, or else every one, is installed there."""
     settings = load_server_settings()
     lock = find_lock(settings)
     prefix = lock and find_prefix(settings, lock)
-    return prefix / "bin" if prefix and is_complete(prefix) else None
+    without = OPTIONAL_PACKAGES.keys() - {program} if program else ()
+    return prefix / "bin" if prefix and is_complete(prefix, without) else None
 
 
 def list_caches(settings: ServerSettings) -> list[Path]:
@@ -57,13 +60,19 @@ def list_caches(settings: ServerSettings) -> list[Path]:
 def find_prefix(settings: ServerSettings, lock: Lock) -> Path | None:
     """Find the directory that a lock was installed in, even if it is damaged. A complete one is preferred."""
     found = [cache / lock.digest for cache in list_caches(settings) if os.path.isdir(cache / lock.digest)]
-    return max(found, key=is_complete, default=None)
+    return max(found, key=lambda one: (is_complete(one), is_complete(one, OPTIONAL_PACKAGES)), default=None)
 
 
-def is_complete(prefix: Path) -> bool:
-    """Check that our own records and the servers' main programs exist."""
-    names = (MANIFEST, INSTALLED_LOCK, *(f"bin/{program}" for program in PROGRAMS))
+def is_complete(prefix: Path, without: Collection[str] = ()) -> bool:
+    """Check that our own records and the servers' main programs exist, except those in `without`."""
+    names = (MANIFEST, INSTALLED_LOCK, *(f"bin/{program}" for program in PROGRAMS if program not in without))
     return all(os.path.exists(prefix / name) for name in names)
+
+
+def find_absent(prefix: Path) -> set[str]:
+    """Return the optional programs that were never installed in a directory."""
+    listed = read_manifest(prefix)
+    return {name for name in OPTIONAL_PACKAGES if f"bin/{name}" not in listed and not (prefix / "bin" / name).exists()}
 
 
 def choose_cache(settings: ServerSettings) -> Path:

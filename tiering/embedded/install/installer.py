@@ -5,9 +5,9 @@ from __future__ import annotations
 import errno
 import os
 import shutil
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 
@@ -35,9 +35,10 @@ class Verification:
     repaired: bool
 
 
-def install(report: Report) -> Path:
+def install(report: Report, without: Collection[str] = ()) -> Path:
     """Install the locked servers unless they are installed; return their `bin` directory.
 
+    `without` names programs that are not needed (`mongod`, `redis-server`); a later call adds them.
     Several threads and processes may call this at once, and any of them may be killed.
 
     Raises:
@@ -47,13 +48,13 @@ def install(report: Report) -> Path:
     settings = load_server_settings()
     lock = _require_lock(settings)
     prefix = cache.find_prefix(settings, lock)
-    if prefix is None or not cache.is_complete(prefix):
+    if prefix is None or not cache.is_complete(prefix, without):
         conda.require_rattler()
         machine.check_system(lock)
         prefix = prefix or cache.choose_cache(settings) / lock.digest
         with _changing(prefix.parent, report) as held:
-            if not cache.is_complete(prefix):
-                _build(settings, lock, prefix, held, report)
+            if not cache.is_complete(prefix, without):
+                _build(settings, lock, prefix, cache.find_absent(prefix) & set(without), held, report)
     return prefix / "bin"
 
 
@@ -71,7 +72,7 @@ def verify(report: Report, repair: bool = False) -> Verification:
     damaged = cache.find_damage(prefix)
     if damaged and repair:
         with _changing(prefix.parent, report) as held:
-            _build(settings, lock, prefix, held, report)
+            _build(settings, lock, prefix, cache.find_absent(prefix), held, report)
     return Verification(prefix, len(cache.read_manifest(prefix)), damaged, repaired=bool(damaged) and repair)
 
 
@@ -110,36 +111,43 @@ def _changing(directory: Path, report: Report, hint: str = cache.ELSEWHERE) -> I
         raise StackError("install", "servers", cause, f"Free some disk space. Or: {hint}" if is_full else hint) from exc
 
 
-def _build(settings: ServerSettings, lock: Lock, prefix: Path, held: int, report: Report) -> None:
-    """Build the installation in the staging directory, then put it in place or repair the existing one from it."""
+def _build(settings: ServerSettings, lock: Lock, prefix: Path, without: set[str], held: int, report: Report) -> None:
+    """Build the installation in the staging directory, then put it in place or update the existing one from it."""
     staging, archives = prefix.with_name("staging"), settings.servers_archives or prefix.with_name("archives")
     shutil.rmtree(staging, ignore_errors=True)
     if cache.matches(prefix / cache.INSTALLED_LOCK, cache.read_manifest(prefix).get(cache.INSTALLED_LOCK, "")):
         lock = read_lock(prefix / cache.INSTALLED_LOCK)  # a repair keeps the versions
     machine.check_prefix(prefix)
-    machine.check_space(prefix.parent, lock.size * (machine.UNPACKED_RATIO + 1))
-    if not prefix.exists():
-        sizes = f"{lock.size / 1e6:.0f} MB of archives, about {lock.size * machine.UNPACKED_RATIO / 1e6:.0f} MB on disk"
-        report(NOTICE, f"installing {_describe(lock)} from conda-forge into {prefix}: {sizes}")
+    wanted = _leave_out(lock, without)
+    machine.check_space(prefix.parent, wanted.size * (machine.UNPACKED_RATIO + 1))
+    if not prefix.exists() or cache.find_absent(prefix) - without:
+        megabytes = wanted.size / 1e6
+        sizes = f"{megabytes:.0f} MB of archives, about {megabytes * machine.UNPACKED_RATIO:.0f} MB on disk"
+        report(NOTICE, f"installing {_describe(wanted)} from conda-forge into {prefix}: {sizes}")
     if settings.servers_archives:
         lock = _check_offline(lock, archives, report)
     else:
         archives.mkdir(exist_ok=True)
-        lock = _fetch(settings, lock, archives, report)
+        lock = _fetch(settings, lock, archives, report, without)
     report(PROGRESS, "unpacking")
     built = staging / "prefix"
     try:
         built.mkdir(parents=True)
-        conda.link(lock, archives.expanduser().absolute(), built, prefix, held)
+        conda.link(_leave_out(lock, without), archives.expanduser().absolute(), built, prefix, held)
         (built / cache.INSTALLED_LOCK).write_text(lock.text())
         cache.write_manifest(built)
-        if not cache.is_complete(built):
+        if not cache.is_complete(built, without):
             cause = f"the lock's packages do not contain all of {', '.join(cache.PROGRAMS)}"
             raise StackError("install", "servers", cause, "Create a lock with `tiering servers lock`.")
         _put_in_place(built, prefix)
     finally:
         shutil.rmtree(staging, ignore_errors=True)
     report(PROGRESS, "installed")
+
+
+def _leave_out(lock: Lock, programs: Collection[str]) -> Lock:
+    names = {cache.OPTIONAL_PACKAGES[program] for program in programs}
+    return replace(lock, packages=tuple(package for package in lock.packages if package.name not in names))
 
 
 def _put_in_place(built: Path, prefix: Path) -> None:
@@ -156,7 +164,7 @@ def _put_in_place(built: Path, prefix: Path) -> None:
         os.replace(built / name, prefix / name)
 
 
-def _fetch(settings: ServerSettings, lock: Lock, folder: Path, report: Report) -> Lock:
+def _fetch(settings: ServerSettings, lock: Lock, folder: Path, report: Report, without: Collection[str] = ()) -> Lock:
     """Download what the folder lacks; return the lock, or its substitute if the channel lacks a locked file."""
     from tiering.embedded.install.download import download, is_intact
 
@@ -166,12 +174,12 @@ def _fetch(settings: ServerSettings, lock: Lock, folder: Path, report: Report) -
             download(missing, url, folder, settings.servers_timeout_seconds, partial(report, PROGRESS))
 
     try:
-        fetch_missing(lock)
+        fetch_missing(_leave_out(lock, without))
     except NotOnMirror as exc:
         report(NOTICE, f"{exc.subject}: {exc.cause}; solving within the same major versions")
         lock = conda.solve(settings, lock.platform)
         report(NOTICE, f"using {_describe(lock)} instead of the locked packages, with the channel's own hashes")
-        fetch_missing(lock)
+        fetch_missing(_leave_out(lock, without))
     return lock
 
 

@@ -36,7 +36,7 @@ class RegionStack(Stack):
     def __init__(self, home: Stack, name: str, report: Report = ignore_report, directory: Path | None = None) -> None:
         place = directory or home.directory / REGIONS / name
         super().__init__(place, report=lambda service, message: report(f"{name} {service}", message))
-        self.name, self._home = name, home
+        self.name, self._home, self.unused = name, home, home.unused
         self.state.copy_secrets(home.state)
         targets: Mapping[str, Callable[[], int]] = {
             "postgres": lambda: home.state.port("postgres"),

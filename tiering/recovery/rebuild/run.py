@@ -21,7 +21,8 @@ from tiering.backup.interface import LATEST, RestoreRequest
 from tiering.backup.mongo.restore import reach_of
 from tiering.backup.postgres.wal.stream import Receiver
 from tiering.backup.sources import sources_of
-from tiering.embedded import SERVICES, Stack, find_given_services, restored
+from tiering.embedded import SERVICES, Stack, find_given_services, find_unused_services, restored
+from tiering.embedded.needs import OPTIONAL_SERVICES
 from tiering.embedded.stack import Report
 from tiering.embedded.state import State
 from tiering.lifecycle import marks
@@ -121,8 +122,7 @@ def rebuild(
         if journal is None or journal.plan != plan:
             journal = _Journal(plan)
         journal.save(machine.directory)
-        stack = Stack(machine.directory, [name for name in SERVICES if name not in machine.given], machine.report)
-        run = _Run(machine, stack, journal)
+        run = _Run(machine, _open_stack(machine), journal)
         settings = run.restore()
         reconciled = journal.reconciled or run.reconcile(settings, actor, erase_again)
         with run.archiving(settings):
@@ -132,6 +132,11 @@ def rebuild(
         if not run.problems:
             restored.finish_journal(machine.directory)
     return Rebuilt(plan, journal.details, reconciled, journal.backups, tuple(journal.warnings), tuple(run.problems))
+
+
+def _open_stack(machine: Machine, unused: set[str] | None = None) -> Stack:
+    services = [name for name in SERVICES if name not in machine.given]
+    return Stack(machine.directory, services, machine.report, unused=unused)
 
 
 @dataclass
@@ -146,6 +151,8 @@ class _Run:
         machine, steps = self.machine, self.journal.plan.steps
         if not (machine.directory / "postgres").exists():
             self._restore_configuration()
+            has_backups = {name for name, store in OPTIONAL_SERVICES.items() if any(s.store == store for s in steps)}
+            self.stack = _open_stack(machine, find_unused_services(machine.directory) - has_backups)
             self.stack.prepare_programs()
             self._restore_postgres(next(step for step in steps if step.store is StoreName.POSTGRESQL))
         self.stack.up()

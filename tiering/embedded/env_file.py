@@ -1,0 +1,40 @@
+"""Write a stack's addresses and keys to `.env`, and keep the user's own lines."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from pathlib import Path
+
+from tiering.embedded.state import env_line, write_private
+from tiering.settings import read_text
+
+BACKUP_KEY = "TIERING_BACKUP_KEY"
+
+
+def is_local(url: str, port: int | None) -> bool:
+    """Return whether a URL names this port of the address that embedded servers listen on."""
+    return bool(re.search(rf"[@/]127\.0\.0\.1:{port}\b", url))
+
+
+def update_env(
+    file: Path, variables: Mapping[str, str], stale: Mapping[str, int | None], *, is_key_changing: bool
+) -> None:
+    """Replace or add lines of a file that only its owner can read.
+
+    Args:
+        file: usually `.env`.
+        variables: what to write.
+        stale: the URL variables of servers that the stack no longer has, and their former ports.
+        is_key_changing: the stack is rotating the backup key, so its key replaces the one in the file.
+    """
+    ours = dict(variables)
+    lines = [(line.partition("=")[0].strip(), line) for line in (read_text(file) if file.exists() else "").splitlines()]
+    are_set = {name for name, line in lines if line.partition("=")[2].strip()}
+    if "TIERING_BACKUP_S3_URL" in are_set:
+        ours.pop("TIERING_BACKUP_BUCKET", None)  # it names a bucket at that endpoint
+    if BACKUP_KEY in are_set and not is_key_changing:
+        # The user may have rotated the key in the file; overwriting that list would make backups undecryptable.
+        ours.pop(BACKUP_KEY, None)
+    kept = [line for name, line in lines if name not in ours and not (name in stale and is_local(line, stale[name]))]
+    write_private(file, "\n".join([*kept, *(env_line(name, value) for name, value in ours.items())]) + "\n")

@@ -1,0 +1,46 @@
+"""Decide which of the optional servers, MongoDB and Redis, an embedded stack leaves out."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from tiering.embedded.processes import inherited_environment
+from tiering.embedded.stack import GIVEN_BY, find_given_services
+from tiering.errors import PolicyError
+from tiering.policy import usage
+from tiering.settings import ENV_FILE, configured_policies, read_policies
+
+OPTIONAL_SERVICES = {"mongo": usage.MONGODB, "redis": usage.REDIS}
+"""The services that a stack can do without, and their names in the policy file."""
+
+
+def find_unused_services(directory: Path, project: Path = Path(), env: Path | None = None) -> set[str]:
+    """Return the services that are neither started nor downloaded, and are not external either.
+
+    Those are the ones that the policy does not name and of which the stack has no data, and those whose URL is set
+    to nothing in the environment.
+
+    Raises:
+        PolicyError: the policy file cannot be read, and the stack is new. An existing stack starts as it is.
+    """
+    file = configured_policies(env or project / ENV_FILE, project)
+    try:
+        named = usage.stores_named(read_policies(file), str(file))
+    except PolicyError:
+        if not any(_has_data(directory / service) for service in GIVEN_BY):
+            raise
+        named = usage.ALWAYS
+    environment, given = inherited_environment(), find_given_services(directory)
+    return {
+        service
+        for service, store in OPTIONAL_SERVICES.items()
+        if environment.get(GIVEN_BY[service][0]) == ""
+        or not (store in named or service in given or _has_data(directory / service))
+    }
+
+
+def _has_data(directory: Path) -> bool:
+    try:
+        return any(path.is_file() for path in directory.rglob("*"))
+    except PermissionError:  # it belongs to the user that the server runs as
+        return True
