@@ -22,15 +22,11 @@ class Recovery(StrEnum):
 
 
 class Component(StrEnum):
-    """A part of the platform that has its own RTO and RPO."""
+    """The built-in components: the stores and the moves. The policy file defines those of applications."""
 
     REDIS = "redis"
     POSTGRESQL_PRIMARY = "postgresql_primary"
-    TRADING_API = "trading_api"
     MONGODB = "mongodb"
-    ANALYTICS_API = "analytics_api"
-    USER_INTERFACE = "user_interface"
-    REPORTING = "reporting"
     BATCH_JOBS = "batch_jobs"
     ARCHIVAL_DATA = "archival_data"
 
@@ -44,6 +40,39 @@ class Pick(StrEnum):
 
 
 @dataclass(frozen=True, slots=True)
+class ProbeQuery:
+    """A read that the policy file defines as a probe.
+
+    Attributes:
+        text: SQL, a MongoDB command as Extended JSON, or a Redis command.
+        database: `hot` or `warm`; only for PostgreSQL and MongoDB.
+        rows_min: the probe fails if the result has fewer rows.
+        timeout: the query is stopped after this long; None means the RTO of its tier.
+    """
+
+    store: StoreName
+    text: str
+    database: str = "hot"
+    rows_min: int = 0
+    timeout: timedelta | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class Probe:
+    """A test whose result shows that a component works.
+
+    Attributes:
+        stores: the stores that it needs.
+        query: None for a built-in test.
+    """
+
+    name: str
+    component: str
+    stores: frozenset[StoreName]
+    query: ProbeQuery | None = None
+
+
+@dataclass(frozen=True, slots=True)
 class Objective:
     """The objectives of one recovery tier.
 
@@ -51,12 +80,19 @@ class Objective:
         tier: tier 1 is recovered first.
         rto: the maximum time from the incident until it serves again.
         rpo: the maximum span of recent writes that may be lost.
+        probes: those of its components. A component is recovered when all of its probes succeed.
     """
 
     tier: int
-    components: tuple[Component, ...]
+    components: tuple[str, ...]
     rto: timedelta
     rpo: timedelta
+    probes: tuple[Probe, ...]
+
+    @property
+    def stores(self) -> frozenset[StoreName]:
+        """The stores that its components need."""
+        return frozenset(store for probe in self.probes for store in probe.stores)
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,29 +102,18 @@ class Objectives:
     Attributes:
         detection: the time to detect an incident; added to every measured RTO.
         probe: the time within which a component's probe query must return.
+        unused: the components that the policy file defines but puts in no tier.
     """
 
     tiers: tuple[Objective, ...]
     recoveries: Mapping[Incident, Recovery]
     detection: timedelta
     probe: timedelta
+    unused: tuple[str, ...] = ()
 
     def of(self, tier: int) -> Objective:
         """Return a tier's objectives; raise KeyError if there is no such tier."""
         return {objective.tier: objective for objective in self.tiers}[tier]
-
-
-@dataclass(frozen=True, slots=True)
-class Probe:
-    """A query whose result shows that a component works.
-
-    Attributes:
-        stores: the stores that it needs.
-    """
-
-    name: str
-    component: Component
-    stores: frozenset[StoreName]
 
 
 @dataclass(frozen=True, slots=True)
@@ -97,12 +122,14 @@ class Scope:
 
     Attributes:
         components: those that must work afterwards.
+        probes: those to run: the probes of these components that use a failed store.
         failed: the stores that are assumed lost.
         stores: those to restore: the failed ones, and stand-ins for the surviving ones, which a drill must not touch.
     """
 
     recovery: Recovery
-    components: tuple[Component, ...]
+    components: tuple[str, ...]
+    probes: tuple[Probe, ...]
     failed: tuple[StoreName, ...]
     stores: tuple[StoreName, ...]
     reason: str
@@ -202,7 +229,7 @@ class Measured:
         text: the probes and their results.
     """
 
-    component: Component
+    component: str
     is_recovered: bool
     rto: timedelta | None
     rpo: timedelta | None

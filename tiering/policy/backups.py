@@ -48,19 +48,21 @@ class Due:
 
 
 def parse_strategy(text: str, file: str) -> BackupStrategy:
-    """Read the section from the text of a policy file. Raises PolicyError if it is missing or invalid."""
+    """Read the section from the text of a policy file. Without it, no store has a strategy.
+
+    Raises:
+        PolicyError: the section is invalid.
+    """
     at = Key(file, SECTION)
-    body = read_sections(text, at).get(SECTION)
-    if body is None:
-        raise at.error("missing: it defines the backup schedules", "Copy it from deployments/policies.yaml.")
-    return read_strategy(body, at)
+    sections = read_sections(text, at)
+    return read_strategy(sections[SECTION], at) if SECTION in sections else BackupStrategy(())
 
 
 def read_strategy(body: object, at: Key) -> BackupStrategy:
     """Validate the section's value."""
     stores = at.mapping(body, list(StoreName))
     if not stores:
-        raise at.error("empty: nothing would be backed up")
+        raise at.error("empty: nothing would be backed up", "If that is intended, remove the section.")
     return BackupStrategy(tuple(_store(StoreName(name), value, at / name) for name, value in stores.items()))
 
 

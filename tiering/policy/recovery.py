@@ -1,61 +1,114 @@
-"""Parse the `disaster_recovery:` section of the policy file: the RTO and RPO of each recovery tier."""
+"""Parse the `disaster_recovery:` section of the policy file: the components, RTO and RPO of each recovery tier."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import re
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from functools import cache
 
-from tiering.model.recovery import Component, Incident, Objective, Objectives, Recovery
-from tiering.policy.reader import Key, read_sections
+from tiering.model.backup import StoreName
+from tiering.model.recovery import Component, Incident, Objective, Objectives, Probe, Recovery
+from tiering.policy import backups, released
+from tiering.policy.probes import BUILT_IN, CONFIG, FILES, LAKE, MONGO, read_components
+from tiering.policy.reader import Key, read_sections, read_yaml
 
 SECTION = "disaster_recovery"
-KEYS = ("tiers", "incidents", "detection", "probe")
+KEYS = ("tiers", "components", "incidents", "detection", "probe")
+RECOVERIES = {
+    Incident.COMPLETE_OUTAGE: Recovery.FULL,
+    Incident.DATA_CORRUPTION: Recovery.FULL,
+    Incident.PARTIAL_OUTAGE: Recovery.PARTIAL,
+    Incident.PERFORMANCE_DEGRADATION: Recovery.PARTIAL,
+}
+"""The defaults of `incidents`."""
 
 
 def parse_objectives(text: str, file: str) -> Objectives:
-    """Read the section from the text of a policy file. Raises PolicyError if it is missing or invalid."""
+    """Read the section from the text of a policy file, with each probe needing only stores that the policy uses.
+
+    Raises:
+        PolicyError: the section is missing or invalid.
+    """
     at = Key(file, SECTION)
-    return read_objectives(read_sections(text, at).get(SECTION), at)
+    sections = read_sections(text, at)
+    if SECTION not in sections:
+        hint = "Define the recovery tiers: see docs/reference/policies.md."
+        raise at.error("missing: drills are evaluated against it", hint)
+    objectives = read_objectives(sections[SECTION], at)
+    datasets, strategy = sections.get("datasets"), sections.get(backups.SECTION)
+    bodies = datasets.items() if isinstance(datasets, dict) else ()
+    documents = [name for name, body in bodies if isinstance(body, dict) and body.get("hot") == MONGO]
+    unused = {store for store in (FILES, CONFIG) if not isinstance(strategy, dict) or store not in strategy}
+    tiers = [
+        replace(tier, probes=tuple(filter(None, (_fit(probe, unused, documents) for probe in tier.probes))))
+        for tier in objectives.tiers
+    ]
+    return replace(objectives, tiers=tuple(tiers))
+
+
+def _fit(probe: Probe, unused: set[StoreName], documents: Sequence[str]) -> Probe | None:
+    """Adapt the stores of a probe to the rest of the policy; return None if it has nothing to test."""
+    stores = probe.stores - unused
+    if probe.component == Component.BATCH_JOBS and not documents:
+        stores -= {MONGO}
+    if probe.query and probe.query.store is LAKE and set(re.findall(r"\w+", probe.query.text.lower())) & {*documents}:
+        stores |= {MONGO}  # for the hot and warm rows of the datasets that it names
+    return replace(probe, stores=stores) if stores else None
 
 
 def read_objectives(body: object, at: Key) -> Objectives:
     """Validate the section's value."""
-    if not isinstance(body, dict):
-        raise at.error("missing: drills are evaluated against it", "Copy it from deployments/policies.yaml.")
-    tiers = at.mapping(body, KEYS).get("tiers")
-    if not isinstance(tiers, dict) or sorted(tiers, key=str) != list(range(1, len(tiers) + 1)) or not tiers:
+    fields = at.mapping(body, KEYS)
+    tiers = fields.get("tiers")
+    if not isinstance(tiers, dict) or not tiers or set(tiers) != set(range(1, len(tiers) + 1)):
         raise (at / "tiers").error("must be numbered from 1", "Tier 1 is recovered first.")
-    objectives = tuple(_objective(number, tiers[number], at / "tiers" / number) for number in sorted(tiers))
+    defined = read_components(fields.get("components") or {}, at / "components")
+    known = {str(name): tuple(probe for probe in BUILT_IN if probe.component == name) for name in Component} | defined
+    objectives = tuple(_objective(number, tiers[number], known, at / "tiers" / number) for number in sorted(tiers))
     _check_tiers(objectives, at / "tiers")
     return Objectives(
         tiers=objectives,
-        recoveries=_recoveries(body.get("incidents"), at / "incidents"),
-        detection=(at / "detection").duration(body.get("detection", "60s")),
-        probe=(at / "probe").duration(body.get("probe", "1s")),
+        recoveries=RECOVERIES | _recoveries(fields.get("incidents") or {}, at / "incidents"),
+        detection=(at / "detection").duration(fields.get("detection", "60s")),
+        probe=(at / "probe").duration(fields.get("probe", "1s")),
+        unused=tuple(name for name in defined if not any(name in tier.components for tier in objectives)),
     )
 
 
-def _objective(number: int, body: object, at: Key) -> Objective:
+def _objective(number: int, body: object, known: Mapping[str, tuple[Probe, ...]], at: Key) -> Objective:
     if not isinstance(body, dict) or set(body) != {"components", "rto", "rpo"}:
         raise at.error("must have exactly components, rto and rpo")
     names = body["components"]
     if not isinstance(names, list) or not names:
         raise (at / "components").error("must be a list of components")
-    components = tuple(Component((at / "components").one_of(name, list(Component), "component")) for name in names)
-    return Objective(number, components, (at / "rto").duration(body["rto"]), (at / "rpo").duration(body["rpo"]))
+    probes = tuple(probe for name in names for probe in _probes_of(name, known, at / "components"))
+    rto, rpo = (at / "rto").duration(body["rto"]), (at / "rpo").duration(body["rpo"])
+    return Objective(number, tuple(names), rto, rpo, probes)
+
+
+def _probes_of(name: object, known: Mapping[str, tuple[Probe, ...]], at: Key) -> tuple[Probe, ...]:
+    if isinstance(name, str) and (probes := known.get(name) or _released().get(name)):
+        return probes
+    hint = f"Define it under {SECTION}.components, or use one of {', '.join(known)}."
+    raise at.error(f"unknown component {name!r}", hint)
+
+
+@cache
+def _released() -> Mapping[str, tuple[Probe, ...]]:
+    return read_components(read_yaml(released.COMPONENTS), Key(released.__name__))
 
 
 def _check_tiers(objectives: Sequence[Objective], at: Key) -> None:
     named = [component for objective in objectives for component in objective.components]
-    for component in Component:
-        if named.count(component) != 1:
-            problem = "in no tier" if component not in named else "in two tiers"
-            raise at.error(f"{component} is {problem}", "Put every component in exactly one tier.")
+    for component in named:
+        if named.count(component) > 1:
+            raise at.error(f"{component} is in two tiers, or twice in one", "Name each component once.")
     for one, other in zip(objectives, objectives[1:], strict=False):
         if one.rto > other.rto or one.rpo > other.rpo:
             raise (at / other.tier).error(f"has a shorter RTO or RPO than tier {one.tier}")
 
 
 def _recoveries(body: object, at: Key) -> dict[Incident, Recovery]:
-    if not isinstance(body, dict) or {str(key) for key in body} != {str(incident) for incident in Incident}:
-        raise at.error(f"must specify full or partial for each of {', '.join(Incident)}")
-    return {Incident(key): Recovery((at / key).one_of(kind, list(Recovery), "recovery")) for key, kind in body.items()}
+    kinds = at.mapping(body, [str(incident) for incident in Incident])
+    return {Incident(key): Recovery((at / key).one_of(kind, list(Recovery), "recovery")) for key, kind in kinds.items()}

@@ -17,10 +17,11 @@ from __future__ import annotations
 
 import json
 import logging
+import threading
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import replace
-from datetime import datetime, timedelta
+from datetime import UTC, datetime, timedelta
 from typing import Any
 
 import pyarrow as pa
@@ -49,6 +50,8 @@ UNITS_HEATED_MAX = 100
 ATTEMPTS = 6
 """How often a dataset is read before giving up. A query fails only if a unit moves during every attempt."""
 
+_BEFORE_ANY_ROW = datetime(1000, 1, 1, tzinfo=UTC)
+
 
 def query(
     stores: Stores,
@@ -60,6 +63,8 @@ def query(
     threads: int = THREADS,
     may_use_replica: bool = False,
     warn: Callable[[str], None] = log.warning,
+    timeout: timedelta | None = None,
+    is_dry: bool = False,
 ) -> pa.Table:
     """Run one SELECT in which each dataset is a table. Timestamps without a zone are UTC.
 
@@ -69,6 +74,7 @@ def query(
     With `now`, the query is recorded in the datasets' access counters at that time. Beyond `memory_limit`, DuckDB
     spills to the scratch directory. `may_use_replica` allows hot rows from a replica that has caught up; use it for
     long reads that no write depends on. `warn` is called with each reason why the result may differ from PostgreSQL's.
+    `is_dry` checks the statement by running it on no rows.
 
     Raises:
         BadQuery: the SQL is invalid, is not a single SELECT, accesses files, hosts or settings, or applies
@@ -76,14 +82,21 @@ def query(
         InDeepArchive: some rows must be restored first. The restore was requested, and the error says when to retry.
         NotReconciled: a store was restored and the answer could be short, or a unit's lake object is missing.
         StoreUnavailable: a server is down, or units moved during every attempt.
+        TimedOut: the query ran for longer than `timeout`.
     """
-    with opened(stores, memory_limit, threads) as engine, _naming_missing_objects(stores) as scans:
+    with (
+        opened(stores, memory_limit, threads) as engine,
+        _naming_missing_objects(stores) as scans,
+        _stopped_after(timeout, engine, progress) as progress,
+    ):
         select = require_select(duck.parse(engine, statement))
         require_data_only(select)
         columns_of = _columns_of(stores, select)
         needs = find_needs(select, {name: [c.name for c in columns] for name, columns in columns_of.items()})
         for need in needs:
-            scans.append(replace(_plan_scan(engine, stores, need, columns_of[need.dataset]), now=now, warn=warn))
+            scan = _plan_scan(engine, stores, need, columns_of[need.dataset])
+            bounds = (Bound(scan.dataset.time_column, "<", (_BEFORE_ANY_ROW,)),) if is_dry else scan.bounds
+            scans.append(replace(scan, bounds=bounds, now=now, warn=warn))
         prepared = prepare(engine, stores, statement, select, scans)
         for scan in scans:
             _fetch(engine, stores, scan, progress, may_use_replica)
@@ -103,6 +116,38 @@ def stored_view(stores: Stores, scan: Scan, *, is_fetched: bool = True) -> Itera
             _fetch(engine, stores, scan, lambda *_: None, may_use_replica=True)
         with duck.mapped("read", scan.dataset.name):
             yield engine
+
+
+@contextmanager
+def _stopped_after(timeout: timedelta | None, engine: Any, progress: Progress) -> Iterator[Progress]:
+    """Interrupt DuckDB after `timeout`. Yield a `progress` that also ends a fetch at its next batch."""
+    if timeout is None:
+        yield progress
+        return
+    error = errors.TimedOut("query", "SQL", f"no answer within {timeout.total_seconds():.0f} s")
+    expired, ended = threading.Event(), threading.Event()
+
+    def watch() -> None:
+        while not ended.wait(0.1 if expired.is_set() else timeout.total_seconds()):
+            expired.set()
+            engine.interrupt()  # it reaches only the statement that is running
+
+    def advance(place: str, rows: int) -> None:
+        if expired.is_set():
+            raise error
+        progress(place, rows)
+
+    watcher = threading.Thread(target=watch, daemon=True)
+    watcher.start()
+    try:
+        yield advance
+    except errors.TieringError:
+        if expired.is_set():
+            raise error from None
+        raise
+    finally:
+        ended.set()
+        watcher.join()
 
 
 @contextmanager

@@ -20,19 +20,24 @@ from tiering import errors
 from tiering.backup.interface import Restored, StoreBackups
 from tiering.backup.plan.heartbeat import common_beat, validate_chain
 from tiering.model.backup import StoreName
-from tiering.model.recovery import Beat, Component, DrillReport, Incident, Measured, Pick, Probe, RecoveryPoint, Window
+from tiering.model.recovery import Beat, DrillReport, Incident, Measured, Pick, Probe, RecoveryPoint, Window
 from tiering.recovery import baseline
 from tiering.recovery.corruption import Check, find_last_good
 from tiering.recovery.plan import drill as plan
+from tiering.recovery.plan.report import BAD_PROBE
 from tiering.recovery.plan.shapes import compare
 from tiering.recovery.probes import RestoredPlatform, open_restored, run_probe
 from tiering.recovery.run import Kit, Run, code_of
+from tiering.recovery.stores.queries import BadProbe
 
 GRACE = timedelta(hours=1)
 """How long after its scheduled time a backup counts as stale; it needs time to run."""
 
 LAG_BEATS = 2
 """How many heartbeats a restore may end before its target: one is being written, and one is being archived."""
+
+LOST = ("lost_table", "lost_role", "lost_grant", "missing_extension")
+"""The defects of a restore that can make a server reject a correct query."""
 
 Chains = Mapping[str, Sequence[Beat]]
 Item = TypeVar("Item")
@@ -273,7 +278,7 @@ def _try_older(run: Run, point: RecoveryPoint, sources: Sequence[StoreBackups], 
 def _probe_all(run: Run, restored: Sequence[Restored]) -> None:
     """Run each component's probes on the restored stores. The end of its last probe determines its RTO."""
     copies = {copy.store: copy for copy in restored}
-    probes = plan.probes_of(run.scope)
+    probes = run.scope.probes
     run.failed.update(probe.component for probe in probes if not probe.stores <= copies.keys())
     runnable = [probe for probe in probes if probe.stores <= copies.keys()]
     if not runnable:
@@ -281,28 +286,31 @@ def _probe_all(run: Run, restored: Sequence[Restored]) -> None:
     with run.phase("open"):
         with open_restored(baseline.newest(run.kit.vault).site, restored) as stores:
             for probe in runnable:
-                _probe(run, RestoredPlatform(stores, copies), probe)
+                _probe(run, RestoredPlatform(stores, copies, run.objective.rto), probe)
         return
     run.failed.update(probe.component for probe in runnable)
 
 
 def _probe(run: Run, platform: RestoredPlatform, probe: Probe) -> None:
-    seconds, answer = 0.0, ""
-    before = len(run.defects)
-    with run.phase("ask", f"{probe.component}: {probe.name}"):
-        began = time.monotonic()
-        answer = run_probe(platform, probe)
-        seconds = time.monotonic() - began
-        if run.incident is Incident.PERFORMANCE_DEGRADATION:
-            # Time a second run, because the first includes connecting and a cold cache.
-            began = time.monotonic()
-            run_probe(platform, probe)
-            seconds = time.monotonic() - began
-            if timedelta(seconds=seconds) > run.kit.objectives.probe:
-                run.add_defect("slow_probe", probe.component, f"{probe.name}: {seconds:.2f} s")
-    if len(run.defects) > before and not answer:
+    subject, answer, seconds = f"{probe.component}: {probe.name}", "", 0.0
+    is_timed = run.incident is Incident.PERFORMANCE_DEGRADATION
+    with run.phase("ask", subject):
+        try:
+            for _ in range(2 if is_timed else 1):  # the first run includes connecting and a cold cache
+                began = time.monotonic()
+                answer = run_probe(platform, probe)
+                seconds = time.monotonic() - began
+        except BadProbe as exc:
+            # A table that the baseline has and the restore lacks is the restore's fault.
+            is_lost = any(defect.code in LOST for defect in run.defects)
+            run.add_defect("failed_verification" if is_lost else BAD_PROBE, subject, exc.cause if is_lost else str(exc))
+        except errors.TimedOut as exc:
+            run.add_defect("slow_probe", subject, str(exc))
+    if not answer:
         run.failed.add(probe.component)
         return
+    if is_timed and timedelta(seconds=seconds) > run.kit.objectives.probe:
+        run.add_defect("slow_probe", probe.component, f"{probe.name}: {seconds:.2f} s")
     _, answers = run.answered.get(probe.component, (0.0, []))
     run.answered[probe.component] = (run.elapsed(), [*answers, f"{probe.name}: {answer} ({seconds:.2f} s)"])
 
@@ -347,9 +355,9 @@ def _note_snapshots(run: Run) -> None:
         )
 
 
-def _rpo(run: Run, component: Component) -> timedelta | None:
+def _rpo(run: Run, component: str) -> timedelta | None:
     """Measure the data loss: from the last write that all of the component's stores have to the incident."""
-    stores = {store for probe in plan.probes_of(run.scope) if probe.component is component for store in probe.stores}
+    stores = {store for probe in run.scope.probes if probe.component == component for store in probe.stores}
     records = stores - {StoreName.CONFIGURATION, StoreName.REDIS}
     if not records:
         # A cache loses only what its databases lose, and databases that did not fail lose nothing.

@@ -1,6 +1,7 @@
 """Probes: the queries that the platform's components make, run on restored stores.
 
-A component counts as recovered only if all of its probes succeed. `PROBES` in `plan/drill.py` lists them.
+A component counts as recovered only if all of its probes succeed. The policy file defines them, except for those
+of the built-in components (`policy/probes.py`).
 """
 
 from __future__ import annotations
@@ -8,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
+from datetime import timedelta
 from typing import Any
 
 from pydantic import SecretStr
@@ -20,11 +22,15 @@ from tiering.lifecycle.plan import audit as chain
 from tiering.lifecycle.plan.fsck import Code
 from tiering.model import Form
 from tiering.model.backup import StoreName
-from tiering.model.recovery import Probe
+from tiering.model.recovery import Probe, ProbeQuery
 from tiering.model.text import plural
+from tiering.policy import probes as built_in
 from tiering.policy.parser import parse_policies
 from tiering.query.api import query
-from tiering.recovery.stores import probes as queries
+from tiering.query.plan.syntax import BadQuery
+from tiering.recovery.stores import probes as statements
+from tiering.recovery.stores import queries
+from tiering.recovery.stores.queries import Answer
 from tiering.settings import Settings
 from tiering.stores.ledger import audit
 from tiering.stores.mongo.server.connection import with_database
@@ -33,13 +39,17 @@ from tiering.stores.opening import Stores, open_stores
 NOWHERE = SecretStr("postgresql://nobody@127.0.0.1:1/nowhere")
 """The URL of a server that was not restored: connections are refused immediately."""
 
+ROWS_MAX = 10_000
+"""A probe reads no more rows than this, unless its `min_rows` is higher."""
+
 
 @dataclass(frozen=True, slots=True)
 class RestoredPlatform:
-    """The restored servers, and the same servers opened as the platform's stores."""
+    """The restored servers, the same servers opened as the platform's stores, and the default timeout of a query."""
 
     stores: Stores
     copies: Mapping[StoreName, Restored]
+    timeout: timedelta
 
 
 @contextmanager
@@ -48,6 +58,7 @@ def open_restored(site: Mapping[str, str], copies: Sequence[Restored]) -> Iterat
     urls = {f"{copy.store}/{copy.source}": copy.url for copy in copies}
     values: dict[str, Any] = {"s3_url": "http://127.0.0.1:1", "s3_access_key": "none", "s3_secret_key": "none"}
     values |= {"backup_dir": None, "backup_s3_url": None}  # the environment may name the real backup location
+    values |= {"hot_mongo_url": None, "warm_mongo_url": None, "redis_url": None}  # and the primary's servers
     for tier in ("hot", "warm"):
         url = urls.get("postgresql/main") or urls.get(f"postgresql/{tier}")
         values[f"{tier}_pg_url"] = with_database(url, site[f"{tier}_pg"]) if url else NOWHERE
@@ -68,14 +79,43 @@ def run_probe(platform: RestoredPlatform, probe: Probe) -> str:
     """Run one probe and return a summary of its result.
 
     Raises:
-        TieringError: the query failed, or its result is wrong.
+        BadProbe: the server rejected the query itself.
+        TimedOut: the query was stopped.
+        TieringError: a server failed, or the result is wrong.
     """
-    return _BY_NAME[probe.name](platform)
+    redis = platform.copies[StoreName.REDIS].url if StoreName.REDIS in probe.stores else NOWHERE
+    if probe.query is None:
+        return statements.write_to_redis(redis) if StoreName.REDIS in probe.stores else _BY_NAME[probe.name](platform)
+    answer = ask(platform.stores, redis, probe.query, platform.timeout)
+    if answer.rows < probe.query.rows_min:
+        cause = f"it returned {plural(answer.rows, 'row')}, and min_rows is {probe.query.rows_min}"
+        raise errors.VerificationError("probe", probe.query.store, cause)
+    return answer.summary or plural(answer.rows, "row")
+
+
+def ask(stores: Stores, redis: SecretStr, read: ProbeQuery, timeout: timedelta, *, is_dry: bool = False) -> Answer:
+    """Run a query of the policy file. With `is_dry`, only have the server check it. Raises like `run_probe`."""
+    limit, rows_max, is_warm = read.timeout or timeout, max(ROWS_MAX, read.rows_min), read.database == "warm"
+    match read.store:
+        case StoreName.POSTGRESQL:
+            database = stores.warm if is_warm else stores.hot
+            return queries.ask_postgres(database, read.text, rows_max, limit, is_dry=is_dry)
+        case StoreName.MONGODB:
+            documents = stores.warm_documents if is_warm else stores.hot_documents
+            return queries.ask_mongo(documents, read.text, rows_max, limit, is_dry=is_dry)
+        case StoreName.REDIS:
+            return queries.ask_redis(redis, read.text, limit)
+    try:
+        table = query(stores, queries.limited(read.text, rows_max), timeout=limit, is_dry=is_dry)
+    except BadQuery as exc:
+        raise queries.bad_probe("the lake", exc.cause) from exc
+    summary = table[queries.SUMMARY][0].as_py() if table.num_rows and queries.SUMMARY in table.column_names else None
+    return Answer(table.num_rows, str(summary or "")[: queries.SUMMARY_LENGTH_MAX])
 
 
 def _postgres(platform: RestoredPlatform) -> str:
     """Commit a transaction, and verify the audit trail's hash chain without its anchors in the lake's bucket."""
-    number = queries.write_to_postgres(platform.stores.hot)
+    number = statements.write_to_postgres(platform.stores.hot)
     links = (chain.Link(*link) for link in audit.links(platform.stores.warm))
     if broken := next(chain.breaks(links, ()), None):
         cause = f"the audit trail is broken: {broken.subject}: {broken.text}"
@@ -83,21 +123,12 @@ def _postgres(platform: RestoredPlatform) -> str:
     return f"transaction {number} committed, audit trail intact"
 
 
-def _bars_by_month(platform: RestoredPlatform) -> str:
-    statement = """SELECT date_trunc('month', ts) AS month, count(*) AS bars FROM market_bars
-                   GROUP BY month ORDER BY month"""
-    table = query(platform.stores, statement)
-    if not table.num_rows:
-        raise errors.VerificationError("query", "market_bars", "no tier has any bars")
-    return f"{plural(sum(table.column('bars').to_pylist()), 'bar')} in {plural(table.num_rows, 'month')}"
-
-
 def _due_moves(platform: RestoredPlatform) -> str:
     stores = platform.stores
     moving = [d for d in stores.policies.datasets if d.state == "moves" and d.form is not Form.FILES]
     known = [d for d in moving if stores.ledger.knows(d.name)]
     plans = [lifecycle.plan_dataset(stores, dataset, platform.copies[StoreName.POSTGRESQL].at) for dataset in known]
-    units = ", ".join(f"{count} {tier}" for tier, count in queries.units_by_tier(stores.warm).items()) or "no units"
+    units = ", ".join(f"{count} {tier}" for tier, count in statements.units_by_tier(stores.warm).items()) or "no units"
     return f"{plural(sum(len(plan.moves) for plan in plans), 'move')} due in {plural(len(known), 'dataset')}; {units}"
 
 
@@ -116,20 +147,9 @@ def _files(platform: RestoredPlatform) -> str:
 
 
 _BY_NAME: Mapping[str, Callable[[RestoredPlatform], str]] = {
-    "every slot is served": lambda p: queries.write_to_redis(p.copies[StoreName.REDIS].url),
-    "PostgreSQL accepts writes and the audit trail is intact": _postgres,
-    "the last 7 days of one symbol": lambda p: queries.week_of_a_symbol(p.stores.warm),
-    "the open positions": lambda p: plural(queries.count_rows(p.stores.hot, "positions"), "position"),
-    "the cache for the bars": lambda p: queries.write_to_redis(p.copies[StoreName.REDIS].url),
-    "MongoDB accepts writes and lists its collections": lambda p: queries.write_to_mongo(p.stores.hot_documents),
-    "sentiment by symbol": lambda p: queries.sentiment_by_symbol(p.stores.hot_documents),
-    "the newest analysis results": lambda p: queries.newest_documents(p.stores.hot_documents, "analysis_results"),
-    "the newest sessions and reports": lambda p: queries.newest_documents(
-        p.stores.hot_documents, "analysis_sessions", "research_reports"
-    ),
-    "the users' settings": lambda p: plural(queries.count_rows(p.stores.hot, "user_configurations"), "user"),
-    "bars by month over all tiers": _bars_by_month,
-    "the moves that are due": _due_moves,
-    "every object in the ledger": _fsck,
-    "every file of the snapshot": _files,
+    built_in.WRITES_POSTGRES: _postgres,
+    built_in.WRITES_MONGO: lambda platform: statements.write_to_mongo(platform.stores.hot_documents),
+    built_in.PLANS_MOVES: _due_moves,
+    built_in.READS_LAKE: _fsck,
+    built_in.READS_FILES: _files,
 }

@@ -14,7 +14,7 @@ from tiering import errors
 from tiering.backup.interface import StoreBackups
 from tiering.backup.vault.encrypted import Vault
 from tiering.model.backup import StoreName
-from tiering.model.recovery import Component, Defect, Incident, Objective, Objectives, Phase, Scope
+from tiering.model.recovery import Defect, Incident, Objective, Objectives, Phase, Scope
 
 log = logging.getLogger(__name__)
 
@@ -88,8 +88,8 @@ class Run(Findings):
     incident_at: datetime
     loss_until: datetime
     began_at: datetime
-    answered: dict[Component, tuple[float, list[str]]] = field(default_factory=dict)
-    failed: set[Component] = field(default_factory=set)
+    answered: dict[str, tuple[float, list[str]]] = field(default_factory=dict)
+    failed: set[str] = field(default_factory=set)
     reached: dict[StoreName, datetime] = field(default_factory=dict)
 
 

@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 
 from tiering.errors import PolicyError
 from tiering.model.backup import StoreName
-from tiering.model.recovery import Component, Incident, Pick, Recovery, Window
+from tiering.model.recovery import Incident, Pick, Recovery, Window
 from tiering.policy.recovery import parse_objectives
 from tiering.recovery.plan import drill as drills
 
@@ -48,11 +48,10 @@ BREAKS: list[tuple[str, Callable[[dict[str, Any]], Any]]] = [
     ("exactly", lambda d: d["disaster_recovery"]["tiers"][1].pop("rpo")),
     ("unknown component", lambda d: d["disaster_recovery"]["tiers"][1]["components"].append("postgres")),
     ("in two tiers", lambda d: d["disaster_recovery"]["tiers"][1]["components"].append("mongodb")),
-    ("in no tier", lambda d: d["disaster_recovery"]["tiers"][1]["components"].pop()),
     ("not a duration", lambda d: d["disaster_recovery"]["tiers"][1].update(rto="15m")),
     ("not a duration", lambda d: d["disaster_recovery"].update(detection="0s")),
     ("shorter RTO or RPO", lambda d: d["disaster_recovery"]["tiers"][2].update(rto="1min")),
-    ("must specify full or partial", lambda d: d["disaster_recovery"]["incidents"].pop("data_corruption")),
+    ("unknown key", lambda d: d["disaster_recovery"]["incidents"].update(flood="full")),
     ("unknown recovery", lambda d: d["disaster_recovery"]["incidents"].update(data_corruption="later")),
 ]
 
@@ -75,7 +74,7 @@ def test_every_component_in_scope_has_a_probe_for_the_restored_stores(
 ) -> None:
     scope = drills.scope_of(objective, incident, OBJECTIVES.recoveries[incident], seed, absent)
     assert not absent & {*scope.stores, *scope.failed}
-    probes = drills.probes_of(scope)
+    probes = scope.probes
     assert {probe.component for probe in probes} == set(scope.components)
     assert all(probe.stores <= set(scope.stores) for probe in probes)
     assert set(scope.failed) <= set(scope.stores)
@@ -86,7 +85,8 @@ def test_every_component_in_scope_has_a_probe_for_the_restored_stores(
 
 
 def test_every_component_has_a_probe() -> None:
-    assert {probe.component for probe in drills.PROBES} == set(Component)
+    for tier in OBJECTIVES.tiers:
+        assert {probe.component for probe in tier.probes} == set(tier.components)
 
 
 def test_seeds_reach_every_store_of_a_partial_outage() -> None:

@@ -7,39 +7,7 @@ from collections.abc import Mapping, Sequence
 from datetime import datetime, timedelta
 
 from tiering.model.backup import StoreName
-from tiering.model.recovery import (
-    Component,
-    Incident,
-    Objective,
-    Pick,
-    Probe,
-    Recovery,
-    RecoveryPoint,
-    Scope,
-    Window,
-)
-
-PG, MONGO, REDIS = StoreName.POSTGRESQL, StoreName.MONGODB, StoreName.REDIS
-LAKE, FILES, CONFIG = StoreName.LAKE, StoreName.APPLICATION_DATA, StoreName.CONFIGURATION
-
-PROBES = (
-    Probe("every slot is served", Component.REDIS, frozenset({REDIS})),
-    Probe("PostgreSQL accepts writes and the audit trail is intact", Component.POSTGRESQL_PRIMARY, frozenset({PG})),
-    Probe("the last 7 days of one symbol", Component.TRADING_API, frozenset({PG})),
-    Probe("the open positions", Component.TRADING_API, frozenset({PG})),
-    Probe("the cache for the bars", Component.TRADING_API, frozenset({REDIS})),
-    Probe("MongoDB accepts writes and lists its collections", Component.MONGODB, frozenset({MONGO})),
-    Probe("sentiment by symbol", Component.ANALYTICS_API, frozenset({MONGO})),
-    Probe("the newest analysis results", Component.ANALYTICS_API, frozenset({MONGO})),
-    Probe("the newest sessions and reports", Component.USER_INTERFACE, frozenset({MONGO})),
-    Probe("the users' settings", Component.USER_INTERFACE, frozenset({PG})),
-    Probe("bars by month over all tiers", Component.REPORTING, frozenset({PG, LAKE})),
-    Probe("the moves that are due", Component.BATCH_JOBS, frozenset({PG, MONGO, CONFIG})),
-    Probe("every object in the ledger", Component.ARCHIVAL_DATA, frozenset({PG, LAKE})),
-    Probe("every file of the snapshot", Component.ARCHIVAL_DATA, frozenset({FILES})),
-)
-"""A component is recovered when its probes succeed on the restored stores alone. `recovery/probes.py` runs them."""
-
+from tiering.model.recovery import Incident, Objective, Pick, Probe, Recovery, RecoveryPoint, Scope, Window
 
 # -- what to restore -----------------------------------------------------------------------------------------------
 
@@ -57,33 +25,27 @@ def scope_of(
     components that use it: after an outage, the failed store (chosen by `seed`); after a degradation, a separate copy
     of the tier's busiest store to read from. Other stores that those components use are restored as stand-ins.
     """
-    probes = [probe for probe in PROBES if probe.component in objective.components and not probe.stores & absent]
+    probes = [probe for probe in objective.probes if not probe.stores & absent]
     used = {store for probe in probes for store in probe.stores}
     stores = tuple(store for store in StoreName if store in used)
-    if recovery is Recovery.FULL:
+    if recovery is Recovery.FULL or not probes:
         reason = "the whole tier, and the stores that its components use"
-        return Scope(recovery, objective.components, stores, stores, reason)
+        return Scope(recovery, _components(probes), tuple(probes), stores, stores, reason)
     if incident is Incident.PERFORMANCE_DEGRADATION:
         failed = max(stores, key=lambda store: sum(store in one.stores for one in probes))
         why = "a read copy of the busiest store"
     else:
         failed, why = stores[choose(seed, f"{incident} tier {objective.tier}", len(stores))], "the failed store"
     affected = [probe for probe in probes if failed in probe.stores]
-    components = tuple(
-        component for component in objective.components if any(probe.component is component for probe in affected)
-    )
     needed = {store for probe in affected for store in probe.stores}
     ordered = tuple(store for store in StoreName if store in needed)
     stand_ins = ", ".join(store for store in ordered if store is not failed)
     reason = f"{why}: {failed}" + (f"; stand-ins for stores that are still up: {stand_ins}" if stand_ins else "")
-    return Scope(recovery, components, (failed,), ordered, reason)
+    return Scope(recovery, _components(affected), tuple(affected), (failed,), ordered, reason)
 
 
-def probes_of(scope: Scope) -> tuple[Probe, ...]:
-    """List the probes to run: those of the scope's components that use a failed store."""
-    failed, restored = set(scope.failed), set(scope.stores)
-    mine = [probe for probe in PROBES if probe.component in scope.components and probe.stores <= restored]
-    return tuple(probe for probe in mine if probe.stores & failed)
+def _components(probes: Sequence[Probe]) -> tuple[str, ...]:
+    return tuple(dict.fromkeys(str(probe.component) for probe in probes))
 
 
 # -- which recovery points -----------------------------------------------------------------------------------------
@@ -131,7 +93,7 @@ def choose_searched(windows: Sequence[Window]) -> Window | None:
     The user's check is a PostgreSQL query, and PostgreSQL restores are the fastest.
     """
     logged = [window for window in windows if not window.moments]
-    return min(logged, key=lambda window: window.store is not PG, default=None)
+    return min(logged, key=lambda window: window.store is not StoreName.POSTGRESQL, default=None)
 
 
 def next_to_try(count: int, verdicts: Mapping[int, bool]) -> int | None:

@@ -11,6 +11,7 @@ from typing import Any
 from tiering.model.recovery import DrillReport, Measured
 from tiering.model.text import markdown
 
+BAD_PROBE = "bad_probe"
 ACTIONS = {
     "missing_backup": "Back up the store now, and find out why the scheduled backup is missing: `tiering backups`.",
     "stale_backup": "Check the schedule and the last runs of the backup's deployment, and run it now.",
@@ -36,6 +37,7 @@ ACTIONS = {
     "empty_redis": "The snapshot loads no keys: check that the server starts without the append-only file.",
     "wrong_slot_map": "The hash slots of the snapshot and the restored cluster differ: take a new snapshot set.",
     "slow_probe": "Queries on the restored servers are too slow: use larger servers, or warm their caches.",
+    BAD_PROBE: "The probe is wrong, not the backup: correct it in the policy file, and check it with `tiering doctor`.",
     "wrong_region": "Correct the address in that region's .env file: a failover would not reach that region.",
     "copy_silent": "Start the server in that region, or correct its address in the region's .env file.",
     "copy_unfit": "Fix what the defect describes; until then a failover is refused.",
@@ -63,7 +65,8 @@ def summary_of(report: DrillReport) -> str:
     """Return the result in a few lines of plain text, for notifications."""
     lines = [title_of(report)]
     lines += [
-        f"{measured.component}: {_light(measured)}; RTO {_span(measured.rto)} of {_span(measured.rto_objective)}, "
+        f"{measured.component}: {_light(measured, report)}; "
+        f"RTO {_span(measured.rto)} of {_span(measured.rto_objective)}, "
         f"RPO {_span(measured.rpo)} of {_span(measured.rpo_objective)}"
         for measured in report.measured
     ]
@@ -84,7 +87,8 @@ def markdown_of(report: DrillReport, notifications: Sequence[tuple[str, str]] = 
         "|---|---|---|---|---|---|",
     ]
     lines += [
-        f"| {measured.component} | {_light(measured)} | {_span(measured.rto)} | {_span(measured.rto_objective)} "
+        f"| {measured.component} | {_light(measured, report)} "
+        f"| {_span(measured.rto)} | {_span(measured.rto_objective)} "
         f"| {_span(measured.rpo)} | {_span(measured.rpo_objective)} |"
         for measured in report.measured
     ]
@@ -130,7 +134,7 @@ def codes_of(report: DrillReport) -> tuple[str, ...]:
     for measured in report.measured:
         missed += ["rto_missed"] if measured.rto is not None and measured.rto > measured.rto_objective else []
         missed += ["rpo_missed"] if measured.rpo is not None and measured.rpo > measured.rpo_objective else []
-        missed += ["not_recovered"] if not measured.is_recovered else []
+        missed += ["not_recovered"] if not measured.is_recovered and not _is_untested(measured, report) else []
     return tuple(dict.fromkeys([*(defect.code for defect in report.defects), *missed]))
 
 
@@ -152,9 +156,17 @@ def _plain(value: Any) -> Any:
     return value.value if isinstance(value, Enum) else value
 
 
-def _light(measured: Measured) -> str:
+def _is_untested(measured: Measured, report: DrillReport) -> bool:
+    """Return whether a component failed only because a probe of it is wrong."""
+    is_only_fault = all(defect.code == BAD_PROBE for defect in report.defects)
+    return is_only_fault and any(defect.subject.startswith(f"{measured.component}: ") for defect in report.defects)
+
+
+def _light(measured: Measured, report: DrillReport) -> str:
     if measured.is_met:
         return "GREEN: met"
+    if _is_untested(measured, report):
+        return "RED: its probe is wrong"
     if not measured.is_recovered:
         return "RED: not recovered"
     return "RED: RTO missed" if measured.rto is None or measured.rto > measured.rto_objective else "RED: RPO missed"

@@ -1,13 +1,10 @@
-"""The queries of the drill's probes. They leave no data behind; most return a summary for the report."""
+"""The statements of the built-in probes. They leave no data behind; most return a summary for the report."""
 
 from __future__ import annotations
 
 from contextlib import closing
-from datetime import timedelta
-from typing import Any
 
 from pydantic import SecretStr
-from pymongo import DESCENDING
 
 from tiering import errors
 from tiering.model.hash_slots import SLOTS
@@ -34,29 +31,6 @@ def write_to_postgres(database: Postgres) -> int:
     return int(number[0]) if number else 0
 
 
-def week_of_a_symbol(database: Postgres) -> str:
-    """Read the last 7 days of the symbol that has the newest bar."""
-    with database.transaction("query", "market_bars", read_only=True) as connection:
-        execute(connection, "SET LOCAL tiering.cold_rows = omit")
-        newest = fetch_one(connection, "SELECT symbol, ts FROM live.market_bars ORDER BY ts DESC LIMIT 1")
-        if newest is None:
-            raise errors.VerificationError("query", "market_bars", "it has no bars")
-        statement = """SELECT count(*), (array_agg(close ORDER BY ts DESC))[1] FROM live.market_bars
-                       WHERE symbol = %s AND ts > %s"""
-        [(bars, close)] = fetch(connection, statement, (newest[0], newest[1] - timedelta(days=7)))
-    return f"{plural(bars, 'bar')} of {newest[0]}, last close {close}"
-
-
-def count_rows(database: Postgres, table: str) -> int:
-    """Count the rows of a state table in the hot tier, reading each of them."""
-    statements = {
-        "positions": "SELECT count(*), count(DISTINCT user_id || symbol), sum(quantity) FROM hot.positions",
-        "user_configurations": "SELECT count(*), sum(length(settings::text)) FROM hot.user_configurations",
-    }
-    with database.transaction("query", table, read_only=True) as connection:
-        return int(fetch(connection, statements[table])[0][0])
-
-
 def units_by_tier(database: Postgres) -> dict[str, int]:
     """Count the ledger's units in each tier."""
     with database.transaction("query", "the ledger", read_only=True) as connection:
@@ -74,23 +48,6 @@ def write_to_mongo(database: Documents) -> str:
     if count != 1:
         raise errors.VerificationError("write to", database.name, "a write could not be read back")
     return f"a document written and read, {plural(len(names), 'collection')}"
-
-
-def sentiment_by_symbol(database: Documents) -> str:
-    """Average the sentiment by symbol, as the analytics do."""
-    pipeline: list[dict[str, Any]] = [
-        {"$match": {"score": {"$exists": True}}},
-        {"$group": {"_id": "$symbol", "score": {"$avg": "$score"}, "posts": {"$sum": "$post_count"}}},
-    ]
-    with mapped("query", "social_sentiment"):
-        return plural(len(list(database._collection("social_sentiment").aggregate(pipeline))), "symbol")
-
-
-def newest_documents(database: Documents, *collections: str) -> str:
-    """Read the 20 newest documents of each collection."""
-    with mapped("query", ", ".join(collections)):
-        cursors = {name: database._collection(name).find().sort("created_at", DESCENDING) for name in collections}
-        return " and ".join(f"{len(list(cursor.limit(20)))} {name}" for name, cursor in cursors.items())
 
 
 def write_to_redis(url: SecretStr) -> str:

@@ -1,0 +1,124 @@
+"""Parse `disaster_recovery.components`: the probes by which a drill decides that a component works."""
+
+from __future__ import annotations
+
+import json
+import re
+import shlex
+
+from tiering.model.backup import StoreName
+from tiering.model.recovery import Component, Probe, ProbeQuery
+from tiering.policy.reader import Key
+
+PG, MONGO, REDIS = StoreName.POSTGRESQL, StoreName.MONGODB, StoreName.REDIS
+LAKE, FILES, CONFIG = StoreName.LAKE, StoreName.APPLICATION_DATA, StoreName.CONFIGURATION
+
+WRITES_POSTGRES = "PostgreSQL accepts writes and the audit trail is intact"
+WRITES_MONGO = "MongoDB accepts writes and lists its collections"
+WRITES_REDIS = "every slot is served"
+PLANS_MOVES = "the moves that are due"
+READS_LAKE = "every object in the ledger"
+READS_FILES = "every file of the snapshot"
+
+BUILT_IN = (
+    Probe(WRITES_REDIS, Component.REDIS, frozenset({REDIS})),
+    Probe(WRITES_POSTGRES, Component.POSTGRESQL_PRIMARY, frozenset({PG})),
+    Probe(WRITES_MONGO, Component.MONGODB, frozenset({MONGO})),
+    Probe(PLANS_MOVES, Component.BATCH_JOBS, frozenset({PG, MONGO, CONFIG})),
+    Probe(READS_LAKE, Component.ARCHIVAL_DATA, frozenset({PG, LAKE})),
+    Probe(READS_FILES, Component.ARCHIVAL_DATA, frozenset({FILES})),
+)
+"""The probes of the components that need no definition. `recovery/probes.py` runs them."""
+
+KEYS = ("name", "store", "query", "database", "min_rows", "timeout")
+QUERIED = (PG, MONGO, REDIS, LAKE)
+DATABASES = ("hot", "warm")
+MONGO_OPTIONS = {"find": ("filter", "projection", "sort", "skip", "limit", "hint"), "aggregate": ("pipeline", "hint")}
+REDIS_READS = (
+    *("GET", "MGET", "EXISTS", "HGET", "HMGET", "HGETALL", "HLEN", "LINDEX", "LRANGE", "LLEN"),
+    *("SISMEMBER", "SMEMBERS", "SCARD", "ZSCORE", "ZRANGE", "ZREVRANGE", "ZCARD", "XRANGE", "XREVRANGE", "XLEN"),
+)
+
+_NAME = re.compile(r"[a-z][a-z0-9_]{0,62}")
+_MONGO_EXAMPLE = """Write a command as JSON in quotes: '{"find": "orders", "sort": {"created_at": -1}, "limit": 1}'."""
+
+
+def read_components(body: object, at: Key) -> dict[str, tuple[Probe, ...]]:
+    """Validate the definitions of components, each one probe or a list of probes."""
+    if not isinstance(body, dict):
+        raise at.error("must be a mapping of component names", 'For example api: {store: postgresql, query: "…"}.')
+    return {name: _component(name, value, at / name) for name, value in body.items()}
+
+
+def _component(name: object, body: object, at: Key) -> tuple[Probe, ...]:
+    if not isinstance(name, str) or not _NAME.fullmatch(name):
+        raise at.error("bad component name: use up to 63 of a-z, 0-9 and _, starting with a letter")
+    if name in list(Component):
+        raise at.error("this component is built in", "Choose another name, and list both in the tier.")
+    if not isinstance(body, list):
+        return (_probe(name, body, "its query", at),)
+    probes = tuple(_probe(name, one, f"query {index + 1}", at / index) for index, one in enumerate(body))
+    if not probes:
+        raise at.error("needs at least one probe")
+    if len({probe.name for probe in probes}) != len(probes):
+        raise at.error("two probes have the same name")
+    return probes
+
+
+def _probe(component: str, body: object, default_name: str, at: Key) -> Probe:
+    fields = at.mapping(body, KEYS)
+    if "store" not in fields:
+        raise (at / "store").error("missing", f"Write one of {', '.join(QUERIED)}.")
+    store = StoreName((at / "store").one_of(fields["store"], [str(one) for one in QUERIED], "store"))
+    name = _text(fields.get("name", default_name), at / "name", "Write a few words for the drill's report.")
+    if store is REDIS and fields.keys() <= {"name", "store"}:
+        return Probe(name, component, frozenset({REDIS}))
+    if "database" in fields and store not in (PG, MONGO):
+        raise (at / "database").error("applies only to postgresql and mongodb", "Remove the key.")
+    rows_min = fields.get("min_rows", 0)
+    if isinstance(rows_min, bool) or not isinstance(rows_min, int) or rows_min < 0:
+        raise (at / "min_rows").error(f"{rows_min!r} is not a number of rows", "Write a whole number, for example 1.")
+    hint = _MONGO_EXAMPLE if store is MONGO else "Write the query that the component makes, in quotes."
+    text = _text(fields.get("query"), at / "query", hint)
+    if store is MONGO:
+        _check_mongo(text, at / "query")
+    if store is REDIS:
+        _check_redis(text, at / "query")
+    database = (at / "database").one_of(fields.get("database", DATABASES[0]), DATABASES, "database")
+    timeout = (at / "timeout").duration(fields["timeout"]) if "timeout" in fields else None
+    # The ledger, which lists the lake's files, is in PostgreSQL.
+    stores = frozenset({PG, LAKE} if store is LAKE else {store})
+    return Probe(name, component, stores, ProbeQuery(store, text, database, rows_min, timeout))
+
+
+def _text(value: object, at: Key, hint: str) -> str:
+    if not isinstance(value, str) or not value.strip() or "\0" in value:
+        raise at.error("missing" if value is None else "must be text", hint)
+    return value.strip()
+
+
+def _check_mongo(text: str, at: Key) -> None:
+    try:
+        command = json.loads(text)
+    except (ValueError, RecursionError) as exc:
+        raise at.error(f"not JSON: {exc}", _MONGO_EXAMPLE) from None
+    verb = next((one for one in MONGO_OPTIONS if isinstance(command, dict) and one in command), None)
+    if verb is None or not isinstance(command[verb], str) or not command[verb]:
+        raise at.error("must be a find or aggregate command that names a collection", _MONGO_EXAMPLE)
+    at.mapping(command, (verb, *MONGO_OPTIONS[verb]))
+    stages = command.get("pipeline", None if verb == "aggregate" else [])
+    if not isinstance(stages, list) or not all(isinstance(stage, dict) for stage in stages):
+        raise (at / "pipeline").error("must be a list of stages")
+    if any(stage.keys() & {"$out", "$merge"} for stage in stages):
+        raise (at / "pipeline").error("$out and $merge write, and a probe may only read")
+
+
+def _check_redis(text: str, at: Key) -> None:
+    try:
+        words = shlex.split(text)
+    except ValueError as exc:
+        raise at.error(f"not a Redis command: {exc}") from None
+    if words[0].upper() not in REDIS_READS:
+        raise at.error(f"{words[0]!r} is not a command that a probe may use", f"Use one of {', '.join(REDIS_READS)}.")
+    if len(words) < 2:
+        raise at.error("names no key", "For example GET config:version.")

@@ -1,0 +1,138 @@
+"""Run the probe queries that the policy file defines on PostgreSQL, MongoDB and Redis. They only read.
+
+Each function raises BadProbe if the server rejects the query itself, and TimedOut after `limit`. With `is_dry`, the
+server checks the query without reading rows, which is safe on the primary.
+"""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
+from dataclasses import dataclass
+from datetime import timedelta
+from itertools import islice
+from typing import Any
+
+import psycopg2
+import pymongo
+from bson import json_util
+from bson.errors import BSONError
+from pydantic import SecretStr
+from pymongo.errors import OperationFailure, PyMongoError
+from redis.exceptions import ClusterError, RedisClusterException, ResponseError
+from redis.exceptions import TimeoutError as RedisTimeout
+
+from tiering import errors
+from tiering.stores.mongo.documents import Documents
+from tiering.stores.mongo.errors import mapped, translate
+from tiering.stores.postgres.connection import READ_ONLY, Postgres, execute, fetch
+from tiering.stores.redis.errors import connect_redis, redis_mapped
+
+SUMMARY, SUMMARY_LENGTH_MAX = "summary", 200
+"""The column or field whose value a report shows instead of the number of rows."""
+
+_REJECTED_STATES = ("0A", "21", "22", "3F", "42", READ_ONLY)
+"""SQLSTATEs: not supported, too many rows, a bad value, no such schema, a syntax error or unknown name, a write."""
+
+_CANCELLED = "57014"
+_MILLISECONDS_MAX = 2**31 - 1
+
+
+class BadProbe(errors.PermanentError):
+    """A probe's query is wrong, so it says nothing about the recovery."""
+
+
+@dataclass(frozen=True, slots=True)
+class Answer:
+    """The number of rows of a result, and its `summary` if it has one."""
+
+    rows: int
+    summary: str = ""
+
+
+def bad_probe(subject: str, cause: str) -> BadProbe:
+    """Build the error for a query that was rejected."""
+    return BadProbe("probe", subject, cause, "Correct the probe under disaster_recovery.components in the policy file.")
+
+
+def timed_out(subject: str, limit: timedelta) -> errors.TimedOut:
+    """Build the error for a query that was stopped."""
+    return errors.TimedOut("probe", subject, f"no answer within {limit.total_seconds():.0f} s")
+
+
+def ask_postgres(database: Postgres, text: str, rows_max: int, limit: timedelta, *, is_dry: bool = False) -> Answer:
+    """Run a SELECT in a read-only transaction. Its rows are computed and counted on the server."""
+    statement = f"""SELECT count(*), left(min(to_jsonb(tiering_probe.*) ->> '{SUMMARY}'), {SUMMARY_LENGTH_MAX})
+                    FROM ({limited(text, 0 if is_dry else rows_max)}) AS tiering_probe"""
+    milliseconds = min(limit // timedelta(milliseconds=1), _MILLISECONDS_MAX)
+    with database.transaction("probe", database.name, read_only=True) as connection:
+        execute(connection, "SET LOCAL tiering.cold_rows = omit; SET LOCAL statement_timeout = %s", (milliseconds,))
+        try:
+            [(rows, summary)] = fetch(connection, statement)
+        except psycopg2.Error as exc:
+            if exc.pgcode == _CANCELLED:
+                raise timed_out(database.name, limit) from exc
+            if (exc.pgcode or "").startswith(_REJECTED_STATES):
+                raise bad_probe(database.name, exc.diag.message_primary or "rejected") from exc
+            raise
+    return Answer(rows, summary or "")
+
+
+def limited(text: str, rows_max: int) -> str:
+    """Make a SELECT a subquery with a limit. Any other statement, or several, then become a syntax error."""
+    return f"SELECT * FROM (\n{text.rstrip('; ')}\n) AS probe LIMIT {rows_max}"
+
+
+def ask_mongo(database: Documents, text: str, rows_max: int, limit: timedelta, *, is_dry: bool = False) -> Answer:
+    """Run a `find` or `aggregate` command. MongoDB reads a missing collection as empty; only a dry run reports it."""
+    with mapped("probe", database.name), _rejections(database.name, limit), pymongo.timeout(limit.total_seconds()):
+        try:
+            command = json_util.loads(text)
+        except (BSONError, ValueError, TypeError) as exc:
+            raise bad_probe(database.name, f"not Extended JSON: {exc}") from exc
+        verb = "find" if "find" in command else "aggregate"
+        collection = command.pop(verb)
+        command = {verb: collection, **command, **({"cursor": {}} if verb == "aggregate" else {})}
+        if is_dry:
+            if not database._database.list_collection_names(filter={"name": collection}):
+                raise bad_probe(database.name, f"collection {collection!r} does not exist")
+            database._database.command({"explain": command, "verbosity": "queryPlanner"})
+            return Answer(0)
+        with database._database.cursor_command(command, codec_options=database._database.codec_options) as cursor:
+            first = next(cursor, None)
+            if first is None:
+                return Answer(0)
+            rows = 1 + sum(1 for _ in islice(cursor, rows_max - 1))
+    return Answer(rows, str(first.get(SUMMARY) or "")[:SUMMARY_LENGTH_MAX])
+
+
+@contextmanager
+def _rejections(subject: str, limit: timedelta) -> Iterator[None]:
+    try:
+        yield
+    except PyMongoError as exc:
+        if exc.timeout and not isinstance(exc, pymongo.errors.ServerSelectionTimeoutError):
+            raise timed_out(subject, limit) from exc
+        error = translate(exc, "probe", subject)
+        if isinstance(exc, OperationFailure) and type(error) is errors.PermanentError:
+            raise bad_probe(subject, error.cause) from exc
+        raise
+
+
+def ask_redis(url: SecretStr, text: str, limit: timedelta) -> Answer:
+    """Run a command that reads. Its rows are the elements of a list, the value of a count, or the one value."""
+    command, *arguments = shlex.split(text)
+    options = {"decode_responses": False}
+    with redis_mapped("probe", "Redis"), closing(connect_redis(url, limit.total_seconds(), **options)) as client:
+        try:
+            reply: Any = client.execute_command(command.upper(), *arguments)
+        except RedisTimeout as exc:
+            raise timed_out("Redis", limit) from exc
+        except ClusterError:
+            raise
+        except (ResponseError, RedisClusterException) as exc:
+            raise bad_probe("Redis", str(exc)) from exc
+    if isinstance(reply, list | set | dict):
+        return Answer(sum(one is not None for one in reply))
+    return Answer(int(reply) if isinstance(reply, int) else int(reply is not None))
