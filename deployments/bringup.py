@@ -142,6 +142,8 @@ def up(stack_dir: Path, project: Path, report: Report = ignore_report, *, guarde
     services = [name for name, servers in BACKGROUND_SERVICES.items() if guarded and not servers & given]
     services = [name for name in services if _has_work(stack, name)]
     _start_fork_server(stack, project, services, report)  # it preloads while the deployments are applied
+    if MONITOR in services:
+        _write_monitor_url(stack, project / ".env", given)
     _apply(stack, project, report)
     marks.append(time.monotonic())
     _start_worker(stack, project, report, has_monitor=MONITOR in services)
@@ -226,6 +228,14 @@ def _monitor_port(stack: Stack, *, is_new: bool = False) -> int:
     if is_new and not keep_port(stack.state.port(MONITOR, preferred=MONITOR_PORT)):
         stack.state.drop_ports(MONITOR)  # another program has taken it
     return stack.state.port(MONITOR, preferred=MONITOR_PORT)
+
+
+def _write_monitor_url(stack: Stack, env_file: Path, given: Collection[str]) -> None:
+    """Tell commands and flow runs where Data Docs are, unless the user has set another host, such as a proxy's."""
+    name = "TIERING_MONITOR_EXTERNAL_URL"
+    lines = env_file.read_text(encoding="utf-8").splitlines()
+    if all(f"//{HOST}:" in line for line in lines if f"{name}=" in line and not line.startswith("#")):
+        stack.write_env(env_file, more={name: monitor_url(stack.directory)}, given=given)
 
 
 def _start_server(stack: Stack, report: Report) -> None:

@@ -16,7 +16,7 @@ from prefect.artifacts import (
     update_progress_artifact,
 )
 
-from tiering.model.text import log_record, markdown
+from tiering.model.text import Link, log_record, markdown
 
 # Escape log records too: the UI and the worker show them. Every flow imports this module.
 logging.setLogRecordFactory(log_record)
@@ -37,8 +37,12 @@ def format_time(instant: datetime | None) -> str:
 
 def publish_table(rows: Sequence[Mapping[str, Any]], key: str, text: str) -> None:
     """Publish the first ROWS_MAX rows of a table, with a one-line description."""
-    cells = [{name: markdown(v) if isinstance(v, str) else v for name, v in row.items()} for row in rows[:ROWS_MAX]]
+    cells = [{name: _cell(value) for name, value in row.items()} for row in rows[:ROWS_MAX]]
     create_table_artifact(cells, key, markdown(text))
+
+
+def _cell(value: Any) -> Any:
+    return markdown(value) if isinstance(value, str) else str(value) if isinstance(value, Link) else value
 
 
 def publish_page(page: str, key: str, text: str | None = None) -> None:

@@ -9,7 +9,8 @@ from typing import TYPE_CHECKING, Any
 
 from tasks.artifacts import ROWS_MAX, artifact_key, format_time, publish_page, publish_table
 from tiering.model import Plan, Receipt, Stay
-from tiering.model.text import markdown, one_line, plural
+from tiering.model.text import Link, markdown, one_line, plural
+from tiering.settings import load_settings
 
 if TYPE_CHECKING:
     from tiering.lifecycle.checkpoints import CheckpointReport
@@ -67,6 +68,15 @@ def show_receipts(
     flow_name: str, dataset: str, receipts: Sequence[Receipt], problems: Mapping[str, str], seconds: Mapping[str, float]
 ) -> None:
     """Publish each unit's result, problems first, and the time spent in each step."""
+    from tiering.lifecycle.checkpoints import results
+
+    index = results.link(load_settings())
+    has_links = index and any(receipt.has_validation for receipt in receipts)
+
+    def result_of(receipt: Receipt) -> Link | str:
+        page = results.page_of(receipt.unit.name, receipt.transition)
+        return Link("Data Docs", f"{index}{page}") if receipt.has_validation else ""
+
     rows = [
         {
             "unit": str(receipt.unit),
@@ -79,6 +89,7 @@ def show_receipts(
             "checkpoints": receipt.checkpoints_passed,
             "problem": problems.get(str(receipt.unit)) or receipt.problem,
         }
+        | ({"validation": result_of(receipt)} if has_links else {})
         for receipt in receipts
     ]
     rows.sort(key=lambda row: not row["problem"])
@@ -89,18 +100,24 @@ def show_receipts(
 
 
 def show_quarantine(report: CheckpointReport) -> None:
-    """Publish why a unit failed its checkpoint: the expectation, the observed value, and sample rows."""
+    """Publish why a unit failed its checkpoint, with a link to its result. A report on personal data has no samples."""
+    from tiering.lifecycle.checkpoints import results
+
+    unit = "/".join(report.subject.split("/")[:2])  # as commands read it, without the generation
+    url = results.link(load_settings(), results.page_of(unit))
+    stored = f"`tiering results show {unit}` prints the validation result with its sample rows."
     lines = [
         f"# {markdown(report.subject)} is in quarantine",
         "",
         f"Checkpoint at {report.stage}, nothing was moved.",
+        "",
+        f"{Link('Open the result in Data Docs', url)}. {stored}" if url else f"{stored} {results.NO_LINK}",
         "",
     ]
     for failure in report.failures:
         expectation, text, observed = map(markdown, (failure.expectation, failure.description, str(failure.observed)))
         lines += [f"## {expectation}", "", f"{text}. Observed: {observed}", ""]
         lines += [*(f"    {one_line(sample)}" for sample in failure.samples), ""]
-    unit = "/".join(report.subject.split("/")[:2])  # as `tiering release` reads it, with or without generation
     lines += [
         f'To move it anyway: `tiering release {unit} --force --reason "…"`.',
         f"Or correct the rows and run `tiering release {unit}`. Their table is sealed against writes;",

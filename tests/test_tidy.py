@@ -132,6 +132,7 @@ EXCEPTIONS = {
     ("swallows", "deployments/services.py", "run_once"): "written to the service's log; it is started again",
     ("swallows", "flows/lifecycle.py", "_run_transitions"): "the run ends as Failed, naming each dataset",
     ("swallows", "deployments/demo/story.py", "play"): "prints the traceback and ends with exit code 1",
+    ("swallows", "tiering/lifecycle/checkpoints/data_docs.py", "_rendered"): "the page shows the plain JSON instead",
     ("swallows", "tiering/cli/commands.py", "run"): "_usage_code raises again what it does not know",
     ("swallows", "tiering/stores/postgres/copy/read.py", "read_range"): "handed to the reading thread, which raises it",
     ("swallows", "tests/faults/mover.py", "_be_child"): "told to the parent process, which judges it",

@@ -110,6 +110,9 @@ class Settings(BackupLocation):
     monitor_url: str | None = Field(
         default=None, description="http://host:port of a monitor whose liveness the flow `log-gaps` checks"
     )
+    monitor_external_url: str | None = Field(
+        default=None, description="the monitor's address for a browser, in links to Data Docs; default: monitor_url"
+    )
     monitor_file: Path | None = Field(
         default=None, description="keeps the monitor's last 24 hours across restarts; default: they are lost"
     )

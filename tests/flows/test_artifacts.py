@@ -49,7 +49,7 @@ QUARANTINE = "quarantine-market-bars-2024-05-21-g1"
 
 def commands() -> list[str]:
     """The commands that the newest artifact of the quarantined unit tells to type."""
-    return re.findall(r"`(tiering [^`]+)`", artifact(QUARANTINE))
+    return re.findall(r"`(tiering release [^`]+)`", artifact(QUARANTINE))
 
 
 def typed(command: str, settings: Settings) -> None:
@@ -78,7 +78,7 @@ def recovery_plan(text: str) -> RecoveryPlan:
     return RecoveryPlan(NOON, (Step(StoreName.MONGODB, "main", text, text, "b1"),))
 
 
-@pytest.mark.usefixtures("prefect")
+@pytest.mark.usefixtures("world")
 @covers(
     "tasks/artifacts.py:publish_table",
     "tasks/artifacts.py:start_progress",

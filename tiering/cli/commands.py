@@ -46,6 +46,7 @@ SECTIONS = {
         "plan": "lifecycle.plan:plan",
         "explain": "lifecycle.plan:explain",
         "run": "lifecycle.moves:run",
+        "results": "lifecycle.results:results_app",
         "release": "lifecycle.moves:release",
         "placement": "lifecycle.plan:placement",
         "rehydrate": "lifecycle.moves:rehydrate",

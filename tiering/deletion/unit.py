@@ -28,6 +28,7 @@ from tiering.model import Form, State, Tier, TimeFormat, Transition
 from tiering.stores.ledger import trash
 from tiering.stores.ledger.records import MoveRecord, UnitRecord, before_of
 from tiering.stores.ledger.units import audit, units
+from tiering.stores.ledger.validations import forget_samples
 from tiering.stores.opening import Stores
 from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS
 
@@ -98,6 +99,7 @@ def _begin(request: Request, target: Target) -> tuple[Work, UnitRecord | None] |
             work = request.work(record)
             require_no_hold(work, connection, "delete from")
             work.trash(connection, *effects.trash_of(work))
+            forget_samples(connection, unit)
             work.audit(connection, "delete", **details, reason=request.reason)
             return work, home
     lifecycle.finish_open(stores, dataset, request.now, request.actor)
@@ -145,6 +147,7 @@ def _delete_hot(work: Work, target: Target) -> int:
                 cancel(work.at(other), connection, "a delete")
             elif not (other and ledger.reset_move(connection, other)):
                 require_no_hold(work, connection, "delete from")
+                forget_samples(connection, target.unit)  # a checkpoint may have run since the delete began
                 count: int = effects.delete_hot(work, connection, target)
                 if other and effects.retire_if_empty(work.at(other), connection):
                     trash.mark_undone(connection, [other.move_id], other.unit.generation)

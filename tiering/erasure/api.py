@@ -15,7 +15,7 @@ from typing import Any
 from tenacity import Retrying, retry_if_exception_type, stop_after_delay
 
 from tiering import errors
-from tiering.erasure import certificate, lake, regions, rounds, search
+from tiering.erasure import certificate, lake, regions, rounds, samples, search
 from tiering.erasure.plan import Outstanding, Person, refused
 from tiering.erasure.proof import Proof
 from tiering.erasure.proof import verify as verify
@@ -120,6 +120,7 @@ def reapply(stores: Stores, now: datetime, actor: str, *, dry_run: bool = False)
         people = [(one, name) for name in found.names if (one := registry.find(name))]
         for one, name in sorted(people, key=lambda pair: pair[0].first.erasure_id):
             done += _erase_again(stores, one, name, found.skipped, missing, now, actor, dry_run)
+        done += samples.erase_restored(stores, registry, dry_run=dry_run)
         done += [f"Erasures cannot be applied to {one.place}: {one.text}." for one in missing]
         has_redis = not any(one.store == "redis" for one in missing)
         if has_redis and (count := person_redis.catch_up(stores.heat, registry.digest, dry_run=dry_run)):

@@ -25,6 +25,7 @@ OUT_OF_REACH = (
     "the servers' own logs: PostgreSQL's if it logs every statement, and MongoDB's for slow operations",
     "the embedded stack's earlier data directories (mongo.secantusdb, mongo.before-sync-N), until they are deleted",
     "the database that `tiering adopt` copies from, which is never changed and is not copied from again",
+    "sample rows in the Prefect artifacts of earlier releases' quarantines, until their flow runs are deleted",
     "journals on the applications' machines (TIERING_JOURNAL_DIR), until they are flushed or deleted",
 )
 
@@ -208,6 +209,8 @@ def _place_line(place: Mapping[str, Any]) -> str:
     details = place["details"]
     if "objects" in details:
         return f"  {place['store']} {place['place']}: {plural(details['objects'], 'object')}"
+    if "results" in details:
+        return f"  {place['store']} {place['place']}: the samples of {plural(details['results'], 'validation result')}"
     hashes = (
         f", sha256 {details['before'][:16]} -> {(details.get('after') or 'none')[:16]}" if "before" in details else ""
     )

@@ -14,7 +14,7 @@ from tenacity import Retrying, retry_if_exception_type, stop_after_delay, wait_r
 
 from tiering import errors
 from tiering.access.plan.sessions import keys_of
-from tiering.erasure import documents, lake, tables
+from tiering.erasure import documents, lake, samples, tables
 from tiering.erasure.plan import Obstacle, Person, PersonRows
 from tiering.erasure.search import datasets
 from tiering.erasure.stores import ledger as erasures
@@ -129,10 +129,13 @@ def run(
                 plan = plan_erasure(stores, person, skipped)
         if not plan.erasable:
             break
+    samples.erase(stores, erasure)
     invalidate_cache(stores)  # also results that do not name the person, and reads that were in progress
     marks.advance(stores)
     _conclude(stores, erasure, plan)
-    touched = [p["place"] for p in erasures.places(stores.warm, erasure) if p["store"] in ("hot", "warm")]
+    touched = [
+        p["place"] for p in erasures.places(stores.warm, erasure) if p["store"] in ("hot", "warm", samples.STORE)
+    ]
     tables.refresh_statistics(stores, person, touched)
     return plan
 

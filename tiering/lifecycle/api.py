@@ -126,6 +126,7 @@ def _receipt(record: MoveRecord) -> Receipt:
         checkpoints_passed=record.checkpoints_passed,
         problem=record.problem,
         stage_seconds=tuple(sorted(record.stage_seconds.items())),
+        has_validation=bool(record.details.get("has_validation")),
     )
 
 

@@ -17,6 +17,7 @@ from tiering.model import Form, State, StorageClass, Tier
 from tiering.stores.lake.compact import change_files, lock_publisher
 from tiering.stores.ledger.records import MoveRecord, UnitRecord, before_of, fingerprint_to_json
 from tiering.stores.ledger.superseded import clear_superseded
+from tiering.stores.ledger.validations import forget_results
 from tiering.stores.postgres import partitions as tables
 
 
@@ -68,6 +69,7 @@ def commit(work: Work) -> MoveRecord:
             work.trash_partition(connection, unit, "expired")
         last = UnitRecord(work.unit, Tier.EXPIRED, "", False, 0, 0, unit.fingerprint, unit.sha256)
         work.stores.ledger.put_unit(connection, last)
+        forget_results(connection, work.unit)
         work.audit(
             connection, "expire", rows=unit.row_count, bytes=unit.size_bytes, location=unit.location, sha256=unit.sha256
         )

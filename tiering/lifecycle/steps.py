@@ -15,13 +15,13 @@ import functools
 import logging
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import datetime
 from types import ModuleType
 
 from tiering import errors
 from tiering.lifecycle import archive, checkpoints, columns, expire, files, marks
-from tiering.lifecycle.checkpoints import CheckpointReport
+from tiering.lifecycle.checkpoints import CheckpointReport, results
 from tiering.lifecycle.documents import collections as documents
 from tiering.lifecycle.documents import hot_to_warm as document_hot_to_warm
 from tiering.lifecycle.documents import merge as document_merge
@@ -239,16 +239,25 @@ def _check(work: Work) -> StepResult:
     except errors.IncompatibleColumns as exc:
         return StepResult(_quarantine(work, str(exc), record.state))
     seconds = time.perf_counter() - began
+    # What a step returns reaches Prefect's artifacts, where no erasure can follow it.
+    shown = _without_samples(report) if work.dataset.subject else report
     if not report.passed and not record.forced_because:
-        return StepResult(_quarantine(work, report.problem, record.state), seconds, report)
+        return StepResult(_quarantine(work, report.problem, record.state, report=report), seconds, shown)
     counted = dict(report.metrics).get("row_count")
-    record = work.advance_and_commit(
-        State.SEALED,
-        checkpoints_passed=int(report.passed),
-        row_count=record.row_count if counted is None else counted,
-        details={"checked": True},
-    )
-    return StepResult(record, seconds, report)
+    with work.stores.warm.transaction("advance", str(record)) as connection:
+        record = work.advance(
+            connection,
+            State.SEALED,
+            checkpoints_passed=int(report.passed),
+            row_count=record.row_count if counted is None else counted,
+            details={"checked": True, "has_validation": report.validation is not None},
+        )
+        results.store(connection, record, report.validation, report.passed)
+    return StepResult(record, seconds, shown)
+
+
+def _without_samples(report: CheckpointReport) -> CheckpointReport:
+    return replace(report, failures=tuple(replace(one, samples=()) for one in report.failures), validation=None)
 
 
 def _advance(work: Work, step: Step) -> StepResult:
@@ -286,14 +295,19 @@ def _advance(work: Work, step: Step) -> StepResult:
     return StepResult(done, seconds)
 
 
-def _quarantine(work: Work, problem: str, resume_at: State, *, is_unequal: bool = False) -> MoveRecord:
-    """Stop a move until an operator releases it; it then continues from `resume_at`."""
+def _quarantine(
+    work: Work, problem: str, resume_at: State, *, is_unequal: bool = False, report: CheckpointReport | None = None
+) -> MoveRecord:
+    """Stop a move until an operator releases it; it then continues from `resume_at`. `report` is its failed check."""
     with work.stores.warm.transaction("quarantine", str(work.record)) as connection:
         work.audit(connection, "quarantine", problem=problem)
         if is_unequal:
             work.audit(connection, "verification-failed", error=problem)
         details = {"quarantined_at": str(resume_at), "is_unequal": is_unequal}
+        details |= {"has_validation": report.validation is not None} if report else {}
         record = work.advance(connection, State.QUARANTINED, problem=problem[:2000], details=details)
+        if report:
+            results.store(connection, record, report.validation, report.passed)
     log.warning("quarantined move=%s problem=%s", record, problem)
     return record
 

@@ -490,3 +490,4 @@ class Receipt:
     checkpoints_passed: int = 0
     problem: str = ""
     stage_seconds: tuple[tuple[str, float], ...] = field(default=())
+    has_validation: bool = False

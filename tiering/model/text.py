@@ -8,6 +8,7 @@ from __future__ import annotations
 import logging
 import re
 import unicodedata
+from dataclasses import dataclass
 from decimal import Decimal
 from typing import Any
 
@@ -21,6 +22,17 @@ _JOINERS = "\u200c\u200d"
 _MARKUP = re.compile(
     r"[\\`*\[\]<&|~$]|(?<!\w)_|_(?!\w)|(?<=[a-zA-Z]):(?=//)|(?<=www)\.|@|^\s*[#+=>-]|^\s*\d+(?=[.)](?:\s|$))", re.I
 )
+
+
+@dataclass(frozen=True, slots=True)
+class Link:
+    """A link in Markdown, which is not escaped again like text. `url` must be percent-encoded."""
+
+    label: str
+    url: str
+
+    def __str__(self) -> str:
+        return f"[{markdown(self.label)}]({self.url})"
 
 
 def plural(count: int, noun: str, nouns: str = "") -> str:

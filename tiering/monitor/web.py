@@ -1,4 +1,4 @@
-"""Serve the status page at `/` and Prometheus metrics at `/metrics`, from the last poll: no store is queried."""
+"""Serve the status page and Prometheus metrics from the last poll, and Data Docs from the ledger."""
 
 from __future__ import annotations
 
@@ -15,9 +15,13 @@ from prometheus_client.core import GaugeMetricFamily
 from pydantic import SecretStr
 
 from tiering import errors
+from tiering.lifecycle.checkpoints.results import PATH as DOCS_PATH
+from tiering.model.text import one_line
+from tiering.monitor.docs import SECURITY_POLICY, DataDocs
 from tiering.monitor.plan.metrics import METRICS
 from tiering.monitor.plan.page import render_page
 from tiering.monitor.polling import Poller
+from tiering.stores.postgres.connection import Postgres
 
 SECONDS_MAX = 10.0
 """The socket timeout for a client."""
@@ -38,6 +42,7 @@ class Server(ThreadingHTTPServer):
         listen: host:port.
         poller: the source of the state.
         login: user:password for basic authentication; None for no authentication.
+        ledger: the database with the validation results; None for no Data Docs. Samples are shown only with a login.
 
     Raises:
         SettingsError: the address is invalid or in use.
@@ -45,12 +50,13 @@ class Server(ThreadingHTTPServer):
 
     daemon_threads = True
 
-    def __init__(self, listen: str, poller: Poller, login: SecretStr | None) -> None:
+    def __init__(self, listen: str, poller: Poller, login: SecretStr | None, ledger: Postgres | None = None) -> None:
+        docs = DataDocs(ledger, shows_samples=bool(login)) if ledger else None
         host, _, port = listen.rpartition(":")
         if not host or not port.isdigit():
             raise errors.SettingsError("listen", listen, "invalid address", "Use host:port, such as 127.0.0.1:9464.")
         try:
-            super().__init__((host.strip("[]"), int(port)), partial(_Handler, poller, login, host))
+            super().__init__((host.strip("[]"), int(port)), partial(_Handler, poller, docs, login, host))
         except (OSError, OverflowError) as exc:
             hint = "Choose another with --listen or TIERING_MONITOR_LISTEN."
             raise errors.SettingsError("listen", listen, str(exc), hint) from exc
@@ -63,8 +69,10 @@ class _Handler(BaseHTTPRequestHandler):
     timeout = SECONDS_MAX
     server_version, sys_version = "tiering", ""
 
-    def __init__(self, poller: Poller, login: SecretStr | None, host: str, *arguments: object) -> None:
-        self._poller, self._login, self._host = poller, login, host
+    def __init__(
+        self, poller: Poller, docs: DataDocs | None, login: SecretStr | None, host: str, *arguments: object
+    ) -> None:
+        self._poller, self._docs, self._login, self._host = poller, docs, login, host
         super().__init__(*arguments)  # type: ignore[arg-type]
 
     def do_GET(self) -> None:  # noqa: N802 - named by the base class
@@ -81,8 +89,20 @@ class _Handler(BaseHTTPRequestHandler):
             registry = CollectorRegistry()
             registry.register(_Exporter(self._poller))
             self._answer(HTTPStatus.OK, "text/plain; version=0.0.4; charset=utf-8", generate_latest(registry))
+        elif self._docs and self.path.startswith(DOCS_PATH):
+            self._answer_docs(self._docs)
+        elif self._docs and f"{self.path}/" == DOCS_PATH:
+            self._answer(HTTPStatus.MOVED_PERMANENTLY, "text/plain", b"", {"Location": DOCS_PATH.lstrip("/")})
         else:
-            self._answer(HTTPStatus.NOT_FOUND, "text/plain", b"not found; try / or /metrics\n")
+            self._answer(HTTPStatus.NOT_FOUND, "text/plain", b"not found; try /, /metrics or /data-docs/\n")
+
+    def _answer_docs(self, docs: DataDocs) -> None:
+        try:
+            status, (kind, content) = HTTPStatus.OK, docs.get(self.path.removeprefix(DOCS_PATH))
+        except errors.TieringError as exc:
+            status = HTTPStatus.NOT_FOUND if isinstance(exc, errors.NotFound) else HTTPStatus.SERVICE_UNAVAILABLE
+            kind, content = "text/plain; charset=utf-8", f"{one_line(str(exc))}\n".encode()
+        self._answer(status, kind, content, {"Content-Security-Policy": SECURITY_POLICY})
 
     def _is_host_allowed(self) -> bool:
         """On loopback, reject other host names: they would allow DNS rebinding attacks."""

@@ -112,3 +112,32 @@ BEGIN
         END IF;
     END LOOP;
 END $$;
+
+-- Validation results -----------------------------------------------------------------------------------------
+
+-- The result of each unit's last checkpoint per transition, as Great Expectations writes it, without any value from the
+-- rows (lifecycle/checkpoints/results.py). The type json keeps the order of keys and accepts any text.
+CREATE TABLE IF NOT EXISTS tiering.validation_result (
+    dataset      text        NOT NULL,
+    begin_at     timestamptz NOT NULL,
+    transition   text        NOT NULL,
+    unit         text        NOT NULL,              -- its name, as commands and links have it
+    move_id      bigint      NOT NULL,
+    suite        text        NOT NULL,
+    expectations integer     NOT NULL,
+    failures     integer     NOT NULL,
+    success      boolean     NOT NULL,
+    checked_at   timestamptz NOT NULL DEFAULT clock_timestamp(),
+    result       json        NOT NULL,
+    PRIMARY KEY (dataset, begin_at, transition)
+);
+-- What a result quotes from the rows. It is apart so that it can be erased, and granted, on its own.
+CREATE TABLE IF NOT EXISTS tiering.validation_sample (
+    dataset    text        NOT NULL,
+    begin_at   timestamptz NOT NULL,
+    transition text        NOT NULL,
+    checked_at timestamptz NOT NULL DEFAULT clock_timestamp(),
+    samples    json        NOT NULL,
+    PRIMARY KEY (dataset, begin_at, transition),
+    FOREIGN KEY (dataset, begin_at, transition) REFERENCES tiering.validation_result ON DELETE CASCADE
+);

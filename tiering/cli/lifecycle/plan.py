@@ -25,6 +25,7 @@ if TYPE_CHECKING:
 
 UNITS_MAX = 60
 """How many units `explain` prints without --all or --json."""
+LINKS_MAX = 5
 
 
 def plan(
@@ -172,12 +173,15 @@ def explain(
     """Show where each unit is, when it moves next, and why.
 
     For a single unit, or with --all, also shows the value, threshold and date of each rule, and the placement decision.
+    Links to the validation results in Data Docs.
 
     Examples:
         tiering explain market_bars
         tiering explain market_bars market_bars/2024-01-05 --json
     """
     from tiering.lifecycle import placement, plans
+    from tiering.lifecycle.checkpoints import results
+    from tiering.settings import load_settings
 
     now, name = instant(at), unit or unit_option
     in_full = bool(name) or everything
@@ -192,10 +196,12 @@ def explain(
         notes = plans.notes_of(stores, target)
         surveyed = (survey.residences, survey.newest)
         terms = placement.lines_of(placement.place(stores, stores.heat, target, now, surveyed)) if in_full else {}
-    moves, stays = survey.moves, survey.stays
+        checked = results.newest_by_unit(stores.warm, target.name)
+    moves, stays, settings = survey.moves, survey.stays, load_settings()
     rows = [
         _explained(survey, home, moves.get(home.unit.begin), stays.get(home.unit.begin))
         | {"placement": terms.get(home.unit.begin, ())}
+        | {"validation": results.describe(settings, one) if (one := checked.get(home.unit.name)) else None}
         for home in survey.residences
         if wanted is None or home.unit.begin == wanted.begin
     ]
@@ -203,10 +209,24 @@ def explain(
         hint = f"See `tiering explain {dataset}`."
         raise errors.BadArgument("read unit name", str(name), "this unit has no rows", hint)
     document = {"now": now, "dataset": target.name, "reference": survey.plan.reference, "notes": notes, "units": rows}
-    document |= {"placement": terms.get(None, ())}
+    index = results.link(settings, results.index_of(target.name))
+    document |= {"placement": terms.get(None, ()), "data_docs": index}
     out.emit(document, as_json, *(() if as_json else _explain_tables(survey, rows, in_full)))
     for note in notes:
         out.note(f"{target.name}: {note.code}: {note.text}")
+    if not as_json:
+        _note_results([row["validation"] for row in rows if row["validation"]], index, is_one=bool(wanted))
+
+
+def _note_results(shown: Sequence[dict[str, Any]], index: str | None, *, is_one: bool) -> None:
+    """Say where to read the validation result of a single unit, or those of the dataset and its quarantined units."""
+    from tiering.lifecycle.checkpoints.results import NO_LINK
+
+    for one in [one for one in shown if is_one or one["outcome"] == "quarantined"][:LINKS_MAX]:
+        place = one["data_docs"] or f"`tiering results show {one['unit']}`"
+        out.note(f"Validation result of {one['unit']}: {place}")
+    if shown and not (is_one and index):
+        out.note(f"Data Docs: {index}" if index else NO_LINK)
 
 
 def _show_unmoved(dataset: Dataset, now: datetime, as_json: bool) -> None:
@@ -280,6 +300,9 @@ def _rule_tables(row: dict[str, Any]) -> list[out.Table]:
     heads = ["rule", "age", "threshold", "policy", "date", "verdict"]
     lines = [("location", row["location"] or "none (expired)")]
     lines += [(key, row[key]) for key in ("hold", "lease") if row[key]]
+    if checked := row["validation"]:
+        met = f"{checked['expectations'] - checked['failures']} of {plural(checked['expectations'], 'expectation')} met"
+        lines.append(("checkpoint", f"{checked['outcome']} for {checked['transition']}, {met}"))
     lines += [("placement", "; ".join(row["placement"]))] if row["placement"] else []
     tables = [out.Table("\n".join([row["unit"], *map(": ".join, lines)]), heads, rules)]
     return tables + [_pin_table(pin) for pin in row["pins"]]

@@ -17,6 +17,7 @@ from functools import partial
 from tiering.errors import NotReconciled, ObjectLocked, TieringError, TransientError
 from tiering.lifecycle import erased, holds, marks, rehydrate
 from tiering.lifecycle.audit import anchor_head
+from tiering.lifecycle.checkpoints.results import RESULTS_MAX
 from tiering.lifecycle.documents.times import require_format
 from tiering.lifecycle.plan.marks import LAKE
 from tiering.lifecycle.sweep import leftovers, trash
@@ -26,6 +27,7 @@ from tiering.lifecycle.sweep.run import Run
 from tiering.lifecycle.sweep.run import Swept as Swept
 from tiering.model import Dataset, Form
 from tiering.stores.ledger.trash import close_moves, server_time
+from tiering.stores.ledger.validations import prune_results
 from tiering.stores.opening import Stores
 
 log = logging.getLogger(__name__)
@@ -74,6 +76,7 @@ def sweep(stores: Stores, now: datetime, actor: str, *, dry_run: bool = False) -
     if not dry_run:
         with stores.warm.transaction("close", "moves") as connection:
             close_moves(connection)
+            prune_results(connection, RESULTS_MAX)
         anchor_head(stores, now)
         with suppress(TransientError, ObjectLocked):
             stores.objects.delete(marks.outdated_keys(stores))

@@ -63,6 +63,7 @@ def render_page(state: State, history: History) -> str:
     body = [
         f'<h1>tiering: <span class="{"bad" if count else "good"}">{title}</span></h1>',
         f'<p class="dim">Last polled at {at:%Y-%m-%d %H:%M:%S} UTC. Graphs show the last 24 hours.</p>',
+        '<p><a href="data-docs/">Data Docs</a> show the results of checkpoints.</p>',
         *_alerts(state),
         *_silent(state.silent),
         '<h2>Metrics</h2><ul class="grid">',

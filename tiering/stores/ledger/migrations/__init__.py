@@ -32,7 +32,9 @@ _GRANTS = """SELECT format('GRANT %%s ON %%s TO %%s', privilege_type, new::regcl
                            CASE grantee WHEN 0 THEN 'PUBLIC' ELSE grantee::regrole::text END)
              FROM pg_class, aclexplode(relacl), unnest(%s::oid[]) AS new
              WHERE oid = 'tiering.unit'::regclass AND grantee <> relowner
-               AND new <> 'tiering.schema_version'::regclass"""
+               AND new <> 'tiering.schema_version'::regclass
+               AND (new <> 'tiering.validation_sample'::regclass  -- row values: only for the roles that move rows
+                    OR grantee IN (SELECT a.grantee FROM aclexplode(relacl) a WHERE a.privilege_type = 'UPDATE'))"""
 
 
 def upgrade(database: Postgres, *, repair: bool = False) -> None:

@@ -1,0 +1,68 @@
+"""Commands that show the stored results of checkpoints: `results list` and `results show`."""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+import typer
+
+from tiering.cli import output as out
+from tiering.cli.common import Json, OneDataset, parse_unit
+from tiering.context import opened, select_datasets
+
+results_app = typer.Typer(help="List and print the validation results of checkpoints.", no_args_is_help=True)
+
+
+@results_app.command("list")
+def list_results(
+    dataset: OneDataset = None,
+    failed: Annotated[bool, typer.Option("--failed", help="List only failed checkpoints.")] = False,
+    limit: Annotated[int, typer.Option(min=1, max=1_000_000, help="List at most this many.")] = 50,
+    as_json: Json = False,
+) -> None:
+    """List validation results: quarantined units, then the newest.
+
+    Examples:
+        tiering results list
+        tiering results list --dataset market_bars --failed
+    """
+    from tiering.lifecycle.checkpoints import results
+    from tiering.settings import load_settings
+    from tiering.stores.ledger import validations
+
+    with opened() as stores:
+        select_datasets(stores.policies, dataset)
+        with stores.warm.transaction("list", "validation results", read_only=True) as connection:
+            listed = validations.list_results(connection, dataset, only_failed=failed, limit=limit)
+    settings = load_settings()
+    heads = ["unit", "transition", "outcome", "expectations", "failures", "checked at"]
+    rows = [(r.unit, r.transition, r.outcome, r.expectations, r.failures, r.checked_at) for r in listed]
+    index = results.link(settings)
+    document = {"results": [results.describe(settings, record) for record in listed], "data_docs": index}
+    out.emit(document, as_json, out.Table("validation results", heads, rows, ["expectations", "checked at"]))
+    if listed and not as_json:
+        out.note(f"Data Docs: {index}" if index else results.NO_LINK)
+
+
+@results_app.command("show")
+def show_result(
+    unit: Annotated[str, typer.Argument(help="A unit, such as market_bars/2024-01-05.")],
+    transition: Annotated[
+        str | None, typer.Option(help="hot-to-warm, merge or warm-to-cold. Default: the newest result.")
+    ] = None,
+    as_json: Json = False,
+) -> None:
+    """Print a unit's validation result in Great Expectations' JSON.
+
+    The result includes sample rows, unless they were erased or your role may not read them.
+
+    Examples:
+        tiering results show market_bars/2024-01-05
+    """
+    from tiering.lifecycle.checkpoints import results
+
+    with opened() as stores:
+        stored = results.read(stores.warm, parse_unit(stores, unit).name, transition)
+    out.emit_text(stored.validation, as_json, results.to_text(stored.validation))
+    if stored.samples in ("removed", "withheld"):
+        out.note(f"Sample rows and observed values were {stored.samples} (docs/guides/checkpoints.md).")

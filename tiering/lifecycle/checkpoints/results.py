@@ -1,0 +1,235 @@
+"""Store and read the validation results of checkpoints, in the JSON format of Great Expectations.
+
+A result is stored in two parts. The verdicts and counts contain no value from any row. Everything else is a *sample*:
+unexpected values and rows, observed values such as a maximum, and the text of exceptions, which may quote a value.
+Erasing, deleting or withholding the samples therefore needs no search, and leaves a valid result.
+"""
+
+from __future__ import annotations
+
+import json
+import math
+from collections.abc import Mapping
+from dataclasses import asdict, dataclass
+from itertools import islice
+from typing import Any
+from urllib.parse import quote, urlsplit
+
+from psycopg2.extensions import connection as Connection
+
+from tiering import errors
+from tiering.settings import Settings
+from tiering.stores.ledger import validations
+from tiering.stores.ledger.records import MoveRecord
+from tiering.stores.ledger.validations import ResultRecord
+from tiering.stores.postgres.connection import Postgres
+
+RESULT_BYTES_MAX, SAMPLES_BYTES_MAX = 256 << 10, 64 << 10
+RESULTS_MAX = 1000
+"""The sweep keeps this many passed and this many failed results of each dataset, and those of quarantined units."""
+
+PATH = "/data-docs/"
+NO_LINK = "To get links to Data Docs, run `tiering monitor` and set TIERING_MONITOR_EXTERNAL_URL to its address."
+
+_COUNTS = frozenset((
+    *("element_count", "missing_count", "missing_percent"),
+    *("unexpected_count", "unexpected_percent", "unexpected_percent_total", "unexpected_percent_nonmissing"),
+))  # fmt: skip
+_OBSERVES_NO_VALUE = (
+    *("expect_table_", "unexpected_rows_expectation", "expect_column_proportion_", "expect_column_unique_value_count_"),
+    *("expect_column_values_to_be_of_type", "expect_column_values_to_be_in_type_list"),
+)
+"""The expectation types, or their prefixes, whose observed value is a count, a type or the names of the columns."""
+
+_NO_EXCEPTION = {"raised_exception": False, "exception_message": None, "exception_traceback": None}
+_HIDDEN_EXCEPTION = {"raised_exception": True, "exception_message": "(not shown)", "exception_traceback": ""}
+_SAMPLE_LIMITS = ((20, 500), (5, 200), (2, 80))
+_ARGUMENT_LIMITS = ((1000, 10_000), (50, 1000), (5, 200))
+"""The longest list and the longest text to keep. Each pair is tried in turn, until the JSON is small enough."""
+
+_KEYS_MAX, _DEPTH_MAX = 200, 12
+
+Json = dict[str, Any]
+
+
+@dataclass(frozen=True, slots=True)
+class StoredResult:
+    """A result as it was read from the ledger.
+
+    Attributes:
+        validation: the JSON of an `ExpectationSuiteValidationResult`.
+        samples: "shown", "none" if it had none, "removed" by an erasure or a delete, or "withheld" from this reader.
+        of_unit: all stored results of the same unit.
+    """
+
+    record: ResultRecord
+    validation: Json
+    samples: str
+    of_unit: tuple[ResultRecord, ...]
+
+
+def store(connection: Connection, move: MoveRecord, validation: Mapping[str, Any] | None, passed: bool) -> None:
+    """Store a checkpoint's result in the transaction that records its verdict, in place of an earlier attempt's."""
+    if validation is None:
+        return
+    results = validation["results"]
+    summary = str(validation.get("suite_name", "")), len(results), sum(not one["success"] for one in results), passed
+    validations.put_result(connection, move, summary, *split(validation))
+
+
+def read(database: Postgres, unit: str, transition: str | None = None, *, with_samples: bool = True) -> StoredResult:
+    """Read a unit's result for a transition, or its newest one.
+
+    Raises:
+        NotFound: there is no such result.
+    """
+    with database.transaction("read the result of", unit, read_only=True) as connection:
+        listed = validations.list_results(connection, unit.partition("/")[0], unit)
+        listed.sort(key=lambda one: one.checked_at, reverse=True)
+        record = next((one for one in listed if transition in (None, one.transition)), None)
+        validation = record and validations.read_result(connection, record)
+        if not record or not validation:
+            cause = f"no {transition + ' ' if transition else ''}validation result is stored"
+            hint = "Its checkpoint has not run, the unit has expired, or newer results have taken its place."
+            raise errors.NotFound("read the result of", unit, cause, hint)
+        may_see = with_samples and validations.is_readable(connection, validations.SAMPLES)
+        samples = validations.read_samples(connection, record) if may_see else None
+    state = "shown" if samples else "removed" if may_see else "withheld"
+    state = state if validation["meta"].pop("has_samples") else "none"
+    return StoredResult(record, join(validation, samples or {}), state, tuple(listed))
+
+
+def newest_by_unit(database: Postgres, dataset: str) -> dict[str, ResultRecord]:
+    """Map the names of a dataset's units to their newest results. Empty if this role cannot read results."""
+    with database.transaction("list results of", dataset, read_only=True) as connection:
+        listed = validations.list_results(connection, dataset) if validations.is_readable(connection) else []
+    return {record.unit: record for record in sorted(listed, key=lambda one: one.checked_at)}
+
+
+def describe(settings: Settings, record: ResultRecord) -> Json:
+    """Return a result's summary with its link, as commands print it."""
+    return asdict(record) | {"data_docs": link(settings, page_of(record.unit, record.transition))}
+
+
+def to_text(validation: Json) -> str:
+    """Write a result as indented JSON, with JSON's escapes for the characters that a terminal would act on."""
+    text = json.dumps(validation, indent=2, ensure_ascii=False)
+    return "".join(one if one.isprintable() or one == "\n" else json.dumps(one)[1:-1] for one in text)
+
+
+def page_of(unit: str, transition: str = "") -> str:
+    """Return the path of a result's page, relative to the index. Without a transition it shows the newest result."""
+    return quote(f"validations/{unit}/{transition}".rstrip("/"))
+
+
+def index_of(dataset: str) -> str:
+    """Return the path of the list of a dataset's results, relative to the index."""
+    return f"?dataset={quote(dataset)}"
+
+
+def link(settings: Settings, page: str = "") -> str | None:
+    """Return the URL of a page of Data Docs, without credentials. None if the monitor's address is unknown."""
+    try:
+        url = urlsplit(settings.monitor_external_url or settings.monitor_url or "")
+    except ValueError:
+        return None
+    if url.scheme not in ("http", "https") or not url.hostname:
+        return None
+    root = f"{url.scheme}://{url.netloc.rpartition('@')[2]}{url.path.rstrip('/')}"
+    return f"{quote(root, safe=':/[]%')}{PATH}{page}"
+
+
+def split(validation: Mapping[str, Any]) -> tuple[str, str | None]:
+    """Return a result without its samples, and the samples by position, as JSON of bounded size.
+
+    Long lists and texts are shortened first. If that is not enough, expectations are left out, passed ones first; the
+    statistics still count them.
+    """
+    parts = [_split_one(result) for result in validation["results"]]
+    head = {key: value for key, value in validation.items() if key != "results"}
+    head = _shorten(head, *_ARGUMENT_LIMITS[1]) if len(_dump(head)) > SAMPLES_BYTES_MAX else head
+    head["meta"] = {**(head.get("meta") or {}), "has_samples": any(sample for _, sample in parts)}
+    if len(text := _dump(head | {"results": [plain for plain, _ in parts]})) <= RESULT_BYTES_MAX:
+        kept = dict(enumerate(plain for plain, _ in parts))
+    else:
+        space = RESULT_BYTES_MAX - len(_dump(head)) - 100
+        kept = _fit({at: plain for at, (plain, _) in _failed_first(parts)}, _ARGUMENT_LIMITS, space)
+        head["meta"]["results_omitted"] = len(parts) - len(kept)
+        text = _dump(head | {"results": [kept[at] for at in sorted(kept)]})
+    places = {at: place for place, at in enumerate(sorted(kept))}
+    samples = {places[at]: sample for at, (_, sample) in _failed_first(parts) if sample and at in kept}
+    return text.decode(), _dump(_fit(samples, _SAMPLE_LIMITS, SAMPLES_BYTES_MAX)).decode() if samples else None
+
+
+def join(validation: Json, samples: Mapping[str, Json]) -> Json:
+    """Put the samples back into a result: the inverse of `split`."""
+    results = list(validation["results"])
+    for at, sample in samples.items():
+        plain = results[int(at)]
+        results[int(at)] = plain | sample | {"result": plain["result"] | sample.get("result", {})}
+    return validation | {"results": results}
+
+
+def _split_one(result: Mapping[str, Any]) -> tuple[Json, Json]:
+    """Divide one expectation's result. Whatever is not known to be free of row values is a sample."""
+    config = result["expectation_config"]
+    safe = _COUNTS | {"observed_value"} if config["type"].startswith(_OBSERVES_NO_VALUE) else _COUNTS
+    found = result.get("result") or {}
+    values = {key: value for key, value in found.items() if key not in safe and value not in (None, [], {})}
+    raised = _raised(result.get("exception_info") or {})
+    plain = {
+        "success": result["success"],
+        "expectation_config": config,
+        "result": {key: value for key, value in found.items() if key not in values},
+        "meta": result.get("meta") or {},
+        "exception_info": _HIDDEN_EXCEPTION if raised else _NO_EXCEPTION,
+    }
+    return plain, {key: value for key, value in (("result", values), ("exception_info", raised)) if value}
+
+
+def _raised(info: Mapping[str, Any]) -> Json:
+    """Return the first exception. Great Expectations reports either a single one or one per metric."""
+    infos = [info] if "raised_exception" in info else [one for one in info.values() if isinstance(one, Mapping)]
+    first = next((one for one in infos if one.get("raised_exception")), None)
+    texts = ("exception_message", "exception_traceback")
+    return {"raised_exception": True} | {key: str(first.get(key) or "") for key in texts} if first else {}
+
+
+def _failed_first(parts: list[tuple[Json, Json]]) -> list[tuple[int, tuple[Json, Json]]]:
+    return sorted(enumerate(parts), key=lambda pair: bool(pair[1][0]["success"]))
+
+
+def _fit(items: Mapping[int, Json], limits: tuple[tuple[int, int], ...], size_bytes_max: int) -> dict[int, Json]:
+    """Shorten the items until they fit. If the shortest form is too large, keep the first ones that fit."""
+    kept: dict[int, Json] = {}
+    for items_max, text_max in limits:
+        kept, space = {}, size_bytes_max
+        for at, item in items.items():
+            short = _shorten(item, items_max, text_max)
+            if (size := len(_dump(short)) + 12) <= space:  # with its key and separators
+                kept[at], space = short, space - size
+        if len(kept) == len(items):
+            break
+    return kept
+
+
+def _shorten(value: Any, items_max: int, text_max: int, depth: int = _DEPTH_MAX) -> Any:
+    """Return a value that JSON can hold, with its lists and texts cut to these lengths."""
+    if value is None or isinstance(value, int) or (isinstance(value, float) and math.isfinite(value)):
+        return value
+    if depth and isinstance(value, Mapping):
+        pairs = islice(value.items(), _KEYS_MAX)
+        return {str(key): _shorten(one, items_max, text_max, depth - 1) for key, one in pairs}
+    if depth and isinstance(value, list | tuple):
+        return [_shorten(one, items_max, text_max, depth - 1) for one in value[:items_max]]
+    text = str(value)
+    return text if len(text) <= text_max else f"{text[:text_max]}…"
+
+
+def _dump(value: Any) -> bytes:
+    """Write JSON in which names stay searchable for the proof of an erasure: only lone surrogates are escaped."""
+    try:
+        text = json.dumps(value, ensure_ascii=False, allow_nan=False, separators=(",", ":"), default=str)
+    except ValueError:  # NaN or infinity
+        return _dump(_shorten(value, RESULT_BYTES_MAX, RESULT_BYTES_MAX))
+    return text.encode("utf-8", "backslashreplace")

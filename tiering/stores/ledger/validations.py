@@ -1,0 +1,157 @@
+"""The stored results of checkpoints: `tiering.validation_result`, and their row values in `tiering.validation_sample`.
+
+All functions join the caller's transaction.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from dataclasses import dataclass
+from datetime import datetime
+from typing import Any
+
+from psycopg2.extensions import connection as Connection
+
+from tiering.model import Unit
+from tiering.stores.ledger.records import MoveRecord
+from tiering.stores.postgres.connection import execute, fetch, fetch_value
+
+SAMPLES = "tiering.validation_sample"
+
+_RESULTS = """
+    SELECT r.*, CASE WHEN success THEN 'passed' WHEN m.forced_because <> '' THEN 'forced'
+                     WHEN m.state = 'QUARANTINED' THEN 'quarantined' ELSE 'failed' END AS outcome
+    FROM tiering.validation_result r LEFT JOIN tiering.move m USING (move_id)"""
+_KEY = "(dataset, begin_at, transition) = (%(dataset)s, %(begin)s, %(transition)s)"
+
+
+@dataclass(frozen=True, slots=True)
+class ResultRecord:
+    """The summary of one stored result.
+
+    Attributes:
+        unit: the unit's name, without a generation.
+        outcome: "passed", "quarantined", "forced", or "failed" if the move was released or cancelled since.
+    """
+
+    unit: str
+    dataset: str
+    begin: datetime
+    transition: str
+    outcome: str
+    suite: str
+    expectations: int
+    failures: int
+    checked_at: datetime
+
+
+def put_result(
+    connection: Connection, move: MoveRecord, summary: tuple[str, int, int, bool], result: str, samples: str | None
+) -> None:
+    """Store a result in place of the unit's last one for this transition, with one statement.
+
+    `summary` has the suite's name, the numbers of expectations and failures, and the verdict. `result` and `samples`
+    are JSON.
+    """
+    given = dict(zip(("suite", "expectations", "failures", "success"), summary, strict=True))
+    given |= {"dataset": move.unit.dataset, "begin": move.unit.begin, "transition": move.transition}
+    execute(
+        connection,
+        f"""DELETE FROM tiering.validation_result WHERE {_KEY};
+            INSERT INTO tiering.validation_result
+                   (dataset, begin_at, transition, unit, move_id, suite, expectations, failures, success, result)
+            VALUES (%(dataset)s, %(begin)s, %(transition)s, %(unit)s, %(move_id)s, %(suite)s, %(expectations)s,
+                    %(failures)s, %(success)s, %(result)s);
+            INSERT INTO {SAMPLES} (dataset, begin_at, transition, samples)
+            SELECT %(dataset)s, %(begin)s, %(transition)s, %(samples)s::json WHERE %(has_samples)s""",
+        given
+        | {"unit": move.unit.name, "move_id": move.move_id}
+        | {"result": result, "samples": samples, "has_samples": samples is not None},
+    )
+
+
+def is_readable(connection: Connection, table: str = "tiering.validation_result") -> bool:
+    """Return whether this role can read the table. A standby's or restored ledger of an earlier version lacks it."""
+    return bool(fetch_value(connection, "SELECT has_table_privilege(to_regclass(%s), 'SELECT')", (table,)))
+
+
+def list_results(
+    connection: Connection,
+    dataset: str | None = None,
+    unit: str | None = None,
+    *,
+    only_failed: bool = False,
+    limit: int | None = None,
+    offset: int = 0,
+) -> list[ResultRecord]:
+    """List the results of one unit, one dataset or all: those of quarantined units first, then the newest."""
+    rows = fetch(
+        connection,
+        f"""SELECT unit, dataset, begin_at, transition, outcome, suite, expectations, failures, checked_at
+            FROM ({_RESULTS}) results
+            WHERE (%(dataset)s::text IS NULL OR dataset = %(dataset)s) AND (%(unit)s::text IS NULL OR unit = %(unit)s)
+              AND NOT (%(only_failed)s AND success)
+            ORDER BY outcome IN ('quarantined', 'failed') DESC, checked_at DESC, unit, transition
+            LIMIT %(limit)s OFFSET %(offset)s""",
+        {"dataset": dataset, "unit": unit, "only_failed": only_failed, "limit": limit, "offset": offset},
+    )
+    return [ResultRecord(*row) for row in rows]
+
+
+def count_results(connection: Connection) -> dict[str, tuple[int, int]]:
+    """Count each dataset's results, and the failed ones among them."""
+    statement = (
+        "SELECT dataset, count(*), count(*) FILTER (WHERE NOT success) FROM tiering.validation_result GROUP BY 1"
+    )
+    return {dataset: (count, failed) for dataset, count, failed in fetch(connection, statement)}
+
+
+def read_result(connection: Connection, record: ResultRecord) -> Any:
+    """Read a result without its samples; None if it is gone."""
+    return fetch_value(connection, f"SELECT result FROM tiering.validation_result WHERE {_KEY}", _key_of(record))
+
+
+def read_samples(connection: Connection, record: ResultRecord) -> Any:
+    """Read a result's samples; None if it has none."""
+    return fetch_value(connection, f"SELECT samples FROM {SAMPLES} WHERE {_KEY}", _key_of(record))
+
+
+def _key_of(record: ResultRecord) -> dict[str, object]:
+    return {"dataset": record.dataset, "begin": record.begin, "transition": record.transition}
+
+
+def forget_results(connection: Connection, unit: Unit) -> None:
+    """Delete a unit's results and their samples."""
+    statement = "DELETE FROM tiering.validation_result WHERE dataset = %s AND begin_at = %s"
+    execute(connection, statement, (unit.dataset, unit.begin))
+
+
+def forget_samples(connection: Connection, unit: Unit) -> None:
+    """Delete the samples of a unit's results. The verdicts and counts stay."""
+    execute(connection, f"DELETE FROM {SAMPLES} WHERE dataset = %s AND begin_at = %s", (unit.dataset, unit.begin))
+
+
+def erase_samples(
+    connection: Connection, datasets: Collection[str], until: datetime | None = None, *, dry_run: bool = False
+) -> int:
+    """Delete these datasets' samples, or those taken up to an instant, and return how many results had some."""
+    chosen = f"FROM {SAMPLES} WHERE dataset = ANY(%s) AND checked_at <= coalesce(%s::timestamptz, 'infinity')"
+    return execute(connection, f"{'SELECT' if dry_run else 'DELETE'} {chosen}", (list(datasets), until))
+
+
+def prune_results(connection: Connection, kept: int) -> int:
+    """Delete the results of expired units, and all but each dataset's newest `kept` passed and `kept` failed ones.
+
+    The result of a quarantined unit stays. Returns the number deleted.
+    """
+    return execute(
+        connection,
+        f"""DELETE FROM tiering.validation_result WHERE (dataset, begin_at, transition, checked_at) IN (
+                SELECT dataset, begin_at, transition, checked_at
+                FROM (SELECT dataset, begin_at, transition, checked_at, outcome,
+                             row_number() OVER (PARTITION BY dataset, success ORDER BY checked_at DESC) AS place
+                      FROM ({_RESULTS}) results) ranked
+                LEFT JOIN tiering.unit USING (dataset, begin_at)
+                WHERE outcome <> 'quarantined' AND (place > %s OR tier = 'expired'))""",
+        (kept,),
+    )
