@@ -99,8 +99,9 @@ check: $(STAMP) ## check format, lint, types and structure, and run the tests wi
 	echo "== structure, pure tests and compatibility with earlier releases"
 	$(PY) -m pytest -q $(PURE)
 
-docs: $(STAMP) ## regenerate docs/reference/commands.md from the help texts
+docs: $(STAMP) ## regenerate docs/reference/commands.md from the help texts, and prefect.yaml from the policy
 	@$(PY) -m tests.cli.reference
+	@$(PY) -m tiering.cli schedules export --shipped --force --out prefect.yaml
 
 format: $(STAMP) ## format the code and apply automatic lint fixes
 	@$(PY) -m ruff check --quiet --fix . || true

@@ -11,6 +11,7 @@ import os
 import shlex
 import subprocess
 import sys
+import tempfile
 import zoneinfo
 from pathlib import Path
 from uuid import UUID
@@ -32,18 +33,14 @@ from prefect.exceptions import ObjectNotFound
 from prefect.states import Crashed
 from prefect.workers.process import ProcessWorker
 
-from deployments.definitions import Entry, apply_deployments, find_definitions, is_plain, read_all
+from deployments.definitions import Entry, apply_deployments, is_plain, read_all
+from deployments.derive import derive
 from tiering.context import load_policies
 from tiering.errors import SettingsError
 from tiering.launch import PROJECT, command_of
-from tiering.model.scaling import Scaled
-from tiering.policy.scaling import parse_scaling
-from tiering.settings import find_policies, load_settings, read_policies
+from tiering.settings import find_policies, load_settings
 
 POOL = "local"
-SCALER = "flows.scaling.autoscale"
-SCALED = {"redis": Scaled.REDIS, "postgresql": Scaled.POSTGRESQL}
-"""The store that each deployment of that flow scales."""
 
 UNFINISHED = [StateType.RUNNING, StateType.PENDING, StateType.CANCELLING]
 
@@ -103,19 +100,6 @@ async def prune_schedules(client: PrefectClient, deployments: list[Entry]) -> No
                 await client.delete_deployment_schedule(UUID(deployment["id"]), UUID(schedule["id"]))
 
 
-def schedule_by_policy(entries: list[Entry], policies: Path) -> list[Entry]:
-    """Add a schedule to the autoscaling deployment of each store for which the policy file enables autoscaling."""
-    wanted = parse_scaling(read_policies(policies), str(policies))
-
-    def schedule(entry: Entry) -> Entry:
-        if entry["entrypoint"] != SCALER or SCALED.get(entry["name"]) not in wanted:
-            return entry
-        slug = f"autoscale-{entry['name']}-minutely"
-        return entry | {"schedules": [{"cron": "* * * * *", "timezone": "UTC", "slug": slug}]}
-
-    return [schedule(entry) for entry in entries]
-
-
 async def apply_automations(client: PrefectClient, file: Path) -> None:
     """Create the file's automations, or update those of the same name."""
     document = yaml.safe_load(file.read_text()) or []
@@ -144,7 +128,7 @@ def limits() -> dict[str, int]:
 
 async def apply_all(project: Path, document: Entry, with_reconcile: bool) -> list[str] | None:
     """Apply everything; return the changed deployments, or None if they need `prefect deploy`."""
-    entries = schedule_by_policy(document.get("deployments") or [], policy_file())
+    entries = document["deployments"]
     async with get_client() as client:
         await apply_pool(client, project)
         if with_reconcile:
@@ -166,12 +150,15 @@ def main() -> int:
     project = options.project.resolve()
     os.chdir(project)
     zoneinfo.reset_tzpath(())  # as in `bringup.SERVER_TUNING`
-    file = find_definitions(project)
-    document = yaml.safe_load(file.read_text(encoding="utf-8")) or {}
+    derived = derive(project)
+    document = derived.document
+    print(*derived.notes, sep="\n")
     changed = asyncio.run(apply_all(project, document, options.reconcile))
     if changed is None:
-        command = command_of("prefect", "--no-prompt", "deploy", "--all", "--prefect-file", str(file))
-        return subprocess.run(command, check=False).returncode
+        with tempfile.NamedTemporaryFile("w", suffix=".yaml") as file:
+            yaml.safe_dump(document, file)
+            command = command_of("prefect", "--no-prompt", "deploy", "--all", "--prefect-file", file.name)
+            return subprocess.run(command, check=False).returncode
     print(f"{len(changed)} of {len(document.get('deployments') or [])} changed")
     return 0
 

@@ -13,6 +13,30 @@ analysis_results: {hot_to_warm: 7d, warm_to_cold: 1y, compression: –, retentio
 user_data: {hot_to_warm: 30d, warm_to_cold: 2y, compression: –, retention: 7y}
 audit_logs: {hot_to_warm: 1d, warm_to_cold: 1y, compression: –, retention: 7y}
 
+# When the flows run, by deployment name. `tiering schedules` lists all of them; those not named here have default times,
+# and backups follow `backup_strategy`. A value is a cron expression in UTC, `daily 02:00 UTC`, `every 4h`, a list or off.
+# Daily order: hot to warm, then the read-heavy steps (during the night in China), then expiry. Classes start one by one.
+schedules:
+  hot-to-warm/market-data: daily 10:30 UTC
+  compress/market-data: daily 12:30 UTC
+  warm-to-cold/market-data: daily 17:00 UTC
+  expire/market-data: daily 20:00 UTC
+  hot-to-warm/news-data: "40 */6 * * *"
+  warm-to-cold/news-data: daily 17:10 UTC
+  expire/news-data: daily 20:10 UTC
+  hot-to-warm/social-data: "20 * * * *"
+  warm-to-cold/social-data: daily 17:20 UTC
+  expire/social-data: daily 20:20 UTC
+  hot-to-warm/analysis-results: daily 01:50 UTC
+  warm-to-cold/analysis-results: daily 17:30 UTC
+  expire/analysis-results: daily 20:30 UTC
+  hot-to-warm/user-data: daily 02:10 UTC
+  warm-to-cold/user-data: daily 17:40 UTC
+  expire/user-data: daily 20:40 UTC
+  hot-to-warm/audit-logs: daily 02:30 UTC
+  warm-to-cold/audit-logs: daily 17:50 UTC
+  expire/audit-logs: daily 20:50 UTC
+
 # The sweep keeps a superseded copy for `undo_window`, so that its rows can be recovered. It deletes an unreferenced
 # file `grace` after the file was last in use.
 sweep: {undo_window: 1d, grace: 1d}

@@ -30,6 +30,7 @@ MAY_IMPORT = {
     "tiering": ("tiering.model", "tiering.errors"),
     # The commands that start the whole platform are implemented in deployments/.
     "tiering/cli/platform.py": (*LIBRARY, "deployments"),
+    "tiering/cli/schedules.py": (*LIBRARY, "deployments"),
     "tasks": (*LIBRARY[:-1], "tasks"),
     "flows": ("tiering.model", "tasks", "flows"),
     "deployments": TOP_LEVEL[:-1],

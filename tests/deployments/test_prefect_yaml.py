@@ -55,8 +55,8 @@ def flow_of(entry: dict[str, Any]) -> Flow[..., Any]:
 
 
 def test_prefect_knows_every_key_of_the_file() -> None:
-    # `definitions` only holds anchors.
-    assert unknown_keys(DOCUMENT, PrefectYamlModel) == {"definitions"}
+    # `definitions` only holds anchors, and `generated` the checksums by which edits are recognised.
+    assert unknown_keys(DOCUMENT, PrefectYamlModel) == {"definitions", "generated"}
     PrefectYamlModel.model_validate(DOCUMENT)
 
 

@@ -31,6 +31,7 @@ SECTIONS = {
         "demo": "platform:demo",
         "install": "lifecycle.maintenance:install",
         "policies": "lifecycle.maintenance:policies_app",
+        "schedules": "schedules:schedules_app",
         "stack": "embedded:stack_app",
         "servers": "embedded:servers_app",
         "secrets": "platform:secrets_app",

@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from enum import StrEnum
 
 from tiering.model import Dataset, Form, Policies
+from tiering.policy.deployments import check_schedules, derive_deployments
 
 
 class Severity(StrEnum):
@@ -86,7 +87,15 @@ def _unused_classes(policy: PolicyFile) -> Iterator[Finding]:
         yield Finding(Severity.WARNING, name, "unused_class", "no dataset has this class", remedy)
 
 
+def _schedules(policy: PolicyFile) -> Iterator[Finding]:
+    deployments = derive_deployments(policy.text, policy.file, policy.policies)
+    for name, error, is_mistake in check_schedules(policy.text, policy.file, deployments):
+        severity, code = (Severity.PROBLEM, "bad_schedule") if is_mistake else (Severity.WARNING, "unused_schedule")
+        yield Finding(severity, f"schedules.{name}", code, error.cause, error.hint)
+
+
 CHECKS: tuple[Check, ...] = (
     _movement,
     _unused_classes,
+    _schedules,
 )

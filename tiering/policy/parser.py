@@ -29,7 +29,7 @@ from tiering.model import (
     StorageClass,
     TimeFormat,
 )
-from tiering.policy import backups, recovery, regions, scaling, usage
+from tiering.policy import backups, recovery, regions, scaling, schedules, usage
 from tiering.policy.classes import check_stages, read_ages, read_classes
 from tiering.policy.reader import Key, read_yaml
 from tiering.policy.spans import never_longer, unit_problem
@@ -41,6 +41,7 @@ _READERS = {
     backups.SECTION: backups.read_strategy,
     recovery.SECTION: recovery.read_objectives,
     scaling.SECTION: scaling.read_scaling,
+    schedules.SECTION: schedules.read_schedules,
 }
 """Sections that are validated here but are not part of `Policies`."""
 

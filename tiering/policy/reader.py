@@ -42,13 +42,13 @@ class Key:
             raise self.error(f"must be a mapping with the keys {', '.join(known)}", hint)
         for name in value:
             if name not in known:
-                raise (self / name).error("unknown key", _suggest(name, known))
+                raise (self / name).error("unknown key", suggest(name, known))
         return value
 
     def one_of(self, value: object, known: Collection[str], noun: str) -> str:
         """Require one of the known strings."""
         if not isinstance(value, str) or value not in known:
-            raise self.error(f"unknown {noun} {value!r}", _suggest(value, known))
+            raise self.error(f"unknown {noun} {value!r}", suggest(value, known))
         return value
 
     def number(self, value: object, is_valid: Callable[[float], bool], noun: str, hint: str) -> float:
@@ -75,7 +75,8 @@ class Key:
         return timedelta(seconds=int(match[1]) * _SECONDS[match[2]])
 
 
-def _suggest(value: object, known: Collection[str]) -> str:
+def suggest(value: object, known: Collection[str]) -> str:
+    """Write the hint for an unknown name: the closest known one, or all of them."""
     close = difflib.get_close_matches(str(value), [str(name) for name in known], n=1, cutoff=0.5)
     return f"Did you mean {close[0]!r}?" if close else f"Known: {', '.join(known)}."
 

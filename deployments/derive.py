@@ -1,0 +1,216 @@
+"""Work out what to deploy: the policy's deployments that the configured servers allow, with the user's edits on top.
+
+This module reads the files and the settings, and does not import Prefect.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections import defaultdict
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+
+import yaml
+
+from deployments.edits import CHECKSUMS, Checksums, Edits, Entry, checksums_of, find_edits, full_name, key_of, lay_over
+from tiering.context import load_policies
+from tiering.errors import SettingsError
+from tiering.launch import PROJECT
+from tiering.model import Policies
+from tiering.policy.deployments import BACKUP_KEY, Deployment, check_schedules, derive_deployments
+from tiering.policy.reader import read_yaml
+from tiering.policy.schedules import Schedule
+from tiering.policy.usage import MONGODB, REDIS
+from tiering.settings import configured_policies, load_settings, read_policies, read_text
+
+FILE = "prefect.yaml"
+NAME = TAG = "tiering"
+POOL = "local"
+PREFECT_VERSION = "3.8.8"
+VARIABLES = {MONGODB: "TIERING_HOT_MONGO_URL", REDIS: "TIERING_REDIS_URL", BACKUP_KEY: "TIERING_BACKUP_KEY"}
+"""What a deployment can need → the setting that provides it."""
+
+ENVIRONMENT = {
+    "PREFECT_LOGGING_EXTRA_LOGGERS": "tiering",  # include the library's log lines in the run's log
+    "PREFECT_FLOWS_HEARTBEAT_FREQUENCY": "30",  # for automations.yaml
+    "ARROW_DEFAULT_MEMORY_POOL": "system",  # Arrow's own pool retains 30 MB per run
+}
+ONE_AT_A_TIME = {"limit": 1, "collision_strategy": "ENQUEUE"}
+"""A second run of a deployment waits for the first, and then skips what is already done."""
+
+NAMED_MAX = 8
+
+
+@dataclass(frozen=True, slots=True)
+class Derived:
+    """What to deploy, and why it differs from the policy.
+
+    Attributes:
+        document: in the format of prefect.yaml.
+        checksums: of the deployments before the user's edits.
+        edited: `key_of` a deployment → the keys that the user's file sets; empty for one that it adds.
+        notes: a line for each kind of edit, and for each reason why something is not deployed.
+    """
+
+    document: Entry
+    checksums: Checksums
+    edited: Mapping[str, Sequence[str]]
+    notes: Sequence[str]
+
+
+def wanted_document(project: Path, pool: str = POOL) -> Entry:
+    """Return the deployments of a project, in the format of prefect.yaml. See `derive`."""
+    return derive(project, pool).document
+
+
+def derive(project: Path, pool: str = POOL) -> Derived:
+    """Derive the deployments from a project's policy file, settings and prefect.yaml.
+
+    Raises:
+        PolicyError: the policy file is invalid, or its `schedules:` names no deployment.
+        SettingsError: prefect.yaml is malformed.
+    """
+    with contextlib.chdir(project):
+        return _derive(configured_policies(), _missing_settings(), _read_edits(), pool)
+
+
+def derive_shipped(pool: str = POOL) -> Derived:
+    """Derive the deployments of the shipped policy with every server, and without edits: the shipped prefect.yaml."""
+    return _derive(Path(PROJECT, "deployments", "policies.yaml"), (), Edits(), pool)
+
+
+def _derive(policy_file: Path, missing: Collection[str], edits: Edits, pool: str) -> Derived:
+    text, policies = read_policies(policy_file), load_policies(policy_file)
+    deployments = derive_deployments(text, str(policy_file), policies)
+    for _, error, is_mistake in check_schedules(text, str(policy_file), deployments):
+        if is_mistake:
+            raise error
+    entries, left_out = {}, {}
+    for deployment in deployments:
+        entry = _describe(deployment, pool)
+        if unset := [VARIABLES[need] for need in sorted(deployment.needs) if need in missing]:
+            left_out[key_of(entry)] = f"not deployed without {' and '.join(unset)}"
+        else:
+            entries[key_of(entry)] = entry
+    for key in edits.changed.keys() - entries.keys() - left_out.keys():
+        left_out[key] = f"changed in {FILE}, but not deployed, because the policy does not call for it"
+    for key, entry in edits.added.items():
+        if subject := _unknown_subject(entry, policies, deployments):
+            left_out[key] = f"added in {FILE}, but not deployed, because the policy has no {subject}"
+    found = {key_of(one): _adopt(one, pool) for one in lay_over(list(entries.values()), edits)}
+    found = {key: entry for key, entry in found.items() if key not in left_out}
+    edited = {key: _differences(entry, entries.get(key)) for key, entry in found.items() if entry != entries.get(key)}
+    remarks = {
+        key: f"{', '.join(keys)} changed in {FILE}" if keys else f"added in {FILE}" for key, keys in edited.items()
+    }
+    remarks |= {key: f"removed from {FILE}, so not deployed" for key in entries if key in edits.removed}
+    document = {"name": NAME, "prefect-version": PREFECT_VERSION, **edits.document, "deployments": list(found.values())}
+    notes = list(_summarise(remarks | dict(sorted(left_out.items()))))
+    if steps := [step for step in ("build", "push", "pull") if document.get(step)]:
+        notes.append(f"steps from {FILE}: {', '.join(steps)}")
+    return Derived(document, checksums_of(list(entries.values())), edited, notes)
+
+
+def _missing_settings() -> list[str]:
+    """List what the installation lacks. Where no server is configured yet, assume that the policy's will be."""
+    try:
+        settings = load_settings()
+    except SettingsError:
+        return []
+    present = {MONGODB: settings.hot_mongo_url, REDIS: settings.redis_url, BACKUP_KEY: settings.backup_key}
+    return [need for need, value in present.items() if not value]
+
+
+def _describe(deployment: Deployment, pool: str) -> Entry:
+    """Write an entry of prefect.yaml. Its schedules have no `active`, which would undo a pause made in the UI."""
+
+    def describe_schedule(one: Schedule) -> Entry:
+        parameters = {"parameters": dict(one.parameters)} if one.parameters else {}
+        return {"cron": one.cron, "timezone": one.timezone, "slug": one.slug, **parameters}
+
+    return {
+        "name": deployment.name,
+        "description": deployment.description,
+        "tags": list(dict.fromkeys((TAG, *deployment.tags))),
+        "entrypoint": deployment.entrypoint,
+        "parameters": dict(deployment.parameters),
+        "work_pool": {"name": pool, "job_variables": {"env": dict(ENVIRONMENT)}},
+        "concurrency_limit": dict(ONE_AT_A_TIME),
+        "schedules": [describe_schedule(one) for one in deployment.schedules],
+    }
+
+
+def _adopt(entry: Entry, pool: str) -> Entry:
+    """Give an entry that the user may have written our tag, and the chosen pool in place of the default one."""
+    tags = entry.get("tags") or []
+    tags = tags if isinstance(tags, list) else [tags]
+    work_pool = entry.get("work_pool") or {}
+    name = pool if work_pool.get("name") in (POOL, None) else work_pool["name"]
+    return entry | {"tags": tags if TAG in tags else [TAG, *tags], "work_pool": work_pool | {"name": name}}
+
+
+def _differences(entry: Entry, original: Entry | None) -> list[str]:
+    return [key for key in original | entry if original.get(key) != entry.get(key)] if original else []
+
+
+def _unknown_subject(entry: Entry, policies: Policies, deployments: Sequence[Deployment]) -> str:
+    """Return the class, dataset or store that the user's deployment of one of our flows names and the policy lacks."""
+    flow = key_of(entry).partition("/")[0]
+    known: dict[str, Collection[object]] = {}
+    if flow.startswith(("flows.lifecycle.", "flows.placement.", "flows.compact.")):
+        moving = [dataset for dataset in policies.datasets if dataset.state == "moves"]
+        known = {"data_class": {one.policy.name for one in moving}, "dataset": {one.name for one in moving}}
+    elif flow == "flows.backup.backup":
+        known = {"store": {one.parameters["store"] for one in deployments if one.entrypoint == flow}}
+    for parameter, values in known.items():
+        value = (entry.get("parameters") or {}).get(parameter)
+        if isinstance(value, str) and "{{" not in value and value not in values:
+            return f"{'backups of' if parameter == 'store' else parameter.replace('_', ' ')} {value}"
+    return ""
+
+
+def _summarise(remarks: Mapping[str, str]) -> Iterator[str]:
+    """Write one line for each remark, with the deployments that it applies to."""
+    names = defaultdict(list)
+    for key, remark in remarks.items():
+        names[remark].append(full_name(key))
+    for remark, all_names in names.items():
+        more = f" and {len(all_names) - NAMED_MAX} more" if len(all_names) > NAMED_MAX else ""
+        yield f"{remark}: {', '.join(all_names[:NAMED_MAX])}{more}"
+
+
+def _read_edits() -> Edits:
+    """Find the edits in the working directory's prefect.yaml, unless it is another project's, or else in ours."""
+    ours = _read_document(Path(PROJECT, FILE))
+    own = _read_document(Path(FILE))
+    released = read_yaml(read_text(Path(PROJECT, "deployments", "released.yaml")))
+    return find_edits(own or ours, [*released.values(), ours.get(CHECKSUMS) or {}])
+
+
+def _read_document(file: Path) -> Entry:
+    """Read a prefect.yaml; empty if there is none, or if it belongs to another project."""
+
+    def refuse(cause: str) -> SettingsError:
+        hint = "Correct it, or delete it: the deployments then follow from the policy file alone."
+        return SettingsError("read", str(file.absolute()), cause, hint)
+
+    try:
+        document = read_yaml(read_text(file)) or {} if file.exists() else {}
+    except (yaml.YAMLError, ValueError, OSError) as exc:
+        raise refuse(" ".join(str(exc).split())) from None
+    if not isinstance(document, dict):
+        raise refuse("it is not a mapping")
+    if document.get("name", NAME) != NAME:
+        return {}
+    if not isinstance(document.get("deployments") or [], list) or not isinstance(document.get(CHECKSUMS) or {}, dict):
+        raise refuse(f"`deployments` must be a list, and `{CHECKSUMS}` a mapping")
+    for number, entry in enumerate(document.get("deployments") or [], 1):
+        if not isinstance(entry, dict) or not (entry.get("name") and entry.get("entrypoint")):
+            raise refuse(f"deployment {number} needs a name and an entrypoint")
+        if not all(isinstance(entry.get(key) or {}, dict) for key in ("parameters", "work_pool")):
+            raise refuse(f"in deployment {number}, `parameters` and `work_pool` must be mappings")
+        schedules = entry.get("schedules") or []
+        if not isinstance(schedules, list) or not all(isinstance(one, dict | str) for one in schedules):
+            raise refuse(f"in deployment {number}, `schedules` must be a list of schedules")
+    return document

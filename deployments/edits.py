@@ -1,0 +1,109 @@
+"""Find what a user has changed in a prefect.yaml, and lay it over the deployments that the policy gives. Pure.
+
+A generated file ends with a checksum for each key of each deployment, which tells an edit from a value that an earlier
+policy gave. The files of earlier releases have none; theirs are in released.yaml.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import json
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Any
+
+Entry = dict[str, Any]
+"""One deployment, in the format of prefect.yaml."""
+Checksums = Mapping[str, str]
+"""`key_of` a deployment → the checksums of its KEYS, separated by spaces."""
+
+CHECKSUMS = "generated"
+"""The key of a file's checksums. Prefect ignores it."""
+KEYS = ("description", "tags", "parameters", "work_pool", "concurrency_limit", "schedules")
+NOT_CARRIED = ("deployments", "definitions", CHECKSUMS)
+"""The top-level keys that do not pass from the user's file to the result. `definitions` only holds anchors."""
+
+
+@dataclass(frozen=True, slots=True)
+class Edits:
+    """The differences between a file and the one that it started from, by `key_of`.
+
+    Attributes:
+        changed: the keys that differ, with their values; None for a key that was deleted.
+        added: the deployments that the original did not have.
+        removed: those that only the original had.
+        document: top-level keys, such as `pull`.
+    """
+
+    changed: Mapping[str, Entry] = field(default_factory=dict)
+    added: Mapping[str, Entry] = field(default_factory=dict)
+    removed: frozenset[str] = frozenset()
+    document: Mapping[str, Any] = field(default_factory=dict)
+
+
+def key_of(entry: Entry) -> str:
+    """Identify a deployment by its entrypoint and name: `flows.sweep.sweep/all`."""
+    return f"{_import_path(entry)}/{entry['name']}"
+
+
+def full_name(key: str) -> str:
+    """Return the name that Prefect shows, `sweep/all`, for a flow that is named after its function."""
+    entrypoint, _, name = key.partition("/")
+    return f"{entrypoint.rpartition('.')[2].replace('_', '-')}/{name}"
+
+
+def checksums_of(entries: Sequence[Entry]) -> dict[str, str]:
+    """Compute the checksums that a file of these deployments ends with."""
+    return {key_of(entry): " ".join(_checksum(entry.get(key)) for key in KEYS) for entry in entries}
+
+
+def find_edits(document: Entry, originals: Sequence[Checksums]) -> Edits:
+    """Compare a file with its own checksums or, if it has none, with the most similar of `originals` (oldest first)."""
+    carried = {key: value for key, value in document.items() if key not in NOT_CARRIED}
+    if document.get("deployments") is None:
+        return Edits(document=carried)
+    entries = {key_of(entry): entry for entry in document["deployments"]}
+    sums = checksums_of(list(entries.values()))
+
+    def unchanged(name: str, original: Checksums) -> set[str]:
+        pairs = zip(KEYS, sums[name].split(), str(original.get(name, "")).split(), strict=False)
+        return {key for key, now, before in pairs if now == before}
+
+    original = document.get(CHECKSUMS) or max(
+        reversed(originals), key=lambda one: sum(len(unchanged(name, one)) for name in entries)
+    )
+    changed = {}
+    for name, entry in entries.items():
+        same = unchanged(name, original) | {"name"}
+        same |= {"entrypoint"} if entry["entrypoint"] == _import_path(entry) else set()
+        if name in original and (keys := [key for key in dict.fromkeys((*KEYS, *entry)) if key not in same]):
+            changed[name] = {key: entry.get(key) for key in keys}
+    added = {name: entry for name, entry in entries.items() if name not in original}
+    return Edits(changed, added, frozenset(original.keys() - entries.keys()), carried)
+
+
+def lay_over(entries: Sequence[Entry], edits: Edits) -> list[Entry]:
+    """Apply the edits to the deployments of the policy. A change to one that the policy lacks has no effect."""
+    found = {name: entry for entry in entries if (name := key_of(entry)) not in edits.removed}
+    for name in found.keys() & edits.changed.keys():
+        entry = found[name] | edits.changed[name]
+        found[name] = {key: value for key, value in entry.items() if value is not None or key not in KEYS}
+    return list((found | dict(edits.added)).values())
+
+
+def _import_path(entry: Entry) -> str:
+    """Write `flows/sweep.py:sweep` as `flows.sweep.sweep`."""
+    return str(entry["entrypoint"]).removeprefix("./").replace(".py:", ".").replace(":", ".").replace("/", ".")
+
+
+def _checksum(value: object) -> str:
+    return hashlib.sha256(json.dumps(_plain(value)).encode()).hexdigest()[:6]
+
+
+def _plain(value: object) -> object:
+    """Make a YAML value serialisable and independent of the order of its keys."""
+    if isinstance(value, dict):
+        return dict(sorted(((str(key), _plain(one)) for key, one in value.items()), key=lambda item: item[0]))
+    if isinstance(value, list):
+        return [_plain(one) for one in value]
+    return value if isinstance(value, str | int | float | None) else repr(value)

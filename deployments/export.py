@@ -1,0 +1,76 @@
+"""Write deployments as the text of a prefect.yaml that is easy to read and edit. Pure."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator
+from typing import Any
+
+import yaml
+
+from deployments.edits import CHECKSUMS, Checksums, Entry
+
+HEADER = """\
+# Generated from the policy file by `tiering schedules export`. In the repository, `make docs` generates it again.
+# To change a schedule, use `schedules:` in the policy file (docs/reference/policies.md). You can also edit this file:
+# `tiering up` lays your changes over what the policy gives, and lists them. `prefect deploy --all` applies it as it is.
+"""
+FOOTER = "# Checksums of the generated values, by which your edits are recognised. Leave them as they are.\n"
+ANCHORS = {"work_pool": "work_pool", "concurrency_limit": "one_at_a_time"}
+"""Key → the anchor for the value that most deployments have."""
+
+
+class _Dumper(yaml.SafeDumper):
+    def ignore_aliases(self, data: Any) -> bool:
+        return True
+
+
+def render(document: Entry, checksums: Checksums) -> str:
+    """Write a document with a line for each key of a deployment, and a line for each schedule."""
+    entries, shared = document["deployments"], {}
+    for key in ANCHORS:
+        if values := [entry[key] for entry in entries if isinstance(entry.get(key), dict) and entry[key]]:
+            shared[key] = max(values, key=values.count)
+    parts = [HEADER + _block({key: value for key, value in document.items() if key != "deployments"})]
+    if shared:
+        anchors = (f"  {ANCHORS[key]}: &{ANCHORS[key]}\n{_block(value, 4)}" for key, value in shared.items())
+        parts.append("definitions:\n" + "".join(anchors))
+    listed = "\n".join("  - " + "    ".join(_lines(entry, shared)) for entry in entries)
+    parts += [f"deployments:\n{listed}" if entries else "deployments: []\n", FOOTER + _block({CHECKSUMS: checksums})]
+    return "\n".join(parts)
+
+
+def _lines(entry: Entry, shared: Entry) -> Iterator[str]:
+    for key, value in entry.items():
+        if key in shared and value == shared[key]:
+            yield f"{key}: *{ANCHORS[key]}\n"
+        elif key == "schedules" and value:
+            yield "schedules:\n"
+            yield from (f"  - {_inline(schedule)}\n" for schedule in value)
+        elif isinstance(value, str) and value.isprintable():
+            yield _block({key: value})
+        else:
+            yield f"{_inline(key)}: {_inline(value)}\n"
+
+
+def _block(value: object, indent: int = 0) -> str:
+    text = yaml.dump(value, Dumper=_Dumper, sort_keys=False, allow_unicode=True, width=math.inf)
+    return "".join(f"{' ' * indent}{line}\n" for line in text.removesuffix("\n").split("\n"))
+
+
+def _inline(value: object) -> str:
+    """Write a value in YAML's flow style, on one line."""
+    text = yaml.dump(
+        [value], Dumper=_Dumper, sort_keys=False, allow_unicode=True, width=math.inf, default_flow_style=True
+    )
+    return text.strip()[1:-1]
+
+
+def _represent_text(dumper: yaml.SafeDumper, text: str) -> yaml.ScalarNode:
+    """Put line breaks as escapes, which indentation cannot change, and cron expressions in quotes."""
+    return dumper.represent_scalar(
+        "tag:yaml.org,2002:str", text, '"' if "*" in text or not text.isprintable() else None
+    )
+
+
+_Dumper.add_representer(str, _represent_text)

@@ -1,0 +1,105 @@
+"""The command `schedules`: what follows from the policy file for Prefect. It needs no Prefect server."""
+
+from __future__ import annotations
+
+import sys
+from pathlib import Path
+from typing import Annotated, Any
+
+import typer
+
+from tiering import errors
+from tiering.cli import output as out
+from tiering.cli.common import Json
+from tiering.launch import prefer_our_packages
+
+schedules_app = typer.Typer()
+
+
+@schedules_app.callback(invoke_without_command=True)
+def list_schedules(context: typer.Context, as_json: Json = False) -> None:
+    """List the deployments and when each of them runs.
+
+    They follow from the policy file, the configured servers and your edits in prefect.yaml, and `tiering up` applies
+    them. Also reports what is not deployed, and why. Set a schedule under `schedules:` in the policy file.
+
+    Examples:
+        tiering schedules
+    """
+    if context.invoked_subcommand is not None:
+        return
+    prefer_our_packages()
+    from deployments.derive import derive
+    from deployments.edits import full_name, key_of
+
+    derived = derive(Path.cwd())
+    rows = [
+        {
+            "deployment": full_name(key),
+            "schedules": entry.get("schedules") or ([entry["schedule"]] if entry.get("schedule") else []),
+            "edited": list(derived.edited[key] or ["added"]) if key in derived.edited else [],
+        }
+        for entry in derived.document["deployments"]
+        for key in [key_of(entry)]
+    ]
+    shown = [
+        (row["deployment"], when, ", ".join(row["edited"]) or None)
+        for row in rows
+        for when in [*map(_describe, row["schedules"])] or ["on demand"]
+    ]
+    table = out.Table("", ["deployment", "schedule", "edited in prefect.yaml"], shown)
+    out.emit({"deployments": rows, "notes": derived.notes}, as_json, table)
+    for note in () if as_json else derived.notes:
+        out.note(note)
+
+
+def _describe(schedule: Any) -> str:
+    """Write a schedule in the format of prefect.yaml as `30 2 * * * UTC`."""
+    if not isinstance(schedule, dict):
+        return str(schedule)
+    others = [f"{key} {schedule[key]}" for key in ("interval", "rrule") if key in schedule]
+    words = (schedule.get("cron"), *others, schedule.get("timezone"), schedule.get("active") is False and "(inactive)")
+    return " ".join(str(word) for word in words if word)
+
+
+@schedules_app.command("export")
+def export(
+    file: Annotated[
+        Path | None, typer.Option("--out", metavar="<file>", dir_okay=False, help="Write to this file, not to stdout.")
+    ] = None,
+    pool: Annotated[str, typer.Option(metavar="<name>", help="The work pool of the deployments.")] = "local",
+    shipped: Annotated[
+        bool, typer.Option("--shipped", help="Use the shipped policy with all servers, and no edits.")
+    ] = False,
+    force: Annotated[bool, typer.Option("--force", help="Replace the file if it exists.")] = False,
+    as_json: Json = False,
+) -> None:
+    """Print or write the deployments as a prefect.yaml.
+
+    Use it for `prefect deploy --all`, or to edit what the policy file cannot set. It includes the edits of the present
+    prefect.yaml; to replace that file, use --out, because a shell's `>` empties it first.
+
+    Examples:
+        tiering schedules export
+        tiering schedules export --out prefect.yaml --force
+    """
+    prefer_our_packages()
+    from deployments.derive import derive, derive_shipped
+    from deployments.export import render
+
+    if file and file.exists() and not force:
+        raise errors.BadArgument("write", str(file), "it exists", "Choose another file, or replace it with --force.")
+    derived = derive_shipped(pool) if shipped else derive(Path.cwd(), pool)
+    text = render(derived.document, derived.checksums)
+    if file:
+        try:
+            file.write_text(text, encoding="utf-8")
+        except OSError as exc:
+            raise errors.BadArgument("write", str(file), exc.strerror or "failed", "Choose another file.") from None
+    if as_json:
+        out.emit({"file": file, "document": derived.document, "notes": derived.notes}, as_json)
+        return
+    if not file:
+        sys.stdout.write(text)
+    for note in derived.notes:
+        out.note(note)

@@ -1,0 +1,350 @@
+"""Derive the Prefect deployments and their schedules from the policy file and the configured servers.
+
+The daily order, in UTC, is: hot to warm (01:00), compress (12:00), warm to cold (17:00), archive (19:00), expire
+(20:00), sweep (21:30). Names and slugs never change, even where a slug names a frequency: Prefect recognises a paused
+schedule by its slug.
+"""
+
+from __future__ import annotations
+
+import itertools
+import zlib
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+
+from tiering.errors import PolicyError
+from tiering.model import Dataset, Form, Policies, Span, StorageClass
+from tiering.model.backup import BackupKind, BackupSchedule, StoreName, StoreStrategy
+from tiering.model.recovery import Objective
+from tiering.model.scaling import Scaled
+from tiering.policy import backups, recovery, schedules
+from tiering.policy.classes import deployment_name
+from tiering.policy.reader import Key, read_sections, suggest
+from tiering.policy.released_schedules import CLASS_SCHEDULES
+from tiering.policy.scaling import parse_scaling
+from tiering.policy.schedules import Schedule, every_hours
+from tiering.policy.usage import MONGODB, REDIS, stores_named
+
+BACKUP_KEY = "backup_key"
+"""Like `mongodb` and `redis`, something that a deployment can need and an installation can lack."""
+
+BARS = "market_bars"
+"""A policy with this dataset is the trading platform's, for which cache warming and adoption are written."""
+
+_SELECTION = {"data_class": None, "dataset": None, "at": None, "dry_run": False}
+_TRANSITIONS = {
+    "hot_to_warm": (
+        "hot_to_warm",
+        1,
+        "Moves the units of {} past their hot age to the warm tier, and merges late rows.",
+    ),
+    "compress": ("compression", 12, "Compresses the warm units of {} past their compression age, in place."),
+    "warm_to_cold": ("warm_to_cold", 17, "Exports the units of {} past their warm age to the lake."),
+    "expire": ("retention", 20, "Expires the units of {} past their retention, unless under legal hold."),
+}
+"""Flow → the age that makes a unit due, the hour of its daily run, and the description."""
+
+_BACKUPS = {
+    "postgresql-full": ("daily", "a full base backup of PostgreSQL"),
+    "postgresql-incremental": ("four-hourly", "an incremental backup of PostgreSQL"),
+    "mongodb-full": ("daily", "a consistent dump of MongoDB"),
+    "redis-full": ("six-hourly", "an RDB snapshot of every Redis master with the slot map"),
+    "redis-aof": ("daily", "a consistent copy of every Redis master's append-only files"),
+    "application-data-full": ("hourly", "a snapshot of the application's files"),
+    "configuration-full": ("daily", "a snapshot of the project's configuration"),
+    "lake-full": ("hourly", "an inventory of the lake and files buckets with a copy of the new objects"),
+}
+"""Deployment → the end of its slug, and what it takes."""
+
+_MARKETS = {"CN": "Asia/Shanghai", "HK": "Asia/Hong_Kong", "US": "America/New_York"}
+_WARMING = {
+    "pre-market": ("0 8", "Before the open, caches yesterday's bars, indicators, the news and each user's lists."),
+    "refresh-active": ("30 9", "At the open, refreshes the symbols that users hold, watch or read."),
+    "refresh-popular": ("0 12", "At noon, refreshes the cached data of popular symbols."),
+    "cache-summaries": ("30 16", "After the close, caches market summaries, the day's bars and sentiment."),
+}
+"""Mode → minute and hour at the exchange, as in access/plan/warming.py, and the description."""
+
+_ADOPTION = {
+    "survey": "Reports the contents of the TradingAgents-CN database, their target datasets and their defects.",
+    "copy": "Copies missing and changed history from TradingAgents-CN, and compares all of it.",
+    "follow": "Copies what TradingAgents-CN has written since the last round; add a schedule to keep up.",
+    "verify": "Compares the database of TradingAgents-CN with the datasets, in every tier.",
+}
+
+
+@dataclass(frozen=True, slots=True)
+class Deployment:
+    """A deployment that the policy calls for.
+
+    Attributes:
+        function: its flow, as `module.function` in the package `flows`.
+        needs: what it cannot run without, out of `mongodb`, `redis` and `backup_key`.
+    """
+
+    function: str
+    name: str
+    description: str
+    tags: tuple[str, ...]
+    parameters: Mapping[str, object] = field(default_factory=dict)
+    schedules: tuple[Schedule, ...] = ()
+    needs: frozenset[str] = frozenset()
+
+    @property
+    def entrypoint(self) -> str:
+        """The import path of its flow."""
+        return f"flows.{self.function}"
+
+    @property
+    def full_name(self) -> str:
+        """Its name in Prefect and in `schedules:`, such as `hot-to-warm/market-data`."""
+        return f"{_hyphenated(self.function.rpartition('.')[2])}/{self.name}"
+
+
+def derive_deployments(text: str, file: str, policies: Policies) -> tuple[Deployment, ...]:
+    """List the deployments of a valid policy file, with the schedules of its `schedules:` section or the defaults."""
+    sections, stores = read_sections(text, Key(file)), stores_named(text, file)
+    strategies = backups.parse_strategy(text, file).stores if backups.SECTION in sections else ()
+    tiers = recovery.parse_objectives(text, file).tiers if recovery.SECTION in sections else ()
+    found = (
+        *(one for policy in policies.classes for one in _moves(policy.name, policies.of_class(policy.name))),
+        *_upkeep([dataset for dataset in policies.datasets if dataset.state == "moves"], stores),
+        *(one for strategy in strategies for one in _backups(strategy)),
+        *(_backup_upkeep() if strategies else ()),
+        *_drills(tiers, {strategy.store for strategy in strategies}),
+        *(_regions(policies.regions.backups[0]) if policies.regions else ()),
+        *_scaling(parse_scaling(text, file), policies, stores),
+        *(_cache() if policies.dataset(BARS) and REDIS in stores else ()),
+        *(_adoption() if policies.dataset(BARS) and MONGODB in stores else ()),
+    )
+    given = schedules.parse_schedules(text, file)
+    return tuple(_rescheduled(one, given[one.full_name]) if one.full_name in given else one for one in found)
+
+
+def check_schedules(text: str, file: str, deployments: Sequence[Deployment]) -> Iterator[tuple[str, PolicyError, bool]]:
+    """Yield each name in `schedules:` that cannot take effect, the error for it, and whether it is a mistake.
+
+    A line of the shipped policy is no mistake: it is left over when a copy of that policy loses a class or a stage.
+    """
+    known, at = {one.full_name: one for one in deployments}, Key(file, schedules.SECTION)
+    for name, given in schedules.parse_schedules(text, file).items():
+        if name in known:
+            parameters = known[name].parameters
+            for key in sorted({key for one in given for key in one.parameters} - parameters.keys()):
+                yield name, (at / name).error(f"unknown parameter {key!r}", suggest(key, parameters)), True
+        elif name in CLASS_SCHEDULES:
+            yield name, (at / name).error("the policy has no such deployment", "Remove the line."), False
+        else:
+            hint = f"{suggest(name, known)} The names have the form flow/deployment, as in Prefect."
+            yield name, (at / name).error("the policy has no such deployment", hint), True
+
+
+def _rescheduled(deployment: Deployment, given: Sequence[Schedule]) -> Deployment:
+    """Replace the schedules. Each keeps the slug of the default for the same parameters, so that a pause stays."""
+    free = {one.slug: one.parameters for one in deployment.schedules}
+    stem = next(iter(free), deployment.full_name.replace("/", "-"))
+    slugs: dict[int, str] = {}
+    for is_exact, (place, one) in itertools.product((True, False), enumerate(given)):
+        fitting = [slug for slug, values in free.items() if values == one.parameters or not is_exact]
+        if fitting and place not in slugs:
+            slugs[place] = fitting[0]
+            del free[fitting[0]]
+    unused = (slug for slug in _numbered(stem) if slug not in {one.slug for one in deployment.schedules})
+    named = (replace(one, slug=slugs.get(place) or next(unused)) for place, one in enumerate(given))
+    return replace(deployment, schedules=tuple(named))
+
+
+def _numbered(slug: str) -> Iterator[str]:
+    yield slug
+    yield from (f"{slug}-{number}" for number in itertools.count(2))
+
+
+def _at(cron: str, slug: str) -> tuple[Schedule, ...]:
+    return (Schedule(cron, slug=slug),)
+
+
+def _hyphenated(name: str) -> str:
+    return name.replace("_", "-")
+
+
+def _needs_of(datasets: Sequence[Dataset]) -> frozenset[str]:
+    """Return what a flow needs to have work on at least one of the datasets."""
+    return frozenset({MONGODB} if all(dataset.form is Form.DOCUMENTS for dataset in datasets) else ())
+
+
+def _moves(data_class: str, datasets: Sequence[Dataset]) -> Iterator[Deployment]:
+    """Yield a deployment for each transition that a dataset of the class has. Files only expire."""
+    name = deployment_name(data_class)
+    for flow, (age, _, description) in _TRANSITIONS.items():
+        due = [one for one in datasets if getattr(one.policy, age) and (one.form is not Form.FILES or flow == "expire")]
+        if due:
+            default = _default_cron(flow, data_class, due), f"{_hyphenated(flow)}-{name}"
+            yield Deployment(
+                f"lifecycle.{flow}",
+                name,
+                description.format(data_class),
+                ("lifecycle", data_class),
+                _SELECTION | {"data_class": data_class},
+                _at(*CLASS_SCHEDULES.get(f"{_hyphenated(flow)}/{name}", default)),
+                _needs_of(due),
+            )
+
+
+def _default_cron(flow: str, data_class: str, datasets: Sequence[Dataset]) -> str:
+    """Run four times within the shortest age, between hourly and daily; hot to warm also runs once for each unit.
+
+    The minute depends only on the name of the class, so that classes are staggered and a new one moves no other.
+    """
+    age, hour, _ = _TRANSITIONS[flow]
+    limits = [_hours(getattr(one.policy, age)) // 4 for one in datasets]
+    limits += [_hours(one.unit) for one in datasets if flow == "hot_to_warm"]
+    period = max(hours for hours in (1, 2, 3, 4, 6, 8, 12, 24) if hours <= max(1, min(limits)))
+    minute = zlib.crc32(data_class.encode()) % 60
+    if period == 24:
+        return f"{minute} {hour} * * *"
+    return every_hours(period, minute // 2 + 10 * list(_TRANSITIONS).index(flow))  # keeps the order within the hour
+
+
+def _hours(span: Span) -> int:
+    return (span.months * 28 + span.days) * 24 + span.hours
+
+
+def _upkeep(datasets: Sequence[Dataset], stores: Collection[str]) -> Iterator[Deployment]:
+    """Yield the deployments that work on all classes."""
+    if stored := [one for one in datasets if one.storage]:
+        text = "Moves files and the oldest lake objects to the S3 storage class for their age."
+        times = _at("0 19 * * *", "archive-all-daily")
+        yield Deployment(
+            "lifecycle.archive", "all", text, ("lifecycle", "archive"), _SELECTION, times, _needs_of(stored)
+        )
+    if any(StorageClass.DEEP_ARCHIVE in dict(one.storage) for one in datasets):
+        text = (
+            "Polls restores from Deep Archive and reports which objects are readable; pass a dataset to request more."
+        )
+        values = {"dataset": None, "begin": None, "end": None, "prefix": "", "days": 7, "speed": "Standard", "at": None}
+        times = _at("*/15 * * * *", "restores-all-quarter-hourly")
+        yield Deployment("restores.rehydrate_objects", "all", text, ("lifecycle", "restores"), values, times)
+    text = "Deletes superseded copies after their undo window, and the leftovers of crashed runs."
+    values, times = {"at": None, "dry_run": False}, _at("30 21 * * *", "sweep-all-daily")
+    yield Deployment("sweep.sweep", "all", text, ("lifecycle", "sweep"), values, times)
+    text = "Reconciles the ledger, the databases and the lake. Run it when every store is restored or has failed over."
+    yield Deployment("reconcile.reconcile", "all", text, ("recovery", "reconcile"), values | {"accept_loss": False})
+    if datasets and REDIS in stores:  # reads are counted in Redis
+        text = "Delays the moves of frequently read data and advances those of rarely read data, within bounds."
+        times, needs = _at("15 * * * *", "placement-all-hourly"), _needs_of(datasets) | {REDIS}
+        yield Deployment("placement.placement", "all", text, ("lifecycle", "placement"), _SELECTION, times, needs)
+    if cold := [one for one in datasets if one.policy.warm_to_cold and one.form is not Form.FILES]:
+        text = "Compacts small lake files, so that Iceberg readers open fewer."
+        times, needs = _at("0 22 * * 6", "compact-all-weekly"), _needs_of(cold)
+        yield Deployment("compact.compact", "all", text, ("lifecycle", "compact"), _SELECTION, times, needs)
+        text = "Copies a range of cold rows into the warm tier as temporary read copies; pass the range."
+        values = {"dataset": min(cold, key=lambda one: one.name != BARS).name}
+        values |= {"begin": "2000-01-01T00:00:00Z", "end": "2000-01-02T00:00:00Z", "keep_for": "7d", "at": None}
+        yield Deployment("rehydrate.rehydrate", "range", text, ("lifecycle", "rehydrate"), values, (), needs)
+
+
+def _needs_to_restore(stores: Collection[StoreName]) -> frozenset[str]:
+    return frozenset({BACKUP_KEY, *(server for server in (MONGODB, REDIS) if server in stores)})
+
+
+def _backups(strategy: StoreStrategy) -> Iterator[Deployment]:
+    """Yield a deployment for each kind of backup of a store, at the times of `backup_strategy`."""
+    store, needs = str(strategy.store), _needs_to_restore([strategy.store])
+    for schedule in strategy.schedules:
+        name, tags = _hyphenated(f"{store}-{schedule.kind}"), ("backup", store)
+        frequency, what = _BACKUPS[name]
+        values = {"store": store, "kind": str(schedule.kind), "source": None, "proof": True, "if_changed": False}
+        crons = zip(_crons(schedule), _numbered(f"backup-{name}-{frequency}"), strict=False)
+        times = tuple(Schedule(cron, slug=slug) for cron, slug in crons)
+        text = f"Takes {what}, and verifies it by a test restore."
+        yield Deployment("backup.backup", name, text, tags, values | {"at": None}, times, needs)
+        can_compare = strategy.store in (StoreName.APPLICATION_DATA, StoreName.CONFIGURATION)
+        if schedule.on_change and schedule.kind is BackupKind.FULL and can_compare:
+            name, text = f"{_hyphenated(store)}-on-change", f"Takes and verifies {what} if anything has changed."
+            times = _at("5-59/10 * * * *", f"backup-{name}")
+            yield Deployment("backup.backup", name, text, tags, values | {"if_changed": True, "at": None}, times, needs)
+
+
+def _crons(schedule: BackupSchedule) -> Iterator[str]:
+    """Write times of day as cron expressions, one for each minute of the hour that they use."""
+    for minute in dict.fromkeys(when.minute for when in schedule.times):
+        hours = [str(when.hour) for when in schedule.times if when.minute == minute]
+        yield f"{minute} {'*' if len(hours) == 24 else ','.join(hours)} * * *"
+
+
+def _backup_upkeep() -> Iterator[Deployment]:
+    needs = frozenset({BACKUP_KEY})
+    text = "Deletes the backups, WAL and oplog that the retention policy no longer keeps, with a reason for each."
+    values, times = {"at": None, "dry_run": False}, _at("45 5 * * *", "backup-retention-all-daily")
+    yield Deployment("backup.backup_retention", "all", text, ("backup", "retention"), values, times, needs)
+    text = "Checks the WAL and oplog archives for gaps and lag, and that the monitor runs. A new gap also starts it."
+    times = _at("55 * * * *", "log-gaps-all-minutely")
+    yield Deployment("backup.log_gaps", "all", text, ("backup", "log"), {"at": None}, times, needs)
+    text = "Recovers stores to a point in time; waits for approval in the UI before it writes."
+    yield Deployment("drill.recover", "on-demand", text, ("recovery",), {"to": "latest", "into": {}}, (), needs)
+
+
+def _drills(tiers: Sequence[Objective], backed_up: Collection[StoreName]) -> Iterator[Deployment]:
+    """Yield a drill for each recovery tier, on Sundays from 06:00, half an hour apart."""
+    for objective in tiers if backed_up else ():
+        tier, (hour, minute) = objective.tier, divmod((330 + 30 * objective.tier) % 1440, 60)
+        yield Deployment(
+            "drill.dr_drill",
+            f"tier-{tier}",
+            f"Restores {', '.join(objective.components)} from backups onto scratch servers; measures RTO and RPO.",
+            ("recovery", "drill"),
+            {"tier": tier, "incident": "complete_outage", "seed": None, "at": None, "check": None, "quick": False},
+            _at(f"{minute} {hour} * * 0", f"dr-drill-tier-{tier}-weekly"),
+            _needs_to_restore(()),
+        )
+
+
+def _regions(standby: str) -> Iterator[Deployment]:
+    text = "Shows the replication status of all regions. The monitor starts it when a replica lags or catches up."
+    yield Deployment("regions.replication", "all", text, ("regions",))
+    text = "Promotes another region, after the loss of the primary or as a planned switchover; waits for approval."
+    yield Deployment("regions.failover", "on-demand", text, ("regions", "recovery"), {"to": standby})
+    text = "Switches back to the policy's primary region without data loss; waits for approval in the UI."
+    yield Deployment("regions.failback", "on-demand", text, ("regions", "recovery"))
+    text = "Drills a failover while the primary keeps running; fails if a replica could not be promoted in time."
+    times, needs = _at("0 8 1 * *", "region-drill-monthly"), frozenset[str]()
+    yield Deployment("regions.region_drill", "monthly", text, ("regions", "drill"), {"at": None}, times, needs)
+
+
+def _scaling(scaled: Collection[str], policies: Policies, stores: Collection[str]) -> Iterator[Deployment]:
+    """Yield a deployment for each store in `auto_scaling`. The trading platform also has the others, unscheduled."""
+    for store, section, tag, node in (
+        ("redis", Scaled.REDIS, "cache", "Redis Cluster node"),
+        ("postgresql", Scaled.POSTGRESQL, "hot", "PostgreSQL replica"),
+    ):
+        if section in scaled or (policies.dataset(BARS) and store in stores):
+            text = f"Adds or removes a {node}; runs each minute if `auto_scaling` in the policy file has the store."
+            times = _at("* * * * *", f"autoscale-{store}-minutely") if section in scaled else ()
+            values, needs = {"at": None, "store": store}, frozenset({store} & {REDIS})
+            yield Deployment("scaling.autoscale", store, text, (tag, "scaling"), values, times, needs)
+
+
+def _cache() -> Iterator[Deployment]:
+    """Yield cache warming, at each exchange's local time, and learned preloading. The flow skips holidays."""
+    needs, tags = frozenset({REDIS}), ("cache", "warming")
+
+    def local(cron: str, mode: str, market: str) -> Schedule:
+        return Schedule(f"{cron} * * 1-5", _MARKETS[market], {"market": market}, f"warm-cache-{mode}-{market.lower()}")
+
+    for mode, (cron, text) in _WARMING.items():
+        values = {"mode": mode, "market": None, "at": None, "dry_run": False}
+        times = tuple(local(cron, mode, market) for market in _MARKETS)
+        yield Deployment("warming.warm_cache", mode, text, tags, values, times, needs)
+    text = "Loads only the keys that the preload model expects to be read in the next ten minutes."
+    values, times = values | {"mode": "predicted", "market": "CN"}, (local("*/10 8-16", "predicted", "CN"),)
+    yield Deployment("warming.warm_cache", "predicted", text, (*tags, "preload"), values, times, needs)
+    text, tags = "Moves the read log of tiering.access clients from Redis to S3.", ("cache", "preload")
+    yield Deployment("preload.collect_reads", "reads", text, tags, {}, _at("25 * * * *", "collect-reads-hourly"), needs)
+    text = "Trains the preload model on the read log, and deploys it only if it beats simple baselines."
+    times = _at("45 18 * * *", "train-preload-desk-nightly")
+    yield Deployment("preload.train_preload", "desk", text, tags, {"market": "CN", "at": None}, times, needs)
+
+
+def _adoption() -> Iterator[Deployment]:
+    for step, text in _ADOPTION.items():
+        yield Deployment("adopt.adopt", step, text, ("adopt",), {"step": step}, (), frozenset({MONGODB}))

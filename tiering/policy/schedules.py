@@ -1,0 +1,174 @@
+"""Parse the optional `schedules:` section of the policy file, which sets or switches off the schedules of deployments.
+
+Which deployments exist, and their default times, is decided in deployments.py. So is whether a name is known.
+"""
+
+from __future__ import annotations
+
+import difflib
+import re
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from zoneinfo import ZoneInfo, ZoneInfoNotFoundError, available_timezones
+
+from tiering.policy.reader import Key, read_sections
+
+SECTION = "schedules"
+KEYS = ("cron", "timezone", "parameters")
+
+_DAILY = re.compile(r"daily (?:at )?([01]?[0-9]|2[0-3]):([0-5][0-9])(?: (\S+))?")
+_EVERY = re.compile(r"every ([0-9]{1,4}) ?(h|hours?|min|minutes?)")
+_PART = re.compile(r"(?:\*|(\w{1,3})(?:-(\w{1,3}))?)(?:/([0-9]{1,2}))?", re.ASCII)
+_FORMS = (
+    'Write a cron expression in quotes such as "30 2 * * *", `daily 02:30 UTC`, `every 4h`, a list of these, or off.'
+)
+_MONTHS = ("jan", "feb", "mar", "apr", "may", "jun", "jul", "aug", "sep", "oct", "nov", "dec")
+_MONTH_DAYS = (31, 29, 31, 30, 31, 30, 31, 31, 30, 31, 30, 31)
+_FIELDS = (
+    ("minute", range(60), ()),
+    ("hour", range(24), ()),
+    ("day of the month", range(1, 32), ()),
+    ("month", range(1, 13), _MONTHS),
+    ("day of the week", range(8), ("sun", "mon", "tue", "wed", "thu", "fri", "sat")),
+)
+"""The fields of a cron expression: what each is, its values, and the names of its first values."""
+
+
+@dataclass(frozen=True, slots=True)
+class Schedule:
+    """One schedule of a deployment.
+
+    Attributes:
+        parameters: those that replace the deployment's in the runs of this schedule.
+        slug: identifies the schedule on the Prefect server, where it may be paused. Empty until it has a deployment.
+    """
+
+    cron: str
+    timezone: str = "UTC"
+    parameters: Mapping[str, object] = field(default_factory=dict)
+    slug: str = ""
+
+
+def parse_schedules(text: str, file: str) -> dict[str, tuple[Schedule, ...]]:
+    """Read the section from the text of a policy file. Raises PolicyError if it is invalid."""
+    at = Key(file, SECTION)
+    return read_schedules(read_sections(text, at).get(SECTION), at)
+
+
+def read_schedules(body: object, at: Key) -> dict[str, tuple[Schedule, ...]]:
+    """Validate the section's value; return the schedules by deployment name, with none for one that is off."""
+    if body is None:
+        return {}
+    if not isinstance(body, dict):
+        raise at.error("must be a mapping of deployment names", "For example sweep/all: daily 21:30 UTC.")
+    return {str(name): _schedules(value, at / name) for name, value in body.items()}
+
+
+def every_hours(hours: int, minute: int = 0) -> str:
+    """Write the cron expression for every so many hours from midnight. `hours` must divide the day."""
+    return f"{minute} {'*' if hours == 1 else '0' if hours == 24 else f'*/{hours}'} * * *"
+
+
+def _schedules(value: object, at: Key) -> tuple[Schedule, ...]:
+    if value is False or value == "off":  # YAML reads an unquoted `off` as false
+        return ()
+    if not isinstance(value, list):
+        return (_schedule(value, at),)
+    found: list[Schedule] = []
+    for index, item in enumerate(value):
+        if (schedule := _schedule(item, at / index)) in found:
+            raise (at / index).error("the list has this schedule twice", "Keep one of them.")
+        found.append(schedule)
+    return tuple(found)
+
+
+def _schedule(value: object, at: Key) -> Schedule:
+    if isinstance(value, dict):
+        given = at.mapping(value, KEYS)
+        if not isinstance(cron := given.get("cron"), str):
+            raise (at / "cron").error("must be a cron expression", 'For example "30 2 * * *".')
+        zone = _zone(given.get("timezone", "UTC"), at / "timezone")
+        return Schedule(_cron(cron.split(), at / "cron"), zone, _parameters(given.get("parameters"), at / "parameters"))
+    words = value.split() if isinstance(value, str) else []
+    if match := _DAILY.fullmatch(" ".join(words)):
+        if not match[3]:
+            raise at.error(f"{value!r} has no time zone", f"Write `{match[0]} UTC`, or name a zone: Asia/Shanghai.")
+        return Schedule(f"{int(match[2])} {int(match[1])} * * *", _zone(match[3], at))
+    if match := _EVERY.fullmatch(" ".join(words)):
+        return Schedule(_every(int(match[1]), match[2], at))
+    if len(words) not in (len(_FIELDS), len(_FIELDS) + 1) or words[0].isalpha():
+        raise at.error(f"{value!r} is not a schedule", _FORMS)
+    if len(words) > len(_FIELDS) and words[-1][0].isalpha():
+        return Schedule(_cron(words[:-1], at), _zone(words[-1], at))
+    return Schedule(_cron(words, at))
+
+
+def _every(count: int, unit: str, at: Key) -> str:
+    if unit.startswith("h"):
+        if count == 0 or 24 % count:
+            raise at.error(f"{count} hours do not divide a day", "Use 1, 2, 3, 4, 6, 8, 12 or 24 hours.")
+        return every_hours(count)
+    if count == 0 or 60 % count:
+        raise at.error(f"{count} minutes do not divide an hour", "Use 1, 2, 3, 4, 5, 6, 10, 12, 15, 20 or 30 minutes.")
+    return f"{'*' if count == 1 else '0' if count == 60 else f'*/{count}'} * * * *"
+
+
+def _cron(words: list[str], at: Key) -> str:
+    """Require five standard fields that match at least one date."""
+    text = " ".join(words)
+    if len(words) != len(_FIELDS):
+        hint = f"A cron expression has five: {', '.join(noun for noun, _, _ in _FIELDS)}."
+        raise at.error(f"{text!r} has {len(words)} fields", hint)
+    matched = []
+    for word, (noun, values, names) in zip(words, _FIELDS, strict=True):
+        parts = [_expand(part, values, names) for part in word.lower().split(",")]
+        if not all(parts) or (len(parts) > 1 and "*" in word.split(",")):
+            hint = f"Write *, a number from {values[0]} to {values[-1]}, an ascending range a-b, a step */n, or a list."
+            raise at.error(f"{word!r} in {text!r} is not a valid {noun}", hint)
+        matched.append({value for part in parts for value in part})
+    days, months = matched[2:4]
+    if min(days) > max(_MONTH_DAYS[month - 1] for month in months):
+        raise at.error(f"{text!r} names a day that does not exist", "Correct the day or the month.")
+    return text
+
+
+def _expand(part: str, values: range, names: tuple[str, ...]) -> range:
+    """Return the values that one element of a field matches; none if it is invalid."""
+    if (match := _PART.fullmatch(part)) is None:
+        return range(0)
+    numbers = dict(zip(names, values, strict=False))
+    first, last = (int(word) if word and word.isdigit() else numbers.get(word, -1) for word in match.group(1, 2))
+    step = int(match[3] or 1)
+    if match[1] is None:
+        first, last = values[0], values[-1]
+    elif match[2] is None and match[3] is None:
+        last = first
+    elif first >= last:  # also `5/10` and `5-5`, which implementations of cron read in different ways
+        return range(0)
+    is_valid = first in values and last in values and 0 < step <= values[-1]
+    return range(first, last + 1, step) if is_valid else range(0)
+
+
+def _zone(value: object, at: Key) -> str:
+    try:
+        # The files `localtime`, `posix/…` and `right/…` exist only on some machines.
+        if isinstance(value, str) and value[:1].isupper():
+            return ZoneInfo(value).key
+    except (ZoneInfoNotFoundError, ValueError, OSError):
+        pass
+    zones = {name.lower(): zone for zone in sorted(available_timezones() - {"localtime"}) for name in _names(zone)}
+    close = difflib.get_close_matches(str(value).lower(), zones, n=1, cutoff=0.8)
+    hint = f"Did you mean {zones[close[0]]!r}?" if close else "Write an IANA name, for example UTC or Asia/Shanghai."
+    raise at.error(f"{value!r} is not a time zone", hint)
+
+
+def _names(zone: str) -> tuple[str, ...]:
+    return (zone,) if zone.startswith("Etc/") else (zone, zone.rpartition("/")[2])
+
+
+def _parameters(value: object, at: Key) -> dict[str, object]:
+    if value is None:
+        return {}
+    if not isinstance(value, dict) or not all(isinstance(one, str | int | None) for one in value.values()):
+        raise at.error("must map the flow's parameters to text, whole numbers or true and false", "Quote a time.")
+    return {str(name): one for name, one in value.items()}
