@@ -17,7 +17,7 @@ from tiering import errors
 
 if TYPE_CHECKING:
     from tiering.model import Dataset, Policies
-    from tiering.policy.lint import Finding
+    from tiering.policy.lint import Check, Finding
     from tiering.stores.opening import Stores
 
 _open: ContextVar[Stores | None] = ContextVar("stores", default=None)
@@ -34,8 +34,10 @@ def load_policies(file: Path) -> Policies:
     return _parse(read_policies(file), str(file))
 
 
-def lint_policies(file: Path) -> list[Finding]:
+def lint_policies(file: Path, *more: Check) -> list[Finding]:
     """Return what `tiering policies lint` and `tiering doctor` report about a policy file.
+
+    `more` are the checks that need a feature's code or read other files.
 
     Raises:
         PolicyError: the file is unreadable or invalid.
@@ -44,7 +46,7 @@ def lint_policies(file: Path) -> list[Finding]:
     from tiering.settings import read_policies
 
     text = read_policies(file)
-    return lint(PolicyFile(str(file), text, _parse(text, str(file))))
+    return lint(PolicyFile(str(file), text, _parse(text, str(file))), more)
 
 
 @functools.lru_cache(maxsize=4)

@@ -86,8 +86,9 @@ def parts(values: dict[str, str], table: str, size_bytes: int, program: str, env
     import uuid
 
     from tests.bench.world import YEAR, opened
+    from tiering.lifecycle.checkpoints.plan import unsigned_columns
+    from tiering.lifecycle.checkpoints.suite_files import load_suite
     from tiering.lifecycle.plan.columns import plan_columns
-    from tiering.policy.suites import unsigned_columns
     from tiering.stores.postgres.connection import identifier
     from tiering.stores.postgres.fingerprint import hash_sums
     from tiering.stores.postgres.partitions import described_columns
@@ -105,7 +106,7 @@ def parts(values: dict[str, str], table: str, size_bytes: int, program: str, env
         for name, part in {
             "COPY": lambda: run_program(copy, environment, "."),
             "hashing": lambda: hash_sums(
-                connection, identifier(table), columns, dataset.key, unsigned_columns(dataset)
+                connection, identifier(table), columns, dataset.key, unsigned_columns(load_suite(dataset), columns)
             ),
             "disk": lambda: file.write(data),
             "upload": lambda: stores.objects.put_new(key, file, size_bytes, sha256),

@@ -20,10 +20,11 @@ from psycopg2 import sql
 from psycopg2.extensions import connection as Connection
 
 from tiering import errors
+from tiering.lifecycle.checkpoints.plan import unsigned_columns
+from tiering.lifecycle.checkpoints.suite_files import load_suite
 from tiering.lifecycle.work import Work, both, compared_columns, fingerprint_of, made_at, verify_copy
 from tiering.model import Column, Fingerprint, Span, State, StorageClass, Tier, Unit
 from tiering.policy.spans import due
-from tiering.policy.suites import unsigned_columns
 from tiering.stores.lake.compact import change_files
 from tiering.stores.lake.file import LakeFile
 from tiering.stores.ledger.records import MoveRecord, UnitRecord, fingerprint_from_json
@@ -147,15 +148,23 @@ def verify_object(work: Work, relation: sql.Composable, columns: tuple[Column, .
 
     def hash_source() -> Fingerprint:
         with work.stores.warm.transaction("fingerprint", subject, read_only=True) as connection:
-            return pghash.hash_sums(connection, relation, compared, work.dataset.key, unsigned_columns(work.dataset))
+            return pghash.hash_sums(connection, relation, compared, work.dataset.key, _unsigned(work, compared))
 
     whole: Fingerprint
     source, whole = both(hash_source, read_back)
     copied = pghash.without_counts(whole)
-    if source != copied:  # a real difference, or negative values in a forced move; the full fingerprint decides
+    if source != copied:  # a real difference, or negative values under an earlier suite; the full fingerprint decides
         source, copied = fingerprint_of(work.stores.warm, relation, work.dataset, columns, subject), whole
     verify_copy(subject, source, copied, work.record.bytes_after)
     return whole
+
+
+def _unsigned(work: Work, columns: Iterable[Column]) -> frozenset[str]:
+    """Return the columns in which the checkpoint has ruled out negative values. They are cheaper to hash."""
+    with suppress(errors.PolicyError):  # the suite was broken after the check; this only costs time
+        if not work.record.forced_because:
+            return unsigned_columns(load_suite(work.dataset), columns)
+    return frozenset()
 
 
 def written_unit(work: Work) -> UnitRecord:

@@ -22,6 +22,7 @@ from types import ModuleType
 from tiering import errors
 from tiering.lifecycle import archive, checkpoints, columns, expire, files, marks
 from tiering.lifecycle.checkpoints import CheckpointReport, results
+from tiering.lifecycle.checkpoints.suite_files import require_runnable
 from tiering.lifecycle.documents import collections as documents
 from tiering.lifecycle.documents import hot_to_warm as document_hot_to_warm
 from tiering.lifecycle.documents import merge as document_merge
@@ -235,6 +236,8 @@ def _check(work: Work) -> StepResult:
     checkpoints.prepare()  # takes seconds, once per process; not counted as this unit's time
     began = time.perf_counter()
     try:
+        if not record.forced_because:
+            _require_suite(work)
         report: CheckpointReport = _retry_conflicts(EFFECTS[work.dataset.form, record.transition].check, work)
     except errors.IncompatibleColumns as exc:
         return StepResult(_quarantine(work, str(exc), record.state))
@@ -243,6 +246,8 @@ def _check(work: Work) -> StepResult:
     shown = _without_samples(report) if work.dataset.subject else report
     if not report.passed and not record.forced_because:
         return StepResult(_quarantine(work, report.problem, record.state, report=report), seconds, shown)
+    for warning in report.warnings:
+        log.warning("checkpoint move=%s warning=%s", record, warning)
     counted = dict(report.metrics).get("row_count")
     with work.stores.warm.transaction("advance", str(record)) as connection:
         record = work.advance(
@@ -258,6 +263,13 @@ def _check(work: Work) -> StepResult:
 
 def _without_samples(report: CheckpointReport) -> CheckpointReport:
     return replace(report, failures=tuple(replace(one, samples=()) for one in report.failures), validation=None)
+
+
+def _require_suite(work: Work) -> None:
+    """Raise PolicyError if the dataset's suite cannot run. That is no reason to seal or quarantine a unit."""
+    is_warm = work.dataset.form is Form.TABLE and work.record.transition is Transition.WARM_TO_COLD
+    found, server = (work.stored_columns(), work.stores.warm) if is_warm else (work.columns(), work.stores.hot)
+    require_runnable(work.dataset, found, server)
 
 
 def _advance(work: Work, step: Step) -> StepResult:
@@ -281,6 +293,8 @@ def _advance(work: Work, step: Step) -> StepResult:
         _retire_earlier_sources(work)
     began = time.perf_counter()
     try:
+        if step is Step.SEAL and record.transition in CHECKED:
+            _require_suite(work)
         done: MoveRecord = _retry_conflicts(getattr(EFFECTS[work.dataset.form, record.transition], step), work)
     except errors.IncompatibleColumns as exc:
         # After its release, the move resumes from the last state in which its rows were untouched.

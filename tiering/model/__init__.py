@@ -234,7 +234,7 @@ class Dataset:
         key: the columns that identify a row, including the time column.
         unit: length of a unit: whole hours, one day, n days, one month or whole years.
         fingerprint: columns compared between copies; empty means every column.
-        suite: name of its checkpoint suite (policy/suites.py).
+        suite, suite_file: its expectation suite as the policy names it, and the file's path unless it is shipped.
         sort: order of the rows in a lake file; empty means the key.
         state: "moves" if it moves by age; "state" for current-state tables, which are only backed up;
             "declared" if it is known but left alone.
@@ -271,6 +271,7 @@ class Dataset:
     cold_rows: ColdRows = ColdRows.OMIT
     time_format: TimeFormat = TimeFormat.DATE
     time_zone: str = ""
+    suite_file: str = ""
 
     @property
     def form(self) -> Form:

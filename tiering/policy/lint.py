@@ -49,9 +49,9 @@ class PolicyFile:
 Check = Callable[[PolicyFile], Iterable[Finding]]
 
 
-def lint(policy: PolicyFile) -> list[Finding]:
+def lint(policy: PolicyFile, more: Iterable[Check] = ()) -> list[Finding]:
     """Run every check, and return the problems before the warnings."""
-    found = [finding for check in CHECKS for finding in check(policy)]
+    found = [finding for check in (*CHECKS, *more) for finding in check(policy)]
     return sorted(found, key=lambda finding: finding.severity is not Severity.PROBLEM)
 
 

@@ -33,7 +33,7 @@ from tiering.policy import backups, recovery, regions, scaling, schedules, usage
 from tiering.policy.classes import check_stages, read_ages, read_classes
 from tiering.policy.reader import Key, read_yaml
 from tiering.policy.spans import never_longer, unit_problem
-from tiering.policy.suites import SUITES
+from tiering.policy.suites import read_suite_key
 
 STORES = ("postgresql", "mongodb", "s3")
 STATES = ("moves", "state", "declared")
@@ -118,6 +118,7 @@ def _dataset(name: object, body: object, classes: dict[str, Policy], at: Key) ->
     policy = classes[(at / "class").one_of(fields["class"], classes, "data class")]
     policy = replace(policy, **read_ages(fields.get("overrides") or {}, at / "overrides"))  # type: ignore[arg-type]
     check_stages(policy, at / "overrides")
+    suite, suite_file = read_suite_key(fields.get("suite", "default"), at / "suite")
     dataset = Dataset(
         name=name,
         policy=policy,
@@ -129,7 +130,8 @@ def _dataset(name: object, body: object, classes: dict[str, Policy], at: Key) ->
         key=_columns(fields["key"], at / "key"),
         unit=_unit(fields["unit"], at / "unit"),
         fingerprint=_columns(fields.get("fingerprint") or [], at / "fingerprint"),
-        suite=(at / "suite").one_of(fields.get("suite", "default"), SUITES, "suite"),
+        suite=suite,
+        suite_file=suite_file,
         sort=_columns(fields.get("sort") or [], at / "sort"),
         state=(at / "state").one_of(fields.get("state", "moves"), STATES, "state"),
         fields=_fields(fields.get("fields") or {}, at / "fields"),
@@ -327,4 +329,5 @@ def _meaning(dataset: Dataset) -> dict[str, Any]:
     names = [one.name for one in fields_of(Dataset)]
     later = fields_of(Dataset)[names.index("wait_for_backup") + 1 :]
     unset = {one.name for one in later if getattr(dataset, one.name) == one.default}
+    unset.add("suite_file")  # differs between copies of one policy file; `suite` has the path as written
     return {name: value for name, value in asdict(dataset).items() if name not in unset}

@@ -1,139 +1,237 @@
-"""Checkpoint suites: the data quality rules that a unit's rows must satisfy before the unit moves.
+"""Expectation suites: parse the JSON that Great Expectations writes, and add the expectations of every dataset.
 
-Rules are plain values; lifecycle/checkpoints.py evaluates them in SQL and lifecycle/validate.py in Arrow. A NULL
-violates only `not_null`, because the table's schema decides which columns are nullable.
+The parser checks the structure of a suite. Only Great Expectations knows which types and arguments exist, and
+lifecycle/checkpoints/suite_files.py asks it.
 """
 
 from __future__ import annotations
 
-from dataclasses import dataclass
-from enum import StrEnum
+import json
+import posixpath
+import re
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from typing import Any
 
+from tiering.errors import PolicyError
 from tiering.model import Dataset, Unit
+from tiering.policy.reader import Key
+
+SHIPPED = (
+    *("default", "market_bars", "technical_indicators", "financial_statements", "user_activity", "audit_log"),
+    *("news", "social_posts", "social_sentiment"),
+    *("analysis_sessions", "analysis_results", "research_reports", "trading_signals"),
+)
+"""The suites in deployments/suites/, which a policy names without a path."""
+
+ROW_COUNT, KEY_NOT_NULL, INSIDE_UNIT, KEY_UNIQUE = "row_count", "key_not_null", "inside_unit", "key_unique"
+"""The rules that every dataset has."""
+
+SEVERITIES = ("critical", "warning", "info")
+EXPECTATIONS_MAX = 2000
+SIZE_BYTES_MAX = 1 << 20
+
+_DEPTH_MAX = 20
+_KEYS = (
+    *("type", "kwargs", "meta", "notes", "description", "severity"),
+    *("expectation_type", "id", "ge_cloud_id", "rendered_content", "expectation_context", "success_on_last_run"),
+)
+_NO_EFFECT = ("result_format", "catch_exceptions", "include_config", "batch_id")
+_COLUMN_LISTS = ("expect_compound_", "expect_multicolumn_", "expect_select_column_")
+_WORD_BOUNDARY = re.compile(r"(?<=[a-z])(?=[A-Z])|(?<=[A-Z])(?=[A-Z][a-z])")
+_UNSTORABLE = re.compile(r"[\x00\ud800-\udfff]")
+_FORMAT_HINT = "Save a suite with `json.dump(suite.to_json_dict(), file)`, or see docs/guides/checkpoints.md."
 
 
-class Must(StrEnum):
-    """The condition that a rule puts on its columns. NaN and ±infinity are not positive, non-negative or finite.
-
-    BETWEEN: the first column is at most the second, and the others lie between the two.
-    SHARE: in [0, 1]. SCORE: in [-1, 1].
-    """
-
-    POSITIVE = "positive"
-    NON_NEGATIVE = "non_negative"
-    FINITE = "finite"
-    SHARE = "share"
-    SCORE = "score"
-    BETWEEN = "between"
-    NOT_NULL = "not_null"
-    NOT_EMPTY = "not_empty"
-    INSIDE_UNIT = "inside_unit"
-    UNIQUE = "unique"
-    ROW_COUNT = "row_count"
-
-
-@dataclass(frozen=True, slots=True)
-class Rule:
-    """One expectation.
-
-    A rule covers several columns because Great Expectations takes about 3 ms per expectation. The sample rows of a
-    failure show which column caused it.
+@dataclass(frozen=True, slots=True, eq=False)
+class Expectation:
+    """One expectation of a suite.
 
     Attributes:
-        name: the name in reports, unique within a dataset.
-        columns: empty for ROW_COUNT.
-        description: the rule as a sentence.
+        type, kwargs, severity: as in Great Expectations.
+        rule: its name in messages. Expectations with the same `meta.rule` and severity are reported together.
+        annotations: `meta`, `notes` and `description`, as far as the file has them.
     """
 
+    type: str
+    kwargs: Mapping[str, Any]
+    rule: str
+    severity: str = "critical"
+    annotations: Mapping[str, Any] = field(default_factory=dict)
+
+    @property
+    def columns(self) -> tuple[str, ...]:
+        """The columns whose values or existence it tests."""
+        named = [self.kwargs.get(name) for name in ("column", "column_A", "column_B")]
+        listed = self.kwargs.get("column_list") if self.type.startswith(_COLUMN_LISTS) else None
+        return tuple(name for name in (listed if isinstance(listed, list) else named) if isinstance(name, str))
+
+    @property
+    def own_words(self) -> str:
+        """The description that the suite gives it, if any."""
+        return str(self.annotations.get("meta", {}).get("description") or self.annotations.get("description") or "")
+
+    @property
+    def description(self) -> str:
+        """What it expects: the suite's own words, or else its arguments."""
+        arguments = {name: value for name, value in self.kwargs.items() if not name.startswith("column")}
+        listed = ", ".join(f"{name}={json.dumps(value, ensure_ascii=False)}" for name, value in arguments.items())
+        return (self.own_words or listed or self.type.replace("_", " "))[:200]
+
+    @property
+    def is_critical(self) -> bool:
+        """Whether a unit that fails it is quarantined."""
+        return self.severity == "critical"
+
+    @property
+    def describes_whole_unit(self) -> bool:
+        """Whether it tests a row count or a column's statistic, which a part of a unit need not satisfy."""
+        per_row = ("expect_column_value", "expect_column_pair", "expect_column_to_exist", "expect_column_type")
+        return self.type.startswith(("expect_table_row_count", "expect_column_")) and not self.type.startswith(per_row)
+
+    def to_json(self) -> dict[str, Any]:
+        """Return the JSON of an `ExpectationConfiguration`."""
+        config = {"type": self.type, "kwargs": dict(self.kwargs), "meta": {}, "severity": self.severity}
+        return config | dict(self.annotations)
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class Suite:
+    """The content of a suite file."""
+
     name: str
-    must: Must
-    columns: tuple[str, ...]
-    description: str
+    expectations: tuple[Expectation, ...]
 
 
-def _not_empty(*columns: str) -> Rule:
-    return Rule("names_not_empty", Must.NOT_EMPTY, columns, f"no empty string in {', '.join(columns)}")
+def read_suite_key(value: object, at: Key) -> tuple[str, str]:
+    """Read a dataset's `suite` key. Return it and, unless the suite is shipped, the path of its file."""
+    if isinstance(value, str) and ("/" in value or value.lower().endswith(".json")) and "\x00" not in value:
+        return value, posixpath.join(posixpath.dirname(at.file), value)
+    try:
+        return at.one_of(value, SHIPPED, "suite"), ""
+    except PolicyError as exc:
+        raise at.error(exc.cause, f"{exc.hint} For a suite of your own, write the path of its .json file.") from None
 
 
-_SENTIMENT = Rule("sentiment_in_range", Must.SCORE, ("sentiment_score",), "sentiment_score lies in [-1, 1]")
-SUITES: dict[str, tuple[Rule, ...]] = {
-    "default": (),
-    "market_bars": (
-        Rule(
-            "prices_positive", Must.POSITIVE, ("open", "high", "low", "close"),
-            "open, high, low and close are above zero and finite",
-        ),
-        Rule(
-            "low_open_close_high", Must.BETWEEN, ("low", "high", "open", "close"),
-            "low ≤ high, and open and close lie between them",
-        ),
-        Rule(
-            "volume_non_negative", Must.NON_NEGATIVE, ("volume", "amount"),
-            "volume and amount are zero or more, and finite",
-        ),
-        _not_empty("symbol", "market", "timeframe"),
-    ),
-    # An indicator's value is NaN until its window is full, so the value is not validated.
-    "technical_indicators": (_not_empty("symbol", "indicator", "timeframe"),),
-    "financial_statements": (
-        Rule(
-            "amounts_finite", Must.FINITE, ("revenue", "net_income", "total_equity"),
-            "revenue, net income and equity are neither NaN nor infinite; a loss may be negative",
-        ),
-        Rule("assets_non_negative", Must.NON_NEGATIVE, ("total_assets",), "total assets are zero or more"),
-        _not_empty("symbol", "report_type"),
-    ),
-    "user_activity": (_not_empty("user_id", "action"),),
-    "audit_log": (
-        _not_empty("actor", "action_type", "action"),
-        Rule("duration_non_negative", Must.NON_NEGATIVE, ("duration_ms",), "duration_ms is zero or more"),
-    ),
-    # In documents, only declared fields are validated, and only their values of the declared type.
-    "news": (_SENTIMENT, Rule("title_not_empty", Must.NOT_EMPTY, ("title",), "an article has a title")),
-    "social_posts": (
-        _SENTIMENT,
-        _not_empty("platform", "message_id"),
-        Rule("likes_non_negative", Must.NON_NEGATIVE, ("likes",), "likes are zero or more"),
-    ),
-    "social_sentiment": (
-        Rule("score_in_range", Must.SCORE, ("score",), "a score lies in [-1, 1]"),
-        Rule("posts_non_negative", Must.NON_NEGATIVE, ("post_count",), "post_count is zero or more"),
-        _not_empty("symbol", "platform"),
-    ),
-    "analysis_sessions": (
-        _not_empty("session_id", "status"),
-        Rule("progress_non_negative", Must.NON_NEGATIVE, ("progress",), "progress is zero or more"),
-    ),
-    "analysis_results": (
-        Rule("confidence_in_range", Must.SHARE, ("confidence",), "confidence lies in [0, 1]"),
-        Rule("target_positive", Must.POSITIVE, ("target_price",), "a target price is above zero and finite"),
-        _not_empty("analysis_id", "action"),
-    ),
-    "research_reports": (_not_empty("report_id", "title"),),
-    "trading_signals": (
-        Rule("strength_in_range", Must.SHARE, ("strength",), "strength lies in [0, 1]"),
-        _not_empty("symbol", "action"),
-    ),
-}  # fmt: skip
-"""The rules of each suite. `rules_of` adds those that apply to every dataset."""
+def parse_suite(text: str, file: str) -> Suite:
+    """Parse a suite file of Great Expectations 1.x or 0.18. `file` is used only in error messages.
+
+    Raises:
+        PolicyError: the text is not JSON or not a suite.
+    """
+    at = Key(file)
+    document = _load(text, at)
+    if not isinstance(document, dict) or not isinstance(listed := document.get("expectations"), list):
+        raise at.error("not an expectation suite: it has no list `expectations`", _FORMAT_HINT)
+    if len(listed) > EXPECTATIONS_MAX:
+        raise at.error(f"{len(listed):,} expectations; the limit is {EXPECTATIONS_MAX:,}")
+    parameters = document.get("suite_parameters") or document.get("evaluation_parameters") or {}
+    if not isinstance(parameters, dict):
+        raise (at / "suite_parameters").error("must be a mapping of names to values")
+    found = [_expectation(body, parameters, at / "expectations" / index) for index, body in enumerate(listed)]
+    name = document.get("name") or document.get("expectation_suite_name") or posixpath.basename(file)
+    return Suite(str(name), tuple(_with_distinct_rules(found)))
 
 
-def rules_of(dataset: Dataset) -> tuple[Rule, ...]:
-    """Return all rules of a dataset: the common ones, then those of its suite."""
-    key = ", ".join(dataset.key)
-    return (
-        Rule("row_count", Must.ROW_COUNT, (), "there are rows, and not far fewer than in the previous unit"),
-        Rule("key_not_null", Must.NOT_NULL, dataset.key, f"no part of the key ({key}) is NULL"),
-        Rule("inside_unit", Must.INSIDE_UNIT, (dataset.time_column,), f"{dataset.time_column} lies inside the unit"),
-        Rule("key_unique", Must.UNIQUE, dataset.key, f"no two rows share a key ({key})"),
-        *SUITES[dataset.suite or "default"],
+def _load(text: str, at: Key) -> object:
+    def mapping(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
+        found: dict[str, Any] = {}
+        for key, value in pairs:
+            if key in found:
+                raise at.error(f"duplicate key {key!r}", "Keep one of them.")
+            found[key] = value
+        return found
+
+    try:
+        document = json.loads(text, object_pairs_hook=mapping)
+    except json.JSONDecodeError as exc:
+        raise at.error(f"not JSON in line {exc.lineno}, column {exc.colno}: {exc.msg}", _FORMAT_HINT) from None
+    except (ValueError, RecursionError):
+        raise at.error("a number is too long, or values are nested too deep") from None
+    _check_values(document, at, 0)
+    return document
+
+
+def _check_values(value: object, at: Key, depth: int) -> None:
+    if depth > _DEPTH_MAX:
+        raise at.error("values are nested too deep")
+    if isinstance(value, str) and _UNSTORABLE.search(value):
+        raise at.error(f"{value[:80]!r} contains NUL or an unpaired surrogate, which PostgreSQL cannot store")
+    if isinstance(value, dict | list):
+        for item in (*value, *value.values()) if isinstance(value, dict) else value:
+            _check_values(item, at, depth + 1)
+
+
+def _expectation(value: object, parameters: Mapping[str, Any], at: Key) -> Expectation:
+    if not isinstance(value, dict):
+        raise at.error("an expectation must be a mapping with `type` and `kwargs`", _FORMAT_HINT)
+    body = at.mapping(value, _KEYS)
+    name = body.get("type") or body.get("expectation_type")
+    if not isinstance(name, str):
+        raise (at / "type").error("missing", "For example expect_column_values_to_not_be_null.")
+    given, meta = body.get("kwargs") or {}, body.get("meta") or {}
+    if not isinstance(given, dict) or not isinstance(meta, dict):
+        raise at.error("`kwargs` and `meta` must be mappings")
+    kwargs = {key: _substituted(one, parameters, at / "kwargs" / key) for key, one in given.items()}
+    kwargs = {key: one for key, one in kwargs.items() if key not in _NO_EFFECT}
+    severity = kwargs.pop("severity", None) or body.get("severity") or "critical"
+    texts = {key: body[key] for key in ("notes", "description") if body.get(key)}
+    if not isinstance(texts.get("description", ""), str):
+        raise (at / "description").error("must be a string")
+    return Expectation(
+        type=_WORD_BOUNDARY.sub("_", name).lower(),
+        kwargs=kwargs,
+        rule=meta["rule"] if isinstance(meta.get("rule"), str) else "",
+        severity=(at / "severity").one_of(str(severity).lower(), SEVERITIES, "severity"),
+        annotations={"meta": meta, **texts},
     )
 
 
-def unsigned_columns(dataset: Dataset) -> frozenset[str]:
-    """Return the columns that cannot be negative in a unit that has passed its checkpoint."""
-    rules = (rule for rule in rules_of(dataset) if rule.must in (Must.POSITIVE, Must.NON_NEGATIVE, Must.SHARE))
-    return frozenset(name for rule in rules for name in rule.columns)
+def _substituted(value: object, parameters: Mapping[str, Any], at: Key) -> object:
+    """Replace a suite parameter by its value."""
+    if not isinstance(value, dict) or "$PARAMETER" not in value:
+        return value
+    if not isinstance(name := value["$PARAMETER"], str) or name not in parameters:
+        raise at.error(f"the suite parameter {name!r} has no value", "Add it to `suite_parameters` in this file.")
+    return parameters[name]
+
+
+def _with_distinct_rules(expectations: Sequence[Expectation]) -> Iterator[Expectation]:
+    """Name the unnamed expectations, and number the names that different rules would share."""
+    taken = {ROW_COUNT, KEY_NOT_NULL, INSIDE_UNIT, KEY_UNIQUE}
+    names: dict[object, str] = {}
+    for position, one in enumerate(expectations, start=1):
+        group = (one.rule, one.severity) if one.rule else position
+        if group not in names:
+            name = one.rule or (f"{one.type}({', '.join(one.columns)})" if one.columns else one.type)
+            while name in taken:
+                name = f"{name} #{position}"
+            names[group] = name
+            taken.add(name)
+        yield replace(one, rule=names[group])
+
+
+def common_expectations(dataset: Dataset, unit: Unit, row_count_before: int | None) -> list[Expectation]:
+    """Return the expectations that every unit must meet, whatever its dataset's suite is."""
+
+    def expect(name: str, rule: str, description: str, **kwargs: object) -> Expectation:
+        return Expectation(
+            f"expect_{name}", kwargs, rule, annotations={"meta": {"rule": rule, "description": description}}
+        )
+
+    key, time, floor = dataset.key, dataset.time_column, row_count_floor(unit, row_count_before)
+    has_rows = f"there are rows, and not far fewer than in the previous unit: at least {floor}"
+    not_null = f"no part of the key ({', '.join(key)}) is NULL"
+    distinct = f"no two rows share a key ({', '.join(key)})"
+    inside = {"min_value": unit.begin.isoformat(), "max_value": unit.end.isoformat(), "strict_max": True}
+    return [
+        expect("table_row_count_to_be_between", ROW_COUNT, has_rows, min_value=floor),
+        *(expect("column_values_to_not_be_null", KEY_NOT_NULL, not_null, column=name) for name in key),
+        expect("column_values_to_be_between", INSIDE_UNIT, f"{time} lies inside the unit", column=time, **inside),
+        expect("compound_columns_to_be_unique", KEY_UNIQUE, distinct, column_list=list(key))
+        if len(key) > 1
+        else expect("column_values_to_be_unique", KEY_UNIQUE, distinct, column=key[0]),
+    ]
 
 
 COMPARED_ROWS_MIN = 100

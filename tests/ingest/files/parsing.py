@@ -7,12 +7,13 @@ from decimal import Decimal
 from pathlib import Path
 from typing import Any
 
+from tests.builders import dataset
 from tiering.ingest.files.api import prepare_all
 from tiering.ingest.files.plan.columns import ColumnOptions
 from tiering.ingest.files.plan.values import Notation, Problems, parse_notation
 from tiering.ingest.files.plan.zones import require_zone
 from tiering.ingest.files.reading import Target
-from tiering.policy.suites import SUITES
+from tiering.lifecycle.checkpoints.suite_files import load_suite
 
 PRICES = ("open", "high", "low", "close")
 TARGET = Target(
@@ -26,7 +27,7 @@ TARGET = Target(
         ("amount", "numeric(18,2)", False),
         ("source", "text", True),
     ),
-    SUITES["market_bars"],
+    load_suite(dataset()).expectations,
 )
 
 

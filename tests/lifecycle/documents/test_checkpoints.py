@@ -9,41 +9,44 @@ import pyarrow as pa
 import pytest
 from psycopg2 import sql
 
-from tests.builders import unit
+from tests.builders import dataset, unit
 from tests.lifecycle.documents.document_world import open_documents
 from tests.lifecycle.world import days_ago
 from tiering.lifecycle import api as lifecycle
-from tiering.lifecycle.checkpoints import _number_violation
-from tiering.lifecycle.validate import count_violations
-from tiering.model import State, Transition
-from tiering.policy.suites import Must, Rule
+from tiering.lifecycle.checkpoints import run_checkpoint
+from tiering.lifecycle.checkpoints.in_arrow import unexpected_rows
+from tiering.lifecycle.checkpoints.plan import compile_expectation
+from tiering.lifecycle.checkpoints.suite_files import load_suite
+from tiering.model import Column, Kind, State, Transition
 from tiering.settings import Settings
 
 VALUES = (-math.inf, -1.5, -1.0, -0.5, -0.0, 0.0, 0.5, 1.0, 1.0000001, math.inf, math.nan, None)
 BROKEN = {
-    Must.SHARE: {-math.inf, -1.5, -1.0, -0.5, 1.0000001, math.inf, "nan"},
-    Must.SCORE: {-math.inf, -1.5, 1.0000001, math.inf, "nan"},
-    Must.FINITE: {-math.inf, math.inf, "nan"},
-    Must.POSITIVE: {-math.inf, -1.5, -1.0, -0.5, -0.0, 0.0, math.inf, "nan"},
-    Must.NON_NEGATIVE: {-math.inf, -1.5, -1.0, -0.5, math.inf, "nan"},
+    ("trading_signals", "strength"): {-math.inf, -1.5, -1.0, -0.5, 1.0000001, math.inf, "nan"},
+    ("news", "sentiment_score"): {-math.inf, -1.5, 1.0000001, math.inf, "nan"},
+    ("financial_statements", "revenue"): {-math.inf, math.inf, "nan"},
+    ("analysis_results", "target_price"): {-math.inf, -1.5, -1.0, -0.5, -0.0, 0.0, math.inf, "nan"},
+    ("social_posts", "likes"): {-math.inf, -1.5, -1.0, -0.5, math.inf, "nan"},
 }
 
 
-@pytest.mark.parametrize("must", BROKEN)
-def test_sql_and_arrow_evaluate_numeric_rules_alike(settings: Settings, must: Must) -> None:
-    rule = Rule("numbers", must, ("c",), "as it must")
-    expected = [("nan" if value is not None and math.isnan(value) else value) in BROKEN[must] for value in VALUES]
-    batches = [pa.record_batch({"c": pa.array([value], pa.float64())}) for value in VALUES]
-    assert [bool(count_violations(rule, batch, unit("2024-01-05"))) for batch in batches] == expected
-    condition = _number_violation(must, sql.Identifier("c"), False)
-    assert condition is not None
-    with psycopg2.connect(settings.warm_pg_url.get_secret_value()) as connection, connection.cursor() as cursor:
-        statement = sql.SQL("SELECT coalesce({}, false) FROM (SELECT %s::double precision AS c) one").format(condition)
+@pytest.mark.parametrize(("suite", "name"), BROKEN)
+def test_sql_and_arrow_evaluate_shipped_numeric_rules_alike(settings: Settings, suite: str, name: str) -> None:
+    of, column = dataset(suite=suite), Column(name, "double precision", Kind.FLOAT8)
+    (expectation,) = [one for one in load_suite(of).expectations if one.columns == (name,)]
+    check = compile_expectation(expectation, {name: column})
+    assert check
+    expected = [("nan" if value and math.isnan(value) else value) in BROKEN[suite, name] for value in VALUES]
+    assert [unexpected_rows(check, [pa.array([value], pa.float64())]) is not None for value in VALUES] == expected
+    with psycopg2.connect(settings.warm_pg_url.get_secret_value()) as connection:
         found = []
         for value in VALUES:
-            cursor.execute(statement, (value,))
-            (is_broken,) = cursor.fetchone() or (None,)
-            found.append(is_broken)
+            rows = sql.SQL("(SELECT {}::float8 AS {}) one").format(sql.Literal(value), sql.Identifier(name))
+            report = run_checkpoint(connection, rows, of, unit("2024-01-05"), [column], None, True, "sealed")
+            assert report.validation
+            results = report.validation["results"]
+            (result,) = [one for one in results if one["expectation_config"]["kwargs"].get("column") == name]
+            found.append(not result["success"])
     connection.close()
     assert found == expected
 

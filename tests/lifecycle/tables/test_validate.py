@@ -14,7 +14,7 @@ from tests.builders import bars, dataset, unit
 from tests.lifecycle.world import World, days_ago, open_world
 from tiering import errors
 from tiering.lifecycle import api as lifecycle
-from tiering.lifecycle.checkpoints import run_checkpoint
+from tiering.lifecycle.checkpoints import CheckpointReport, run_checkpoint
 from tiering.lifecycle.plan.columns import plan_columns
 from tiering.lifecycle.plan.steps import Step
 from tiering.lifecycle.tables.warm_to_cold import Precheck
@@ -39,8 +39,8 @@ def connection(settings: Settings) -> Iterator[Connection]:
     opened.close()
 
 
-def validate(connection: Connection, of: Dataset) -> tuple[Precheck, bool]:
-    """Run the precheck over the table's rows, and also return whether they pass the SQL checkpoint."""
+def validate(connection: Connection, of: Dataset) -> tuple[CheckpointReport | None, bool]:
+    """Return the precheck's report if it passes the table's rows, and whether they pass the SQL checkpoint."""
     with connection.cursor() as cursor:
         cursor.execute("SELECT pg_my_temp_schema()::regnamespace::text")
         (schema,) = cursor.fetchone() or ("",)
@@ -48,7 +48,7 @@ def validate(connection: Connection, of: Dataset) -> tuple[Precheck, bool]:
     precheck = Precheck(of, FRIDAY, columns)
     for _ in precheck.passing(pgcopy.read_batches(connection, TABLE, columns, rows_per_batch=100)):
         pass
-    return precheck, run_checkpoint(connection, TABLE, of, FRIDAY, columns, None, True, "sealed").passed
+    return precheck.report(), run_checkpoint(connection, TABLE, of, FRIDAY, columns, None, True, "sealed").passed
 
 
 def fill(connection: Connection) -> None:
@@ -71,17 +71,15 @@ def fill(connection: Connection) -> None:
 def test_valid_bars_pass_the_precheck(connection: Connection, change: str) -> None:
     fill(connection)
     precheck, passed = validate(connection, dataset())
-    assert precheck.is_clean
     assert passed
-    assert precheck.row_count == 500
-    report = precheck.report()
-    assert report.passed
-    assert dict(report.metrics)["row_count"] == 500
+    assert precheck
+    assert precheck.passed
+    assert dict(precheck.metrics)["row_count"] == 500
     with connection.cursor() as cursor:
         cursor.execute(f"UPDATE validated SET {change} {ONE_BAR}")
     precheck, passed = validate(connection, dataset())
     assert passed
-    assert precheck.is_clean
+    assert precheck
 
 
 @pytest.mark.slow
@@ -115,7 +113,7 @@ def test_precheck_finds_one_bad_bar_among_500(connection: Connection, change: st
         cursor.execute(f"UPDATE validated SET {change} {ONE_BAR}")
     precheck, passed = validate(connection, dataset())
     assert not passed
-    assert not precheck.is_clean
+    assert not precheck
 
 
 AMOUNTS = "symbol text, report_type text, revenue {0}, net_income {0}, total_equity {0}, total_assets {0}, ts date"
@@ -140,7 +138,7 @@ def test_precheck_of_each_numeric_type(
     precheck, passed = validate(connection, of)
     assert passed == is_good
     # Decimals wider than 64 bits always go to the SQL checkpoint, even if they are valid.
-    assert precheck.is_clean == (is_good and kind not in ("numeric(30, 2)", "numeric"))
+    assert bool(precheck) == (is_good and kind not in ("numeric(30, 2)", "numeric"))
 
 
 @pytest.fixture

@@ -144,13 +144,14 @@ def policies_lint(
         tiering policies lint
         tiering policies lint deployments/policies.yaml
     """
+    from tiering.lifecycle.checkpoints.suite_files import lint_suites
     from tiering.policy.lint import Severity
     from tiering.settings import configured_policies, find_policies
 
     if file == DEFAULT_POLICIES:
         source = context.get_parameter_source("file")
         file = configured_policies() if source and source.name == "DEFAULT" else find_policies()
-    policies, findings = load_policies(file), lint_policies(file)
+    policies, findings = load_policies(file), lint_policies(file, lint_suites)
     problems = sum(finding.severity is Severity.PROBLEM for finding in findings)
     rows = [
         {

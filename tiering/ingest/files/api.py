@@ -9,7 +9,7 @@ Rows that are too old for the hot tier stay there until the next lifecycle run.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import closing
+from contextlib import closing, suppress
 from dataclasses import dataclass, fields, replace
 from datetime import UTC, datetime
 from pathlib import Path
@@ -29,10 +29,10 @@ from tiering.ingest.files.reading import TableReader, Target
 from tiering.ingest.files.sheet import abbreviate
 from tiering.ingest.files.staging import DryRun, has_late_rows, load_staged, make_units
 from tiering.ingest.files.validate import Summary, validate
+from tiering.lifecycle.checkpoints.suite_files import load_suite
 from tiering.lifecycle.survey import dataset_named
 from tiering.model import Dataset
 from tiering.policy.spans import unit_of
-from tiering.policy.suites import rules_of
 from tiering.stores.opening import Stores
 from tiering.stores.postgres import partitions as tables
 from tiering.stores.postgres.connection import identifier, mapped
@@ -97,7 +97,9 @@ def target_of(stores: Stores, dataset_name: str) -> Target:
     dataset = dataset_named(stores, dataset_name)
     with stores.hot.transaction("describe", dataset.name) as connection:
         described = tables.described_columns(connection, tables.hot_parent(dataset.name))
-    return Target(dataset.name, dataset.time_column, described, rules_of(dataset))
+    with suppress(errors.PolicyError):  # a broken suite stops moves, not loads
+        return Target(dataset.name, dataset.time_column, described, load_suite(dataset).expectations)
+    return Target(dataset.name, dataset.time_column, described)
 
 
 def prepare(

@@ -22,7 +22,7 @@ from tiering.ingest.files.plan.columns import Described, Input, Matched
 from tiering.ingest.files.plan.layout import Layout, is_comment
 from tiering.ingest.files.plan.names import ParseError
 from tiering.ingest.files.sheet import Batch, Sheet
-from tiering.policy.suites import Rule
+from tiering.policy.suites import Expectation
 
 LINE = "line_number"
 NEAR_CHANGE = 5 * 3_600 * clocks.SECOND
@@ -33,12 +33,12 @@ _HAS_DATE = r"^\W*(\d{4}[-/.年]\d{1,2}[-/.月]|\d{1,2}[-/.]\w{1,3}[-/.]\d{2,4}[
 
 @dataclass(frozen=True, slots=True)
 class Target:
-    """The destination of a load: a dataset's columns, and the quality rules of its checkpoints."""
+    """The destination of a load: a dataset's columns, and the expectations of its suite."""
 
     name: str
     time_column: str
     table: Described
-    rules: tuple[Rule, ...] = ()
+    expectations: tuple[Expectation, ...] = ()
 
     @property
     def required(self) -> set[str]:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -12,20 +12,13 @@ import pyarrow as pa
 from tiering.ingest.files.plan import values
 from tiering.ingest.files.reading import LINE, TableReader
 from tiering.ingest.files.sheet import bad_rows
+from tiering.lifecycle.checkpoints.in_arrow import unexpected_rows, union
+from tiering.lifecycle.checkpoints.plan import Check, compile_expectation
+from tiering.model import Column, Kind
 from tiering.model.text import plural
-from tiering.policy.suites import Must, Rule
 
 PREVIEW_ROWS = 5
 LINES_SHOWN = 5
-
-_VIOLATES: dict[Must, Callable[[Any], Any]] = {
-    Must.POSITIVE: lambda one: one <= 0,
-    Must.NON_NEGATIVE: lambda one: one < 0,
-    Must.FINITE: np.isinf,
-    Must.SHARE: lambda one: (one < 0) | (one > 1),
-    Must.SCORE: lambda one: (one < -1) | (one > 1),
-}
-"""The rules that can be evaluated on a single number."""
 
 
 @dataclass(slots=True)
@@ -53,11 +46,12 @@ def validate(reader: TableReader, progress: Any) -> Summary:
     """Parse every row. Raises SchemaMismatch with the lines of invalid values."""
     summary, problems = Summary(), values.Problems()
     hours: dict[int, int] | None = {}
+    rules = _rules_on_numbers(reader)
     for batch in reader.batches(problems):
         summary.preview += batch.slice(0, PREVIEW_ROWS - len(summary.preview)).to_pylist()
         summary.rows += batch.num_rows
         hours = hours if hours is None else _with_hours(hours, batch.column(reader.target.time_column))
-        _record_violations(summary, reader, batch, problems.numbers)
+        _record_violations(summary, rules, batch, problems.numbers)
         problems.numbers = {}
         progress(batch.num_rows)
     if problems.count:
@@ -90,35 +84,27 @@ def _with_hours(hours: dict[int, int], texts: Any) -> dict[int, int] | None:
     return None
 
 
-def _record_violations(summary: Summary, reader: TableReader, batch: pa.RecordBatch, known: Mapping[str, Any]) -> None:
-    inputs = [one for one in reader.matched.inputs if values.is_number(one.pg_type)]
-    wanted = {name for rule in reader.target.rules for name in rule.columns}
-    columns = [one.column for one in inputs if one.column in wanted]
-    read = {name: known[name] if name in known else values.floats(batch.column(name)) for name in columns}
-    for rule, mask in _violated_rules(reader.target.rules, read):
-        count, lines = summary.violations.get(rule.description, (0, []))
-        more = batch.column(LINE).filter(pa.array(mask)).to_pylist()
-        summary.violations[rule.description] = count + len(more), (lines + more)[:LINES_SHOWN]
+def _rules_on_numbers(reader: TableReader) -> dict[str, list[Check]]:
+    """Return, by description, the checks of the file's numeric columns that a single row can fail a unit by."""
+    names = (one.column for one in reader.matched.inputs if values.is_number(one.pg_type))
+    columns = {name: Column(name, "double precision", Kind.FLOAT8) for name in names}
+    rules: dict[str, list[Check]] = {}
+    for one in reader.target.expectations:
+        check = compile_expectation(one, columns)
+        if check and check.is_per_row and check.mostly == 1 and one.is_critical:
+            rules.setdefault(one.own_words or f"{one.rule}: {one.description}", []).append(check)
+    return rules
 
 
-def _violated_rules(rules: Sequence[Rule], numbers: Mapping[str, Any]) -> list[tuple[Rule, Any]]:
-    """List the violated rules, each with a mask of its rows. `numbers` has float arrays, with NaN for NULL."""
-    violated = []
-    for rule in rules:
-        columns = [numbers[name] for name in rule.columns if name in numbers]
-        needed = rule.columns[:2] if rule.must is Must.BETWEEN else ()
-        if rule.must in (*_VIOLATES, Must.BETWEEN) and columns and numbers.keys() >= set(needed):
-            mask = _violation_mask(rule.must, columns)
-            if mask.any():
-                violated.append((rule, mask))
-    return violated
-
-
-def _violation_mask(must: Must, columns: list[Any]) -> Any:
-    with np.errstate(invalid="ignore"):
-        if must is Must.BETWEEN:
-            low, high, *others = columns
-            tests = [low > high, *(one < low for one in others), *(one > high for one in others)]
-        else:
-            tests = [_VIOLATES[must](one) for one in columns]
-    return np.logical_or.reduce(tests)
+def _record_violations(
+    summary: Summary, rules: Mapping[str, list[Check]], batch: pa.RecordBatch, known: Mapping[str, Any]
+) -> None:
+    wanted = {column.name for checks in rules.values() for check in checks for column in check.columns}
+    floats = {name: known[name] if name in known else values.floats(batch.column(name)) for name in wanted}
+    numbers = {name: pa.array(array, pa.float64(), from_pandas=True) for name, array in floats.items()}  # NaN is NULL
+    for description, checks in rules.items():
+        mask = union(unexpected_rows(check, [numbers[column.name] for column in check.columns]) for check in checks)
+        if mask is not None:
+            count, lines = summary.violations.get(description, (0, []))
+            more = batch.column(LINE).filter(mask).to_pylist()
+            summary.violations[description] = count + len(more), (lines + more)[:LINES_SHOWN]

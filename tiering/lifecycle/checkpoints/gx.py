@@ -34,10 +34,11 @@ def _import() -> None:
     try:
         project_manager.get_current_project()  # a user's flow may have a context of its own, which must stay current
     except DataContextRequiredError:
-        project_manager.set_project(_new_context())
+        project_manager.set_project(new_context())
 
 
-def _new_context() -> Any:
+def new_context() -> Any:
+    """Build a Data Context in memory, without making it the current one."""
     from great_expectations.data_context.data_context.ephemeral_data_context import EphemeralDataContext
     from great_expectations.data_context.types import base
 
@@ -74,7 +75,7 @@ def run_gx_checkpoint(
     prepare()
     from great_expectations import Checkpoint, ExpectationSuite, ValidationDefinition
 
-    context = _new_context()
+    context = new_context()
     numbered = [expectation_of(one, **{_POSITION: position}) for position, one in enumerate(expectations)]
     suite = context.suites.add(ExpectationSuite(name="unit", expectations=numbered))
     definition = ValidationDefinition(name="unit", data=define_batch(context.data_sources), suite=suite)

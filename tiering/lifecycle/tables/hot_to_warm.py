@@ -75,7 +75,10 @@ def check(work: Work) -> CheckpointReport:
     source, dataset, columns, before = work.record.source, work.dataset, work.columns(), work.row_count_before()
     with work.stores.hot.transaction("check", str(work.unit), read_only=True) as connection:
         is_unique = tables.unique_key_covers(connection, source, dataset.key)
-        return run_checkpoint(connection, identifier(source), dataset, work.unit, columns, before, is_unique, "sealed")
+        relation, is_late = identifier(source), work.record.transition is Transition.MERGE
+        return run_checkpoint(
+            connection, relation, dataset, work.unit, columns, before, is_unique, "sealed", is_late=is_late
+        )
 
 
 def copy(work: Work) -> MoveRecord:

@@ -2,47 +2,44 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
-from dataclasses import replace
 
 import pyarrow as pa
 
-from tiering.lifecycle.checkpoints import CheckpointFailed, CheckpointReport, check_counts, run_checkpoint
+from tiering.lifecycle.checkpoints import CheckpointFailed, CheckpointReport, run_checkpoint
+from tiering.lifecycle.checkpoints.in_arrow import ArrowValidator, can_evaluate
+from tiering.lifecycle.checkpoints.plan import plan_checks
+from tiering.lifecycle.checkpoints.suite_files import load_suite
 from tiering.lifecycle.lake_file import publish, verify_object, warm_relation, write_object
-from tiering.lifecycle.validate import count_violations, matches_sql
 from tiering.lifecycle.work import Work, copied_at_check
 from tiering.model import EXACT_COLUMN, Column, Dataset, State, Tier, Unit
-from tiering.policy.suites import rules_of
 from tiering.stores.ledger.records import MoveRecord, fingerprint_to_json
 from tiering.stores.postgres import partitions as tables
 
 
 class Precheck:
-    """Validates rows in Arrow as they are exported. `is_clean` means that the SQL checkpoint would find nothing."""
+    """Validates rows in Arrow as they are exported. Their key must be known to be unique."""
 
     def __init__(self, dataset: Dataset, unit: Unit, columns: Sequence[Column]) -> None:
-        self._dataset, self._unit, self._rules = dataset, unit, rules_of(dataset)
-        self.row_count, self.seconds = 0, 0.0
-        self.is_clean = all(matches_sql(rule, {c.name: c for c in columns}) for rule in self._rules)
+        checks = plan_checks(dataset, load_suite(dataset), unit, columns, None)
+        is_possible = not checks.in_gx and all(can_evaluate(check, dataset) for check in checks.compiled)
+        self._validator = ArrowValidator(checks) if is_possible else None
 
     def passing(self, batches: Iterable[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
-        """Yield the batches unchanged, and validate them up to the first one that is not clean."""
+        """Yield the batches unchanged, and validate them."""
         for rows in batches:
-            began = time.perf_counter()
-            self.row_count += rows.num_rows
             # Values that only `_exact` can hold, such as a decimal NaN, are null in their own columns.
-            self.is_clean = self.is_clean and rows.column(EXACT_COLUMN).null_count == rows.num_rows
-            self.is_clean = self.is_clean and not any(count_violations(r, rows, self._unit) for r in self._rules)
-            self.seconds += time.perf_counter() - began
+            if rows.column(EXACT_COLUMN).null_count < rows.num_rows:
+                self._validator = None
+            if self._validator:
+                self._validator.add(rows)
             yield rows
 
-    def report(self) -> CheckpointReport:
-        """Build the report of a clean unit whose key is known to be unique."""
-        counts = {rule.name: 0 for rule in self._rules} | {"row_count": self.row_count}
-        report = check_counts(self._unit, self._dataset, counts, None, "sealed")
-        return replace(report, seconds=report.seconds + self.seconds)
+    def report(self) -> CheckpointReport | None:
+        """Return the report of a unit that has passed. None means that PostgreSQL must validate the unit."""
+        report = self._validator.report("sealed") if self._validator else None
+        return report if report and report.passed else None
 
 
 def seal(work: Work) -> MoveRecord:
@@ -70,7 +67,7 @@ def check(work: Work) -> CheckpointReport:
 
     def validated(batches: Iterable[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
         yield from precheck.passing(batches)
-        reports.append(precheck.report() if precheck.is_clean else scan())
+        reports.append(precheck.report() or scan())
         if not reports[0].passed:
             raise CheckpointFailed
 

@@ -1,0 +1,289 @@
+"""Evaluate compiled expectations on Arrow batches while a unit is being copied, with the same meaning as in SQL.
+
+Documents are validated only here. Table rows on their way to the lake are validated here first, which saves a scan;
+PostgreSQL rescans a unit only if it fails here or cannot be evaluated here.
+"""
+
+from __future__ import annotations
+
+import functools
+import math
+import re
+import time
+from collections import Counter
+from collections.abc import Callable, Collection, Iterable, Sequence
+from datetime import timedelta
+from decimal import Decimal
+from fractions import Fraction
+from typing import Any
+
+import pyarrow as pa
+import pyarrow.compute as pc
+
+from tiering.lifecycle.checkpoints import gx, in_gx
+from tiering.lifecycle.checkpoints.plan import (
+    AGGREGATES,
+    FLOATS,
+    INTEGERS,
+    TIMES,
+    Bounds,
+    Check,
+    Counts,
+    Missing,
+    Operation,
+    UnitChecks,
+    integer_range,
+)
+from tiering.lifecycle.checkpoints.report import SAMPLE_VALUE_MAX, SAMPLES_MAX, CheckpointReport, Measured, build_report
+from tiering.model import Column, Dataset, Form, Kind
+from tiering.policy.spans import EPOCH
+from tiering.stores.arrow.types import DECIMAL64_DIGITS_MAX
+
+Mask = pa.BooleanArray | None
+"""Marks rows of a batch; a null marks nothing. None stands for a mask without marks."""
+
+_VIOLATED_BY = {">": pc.less_equal, ">=": pc.less, "<": pc.greater_equal, "<=": pc.greater}
+_INT64_MIN, _INT64_MAX = -(2**63), 2**63 - 1
+
+
+def can_evaluate(check: Check, dataset: Dataset) -> bool:
+    """Return whether Arrow gives the result that Great Expectations gives for this dataset."""
+    operation, columns = check.operation, check.columns
+    if operation in (Operation.NULL, Operation.ROW_COUNT, Operation.EXISTS):
+        return True
+    if operation is Operation.UNIQUE:  # the caller guarantees the key
+        return set(check.expectation.columns) >= ({"_id"} if dataset.form is Form.DOCUMENTS else set(dataset.key))
+    if any(column.kind is Kind.EXACT_TEXT or column.precision > DECIMAL64_DIGITS_MAX for column in columns):
+        return False
+    if operation is Operation.REGEX:  # PostgreSQL has a dialect of its own; on documents, it is Python's
+        return dataset.form is Form.DOCUMENTS and _is_regex(check.operand)
+    if operation is Operation.LIKE:
+        return "\\" not in check.operand
+    if operation is Operation.PAIR:
+        kinds = {(column.kind, column.scale) for column in columns}
+        return len(kinds) == 1 or all(column.kind in (*INTEGERS, *FLOATS) for column in columns)
+    # PostgreSQL computes these two in single precision.
+    return not (operation in (Operation.IN_SET, Operation.SUM) and columns[0].kind is Kind.FLOAT4)
+
+
+def _is_regex(pattern: str) -> bool:
+    try:
+        re.compile(pattern)
+    except (re.error, OverflowError, RecursionError):
+        return False
+    return True
+
+
+class ArrowValidator:
+    """Validates a unit batch by batch. The caller guarantees that its key is unique, and the rules in `guaranteed`."""
+
+    def __init__(self, checks: UnitChecks, guaranteed: Collection[str] = ()) -> None:
+        self._checks, self._guaranteed, self._joint = checks, guaranteed, checks.joint_rules()
+        self._counts = {check: Counts() for check in checks.compiled}
+        self._statistics = {check: _Statistic(check) for check in checks.compiled if check.operation in AGGREGATES}
+        self._violations = Counter(dict.fromkeys(self._joint, 0))
+        others = [one.to_json() for one in checks.in_gx]
+        self._in_gx = in_gx.BatchValidator(others, checks.dataset.key) if others else None
+        self.row_count, self._seconds = 0, 0.0
+
+    def add(self, rows: pa.RecordBatch) -> None:
+        """Count the unexpected and missing rows of a batch, and keep the first unexpected ones."""
+        began = time.perf_counter()
+        self.row_count += rows.num_rows
+        masks: dict[Check, Mask] = {}
+        for check, counts in self._counts.items():
+            arrays = [rows.column(column.name) for column in check.columns]
+            if check in self._statistics:
+                self._statistics[check].add(arrays[0])
+                continue
+            counts.missing += _count_missing(check, arrays)
+            if not check.is_per_row or check.expectation.rule in self._guaranteed:
+                continue
+            if (mask := unexpected_rows(check, arrays)) is not None:
+                masks[check] = mask
+                counts.unexpected += mask.true_count
+                if wanted := SAMPLES_MAX - len(counts.samples):
+                    counts.samples += _samples(rows, mask, wanted, self._checks.sample_columns(check))
+        for rule, members in self._joint.items() if masks else ():
+            self._violations[rule] += _count(union(masks.get(check) for check in members))
+        if self._in_gx:
+            self._in_gx.add(rows)
+        self._seconds += time.perf_counter() - began
+
+    def report(self, stage: str) -> CheckpointReport:
+        """Build the report, after the last batch."""
+        gx.prepare()
+        began = time.perf_counter() - self._seconds
+        for check, statistic in self._statistics.items():
+            self._counts[check].observed = statistic.value()
+        from_gx = self._in_gx.results() if self._in_gx else []
+        measured = Measured(self.row_count, self._counts, dict(self._violations), from_gx)
+        return build_report(self._checks, measured, stage, began)
+
+
+def unexpected_rows(check: Check, arrays: Sequence[pa.Array]) -> Mask:
+    """Mark the rows that do not meet a condition. `arrays` are the check's columns."""
+    array, operation = arrays[0], check.operation
+    if operation is Operation.NULL:
+        return _marks(array.is_valid()) if not check.is_negated else array.is_null() if array.null_count else None
+    if operation is Operation.PAIR:
+        return _unexpected_pairs(check, arrays)
+    if operation is Operation.BETWEEN:
+        return _outside(array, check.columns[0], check.bounds)
+    if operation is Operation.LENGTH:
+        return _per_value(array, lambda texts: _outside_range(pc.utf8_length(texts), *integer_range(check.bounds)))
+
+    def unexpected(values: pa.Array) -> Mask:
+        matches = _matches(check, values)
+        marks = _marks(matches if check.is_negated else pc.invert(matches))
+        return _marks(pc.and_(marks, values.is_valid())) if marks is not None and values.null_count else marks
+
+    return _per_value(array.dictionary_encode() if operation is Operation.REGEX else array, unexpected)
+
+
+def union(masks: Iterable[Mask]) -> Mask:
+    """Mark the rows that any of the masks marks."""
+    marking = [mask for mask in masks if _count(mask)]
+    return functools.reduce(pc.or_kleene, marking) if marking else None
+
+
+def _marks(mask: pa.BooleanArray) -> Mask:
+    return mask if mask.true_count else None
+
+
+def _count(mask: Mask) -> int:
+    return 0 if mask is None else int(mask.true_count)
+
+
+def _count_missing(check: Check, arrays: Sequence[pa.Array]) -> int:
+    with_nulls = [array for array in arrays if array.null_count]
+    if check.missing is Missing.NONE or not with_nulls:
+        return 0
+    if check.missing is Missing.ALL and len(with_nulls) < len(arrays):
+        return 0
+    if len(with_nulls) == 1:
+        return int(with_nulls[0].null_count)
+    combine = pc.and_ if check.missing is Missing.ALL else pc.or_
+    return _count(functools.reduce(combine, (array.is_null() for array in with_nulls)))
+
+
+def _per_value(array: pa.Array, test: Callable[[pa.Array], Mask]) -> Mask:
+    """Apply a test to an array, or only to its distinct values if it is dictionary-encoded."""
+    if not isinstance(array, pa.DictionaryArray):
+        return test(array)
+    marks = test(array.dictionary)
+    return None if marks is None else _marks(marks.take(array.indices))
+
+
+def _matches(check: Check, values: pa.Array) -> pa.BooleanArray:
+    column, operand = check.columns[0], check.operand
+    if check.operation is Operation.REGEX:
+        search = re.compile(operand).search
+        return pa.array([text is not None and bool(search(text)) for text in values.to_pylist()], pa.bool_())
+    if check.operation is Operation.LIKE:
+        return pc.match_like(values, operand)
+    if column.kind in FLOATS:  # adding zero turns -0.0 into 0.0, which Arrow would tell apart
+        values, operand = pc.add(values, 0.0), [float(one) + 0.0 for one in operand]
+    elif isinstance(operand[0], Decimal):
+        scaled = (Fraction(one) * 10**column.scale for one in operand)
+        operand = [int(one) for one in scaled if one.denominator == 1 and _INT64_MIN <= one <= _INT64_MAX]
+        values = _numbers(values).cast(pa.int64())
+    return pc.equal(values, operand[0]) if len(operand) == 1 else pc.is_in(values, pa.array(operand, values.type))
+
+
+def _outside(array: pa.Array, column: Column, bounds: Bounds) -> Mask:
+    numbers = _numbers(array)
+    if column.kind in FLOATS:
+        masks = [_VIOLATED_BY[sign](numbers, value) for sign, value in bounds]
+        return union([*masks, pc.is_nan(numbers) if "<" in bounds[-1][0] else None])
+    if column.kind in TIMES:
+        tick = 86_400_000_000 if column.kind is Kind.DATE else 1
+        bounds = tuple((sign, Fraction((at - EPOCH) // timedelta(microseconds=1), tick)) for sign, at in bounds)
+    return _outside_range(numbers, *integer_range(bounds, column.scale))
+
+
+def _outside_range(integers: pa.Array, lowest: int | None, highest: int | None) -> Mask:
+    if (lowest or 0) > _INT64_MAX or (highest or 0) < _INT64_MIN:
+        return _marks(integers.is_valid())
+    below = pc.less(integers, lowest) if lowest is not None and lowest > _INT64_MIN else None
+    above = pc.greater(integers, highest) if highest is not None and highest < _INT64_MAX else None
+    return union([below, above])
+
+
+def _unexpected_pairs(check: Check, arrays: Sequence[pa.Array]) -> Mask:
+    a, b = (one.dictionary_decode() if isinstance(one, pa.DictionaryArray) else _numbers(one) for one in arrays)
+    has_floats = any(column.kind in FLOATS for column in check.columns)
+    if has_floats:
+        a, b = (one.cast(pa.float64(), safe=False) for one in (a, b))
+    unexpected = pc.not_equal(a, b) if check.operand == "=" else _VIOLATED_BY[check.operand](a, b)
+    if has_floats and _count(has_nan := pc.or_(pc.is_nan(a), pc.is_nan(b))):
+        # NaN equals NaN and is greater than any number, so the pair compares as its two flags do.
+        flags = [pc.is_nan(one).cast(pa.int8()) for one in (a, b)]
+        by_flags = pc.not_equal(*flags) if check.operand == "=" else _VIOLATED_BY[check.operand](*flags)
+        unexpected = pc.if_else(has_nan, by_flags, unexpected)
+    if check.operand != "=" or check.missing is Missing.ANY:
+        return _marks(unexpected)
+    lacks_a_value = pc.xor if check.missing is Missing.ALL else pc.or_
+    return union([unexpected, lacks_a_value(a.is_null(), b.is_null())])
+
+
+def _numbers(array: pa.Array) -> pa.Array:
+    """Return decimals unscaled, times as their ticks, and floating-point numbers as doubles."""
+    if pa.types.is_decimal64(array.type) or pa.types.is_timestamp(array.type):
+        return array.view(pa.int64())
+    if pa.types.is_date(array.type):
+        return array.view(pa.int32())
+    return array.cast(pa.float64()) if pa.types.is_floating(array.type) else array
+
+
+class _Statistic:
+    """The minimum, maximum, mean or sum of a column, accumulated over batches. Only doubles are rounded."""
+
+    def __init__(self, check: Check) -> None:
+        self._operation, (self._column,) = check.operation, check.columns
+        self._total: Any = None
+        self._count, self._has_nan = 0, False
+
+    def add(self, array: pa.Array) -> None:
+        numbers = _numbers(array)
+        if not (count := len(numbers) - numbers.null_count):
+            return
+        self._count += count
+        if self._column.kind in FLOATS and (nans := _count(pc.is_nan(numbers))):
+            self._has_nan = True
+            if nans == count:
+                return
+        combine: Callable[[list[Any]], Any]
+        if self._operation in (Operation.MIN, Operation.MAX):
+            extreme, combine = (pc.min, min) if self._operation is Operation.MIN else (pc.max, max)
+            part = extreme(numbers).as_py()
+        elif self._column.kind in FLOATS:
+            part, combine = pc.sum(numbers).as_py(), sum
+        else:
+            part, combine = int(pc.sum(numbers.cast(pa.decimal128(38, 0))).as_py()), sum
+        self._total = part if self._total is None else combine([self._total, part])
+
+    def value(self) -> float | None:
+        if self._total is None or (self._has_nan and self._operation is not Operation.MIN):
+            return math.nan if self._has_nan else None
+        if self._column.kind is Kind.FLOAT4 and self._operation is not Operation.MEAN:
+            return float(pa.scalar(self._total, pa.float32()).cast(pa.string()).as_py())  # as PostgreSQL prints it
+        divisor = 10**self._column.scale * (self._count if self._operation is Operation.MEAN else 1)
+        return self._total / divisor if divisor > 1 else self._total  # type: ignore[no-any-return]
+
+
+def _samples(
+    rows: pa.RecordBatch, mask: pa.BooleanArray, count: int, columns: Sequence[Column]
+) -> list[dict[str, str | None]]:
+    positions = pc.indices_nonzero(mask).slice(0, count).to_pylist()
+    return [{one.name: _text(rows.column(one.name)[position]) for one in columns} for position in positions]
+
+
+def _text(scalar: pa.Scalar) -> str | None:
+    try:
+        value = scalar.as_py()
+    except (OverflowError, ValueError):
+        return "out of range"  # a time beyond the year 9999
+    if isinstance(value, bytes):
+        value = f"\\x{value[:SAMPLE_VALUE_MAX].hex()}"
+    return None if value is None else str(value)[:SAMPLE_VALUE_MAX]

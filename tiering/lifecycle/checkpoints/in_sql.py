@@ -1,0 +1,268 @@
+"""Evaluate compiled expectations in PostgreSQL.
+
+A valid unit is scanned once. The conditions that no row may break are counted as one disjunction, and separately only
+if that count is not zero. Values are literals, because with parameters psycopg2 would take a % in a name for one.
+"""
+
+from __future__ import annotations
+
+import math
+import time
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import replace
+from datetime import datetime
+from decimal import Decimal
+from typing import Any
+
+from psycopg2 import sql
+from psycopg2.extensions import connection as Connection
+
+from tiering import errors
+from tiering.lifecycle.checkpoints import gx, in_gx
+from tiering.lifecycle.checkpoints.plan import (
+    AGGREGATES,
+    INTEGERS,
+    Check,
+    Counts,
+    Missing,
+    Operation,
+    UnitChecks,
+    decimal_of,
+    integer_range,
+    plan_checks,
+    result_of,
+)
+from tiering.lifecycle.checkpoints.report import SAMPLE_VALUE_MAX, SAMPLES_MAX, CheckpointReport, Measured, build_report
+from tiering.lifecycle.checkpoints.suite_files import load_suite
+from tiering.model import Column, Dataset, Kind, Unit
+from tiering.policy.suites import KEY_UNIQUE
+from tiering.stores.postgres.connection import execute, fetch, mapped, names
+
+SELECTED_MAX = 1500
+"""PostgreSQL allows 1,664 entries in a target list. A suite that needs more takes another scan."""
+
+_VIOLATED_BY = {">": "<=", ">=": "<", "<": ">=", "<=": ">"}
+_STATISTICS = {
+    Operation.MIN: "min({})",
+    Operation.MAX: "max({})",
+    Operation.MEAN: "avg(1.0 * {})",
+    Operation.SUM: "sum({})",
+}
+_COUNT = sql.SQL("count(*)")
+
+
+def run_checkpoint(
+    connection: Connection,
+    relation: sql.Composable,
+    dataset: Dataset,
+    unit: Unit,
+    columns: Sequence[Column],
+    row_count_before: int | None,
+    has_unique_key: bool,
+    stage: str,
+    *,
+    is_late: bool = False,
+) -> CheckpointReport:
+    """Validate a unit's rows in PostgreSQL. Read-only, in the caller's transaction.
+
+    An expectation on a column that the relation lacks fails. `has_unique_key` means that a valid unique index on this
+    relation guarantees the key; otherwise duplicates are found with GROUP BY. `is_late` is as in `plan_checks`.
+
+    Raises:
+        PolicyError: the dataset's suite cannot be read.
+        TieringError: the driver's error.
+    """
+    gx.prepare()
+    began = time.perf_counter()
+    checks = plan_checks(dataset, load_suite(dataset), unit, columns, row_count_before, is_late=is_late)
+    with mapped("checkpoint", str(unit)):
+        checks, measured = _scan_or_delegate(connection, relation, checks)
+        for check in checks.compiled:
+            counts = measured.counts[check]
+            is_guaranteed = has_unique_key and set(check.expectation.columns) >= set(dataset.key)
+            if check.operation is Operation.UNIQUE and not is_guaranteed:
+                counts.unexpected, values = _count_duplicates(connection, relation, check)
+                if check.expectation.rule == KEY_UNIQUE:  # messages count the rows that must be removed
+                    measured.violations[KEY_UNIQUE] = counts.unexpected - values
+            if counts.unexpected and not result_of(check, measured.row_count, counts)[0]:
+                counts.samples = _samples(connection, relation, check, checks.sample_columns(check))
+        if checks.in_gx:
+            others = [one.to_json() for one in checks.in_gx]
+            measured.from_gx = in_gx.validate_relation(connection, relation, others, dataset.key)
+    return build_report(checks, measured, stage, began)
+
+
+def _scan_or_delegate(
+    connection: Connection, relation: sql.Composable, checks: UnitChecks
+) -> tuple[UnitChecks, Measured]:
+    """Scan the unit. If a sum overflows, leave the sums to Great Expectations, which fails only the one concerned."""
+    sums = [check for check in checks.compiled if check.operation in (Operation.MEAN, Operation.SUM)]
+    if sums:
+        execute(connection, "SAVEPOINT checkpoint_scan")
+        try:
+            with mapped("checkpoint", str(checks.unit)):
+                return checks, _scan(connection, relation, checks)
+        except errors.PermanentError:
+            execute(connection, "ROLLBACK TO SAVEPOINT checkpoint_scan")
+        compiled = tuple(check for check in checks.compiled if check not in sums)
+        checks = replace(checks, compiled=compiled, in_gx=(*checks.in_gx, *(check.expectation for check in sums)))
+    return checks, _scan(connection, relation, checks)
+
+
+def _scan(connection: Connection, relation: sql.Composable, checks: UnitChecks) -> Measured:
+    conditions = {check: found for check in checks.compiled if check.is_per_row and (found := _unexpected(check))}
+    strict = [check for check in conditions if check.mostly == 1 and check.expectation.is_critical]
+    joint = {rule: [one for one in members if one in conditions] for rule, members in checks.joint_rules().items()}
+
+    def count_any(members: Iterable[Check]) -> sql.Composable:
+        return _count_where(_any([conditions[check] for check in members]))
+
+    first: dict[object, sql.Composable] = {"rows": _COUNT, "strict": count_any(strict)}
+    second: dict[object, sql.Composable] = {}
+    for check in checks.compiled:
+        if check in conditions:
+            (second if check in strict else first)["unexpected", check] = count_any([check])
+        if check.operation in AGGREGATES:
+            first["observed", check] = sql.SQL(_STATISTICS[check.operation]).format(_name(check.columns[0]))
+        elif check.operation is not Operation.EXISTS and (considered := _count_considered(check)):
+            first["considered", check] = considered
+    for rule, members in joint.items():
+        (second if all(check in strict for check in members) else first)["rule", rule] = count_any(members)
+    found = _select(connection, relation, first)
+    found |= _select(connection, relation, second) if found["strict"] else {}
+    rows = found["rows"]
+    counts = {
+        check: Counts(
+            unexpected=found.get(("unexpected", check), 0),
+            missing=rows - found.get(("considered", check), rows),
+            observed=_plain(found.get(("observed", check))),
+        )
+        for check in checks.compiled
+    }
+    return Measured(rows, counts, {rule: found.get(("rule", rule), 0) for rule in joint})
+
+
+def _select(
+    connection: Connection, relation: sql.Composable, wanted: Mapping[object, sql.Composable]
+) -> dict[object, Any]:
+    """Compute aggregates. They are plain filtered counts, so PostgreSQL can scan in parallel, and shares equal ones."""
+    aggregates, values = list(wanted.values()), list[Any]()
+    for first in range(0, len(aggregates), SELECTED_MAX):
+        listed = sql.SQL(", ").join(aggregates[first : first + SELECTED_MAX])
+        values += fetch(connection, sql.SQL("SELECT {} FROM {}").format(listed, relation))[0]
+    return dict(zip(wanted, values, strict=True))
+
+
+def _plain(value: Any) -> Any:
+    return float(value) if isinstance(value, Decimal) else value
+
+
+def _count_considered(check: Check) -> sql.Composable | None:
+    """Build the count of the rows that are not missing. None if that is every row, as NOT NULL constraints show."""
+    nullable = [_name(column) for column in check.columns if column.nullable]
+    if check.missing is Missing.NONE or not nullable:
+        return None
+    if check.missing is Missing.ALL and len(nullable) < len(check.columns):
+        return None
+    if len(nullable) == 1:
+        return sql.SQL("count({})").format(nullable[0])
+    present = (sql.SQL("{} IS NOT NULL").format(name) for name in nullable)
+    return _count_where(sql.SQL(" OR " if check.missing is Missing.ALL else " AND ").join(present))
+
+
+def _unexpected(check: Check) -> sql.Composable | None:
+    """Build the condition for an unexpected row; None if there can be none. It is unknown for a missing row."""
+    column, name = check.columns[0], _name(check.columns[0])
+    if check.operation is Operation.NULL:
+        if check.is_negated and not column.nullable:
+            return None
+        return sql.SQL("{} IS NULL" if check.is_negated else "{} IS NOT NULL").format(name)
+    if check.operation is Operation.PAIR:
+        return _unexpected_pair(check)
+    if check.operation in (Operation.BETWEEN, Operation.LENGTH):
+        bounds = check.bounds
+        if column.kind in INTEGERS:  # with a fraction as the bound, each value would be converted to numeric
+            bounds = tuple(
+                pair for pair in zip((">=", "<="), integer_range(bounds), strict=True) if pair[1] is not None
+            )
+        value = sql.SQL("length({})").format(name) if check.operation is Operation.LENGTH else name
+        tests = [sql.SQL(f"{{}} {_VIOLATED_BY[sign]} {{}}").format(value, _literal(at, column)) for sign, at in bounds]
+        return _any(tests) if tests else None
+    if check.operation is Operation.IN_SET:
+        values = [int(one) if isinstance(one, Decimal) and one == int(one) else one for one in check.operand]
+        matches = sql.SQL("{} IN ({})").format(name, sql.SQL(", ").join(map(sql.Literal, values)))
+    else:
+        template = "{} ~ {}" if check.operation is Operation.REGEX else "{} LIKE {}"
+        matches = sql.SQL(template).format(name, sql.Literal(check.operand))
+    return matches if check.is_negated else sql.SQL("NOT ({})").format(matches)
+
+
+def _unexpected_pair(check: Check) -> sql.Composable:
+    """An order is unknown if one value is NULL, but Great Expectations counts such a pair as unequal."""
+    if check.operand != "=":
+        template = f"{{a}} {_VIOLATED_BY[check.operand]} {{b}}"
+    else:
+        template = {
+            Missing.ANY: "{a} <> {b}",
+            Missing.ALL: "{a} IS DISTINCT FROM {b}",
+            Missing.NONE: "({a} = {b}) IS NOT TRUE",
+        }[check.missing]
+    return sql.SQL(template).format(a=_name(check.columns[0]), b=_name(check.columns[1]))
+
+
+def _literal(bound: Any, column: Column) -> sql.Composable:
+    """Quote a bound so that the comparison needs no conversion of each value, and no time zone of the session."""
+    if isinstance(bound, datetime):
+        return sql.Literal(bound if column.kind is Kind.TIMESTAMPTZ else bound.replace(tzinfo=None))
+    if math.isinf(bound):
+        return sql.Literal("Infinity" if bound > 0 else "-Infinity")
+    return sql.Literal(decimal_of(bound))
+
+
+def _count_duplicates(connection: Connection, relation: sql.Composable, check: Check) -> tuple[int, int]:
+    """Return the number of rows whose values occur more than once, and the number of those values."""
+    statement = sql.SQL(
+        """SELECT coalesce(sum(n), 0)::bigint, count(*)
+           FROM (SELECT count(*) AS n FROM {} WHERE {} GROUP BY {} HAVING count(*) > 1) AS twice"""
+    )
+    ((rows, values),) = fetch(
+        connection, statement.format(relation, _complete(check), names(check.expectation.columns))
+    )
+    return rows, values
+
+
+def _complete(check: Check) -> sql.Composable:
+    """Great Expectations finds duplicates with a join, which a row with a NULL never satisfies."""
+    return sql.SQL(" AND ").join(sql.SQL("{} IS NOT NULL").format(_name(column)) for column in check.columns)
+
+
+def _samples(
+    connection: Connection, relation: sql.Composable, check: Check, columns: Sequence[Column]
+) -> list[dict[str, str | None]]:
+    """Fetch a few unexpected rows. Values are cast to text, because not all of them convert to Python."""
+    shown = [column.name for column in columns]
+    if check.operation is Operation.UNIQUE:
+        template = """(SELECT DISTINCT ON ({tested}) * FROM (
+                           SELECT {shown}, count(*) OVER (PARTITION BY {tested}) AS rows_of_key FROM {} WHERE {}
+                       ) AS counted WHERE rows_of_key > 1) AS twice"""
+        tested = names(check.expectation.columns)
+        rows = sql.SQL(template).format(relation, _complete(check), tested=tested, shown=names(shown))
+        shown.append("rows_of_key")
+    else:
+        rows = sql.SQL("{} WHERE {}").format(relation, _unexpected(check) or sql.SQL("false"))
+    limit = sql.Literal(SAMPLE_VALUE_MAX)
+    texts = sql.SQL(", ").join(sql.SQL("left({}::text, {})").format(sql.Identifier(name), limit) for name in shown)
+    found = fetch(connection, sql.SQL("SELECT {} FROM {} LIMIT {}").format(texts, rows, sql.Literal(SAMPLES_MAX)))
+    return [dict(zip(shown, row, strict=True)) for row in found]
+
+
+def _name(column: Column) -> sql.Identifier:
+    return sql.Identifier(column.name)
+
+
+def _any(conditions: Sequence[sql.Composable]) -> sql.Composable:
+    return sql.SQL(" OR ").join(conditions) if conditions else sql.SQL("false")
+
+
+def _count_where(condition: sql.Composable) -> sql.Composable:
+    return sql.SQL("count(*) FILTER (WHERE {})").format(condition)

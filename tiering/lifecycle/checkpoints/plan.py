@@ -1,0 +1,431 @@
+"""Compile expectations to checks that one scan can evaluate, and compute their results from the scan's counts.
+
+A check means what its expectation means to Great Expectations on PostgreSQL: a NULL is missing, and NaN is greater than
+every number. An expectation is not compiled if an argument or a column type leaves any doubt about that.
+"""
+
+from __future__ import annotations
+
+import math
+import operator
+import re
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
+from datetime import UTC, datetime
+from decimal import Decimal
+from enum import StrEnum
+from fractions import Fraction
+from typing import Any
+
+from tiering.model import Column, Dataset, Kind, Unit
+from tiering.policy.suites import Expectation, Suite, common_expectations
+
+INTEGERS = (Kind.INT2, Kind.INT4, Kind.INT8)
+FLOATS = (Kind.FLOAT4, Kind.FLOAT8)
+TIMES = (Kind.DATE, Kind.TIMESTAMP, Kind.TIMESTAMPTZ)
+SAMPLE_COLUMNS_MAX = 20
+
+_HOLDS = {">": operator.gt, ">=": operator.ge, "<": operator.lt, "<=": operator.le}
+_NUMERIC = re.compile(r"numeric(\(.*\))?")
+_PADDED_OR_CASELESS = re.compile(r"character\(\d+\)|bpchar|(.+\.)?citext")
+_ISO_TIME = re.compile(r"\d{4}-\d\d-\d\d([T ]\d\d:\d\d(:\d\d(\.\d{1,6})?)?(Z|[+-]\d\d:\d\d)?)?")
+
+
+class Operation(StrEnum):
+    """What a check computes."""
+
+    BETWEEN = "between"
+    LENGTH = "length"
+    IN_SET = "in_set"
+    NULL = "null"
+    REGEX = "regex"
+    LIKE = "like"
+    PAIR = "pair"
+    UNIQUE = "unique"
+    MIN = "min"
+    MAX = "max"
+    MEAN = "mean"
+    SUM = "sum"
+    ROW_COUNT = "row_count"
+    EXISTS = "exists"
+
+
+AGGREGATES = (Operation.MIN, Operation.MAX, Operation.MEAN, Operation.SUM)
+"""The statistics of one column."""
+_NOT_PER_ROW = (*AGGREGATES, Operation.ROW_COUNT, Operation.EXISTS, Operation.UNIQUE)
+
+COMPILED: dict[str, tuple[Operation, Mapping[str, Any]]] = {
+    "expect_column_values_to_be_between": (Operation.BETWEEN, {}),
+    "expect_column_values_to_be_null": (Operation.NULL, {}),
+    "expect_column_values_to_not_be_null": (Operation.NULL, {"is_negated": True}),
+    "expect_column_values_to_be_in_set": (Operation.IN_SET, {}),
+    "expect_column_values_to_not_be_in_set": (Operation.IN_SET, {"is_negated": True}),
+    "expect_column_value_lengths_to_be_between": (Operation.LENGTH, {}),
+    "expect_column_value_lengths_to_equal": (Operation.LENGTH, {}),
+    "expect_column_values_to_match_regex": (Operation.REGEX, {}),
+    "expect_column_values_to_not_match_regex": (Operation.REGEX, {"is_negated": True}),
+    "expect_column_values_to_match_like_pattern": (Operation.LIKE, {}),
+    "expect_column_values_to_not_match_like_pattern": (Operation.LIKE, {"is_negated": True}),
+    "expect_column_pair_values_a_to_be_greater_than_b": (Operation.PAIR, {}),
+    "expect_column_pair_values_to_be_equal": (Operation.PAIR, {}),
+    "expect_column_values_to_be_unique": (Operation.UNIQUE, {}),
+    "expect_compound_columns_to_be_unique": (Operation.UNIQUE, {}),
+    "expect_column_min_to_be_between": (Operation.MIN, {}),
+    "expect_column_max_to_be_between": (Operation.MAX, {}),
+    "expect_column_mean_to_be_between": (Operation.MEAN, {}),
+    "expect_column_sum_to_be_between": (Operation.SUM, {}),
+    "expect_table_row_count_to_be_between": (Operation.ROW_COUNT, {}),
+    "expect_table_row_count_to_equal": (Operation.ROW_COUNT, {}),
+    "expect_column_to_exist": (Operation.EXISTS, {}),
+}
+"""The expectation types that are compiled, each with its operation and the fields of `Check` that the type implies."""
+
+
+class Missing(StrEnum):
+    """Which rows a check leaves out, by the NULLs in its columns."""
+
+    ANY = "any"
+    ALL = "all"
+    NONE = "none"
+
+
+_PAIR_MISSING = {
+    "both_values_are_missing": Missing.ALL,
+    "either_value_is_missing": Missing.ANY,
+    "neither": Missing.NONE,
+}
+_LIST_MISSING = {"all_values_are_missing": Missing.ALL, "any_value_is_missing": Missing.ANY, "never": Missing.NONE}
+
+Bounds = tuple[tuple[str, Any], ...]
+"""Pairs of a comparison that must hold, such as ">=", and a number or a time in UTC."""
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class Check:
+    """A compiled expectation.
+
+    Attributes:
+        operand: the values of IN_SET, the pattern of REGEX and LIKE, or the comparison of PAIR: ">", ">=" or "=".
+        mostly: the fraction of the rows, not counting the missing ones, that must be as expected.
+    """
+
+    expectation: Expectation
+    operation: Operation
+    columns: tuple[Column, ...] = ()
+    bounds: Bounds = ()
+    operand: Any = None
+    is_negated: bool = False
+    missing: Missing = Missing.ANY
+    mostly: float = 1.0
+
+    @property
+    def is_per_row(self) -> bool:
+        """Whether it is a condition on each row by itself."""
+        return self.operation not in _NOT_PER_ROW
+
+
+@dataclass(slots=True)
+class Counts:
+    """The measurements of one check. `samples` are unexpected rows, with their values as text."""
+
+    unexpected: int = 0
+    missing: int = 0
+    observed: float | None = None
+    samples: list[dict[str, str | None]] = field(default_factory=list)
+
+
+@dataclass(frozen=True, slots=True)
+class UnitChecks:
+    """All expectations for one unit, divided by how they are evaluated.
+
+    Attributes:
+        missing: the expectations that name columns which the unit lacks, with those names.
+    """
+
+    dataset: Dataset
+    suite: Suite
+    unit: Unit
+    row_count_before: int | None
+    columns: tuple[Column, ...]
+    expectations: tuple[Expectation, ...]
+    compiled: tuple[Check, ...]
+    in_gx: tuple[Expectation, ...]
+    missing: Mapping[Expectation, Sequence[str]]
+
+    @property
+    def rules_missing(self) -> set[str]:
+        """The rules that name a missing column."""
+        return {one.rule for one in self.missing}
+
+    def joint_rules(self) -> dict[str, list[Check]]:
+        """Return the rules that consist of several conditions on each row. A row that breaks two is counted once."""
+        checks = {check.expectation: check for check in self.compiled if check.is_per_row and check.mostly == 1}
+        others = {one.rule for one in self.expectations if one not in checks}
+        rules: dict[str, list[Check]] = {}
+        for one, check in checks.items():
+            rules.setdefault(one.rule, []).append(check)
+        return {rule: members for rule, members in rules.items() if len(members) > 1 and rule not in others}
+
+    def sample_columns(self, check: Check) -> list[Column]:
+        """Return the columns of a check's sample rows: the first ones, and those that identify and explain a row."""
+        needed = {*self.dataset.key, self.dataset.subject, *check.expectation.columns}
+        return [one for index, one in enumerate(self.columns) if index < SAMPLE_COLUMNS_MAX or one.name in needed]
+
+
+def plan_checks(
+    dataset: Dataset,
+    suite: Suite,
+    unit: Unit,
+    columns: Sequence[Column],
+    row_count_before: int | None,
+    *,
+    is_late: bool = False,
+    accepts: Callable[[Check], bool] = lambda check: True,
+) -> UnitChecks:
+    """Compile a unit's expectations. Those whose check the evaluator does not accept run in Great Expectations.
+
+    `is_late` means that the rows are the late rows of a unit, so the suite's statistics do not apply to them.
+    """
+    own = (one for one in suite.expectations if not (is_late and one.describes_whole_unit))
+    expectations = (*common_expectations(dataset, unit, row_count_before), *own)
+    by_name = {column.name: column for column in columns}
+    compiled, in_gx, missing = [], [], {}
+    for one in expectations:
+        if absent := missing_columns(one, by_name):
+            missing[one] = absent
+        elif (check := compile_expectation(one, by_name, dataset.key)) and accepts(check):
+            compiled.append(check)
+        else:
+            in_gx.append(one)
+    found = (tuple(columns), expectations, tuple(compiled), tuple(in_gx), missing)
+    return UnitChecks(dataset, suite, unit, row_count_before, *found)
+
+
+def missing_columns(expectation: Expectation, columns: Mapping[str, Column]) -> list[str]:
+    """Return the columns that an expectation needs and the unit lacks. A mere warning may ask if a column exists."""
+    if expectation.type == "expect_column_to_exist" and not expectation.is_critical:
+        return []
+    return [name for name in expectation.columns if name not in columns]
+
+
+# --- compilation ------------------------------------------------------------------------------------------------
+
+
+class _NotCompiled(Exception):
+    """The expectation is left to Great Expectations, which also reports it if it is invalid."""
+
+
+def _require(condition: object) -> None:
+    if not condition:
+        raise _NotCompiled
+
+
+def compile_expectation(
+    expectation: Expectation, columns: Mapping[str, Column], key: Sequence[str] = ()
+) -> Check | None:
+    """Return the check that equals an expectation on these columns, or None if there is none."""
+    if expectation.type not in COMPILED:
+        return None
+    operation, implied = COMPILED[expectation.type]
+    # Each step takes the arguments that it understands. Any that is left, such as a row condition, prevents compiling.
+    given = {name: value for name, value in expectation.kwargs.items() if value is not None}
+    given.pop("condition_parser", None)
+    try:
+        if operation is Operation.EXISTS:
+            _require(given.keys() == {"column"} and expectation.columns)
+            return Check(expectation, operation, tuple(columns[n] for n in expectation.columns if n in columns))
+        used = _take_columns(expectation.type, operation, given, columns)
+        fields = _take_arguments(expectation.type, operation, given, used, key)
+        if operation not in (*AGGREGATES, Operation.ROW_COUNT):
+            fields["mostly"] = given.pop("mostly", 1)
+            _require(type(fields["mostly"]) in (int, float) and 0 <= fields["mostly"] <= 1)
+        _require(not given)
+    except _NotCompiled:
+        return None
+    return Check(expectation, operation, used, **implied, **fields)
+
+
+def _take_columns(
+    name: str, operation: Operation, given: dict[str, Any], columns: Mapping[str, Column]
+) -> tuple[Column, ...]:
+    if name == "expect_compound_columns_to_be_unique":
+        names = given.pop("column_list", None)
+        _require(isinstance(names, list) and len(names) > 1)
+    else:
+        keys = {Operation.PAIR: ("column_A", "column_B"), Operation.ROW_COUNT: ()}.get(operation, ("column",))
+        names = [given.pop(key, None) for key in keys]
+    _require(all(isinstance(one, str) and one in columns for one in names) and len(set(names)) == len(names))
+    return tuple(columns[one] for one in names)
+
+
+def _take_arguments(
+    name: str, operation: Operation, given: dict[str, Any], used: Sequence[Column], key: Sequence[str]
+) -> dict[str, Any]:
+    """Return the fields of `Check` that follow from the arguments."""
+    if operation in (Operation.LENGTH, Operation.ROW_COUNT):
+        _require(all(column.kind is Kind.TEXT for column in used))
+        if name.endswith("_equal"):
+            value = _count(given.pop("value", None))
+            return {"bounds": ((">=", value), ("<=", value))}
+        return {"bounds": _take_bounds(given, _count)}
+    if operation is Operation.BETWEEN and used[0].kind in TIMES:
+        _require(len({_form_of_time(given[one]) for one in ("min_value", "max_value") if one in given}) == 1)
+        return {"bounds": _take_bounds(given, _time)}
+    if operation is Operation.BETWEEN or operation in AGGREGATES:
+        _require(is_number(used[0]))
+        bounds = _take_bounds(given, _number)
+        _require(all(value != (math.inf if ">" in sign else -math.inf) for sign, value in bounds))
+        return {"bounds": bounds}
+    if operation is Operation.IN_SET:
+        return {"operand": _values(given.pop("value_set", None), used[0])}
+    if operation in (Operation.REGEX, Operation.LIKE):
+        pattern = given.pop("regex" if operation is Operation.REGEX else "like_pattern", None)
+        _require(used[0].kind is Kind.TEXT and isinstance(pattern, str))
+        _require(operation is Operation.REGEX or not pattern.endswith("\\"))
+        return {"operand": pattern}
+    if operation is Operation.PAIR:
+        is_equality = name.endswith("_equal")
+        is_ordered = all(map(is_number, used)) or all(column.kind in TIMES for column in used)
+        is_alike = used[0].kind is used[1].kind and used[0].kind in (Kind.TEXT, Kind.BOOL)
+        _require(is_ordered or (is_equality and is_alike))
+        sign = "=" if is_equality else ">=" if _take_flag(given, "or_equal") else ">"
+        return {"operand": sign, "missing": _take_missing(given, _PAIR_MISSING)}
+    if operation is Operation.UNIQUE:
+        # Some of the types that are stored as text, such as json, have no equality.
+        _require(all(one.kind is not Kind.EXACT_TEXT or is_number(one) or one.name in key for one in used))
+        return {"missing": _take_missing(given, _LIST_MISSING) if len(used) > 1 else Missing.ANY}
+    return {"missing": Missing.NONE}
+
+
+def _take_bounds(given: dict[str, Any], convert: Callable[[object], Any]) -> Bounds:
+    bounds = []
+    for end, sign in (("min", ">"), ("max", "<")):
+        is_strict = _take_flag(given, f"strict_{end}")
+        if f"{end}_value" in given:
+            bounds.append((sign if is_strict else f"{sign}=", convert(given.pop(f"{end}_value"))))
+    _require(bounds and bounds[0][1] <= bounds[-1][1])
+    return tuple(bounds)
+
+
+def _take_flag(given: dict[str, Any], name: str) -> bool:
+    flag = given.pop(name, False)
+    _require(isinstance(flag, bool))
+    return bool(flag)
+
+
+def _take_missing(given: dict[str, Any], choices: Mapping[str, Missing]) -> Missing:
+    choice = given.pop("ignore_row_if", next(iter(choices)))
+    _require(isinstance(choice, str) and choice in choices)
+    return choices[choice]
+
+
+def _count(value: object) -> int:
+    number = _number(value)
+    _require(not isinstance(value, str) and number.is_integer() and abs(number) < 2**53)
+    return int(number)
+
+
+def _number(value: Any) -> float:
+    """Read a bound as Great Expectations does: as a double, also from a string such as "Infinity"."""
+    _require(type(value) in (int, float, str))
+    try:
+        number = float(value)
+    except (ValueError, OverflowError):
+        raise _NotCompiled from None
+    _require(not math.isnan(number))
+    return number
+
+
+def _form_of_time(value: object) -> tuple[bool, bool]:
+    """Return whether a bound has a time of day, and a time zone. Great Expectations cannot mix these forms."""
+    match = _ISO_TIME.fullmatch(value) if isinstance(value, str) else None
+    if match is None:
+        raise _NotCompiled
+    return bool(match[1]), bool(match[4])
+
+
+def _time(value: object) -> datetime:
+    try:
+        at = datetime.fromisoformat(str(value))
+        return at.astimezone(UTC) if at.tzinfo else at.replace(tzinfo=UTC)
+    except (ValueError, OverflowError):
+        raise _NotCompiled from None
+
+
+def _values(given: Any, column: Column) -> tuple[Any, ...]:
+    """Read a value set. A null in it has no effect, because NULLs are missing rather than unexpected."""
+    _require(isinstance(given, list))
+    values = [value for value in given if value is not None]
+    types = {type(value) for value in values}
+    if is_number(column):
+        _require(values and types <= {int, float} and all(abs(value) < 1e30 for value in values))
+        return tuple(map(decimal_of, values))
+    is_text = column.kind is Kind.TEXT or _PADDED_OR_CASELESS.fullmatch(column.pg_type)
+    _require((is_text and types == {str}) or (column.kind is Kind.BOOL and types == {bool}))
+    return tuple(values)
+
+
+def is_number(column: Column) -> bool:
+    """Return whether a column is an integer, floating-point or numeric column."""
+    return column.kind in (*INTEGERS, *FLOATS, Kind.DECIMAL) or bool(_NUMERIC.fullmatch(column.pg_type))
+
+
+def decimal_of(number: float) -> Decimal:
+    """Return the number that PostgreSQL reads when the driver sends this one: 0.1, not the nearest double."""
+    return Decimal(repr(number))
+
+
+def integer_range(bounds: Iterable[tuple[str, Any]], scale: int = 0) -> tuple[int | None, int | None]:
+    """Return the lowest and highest integer within the bounds, counted in units of 10^-scale. None is no limit."""
+    lowest = highest = None
+    for sign, value in bounds:
+        if isinstance(value, float) and math.isinf(value):
+            continue
+        exact = Fraction(decimal_of(value) if isinstance(value, float) else value) * 10**scale
+        if ">" in sign:
+            lowest = math.ceil(exact) if sign == ">=" else math.floor(exact) + 1
+        else:
+            highest = math.floor(exact) if sign == "<=" else math.ceil(exact) - 1
+    return lowest, highest
+
+
+def unsigned_columns(suite: Suite, columns: Iterable[Column]) -> frozenset[str]:
+    """Return the columns that have no negative value in a unit that passed this suite."""
+    numbers = {column.name: column for column in columns if is_number(column)}
+    checks = (compile_expectation(one, numbers) for one in suite.expectations if one.is_critical)
+    return frozenset(
+        check.columns[0].name
+        for check in checks
+        if check and check.operation is Operation.BETWEEN and check.mostly == 1
+        if any(">" in sign and value >= 0 for sign, value in check.bounds)
+    )
+
+
+# --- results ----------------------------------------------------------------------------------------------------
+
+
+def result_of(check: Check, row_count: int, counts: Counts) -> tuple[bool, dict[str, Any]]:
+    """Return `success` and `result` as Great Expectations computes them from these counts, without sample rows."""
+    if check.operation is Operation.EXISTS:
+        return bool(check.columns), {}
+    if check.operation is Operation.ROW_COUNT or check.operation in AGGREGATES:
+        value = row_count if check.operation is Operation.ROW_COUNT else counts.observed
+        if value is None or math.isnan(value):
+            return False, {"observed_value": None}
+        return all(_HOLDS[sign](value, bound) for sign, bound in check.bounds), {"observed_value": value}
+    unexpected, considered = counts.unexpected, row_count - counts.missing
+    percent = _percent(unexpected, considered)
+    result = {"element_count": row_count, "unexpected_count": unexpected, "unexpected_percent": percent}
+    if check.operation is not Operation.NULL:
+        result |= {
+            "missing_count": counts.missing,
+            "missing_percent": _percent(counts.missing, row_count),
+            "unexpected_percent_total": _percent(unexpected, row_count),
+            "unexpected_percent_nonmissing": percent,
+        }
+    success = not considered or (considered - unexpected) / considered >= check.mostly
+    return success, {**result, "partial_unexpected_list": []}
+
+
+def _percent(part: int, whole: int) -> float | None:
+    return part / whole * 100 if whole else None

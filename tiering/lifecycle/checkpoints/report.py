@@ -1,0 +1,222 @@
+"""The result of a checkpoint: a validation result of Great Expectations, and its summary for messages."""
+
+from __future__ import annotations
+
+import math
+import time
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Any
+
+from tiering.lifecycle.checkpoints.gx import Json
+from tiering.lifecycle.checkpoints.plan import Check, Counts, Operation, UnitChecks, is_number, result_of
+from tiering.model import Column
+from tiering.model.text import plural
+from tiering.policy.suites import ROW_COUNT, WARN_BELOW, Expectation, is_comparable, row_count_floor
+
+SAMPLES_MAX = 5
+SAMPLE_VALUE_MAX = 200
+"""The characters of a sample value in a validation result."""
+SAMPLE_TEXT_MAX = 80
+"""The same in a message."""
+
+
+class CheckpointFailed(Exception):
+    """Aborts a streaming copy whose rows failed validation. The checkpoint's report has the reason."""
+
+
+@dataclass(frozen=True, slots=True)
+class Failure:
+    """A failed rule, with the observed value and up to five sample rows as `column=text`."""
+
+    expectation: str
+    observed: str
+    description: str
+    samples: tuple[str, ...] = ()
+
+    def __str__(self) -> str:
+        return f"{self.expectation}: {self.observed} ({self.description})"
+
+
+@dataclass(frozen=True, slots=True)
+class CheckpointReport:
+    """The result of one checkpoint, small enough for a task result and an artifact.
+
+    Attributes:
+        subject, stage: what was validated and when, for example "market_bars/2024-01-05/g1" and "sealed".
+        metrics: the row count, and the violations of each rule; None where there is no count.
+        warnings: anomalies and failed expectations that do not quarantine the unit.
+        seconds: the time to scan and evaluate, excluding the import of Great Expectations.
+        validation: the JSON of an ExpectationSuiteValidationResult for the unit's rows, with bounded sample rows.
+            None for a checkpoint that validates only metrics.
+    """
+
+    subject: str
+    stage: str
+    expectations: int
+    failures: tuple[Failure, ...]
+    metrics: tuple[tuple[str, int | None], ...]
+    seconds: float
+    warnings: tuple[str, ...] = ()
+    validation: dict[str, Any] | None = None
+
+    @property
+    def passed(self) -> bool:
+        """Whether every critical expectation held."""
+        return not self.failures
+
+    @property
+    def problem(self) -> str:
+        """The failures on one line, for the ledger. Empty if the checkpoint passed."""
+        return "; ".join(str(failure) for failure in self.failures)
+
+
+@dataclass(slots=True)
+class Measured:
+    """What an evaluator found in a unit's rows.
+
+    Attributes:
+        counts: of each compiled expectation.
+        violations: for the rules that have several expectations, the rows that violate any of them.
+        from_gx: the results of the expectations that were not compiled, in their order.
+    """
+
+    row_count: int = 0
+    counts: dict[Check, Counts] = field(default_factory=dict)
+    violations: dict[str, int] = field(default_factory=dict)
+    from_gx: list[Json] = field(default_factory=list)
+
+
+def build_report(checks: UnitChecks, measured: Measured, stage: str, began: float) -> CheckpointReport:
+    """Build the report of a unit. `began` is the `perf_counter` at which its evaluation started."""
+    results = dict(zip(checks.in_gx, measured.from_gx, strict=True))
+    for one, missing in checks.missing.items():
+        results[one] = _result(one, False, {}, f"column missing: {', '.join(missing)}")
+    samples: dict[Expectation, list[dict[str, str | None]]] = {}
+    for check, counts in measured.counts.items():
+        success, result = result_of(check, measured.row_count, counts)
+        if not success and counts.samples:
+            samples[check.expectation] = counts.samples
+            result |= _sample_lists(check, counts.samples, checks)
+        results[check.expectation] = _result(check.expectation, success, result)
+    rules: dict[str, list[Expectation]] = {}
+    for one in checks.expectations:
+        rules.setdefault(one.rule, []).append(one)
+    failures, warnings, metrics = [], _row_count_warnings(checks, measured.row_count), {}
+    for rule, members in rules.items():
+        failed = [one for one in members if not results[one]["success"]]
+        counted = [results[one]["result"].get("unexpected_count") for one in failed or members]
+        metrics[rule] = measured.violations.get(rule, None if None in counted else sum(counted))
+        if failed:
+            rows = [row for one in failed for row in samples.get(one) or _rows_of(results[one])]
+            observed = _observed([results[one] for one in failed], metrics[rule], rule in checks.rules_missing)
+            texts = tuple(dict.fromkeys(map(_row_text, rows)))[:SAMPLES_MAX]
+            failure = Failure(rule, observed, failed[0].description, texts)
+            failures += [failure] if failed[0].is_critical else []
+            warnings += [] if failed[0].is_critical else [str(failure)]
+    validation = _validation(checks, [results[one] for one in checks.expectations])
+    return CheckpointReport(
+        subject=str(checks.unit),
+        stage=stage,
+        expectations=len(checks.expectations),
+        failures=tuple(failures),
+        metrics=tuple((metrics | {ROW_COUNT: measured.row_count}).items()),
+        seconds=time.perf_counter() - began,
+        warnings=tuple(warnings),
+        validation=validation,
+    )
+
+
+def _row_count_warnings(checks: UnitChecks, row_count: int) -> list[str]:
+    unit, before = checks.unit, checks.row_count_before
+    if not is_comparable(unit, before) or row_count >= row_count_floor(unit, before, WARN_BELOW):
+        return []
+    return [f"the row count, {row_count:,}, is less than half of the previous unit's {before:,}"]
+
+
+def error_of(result: Json) -> str:
+    """Return the message of the exception that an expectation raised, or an empty string."""
+    return str(result["exception_info"].get("exception_message") or "")
+
+
+def _observed(failed: Sequence[Json], violations: int | None, lacks_columns: bool) -> str:
+    if error := next(filter(None, map(error_of, failed)), ""):
+        return error if lacks_columns else f"the expectation itself failed: {error}"
+    if violations is not None:
+        return plural(violations, "violation")
+    value = failed[0]["result"].get("observed_value", "not met")
+    if isinstance(value, int | float):
+        return f"{value:,}"
+    return "no value" if value is None else str(value)[:SAMPLE_TEXT_MAX]
+
+
+def _rows_of(result: Json) -> list[Mapping[str, object]]:
+    found = result["result"]
+    rows = found.get("unexpected_rows") or found.get("partial_unexpected_index_list") or ()
+    return [row for row in rows if isinstance(row, dict)]
+
+
+def _row_text(row: Mapping[str, object]) -> str:
+    return ", ".join(f"{name}={'NULL' if one is None else str(one)[:SAMPLE_TEXT_MAX]}" for name, one in row.items())
+
+
+def _sample_lists(check: Check, samples: Sequence[Mapping[str, str | None]], checks: UnitChecks) -> Json:
+    """Arrange sample rows as Great Expectations does: the values, the values with their keys, and the rows."""
+    columns = checks.sample_columns(check)
+    rows = [{column.name: _typed(sample[column.name], column) for column in columns} for sample in samples]
+    tested, key = [column.name for column in check.columns], [name for name in checks.dataset.key if name in rows[0]]
+    values: list[object]
+    if len(tested) == 1:
+        values = [row[tested[0]] for row in rows]
+    elif check.operation is Operation.UNIQUE:
+        values = [{name: row[name] for name in tested} for row in rows]
+    else:
+        values = [[row[name] for name in tested] for row in rows]
+    return {
+        "partial_unexpected_list": values,
+        "unexpected_index_column_names": key,
+        "partial_unexpected_index_list": [{name: row[name] for name in (*key, *tested)} for row in rows],
+        "unexpected_rows": rows,
+    }
+
+
+def _typed(text: str | None, column: Column) -> object:
+    if text is None or not is_number(column):
+        return text
+    return int(text) if text.lstrip("-").isdigit() else float(text)
+
+
+def _result(expectation: Expectation, success: bool, result: Json, error: str | None = None) -> Json:
+    from great_expectations.core import ExpectationValidationResult
+
+    info = {"raised_exception": error is not None, "exception_message": error, "exception_traceback": None}
+    built = ExpectationValidationResult(success=success, result=result, exception_info=info)
+    return dict(built.to_json_dict()) | {"expectation_config": expectation.to_json()}
+
+
+def _validation(checks: UnitChecks, results: Sequence[Json]) -> Json:
+    """Build the JSON of the suite's result. As in Great Expectations, `success` disregards severities."""
+    from great_expectations import __version__
+    from great_expectations.core import ExpectationSuiteValidationResult
+
+    met = sum(result["success"] for result in results)
+    statistics = {
+        "evaluated_expectations": len(results),
+        "successful_expectations": met,
+        "unsuccessful_expectations": len(results) - met,
+        "success_percent": met / len(results) * 100,
+    }
+    meta = {"great_expectations_version": __version__}
+    built = ExpectationSuiteValidationResult(met == len(results), [], checks.suite.name, None, statistics, meta)
+    return dict(built.to_json_dict()) | {"results": _storable(list(results))}
+
+
+def _storable(value: Any) -> Any:
+    """Replace what JSON or PostgreSQL cannot hold: NaN and the infinities by their names, and NUL by U+FFFD."""
+    if isinstance(value, dict):
+        return {name: _storable(item) for name, item in value.items()}
+    if isinstance(value, list):
+        return [_storable(item) for item in value]
+    if isinstance(value, float) and not math.isfinite(value):
+        return "NaN" if math.isnan(value) else "Infinity" if value > 0 else "-Infinity"
+    return value.replace("\x00", "\ufffd") if isinstance(value, str) else value

@@ -1,0 +1,188 @@
+"""Read a dataset's suite, and find what would make it fail for every unit: for lint, `doctor` and each move.
+
+The file is read at every use, so an edit applies at once, also in a long-running process. Only parsing is cached.
+"""
+
+from __future__ import annotations
+
+import difflib
+import functools
+from collections.abc import Iterable, Iterator, Sequence
+from pathlib import Path
+
+import pyarrow as pa
+from psycopg2 import sql
+
+from tiering import errors
+from tiering.launch import PROJECT
+from tiering.lifecycle.checkpoints import in_gx
+from tiering.lifecycle.checkpoints.in_arrow import can_evaluate
+from tiering.lifecycle.checkpoints.plan import COMPILED, compile_expectation, missing_columns
+from tiering.lifecycle.checkpoints.report import error_of
+from tiering.model import Column, Dataset, Form, Kind
+from tiering.policy.lint import Finding, PolicyFile, Severity
+from tiering.policy.suites import SIZE_BYTES_MAX, Expectation, Suite, parse_suite
+from tiering.settings import read_text
+from tiering.stores.arrow.types import batch_type
+from tiering.stores.bson.columns import RAW_COLUMN, document_columns
+from tiering.stores.postgres.connection import Postgres, execute, typed_literal
+
+SHIPPED_DIR = Path(PROJECT, "deployments", "suites")
+PROBLEMS_SHOWN = 5
+
+_TRIED = (*COMPILED, "unexpected_rows_expectation")
+"""The types that raise an error on a trial unit only if they would on every unit."""
+_TRIAL_VALUES = {Kind.TEXT: "", Kind.EXACT_TEXT: "", Kind.BOOL: False, Kind.UUID: bytes(16)}
+
+
+def suite_path(dataset: Dataset) -> Path:
+    """Return the file of a dataset's suite."""
+    return Path(dataset.suite_file) if dataset.suite_file else SHIPPED_DIR / f"{dataset.suite or 'default'}.json"
+
+
+def load_suite(dataset: Dataset) -> Suite:
+    """Read and parse a dataset's suite.
+
+    Raises:
+        PolicyError: the file is missing, too large, not JSON or not a suite.
+    """
+    file, operation = suite_path(dataset), f"read the suite of {dataset.name}"
+    try:
+        if file.stat().st_size > SIZE_BYTES_MAX:
+            hint = "Check that it is the suite, and shorten its value sets."
+            raise errors.PolicyError(operation, str(file), f"it is larger than {SIZE_BYTES_MAX >> 20} MiB", hint)
+        return _parse(read_text(file), str(file))
+    except OSError as exc:
+        hint = f"The path in datasets.{dataset.name}.suite is relative to the policy file."
+        raise errors.PolicyError(operation, str(file), exc.strerror or "unreadable", hint) from exc
+    except (errors.SettingsError, errors.PolicyError) as exc:
+        raise errors.PolicyError(operation, exc.subject.removesuffix(": document"), exc.cause, exc.hint) from None
+
+
+_parse = functools.lru_cache(maxsize=64)(parse_suite)
+
+
+def field_columns(dataset: Dataset) -> tuple[Column, ...]:
+    """Return the columns that a suite sees of documents: `_id`, the time and the declared fields."""
+    return tuple(column for column in document_columns(dataset) if column.name != RAW_COLUMN)
+
+
+def lint_suites(policy: PolicyFile) -> Iterator[Finding]:
+    """Report the suites that cannot run, as far as that shows without a server: a table's columns are unknown."""
+    for dataset in policy.policies.datasets:
+        key = f"datasets.{dataset.name}.suite"
+        if dataset.form is Form.FILES and dataset.suite != "default":
+            yield Finding(Severity.WARNING, key, "unused_suite", "files have no checkpoint", "Remove the key.")
+        if dataset.form is Form.FILES or (dataset.state != "moves" and not dataset.suite_file):
+            continue
+        try:
+            suite = load_suite(dataset)
+        except errors.PolicyError as exc:
+            yield Finding(Severity.PROBLEM, key, "bad_suite", f"{exc.subject}: {exc.cause}", exc.hint)
+            continue
+        if dataset.form is Form.DOCUMENTS:
+            problems = find_problems(dataset, suite, field_columns(dataset), None)
+        else:
+            problems = _invalid(suite.expectations, dataset.form) if dataset.suite_file else ()
+        for problem in problems:
+            yield Finding(Severity.PROBLEM, key, "bad_suite", f"{suite_path(dataset)}: {problem}", remedy_for(dataset))
+
+
+def require_runnable(dataset: Dataset, columns: Sequence[Column], server: Postgres) -> None:
+    """Refuse a suite that would fail every unit with these columns. `server` has the rows of a table.
+
+    Raises:
+        PolicyError: the suite cannot be read or cannot run.
+    """
+    columns = field_columns(dataset) if dataset.form is Form.DOCUMENTS else tuple(columns)
+    if problems := find_problems(dataset, load_suite(dataset), columns, server):
+        cause = "; ".join(problems[:PROBLEMS_SHOWN]) + ("; …" if len(problems) > PROBLEMS_SHOWN else "")
+        raise errors.PolicyError(
+            f"check the suite of {dataset.name}", str(suite_path(dataset)), cause, remedy_for(dataset)
+        )
+
+
+def remedy_for(dataset: Dataset) -> str:
+    """Say what to do about a suite that cannot run."""
+    if dataset.suite_file:
+        return "Correct the suite (docs/guides/checkpoints.md). Until then, the dataset's units stay where they are."
+    return f"Copy the shipped suite, correct the copy, and write its path in datasets.{dataset.name}.suite."
+
+
+_runnable: dict[tuple[Dataset, tuple[Column, ...]], Suite] = {}
+"""The suite in which `find_problems` last found nothing. A trial in Great Expectations costs more than a small move."""
+
+
+def find_problems(
+    dataset: Dataset, suite: Suite, columns: tuple[Column, ...], server: Postgres | None
+) -> tuple[str, ...]:
+    """Describe the expectations that cannot run on these columns. A table needs a `server` to try them on."""
+    if _runnable.get((dataset, columns)) is suite:
+        return ()
+    by_name, noun = (
+        {column.name: column for column in columns},
+        "column" if dataset.form is Form.TABLE else "declared field",
+    )
+    problems: list[str] = []
+    others = []
+    for one in suite.expectations:
+        absent = missing_columns(one, by_name)
+        for name in absent:
+            close = difflib.get_close_matches(name, by_name, 1)
+            problems.append(f"there is no {noun} {name!r}" + (f" (did you mean {close[0]!r}?)" if close else ""))
+        check = compile_expectation(one, by_name, dataset.key)
+        is_compiled = check is not None and (dataset.form is Form.TABLE or can_evaluate(check, dataset))
+        others += [] if absent or is_compiled else [one]
+    problems += _invalid(others, dataset.form)
+    if not problems and dataset.form is Form.DOCUMENTS:
+        problems += _try_on_a_document([one for one in others if one.type in _TRIED], columns)
+    elif not problems and server:
+        problems += _try_patterns(server, suite.expectations)
+        problems += _try_on_no_rows(server, [one for one in others if one.type in _TRIED], columns)
+    if not problems:
+        _runnable[dataset, columns] = suite
+    return tuple(dict.fromkeys(problems))
+
+
+def _invalid(expectations: Sequence[Expectation], form: Form) -> tuple[str, ...]:
+    """Describe unknown types and bad arguments. Great Expectations notices reversed bounds only when it runs."""
+    if not expectations:
+        return ()
+    problems = in_gx.find_problems([one.to_json() for one in expectations], form)
+    for one in expectations:
+        lowest, highest = one.kwargs.get("min_value"), one.kwargs.get("max_value")
+        if isinstance(lowest, int | float) and isinstance(highest, int | float) and lowest > highest:
+            problems.append(f"{one.rule}: min_value is greater than max_value")
+    return tuple(problems)
+
+
+def _try_patterns(server: Postgres, expectations: Iterable[Expectation]) -> Iterator[str]:
+    for one in expectations:
+        if one.kwargs.get("condition_parser") == "pandas":  # evaluated by Python
+            continue
+        for pattern in filter(None, (one.kwargs.get("regex"), *(one.kwargs.get("regex_list") or ()))):
+            try:
+                with server.transaction("try", one.rule, read_only=True) as connection:
+                    execute(connection, "SELECT '' ~ %s", (str(pattern),))
+            except errors.PermanentError as exc:
+                yield f"{one.rule}: PostgreSQL rejects the pattern: {exc.cause}"
+
+
+def _try_on_no_rows(server: Postgres, expectations: Sequence[Expectation], columns: Sequence[Column]) -> list[str]:
+    if not expectations:
+        return []
+    nulls = (sql.SQL("{} AS {}").format(typed_literal(None, one.pg_type), sql.Identifier(one.name)) for one in columns)
+    relation = sql.SQL("(SELECT {} LIMIT 0) AS trial").format(sql.SQL(", ").join(nulls))
+    with server.transaction("try", "a suite", read_only=True) as connection:
+        results = in_gx.validate_relation(connection, relation, [one.to_json() for one in expectations], ())
+    raised = ((one, error_of(result)) for one, result in zip(expectations, results, strict=True))
+    return [f"{one.rule}: {' '.join(error.split())}" for one, error in raised if error and "by zero" not in error]
+
+
+def _try_on_a_document(expectations: Sequence[Expectation], columns: Sequence[Column]) -> list[str]:
+    if not expectations:
+        return []
+    validator = in_gx.BatchValidator([one.to_json() for one in expectations], ())
+    validator.add(pa.record_batch({c.name: pa.array([_TRIAL_VALUES.get(c.kind, 0)], batch_type(c)) for c in columns}))
+    raised = zip(expectations, map(error_of, validator.results()), strict=True)
+    return [f"{one.rule}: {' '.join(error.split())}" for one, error in raised if error]
