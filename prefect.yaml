@@ -395,7 +395,7 @@ deployments:
     schedules: []
 
   - name: tier-1
-    description: Restores redis, postgresql_primary, trading_api from backups onto scratch servers; measures RTO and RPO.
+    description: Restores the components of recovery tier 1 onto scratch servers, and measures RTO and RPO.
     tags: [tiering, recovery, drill]
     entrypoint: flows.drill.dr_drill
     parameters: {tier: 1, incident: complete_outage, seed: null, at: null, check: null, quick: false}
@@ -405,7 +405,7 @@ deployments:
       - {cron: "0 6 * * 0", timezone: UTC, slug: dr-drill-tier-1-weekly}
 
   - name: tier-2
-    description: Restores mongodb, analytics_api, user_interface from backups onto scratch servers; measures RTO and RPO.
+    description: Restores the components of recovery tier 2 onto scratch servers, and measures RTO and RPO.
     tags: [tiering, recovery, drill]
     entrypoint: flows.drill.dr_drill
     parameters: {tier: 2, incident: complete_outage, seed: null, at: null, check: null, quick: false}
@@ -415,7 +415,7 @@ deployments:
       - {cron: "30 6 * * 0", timezone: UTC, slug: dr-drill-tier-2-weekly}
 
   - name: tier-3
-    description: Restores reporting, batch_jobs, archival_data from backups onto scratch servers; measures RTO and RPO.
+    description: Restores the components of recovery tier 3 onto scratch servers, and measures RTO and RPO.
     tags: [tiering, recovery, drill]
     entrypoint: flows.drill.dr_drill
     parameters: {tier: 3, incident: complete_outage, seed: null, at: null, check: null, quick: false}
@@ -633,9 +633,9 @@ generated:
   flows.backup.backup_retention/all: 79ef44 8e8167 054430 dda446 809c68 373126
   flows.backup.log_gaps/all: 962408 a84cd4 9bff0c dda446 809c68 c18bd3
   flows.drill.recover/on-demand: ab6304 886549 5a7d00 dda446 809c68 4f53cd
-  flows.drill.dr_drill/tier-1: ff56fc 344dd5 8e3e35 dda446 809c68 ca9715
-  flows.drill.dr_drill/tier-2: 063d9d 344dd5 225a2a dda446 809c68 12b844
-  flows.drill.dr_drill/tier-3: 4d2a50 344dd5 85dcc0 dda446 809c68 1f841c
+  flows.drill.dr_drill/tier-1: 522aae 344dd5 8e3e35 dda446 809c68 ca9715
+  flows.drill.dr_drill/tier-2: c7e665 344dd5 225a2a dda446 809c68 12b844
+  flows.drill.dr_drill/tier-3: 772308 344dd5 85dcc0 dda446 809c68 1f841c
   flows.regions.replication/all: 4f0c44 228ec8 44136f dda446 809c68 4f53cd
   flows.regions.failover/on-demand: 0e07f9 fedb39 53dd7a dda446 809c68 4f53cd
   flows.regions.failback/on-demand: de3db8 fedb39 44136f dda446 809c68 4f53cd

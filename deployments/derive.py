@@ -86,30 +86,44 @@ def _derive(policy_file: Path, missing: Collection[str], edits: Edits, pool: str
     for _, error, is_mistake in check_schedules(text, str(policy_file), deployments):
         if is_mistake:
             raise error
-    entries, left_out = {}, {}
-    for deployment in deployments:
-        entry = _describe(deployment, pool)
-        if unset := [VARIABLES[need] for need in sorted(deployment.needs) if need in missing]:
-            left_out[key_of(entry)] = f"not deployed without {' and '.join(unset)}"
-        else:
-            entries[key_of(entry)] = entry
-    for key in edits.changed.keys() - entries.keys() - left_out.keys():
-        left_out[key] = f"changed in {FILE}, but not deployed, because the policy does not call for it"
-    for key, entry in edits.added.items():
-        if subject := _unknown_subject(entry, policies, deployments):
-            left_out[key] = f"added in {FILE}, but not deployed, because the policy has no {subject}"
-    found = {key_of(one): _adopt(one, pool) for one in lay_over(list(entries.values()), edits)}
-    found = {key: entry for key, entry in found.items() if key not in left_out}
-    edited = {key: _differences(entry, entries.get(key)) for key, entry in found.items() if entry != entries.get(key)}
+    offered = {f"{one.entrypoint}/{one.name}": one for one in deployments}
+    left_out = _find_left_out(offered, policies, missing, edits)
+    omitted = left_out.keys() - edits.removed  # a removed one keeps its checksums, so that an export keeps the edit
+    generated = {key: _describe(one, pool) for key, one in offered.items() if key not in omitted}
+    merged = lay_over(generated, edits)
+    found = {key: _adopt(entry, pool) for key, entry in merged.items() if key not in left_out}
+    edited = {key: _differences(one, generated.get(key)) for key, one in found.items() if one != generated.get(key)}
+
     remarks = {
         key: f"{', '.join(keys)} changed in {FILE}" if keys else f"added in {FILE}" for key, keys in edited.items()
     }
-    remarks |= {key: f"removed from {FILE}, so not deployed" for key in entries if key in edits.removed}
-    document = {"name": NAME, "prefect-version": PREFECT_VERSION, **edits.document, "deployments": list(found.values())}
-    notes = list(_summarise(remarks | dict(sorted(left_out.items()))))
-    if steps := [step for step in ("build", "push", "pull") if document.get(step)]:
+    for key, one in offered.items():
+        if key in generated and key in edits.removed:
+            remarks[key] = f"removed from {FILE}, so not deployed"
+        elif one.obstacle and key in found and key not in edited:
+            remarks[key] = f"not scheduled, because {one.obstacle}"
+    notes = list(_summarise(remarks | left_out))
+    if steps := [step for step in ("build", "push", "pull") if edits.document.get(step)]:
         notes.append(f"steps from {FILE}: {', '.join(steps)}")
-    return Derived(document, checksums_of(list(entries.values())), edited, notes)
+    document = {"name": NAME, "prefect-version": PREFECT_VERSION, **edits.document, "deployments": list(found.values())}
+    return Derived(document, checksums_of(generated), edited, notes)
+
+
+def _find_left_out(
+    offered: Mapping[str, Deployment], policies: Policies, missing: Collection[str], edits: Edits
+) -> dict[str, str]:
+    """Return the deployments of the policy or of the user's file that could not run, each with the reason."""
+    left_out = {}
+    for key, deployment in offered.items():
+        if unset := [VARIABLES[need] for need in sorted(deployment.needs) if need in missing]:
+            left_out[key] = f"not deployed without {' and '.join(unset)}"
+    for key in edits.changed:
+        if key not in offered:
+            left_out[key] = f"changed in {FILE}, but not deployed, because the policy does not call for it"
+    for key, entry in edits.added.items():
+        if subject := _unknown_subject(entry, policies, offered.values()):
+            left_out[key] = f"added in {FILE}, but not deployed, because the policy has no {subject}"
+    return left_out
 
 
 def _missing_settings() -> list[str]:
@@ -137,7 +151,7 @@ def _describe(deployment: Deployment, pool: str) -> Entry:
         "parameters": dict(deployment.parameters),
         "work_pool": {"name": pool, "job_variables": {"env": dict(ENVIRONMENT)}},
         "concurrency_limit": dict(ONE_AT_A_TIME),
-        "schedules": [describe_schedule(one) for one in deployment.schedules],
+        "schedules": [] if deployment.obstacle else [describe_schedule(one) for one in deployment.schedules],
     }
 
 
@@ -154,7 +168,7 @@ def _differences(entry: Entry, original: Entry | None) -> list[str]:
     return [key for key in original | entry if original.get(key) != entry.get(key)] if original else []
 
 
-def _unknown_subject(entry: Entry, policies: Policies, deployments: Sequence[Deployment]) -> str:
+def _unknown_subject(entry: Entry, policies: Policies, deployments: Collection[Deployment]) -> str:
     """Return the class, dataset or store that the user's deployment of one of our flows names and the policy lacks."""
     flow = key_of(entry).partition("/")[0]
     known: dict[str, Collection[object]] = {}
@@ -196,7 +210,7 @@ def _read_document(file: Path) -> Entry:
         return SettingsError("read", str(file.absolute()), cause, hint)
 
     try:
-        document = read_yaml(read_text(file)) or {} if file.exists() else {}
+        document = (read_yaml(read_text(file)) or {}) if file.exists() else {}
     except (yaml.YAMLError, ValueError, OSError) as exc:
         raise refuse(" ".join(str(exc).split())) from None
     if not isinstance(document, dict):

@@ -52,9 +52,9 @@ def full_name(key: str) -> str:
     return f"{entrypoint.rpartition('.')[2].replace('_', '-')}/{name}"
 
 
-def checksums_of(entries: Sequence[Entry]) -> dict[str, str]:
+def checksums_of(entries: Mapping[str, Entry]) -> dict[str, str]:
     """Compute the checksums that a file of these deployments ends with."""
-    return {key_of(entry): " ".join(_checksum(entry.get(key)) for key in KEYS) for entry in entries}
+    return {name: " ".join(_checksum(entry.get(key)) for key in KEYS) for name, entry in entries.items()}
 
 
 def find_edits(document: Entry, originals: Sequence[Checksums]) -> Edits:
@@ -63,7 +63,7 @@ def find_edits(document: Entry, originals: Sequence[Checksums]) -> Edits:
     if document.get("deployments") is None:
         return Edits(document=carried)
     entries = {key_of(entry): entry for entry in document["deployments"]}
-    sums = checksums_of(list(entries.values()))
+    sums = checksums_of(entries)
 
     def unchanged(name: str, original: Checksums) -> set[str]:
         pairs = zip(KEYS, sums[name].split(), str(original.get(name, "")).split(), strict=False)
@@ -82,13 +82,13 @@ def find_edits(document: Entry, originals: Sequence[Checksums]) -> Edits:
     return Edits(changed, added, frozenset(original.keys() - entries.keys()), carried)
 
 
-def lay_over(entries: Sequence[Entry], edits: Edits) -> list[Entry]:
+def lay_over(entries: Mapping[str, Entry], edits: Edits) -> dict[str, Entry]:
     """Apply the edits to the deployments of the policy. A change to one that the policy lacks has no effect."""
-    found = {name: entry for entry in entries if (name := key_of(entry)) not in edits.removed}
+    found = {name: entry for name, entry in entries.items() if name not in edits.removed}
     for name in found.keys() & edits.changed.keys():
         entry = found[name] | edits.changed[name]
         found[name] = {key: value for key, value in entry.items() if value is not None or key not in KEYS}
-    return list((found | dict(edits.added)).values())
+    return found | dict(edits.added)
 
 
 def _import_path(entry: Entry) -> str:

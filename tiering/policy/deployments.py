@@ -8,6 +8,7 @@ schedule by its slug.
 from __future__ import annotations
 
 import itertools
+import operator
 import zlib
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
@@ -30,6 +31,9 @@ BACKUP_KEY = "backup_key"
 
 BARS = "market_bars"
 """A policy with this dataset is the trading platform's, for which cache warming and adoption are written."""
+
+_USERS = ("user_activity", "user_configurations", "positions", "alert_triggers")
+"""Cache warming also reads these tables, which one script creates."""
 
 _SELECTION = {"data_class": None, "dataset": None, "at": None, "dry_run": False}
 _TRANSITIONS = {
@@ -80,6 +84,7 @@ class Deployment:
     Attributes:
         function: its flow, as `module.function` in the package `flows`.
         needs: what it cannot run without, out of `mongodb`, `redis` and `backup_key`.
+        obstacle: why its runs would fail, if the policy shows that. It is then scheduled only by `schedules:`.
     """
 
     function: str
@@ -89,6 +94,7 @@ class Deployment:
     parameters: Mapping[str, object] = field(default_factory=dict)
     schedules: tuple[Schedule, ...] = ()
     needs: frozenset[str] = frozenset()
+    obstacle: str = ""
 
     @property
     def entrypoint(self) -> str:
@@ -104,7 +110,7 @@ class Deployment:
 def derive_deployments(text: str, file: str, policies: Policies) -> tuple[Deployment, ...]:
     """List the deployments of a valid policy file, with the schedules of its `schedules:` section or the defaults."""
     sections, stores = read_sections(text, Key(file)), stores_named(text, file)
-    strategies = backups.parse_strategy(text, file).stores if backups.SECTION in sections else ()
+    strategies = backups.parse_strategy(text, file).stores
     tiers = recovery.parse_objectives(text, file).tiers if recovery.SECTION in sections else ()
     found = (
         *(one for policy in policies.classes for one in _moves(policy.name, policies.of_class(policy.name))),
@@ -114,7 +120,7 @@ def derive_deployments(text: str, file: str, policies: Policies) -> tuple[Deploy
         *_drills(tiers, {strategy.store for strategy in strategies}),
         *(_regions(policies.regions.backups[0]) if policies.regions else ()),
         *_scaling(parse_scaling(text, file), policies, stores),
-        *(_cache() if policies.dataset(BARS) and REDIS in stores else ()),
+        *(_cache() if policies.dataset(BARS) and any(map(policies.dataset, _USERS)) and REDIS in stores else ()),
         *(_adoption() if policies.dataset(BARS) and MONGODB in stores else ()),
     )
     given = schedules.parse_schedules(text, file)
@@ -144,14 +150,18 @@ def _rescheduled(deployment: Deployment, given: Sequence[Schedule]) -> Deploymen
     free = {one.slug: one.parameters for one in deployment.schedules}
     stem = next(iter(free), deployment.full_name.replace("/", "-"))
     slugs: dict[int, str] = {}
-    for is_exact, (place, one) in itertools.product((True, False), enumerate(given)):
-        fitting = [slug for slug, values in free.items() if values == one.parameters or not is_exact]
+    for fits, (place, one) in itertools.product((operator.eq, _is_one_empty), enumerate(given)):
+        fitting = [slug for slug, values in free.items() if fits(values, one.parameters)]
         if fitting and place not in slugs:
             slugs[place] = fitting[0]
             del free[fitting[0]]
     unused = (slug for slug in _numbered(stem) if slug not in {one.slug for one in deployment.schedules})
     named = (replace(one, slug=slugs.get(place) or next(unused)) for place, one in enumerate(given))
-    return replace(deployment, schedules=tuple(named))
+    return replace(deployment, schedules=tuple(named), obstacle="")
+
+
+def _is_one_empty(one: Mapping[str, object], other: Mapping[str, object]) -> bool:
+    return not (one and other)
 
 
 def _numbered(slug: str) -> Iterator[str]:
@@ -286,16 +296,18 @@ def _backup_upkeep() -> Iterator[Deployment]:
 
 def _drills(tiers: Sequence[Objective], backed_up: Collection[StoreName]) -> Iterator[Deployment]:
     """Yield a drill for each recovery tier, on Sundays from 06:00, half an hour apart."""
-    for objective in tiers if backed_up else ():
+    for objective in tiers:
         tier, (hour, minute) = objective.tier, divmod((330 + 30 * objective.tier) % 1440, 60)
+        unprotected = ", ".join(sorted(objective.stores.difference(backed_up)))
         yield Deployment(
             "drill.dr_drill",
             f"tier-{tier}",
-            f"Restores {', '.join(objective.components)} from backups onto scratch servers; measures RTO and RPO.",
+            f"Restores the components of recovery tier {tier} onto scratch servers, and measures RTO and RPO.",
             ("recovery", "drill"),
             {"tier": tier, "incident": "complete_outage", "seed": None, "at": None, "check": None, "quick": False},
             _at(f"{minute} {hour} * * 0", f"dr-drill-tier-{tier}-weekly"),
-            _needs_to_restore(()),
+            _needs_to_restore(objective.stores),
+            obstacle=unprotected and f"{backups.SECTION} has no {unprotected}",
         )
 
 
@@ -307,8 +319,8 @@ def _regions(standby: str) -> Iterator[Deployment]:
     text = "Switches back to the policy's primary region without data loss; waits for approval in the UI."
     yield Deployment("regions.failback", "on-demand", text, ("regions", "recovery"))
     text = "Drills a failover while the primary keeps running; fails if a replica could not be promoted in time."
-    times, needs = _at("0 8 1 * *", "region-drill-monthly"), frozenset[str]()
-    yield Deployment("regions.region_drill", "monthly", text, ("regions", "drill"), {"at": None}, times, needs)
+    times = _at("0 8 1 * *", "region-drill-monthly")
+    yield Deployment("regions.region_drill", "monthly", text, ("regions", "drill"), {"at": None}, times)
 
 
 def _scaling(scaled: Collection[str], policies: Policies, stores: Collection[str]) -> Iterator[Deployment]:

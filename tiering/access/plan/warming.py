@@ -28,7 +28,7 @@ class Mode(StrEnum):
 
 
 HOURS = {Mode.PRE_MARKET: time(8), Mode.ACTIVE: time(9, 30), Mode.POPULAR: time(12), Mode.SUMMARIES: time(16, 30)}
-"""Local time at the exchange. Must match the schedules in prefect.yaml."""
+"""Local time at the exchange. Must match the schedules in policy/deployments.py."""
 
 
 @dataclass(frozen=True, slots=True)
