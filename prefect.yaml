@@ -389,7 +389,7 @@ deployments:
     description: Recovers stores to a point in time; waits for approval in the UI before it writes.
     tags: [tiering, recovery]
     entrypoint: flows.drill.recover
-    parameters: {to: latest, into: {}}
+    parameters: {to: latest, into: {}, timeline: null}
     work_pool: *work_pool
     concurrency_limit: *one_at_a_time
     schedules: []
@@ -632,7 +632,7 @@ generated:
   flows.backup.backup/lake-full: 169775 7ebddf 27b4b5 dda446 809c68 f911b0
   flows.backup.backup_retention/all: 79ef44 8e8167 054430 dda446 809c68 373126
   flows.backup.log_gaps/all: 962408 a84cd4 9bff0c dda446 809c68 c18bd3
-  flows.drill.recover/on-demand: ab6304 886549 5a7d00 dda446 809c68 4f53cd
+  flows.drill.recover/on-demand: ab6304 886549 a94ee3 dda446 809c68 4f53cd
   flows.drill.dr_drill/tier-1: 522aae 344dd5 8e3e35 dda446 809c68 ca9715
   flows.drill.dr_drill/tier-2: c7e665 344dd5 225a2a dda446 809c68 12b844
   flows.drill.dr_drill/tier-3: 772308 344dd5 85dcc0 dda446 809c68 1f841c

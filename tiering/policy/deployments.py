@@ -291,7 +291,8 @@ def _backup_upkeep() -> Iterator[Deployment]:
     times = _at("55 * * * *", "log-gaps-all-minutely")
     yield Deployment("backup.log_gaps", "all", text, ("backup", "log"), {"at": None}, times, needs)
     text = "Recovers stores to a point in time; waits for approval in the UI before it writes."
-    yield Deployment("drill.recover", "on-demand", text, ("recovery",), {"to": "latest", "into": {}}, (), needs)
+    values = {"to": "latest", "into": {}, "timeline": None}
+    yield Deployment("drill.recover", "on-demand", text, ("recovery",), values, (), needs)
 
 
 def _drills(tiers: Sequence[Objective], backed_up: Collection[StoreName]) -> Iterator[Deployment]:
