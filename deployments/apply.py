@@ -1,165 +1,222 @@
-"""Configure the Prefect server for this project: `python -m deployments.apply PROJECT [--reconcile]`. Idempotent.
+"""Deploy to the Prefect server: `tiering deploy`, or `python -m deployments.apply PROJECT [--reconcile]`. Idempotent.
 
-Applies the work pool, concurrency limits, automations and deployments. Prefect's settings come from the environment.
+Applies the work pool, deployments, concurrency limits and automations, and changes nothing that is not ours.
 """
 
 from __future__ import annotations
 
 import argparse
-import asyncio
 import os
-import shlex
-import subprocess
+import re
 import sys
 import tempfile
 import zoneinfo
+from collections.abc import Iterable
+from contextlib import closing
+from dataclasses import dataclass
 from pathlib import Path
-from uuid import UUID
 
 import yaml
-from prefect.client.orchestration import PrefectClient, get_client
-from prefect.client.schemas.actions import WorkPoolCreate, WorkPoolUpdate
-from prefect.client.schemas.filters import (
-    FlowRunFilter,
-    FlowRunFilterParentFlowRunId,
-    FlowRunFilterState,
-    FlowRunFilterStateType,
-    WorkPoolFilter,
-    WorkPoolFilterName,
-)
-from prefect.client.schemas.objects import FlowRun, StateType
-from prefect.events.schemas.automations import AutomationCore
-from prefect.exceptions import ObjectNotFound
-from prefect.states import Crashed
-from prefect.workers.process import ProcessWorker
 
-from deployments.definitions import Entry, apply_deployments, is_plain, read_all
+from deployments import definitions
+from deployments.changes import CHANGED, CREATED, Change, Plan, Survey
 from deployments.derive import derive
+from deployments.ownership import Installation, choose_pool
+from deployments.runs import reconcile
+from tiering import errors
 from tiering.context import load_policies
-from tiering.errors import SettingsError
-from tiering.launch import PROJECT, command_of
-from tiering.settings import find_policies, load_settings
+from tiering.embedded.processes import Command, inherited_environment, run_tool
+from tiering.launch import command_of
+from tiering.prefect_api import BLOCK, Entry, Server
+from tiering.settings import (
+    configured_policies,
+    is_plain_setting,
+    read_block,
+    read_variables,
+    require_prefect_server,
+)
 
-POOL = "local"
 
-UNFINISHED = [StateType.RUNNING, StateType.PENDING, StateType.CANCELLING]
+@dataclass(frozen=True)
+class Deployed:
+    """The result of a deploy. `notes` say what is left for the user to do."""
+
+    pool: str
+    changes: list[Change]
+    notes: list[str]
 
 
-async def apply_pool(client: PrefectClient, project: Path) -> None:
-    """Create or update the process work pool.
+def deploy(
+    server: Server, pool: str | None = None, *, dry_run: bool = False, take_over: bool = False, forward: bool = False
+) -> Deployed:
+    """Deploy the project in the working directory to a server that has passed its `check`.
 
-    With our command, a run dies with its worker, and Prefect skips a Python process that only resolves the working
-    directory, which saves two seconds per run. The command is not a job variable, so a run cannot override it.
+    Args:
+        pool: default: TIERING_PREFECT_POOL, or else `choose_pool`.
+        take_over: replace the deployments of an installation in another directory or with another lake.
+        forward: pass the exported settings on to the runs, whose workers have an environment of their own.
+
+    Raises:
+        AlreadyExists: as `Plan.require_possible`; nothing has been changed.
     """
-    template = ProcessWorker.get_default_base_job_template()
-    properties = template["variables"]["properties"]
-    del properties["command"]
-    template["job_configuration"]["command"] = shlex.join(command_of("deployments.engine"))
-    properties["working_dir"]["default"] = str(project)
-    try:
-        await client.read_work_pool(POOL)
-        await client.update_work_pool(POOL, WorkPoolUpdate(base_job_template=template))
-    except ObjectNotFound:
-        await client.create_work_pool(WorkPoolCreate(name=POOL, type="process", base_job_template=template))
-
-
-async def reconcile(client: PrefectClient) -> int:
-    """Mark the pool's unfinished flow runs and their subflows as Crashed; return how many there were.
-
-    Call it only while the pool has no worker, so that none of these runs can still be alive.
-    """
-    unfinished = FlowRunFilter(state=FlowRunFilterState(type=FlowRunFilterStateType(any_=UNFINISHED)))
-    pool = WorkPoolFilter(name=WorkPoolFilterName(any_=[POOL]))
-    todo: list[FlowRun] = await client.read_flow_runs(flow_run_filter=unfinished, work_pool_filter=pool)
-    count = 0
-    while todo:
-        for run in todo:
-            message = "The worker exited before the run finished; detected at startup."
-            await client.set_flow_run_state(run.id, Crashed(message=message), force=True)
-        count += len(todo)
-        parents = FlowRunFilterParentFlowRunId(any_=[run.id for run in todo])
-        children = unfinished.model_copy(update={"parent_flow_run_id": parents})
-        todo = await client.read_flow_runs(flow_run_filter=children)
-    return count
-
-
-async def prune_schedules(client: PrefectClient, deployments: list[Entry]) -> None:
-    """Delete the schedules that are no longer in prefect.yaml; deploying keeps those that have a slug.
-
-    The other schedules are not touched, so one that was paused in the UI stays paused.
-    """
-    # The entrypoint is part of the key: deployments of several flows share a name, and the server may be shared.
-    wanted = {
-        (entry["entrypoint"], entry["name"]): {one.get("slug") for one in entry.get("schedules") or []}
-        for entry in deployments
+    zoneinfo.reset_tzpath(())  # as in `bringup.SERVER_TUNING`
+    project, (lines, exported), found = Path.cwd(), read_variables(), Survey(server)
+    settings = lines | exported
+    pool = pool or settings.get("TIERING_PREFECT_POOL") or choose_pool(found.pools.values(), found.deployments.values())
+    variables, notes = exported_settings(lines, exported) if forward else ({}, [])
+    for name, value in settings.items():
+        if name.startswith("TIERING_") and "prefect.blocks." in value:
+            read_block(name, value)  # without the settings, `derive` cannot tell which stores there are
+    derived = derive(project, pool)
+    document = derived.document | {
+        "deployments": [resolve_names(one, server) for one in derived.document["deployments"]]
     }
-    for deployment in await read_all(client, "deployments"):
-        slugs = wanted.get((deployment["entrypoint"], deployment["name"]))
-        for schedule in deployment["schedules"]:
-            if slugs is not None and schedule["slug"] not in slugs:
-                await client.delete_deployment_schedule(UUID(deployment["id"]), UUID(schedule["id"]))
+    plan = Plan(found, Installation(str(project), lake_of(settings)), pool, document, limits(), variables)
+    plan.require_possible(take_over)
+
+    is_plain = definitions.is_plain(document)
+    pools, rest = plan.pool_changes(), [*plan.removals(), *plan.limit_changes()]
+    deployments = (
+        plan.deployment_changes()
+        if is_plain
+        else [
+            Change("deployment", name, CHANGED if name in plan.ours else CREATED, "by `prefect deploy`")
+            for name in plan.entries
+        ]
+    )
+    if dry_run:
+        ids = [plan.ours[name]["id"] if name in plan.ours else name for name in plan.entries]
+    else:
+        send(server, [*pools, *deployments])
+        if not is_plain:
+            deploy_with_prefect(plan)
+        send(server, rest)
+        ids = [one["id"] for one in server.read_ours()]
+    automations = plan.automation_changes(ids)
+    send(server, [] if dry_run else automations)
+    return Deployed(pool, [*pools, *deployments, *plan.kept(), *rest, *automations], [*derived.notes, *notes])
 
 
-async def apply_automations(client: PrefectClient, file: Path) -> None:
-    """Create the file's automations, or update those of the same name."""
-    document = yaml.safe_load(file.read_text()) or []
-    for entry in document["automations"] if isinstance(document, dict) else document:
-        automation = AutomationCore.model_validate(entry)
-        present = await client.read_automations_by_name(automation.name)
-        if present:
-            await client.update_automation(present[0].id, automation)
-        else:
-            await client.create_automation(automation)
+def send(server: Server, changes: Iterable[Change]) -> None:
+    """Make the changes, in order."""
+    for change in changes:
+        for method, path, body in change.requests:
+            if path == "/deployments/" and isinstance(body, dict):  # a flow that exists is returned unchanged
+                body = body | {"flow_id": server.request("POST", "/flows/", {"name": change.name.split("/")[0]})["id"]}
+            try:
+                server.request(method, path, body)
+            except errors.TieringError as exc:
+                if not (method == "DELETE" and isinstance(exc, errors.NotFound)):
+                    raise type(exc)(f"deploy the {change.kind}", change.name, exc.cause, exc.hint) from None
 
 
-def policy_file() -> Path:
-    """Return the policy file that the flows will read, or the project's own if no servers are configured."""
-    try:
-        return load_settings().policies
-    except SettingsError:
-        return find_policies()
+def deploy_with_prefect(plan: Plan) -> None:
+    """Run `prefect deploy` on a copy of the document that keeps pauses, users' schedules and references to blocks."""
+    server, entries = plan.found.server, []
+    for name, entry in plan.entries.items():
+        if found := plan.ours.get(name):
+            slugs, path = plan.our_schedules(name), f"/deployments/{found['id']}/schedules"
+            pairs = definitions.match_schedules(found, entry["schedules"], slugs)
+            adopted = {there["id"]: one["slug"] for one, there, _ in pairs if there}
+            for there in found["schedules"]:
+                if there["slug"] is None:  # Prefect replaces all schedules unless each has a slug
+                    slug = adopted.get(there["id"], f"added-{there['id'][:8]}")
+                    server.request("PATCH", f"{path}/{there['id']}", {"slug": slug})
+            for there in definitions.outdated_schedules(found, entry["schedules"], slugs):
+                server.request("DELETE", f"{path}/{there['id']}")
+            schedules = [one | {"active": one.get("active", True) if is_on else False} for one, _, is_on in pairs]
+            entry = entry | {"schedules": schedules} | ({"paused": True} if found["paused"] else {})
+        entries.append(definitions.hide_blocks(entry))
+    with tempfile.TemporaryDirectory() as directory:
+        file = Path(directory, "prefect.yaml")
+        file.write_text(yaml.safe_dump(plan.document | {"deployments": entries}), encoding="utf-8")
+        command = command_of("prefect", "--no-prompt", "deploy", "--all", "--prefect-file", str(file))
+        environment = inherited_environment() | dict(server.variables)
+        run_tool(Command("prefect deploy", command, file.with_suffix(".log"), environment, plan.project))
+    for one in server.read_ours():
+        if (variables := definitions.reveal_blocks(one["job_variables"])) != one["job_variables"]:
+            server.request("PATCH", f"/deployments/{one['id']}", {"job_variables": variables})
+
+
+def resolve_names(entry: Entry, server: Server) -> Entry:
+    """Fill in the templates in an entry's name, entrypoint and pool, which must be known before anything is changed.
+
+    Raises:
+        SettingsError: one of them refers to a variable that is not set, or a schedule is malformed.
+    """
+
+    def value_of(found: re.Match[str]) -> str:
+        if found[1] == "$":
+            return inherited_environment().get(found[2], found[0])
+        return str((server.find("/variables/name", found[2]) or {"value": found[0]})["value"])
+
+    def resolve(key: str, text: object) -> str:
+        resolved = re.sub(r"\{\{\s*(\$|prefect\.variables\.)([\w-]+)\s*}}", value_of, str(text))
+        if "{{" in resolved:
+            raise errors.SettingsError("read", "prefect.yaml", f"the {key} {text} has no value", "Set the variable.")
+        return resolved
+
+    if any(isinstance(schedule, str) for schedule in entry.get("schedules") or []):
+        raise errors.SettingsError("read", "prefect.yaml", f"a schedule of {entry['name']} is not a mapping")
+    pool = entry["work_pool"] | {"name": resolve("work pool", entry["work_pool"]["name"])}
+    return entry | {key: resolve(key, entry[key]) for key in ("name", "entrypoint")} | {"work_pool": pool}
+
+
+def exported_settings(lines: dict[str, str], exported: dict[str, str]) -> tuple[dict[str, str], list[str]]:
+    """Choose the exported settings that runs would not find in `.env`; secrets are only named, in a note."""
+    own = {name: value for name, value in sorted(exported.items()) if name.startswith("TIERING_")}
+    own = {name: value for name, value in own.items() if value != lines.get(name, "")}
+    variables = {
+        name: value
+        for name, value in own.items()
+        if not value or BLOCK.fullmatch(value) or (is_plain_setting(name) and not re.search("://[^/]*@", value))
+    }
+    if not (secrets := ", ".join(name for name in own if name not in variables)):
+        return variables, []
+    return variables, [
+        f"Not stored in the deployments: {secrets}. Set them in the worker's environment or in `.env`, or refer to "
+        "Secret blocks (docs/guides/your-prefect.md)."
+    ]
+
+
+def lake_of(settings: dict[str, str]) -> str:
+    """Name the lake, to tell installations in containers apart. A local endpoint's port may change, and is left out."""
+    host = re.sub(r"^\w+://([^/]*@)?|[:/].*", "", settings.get("TIERING_S3_URL", ""))
+    is_local = host in ("", "127.0.0.1", "localhost")
+    return "" if is_local else f"{host}/{settings.get('TIERING_LAKE_BUCKET', 'tiering-lake')}"
 
 
 def limits() -> dict[str, int]:
     """Return the global concurrency limits: one flow run per dataset. Correctness rests on the ledger's lease."""
-    datasets = load_policies(policy_file()).datasets
+    datasets = load_policies(configured_policies()).datasets
     return {f"tiering-{dataset.name}": 1 for dataset in datasets if dataset.state == "moves"}
-
-
-async def apply_all(project: Path, document: Entry, with_reconcile: bool) -> list[str] | None:
-    """Apply everything; return the changed deployments, or None if they need `prefect deploy`."""
-    entries = document["deployments"]
-    async with get_client() as client:
-        await apply_pool(client, project)
-        if with_reconcile:
-            print(f"flow runs left by a dead worker: {await reconcile(client)}", file=sys.stderr)
-        await prune_schedules(client, entries)
-        for name, limit in limits().items():
-            await client.upsert_global_concurrency_limit_by_name(name, limit)
-        own = project / "deployments" / "automations.yaml"
-        await apply_automations(client, own if own.exists() else Path(PROJECT, "deployments", "automations.yaml"))
-        return await apply_deployments(client, entries, project) if is_plain(document) else None
 
 
 def main() -> int:
     """Apply everything, and print the number of changed deployments as the last line."""
-    parser = argparse.ArgumentParser(description=__doc__)
+    parser = argparse.ArgumentParser(prog="python -m deployments.apply", description=__doc__)
     parser.add_argument("project", type=Path)
-    parser.add_argument("--reconcile", action="store_true", help="mark unfinished runs as Crashed; stop workers first")
+    parser.add_argument("--pool", help="the work pool; default: TIERING_PREFECT_POOL, or the one last used")
+    parser.add_argument(
+        "--reconcile", action="store_true", help="mark our unfinished runs as Crashed; stop workers first"
+    )
+    parser.add_argument("--take-over", action="store_true", help="replace the deployments of another installation")
+    parser.add_argument("--forward", action="store_true", help="pass exported settings that are not secret to the runs")
     options = parser.parse_args()
-    project = options.project.resolve()
-    os.chdir(project)
-    zoneinfo.reset_tzpath(())  # as in `bringup.SERVER_TUNING`
-    derived = derive(project)
-    document = derived.document
-    print(*derived.notes, sep="\n")
-    changed = asyncio.run(apply_all(project, document, options.reconcile))
-    if changed is None:
-        with tempfile.NamedTemporaryFile("w", suffix=".yaml") as file:
-            yaml.safe_dump(document, file)
-            command = command_of("prefect", "--no-prompt", "deploy", "--all", "--prefect-file", file.name)
-            return subprocess.run(command, check=False).returncode
-    print(f"{len(changed)} of {len(document.get('deployments') or [])} changed")
+    os.chdir(options.project)
+    try:
+        with closing(require_prefect_server()) as server:
+            server.check()
+            done = deploy(server, options.pool, take_over=options.take_over, forward=options.forward)
+            if options.reconcile:
+                print(f"flow runs left by a dead worker: {reconcile(server, done.pool)}", file=sys.stderr)
+    except errors.TieringError as exc:
+        print(exc, file=sys.stderr)
+        return 1
+    for note in done.notes:
+        print(note)
+    actions = [change.action for change in done.changes if change.kind == "deployment" and change.action != "left"]
+    print(f"{len(actions) - actions.count('unchanged')} of {len(actions)} changed")
     return 0
 
 

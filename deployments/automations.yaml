@@ -1,5 +1,5 @@
-# Applied by `tiering up` (deployments/apply.py); automations are matched by name.
-# To get notifications, add a send-notification action, or another automation with the same trigger.
+# Applied by `tiering up` and `tiering deploy`, which limit these three to the runs of our deployments (match_related).
+# To get notifications, add a send-notification action, here or in the UI, or another automation with the same trigger.
 automations:
   # Flow runs send a heartbeat every 30 s (PREFECT_FLOWS_HEARTBEAT_FREQUENCY). If it stops before the run has finished,
   # the process is lost: kill -9, power or network failure. Three may be missed, because a slow shutdown delays them.
@@ -28,8 +28,7 @@ automations:
       - type: change-flow-run-state
         state: CRASHED
         message: No heartbeat for 90 s. The next scheduled run resumes from the ledger; nothing is lost.
-  # The rule above misses a run that dies before its first heartbeat. Heartbeat events name the flow and deployment but
-  # not the work pool, so our flows are listed: other projects' runs may be healthy without sending heartbeats.
+  # The rule above misses a run that dies before its first heartbeat.
   - name: crash-runs-that-never-beat
     description: Marks a flow run as Crashed if it has sent no heartbeat 90 s after it started.
     enabled: true
@@ -37,14 +36,6 @@ automations:
       type: event
       posture: Proactive
       match: {prefect.resource.id: prefect.flow-run.*}
-      match_related:
-        - {prefect.resource.role: deployment}
-        - prefect.resource.role: flow
-          prefect.resource.name: [
-            adopt, archive, autoscale, backup, backup-retention, collect-reads, compact, compress, dr-drill, expire, failback,
-            failover, hot-to-warm, log-gaps, placement, reconcile, recover, region-drill, rehydrate, rehydrate-objects, replication, sweep,
-            train-preload, warm-cache, warm-to-cold,
-          ]
       for_each: [prefect.resource.id]
       after: [prefect.flow-run.Running]
       expect: *life
@@ -63,7 +54,6 @@ automations:
       type: event
       posture: Proactive
       match: {prefect.resource.id: prefect.flow-run.*}
-      match_related: {prefect.resource.role: work-pool, prefect.resource.name: local}
       for_each: [prefect.resource.id]
       after: [prefect.flow-run.Pending, prefect.flow-run.Submitting]
       expect: # the first two restart the five minutes

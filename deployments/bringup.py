@@ -4,10 +4,13 @@ from __future__ import annotations
 
 import argparse
 import contextlib
+import hashlib
 import os
+import re
 import shlex
 import shutil
 import signal
+import socket
 import sys
 import time
 import urllib.request
@@ -18,6 +21,9 @@ from pathlib import Path
 
 import certifi
 
+from deployments.external import SERVER as SERVER
+from deployments.external import Target, find_external, remove_ours, without_ours
+from deployments.ownership import DEFAULT_POOL, choose_pool, is_our_pool
 from deployments.pause import resume
 from tiering import launch
 from tiering.backup.migration import back_up_migrated
@@ -37,10 +43,12 @@ from tiering.embedded.processes import (
 from tiering.embedded.restored import require_restored
 from tiering.embedded.stack import Report, ignore_report
 from tiering.embedded.state import write_private
+from tiering.prefect_api import URL, Server
+from tiering.settings import load_prefect_server, read_variables
 
 PROJECT = Path(launch.PROJECT)
 """The directory of the shipped prefect.yaml, policies and automations."""
-SERVER, WORKER, FORK_SERVER, MONITOR = "prefect-server", "prefect-worker", "resident", "monitor"
+WORKER, FORK_SERVER, MONITOR = "prefect-worker", "resident", "monitor"
 # Flow runs get these from prefect.yaml, but modules read them once, when the fork server imports them.
 PRELOAD_VARIABLES = {"PREFECT_LOGGING_EXTRA_LOGGERS": "tiering", "ARROW_DEFAULT_MEMORY_POOL": "system"}
 # The background services and the servers that each uses. If one of those is external, the user runs the service:
@@ -117,7 +125,8 @@ class Timings:
 def up(stack_dir: Path, project: Path, report: Report = ignore_report, *, guarded: bool = True) -> Timings:
     """Start whatever is not running, apply the deployments, and write `.env` in the project.
 
-    Flows run in `project`, the directory with prefect.yaml. With `guarded`, the background services start too.
+    Flows run in `project`, the directory with prefect.yaml. With `guarded`, the background services start too. If
+    PREFECT_API_URL names the user's own server, that one is used, and a worker starts only in a pool that is ours.
 
     Raises:
         StackError: a process did not start; the message includes the end of its log.
@@ -126,7 +135,9 @@ def up(stack_dir: Path, project: Path, report: Report = ignore_report, *, guarde
     marks = [time.monotonic()]
     unused = find_unused_services(stack_dir, project)
     given = find_given_services(stack_dir) - unused
-    stack = Stack(stack_dir, own_services(given), report, unused=unused)
+    if external := find_external(stack_dir, project / ".env"):
+        external.check()
+    stack = Stack(stack_dir, own_services(given, has_prefect=external is None), report, unused=unused)
     if stack.changed_programs():  # their clients may be from the previous release too
         _stop(stack, STOP_ORDER, report)
     if stack.regions():
@@ -135,8 +146,11 @@ def up(stack_dir: Path, project: Path, report: Report = ignore_report, *, guarde
         require_primary(stack, project / ".env", report)
     stack.up(partial(stack.write_env, project / ".env", given=given))
     marks.append(time.monotonic())
-    _start_server(stack, report)
-    stack.write_env(project / ".env", more=client_environment(stack), given=given)
+    target = _choose_target(stack, project, external, report)
+    if external is None:
+        _start_server(stack, report)
+    more = _adopt_server(stack, project, external, report) if external else client_environment(stack)
+    stack.write_env(project / ".env", more=more, given=given)
     back_up_migrated(stack, project / ".env", report)
     marks.append(time.monotonic())
     services = [name for name, servers in BACKGROUND_SERVICES.items() if guarded and not servers & given]
@@ -144,10 +158,18 @@ def up(stack_dir: Path, project: Path, report: Report = ignore_report, *, guarde
     _start_fork_server(stack, project, services, report)  # it preloads while the deployments are applied
     if MONITOR in services:
         _write_monitor_url(stack, project / ".env", given)
-    _apply(stack, project, report)
+    pool = external.find("/work_pools", target.pool) if external else None
+    has_worker = pool is None or is_our_pool(pool)  # in another project's pool, a worker would take its runs too
+    _apply(stack, project, report, _apply_options(stack, target, external, has_worker=has_worker))
     marks.append(time.monotonic())
-    _start_worker(stack, project, report, has_monitor=MONITOR in services)
-    resume(client_environment(stack))
+    if has_worker:
+        _start_worker(stack, project, report, has_monitor=MONITOR in services)
+    else:
+        report(WORKER, f"not started, because the work pool {target.pool} is yours: its own workers run the flows")
+    if external:
+        external.close()
+    else:
+        resume(client_environment(stack), target.pool)
     marks.append(time.monotonic())
     return Timings(*(round(end - begin, 1) for begin, end in zip(marks, marks[1:], strict=False)))
 
@@ -166,9 +188,9 @@ def undo(stack_dir: Path, report: Report) -> None:
     stack.undo()
 
 
-def own_services(given: Collection[str]) -> list[str]:
-    """Return the services that the stack runs. PostgreSQL is always one of them, because Prefect needs a database."""
-    return [name for name in SERVICES if name == "postgres" or name not in given]
+def own_services(given: Collection[str], *, has_prefect: bool = True) -> list[str]:
+    """Return the services that the stack runs. An embedded Prefect server always needs PostgreSQL."""
+    return [name for name in SERVICES if (name == "postgres" and has_prefect) or name not in given]
 
 
 def _has_work(stack: Stack, background_service: str) -> bool:
@@ -211,11 +233,48 @@ def minimal_ca_bundle(directory: Path) -> dict[str, str]:
     return {"PREFECT_API_SSL_CERT_FILE": str(authority)}
 
 
-def _child_environment(stack: Stack) -> dict[str, str]:
+def _choose_target(stack: Stack, project: Path, external: Server | None, report: Report) -> Target:
+    """Choose the server and pool, and stop the processes that an earlier `up` started for others."""
+    lines, exported = read_variables(project / ".env")
+    pool = (lines | exported).get("TIERING_PREFECT_POOL")
+    if external:
+        target = Target(external.address, pool or choose_pool(external.read_all("work_pools"), external.read_ours()))
+    else:
+        target = Target("", pool or DEFAULT_POOL)
+        if URL not in lines | exported and (other := load_prefect_server(project / ".env")):
+            report(SERVER, f"not using {other.address} of Prefect's profile: to do so, set {URL} to it")
+    if target != Target.read(stack.directory):
+        _stop(stack, (WORKER, FORK_SERVER, *([SERVER] if external else [])), report)
+        target.write(stack.directory)
+    return target
+
+
+def _adopt_server(stack: Stack, project: Path, external: Server, report: Report) -> dict[str, str]:
+    """Remove the embedded server from `.env`; return the lines to add. The user's own lines stay as they are."""
+    remove_ours(project / ".env", stack.directory)
+    report(SERVER, f"not started: using {external.address}")
+    lines, exported = read_variables(project / ".env")
+    # Without the URL, an `up` in another shell would start a second server.
+    more = {} if URL in lines else {URL: external.address}
+    return more | ({} if "TIERING_MONITOR_LOGIN" in lines | exported else {"TIERING_MONITOR_LOGIN": _login(stack)})
+
+
+def _monitor_login(stack: Stack) -> dict[str, str]:
+    """Return the variable that gives the monitor the embedded server's login. Otherwise, `.env` has one."""
+    return {} if Target.read(stack.directory).address else {"TIERING_MONITOR_LOGIN": _login(stack)}
+
+
+def _child_environment(stack: Stack, project: Path) -> dict[str, str]:
     """Build a child's environment: the user's variables, Prefect's settings, and our programs first on PATH."""
     own = stack.variables()  # exported from `.env`, they would hide that file after a password has been rotated
     environment = {name: value for name, value in inherited_environment().items() if own.get(name) != value}
-    environment |= client_environment(stack)
+    if external := find_external(stack.directory, project / ".env"):
+        home = stack.directory / "prefect"  # has the fork server's socket
+        tuning = minimal_ca_bundle(home) if external.address.startswith("http://") else {}
+        environment = QUIET | without_ours(environment, stack.directory) | tuning | dict(external.variables)
+        environment |= {"PREFECT_HOME": str(home), "PREFECT_FLOWS_HEARTBEAT_FREQUENCY": "30"}
+    else:
+        environment |= client_environment(stack)
     programs = [str(Path(sys.executable).parent), environment.get("PATH", os.defpath)]
     return environment | {"PATH": os.pathsep.join(programs)}
 
@@ -267,12 +326,27 @@ def _start_server(stack: Stack, report: Report) -> None:
     report(SERVER, f"{'already up' if was_up else 'up'}, UI on http://{HOST}:{_server_port(stack)}")
 
 
-def _apply(stack: Stack, project: Path, report: Report) -> None:
+def _apply_options(stack: Stack, target: Target, external: Server | None, *, has_worker: bool) -> list[str]:
+    """Build the options of `deployments.apply`. Unfinished runs are dead only if no worker can be running them."""
+    options = ["--pool", target.pool, *([] if external else ["--take-over"]), *([] if has_worker else ["--forward"])]
+    if not has_worker or is_running(stack.state.process(WORKER)):
+        return options
+    is_shared = external and external.find("/work_pools", target.pool)
+    others = set(external.online_workers(target.pool)) - {_worker_name(stack)} if external and is_shared else set()
+    return options if others else [*options, "--reconcile"]
+
+
+def _worker_name(stack: Stack) -> str:
+    """Name the worker, so that it can be told from others: after its death, it still counts as online for a while."""
+    return f"tiering-{socket.gethostname()}-{hashlib.sha256(os.fsencode(stack.directory)).hexdigest()[:8]}"
+
+
+def _apply(stack: Stack, project: Path, report: Report, options: Collection[str] = ()) -> None:
     """Run `deployments.apply` in a process that has this stack's Prefect settings."""
     report("deployments", "applying")
-    options = [] if is_running(stack.state.process(WORKER)) else ["--reconcile"]
     command = launch.command_of("deployments.apply", str(project), *options)
-    output = run_tool(Command("deployments", command, _log(stack, "deployments"), _child_environment(stack), project))
+    environment = _child_environment(stack, project)
+    output = run_tool(Command("deployments", command, _log(stack, "deployments"), environment, project))
     report("deployments", output.strip().splitlines()[-1])
 
 
@@ -281,8 +355,9 @@ def _start_worker(stack: Stack, project: Path, report: Report, *, has_monitor: b
         report(WORKER, "already up")
         return
     report(WORKER, "starting")
-    options = ["--pool", "local", "--type", "process", "--limit", str(os.cpu_count() or 1)]
-    monitor = {"TIERING_MONITOR_URL": monitor_url(stack.directory), "TIERING_MONITOR_LOGIN": _login(stack)}
+    options = ["--pool", Target.read(stack.directory).pool, "--name", _worker_name(stack)]
+    options += ["--type", "process", "--limit", str(os.cpu_count() or 1)]
+    monitor = {"TIERING_MONITOR_URL": monitor_url(stack.directory), **_monitor_login(stack)}
     _spawn(stack, WORKER, ["deployments.engine", "worker", "start", *options], project, monitor if has_monitor else {})
     report(WORKER, "up")
 
@@ -300,7 +375,7 @@ def _start_fork_server(stack: Stack, project: Path, services: Collection[str], r
         **PRELOAD_VARIABLES,
         "MALLOC_ARENA_MAX": "2",  # it has many idle threads, whose own arenas would only retain memory
         "TIERING_MONITOR_LISTEN": f"{HOST}:{_monitor_port(stack, is_new=True)}",
-        "TIERING_MONITOR_LOGIN": _login(stack),
+        **_monitor_login(stack),
         "TIERING_MONITOR_FILE": str(stack.directory / "monitor.npz"),
     }
     _spawn(stack, FORK_SERVER, arguments, project, environment)
@@ -313,7 +388,7 @@ def _log(stack: Stack, name: str) -> Path:
 
 def _spawn(stack: Stack, name: str, module: list[str], directory: Path, environment: dict[str, str]) -> None:
     # Not through `sh &`: that sets SIGINT to be ignored, and Prefect then ignores SIGTERM too.
-    variables = _child_environment(stack) | environment
+    variables = _child_environment(stack, directory) | environment
     process = spawn(Command(name, launch.command_of(*module), _log(stack, name), variables, directory))
     stack.state.record_process(name, process)
 
@@ -349,6 +424,9 @@ def _stop(stack: Stack, names: Iterable[str], report: Report) -> None:
 
 def ui_url(stack_dir: Path) -> str:
     """Return the URL of the Prefect UI."""
+    if address := Target.read(stack_dir).address:
+        cloud = r"api\.(prefect\.cloud)/api/accounts/(.*)/workspaces/"
+        return re.sub(cloud, r"app.\1/account/\2/workspace/", address).removesuffix("/api")
     return f"http://{HOST}:{_server_port(Stack(stack_dir))}"
 
 
@@ -366,10 +444,14 @@ def activate_command() -> str:
 
 def addresses(stack_dir: Path) -> str:
     """Return the lines that name the web pages and their login."""
+    is_external = Target.read(stack_dir).address
+    login = (
+        "TIERING_MONITOR_LOGIN in .env, for the monitor" if is_external else "PREFECT_API_AUTH_STRING in .env, for both"
+    )
     return f"""\
 Prefect UI: {ui_url(stack_dir)}
 Monitor:    {monitor_url(stack_dir)}
-Login:      PREFECT_API_AUTH_STRING in .env, for both"""
+Login:      {login}"""
 
 
 def next_steps(stack_dir: Path, stop: str) -> str:

@@ -1,93 +1,63 @@
-"""Compare the deployments of prefect.yaml with those on the server, and apply only the differences.
+"""Convert the entries of prefect.yaml to the format of Prefect's API, and compare them with those on the server.
 
 The result is that of `prefect --no-prompt deploy --all`, which takes four times as long because it redeploys
-everything (decision 30). A file with steps, triggers or templates is left to that command.
+everything (decision 30). A file with build steps, triggers or templates is left to that command.
 """
 
 from __future__ import annotations
 
 import json
+import re
 from pathlib import Path
 from typing import Any
 
-import yaml
-from prefect._internal.versioning import get_inferred_version_info
-from prefect.client.orchestration import PrefectClient
-from prefect.flows import Flow, load_flow_from_entrypoint
+from prefect.flows import Flow
 from prefect.utilities.callables import parameter_schema
 
-from tiering.launch import PROJECT
-
-Entry = dict[str, Any]
-"""One deployment, in the format of prefect.yaml or of Prefect's API."""
+from deployments.ownership import SET_DIRECTORY
+from tiering.prefect_api import Entry
 
 PLAIN = {"name", "description", "tags", "entrypoint", "parameters", "work_pool", "concurrency_limit", "schedules"}
 PLAIN_SCHEDULE = {"cron", "timezone", "slug", "parameters", "active"}
-PAGE = 200
+BLOCK = re.compile(r"\{\{\s*prefect\.blocks\.[^{}]*}}")
 
-
-def find_definitions(project: Path) -> Path:
-    """Return the project's prefect.yaml, or ours if it has none or that file belongs to another project."""
-    own = project / "prefect.yaml"
-    if own.exists() and (yaml.safe_load(own.read_text(encoding="utf-8")) or {}).get("name", "tiering") == "tiering":
-        return own
-    return Path(PROJECT, "prefect.yaml")
+Request = tuple[str, str, object]
+"""The method, path and body of a request that changes the server."""
 
 
 def is_plain(document: Entry) -> bool:
-    """Return whether the file has only literal values, and nothing that `prefect deploy` must evaluate or run."""
+    """Return whether the file has nothing that `prefect deploy` must evaluate or run.
+
+    Workers evaluate pull steps, and references to blocks in job variables.
+    """
     entries = document.get("deployments") or []
     schedules = [schedule for entry in entries for schedule in entry.get("schedules") or []]
     return (
-        not any(document.get(step) for step in ("build", "push", "pull"))
+        not any(document.get(step) for step in ("build", "push"))
         and all(entry.keys() <= PLAIN for entry in entries)
-        and all(schedule.keys() <= PLAIN_SCHEDULE and schedule.get("slug") for schedule in schedules)
-        and "{{" not in json.dumps(entries)
+        and all("cron" in schedule and schedule.keys() <= PLAIN_SCHEDULE for schedule in schedules)
+        and "{{" not in json.dumps([hide_blocks(entry) for entry in entries], default=str)
     )
 
 
-async def apply_deployments(client: PrefectClient, entries: list[Entry], project: Path) -> list[str]:
-    """Create the missing deployments and update those that differ; return their names."""
-    entrypoints = sorted({entry["entrypoint"] for entry in entries})
-    flows: dict[str, Flow[..., Any]] = {name: load_flow_from_entrypoint(name) for name in entrypoints}
-    version = await get_inferred_version_info()  # the commit, if the project is a Git repository
-    ids = {flow["name"]: flow["id"] for flow in await read_all(client, "flows")}
-    present = {(one["flow_id"], one["name"]): one for one in await read_all(client, "deployments")}
-    applied = []
-    for entry in entries:
-        flow = flows[entry["entrypoint"]]
-        wanted = describe_deployment(entry, flow, project) | ({"version": version.version} if version else {})
-        if flow.name not in ids:
-            ids[flow.name] = str(await client.create_flow_from_name(flow.name))
-        found = present.get((ids[flow.name], entry["name"]))
-        if found is None:
-            await client.request("POST", "/deployments/", json=wanted | {"flow_id": ids[flow.name]})
-        elif not is_up_to_date(found, wanted):
-            del wanted["name"]
-            await client.request("PATCH", "/deployments/{id}", path_params={"id": found["id"]}, json=wanted)
-        else:
-            continue
-        applied.append(f"{flow.name}/{entry['name']}")
-    return applied
+def hide_blocks(entry: Entry) -> Entry:
+    """Disguise the references to blocks in job variables: `prefect deploy` would store their values."""
+    pool = entry.get("work_pool") or {}
+    text = json.dumps(pool.get("job_variables") or {}, default=str)
+    hidden = json.loads(BLOCK.sub(lambda found: f"<<{found[0][2:-2]}>>", text))
+    return entry | {"work_pool": pool | {"job_variables": hidden}}
 
 
-async def read_all(client: PrefectClient, kind: str) -> list[Entry]:
-    """Read all flows or deployments, page by page."""
-    found: list[Entry] = []
-    while True:
-        body = {"offset": len(found), "limit": PAGE, "sort": "NAME_ASC"}
-        page = (await client.request("POST", f"/{kind}/filter", json=body)).json()  # type: ignore[arg-type]
-        found += page
-        if len(page) < PAGE:
-            return found
+def reveal_blocks(variables: Entry) -> Entry:
+    """Undo `hide_blocks` in a deployment's job variables."""
+    return dict(json.loads(re.sub(r"<<(\s*prefect\.blocks\.[^<>]*)>>", r"{{\1}}", json.dumps(variables))))
 
 
-def describe_deployment(entry: Entry, flow: Flow[..., Any], project: Path) -> Entry:
-    """Convert an entry of prefect.yaml to the format of Prefect's API."""
+def describe_deployment(entry: Entry, flow: Flow[..., Any], project: Path, pull: list[Entry] | None) -> Entry:
+    """Convert an entry of prefect.yaml, without its schedules, to the format of Prefect's API."""
     pool, limit = entry.get("work_pool") or {}, entry.get("concurrency_limit")
     limit = limit if isinstance(limit, dict) else {"limit": limit}
     wanted = {
-        "name": entry["name"],
         "version": flow.version,
         "description": entry.get("description") or flow.description,
         "tags": entry.get("tags") or [],
@@ -99,26 +69,73 @@ def describe_deployment(entry: Entry, flow: Flow[..., Any], project: Path) -> En
         "job_variables": pool.get("job_variables") or {},
         "concurrency_limit": limit["limit"],
         "concurrency_options": {key: value for key, value in limit.items() if key != "limit"} or None,
-        "pull_steps": [{"prefect.deployments.steps.set_working_directory": {"directory": str(project)}}],
-        "schedules": [_describe_schedule(schedule) for schedule in entry.get("schedules") or []],
+        "pull_steps": pull or [{SET_DIRECTORY: {"directory": str(project)}}],
     }
-    return wanted | ({"work_queue_name": pool["work_queue_name"]} if "work_queue_name" in pool else {})
+    wanted |= {"work_queue_name": pool["work_queue_name"]} if pool.get("work_queue_name") else {}
+    return dict(json.loads(json.dumps(wanted, default=str)))  # YAML has dates
 
 
-def _describe_schedule(schedule: Entry) -> Entry:
+def describe_schedule(schedule: Entry) -> Entry:
+    """Convert a cron schedule of prefect.yaml to the format of Prefect's API."""
     times = {"cron": schedule["cron"], "timezone": schedule.get("timezone"), "day_or": True}
-    given: Entry = {key: schedule[key] for key in ("slug", "active") if key in schedule}
-    return {"schedule": times, "parameters": schedule.get("parameters") or {}, **given}
+    parameters = json.loads(json.dumps(schedule.get("parameters") or {}, default=str))
+    return {"slug": schedule["slug"], "schedule": times, "parameters": parameters}
 
 
-def is_up_to_date(found: Entry, wanted: Entry) -> bool:
-    """Return whether a deployment on the server has all wanted values. Others, such as a pause, are ignored."""
+def differences(found: Entry, wanted: Entry) -> list[str]:
+    """List the wanted fields that a deployment on the server lacks. Others, such as a pause, are ignored."""
     limit, options = found["global_concurrency_limit"], found["concurrency_options"] or {}
     found = found | {
         "concurrency_limit": limit and limit["limit"],
         "concurrency_options": {key: value for key, value in options.items() if value is not None} or None,
     }
-    schedules = {schedule["slug"]: schedule for schedule in found["schedules"]}
-    pairs = [(found, {key: value for key, value in wanted.items() if key != "schedules"})]
-    pairs += [(schedules.get(schedule["slug"], {}), schedule) for schedule in wanted["schedules"]]
-    return all(there.get(key) == value for there, here in pairs for key, value in here.items())
+    return [key for key, value in wanted.items() if found.get(key) != value]
+
+
+def match_schedules(found: Entry, wanted: list[Entry], ours: dict[str, bool]) -> list[tuple[Entry, Entry | None, bool]]:
+    """Pair each wanted schedule with the one on the server, if any, and decide whether it is to be active.
+
+    A pause on the server outlasts every change, even of the slug, unless it was the definition that asked for it.
+    """
+
+    def is_paused(there: Entry) -> bool:
+        return not there["active"] and ours.get(there["slug"], True)
+
+    by_slug = {there["slug"]: there for there in found["schedules"]}
+    unnamed = [there for there in found["schedules"] if there["slug"] is None]
+    replaced = outdated_schedules(found, wanted, ours)
+    pairs = []
+    for schedule in wanted:
+        there = by_slug.get(schedule["slug"]) or next((one for one in unnamed if _is_same(one, schedule)), None)
+        unnamed = [one for one in unnamed if one is not there]
+        similar = [one for one in replaced if one["parameters"] == (schedule.get("parameters") or {})]
+        is_active = schedule.get("active") is not False and not any(map(is_paused, [there] if there else similar))
+        pairs.append((schedule, there, is_active))
+    return pairs
+
+
+def _is_same(there: Entry, schedule: Entry) -> bool:
+    """Return whether a schedule without a slug is the one that `prefect deploy` made from this definition."""
+    keys = [key for key in ("cron", "interval", "timezone") if schedule.get(key)]
+    if rule := schedule.get("rrule"):
+        return str(there["schedule"].get("rrule")).endswith(rule)
+    is_same_time = all(there["schedule"].get(key) == schedule[key] for key in keys)
+    return is_same_time and there["parameters"] == (schedule.get("parameters") or {})
+
+
+def outdated_schedules(found: Entry, wanted: list[Entry], ours: dict[str, bool]) -> list[Entry]:
+    """List the schedules that we created and no longer want. Those that somebody else added are not among them."""
+    return [there for there in found["schedules"] if there["slug"] in ours.keys() - {one["slug"] for one in wanted}]
+
+
+def schedule_requests(found: Entry, wanted: list[Entry], ours: dict[str, bool]) -> list[Request]:
+    """Build the requests that give a deployment the wanted cron schedules. Deletions come last, to keep a pause."""
+    path = f"/deployments/{found['id']}/schedules"
+    requests: list[Request] = []
+    for schedule, there, is_active in match_schedules(found, wanted, ours):
+        body = describe_schedule(schedule) | {"active": is_active}
+        if there is None:
+            requests.append(("POST", path, [body]))
+        elif changed := [key for key, value in body.items() if there[key] != value]:
+            requests.append(("PATCH", f"{path}/{there['id']}", {key: body[key] for key in changed}))
+    return requests + [("DELETE", f"{path}/{one['id']}", None) for one in outdated_schedules(found, wanted, ours)]

@@ -42,7 +42,7 @@ def main() -> None:
         with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as connection:
             if home and connect(connection, home) and submit(connection, arguments):
                 exit_like(wait_for_exit(connection, is_run=not arguments))
-        if not arguments:
+        if home and not arguments:
             warn_once(home)
     if arguments:
         command = command_of("prefect", *arguments)

@@ -5,9 +5,9 @@ A change of a replication lag alert also starts the flow `replication`, whose ta
 
 from __future__ import annotations
 
-from prefect.deployments import run_deployment
 from prefect.events import emit_event
 
+from deployments.runs import start_run
 from tiering.model.text import one_line
 from tiering.monitor.plan.alerts import BY_NAME, AlertStates
 from tiering.monitor.plan.notices import Notification
@@ -31,4 +31,4 @@ def emit_alert_events(notification: Notification, states: AlertStates) -> None:
             value = states[name, of].value if (name, of) in states else None
             emit_event(event, resource=resource, payload={"value": value, "text": BY_NAME[name].text})
     if any(BY_NAME[name].metric == "region_lag" for name, _ in (*notification.firing, *notification.resolved)):
-        run_deployment(REPLICATION, timeout=0, as_subflow=False)
+        start_run(REPLICATION)

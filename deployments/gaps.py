@@ -5,9 +5,9 @@ from __future__ import annotations
 import threading
 from datetime import UTC, datetime
 
-from prefect.deployments import run_deployment
 from typing_extensions import override
 
+from deployments.runs import start_run
 from flows.backup import LATE
 from tiering.backup import api
 from tiering.errors import TieringError
@@ -31,7 +31,7 @@ class GapWatch(Service):
                 gaps = api.check_archives(*api.opened(), datetime.now(UTC), LATE)
                 found = frozenset((str(gap.store), gap.source) for gap in gaps)
                 if found != self._known:
-                    run_deployment(DEPLOYMENT, timeout=0, as_subflow=False)
+                    start_run(DEPLOYMENT)
                 self._known = found
             except TieringError as exc:
                 self._log(f"the archives could not be checked: {exc}")

@@ -5,25 +5,25 @@ Every flow of this project processes whatever is due when it runs, so a later ru
 
 from __future__ import annotations
 
+from contextlib import closing
 from datetime import UTC, datetime, timedelta
 from uuid import UUID
 
-import httpx
 from prefect.client.orchestration import SyncPrefectClient, get_client
 from prefect.client.schemas.filters import (
     FlowRunFilter,
     FlowRunFilterDeploymentId,
     FlowRunFilterExpectedStartTime,
     FlowRunFilterState,
-    FlowRunFilterStateName,
     FlowRunFilterStateType,
 )
 from prefect.client.schemas.objects import FlowRun, StateType
 from prefect.client.schemas.sorting import FlowRunSort
 from prefect.states import Cancelled
 
-from tiering.errors import StoreUnavailable
+from deployments.runs import current_server
 from tiering.model.watched import Sample, Series
+from tiering.prefect_api import TAG, read_mark
 
 LATE = timedelta(seconds=60)
 
@@ -35,6 +35,8 @@ def skip_if_superseded(run_id: UUID, now: datetime | None = None) -> bool:
         run = client.read_flow_run(run_id)
         if not run.auto_scheduled or run.expected_start_time is None or run.expected_start_time > now - LATE:
             return False
+        if not read_mark(client.request("GET", "/deployments/{id}", path_params={"id": run.deployment_id}).json()):
+            return False  # another project uses our pool
         late = [one for one in _due(client, run, now) if one.id != run.id]
         newest = max([run, *late], key=_start)
         for one in [run, *late]:
@@ -45,17 +47,18 @@ def skip_if_superseded(run_id: UUID, now: datetime | None = None) -> bool:
 
 
 def count_late_runs() -> Sample:
-    """Count the flow runs in the state Late, for the monitor.
+    """Count our flow runs in the state Late, for the monitor.
 
     Raises:
         StoreUnavailable: the Prefect server does not respond.
     """
-    late = FlowRunFilter(state=FlowRunFilterState(name=FlowRunFilterStateName(any_=["Late"])))
-    try:
-        with get_client(sync_client=True) as client:
-            return Sample({Series("late_runs"): float(client.count_flow_runs(flow_run_filter=late))})
-    except httpx.HTTPError as exc:
-        raise StoreUnavailable("poll", "the Prefect server", str(exc) or type(exc).__name__) from exc
+    late = {"flow_runs": {"state": {"name": {"any_": ["Late"]}}}}
+    with closing(current_server()) as server:
+        count = server.request("POST", "/flow_runs/count", late | {"deployments": {"tags": {"all_": [TAG]}}})
+        if count:  # anybody can use the tag, but reading the deployments costs the server far more than counting
+            ids = [one["id"] for one in server.read_ours()]
+            count = ids and server.request("POST", "/flow_runs/count", late | {"deployments": {"id": {"any_": ids}}})
+    return Sample({Series("late_runs"): float(count or 0)})
 
 
 def _due(client: SyncPrefectClient, run: FlowRun, now: datetime) -> list[FlowRun]:

@@ -19,6 +19,7 @@ from functools import partial
 from pathlib import Path
 
 from deployments import bringup
+from deployments.external import Target
 from deployments.pause import paused
 from tiering.embedded import SERVICES, Stack, find_given_services
 from tiering.embedded.errors import StackError, read_log_tail
@@ -65,7 +66,8 @@ def change_secrets(names: Collection[str], stack_dir: Path, project: Path, repor
 
 def _change(names: Collection[str], stack_dir: Path, project: Path) -> None:
     given = find_given_services()
-    stack = Stack(stack_dir, bringup.own_services(given))
+    target = Target.read(stack_dir)
+    stack = Stack(stack_dir, bringup.own_services(given, has_prefect=not target.address))
     has_prefect = stack.state.process(bringup.SERVER) is not None
     environment = partial(bringup.client_environment, stack)
 
@@ -76,7 +78,7 @@ def _change(names: Collection[str], stack_dir: Path, project: Path) -> None:
         stack.up(notify_clients)  # completes an interrupted rotation
         # Running flows cannot switch to a new Prefect login, so they finish first.
         if "prefect" in names and has_prefect and not bringup.has_old_login(stack):
-            until_end.enter_context(paused(environment, partial(_report, "prefect"), _stop_if_abandoned))
+            until_end.enter_context(paused(environment, target.pool, partial(_report, "prefect"), _stop_if_abandoned))
         for name in names:
             _stop_if_abandoned()
             if name in SERVICES:

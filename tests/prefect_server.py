@@ -28,14 +28,14 @@ class Server:
 
 
 @contextlib.contextmanager
-def serve(stack: Stack) -> Iterator[Server]:
-    """Start a server and stop it at the end."""
+def serve(stack: Stack, database: str = "prefect", **settings: str) -> Iterator[Server]:
+    """Start a server on an existing database, with further Prefect settings, and stop it at the end."""
     port = choose_port(set())
     home = stack.directory / "prefect-test"
     client = {"PREFECT_API_URL": f"http://127.0.0.1:{port}/api", "PREFECT_HOME": str(home), **QUIET}
     client |= minimal_ca_bundle(home)
-    url = stack.postgres.url("prefect").replace("postgresql://", "postgresql+asyncpg://", 1)
-    server = {"PREFECT_SERVER_DATABASE_CONNECTION_URL": url, **SERVER_TUNING}
+    url = stack.postgres.url(database).replace("postgresql://", "postgresql+asyncpg://", 1)
+    server = {"PREFECT_SERVER_DATABASE_CONNECTION_URL": url, **SERVER_TUNING, **settings}
     arguments = [sys.executable, "-m", "prefect", "server", "start", "--host", "127.0.0.1", "--port", str(port)]
     log = stack.directory / "logs" / "prefect-server.log"
     process = spawn(Command("prefect-server", arguments, log, inherited_environment() | client | server))

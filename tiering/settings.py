@@ -1,22 +1,25 @@
 """Settings, from the environment and `.env`; no other module reads either. Load them once and pass them on.
 
-This module opens no connection. `stores/opening.py` creates the stores from a `Settings`.
+This module opens no connection, except to read the Prefect Secret blocks that settings refer to. `stores/opening.py`
+creates the stores from a `Settings`.
 """
 
 from __future__ import annotations
 
 import os
 import re
+from contextlib import closing
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
-from typing import Annotated, TypeVar
+from typing import Annotated, Any, TypeVar
 
 from dotenv import dotenv_values
 from pydantic import AfterValidator, BeforeValidator, Field, SecretStr, ValidationError, ValidationInfo, field_validator
 from pydantic_settings import BaseSettings, SettingsConfigDict
 from pydantic_settings import PydanticBaseSettingsSource as Source
 
+from tiering import prefect_api
 from tiering.errors import PolicyError, SettingsError
 from tiering.launch import PROJECT
 from tiering.model.operators import OF_POSTGRES, OF_REDIS, parse_operator
@@ -124,6 +127,7 @@ class Settings(BackupLocation):
     hot_pg_operator: OfPostgres | None = Field(default=None, description="the CloudNativePG or Aurora that runs it")
     warm_pg_operator: OfPostgres | None = Field(default=None, description="same, for a server of the warm tables")
     redis_operator: OfRedis | None = Field(default=None, description="the RedisCluster or ElastiCache that runs it")
+    prefect_pool: str | None = Field(default=None, description="the Prefect work pool; default: the one last used")
     traces: bool = Field(default=False, description="an access client emits OpenTelemetry spans for its calls")
     fan_out: int = Field(default=2, ge=1, le=64, description="units moved concurrently in one flow run")
     dask_scheduler: str | None = Field(
@@ -344,6 +348,10 @@ class _Lines:
 
     def read(self, name: str, before: str) -> str:
         """Return a variable's current value, or `before` if the file does not set it."""
+        return self.read_all().get(name, before)
+
+    def read_all(self) -> dict[str, str]:
+        """Return the current values that are not empty."""
         try:
             found = self.file.stat()
             if self.seen != (now := (found.st_ino, found.st_mtime_ns)):
@@ -352,29 +360,94 @@ class _Lines:
                 self.seen = now
         except (OSError, UnicodeDecodeError):
             pass
-        return self.values.get(name, before)
+        return self.values
 
 
-def _live(found: AnySettings, file: Path) -> AnySettings:
+def _live(found: AnySettings, lines: _Lines) -> AnySettings:
     """Make the secrets that come from `.env` follow that file, so that they can be rotated while the program runs."""
-    given, lines = {name.upper() for name in os.environ}, _Lines(file.absolute())
+
+    def read(name: str, before: str) -> str:
+        value = lines.read(name, before)
+        return before if "prefect.blocks." in value else value
+
+    given = {name.upper() for name in os.environ}
     changed: dict[str, SecretStr] = {}
     for key in found.model_fields_set:
         value, name = getattr(found, key), f"TIERING_{key.upper()}"
         if isinstance(value, SecretStr) and name not in given:
-            changed[key] = LiveSecret(partial(lines.read, name, value.get_secret_value()))
+            changed[key] = LiveSecret(partial(read, name, value.get_secret_value()))
     return found.model_copy(update=changed)
 
 
 def _load(kind: type[AnySettings], env_file: Path | None, hint: str) -> AnySettings:
     file = env_file or ENV_FILE
+    lines = _Lines(file.absolute())
+    variables = lines.read_all() | ({} if kind is RegionSettings else _exported())
+    blocks: dict[str, Any] = {
+        key: read_block(name, variables[name], None if kind is RegionSettings else file)
+        for key in kind.model_fields
+        if "prefect.blocks." in variables.get(name := f"TIERING_{key.upper()}", "")
+    }
     try:
-        return _live(kind(_env_file=file), file)  # type: ignore[call-arg]
+        return _live(kind(_env_file=file, **blocks), lines)  # type: ignore[call-arg]
     except ValidationError as exc:
         raise _missing(exc, hint) from None
     except UnicodeDecodeError:
         read_text(file)  # raises a clearer error
         raise
+
+
+def _exported() -> dict[str, str]:
+    return {name.upper(): os.environ[name] for name in os.environ if name.upper().startswith(("TIERING_", "PREFECT_"))}
+
+
+def read_variables(env_file: Path | None = None) -> tuple[dict[str, str], dict[str, str]]:
+    """Return the variables of `.env`, and the TIERING_* and PREFECT_* variables of the environment, unvalidated."""
+    return _Lines(env_file or ENV_FILE).read_all(), _exported()
+
+
+def is_plain_setting(variable: str) -> bool:
+    """Return whether a variable is a setting that holds no secret."""
+    found = (ServerSettings.model_fields | Settings.model_fields).get(variable.removeprefix("TIERING_").lower())
+    return found is not None and "SecretStr" not in str(found.annotation)
+
+
+def read_block(variable: str, reference: str, env_file: Path | None = None) -> str:
+    """Read the Secret block that a variable refers to as `{{ prefect.blocks.secret.NAME }}`.
+
+    Raises:
+        SettingsError: the reference is malformed, no Prefect server is configured, or it has no such block.
+        StoreUnavailable: the server is unreachable.
+        AccessDenied: it refuses the login.
+    """
+    found = prefect_api.BLOCK.fullmatch(reference.strip())
+    if not found or is_plain_setting(variable):
+        hint = "Write {{ prefect.blocks.secret.NAME }} as the whole value of a secret setting."
+        raise SettingsError("read settings", variable, "it cannot refer to a Prefect block in this way", hint)
+    if (server := load_prefect_server(env_file)) is None:
+        raise SettingsError("read settings", variable, "it refers to a Secret block", "Set PREFECT_API_URL.")
+    with closing(server):
+        value = server.read_secret(found[1])
+    if value is None:
+        hint = "Create it in the Prefect UI under Blocks, or correct its name."
+        raise SettingsError("read settings", variable, f"{server.address} has no Secret block {found[1]}", hint)
+    return value
+
+
+def load_prefect_server(env_file: Path | None = None) -> prefect_api.Server | None:
+    """Find the Prefect server as Prefect does: in the environment, `.env`, prefect.toml, or the active profile."""
+    lines, exported = read_variables(env_file)
+    if prefect_api.is_embedded(lines) and exported.get(prefect_api.URL, "") not in ("", lines[prefect_api.URL]):
+        lines = {}  # the embedded server's login and CA bundle are not for another server
+    return prefect_api.find_server(lines | exported)
+
+
+def require_prefect_server() -> prefect_api.Server:
+    """Like `load_prefect_server`, but raise SettingsError if there is none."""
+    if (server := load_prefect_server()) is None:
+        hint = "Set it in the environment, `.env` or Prefect's profile, or run `tiering up` for an embedded server."
+        raise SettingsError("read settings", prefect_api.URL, "not set", hint)
+    return server
 
 
 def load_url(variable: str) -> SecretStr:
@@ -386,7 +459,7 @@ def load_url(variable: str) -> SecretStr:
     found = os.environ.get(variable) or _Lines(ENV_FILE).read(variable.upper(), "")
     if not found:
         raise SettingsError("read", variable, "not set in the environment", f"export {variable}=…, then run again.")
-    return SecretStr(found)
+    return SecretStr(read_block(variable, found) if "prefect.blocks." in found else found)
 
 
 def _missing(exc: ValidationError, hint: str) -> SettingsError:

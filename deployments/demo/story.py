@@ -16,6 +16,7 @@ import yaml
 from deployments import bringup, interrupts
 from deployments.demo.report import Broken
 from deployments.demo.terminal import out, progress, say, step
+from deployments.external import find_external
 from tiering.embedded import Stack, find_given_services
 from tiering.embedded.processes import is_running, stop
 from tiering.embedded.stack import Report, ignore_report
@@ -72,6 +73,8 @@ def _play(place: Path, at: datetime | None, *, full: bool) -> None:
     if given := find_given_services():
         # The demo corrupts and deletes rows, so it must never run on servers with real data.
         raise Broken(f"the environment names external servers ({', '.join(sorted(given))}): unset TIERING_*_URL")
+    if find_external(place / "stack", place / ".env"):
+        raise Broken("the environment names a Prefect server: unset PREFECT_API_URL")
     if (location := BackupLocation()).backup_dir or location.backup_s3_url:
         raise Broken("the environment names a backup location: unset TIERING_BACKUP_DIR and TIERING_BACKUP_S3_URL")
     step("Start PostgreSQL, Redis, MongoDB, S3 and Prefect")

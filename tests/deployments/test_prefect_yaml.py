@@ -192,13 +192,6 @@ def test_automations_expect_every_state_of_a_live_run() -> None:
     assert found == {"start-abandoned-runs-again": waits | {"Running", "Cancelling", "Cancelled", "Crashed", "Failed"}}
 
 
-def test_missing_heartbeat_automation_lists_every_flow() -> None:
-    document = yaml.safe_load((PROJECT / "deployments/automations.yaml").read_text())
-    (entry,) = (one for one in document["automations"] if one["name"] == "crash-runs-that-never-beat")
-    flows = entry["trigger"]["match_related"][1]["prefect.resource.name"]
-    assert flows == sorted({flow_of(deployment).name for deployment in DEPLOYMENTS})
-
-
 def test_each_dataset_that_moves_has_a_limit() -> None:
     assert limits() == {
         f"tiering-{dataset.name}": 1

@@ -8,7 +8,6 @@ no move may be due, and a SELECT over all tiers must return what it did before.
 from __future__ import annotations
 
 import argparse
-import asyncio
 import contextlib
 import os
 import random
@@ -25,11 +24,9 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from prefect.client.orchestration import get_client
-from prefect.settings import PREFECT_API_AUTH_STRING, PREFECT_API_URL, temporary_settings
-
-from deployments import apply, bringup
+from deployments import bringup
 from deployments.demo import data as history
+from deployments.runs import reconcile
 from tests.bench.flow.runs import Api, install_history
 from tests.faults.rows import OUT, merge
 from tests.interrupts import run_interruptible
@@ -37,6 +34,7 @@ from tests.wait import wait_until
 from tiering.embedded import Stack
 from tiering.embedded.processes import Process, find_descendants, is_running, read_start
 from tiering.policy.parser import parse_policies
+from tiering.prefect_api import Server
 from tiering.stores.opening import Stores, open_stores
 
 WORKER, RESIDENT, COMMAND, KEEPER, RUN = "worker", "resident process", "command", "keeper", "run"
@@ -242,13 +240,8 @@ class Campaign(Killing):
 
     def reconcile(self) -> None:
         """Mark a dead worker's runs as crashed, as `make up` does before it starts the next worker."""
-
-        async def with_client() -> None:
-            async with get_client() as client:
-                await apply.reconcile(client)
-
-        with temporary_settings({PREFECT_API_URL: self.api.url, PREFECT_API_AUTH_STRING: self.api.login}):
-            asyncio.run(with_client())
+        with contextlib.closing(Server(bringup.client_environment(self.stack))) as server:
+            reconcile(server, "local")
 
     def say(self, who: str, news: str) -> None:
         """Stay silent, because restarts are frequent."""

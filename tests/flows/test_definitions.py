@@ -49,6 +49,7 @@ def read_deployments(client: SyncPrefectClient) -> dict[str, Any]:
     found = client.request("POST", "/deployments/filter", json={}).json()
     for one in found:
         one["global_concurrency_limit"].pop("name")  # it holds the deployment's id
+        one["job_variables"].pop("tiering", None)  # our mark
         one["schedules"].sort(key=lambda schedule: schedule["slug"])  # those created together have no defined order
     return {f"{flows[one['flow_id']]}/{one['name']}": plain(one) for one in found}
 
@@ -62,7 +63,8 @@ def test_apply_matches_prefect_deploy(prefect_environment: dict[str, str], clien
     assert len(ours) == every
     run(prefect_environment, "prefect", "--no-prompt", "deploy", "--all")
     assert read_deployments(client) == ours
-    assert run(prefect_environment, "deployments.apply", str(PROJECT)) == f"0 of {every} changed"
+    for count in (every, 0):  # they are recognised without their mark, and get it back
+        assert run(prefect_environment, "deployments.apply", str(PROJECT)) == f"{count} of {every} changed"
 
     # A manual change on the server is reverted, in that deployment only; a paused schedule stays paused.
     there = client.request("GET", f"/deployments/name/{NAME}").json()

@@ -241,7 +241,9 @@ def state_type(client: SyncPrefectClient, run: Any) -> StateType | None:
     return state.type if state else None
 
 
-def test_late_runs_are_counted_for_the_monitor(client: SyncPrefectClient) -> None:
+def test_late_runs_are_counted_for_the_monitor(resting: None, client: SyncPrefectClient) -> None:
     before = count_late_runs().values[Series("late_runs")]
-    client.create_flow_run(flow_of(ENTRIES[0]), state=Late())
+    client.create_flow_run(flow_of(ENTRIES[0]), state=Late(), tags=["tiering"])  # not of a deployment of ours
+    run = client.create_flow_run_from_deployment(client.read_deployment_by_name("sweep/all").id, state=Late())
     assert count_late_runs().values == {Series("late_runs"): before + 1}
+    client.delete_flow_run(run.id)

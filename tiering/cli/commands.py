@@ -28,6 +28,7 @@ SECTIONS = {
         "up": "platform:up",
         "down": "platform:down",
         "status": "platform:status",
+        "deploy": "platform:deploy",
         "demo": "platform:demo",
         "install": "lifecycle.maintenance:install",
         "policies": "lifecycle.maintenance:policies_app",

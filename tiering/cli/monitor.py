@@ -30,16 +30,17 @@ def doctor(directory: Directory = DEFAULT_DIRECTORY, as_json: Json = False) -> N
     """
     from tiering.context import load_policies
     from tiering.monitor.doctor import examine
+    from tiering.monitor.orchestration import SECRETS, examine_prefect
     from tiering.monitor.plan.doctor import Verdict
     from tiering.settings import load_settings
 
-    settings = load_settings()
-    policies = load_policies(settings.policies)
     with out.progress("checking") as advance:
-        remarks = []
-        for remark in examine(settings, policies, directory):
-            remarks.append(remark)
-            advance(1, remark.server)
+        remarks = list(examine_prefect())
+        if not any(one.topic == SECRETS and one.verdict is Verdict.PROBLEM for one in remarks):
+            settings = load_settings()
+            for remark in examine(settings, load_policies(settings.policies), directory):
+                remarks.append(remark)
+                advance(1, remark.server)
     problems = [remark for remark in remarks if remark.verdict is Verdict.PROBLEM]
     rows = [(one.server, one.topic, one.verdict, one.text, one.remedy) for one in remarks]
     heads = ["server", "check", "verdict", "finding", "remedy"]

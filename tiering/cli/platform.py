@@ -1,12 +1,15 @@
-"""Commands for the whole platform, Prefect included: `up`, `down`, `status`, `secrets` and `demo`."""
+"""Commands for the whole platform, Prefect included: `up`, `down`, `status`, `deploy`, `secrets` and `demo`."""
 
 from __future__ import annotations
 
 import importlib
 import os
+import re
 import shutil
+import sys
+from collections import Counter
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -88,7 +91,8 @@ def up(directory: Directory = DEFAULT_DIRECTORY, as_json: Json = False) -> None:
     """Start the embedded servers, Prefect and a worker.
 
     Also creates the deployments and writes `.env` in the current directory. Safe to run again at any time. A service
-    whose TIERING_*_URL is set in the environment is external: it is not started or written to `.env`.
+    whose TIERING_*_URL is set in the environment is external: it is not started or written to `.env`. If
+    PREFECT_API_URL names a Prefect server of your own, the flows are deployed there and no other one is started.
 
     Examples:
         tiering up
@@ -126,6 +130,51 @@ def status(directory: Directory = DEFAULT_DIRECTORY, as_json: Json = False) -> N
         stack_status(directory, as_json)
 
 
+def deploy(
+    pool: Annotated[
+        str | None,
+        typer.Option(metavar="<name>", help="The work pool. Default: TIERING_PREFECT_POOL, or the last one."),
+    ] = None,
+    dry_run: Annotated[bool, typer.Option("--dry-run", help="Only show what would change.")] = False,
+    take_over: Annotated[
+        bool, typer.Option("--take-over", help="Replace the deployments of an installation that has moved here.")
+    ] = False,
+    as_json: Json = False,
+) -> None:
+    """Deploy the flows to your own Prefect server.
+
+    Creates or updates the work pool, deployments, concurrency limits and automations on the server of PREFECT_API_URL,
+    and starts nothing. Other projects' objects, paused schedules and schedules added in the UI stay as they are. See
+    docs/guides/your-prefect.md.
+
+    Examples:
+        tiering deploy --pool tiering --dry-run
+        tiering deploy --pool tiering
+    """
+    from tiering.monitor.orchestration import check_setup, check_version, check_workers
+    from tiering.settings import require_prefect_server
+
+    if pool is not None and (not pool.strip() or re.search(r"[/%&><]|^prefect", pool, re.IGNORECASE)):
+        hint = "Prefect refuses empty names, the characters / % & > <, and names that start with `prefect`."
+        raise errors.BadArgument("deploy to", f"the work pool {pool!r}", "invalid name", hint)
+    with closing(require_prefect_server()) as server:
+        version = server.check()
+        sys.path.append(os.getcwd())  # prefect.yaml may name flows of the user's
+        with out.progress("deploying"):
+            done = _deployments("apply").deploy(server, pool, dry_run=dry_run, take_over=take_over, forward=True)
+        pools = [one.name for one in done.changes if one.kind == "work pool"]
+        remarks = [*check_version(version), *check_setup(server), *check_workers(server, pools)]
+    notes = [*done.notes, *(f"Note: {one.text}. {one.remedy}" for one in remarks if one.remedy)]
+    heads = ["kind", "name", "action", "detail"]
+    changes = [{key: getattr(one, key) for key in heads} for one in done.changes]
+    rows = [list(one.values()) for one in changes if one["action"] != "unchanged"]
+    document = {"server": server.address, "pool": done.pool, "dry_run": dry_run, "changes": changes, "notes": notes}
+    out.emit(document, as_json, *([out.Table("", heads, rows)] if rows else []))
+    counts = Counter(one["action"] for one in changes)
+    summary = ", ".join(f"{counts[one]} {one}" for one in ("created", "changed", "removed", "left", "unchanged"))
+    out.note("\n".join([f"{'Would deploy' if dry_run else 'Deployed'} to {server.address}: {summary}.", *notes]))
+
+
 @secrets_app.callback(invoke_without_command=True)
 def list_secrets(context: typer.Context, directory: Directory = DEFAULT_DIRECTORY, as_json: Json = False) -> None:
     """List or rotate the embedded stack's passwords and keys.
@@ -138,7 +187,7 @@ def list_secrets(context: typer.Context, directory: Directory = DEFAULT_DIRECTOR
     if context.invoked_subcommand is None:
         bringup, state = _deployments("bringup"), _running_state(directory)
         rows = [
-            {"name": name, "variables": variables, "owner": "you" if _is_external(name) else "the stack"}
+            {"name": name, "variables": variables, "owner": "you" if _is_external(name, directory) else "the stack"}
             | {"changed_at": state.changed_at(name), "is_unfinished": state.former_secret(name) is not None}
             for name, variables in bringup.SECRETS.items()
             if name not in state.unused()
@@ -165,11 +214,11 @@ def change_secrets(
     bringup = _deployments("bringup")
     if bool(names) == every:
         raise errors.BadArgument("change", "secrets", "give either names or --all", "`tiering secrets` lists them.")
-    chosen = names or [name for name in bringup.SECRETS if not _is_external(name)]
+    chosen = names or [name for name in bringup.SECRETS if not _is_external(name, directory)]
     for name in chosen:
         if name not in bringup.SECRETS:
             raise errors.BadArgument("change", name, "no such secret", f"Known: {', '.join(bringup.SECRETS)}.")
-        if _is_external(name):
+        if _is_external(name, directory):
             hint = "Change it on your own server (docs/concepts/security.md), or unset the variable."
             raise errors.BadArgument("change", name, "it is set in the environment, not by the stack", hint)
     unused = _running_state(directory).unused()
@@ -183,11 +232,13 @@ def change_secrets(
     out.emit({"changed": chosen}, as_json)
 
 
-def _is_external(name: str) -> bool:
+def _is_external(name: str, directory: Path) -> bool:
     """Return whether a secret is set in the environment rather than generated by the stack."""
     from tiering.embedded import find_given_services
     from tiering.embedded.processes import inherited_environment
 
+    if name == "prefect":
+        return _deployments("external").find_external(directory, Path(".env")) is not None
     return name in find_given_services() or (name == "backup" and "TIERING_BACKUP_KEY" in inherited_environment())
 
 

@@ -1,0 +1,71 @@
+"""Tell the user's own Prefect server from the embedded one, whose URL an earlier `tiering up` wrote to `.env`."""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Mapping
+from dataclasses import asdict, dataclass
+from pathlib import Path
+
+from deployments.ownership import DEFAULT_POOL
+from tiering.embedded.processes import is_running
+from tiering.embedded.state import State, write_private
+from tiering.prefect_api import AUTH_STRING, URL, Server, find_server, is_embedded
+from tiering.settings import read_text, read_variables
+
+SERVER = "prefect-server"
+
+
+@dataclass(frozen=True)
+class Target:
+    """What the stack's worker polls: a pool on the server at `address`, or on the embedded one if that is empty."""
+
+    address: str = ""
+    pool: str = DEFAULT_POOL
+
+    @staticmethod
+    def read(stack_dir: Path) -> Target:
+        file = stack_dir / "prefect" / "target.json"
+        return Target(**json.loads(file.read_text(encoding="utf-8"))) if file.exists() else Target()
+
+    def write(self, stack_dir: Path) -> None:
+        write_private(stack_dir / "prefect" / "target.json", json.dumps(asdict(self)))
+
+
+def find_external(stack_dir: Path, env_file: Path) -> Server | None:
+    """Return the user's server, if the environment or `.env` names one. Prefect's profile can only add its login."""
+    lines, exported = (without_ours(source, stack_dir) for source in read_variables(env_file))
+    return find_server(lines | exported) if (lines | exported).get(URL) else None
+
+
+def without_ours(variables: Mapping[str, str], stack_dir: Path) -> dict[str, str]:
+    """Leave out the variables that an `up` has written for an embedded server, this stack's or another one's."""
+    state, home = State(stack_dir.resolve()), Path(variables.get("PREFECT_HOME", ""))
+    has_our_home = is_embedded(variables) or home == state.directory / "prefect"
+    port = re.fullmatch(r"http://127\.0\.0\.1:(\d+)/api", variables.get(URL, ""))
+    # Unless the stack has run a server, it has no login to compare with.
+    has_our_login = bool(state.known_port(SERVER)) and variables.get(AUTH_STRING) in (
+        f"prefect:{state.secret('prefect')}",
+        f"prefect:{state.former_secret('prefect')}",
+    )
+    if port is None:
+        has_our_url = False
+    elif has_our_home:  # that stack may have been deleted
+        has_our_url = State(home.parent).known_port(SERVER) in (None, int(port[1]))
+    else:  # the user's own server may have Prefect's usual port too
+        has_our_url = state.known_port(SERVER) == int(port[1]) and (has_our_login or is_running(state.process(SERVER)))
+    ours = [URL] if has_our_url else []
+    ours += [AUTH_STRING] if has_our_url or has_our_login else []
+    if has_our_home:
+        ours += ["PREFECT_HOME", "PREFECT_CLIENT_CSRF_SUPPORT_ENABLED", "PREFECT_WORKER_QUERY_SECONDS"]
+        ours += ["PREFECT_API_SSL_CERT_FILE"] if is_embedded(variables) else []
+    return {name: value for name, value in variables.items() if name not in ours}
+
+
+def remove_ours(env_file: Path, stack_dir: Path) -> None:
+    """Remove the embedded server's lines from `.env`. Prefect would apply its login and CA bundle to any server."""
+    lines, _ = read_variables(env_file)
+    if ours := lines.keys() - without_ours(lines, stack_dir).keys():
+        kept = [line for line in read_text(env_file).splitlines() if line.partition("=")[0].strip() not in ours]
+        write_private(env_file, "\n".join(kept) + "\n")

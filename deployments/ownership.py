@@ -1,0 +1,94 @@
+"""Decide which objects on a Prefect server are ours. Names never decide alone: other projects may use the same ones.
+
+A deployment is ours if it has our mark, a job variable (`prefect_api.read_mark`). Those that a release or
+`prefect deploy` created have none; they are recognised by their content and then marked (decision 52).
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Collection, Iterable
+from dataclasses import dataclass
+
+from tiering.prefect_api import TAG, Entry, read_mark
+
+ENGINE = "deployments.engine"
+DEFAULT_POOL, SECOND_POOL = "local", "tiering"
+POOL_DESCRIPTION = "Runs the flows of Tiering. Managed by `tiering deploy`."
+AUTOMATION_TAG = "managed-by-tiering"
+RELEASED_MESSAGE = re.compile(r"from the ledger; nothing is lost\.|for 5 minutes\. Its worker (has )?died")
+"""A part of the state message of each automation of the releases."""
+SET_DIRECTORY = "prefect.deployments.steps.set_working_directory"
+
+
+@dataclass(frozen=True)
+class Installation:
+    """What tells two installations apart: the project's directory, and the lake if the settings name one."""
+
+    directory: str
+    lake: str = ""
+
+    def __str__(self) -> str:
+        return self.directory + (f" with the lake {self.lake}" if self.lake else "")
+
+    def may_be(self, other: Installation) -> bool:
+        """Return whether both agree in everything that both know."""
+        pairs = ((self.directory, other.directory), (self.lake, other.lake))
+        return all(mine == theirs for mine, theirs in pairs if mine and theirs)
+
+
+def is_our_pool(pool: Entry) -> bool:
+    """Return whether we created a work pool. The releases created only `local`, without a description."""
+    template = pool.get("base_job_template") or {}
+    default = template.get("variables", {}).get("properties", {}).get("command", {}).get("default")
+    has_engine = ENGINE in f"{template.get('job_configuration', {}).get('command')} {default}"
+    is_named = pool.get("description") == POOL_DESCRIPTION or pool["name"] == DEFAULT_POOL
+    return pool["type"] == "process" and has_engine and is_named
+
+
+def choose_pool(pools: Iterable[Entry], deployments: Iterable[Entry]) -> str:
+    """Choose the default pool: that of the last deploy, or else `local` unless that is another project's."""
+    used = [str(mark["pool"]) for one in deployments if (mark := read_mark(one))]
+    is_taken = any(pool["name"] == DEFAULT_POOL and not is_our_pool(pool) for pool in pools)
+    return used[0] if used else SECOND_POOL if is_taken else DEFAULT_POOL
+
+
+def is_unmarked_ours(found: Entry, wanted: Entry | None, is_shipped: bool, our_pools: Collection[str]) -> bool:
+    """Return whether a deployment without our mark was made from our prefect.yaml.
+
+    Args:
+        wanted: the definition of the same name, if there is one.
+        is_shipped: whether we have ever shipped a deployment of this entrypoint and name.
+    """
+    loggers = str(((found.get("job_variables") or {}).get("env") or {}).get("PREFECT_LOGGING_EXTRA_LOGGERS", ""))
+    logs_ours = TAG in re.findall(r"[\w.]+", loggers)
+    if wanted is not None and found["entrypoint"] == wanted["entrypoint"]:
+        return logs_ours or found["work_pool_name"] in our_pools
+    return logs_ours and is_shipped
+
+
+def installation_of(deployment: Entry) -> Installation:
+    """Return the installation that one of our deployments belongs to."""
+    if mark := read_mark(deployment):
+        return Installation(mark["directory"], mark["lake"])
+    steps = [
+        step[SET_DIRECTORY].get("directory", "") for step in deployment["pull_steps"] or [] if SET_DIRECTORY in step
+    ]
+    return Installation(steps[-1] if steps and steps[-1].startswith("/") else "")
+
+
+def our_schedules(deployment: Entry, shipped: Collection[str]) -> dict[str, bool]:
+    """Return the slugs of the schedules that we created, and whether the definition had each one active."""
+    if mark := read_mark(deployment):
+        return dict(mark["schedules"])
+    return dict.fromkeys([*filter(None, shipped), f"autoscale-{deployment['name']}-minutely"], True)
+
+
+def is_our_automation(found: Entry, wanted: Entry) -> bool:
+    """Return whether an automation with the wanted name is ours. Editing it in the UI may remove its tags."""
+    return (
+        AUTOMATION_TAG in (found.get("tags") or [])
+        or any(RELEASED_MESSAGE.search(action.get("message") or "") for action in found["actions"])
+        or found["description"] == wanted["description"]
+        and all(action in found["actions"] for action in wanted["actions"])
+    )

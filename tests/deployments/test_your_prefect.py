@@ -1,0 +1,284 @@
+"""`tiering deploy`, `up` and `doctor` on a Prefect server that has another project on it."""
+
+from __future__ import annotations
+
+import json
+import shutil
+import signal
+import sys
+import tempfile
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+import yaml
+from prefect.server.events.schemas.automations import Automation
+from prefect.server.events.schemas.events import ReceivedEvent
+from prefect.workers.process import ProcessWorker
+
+from deployments import bringup
+from deployments.runs import reconcile
+from tests.deployments.shared_server import LOGIN, Shared, add_deployment, add_other_project, add_run, add_secret
+from tests.flows.world import PROJECT, environment
+from tests.prefect_server import serve
+from tests.wait import wait_until
+from tiering.embedded import Stack
+from tiering.embedded.processes import Command, spawn, stop
+from tiering.embedded.state import env_line
+from tiering.prefect_api import Server
+
+pytestmark = pytest.mark.slow
+
+FLOW = """\
+import os
+from pathlib import Path
+
+from prefect import flow
+from prefect.settings import get_current_settings
+
+from tiering.settings import load_settings
+
+
+@flow
+def tell(file: str = "/dev/null") -> None:
+    settings = load_settings()
+    found = [os.getcwd(), settings.policies, get_current_settings().flows.heartbeat_frequency, settings.fan_out]
+    found += [settings.hot_pg_url.get_secret_value(), settings.notify_urls.get_secret_value()]
+    Path(file).write_text("\\n".join(map(str, found)))
+"""
+JOB = {"PREFECT_LOGGING_EXTRA_LOGGERS": "tiering", "PREFECT_FLOWS_HEARTBEAT_FREQUENCY": "30"}
+NOTIFY = "{{ prefect.blocks.secret.notify }}"
+
+
+def entry(name, entrypoint, *slugs, cron="0 0 1 1 *", **env):
+    schedules = [{"cron": cron, "timezone": "UTC", "slug": slug} for slug in slugs]
+    pool = {"name": "local", "job_variables": {"env": JOB | env}}
+    return {"name": name, "entrypoint": entrypoint, "work_pool": pool, "schedules": schedules}
+
+
+def define(project, *entries, **more):
+    (project / "prefect.yaml").write_text(yaml.safe_dump({"deployments": list(entries), **more}))
+
+
+def actions(done, kind):
+    return {one["name"]: one["action"] for one in done["changes"] if one["kind"] == kind and one["action"] != "left"}
+
+
+@pytest.fixture(scope="module")
+def server(stack):
+    with stack.postgres.connect("postgres") as connection, connection.cursor() as cursor:
+        cursor.execute("CREATE DATABASE their_prefect")
+    strict = {"PREFECT_SERVER_API_AUTH_STRING": LOGIN, "PREFECT_SERVER_CSRF_PROTECTION_ENABLED": "true"}
+    with serve(stack, "their_prefect", **strict) as served:
+        client = served.client | {"PREFECT_API_AUTH_STRING": LOGIN}
+        del client["PREFECT_API_SSL_CERT_FILE"]
+        with closing(Server(client)) as api:
+            add_secret(api, "notify", "json://hook-token@127.0.0.1:9")
+            yield Shared(api, client, add_other_project(api))
+
+
+@pytest.fixture
+def shared(server):
+    """The server. Afterwards the other project must be exactly as it was; everything else is removed."""
+    before, known = server.snapshot(), server.everything()
+    yield server
+    after = server.snapshot()
+    for kind in ("deployments", "automations", "v2/concurrency_limits", "work_pools"):
+        for one in server.api.read_all(kind):
+            if one["id"] not in known[kind]:
+                server.api.request("DELETE", f"/{kind}/{one['name' if kind == 'work_pools' else 'id']}")
+    assert after == before
+
+
+@pytest.fixture
+def project(tmp_path):
+    (tmp_path / "telling.py").write_text(FLOW)
+    define(tmp_path, entry("a", "telling.tell", "one", "two"), entry("all", "flows.sweep.sweep", "sweep-all-daily"))
+    return tmp_path
+
+
+def run_to_end(shared, name, **parameters):
+    path = f"/deployments/{shared.deployment(name)['id']}/create_flow_run"
+    run = shared.api.request("POST", path, {"parameters": parameters})["id"]
+
+    def ended():
+        state = shared.api.request("GET", f"/flow_runs/{run}")["state"]
+        return state["type"] in ("COMPLETED", "FAILED", "CRASHED") and state
+
+    return wait_until(ended, "the run to end")
+
+
+def test_a_deploy_keeps_what_people_changed_and_removes_what_is_gone(shared, project):
+    api, before = shared.api, shared.everything()
+    planned = shared.tiering(project, "deploy", "--dry-run")
+    assert shared.everything() == before
+    done = shared.tiering(project, "deploy")
+    assert done["changes"] == planned["changes"]
+    assert actions(done, "work pool") == {"tiering": "created"}, "`local` is the other project's"
+    assert actions(done, "deployment") == {"tell/a": "created", "sweep/all": "created"}
+    assert any("prefect worker start --pool tiering" in note for note in done["notes"])
+
+    ours, sweep = shared.deployment("tell/a"), shared.deployment("sweep/all")
+    path = f"/deployments/{ours['id']}"
+    for schedule in ours["schedules"]:
+        api.request("PATCH", f"{path}/schedules/{schedule['id']}", {"active": False})
+    added = [{"schedule": {"cron": "1 1 1 1 *"}}, {"schedule": {"cron": "2 2 2 2 *"}, "slug": "mine"}]
+    api.request("POST", f"{path}/schedules", added)
+    api.request("POST", f"{path}/pause_deployment")
+    copy = add_deployment(api, "sweep/copy", entrypoint=sweep["entrypoint"], job_variables=sweep["job_variables"])
+    waiting = add_run(api, sweep, "SCHEDULED", "AwaitingConcurrencySlot")
+    (rule,) = (one for one in api.read_all("automations") if one["name"] == "crash-runs-without-heartbeat")
+    edited = {key: rule[key] for key in ("name", "description", "trigger")} | {"enabled": False}
+    api.request("PUT", f"/automations/{rule['id']}", edited | {"actions": [*rule["actions"], {"type": "do-nothing"}]})
+
+    define(project, entry("a", "telling.tell", "one", "renamed", cron="5 5 5 5 *"))
+    done = shared.tiering(project, "deploy")
+    assert actions(done, "deployment") == {"tell/a": "changed", "sweep/all": "removed"}
+    expected = {("one", "5 5 5 5 *", False), ("renamed", "5 5 5 5 *", False), ("mine", "2 2 2 2 *", True)}
+    ours = shared.deployment("tell/a")
+    assert ours["paused"]
+    found = {(one["slug"], one["schedule"]["cron"], one["active"]) for one in ours["schedules"]}
+    assert found == expected | {(None, "1 1 1 1 *", True)}
+    assert shared.deployment("sweep/copy")["updated"] == copy["updated"]
+    assert api.find("/flow_runs", waiting) is None
+    rule = api.request("GET", f"/automations/{rule['id']}")
+    assert (rule["enabled"], [one["type"] for one in rule["actions"]]) == (
+        False,
+        ["change-flow-run-state", "do-nothing"],
+    )
+    before = shared.everything()
+    assert {one["action"] for one in shared.tiering(project, "deploy")["changes"]} == {"unchanged", "left"}
+    assert shared.everything() == before
+
+    # A file that needs `prefect deploy` keeps all that too, and the value of a block stays out of the deployment.
+    changed = entry("a", "telling.tell", "one", "renamed", cron="5 5 5 5 *", TIERING_NOTIFY_URLS=NOTIFY)
+    define(project, changed | {"version": "{{ $RELEASE }}"})
+    shared.tiering(project, "deploy", RELEASE="7")
+    ours = shared.deployment("tell/a")
+    assert (ours["version"], ours["paused"]) == ("7", True)
+    assert {(one["slug"], one["schedule"]["cron"], one["active"]) for one in ours["schedules"]} > expected
+    assert ours["job_variables"]["env"]["TIERING_NOTIFY_URLS"] == NOTIFY
+
+
+def test_name_clashes_and_a_second_installation_are_refused_before_any_change(shared, project):
+    clash = add_deployment(shared.api, "sweep/all", entrypoint="flows.sweep.sweep", tags=["tiering"])
+    trigger = {"type": "event", "posture": "Reactive", "expect": ["never"]}
+    body = {"name": "crash-runs-without-heartbeat", "trigger": trigger, "actions": [{"type": "do-nothing"}]}
+    rule = shared.api.request("POST", "/automations/", body)
+    before = shared.everything()
+    cause = shared.tiering(project, "deploy", code=1)["error"]["cause"]
+    assert "deployment sweep/all" in cause
+    assert "automation crash-runs-without-heartbeat" in cause
+    assert shared.everything() == before
+    shared.api.request("DELETE", f"/deployments/{clash['id']}")
+    shared.api.request("DELETE", f"/automations/{rule['id']}")
+
+    shared.tiering(project, "deploy", "--pool", "first")
+    second = shutil.copytree(project, project / "second")
+    before = shared.everything()
+    assert "--take-over" in shared.tiering(second, "deploy", "--pool", "second", code=1)["error"]["hint"]
+    assert shared.everything() == before
+    assert shared.tiering(second, "deploy", "--take-over")["pool"] == "first"
+    assert str(second) in json.dumps(shared.deployment("tell/a")["pull_steps"])
+
+
+def test_what_a_release_created_is_adopted_and_automations_match_only_our_runs(shared, project):
+    api = shared.api
+    old = {"job_variables": {"env": JOB}, "work_pool_name": "local"}
+    old["pull_steps"] = [{"prefect.deployments.steps.set_working_directory": {"directory": str(project)}}]
+    paused = [{"schedule": {"cron": "0 0 1 1 *"}, "slug": "sweep-all-daily", "active": False}]
+    sweep = add_deployment(api, "sweep/all", entrypoint="flows.sweep.sweep", schedules=paused, **old)
+    add_deployment(api, "compact/all", entrypoint="flows.compact.compact", **old)
+    released = yaml.safe_load((PROJECT / "deployments/automations.yaml").read_text())["automations"][0]
+    released["actions"][0]["message"] = "No heartbeat for 90 s. The next run goes on from the ledger; nothing is lost."
+    rule = api.request("POST", "/automations/", released | {"description": "Another wording."})
+
+    done = shared.tiering(project, "deploy", "--pool", "local")
+    assert actions(done, "deployment") == {"tell/a": "created", "sweep/all": "changed", "compact/all": "removed"}
+    assert [one["active"] for one in shared.deployment("sweep/all")["schedules"]] == [False]
+    rules = [Automation.model_validate(one) for one in api.read_all("automations") if one["name"] != "theirs"]
+    assert len(rules) == 3
+    assert rule["id"] in {str(one.id) for one in rules}
+
+    # Both are in one pool and have the tag `tiering`. The server's own events meet the server's own matching.
+    foreign = add_deployment(api, "sweep/floors", tags=["tiering"], work_pool_name="local")
+    ours, theirs = add_run(api, sweep, "RUNNING"), add_run(api, foreign, "RUNNING")
+
+    def events(run):
+        found = api.request("POST", "/events/filter", {"filter": {"resource": {"id": [f"prefect.flow-run.{run}"]}}})
+        return [ReceivedEvent.model_validate(one) for one in found["events"] if one["event"].endswith(".Running")]
+
+    for run, is_ours in ((ours, True), (theirs, False)):
+        (event,) = wait_until(lambda run=run: events(run), "the run's event")
+        assert [one.trigger.covers_resources(event.resource, event.related) for one in rules] == [is_ours] * 3
+    assert reconcile(api, "local") == 1
+    assert [api.find("/flow_runs", run)["state_type"] for run in (ours, theirs)] == ["CRASHED", "RUNNING"]
+
+
+def test_a_stock_worker_in_a_stock_pool_runs_flows_with_secrets_from_blocks(shared, project, fresh_settings):
+    api, url = shared.api, fresh_settings.hot_pg_url.get_secret_value()
+    template = ProcessWorker.get_default_base_job_template()
+    api.request("POST", "/work_pools/", {"name": "prod", "type": "process", "base_job_template": template})
+    lines = environment(fresh_settings) | {"TIERING_HOT_PG_URL": "{{ prefect.blocks.secret.hot }}"}
+    (project / ".env").write_text("".join(f"{env_line(*item)}\n" for item in lines.items()))
+    shutil.copy(lines["TIERING_POLICIES"], project / "own.yaml")
+    define(project, entry("a", "telling.tell", TIERING_NOTIFY_URLS=NOTIFY))
+    exported = {"TIERING_POLICIES": "own.yaml", "TIERING_FAN_OUT": "5", "TIERING_EVIDENCE_KEY": "exported-key"}
+    (found,) = (one for one in shared.tiering(project, "doctor", code=3)["remarks"] if one["verdict"] == "problem")
+    assert found["text"].startswith("TIERING_HOT_PG_URL: ")
+    assert found["text"].endswith("has no Secret block hot")
+    add_secret(api, "hot", url)
+    done = shared.tiering(project, "deploy", "--pool", "prod", **exported)
+    assert any("TIERING_EVIDENCE_KEY" in note for note in done["notes"])
+    assert api.find("/work_pools", "prod")["base_job_template"] == template
+
+    command = [sys.executable, "-m", "prefect", "worker", "start", "--pool", "prod"]
+    variables = shared.environment(PREFECT_WORKER_QUERY_SECONDS="1")
+    worker = spawn(Command("worker", command, project / "worker.log", variables, Path("/")))
+    try:
+        state = run_to_end(shared, "tell/a", file=str(project / "told"))
+    finally:
+        stop(worker, signal.SIGTERM, 15.0)
+    assert state["type"] == "COMPLETED", (project / "worker.log").read_text()
+    told = [str(project), "own.yaml", "30", "5", url, "json://hook-token@127.0.0.1:9"]
+    assert (project / "told").read_text().splitlines() == told
+    stored = json.dumps([api.read_all(kind) for kind in ("deployments", "flow_runs", "logs")])
+    for secret in (url, "hook-token", "exported-key"):
+        assert secret not in stored + (project / "worker.log").read_text()
+
+
+def test_a_wrong_login_or_url_is_named(shared, project):
+    refused = shared.tiering(project, "deploy", code=1, PREFECT_API_AUTH_STRING="admin:wrong")["error"]
+    assert (refused["type"], "PREFECT_API_AUTH_STRING" in refused["hint"]) == ("AccessDenied", True)
+    without_api = shared.client["PREFECT_API_URL"].removesuffix("/api")
+    assert "/api" in shared.tiering(project, "deploy", code=1, PREFECT_API_URL=without_api)["error"]["hint"]
+
+
+def test_up_uses_the_server_and_starts_no_database_for_it(shared, fresh_settings, stack):
+    project = Path(tempfile.mkdtemp(prefix="tiering-up-"))
+    (project / "telling.py").write_text(FLOW)
+    define(project, entry("a", "telling.tell"))
+    add_secret(shared.api, "up-notify", "json://127.0.0.1:9")
+    earlier = Stack(project / ".stack", ())
+    earlier.state.port(bringup.SERVER)
+    earlier.write_env(project / ".env", bringup.client_environment(earlier))
+    with (project / ".env").open("a") as file:
+        file.write("TIERING_NOTIFY_URLS='{{ prefect.blocks.secret.up-notify }}'\n")
+    stores = environment(fresh_settings) | {"TIERING_REDIS_URL": stack.redis.url}
+    try:
+        done = shared.tiering(project, "up", **stores)
+        assert done["ui"] == shared.client["PREFECT_API_URL"].removesuffix("/api")
+        assert earlier.state.processes().keys() == {bringup.WORKER, bringup.FORK_SERVER}
+        lines = [line for line in (project / ".env").read_text().splitlines() if line.startswith("PREFECT_")]
+        assert [line for line in lines if "_SERVER_" not in line and "HEARTBEAT" not in line] == [
+            f"PREFECT_API_URL={shared.client['PREFECT_API_URL']}"
+        ]
+        assert run_to_end(shared, "tell/a", file=str(project / "told"))["type"] == "COMPLETED"
+        assert (project / "told").read_text().endswith("json://127.0.0.1:9")
+        assert shared.tiering(project, "secrets", "change", "prefect", code=2, **stores)["error"]
+
+        shared.tiering(project, "up", TIERING_PREFECT_POOL="local", **stores)
+        assert earlier.state.processes().keys() == {bringup.FORK_SERVER}, "a worker would take the other project's runs"
+    finally:
+        bringup.down(project / ".stack")
+        shutil.rmtree(project, ignore_errors=True)

@@ -1,0 +1,92 @@
+"""The checks of `doctor` and `deploy` on the Prefect server: login, version, workers and Secret blocks."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from contextlib import closing
+
+from tiering import errors
+from tiering.model.text import plural
+from tiering.monitor.plan.doctor import Remark, Verdict, summarize
+from tiering.prefect_api import BLOCK, URL, Server, client_version, is_embedded, parse_version
+from tiering.settings import load_prefect_server, read_block, read_variables
+
+PREFECT, SECRETS = "prefect", "secrets"
+
+
+def examine_prefect() -> Iterator[Remark]:
+    """Check the Prefect server, if one is configured, and the Secret blocks that settings refer to."""
+    lines, exported = read_variables()
+    variables = (lines | exported).items()
+    references = {
+        name: value for name, value in variables if name.startswith("TIERING_") and "prefect.blocks." in value
+    }
+    if server := load_prefect_server():
+        try:
+            with closing(server):
+                yield from check_version(server.check())
+                yield from check_setup(server)
+                yield from _deployments(server)
+        except errors.TieringError as exc:
+            is_ours = is_embedded(lines) and lines[URL] == server.variables[URL]
+            remedy = "Run `tiering up`." if is_ours else exc.hint
+            yield Remark(PREFECT, "answer", Verdict.PROBLEM, f"{exc.subject}: {exc.cause}", remedy)
+            if references:
+                text = f"the stores were not checked: {', '.join(references)} cannot be read without Prefect"
+                yield Remark(PREFECT, SECRETS, Verdict.PROBLEM, text, remedy)
+            return
+    if references:
+        ok = f"{plural(len(references), 'setting')} read from Secret blocks"
+        yield from summarize(PREFECT, SECRETS, Verdict.PROBLEM, _unreadable(references.items()), ok)
+
+
+def check_version(version: str) -> Iterator[Remark]:
+    """Report a supported server that is older than the client, which Prefect advises against."""
+    own = client_version()
+    if () < parse_version(version) < parse_version(own):
+        text = f"the Prefect server has version {version}, older than the client's {own}"
+        yield Remark(PREFECT, "version", Verdict.LIMIT, text, f"Upgrade it to {own} or later.")
+    else:
+        yield Remark(PREFECT, "version", Verdict.OK, f"Prefect {version}")
+
+
+def check_setup(server: Server) -> Iterator[Remark]:
+    """Report the lines of an embedded server in `.env`, which flow runs would apply to this other server."""
+    lines, _ = read_variables()
+    if is_embedded(lines) and not (lines[URL] == server.variables[URL] and lines[URL].startswith("http://127.0.0.1:")):
+        text = "`.env` has the login and CA bundle of the embedded Prefect server, and flow runs read that file"
+        yield Remark(PREFECT, "settings", Verdict.LIMIT, text, "Run `tiering up`, or remove its PREFECT_* lines.")
+
+
+def check_workers(server: Server, pools: Iterable[str]) -> Iterator[Remark]:
+    """Report each pool that would start no run: one that is paused or has no online worker."""
+    for name in pools:
+        pool, where = server.find("/work_pools", name), f"the work pool {name}"
+        workers = server.online_workers(name) if pool else []
+        if pool and pool["is_paused"]:
+            remedy = f"Run `prefect work-pool resume {name}`."
+            yield Remark(PREFECT, "workers", Verdict.PROBLEM, f"{where} is paused", remedy)
+        elif workers or (pool and pool["type"].endswith((":push", ":managed"))):
+            yield Remark(PREFECT, "workers", Verdict.OK, f"{where} has {plural(len(workers), 'online worker')}")
+        else:
+            remedy = f"Run `prefect worker start --pool {name}`."
+            yield Remark(PREFECT, "workers", Verdict.PROBLEM, f"{where} has no online worker", remedy)
+
+
+def _deployments(server: Server) -> Iterator[Remark]:
+    if not (ours := server.read_ours()):
+        yield Remark(PREFECT, "deployments", Verdict.LIMIT, "no flows are deployed there", "Run `tiering deploy`.")
+    yield from check_workers(server, sorted({one["work_pool_name"] for one in ours if one["work_pool_name"]}))
+    passed = {
+        item for one in ours for item in (one["job_variables"].get("env") or {}).items() if BLOCK.search(str(item[1]))
+    }
+    for text, remedy in _unreadable(sorted(item for item in passed if BLOCK.fullmatch(item[1]))):
+        yield Remark(PREFECT, "deployments", Verdict.PROBLEM, text, remedy)
+
+
+def _unreadable(references: Iterable[tuple[str, str]]) -> Iterator[tuple[str, str]]:
+    for name, reference in references:
+        try:
+            read_block(name, reference)
+        except errors.SettingsError as exc:
+            yield f"{name}: {exc.cause}", exc.hint

@@ -1,0 +1,264 @@
+"""A small client of Prefect's REST API, for Secret blocks, `doctor` and `deploy`.
+
+Prefect's own client takes seconds to import and retries for a minute; this one reports a failure at once.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+import ssl
+import time
+import tomllib
+import uuid
+from base64 import b64encode
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from functools import cached_property
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+from urllib.parse import quote
+
+from tiering import errors
+
+if TYPE_CHECKING:
+    import httpx
+
+URL, AUTH_STRING, API_KEY = "PREFECT_API_URL", "PREFECT_API_AUTH_STRING", "PREFECT_API_KEY"
+CERT_FILE, SKIP_VERIFY = "PREFECT_API_SSL_CERT_FILE", "PREFECT_API_TLS_INSECURE_SKIP_VERIFY"
+HEADERS = "PREFECT_CLIENT_CUSTOM_HEADERS"
+VARIABLES = (URL, AUTH_STRING, API_KEY, CERT_FILE, SKIP_VERIFY, HEADERS)
+"""Prefect's settings that say how to reach a server."""
+
+VERSION_MIN = (3, 5)
+UNFINISHED = ("RUNNING", "PENDING", "CANCELLING")
+TAG = "tiering"
+"""The tag of our deployments, and the name of the job variable that marks them as ours."""
+
+BLOCK = re.compile(r"\{\{\s*prefect\.blocks\.secret\.([a-z0-9-]+)(?:\.value)?\s*}}")
+"""A reference to a Secret block, as in prefect.yaml."""
+
+CONNECT_SECONDS, CHECK_SECONDS, REQUEST_SECONDS = 5.0, 10.0, 60.0
+BUSY, BUSY_DELAYS = (429, 502, 503), (0.5, 2.0)
+BLOCK_SECONDS = 60.0
+"""How long a process reuses the value of a Secret block."""
+
+Entry = dict[str, Any]
+"""One object, in the format of Prefect's API or of prefect.yaml."""
+
+_blocks: dict[tuple[str, str], tuple[float, str]] = {}
+
+
+@dataclass(frozen=True)
+class Server:
+    """A Prefect server or Prefect Cloud workspace. `variables` has some of VARIABLES, including the URL."""
+
+    variables: Mapping[str, str] = field(repr=False)
+
+    @property
+    def address(self) -> str:
+        """The API's URL without credentials."""
+        return re.sub(r"[^/]*@", "", self.variables[URL]).rstrip("/")
+
+    @property
+    def is_cloud(self) -> bool:
+        """Whether the URL is that of a workspace in Prefect Cloud, which has no version."""
+        return bool(re.search(r"/accounts/[^/]+/workspaces/", self.address))
+
+    def request(self, method: str, path: str, body: object = None, seconds: float = REQUEST_SECONDS) -> Any:
+        """Send a request and return the JSON of the response.
+
+        Raises:
+            StoreUnavailable: the server is unreachable or has failed.
+            AccessDenied: it refuses the login.
+            NotFound: there is no such object.
+            Unsupported: it refuses the request, or is not a Prefect API.
+        """
+        response = self._send(method, path, body, seconds)
+        if response.status_code == 403 and "CSRF" in response.text:
+            client = str(uuid.uuid4())
+            token = self.request("GET", f"/csrf-token?client={client}")["token"]
+            self._client.headers.update({"Prefect-Csrf-Token": token, "Prefect-Csrf-Client": client})
+            response = self._send(method, path, body, seconds)
+        for delay in BUSY_DELAYS:
+            if response.status_code in BUSY:
+                time.sleep(delay)
+                response = self._send(method, path, body, seconds)
+        code, what = response.status_code, ("use Prefect at", self.address)
+        if code in (401, 403):
+            hint = f"Set {AUTH_STRING} (user:password) or, for Prefect Cloud, {API_KEY}."
+            raise errors.AccessDenied(*what, f"the server refuses the login (HTTP {code})", hint)
+        if code == 404:
+            raise errors.NotFound(*what, f"there is no {path}")
+        if code >= 500 or code in BUSY:
+            raise errors.StoreUnavailable(*what, f"{method} {path} failed with HTTP {code}", "Read the server's log.")
+        if code >= 400:
+            raise errors.Unsupported(*what, f"{method} {path} was refused with HTTP {code}: {_reason(response)}")
+        try:
+            return response.json() if response.content else None
+        except ValueError:
+            raise self._not_prefect() from None
+
+    def find(self, path: str, name: str, query: str = "") -> Entry | None:
+        """Read the object of this name under a path; None if there is none."""
+        try:
+            return dict(self.request("GET", f"{path}/{quote(name, safe='/')}{query}"))
+        except errors.NotFound:
+            return None
+
+    def read_all(self, kind: str, **filters: object) -> list[Entry]:
+        """Read all objects of a kind, such as `deployments`, page by page."""
+        order = {"sort": "CREATED_DESC"} if kind in ("flows", "deployments", "automations") else {}
+        found: list[Entry] = []
+        while page := self.request("POST", f"/{kind}/filter", {"offset": len(found), **order, **filters}):
+            found += page
+        return found
+
+    def read_ours(self) -> list[Entry]:
+        """Read the deployments that `tiering deploy` has marked as ours."""
+        return [one for one in self.read_all("deployments", deployments={"tags": {"all_": [TAG]}}) if read_mark(one)]
+
+    def online_workers(self, pool: str) -> list[str]:
+        """List the names of a pool's workers that send heartbeats."""
+        workers = self.read_all(f"work_pools/{quote(pool)}/workers", workers={"status": {"any_": ["ONLINE"]}})
+        return [worker["name"] for worker in workers]
+
+    def check(self) -> str:
+        """Check that the server responds, accepts the login and has a supported version; return that version.
+
+        Raises:
+            Unsupported: it has another major version, is too old, or is not a Prefect API. Also as `request`.
+        """
+        try:
+            found = self.request("GET", "/hello" if self.is_cloud else "/admin/version", seconds=CHECK_SECONDS)
+        except errors.NotFound:
+            raise self._not_prefect() from None
+        if self.is_cloud:
+            return "Cloud"
+        if not (numbers := parse_version(str(found))):
+            raise self._not_prefect()
+        if numbers[0] != VERSION_MIN[0] or numbers < VERSION_MIN:
+            cause = f"the server has version {found}, but {VERSION_MIN[0]}.{VERSION_MIN[1]} or a later 3.x is required"
+            raise errors.Unsupported("use Prefect at", self.address, cause, f"Use Prefect {client_version()}.")
+        return str(found)
+
+    def read_secret(self, block: str) -> str | None:
+        """Return the value of a Secret block; None if there is none. While the server is away, the last value stays."""
+        key, now = (self.address, block), time.monotonic()
+        read_at, value = _blocks.get(key, (None, ""))
+        if read_at is None or now - read_at > BLOCK_SECONDS:
+            try:
+                found = self.find("/block_types/slug/secret/block_documents/name", block, "?include_secrets=true")
+            except errors.StoreUnavailable:
+                if read_at is None:
+                    raise
+                found = {"data": {"value": value}}
+            if found is None:
+                return None
+            value = found["data"].get("value")
+            _blocks[key] = now, (value := value if isinstance(value, str) else json.dumps(value))
+        return value
+
+    def close(self) -> None:
+        """Close the connections. A later request opens new ones."""
+        if client := self.__dict__.pop("_client", None):
+            client.close()
+
+    def _not_prefect(self) -> errors.Unsupported:
+        hint = f"Correct {URL}; it usually ends with /api."
+        return errors.Unsupported("use Prefect at", self.address, "the response is not that of a Prefect API", hint)
+
+    def _send(self, method: str, path: str, body: object, seconds: float) -> httpx.Response:
+        import httpx
+
+        url, timeout = self.variables[URL].rstrip("/") + path, httpx.Timeout(seconds, connect=CONNECT_SECONDS)
+        try:
+            return self._client.request(method, url, json=body, timeout=timeout)
+        except (httpx.HTTPError, httpx.InvalidURL) as exc:
+            is_tls = "CERTIFICATE" in str(exc)
+            hint = f"Set {CERT_FILE} to its CA's certificate." if is_tls else f"Start the server, or correct {URL}."
+            reason = "invalid request" if isinstance(exc, httpx.LocalProtocolError) else str(exc)  # it quotes headers
+            cause = f"the server does not respond ({reason or type(exc).__name__})"
+            raise errors.StoreUnavailable("connect to Prefect at", self.address, cause, hint) from None
+
+    @cached_property
+    def _client(self) -> httpx.Client:
+        import certifi
+        import httpx
+
+        given = self.variables
+        try:
+            headers = dict(json.loads(given.get(HEADERS, "{}")))
+        except (ValueError, TypeError):
+            raise errors.SettingsError("read settings", HEADERS, "not a JSON object") from None
+        if AUTH_STRING in given:
+            headers["Authorization"] = f"Basic {b64encode(given[AUTH_STRING].encode()).decode()}"
+        elif API_KEY in given:
+            headers["Authorization"] = f"Bearer {given[API_KEY]}"
+        tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+        if given.get(SKIP_VERIFY, "").lower() in ("true", "1", "yes", "on"):
+            tls.check_hostname, tls.verify_mode = False, ssl.CERT_NONE
+        elif not self.address.startswith("http://"):
+            try:
+                tls.load_verify_locations(given.get(CERT_FILE) or certifi.where())
+            except OSError as exc:
+                raise errors.SettingsError("read settings", CERT_FILE, exc.strerror or "unreadable") from exc
+        return httpx.Client(headers=headers, verify=tls, follow_redirects=True)
+
+
+def find_server(given: Mapping[str, str]) -> Server | None:
+    """Complete these variables from Prefect's own configuration files; None if no source has a URL."""
+    home = Path(given.get("PREFECT_HOME", "~/.prefect")).expanduser()
+    files = (Path(given.get("PREFECT_PROFILES_PATH", home / "profiles.toml")), "pyproject.toml", "prefect.toml")
+    profiles, pyproject, own = (_read_toml(Path(file)) for file in files)
+    found = dict(profiles.get("profiles", {}).get(given.get("PREFECT_PROFILE") or profiles.get("active"), {}))
+    for table in (pyproject.get("tool", {}).get("prefect", {}), own):
+        found |= {f"PREFECT_API_{key.upper()}": value for key, value in table.get("api", {}).items()}
+    variables = {name: str(value) for name in VARIABLES if (value := given.get(name, found.get(name)))}
+    if is_embedded(given):
+        variables.pop(CERT_FILE, None)  # it has one certificate, which no HTTPS server uses
+    return Server(variables) if URL in variables else None
+
+
+def _read_toml(file: Path) -> dict[str, Any]:
+    try:
+        return tomllib.loads(file.read_text(encoding="utf-8")) if file.is_file() else {}
+    except (OSError, ValueError) as exc:
+        raise errors.SettingsError("read", str(file), str(exc), "Correct the file.") from exc
+
+
+def is_embedded(variables: Mapping[str, str]) -> bool:
+    """Return whether `tiering up` wrote these variables for an embedded server, judging by its CA bundle."""
+    bundle = Path(variables.get("PREFECT_HOME", ""), "authority.pem")
+    return URL in variables and variables.get(CERT_FILE) == str(bundle)
+
+
+def read_mark(deployment: Entry) -> Entry | None:
+    """Return what `tiering deploy` has recorded in a deployment; None if it is not ours, or a user's copy of ours."""
+    mark = (deployment.get("job_variables") or {}).get(TAG)
+    return mark if isinstance(mark, dict) and mark.get("deployment") == deployment["name"] else None
+
+
+def client_version() -> str:
+    """Return the version of the installed Prefect, without importing it."""
+    from importlib.metadata import version
+
+    return version("prefect")
+
+
+def parse_version(text: str) -> tuple[int, ...]:
+    """Return the leading numbers of a version; empty if the text is not one."""
+    found = re.match(r"\d+(\.\d+)+", text)
+    return tuple(map(int, found[0].split("."))) if found else ()
+
+
+def _reason(response: httpx.Response) -> str:
+    """Extract why a request was refused. The whole response would repeat the request, with its job variables."""
+    try:
+        body = dict(response.json())
+    except (ValueError, TypeError):
+        return response.reason_phrase
+    details = body.get("exception_detail") or body.get("detail") or response.reason_phrase
+    if isinstance(details, list):
+        details = "; ".join(f"{'.'.join(map(str, one.get('loc', ())))}: {one.get('msg')}" for one in details)
+    return str(details).partition("\n")[0][:400]
