@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import functools
 import math
-import re
 import time
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Sequence
@@ -55,8 +54,8 @@ def can_evaluate(check: Check, dataset: Dataset) -> bool:
         return set(check.expectation.columns) >= ({"_id"} if dataset.form is Form.DOCUMENTS else set(dataset.key))
     if any(column.kind is Kind.EXACT_TEXT or column.precision > DECIMAL64_DIGITS_MAX for column in columns):
         return False
-    if operation is Operation.REGEX:  # PostgreSQL has a dialect of its own; on documents, it is Python's
-        return dataset.form is Form.DOCUMENTS and _is_regex(check.operand)
+    if operation is Operation.REGEX:  # PostgreSQL and each version of pandas have their own dialects
+        return False
     if operation is Operation.LIKE:
         return "\\" not in check.operand
     if operation is Operation.PAIR:
@@ -64,14 +63,6 @@ def can_evaluate(check: Check, dataset: Dataset) -> bool:
         return len(kinds) == 1 or all(column.kind in (*INTEGERS, *FLOATS) for column in columns)
     # PostgreSQL computes these two in single precision.
     return not (operation in (Operation.IN_SET, Operation.SUM) and columns[0].kind is Kind.FLOAT4)
-
-
-def _is_regex(pattern: str) -> bool:
-    try:
-        re.compile(pattern)
-    except (re.error, OverflowError, RecursionError):
-        return False
-    return True
 
 
 class ArrowValidator:
@@ -138,7 +129,7 @@ def unexpected_rows(check: Check, arrays: Sequence[pa.Array]) -> Mask:
         marks = _marks(matches if check.is_negated else pc.invert(matches))
         return _marks(pc.and_(marks, values.is_valid())) if marks is not None and values.null_count else marks
 
-    return _per_value(array.dictionary_encode() if operation is Operation.REGEX else array, unexpected)
+    return _per_value(array, unexpected)
 
 
 def union(masks: Iterable[Mask]) -> Mask:
@@ -177,9 +168,6 @@ def _per_value(array: pa.Array, test: Callable[[pa.Array], Mask]) -> Mask:
 
 def _matches(check: Check, values: pa.Array) -> pa.BooleanArray:
     column, operand = check.columns[0], check.operand
-    if check.operation is Operation.REGEX:
-        search = re.compile(operand).search
-        return pa.array([text is not None and bool(search(text)) for text in values.to_pylist()], pa.bool_())
     if check.operation is Operation.LIKE:
         return pc.match_like(values, operand)
     if column.kind in FLOATS:  # adding zero turns -0.0 into 0.0, which Arrow would tell apart

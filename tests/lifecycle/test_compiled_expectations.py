@@ -1,0 +1,133 @@
+"""Compiled expectations give the results that Great Expectations gives on PostgreSQL, both in SQL and in Arrow."""
+
+from __future__ import annotations
+
+import json
+import math
+import random
+from collections import Counter
+from contextlib import closing
+from dataclasses import replace
+
+import psycopg2
+import pytest
+from psycopg2 import sql
+from psycopg2.extras import execute_values
+
+from tests.builders import dataset, unit
+from tests.lifecycle.random_units import COLUMNS, draw_rows, draw_suite
+from tests.seeds import choose_seed
+from tiering.lifecycle.checkpoints import gx, run_checkpoint
+from tiering.lifecycle.checkpoints.in_arrow import ArrowValidator, can_evaluate
+from tiering.lifecycle.checkpoints.plan import COMPILED, Operation, plan_checks
+from tiering.lifecycle.checkpoints.suite_files import load_suite
+from tiering.lifecycle.plan.columns import plan_columns
+from tiering.model import EXACT_COLUMN
+from tiering.stores.postgres import copy as pgcopy
+from tiering.stores.postgres import partitions as tables
+
+FRIDAY = unit("2024-01-05")
+TABLE = sql.Identifier("public", "drawn")
+COUNTS = ("element_count", "unexpected_count", "missing_count")
+ROUNDED = ("unexpected_percent", "missing_percent", "unexpected_percent_total", "observed_value")
+
+
+@pytest.fixture
+def connection(fresh_settings):
+    with closing(psycopg2.connect(fresh_settings.hot_pg_url.get_secret_value(), options="-c TimeZone=UTC")) as opened:
+        declared = ", ".join(f'"{name}" {kind}' for name, (kind, _, _) in COLUMNS.items())
+        with opened, opened.cursor() as cursor:
+            cursor.execute(f"CREATE TABLE public.drawn (id integer NOT NULL, {declared})")
+        yield opened
+
+
+@pytest.fixture
+def oracle(fresh_settings, connection):
+    """Validate the table with Great Expectations alone, and return a result for each expectation."""
+    gx.prepare()
+    from great_expectations import ExpectationSuite
+    from great_expectations.expectations.expectation_configuration import ExpectationConfiguration
+
+    url = "postgresql+psycopg2://" + fresh_settings.hot_pg_url.get_secret_value().partition("://")[2]
+    kwargs = {"connect_args": {"options": "-c TimeZone=UTC"}}
+    source = gx.new_context().data_sources.add_postgres("oracle", connection_string=url, kwargs=kwargs)
+    batch = source.add_table_asset("drawn", table_name="drawn").add_batch_definition_whole_table("all").get_batch()
+
+    def validate(configs):
+        numbered = [ExpectationConfiguration(one["type"], one["kwargs"], {"at": at}) for at, one in enumerate(configs)]
+        found = batch.validate(ExpectationSuite("oracle", numbered), result_format="BASIC").results
+        return sorted(found, key=lambda one: one.expectation_config.meta["at"])
+
+    yield validate
+    source.get_engine().dispose()
+
+
+def in_arrow(connection, checks):
+    """Return the results of the checks that Arrow can evaluate, by their position in the suite."""
+    batches = list(pgcopy.read_batches(connection, TABLE, checks.columns, rows_per_batch=7))
+    # A value that only `_exact` holds sends a unit to SQL.
+    exact = {name for rows in batches for text in rows[EXACT_COLUMN].to_pylist() for name in json.loads(text or "{}")}
+    compiled = [
+        check
+        for check in checks.compiled
+        if can_evaluate(check, checks.dataset)
+        if check.operation is not Operation.UNIQUE and not exact & set(check.expectation.columns)
+    ]
+    expectations = tuple(check.expectation for check in compiled)
+    validator = ArrowValidator(replace(checks, compiled=tuple(compiled), expectations=expectations))
+    for rows in batches:
+        validator.add(rows)
+    results = validator.report("sealed").validation["results"]
+    return dict(zip(map(checks.expectations.index, expectations), results, strict=True))
+
+
+def differences(ours, theirs):
+    assert not theirs.exception_info.get("raised_exception", True), theirs.exception_info
+    if ours["success"] != theirs.success:
+        yield f"success: {ours['success']}, not {theirs.success}"
+    for name in (*COUNTS, *ROUNDED):
+        mine, wanted = ours["result"].get(name), theirs.result.get(name)
+        if name == "unexpected_count" and ours["result"].get("element_count") == 0:
+            wanted = wanted or 0  # the sum over no rows
+        if name in ROUNDED and mine is not None and wanted is not None:
+            mine = wanted if math.isclose(float(mine), float(wanted), rel_tol=1e-9, abs_tol=1e-9) else mine
+        if mine != wanted:
+            yield f"{name}: {mine}, not {wanted}"
+
+
+@pytest.mark.parametrize("count", [2, pytest.param(200, marks=pytest.mark.slow)])
+def test_random_units_get_the_results_of_great_expectations(connection, oracle, tmp_path, count):
+    from great_expectations.core.expectation_validation_result import ExpectationSuiteValidationResultSchema
+
+    dice, file, totals, wrong = random.Random(choose_seed()), tmp_path / "suite.json", Counter(), []
+    of = dataset(name="drawn", key=("id", "ts"), suite=file.name, suite_file=str(file))
+    columns = plan_columns(tables.described_columns(connection, "public.drawn"))
+    for number in range(count):
+        file.write_text(json.dumps({"name": "drawn", "expectations": (suite := draw_suite(dice))}))
+        with connection, connection.cursor() as cursor:
+            cursor.execute("DELETE FROM public.drawn")
+            execute_values(cursor, "INSERT INTO public.drawn VALUES %s", draw_rows(dice))
+        checks = plan_checks(of, load_suite(of), FRIDAY, columns, None)
+        assert [one.to_json() for one in checks.in_gx] == [], "it would be compared with itself"
+        report = run_checkpoint(connection, TABLE, of, FRIDAY, columns, None, False, "sealed")
+        ExpectationSuiteValidationResultSchema().load(json.loads(json.dumps(report.validation, allow_nan=False)))
+        configs = [*(one.to_json() for one in checks.expectations[: -len(suite)]), *suite]
+        wanted = oracle(configs)
+        found = {"SQL": dict(enumerate(report.validation["results"])), "Arrow": in_arrow(connection, checks)}
+        for path, results in found.items():
+            for at, result in results.items():
+                totals[path, configs[at]["type"], result["success"]] += 1
+                wrong += [f"unit {number}, {path}, {configs[at]}: {text}" for text in differences(result, wanted[at])]
+        failed = [config for config, one in zip(configs, wanted, strict=True) if not one.success]
+        assert wrong or report.passed == all(config["severity"] != "critical" for config in failed)
+    for path in found:
+        met, unmet = (sum(totals[path, name, success] for name in COMPILED) for success in (True, False))
+        print(f"{count} units in {path}: {met + unmet:,} results compared, {unmet:,} of them failures")
+    assert not wrong, "\n".join(wrong[:30])
+    assert {name for path, name, _ in totals if path == "SQL"} == set(COMPILED)
+    if count > 100:
+        expected = {(path, name, success) for path in found for name in COMPILED for success in (True, False)}
+        sql_only = {
+            name for name, (operation, _) in COMPILED.items() if operation in (Operation.UNIQUE, Operation.REGEX)
+        }
+        assert {one for one in expected - set(totals) if one[0] == "SQL" or one[1] not in sql_only} == set()
