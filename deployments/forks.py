@@ -39,7 +39,7 @@ PRELOADED = (
     *("prefect.runner", "prefect.deployments.steps.pull", "prefect.utilities.visualization"),
     "anyio._backends._asyncio",
     *("tiering.stores.opening", "tiering.lifecycle.install", "tiering.lifecycle.api"),
-    *("deployments.lateness", "deployments.gaps", "tiering.recovery.heartbeat"),
+    *("deployments.lateness", "deployments.gaps", "tiering.recovery.heartbeat", "tiering.monitor.watchdog"),
     *("tiering.backup.postgres.service", "tiering.backup.mongo.service"),
     *(f"tiering.backup.{store}.backups" for store in ("postgres", "mongo", "redis", "lake", "files")),
 )

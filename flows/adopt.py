@@ -12,6 +12,7 @@ from prefect import State, flow
 from prefect.states import Completed, Failed
 
 from tasks import adopt as tasks
+from tasks.outcomes import result_of
 from tiering.model.text import plural
 
 
@@ -37,12 +38,8 @@ def adopt(step: Literal["survey", "copy", "follow", "verify"]) -> State[None]:
         copied, counts = tasks.copy()
         tasks.show_collections(step, counts)
         written = sum(one.written for one in copied)
-    compared, _ = tasks.verify()
+    verified = tasks.verify(return_state=True)
+    compared, _ = result_of(verified)
     tasks.show_datasets(step, compared)
     summary = f"{plural(written, 'row')} written, {sum(one.expected for one in compared):,} compared"
-    wrong = [
-        f"{one.dataset}: {one.missing:,} missing, {one.different:,} different"
-        for one in compared
-        if one.missing or one.different
-    ]
-    return Failed(message=f"{'; '.join(wrong)}. {summary}") if wrong else Completed(message=summary)
+    return Failed(message=f"{verified.message}. {summary}") if verified.is_failed() else Completed(message=summary)

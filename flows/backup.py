@@ -1,7 +1,8 @@
 """The backup flows: take and verify backups, expire old ones, and check the WAL and oplog archives.
 
-If a backup fails verification, the run ends as **Failed** and emits `tiering.backup.failed`. The backup stays in the
-catalogue with its state.
+Each server goes through back up → verify → test restore. If a step fails, the server's later steps do not start, the
+other servers continue, and the run ends as **Failed** and emits `tiering.backup.failed`. A backup that fails
+verification stays in the catalogue with its state.
 """
 
 from __future__ import annotations
@@ -10,17 +11,19 @@ from datetime import timedelta
 
 from prefect import State, flow
 from prefect.states import Completed, Failed
+from prefect.task_runners import ThreadPoolTaskRunner
 from pydantic import AwareDatetime
 
 from flows.lifecycle import name_run, owner, run_now
 from tasks import backup as tasks
+from tasks.outcomes import result_of, states_of
 from tiering.model.backup import BackupKind, StoreName
 from tiering.model.text import plural
 
 LATE = timedelta(seconds=15)
 
 
-@flow(name="backup", flow_run_name="back up {store} {kind}")
+@flow(name="backup", flow_run_name="back up {store} {kind}", task_runner=ThreadPoolTaskRunner(max_workers=2))
 def backup(
     store: StoreName,
     kind: BackupKind = BackupKind.FULL,
@@ -41,9 +44,18 @@ def backup(
     """
     now = run_now(at)
     sources = [source] if source else tasks.list_sources(store)
-    results = [tasks.backup_and_verify(store, kind, one, now, proof, if_changed) for one in sources]
-    proven = [entry for entry, _ in results if entry]
-    problems = [problem for _, problem in results if problem]
+
+    taken = tasks.take.map(sources, store, kind, now, if_changed)
+    verified = tasks.verify.map(sources, taken, now)
+    # One test restore at a time: each needs a scratch server, and disk space for all of its data.
+    restored = [
+        tasks.test_restore(one, backup_id, now, return_state=True)
+        for one, backup_id in zip(sources, verified, strict=True)
+        if proof
+    ]
+
+    problems = tasks.report_failures(store, sources, states_of(taken), states_of(verified), restored)
+    proven = [entry for state in restored if state.is_completed() and (entry := state.result())]
     tasks.show_backups(proven)
     tasks.mirror()
     if problems:
@@ -75,11 +87,11 @@ def log_gaps(at: AwareDatetime | None = None) -> State[None]:
     Args:
         at: the run's reference time, with time zone; by default its scheduled time.
     """
-    gaps = tasks.check_archive_gaps(run_now(at), LATE)
+    gaps = result_of(tasks.check_archive_gaps(run_now(at), LATE, return_state=True))
     if gaps:
         tasks.report_gaps(gaps)
     problems = [f"{gap.store}/{gap.source}: {gap.text}" for gap in gaps]
-    if trouble := tasks.check_monitor_liveness():
+    if trouble := result_of(tasks.check_monitor_liveness(return_state=True)):
         problems.append(trouble)
     if problems:
         return Failed(message="; ".join(problems))

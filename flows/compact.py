@@ -4,14 +4,17 @@ from __future__ import annotations
 
 from prefect import State, flow
 from prefect.states import Completed, Failed
+from prefect.task_runners import ThreadPoolTaskRunner
 from pydantic import AwareDatetime
 
 from flows.lifecycle import name_run, owner
 from tasks import compact as tasks
 from tasks.lifecycle import choose_datasets
+from tasks.outcomes import states_of
 
 
-@flow(name="compact", flow_run_name=name_run)
+# One dataset at a time, because compaction sorts in memory.
+@flow(name="compact", flow_run_name=name_run, task_runner=ThreadPoolTaskRunner(max_workers=1))
 def compact(
     data_class: str | None = None,
     dataset: str | None = None,
@@ -26,9 +29,11 @@ def compact(
         at: used only in the run's name; compaction does not depend on time.
         dry_run: publish what would be compacted, and change nothing.
     """
+    datasets = choose_datasets(data_class, dataset)
+    compacted = tasks.compact_dataset.map(datasets, owner(), dry_run)
+
     joined, problems = [], []
-    for name in choose_datasets(data_class, dataset):
-        ended = tasks.compact_dataset(name, owner(), dry_run, return_state=True)
+    for name, ended in zip(datasets, states_of(compacted), strict=True):
         if ended.is_completed():
             joined += ended.result()
         else:

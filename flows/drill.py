@@ -12,6 +12,7 @@ from pydantic import AwareDatetime
 
 from flows.lifecycle import run_now
 from tasks import drill as tasks
+from tasks.outcomes import result_of
 from tiering.model.recovery import DrillReport, Incident
 
 APPROVAL_SECONDS = 4 * 3600
@@ -39,14 +40,15 @@ def dr_drill(
         quick: restore only the latest recovery point, not also a random one and the oldest.
     """
     now = run_now(at)
-    return conclude(tasks.run_drill(tier, incident, now.toordinal() if seed is None else seed, now, check, quick))
+    seed = now.toordinal() if seed is None else seed
+    return conclude(result_of(tasks.run_drill(tier, incident, seed, now, check, quick, return_state=True)))
 
 
 def conclude(report: DrillReport) -> State[None]:
     """Sign a drill's report, send notifications, publish the report, and return the run's final state."""
     title, body = tasks.summary_of(report)
     evidence = tasks.keep_evidence(report)
-    outcomes = tasks.send_notification(title, body, report.passed)
+    outcomes = result_of(tasks.send_notification(title, body, report.passed, wait_for=[report], return_state=True))
     tasks.show_report(report, outcomes, evidence)
     get_run_logger().info(body)
     return Completed(message=title) if report.passed else Failed(message=body)
@@ -66,11 +68,10 @@ def recover(to: str, into: dict[str, str], timeline: int | None = None) -> State
     answer = tasks.request_approval(plan, APPROVAL_SECONDS)
     if not answer.approve or answer.confirm != plan.phrase:
         return Cancelled(message=f"not approved: nothing was written. To approve, write {plan.phrase!r}.")
-    outcome = tasks.recover(to, into, plan, answer.approved_by or "somebody")
-    done = outcome.recovered
-    tasks.show_recovery(plan, done, outcome.remarks)
+    recovered = tasks.recover(to, into, plan, answer.approved_by or "somebody", return_state=True)
+    outcome = result_of(recovered)
+    tasks.show_recovery(plan, outcome.recovered, outcome.remarks)
     title = f"Recovered to {to}, approved by {answer.approved_by}"
-    body = "\n".join([*(one.text for one in done), *outcome.remarks])
-    tasks.send_notification(title, body, all(one.is_good for one in done))
-    bad = [one.text for one in done if not one.is_good]
-    return Failed(message="; ".join(bad)) if bad else Completed(message=title)
+    body = "\n".join([*(one.text for one in outcome.recovered), *outcome.remarks])
+    tasks.send_notification(title, body, recovered.is_completed(), wait_for=[outcome], return_state=True)
+    return Failed(message=recovered.message) if recovered.is_failed() else Completed(message=title)

@@ -18,7 +18,6 @@ from datetime import UTC, datetime
 from typing import Any
 
 from prefect import State, flow, get_run_logger, runtime
-from prefect.concurrency.sync import concurrency
 from prefect.futures import PrefectFuture, as_completed
 from prefect.states import Completed, Failed
 from prefect.task_runners import TaskRunner
@@ -27,6 +26,7 @@ from pydantic import AwareDatetime
 from tasks import artifacts, lifecycle, report
 from tasks.lifecycle import Problems
 from tasks.options import open_runner
+from tasks.watchdog import concurrency_slot
 from tiering.model import Plan, Receipt, Transition, Unit
 from tiering.model.text import one_line, plural
 
@@ -126,7 +126,7 @@ def _run_transitions(
     for name in lifecycle.choose_datasets(data_class, dataset):
         try:
             # One run per dataset at a time. If the concurrency limit is missing, the leases still keep runs apart.
-            with nullcontext() if dry_run else concurrency(f"tiering-{name}", lease_duration=60):
+            with nullcontext() if dry_run else concurrency_slot(f"tiering-{name}"):
                 plan = _plan(name, transitions, now, dry_run)
                 quarantined += report.quarantined(plan)
                 get_run_logger().info("%s: %d due, %d stay", name, len(plan.moves), len(plan.stays))

@@ -7,15 +7,18 @@ from __future__ import annotations
 
 from prefect import State, flow, get_run_logger
 from prefect.states import Completed, Failed
+from prefect.task_runners import ThreadPoolTaskRunner
 from pydantic import AwareDatetime
 
 from flows.lifecycle import name_run, owner, run_now
 from tasks.lifecycle import choose_datasets
+from tasks.outcomes import states_of
 from tasks.placement import place_dataset, show_placement
 from tiering.model.text import plural
 
 
-@flow(name="placement", flow_run_name=name_run)
+# One dataset at a time, because each may install tables.
+@flow(name="placement", flow_run_name=name_run, task_runner=ThreadPoolTaskRunner(max_workers=1))
 def placement(
     data_class: str | None = None,
     dataset: str | None = None,
@@ -30,9 +33,11 @@ def placement(
         at: the run's time, with time zone; default: when the run was scheduled.
         dry_run: publish the terms of every score, and record nothing.
     """
+    datasets = choose_datasets(data_class, dataset)
+    placed = place_dataset.map(datasets, run_now(at), owner(), dry_run)
+
     changed, problems = 0, []
-    for name in choose_datasets(data_class, dataset):
-        ended = place_dataset(name, run_now(at), owner(), dry_run, return_state=True)
+    for name, ended in zip(datasets, states_of(placed), strict=True):
         if not ended.is_completed():
             problems.append(f"{name}: {ended.message}")
             continue

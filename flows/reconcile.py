@@ -7,6 +7,7 @@ from prefect.states import Completed, Failed
 from pydantic import AwareDatetime
 
 from flows.lifecycle import name_run, owner, run_now
+from tasks.outcomes import result_of
 from tasks.reconcile import reconcile_stores, show_reconciled
 
 
@@ -21,7 +22,7 @@ def reconcile(at: AwareDatetime | None = None, dry_run: bool = False, accept_los
         dry_run: list the repairs, and change nothing.
         accept_loss: continue without the lake objects that are in no store.
     """
-    done = reconcile_stores(run_now(at), owner(), dry_run, accept_loss)
+    done = result_of(reconcile_stores(run_now(at), owner(), dry_run, accept_loss, return_state=True))
     show_reconciled(done)
     message = f"{'dry run: ' if dry_run else ''}{done.summary}"
     return Failed(message=message) if done.losses else Completed(message=message)

@@ -14,6 +14,7 @@ from flows.drill import APPROVAL_SECONDS, conclude
 from flows.lifecycle import run_now
 from tasks import regions as tasks
 from tasks.drill import request_approval
+from tasks.outcomes import result_of
 
 ALONE = "there is only one region: nothing to do"
 
@@ -24,7 +25,7 @@ def replication() -> State[None]:
 
     The monitor polls once a minute, and starts this flow when a replica falls behind or catches up.
     """
-    picture = tasks.check_regions()
+    picture = result_of(tasks.check_regions(return_state=True))
     if picture is None:
         return Completed(message=ALONE)
     tasks.show_picture(picture)
@@ -58,12 +59,12 @@ def region_drill(at: AwareDatetime | None = None) -> State[None]:
     Args:
         at: the run's time, with time zone; default: when the run was scheduled.
     """
-    report = tasks.drill_regions(run_now(at))
+    report = result_of(tasks.drill_regions(run_now(at), return_state=True))
     return conclude(report) if report else Completed(message=ALONE)
 
 
 def _switch(to: str | None) -> State[None]:
-    plan = tasks.plan_switch(to)
+    plan = result_of(tasks.plan_switch(to, return_state=True))
     if plan is None:
         return Completed(message=ALONE)
     if plan.refusals:
@@ -74,6 +75,6 @@ def _switch(to: str | None) -> State[None]:
         by, confirm = answer.approved_by or "somebody", answer.confirm
         if not answer.approve or confirm != plan.phrase:
             return Cancelled(message=f"not approved: nothing was changed. To approve, write {plan.phrase!r}.")
-    done = tasks.switch(plan.to, by, confirm, is_lossless=plan.is_planned)
+    done = tasks.switch(plan.to, by, confirm, is_lossless=plan.is_planned, wait_for=[plan])
     after = f"reconciled: {done.reconciled.summary}" if done.reconciled else "run `tiering reconcile` there"
     return Completed(message=f"{done.to} has replaced {done.old}, approved by {done.approved_by}; {after}")

@@ -4,14 +4,17 @@ from __future__ import annotations
 
 from prefect import State, flow, get_run_logger
 from prefect.states import Completed, Failed
+from prefect.task_runners import ThreadPoolTaskRunner
 from pydantic import AwareDatetime
 
 from flows.lifecycle import name_run, owner, run_now
 from tasks import rehydrate as tasks
+from tasks.outcomes import states_of
 from tiering.model.text import plural
 
 
-@flow(name="rehydrate", flow_run_name=name_run)
+# One unit at a time, because each is decoded in memory and locks the warm table.
+@flow(name="rehydrate", flow_run_name=name_run, task_runner=ThreadPoolTaskRunner(max_workers=1))
 def rehydrate(
     dataset: str, begin: AwareDatetime, end: AwareDatetime, keep_for: str = "7d", at: AwareDatetime | None = None
 ) -> State[None]:
@@ -27,10 +30,13 @@ def rehydrate(
         keep_for: how long to keep the copies: `7d`, `12h`, `1mo`.
         at: the run's time, with time zone; default: when the run was scheduled.
     """
-    now, me, done, problems = run_now(at), owner(), [], []
-    tasks.prepare(dataset)
-    for requested in tasks.find_units(dataset, begin, end):
-        ended = tasks.rehydrate_unit(requested.unit.name, requested, now, keep_for, me, return_state=True)
+    prepared = tasks.prepare.submit(dataset)
+    prepared.result()
+    units = tasks.find_units(dataset, begin, end, wait_for=[prepared])
+    copied = tasks.rehydrate_unit.map([one.unit.name for one in units], units, run_now(at), keep_for, owner())
+
+    done, problems = [], []
+    for requested, ended in zip(units, states_of(copied), strict=True):
         if ended.is_completed():
             done.append(ended.result())
             get_run_logger().info("%s: %s %s", requested.unit, done[-1].state, done[-1].text)

@@ -7,13 +7,14 @@ from __future__ import annotations
 
 from typing import Literal
 
-from prefect import State, flow, get_run_logger, runtime
+from prefect import State, allow_failure, flow, get_run_logger, runtime, unmapped
 from prefect.states import Completed, Failed
+from prefect.task_runners import ThreadPoolTaskRunner
 from pydantic import AwareDatetime
 
 from flows.lifecycle import run_now
 from tasks import warming as tasks
-from tiering.model.text import plural
+from tasks.outcomes import states_of
 
 Market = Literal["CN", "HK", "US"]
 MARKETS: tuple[Market, ...] = ("CN", "HK", "US")
@@ -26,7 +27,8 @@ def name_run() -> str:
     return f"{name} (dry run)" if given.get("dry_run") else name
 
 
-@flow(name="warm-cache", flow_run_name=name_run)
+# One market at a time, because each takes its budget from the memory that Redis has free.
+@flow(name="warm-cache", flow_run_name=name_run, task_runner=ThreadPoolTaskRunner(max_workers=1))
 def warm_cache(
     mode: Literal["pre-market", "refresh-active", "refresh-popular", "cache-summaries", "predicted"],
     market: Market | None = None,
@@ -50,18 +52,15 @@ def warm_cache(
     expected = tasks.predict_keys(now, return_state=True)
     if not expected.is_completed():
         log.warning("no predictions: %s", expected.message)
-    for one in todo:
-        predicted = expected.result() if expected.is_completed() else ()
-        ended = tasks.warm_market(one, mode, now, predicted, dry_run, return_state=True)
+    predicted = expected.result() if expected.is_completed() else ()
+    warming = tasks.warm_market.map(todo, mode, now, unmapped(predicted), dry_run, wait_for=[allow_failure(expected)])
+    for one, ended in zip(todo, states_of(warming), strict=True):
         if not ended.is_completed():
             problems.append(f"{one}: {ended.message}")
-            continue
-        warmed = ended.result()
-        tasks.show_warmed(warmed)
-        summaries.append(f"{one}: {warmed}")
-        log.info("%s: %s %s", one, warmed, " ".join(warmed.notes))
-        if warmed.failed:
-            problems.append(f"{one}: {plural(len(warmed.failed), 'key')}, the first {warmed.failed[0].left_out}")
+        if not isinstance(warmed := ended.result(raise_on_failure=False), BaseException):
+            tasks.show_warmed(warmed)
+            summaries.append(f"{one}: {warmed}")
+            log.info("%s: %s %s", one, warmed, " ".join(warmed.notes))
     if problems:
         return Failed(message=f"{'; '.join(problems)}. {'; '.join(summaries)}")
     return Completed(message=f"{'dry run, nothing was loaded: ' if dry_run else ''}{'; '.join(summaries)}")

@@ -14,7 +14,9 @@ from prefect import task
 
 from tasks.artifacts import artifact_key, publish_table
 from tasks.options import EFFECT, PLAN
+from tasks.outcomes import failed_if
 from tasks.stores import opened
+from tasks.watchdog import watched
 from tiering.model.text import plural
 from tiering.settings import load_settings
 
@@ -26,6 +28,7 @@ if TYPE_CHECKING:
 
 
 @task(name="survey platform", **PLAN)
+@watched()
 def survey() -> list[Count]:
     """Read the whole source database without writing anything."""
     from tiering.ingest.platform import reading
@@ -56,11 +59,17 @@ def follow() -> Round:
 
 @task(name="compare with platform", **PLAN)
 def verify() -> Result:
-    """Compare the platform's database with the datasets, in every tier."""
+    """Compare the platform's database with the datasets, in every tier. The task fails if they differ."""
     from tiering.ingest.platform import api
 
     with opened() as stores, _platform() as platform:
-        return api.verify(stores, platform, _silent)
+        compared, counts = api.verify(stores, platform, _silent)
+    wrong = [
+        f"{one.dataset}: {one.missing:,} missing, {one.different:,} different"
+        for one in compared
+        if one.missing or one.different
+    ]
+    return failed_if("; ".join(wrong), (compared, counts))
 
 
 def _platform() -> closing[Platform]:

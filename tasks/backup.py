@@ -3,15 +3,17 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from datetime import datetime, timedelta
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
-from prefect import get_run_logger, task
+from prefect import State, get_run_logger, task
 from prefect.events import emit_event
 
 from tasks.artifacts import artifact_key, publish_table
-from tasks.options import EFFECT, ONCE, PLAN
+from tasks.options import BOUNDED, EFFECT, ONCE, PLAN
+from tasks.outcomes import failed_if, skipped
+from tasks.watchdog import watched
 from tiering.errors import LeaseHeld, TieringError, Unsupported
 from tiering.model.backup import BackupKind, CatalogueEntry, StoreName
 from tiering.model.text import plural
@@ -22,6 +24,7 @@ if TYPE_CHECKING:
     from tiering.backup.retention import Retained
 
 FAILED_EVENT, GAP_EVENT = "tiering.backup.failed", "tiering.log.gap"
+NO_BACKUP = "no backup was taken"
 
 
 @task(name="sources of backups", **PLAN)
@@ -33,59 +36,66 @@ def list_sources(store: StoreName) -> list[str]:
 
 
 @task(name="back up", task_run_name="back up {store}/{source} {kind}", **EFFECT)
-def take(store: StoreName, kind: BackupKind, source: str, now: datetime, if_changed: bool) -> str | None:
-    """Take a backup and return its id, or None if `if_changed` is set and nothing has changed."""
+@watched()
+def take(source: str, store: StoreName, kind: BackupKind, now: datetime, if_changed: bool) -> str | None:
+    """Take a backup and return its id.
+
+    The task is skipped if another run holds the lease, if the server does not support this kind of backup, or if
+    `if_changed` is set and nothing has changed.
+    """
     from tiering.backup import api
 
     logging.getLogger("tiering").setLevel(logging.INFO)
-    if if_changed:
+    try:
+        if not if_changed:
+            return api.take(*api.opened(), store, kind, source, now).backup_id
         found = api.take_if_changed(*api.opened(), store, source, now)
-        return found.backup_id if found else None
-    return api.take(*api.opened(), store, kind, source, now).backup_id
+    except (LeaseHeld, Unsupported) as exc:
+        return _skip_with_warning(exc)
+    return found.backup_id if found else skipped("nothing has changed since the newest backup")
 
 
-@task(name="verify backup", task_run_name="verify {backup_id}", **PLAN)
-def verify(backup_id: str, now: datetime) -> None:
-    """Read back every byte of a backup."""
+@task(name="verify backup", task_run_name="verify {source}", **PLAN)
+@watched()
+def verify(source: str, backup_id: str | None, now: datetime) -> str | None:
+    """Read back every byte of a backup, and return its id. `source` identifies the task run in the UI."""
     from tiering.backup import api
 
+    if backup_id is None:
+        return skipped(NO_BACKUP)
     _, catalogue = api.opened()
     backup = catalogue.entry(backup_id).backup
-    api.backups_of(catalogue, backup.store, backup.source).verify(backup, now)
+    try:
+        api.backups_of(catalogue, backup.store, backup.source).verify(backup, now)
+    except (LeaseHeld, Unsupported) as exc:
+        return _skip_with_warning(exc)
+    return backup_id
 
 
-@task(name="test-restore backup", task_run_name="test-restore {backup_id}", **ONCE)
-def prove(backup_id: str, now: datetime) -> CatalogueEntry:
-    """Verify a backup by a test restore, and return its updated catalogue entry."""
+@task(name="test-restore backup", task_run_name="test-restore {source}", **ONCE)
+@watched()
+def test_restore(source: str, backup_id: str | None, now: datetime) -> CatalogueEntry | None:
+    """Restore a backup onto a scratch server, and return its updated catalogue entry."""
     from tiering.backup import api
 
+    if backup_id is None:
+        return skipped(NO_BACKUP)
     settings, catalogue = api.opened()
     backup = catalogue.entry(backup_id).backup
-    api.backups_of(catalogue, backup.store, backup.source, settings.scratch_dir).prove(backup, now)
+    try:
+        api.backups_of(catalogue, backup.store, backup.source, settings.scratch_dir).prove(backup, now)
+    except (LeaseHeld, Unsupported) as exc:
+        return _skip_with_warning(exc)
     return catalogue.entry(backup_id)
 
 
-@task(name="back up and verify", task_run_name="back up and verify {store}/{source} {kind}", **ONCE)
-def backup_and_verify(
-    store: StoreName, kind: BackupKind, source: str, now: datetime, proof: bool, if_changed: bool
-) -> tuple[CatalogueEntry | None, str]:
-    """Take a backup, read it back and test-restore it. Return its catalogue entry, or an error message.
-
-    Neither is returned if another run holds the lease, or the server does not support this kind of backup.
-    """
-    try:
-        if (backup_id := take(store, kind, source, now, if_changed)) is None:
-            return None, ""
-        verify(backup_id, now)
-        return (prove(backup_id, now) if proof else None), ""
-    except (LeaseHeld, Unsupported) as exc:
-        get_run_logger().warning("%s", exc)
-        return None, ""
-    except TieringError as exc:
-        return None, report_failure(store, source, str(exc))
+def _skip_with_warning(reason: TieringError) -> Any:
+    get_run_logger().warning("%s", reason)
+    return skipped(str(reason))
 
 
 @task(name="mirror the catalogue", **EFFECT)
+@watched()
 def mirror() -> int:
     """Copy the catalogue to PostgreSQL, and return the number of backups."""
     from tiering.backup import api
@@ -94,6 +104,7 @@ def mirror() -> int:
 
 
 @task(name="retention of backups", **EFFECT)
+@watched()
 def retain(now: datetime, owner: str, dry_run: bool) -> list[Retained]:
     """Expire the backups that the retention rules no longer keep. With `dry_run`, only report them."""
     from tiering.backup import api
@@ -103,16 +114,18 @@ def retain(now: datetime, owner: str, dry_run: bool) -> list[Retained]:
 
 
 @task(name="check archives", **PLAN)
+@watched()
 def check_archive_gaps(now: datetime, late: timedelta) -> list[LogGap]:
-    """Check the WAL and oplog archives for gaps and lag."""
+    """Check the WAL and oplog archives for gaps and lag. The task fails if there are any."""
     from tiering.backup import api
 
-    return api.check_archives(*api.opened(), now, late)
+    gaps = api.check_archives(*api.opened(), now, late)
+    return failed_if("; ".join(f"{gap.store}/{gap.source}: {gap.text}" for gap in gaps), gaps)
 
 
-@task(name="check monitor", **ONCE)
+@task(name="check monitor", **BOUNDED)
 def check_monitor_liveness() -> str:
-    """Send a notification if the monitor has stopped, and return the problem, or "" if there is none."""
+    """Send a notification if the monitor has stopped, and fail with the problem as the result; else return ""."""
     from tiering.monitor.liveness import check_monitor
     from tiering.recovery import notify
 
@@ -121,7 +134,7 @@ def check_monitor_liveness() -> str:
     if trouble:
         first = "`tiering status` shows what is running, and `tiering up` starts what is not."
         notify.send(settings.notify_urls, notify.Notice("MonitorSilent", f"{trouble}. {first}", is_good=False))
-    return trouble
+    return failed_if(trouble, trouble)
 
 
 def show_backups(entries: Sequence[CatalogueEntry]) -> None:
@@ -161,6 +174,16 @@ def show_retention(found: Sequence[Retained], dry_run: bool) -> None:
     expired = plural(sum(row["verdict"] != "kept" for row in rows), "backup")
     text = f"{expired} {'would expire' if dry_run else 'expired'}, {plural(freed, 'byte')} freed. {problems}".strip()
     publish_table(rows, artifact_key("backup-retention"), text)
+
+
+def report_failures(store: StoreName, sources: Sequence[str], *steps: Iterable[State[Any]]) -> list[str]:
+    """Report each source for which a step has failed. Each of `steps` has one task state per source."""
+    return [
+        report_failure(store, source, str(state.result(raise_on_failure=False)))
+        for states in steps
+        for source, state in zip(sources, states, strict=False)
+        if state.is_failed() or state.is_crashed()
+    ]
 
 
 def report_failure(store: StoreName, source: str, problem: str) -> str:

@@ -7,12 +7,16 @@ from collections.abc import Sequence
 from datetime import datetime
 from typing import TYPE_CHECKING, Any, cast
 
-from prefect import pause_flow_run, task
+from prefect import State, Task, pause_flow_run, task
+from prefect.client.schemas.objects import TaskRun
 from prefect.input import RunInput
 from pydantic import create_model
 
 from tasks.artifacts import artifact_key, publish_page
-from tasks.options import ONCE
+from tasks.options import BOUNDED, ONCE
+from tasks.outcomes import failed_if
+from tasks.watchdog import watched
+from tiering.errors import NoProgress
 from tiering.model.recovery import Approval, DrillReport, Incident
 from tiering.model.text import markdown
 
@@ -21,15 +25,30 @@ if TYPE_CHECKING:
     from tiering.recovery.recover import Outcome, Recovered, RecoveryPlan
 
 
-@task(name="drill", task_run_name="drill tier {tier}: {incident}", **ONCE)
+def notify_if_stopped(task: Task[..., Any], task_run: TaskRun, state: State[Any]) -> None:
+    """Send a notification for a drill that the watchdog has stopped, and that therefore has no report."""
+    from tiering.recovery import api
+    from tiering.recovery.notify import Notice
+
+    if isinstance(error := state.result(raise_on_failure=False), NoProgress):
+        api.send_notice(Notice("A drill made no progress", str(error), is_good=False))
+
+
+@task(name="drill", task_run_name="drill tier {tier}: {incident}", on_failure=[notify_if_stopped], **ONCE)
+@watched()
 def run_drill(
     tier: int, incident: Incident, seed: int, incident_at: datetime, check: str | None, quick: bool
 ) -> DrillReport:
-    """Restore the tier from the backup bucket onto scratch servers. Defects go into the report."""
+    """Restore the tier from the backup bucket onto scratch servers. The task fails if the drill does not pass."""
     from tiering.recovery import api
 
     logging.getLogger("tiering").setLevel(logging.INFO)
-    return api.drill(tier, incident, seed, incident_at, check, is_quick=quick)
+    return failed_unless_passed(api.drill(tier, incident, seed, incident_at, check, is_quick=quick))
+
+
+def failed_unless_passed(report: DrillReport) -> DrillReport:
+    """Return a report as the result of a drill's task, which fails unless the drill has passed."""
+    return failed_if("" if report.passed else summary_of(report)[1], report)
 
 
 @task(name="store report", **ONCE)
@@ -40,13 +59,14 @@ def keep_evidence(report: DrillReport) -> str:
     return api.keep_evidence(report)
 
 
-@task(name="notify", **ONCE)
+@task(name="notify", **BOUNDED)
 def send_notification(title: str, body: str, is_good: bool) -> tuple[tuple[str, str], ...]:
-    """Send a notification and return the outcome per channel. A failed channel does not fail the task."""
+    """Send a notification and return the outcome per channel. The task fails if a channel does."""
     from tiering.recovery import api
     from tiering.recovery.notify import Notice
 
-    return tuple((outcome.channel, outcome.problem) for outcome in api.send_notice(Notice(title, body, is_good)))
+    outcomes = tuple((outcome.channel, outcome.problem) for outcome in api.send_notice(Notice(title, body, is_good)))
+    return failed_if("; ".join(f"{channel}: {problem}" for channel, problem in outcomes if problem), outcomes)
 
 
 def show_report(report: DrillReport, outcomes: tuple[tuple[str, str], ...], evidence: str) -> None:
@@ -65,6 +85,7 @@ def summary_of(report: DrillReport) -> tuple[str, str]:
 
 
 @task(name="plan recovery", **ONCE)
+@watched()
 def plan_recovery(to: str, into: dict[str, str], timeline: int | None) -> RecoveryPlan:
     """Choose the backups for the recovery target, and inspect the destinations. Changes nothing."""
     from tiering.recovery import api
@@ -73,12 +94,14 @@ def plan_recovery(to: str, into: dict[str, str], timeline: int | None) -> Recove
 
 
 @task(name="recover", task_run_name="recover to {to}", **ONCE)
+@watched()
 def recover(to: str, into: dict[str, str], plan: RecoveryPlan, approved_by: str) -> Outcome:
     """Restore the stores to their destinations, after approval, and reconcile if they are the configured ones."""
     from tiering.erasure.api import reapply
     from tiering.recovery import api
 
-    return api.run_recovery(into, plan, approved_by, f"recover ({approved_by})", reapply)
+    outcome = api.run_recovery(into, plan, approved_by, f"recover ({approved_by})", reapply)
+    return failed_if("; ".join(one.text for one in outcome.recovered if not one.is_good), outcome)
 
 
 def request_approval(plan: RecoveryPlan | SwitchPlan, seconds: int) -> Approval:

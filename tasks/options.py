@@ -51,6 +51,9 @@ ONCE: dict[str, Any] = {"cache_policy": NO_CACHE}
 A test restore or a drill that needs a second attempt has failed, and a repeated recovery needs a new approval.
 """
 
+BOUNDED: dict[str, Any] = ONCE | {"timeout_seconds": 300}
+"""For tasks that send a few HTTP requests. Work that grows with the data has no timeout, but `tasks/watchdog.py`."""
+
 
 def open_runner() -> TaskRunner[Any]:
     """Create the task runner: the Dask cluster of TIERING_DASK_SCHEDULER, or else TIERING_FAN_OUT threads."""

@@ -7,12 +7,14 @@ from datetime import datetime
 from prefect import task
 
 from tasks.options import EFFECT
+from tasks.watchdog import watched
 from tiering.model.scaling import Scaled
 from tiering.model.text import plural
 from tiering.settings import load_settings
 
 
 @task(name="scale redis", **EFFECT)
+@watched()
 def scale_redis(now: datetime) -> str:
     """Take one autoscaling step and describe the decision."""
     from tiering.scaling import api as scaling
@@ -27,6 +29,7 @@ def scale_redis(now: datetime) -> str:
 
 
 @task(name="scale postgresql", **EFFECT)
+@watched()
 def scale_postgresql(now: datetime) -> str:
     """Take one autoscaling step and describe the decision."""
     from tiering.scaling import api as scaling

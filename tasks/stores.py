@@ -6,17 +6,21 @@ Imports in tasks/ are inside the functions: the stores take two seconds to impor
 from __future__ import annotations
 
 import logging
-from contextlib import AbstractContextManager
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import TYPE_CHECKING
 
+from tasks.watchdog import watched
 from tiering import context
 
 if TYPE_CHECKING:
     from tiering.stores.opening import Stores
 
 
-def opened() -> AbstractContextManager[Stores]:
-    """Open the stores with `context.opened`, and pass the library's INFO lines on to the run's log."""
+@contextmanager
+def opened() -> Iterator[Stores]:
+    """Open the stores under the run's watchdog, and pass the library's INFO lines on to the run's log."""
     # Prefect attaches its handler to the extra loggers, but leaves their level at the root's WARNING.
     logging.getLogger("tiering").setLevel(logging.INFO)
-    return context.opened()
+    with watched(), context.opened() as stores:
+        yield stores

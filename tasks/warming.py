@@ -11,8 +11,11 @@ from prefect import task
 
 from tasks.artifacts import ROWS_MAX, artifact_key, publish_table, start_progress
 from tasks.options import EFFECT, PLAN
+from tasks.outcomes import failed_if
 from tasks.stores import opened
+from tasks.watchdog import watched
 from tiering.context import load_policies
+from tiering.model.text import plural
 from tiering.settings import load_settings
 
 if TYPE_CHECKING:
@@ -38,17 +41,20 @@ def predict_keys(now: datetime) -> tuple[Prediction, ...]:
 
 
 @task(name="warm cache", task_run_name="{mode} {market}", **EFFECT)
+@watched()
 def warm_market(market: str, mode: str, now: datetime, predicted: Sequence[Prediction], dry_run: bool) -> Warmed:
-    """Load the keys that are worth their memory. A retry loads only those still missing."""
+    """Load the keys that are worth their memory, and fail if one cannot be. A retry loads only those still missing."""
     from tiering.access.plan.warming import Mode
     from tiering.access.warm import warming
 
     settings = load_settings()
     advance = start_progress(artifact_key("warm-cache", mode, market, "progress"), f"{mode} {market}")
     policies = load_policies(settings.policies)
-    return warming.warm_market(
+    warmed = warming.warm_market(
         settings, policies, market, Mode(mode), now, predicted=predicted, dry_run=dry_run, advance=advance
     )
+    problem = f"{plural(len(warmed.failed), 'key')}, the first {warmed.failed[0].left_out}" if warmed.failed else ""
+    return failed_if(problem, warmed)
 
 
 def show_warmed(warmed: Warmed) -> None:

@@ -4,7 +4,8 @@
     ├─ TransientError      retry                 StoreUnavailable (TimedOut) · Throttled · LeaseHeld · CommitConflict
     ├─ PermanentError      do not retry          PolicyError · SettingsError · AccessDenied · NotFound (BadArgument) ·
     │                                            AlreadyExists · SchemaMismatch · StoreFull · HeldError ·
-    │                                            ObjectLocked · InDeepArchive · KeyMissing · LedgerVersionMismatch
+    │                                            ObjectLocked · InDeepArchive · KeyMissing · LedgerVersionMismatch ·
+    │                                            NoProgress
     └─ VerificationError   stop, keep every copy, page someone   FingerprintMismatch · CorruptCopy
 
 Only the adapters in `stores/` folders map drivers' exceptions to these.
@@ -118,6 +119,10 @@ class HeldError(PermanentError):
 
 class NotReconciled(PermanentError):
     """The stores are at different points in time after a restore or failover. `tiering reconcile` resolves this."""
+
+
+class NoProgress(PermanentError):
+    """A flow run was stopped because it made no progress. It is not retried; the next run resumes its work."""
 
 
 class ObjectLocked(PermanentError):

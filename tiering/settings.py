@@ -62,7 +62,17 @@ class BackupLocation(BaseSettings):
         return url or None
 
 
-class Settings(BackupLocation):
+class WatchdogSettings(BaseSettings):
+    """The settings of every flow run, also of a drill on a machine that has only the recovery kit."""
+
+    model_config = SettingsConfigDict(env_prefix="TIERING_", extra="ignore", frozen=True)
+
+    no_progress_seconds: int = Field(
+        default=1800, ge=0, description="a flow run that makes no progress for this long is stopped; 0: never"
+    )
+
+
+class Settings(BackupLocation, WatchdogSettings):
     """The stores' addresses, and tuning. Each field is read from the variable `TIERING_<NAME>`.
 
     URLs may contain a password, so they are secrets and `str()` does not show them.
@@ -225,7 +235,7 @@ class ServerSettings(BaseSettings):
         return url
 
 
-AnySettings = TypeVar("AnySettings", Settings, RecoverySettings, RegionSettings, ServerSettings)
+AnySettings = TypeVar("AnySettings", Settings, RecoverySettings, RegionSettings, ServerSettings, WatchdogSettings)
 
 
 def load_server_settings() -> ServerSettings:
@@ -235,6 +245,11 @@ def load_server_settings() -> ServerSettings:
         SettingsError: a variable is malformed; the message names it.
     """
     return _load(ServerSettings, None, "Correct the variable (docs/reference/settings.md).")
+
+
+def load_watchdog_settings() -> WatchdogSettings:
+    """Read the watchdog's settings like `load_server_settings`."""
+    return _load(WatchdogSettings, None, "Correct the variable (docs/reference/settings.md).")
 
 
 def load_region_settings(own: Settings, name: str, is_own: bool) -> RegionSettings | None:

@@ -10,7 +10,7 @@ import pytest
 from prefect.client.schemas.objects import State
 
 from flows.adopt import adopt
-from tests.flows.world import artifact, environment
+from tests.flows.world import artifact, environment, failed_tasks
 from tests.ingest.platform.adoption import Adoption, assert_migrated, open_adoption
 from tests.ingest.platform.platform_database import LATE
 from tiering.settings import Settings
@@ -40,7 +40,9 @@ def test_survey_copy_follow_and_verify(adoption: Adoption) -> None:
     (news,) = [row for row in artifact("adopt-survey-collections") if row["becomes"] == "news"]
     assert (news["documents"], news["duplicates"]) == (4, 1)
     total = sum(adoption.expected.counts.values()) + sum(adoption.expected.states.values())
-    assert message("verify").startswith("Failed: ")
+    differs: State[None] = adopt("verify", return_state=True)
+    assert differs.is_failed()
+    assert failed_tasks(differs, 1) == ["compare with platform"]
     assert message("copy") == f"Completed: {total} rows written, {total} compared"
     assert_migrated(adoption)
     assert message("follow") == "Completed: round 1: nothing new; 0 documents behind"

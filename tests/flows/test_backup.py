@@ -6,13 +6,16 @@ from base64 import b64encode
 from contextlib import closing
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
+from urllib.parse import urlsplit
 
 import pytest
+from prefect import get_client
 from pydantic import SecretStr
 
 import tiering.sql
 from flows.backup import backup, backup_retention, log_gaps
-from tests.flows.world import artifact, environment
+from tests.flows.world import artifact, environment, failed_tasks, task_runs
+from tests.stores.faulty_proxy import FaultyProxy
 from tiering.backup.catalogue import Catalogue, mirror
 from tiering.backup.mongo import take as backup_mongo
 from tiering.backup.vault.encrypted import Keyring, Vault
@@ -68,11 +71,36 @@ def test_a_backup_is_taken_proven_mirrored_and_shown(catalogue: Catalogue, fresh
 
 @pytest.mark.slow
 def test_if_changed_takes_no_backup_until_something_changes(catalogue: Catalogue, tmp_path: Path) -> None:
+    before = 0
     for text, count in (("one", 1), ("one", 1), ("other", 2)):
         (tmp_path / "data" / "0.txt").write_text(text)
         state = backup(FILES, FULL, if_changed=True, return_state=True)
         assert state.is_completed(), state.message
         assert [entry.state for entry in catalogue.entries()] == [BackupState.PROVEN] * count
+        skipped = [name for name, one in task_runs(state, 5).items() if one["state_name"] == "Skipped"]
+        assert len(skipped) == (3 if count == before else 0)
+        before = count
+
+
+@pytest.mark.slow
+def test_the_graph_has_a_chain_for_each_server_and_one_failure_does_not_stop_the_other(
+    catalogue: Catalogue, monkeypatch: pytest.MonkeyPatch, fresh_settings: Settings
+) -> None:
+    with closing(FaultyProxy(fresh_settings.hot_mongo_url.get_secret_value())) as proxy:
+        # The same server under another address counts as a second one, and rejects this login.
+        place = urlsplit(proxy.url).netloc
+        monkeypatch.setenv("TIERING_WARM_MONGO_URL", f"mongodb://nobody:wrong@{place}/warm?directConnection=true")
+        state = backup(StoreName.MONGODB, FULL, return_state=True)
+    assert state.is_failed()
+    assert (state.message or "").startswith("mongodb/warm: ")
+    assert [(entry.backup.source, entry.state) for entry in catalogue.entries()] == [("hot", BackupState.PROVEN)]
+    assert failed_tasks(state, 8) == ["back up mongodb/warm full"]
+    with get_client(sync_client=True) as client:
+        graph = client.request("GET", f"/flow_runs/{state.state_details.flow_run_id}/graph-v2").json()
+    nodes = dict(graph["nodes"])
+    edges = {(nodes[one["id"]]["label"], node["label"]) for node in nodes.values() for one in node["parents"]}
+    assert {("back up mongodb/hot full", "verify hot"), ("verify hot", "test-restore hot")} <= edges
+    assert not [edge for edge in edges if "warm" in edge[0] and "hot" in edge[1]]
 
 
 @pytest.mark.slow
@@ -84,6 +112,8 @@ def test_failed_backup_fails_the_run(catalogue: Catalogue, tmp_path: Path) -> No
     assert state.is_failed()
     assert "application_data/main" in (state.message or "")
     assert catalogue.entries() == []
+    assert failed_tasks(state, 5) == ["back up application_data/main full"]
+    assert sorted(one["state_name"] for one in task_runs(state, 5).values()).count("NotReady") == 2
 
 
 @pytest.mark.slow
@@ -96,6 +126,7 @@ def test_archive_is_checked_once_there_is_a_backup(catalogue: Catalogue, fresh_s
     state = log_gaps(now + timedelta(hours=1), return_state=True)
     assert state.is_failed()
     assert "mongodb/main: nothing has been archived since" in (state.message or "")
+    assert failed_tasks(state, 2) == ["check archives"]
 
 
 @pytest.mark.slow

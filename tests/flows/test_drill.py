@@ -12,7 +12,7 @@ from prefect.client.schemas.objects import State
 
 from flows.drill import dr_drill, recover
 from tests.faults.recovery.drills import copied_bucket
-from tests.flows.world import answered, artifact
+from tests.flows.world import answered, artifact, failed_tasks
 from tests.recovery.drill_world import POLICIES, DrillWorld, open_drill_world
 from tiering.embedded import Stack
 from tiering.model.recovery import Incident
@@ -58,6 +58,7 @@ def test_drill_publishes_a_report_and_evidence_despite_a_failed_notification(
     assert "GREEN: met" in page
     assert "corruption was assumed from heartbeat" in page
     assert "json: NOT REACHED" in page
+    assert failed_tasks(state, 3) == ["notify"]
     assert [document["passed"] for _, document in api.history()] == [True]
 
 
@@ -73,6 +74,7 @@ def test_a_failed_drill_is_a_failed_run(
     assert state.is_failed()
     assert "DEFECT missing_backup" in (state.message or "")
     assert "RED: not recovered" in artifact("drill-tier-1-complete-outage")
+    assert failed_tasks(state, 3) == ["drill tier 1: complete_outage", "notify"]
 
 
 @pytest.fixture

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from flows.reconcile import reconcile
-from tests.flows.world import artifact, run
+from tests.flows.world import artifact, failed_tasks, run
 from tests.lifecycle.world import World, days_ago
 from tiering.model import Transition
 
@@ -35,3 +35,4 @@ def test_a_missing_object_is_repaired_from_the_trash_or_reported(world: World) -
     ended = run(reconcile)
     assert (ended.is_failed(), ended.message) == (True, "1 repair, 60 rows lost")  # of the trash record
     assert artifact("reconcile")[0]["rows lost"] == 60
+    assert failed_tasks(ended, 1) == ["reconcile stores"]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import threading
 from collections.abc import Callable
 from contextvars import copy_context
@@ -77,6 +78,25 @@ def artifact(key: str) -> Any:
     assert found, f"no artifact {key}"
     data = found[0]["data"]
     return json.loads(data) if found[0]["type"] == "table" else data
+
+
+def task_runs(ended: State[Any], count: int) -> dict[str, dict[str, Any]]:
+    """Read a finished run's task runs by name, once the server has recorded the last state of `count` of them."""
+    body = {"flow_runs": {"id": {"any_": [str(ended.state_details.flow_run_id)]}}}
+    with get_client(sync_client=True) as client:
+
+        def read() -> dict[str, dict[str, Any]]:
+            found = client.request("POST", "/task_runs/filter", json=body).json()
+            settled = [one for one in found if one["state_name"] in ("Completed", "Skipped", "Failed", "NotReady")]
+            return {one["name"]: one for one in settled} if len(settled) >= count else {}
+
+        return wait_until(read, f"{count} task runs")
+
+
+def failed_tasks(ended: State[Any], count: int) -> list[str]:
+    """List the tasks of a finished run that have failed, without the suffix that Prefect gives their runs."""
+    runs = task_runs(ended, count)
+    return sorted(re.sub("-[0-9a-f]{3}$", "", name) for name, one in runs.items() if one["state_type"] == "FAILED")
 
 
 def states(world: World) -> list[tuple[str, str, str]]:

@@ -15,6 +15,7 @@ from dataclasses import dataclass, field
 from datetime import datetime, timedelta
 
 from tiering.errors import AlreadyExists, KeyMissing, PermanentError, TransientError
+from tiering.stores.activity import ignore_this_thread
 from tiering.stores.epochs import CLOSED, HELD, Epochs, Records
 
 EXPIRES_AFTER = timedelta(minutes=2)
@@ -84,6 +85,7 @@ class Lease:
 
     def renew(self, stop: threading.Event, every: timedelta) -> None:
         """Renew the lease until `stop` is set, deleting each previous renewal record. Runs in its own thread."""
+        ignore_this_thread()
         number, last = 0, ""
         while not stop.wait(every.total_seconds()):
             with self._lock:

@@ -12,6 +12,7 @@ from tiering.backup.stores.mongo.oplog import OplogCursor, RawEntry
 from tiering.backup.vault.encrypted import Vault
 from tiering.errors import StoreUnavailable, TieringError
 from tiering.model.backup import Backup, StoredObject
+from tiering.stores.activity import ignore_this_thread
 from tiering.stores.mongo.server.connection import MongoServer
 from tiering.stores.mongo.server.entries import Position, is_command, joined, merged, parse, wall_of_raw
 
@@ -70,6 +71,7 @@ class OplogWindow:
         return ends
 
     def _collect(self) -> None:
+        ignore_this_thread()
         try:
             # An idle cursor may not have caught up: it stays on a former primary, and that member may lag.
             while not self._is_given_up.is_set() and (self._goal is None or self._cursor.through < self._goal):

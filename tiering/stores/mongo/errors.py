@@ -20,6 +20,7 @@ from pymongo.errors import (
 )
 
 from tiering import errors
+from tiering.stores.activity import note_call
 
 _Family = type[errors.TieringError]
 
@@ -56,6 +57,7 @@ def mapped(operation: str, subject: str) -> Iterator[None]:
     """Map the driver's exceptions to `tiering.errors`, adding the operation and its subject."""
     try:
         yield
+        note_call()
     except PyMongoError as exc:
         raise translate(exc, operation, subject) from exc
     except BSONError as exc:

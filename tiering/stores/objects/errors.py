@@ -9,6 +9,7 @@ from botocore import exceptions as boto
 
 from tiering import errors
 from tiering.errors import TieringError
+from tiering.stores.activity import note_call
 
 _FULL_WORDS = ("no writable volumes", "no space left", "no free volumes", "not enough space", "disk full")
 
@@ -87,6 +88,7 @@ def mapped(operation: str, subject: str) -> Iterator[None]:
     """Map botocore's exceptions to `tiering.errors`, adding the operation and its subject."""
     try:
         yield
+        note_call()
     except (boto.ClientError, boto.BotoCoreError, boto.UndefinedModelAttributeError) as exc:
         raise translate(exc, operation, subject) from exc
 

@@ -13,6 +13,7 @@ from botocore.exceptions import BotoCoreError, ClientError
 
 from tiering import errors
 from tiering.model.operators import OperatorName
+from tiering.stores.activity import note_call
 from tiering.stores.objects.errors import translate
 
 POLL_SECONDS, STALL_SECONDS = 2.0, 600.0
@@ -57,6 +58,7 @@ class AwsService:
         while reason := why_not_yet():
             if reason != before:
                 before, since = reason, time.monotonic()
+                note_call()
             elif time.monotonic() - since > STALL_SECONDS:
                 raise errors.StoreUnavailable("wait for", self._name.text, reason, "Run this again to resume.")
             time.sleep(POLL_SECONDS)

@@ -14,7 +14,9 @@ from pydantic import SecretStr
 
 from tiering import errors
 from tiering.sql import LEDGER_VERSION
+from tiering.stores.activity import current, note_call
 from tiering.stores.login import log_in
+from tiering.stores.postgres import sessions
 from tiering.stores.postgres.pool import Pool
 
 # Every session uses the same settings, so that text forms and hashes of values do not depend on the client.
@@ -30,7 +32,7 @@ SESSION = {
     "tcp_keepalives_idle": "30",
     "tcp_keepalives_interval": "10",
     "tcp_keepalives_count": "3",
-    "statement_timeout": "2h",  # Prefect's timeouts cannot interrupt a driver that waits for a hung server
+    "statement_timeout": f"{sessions.STATEMENT_HOURS_MAX}h",
     # Many servers end idle sessions, but ours wait for the object store in the middle of a transaction.
     "idle_in_transaction_session_timeout": "0",
     "idle_session_timeout": "0",
@@ -87,6 +89,7 @@ def mapped(operation: str, subject: str) -> Iterator[None]:
     """Map psycopg2's exceptions to `tiering.errors`, adding the operation and its subject."""
     try:
         yield
+        note_call()
     except psycopg2.Error as exc:
         raise translate(exc, operation, subject) from exc
 
@@ -145,11 +148,13 @@ class Postgres:
         self.url = url
         self._pool = Pool(self._connect)
         self._is_server = False
+        self._activity = current.get()  # the run that uses it, which the threads of its steps do not know
 
     def __repr__(self) -> str:
         return f"Postgres({self.name})"
 
     def _connect(self) -> Connection:
+        sessions.refuse_if_stopped(self.name)
         return log_in(self.url, self._connect_once, lambda exc: "authentication failed" in str(exc))
 
     def _connect_once(self) -> Connection:
@@ -173,9 +178,14 @@ class Postgres:
                 "options": f"{dsn.get('options', '')} {options}".strip(),
             }
         )
+        self._track(connection)
         if not self._is_server:
             self._reject_pooler(connection)
         return connection
+
+    def _track(self, connection: Connection) -> None:
+        self._activity = current.get() or self._activity
+        sessions.track(connection, self.url, self._activity)
 
     def _reject_pooler(self, connection: Connection) -> None:
         """Reject a connection pooler: moves depend on session locks and on fixed text forms of values."""
@@ -207,6 +217,7 @@ class Postgres:
         """
         with mapped(operation, subject), self._pool.borrow(operation, subject) as connection:
             try:
+                self._track(connection)  # the pool may be older than the run
                 connection.set_session(
                     isolation_level="REPEATABLE READ" if read_only else "READ COMMITTED",
                     # Not False, which would override default_transaction_read_only=on in the URL.

@@ -26,6 +26,7 @@ from tiering.errors import CorruptCopy, NotFound, PermanentError
 from tiering.model.backup import lsn_number, lsn_text
 from tiering.stores.postgres.connection import KEEPALIVES, execute, fetch, fetch_one, mapped, translate
 from tiering.stores.postgres.restored import ISOLATION, SIDE_COPY
+from tiering.stores.postgres.sessions import track
 
 SEGMENT_NAME = re.compile(r"[0-9A-F]{24}")
 HISTORY_NAME = re.compile(r"([0-9A-F]{8})\.history")
@@ -155,7 +156,7 @@ class WalServer:
         options = {"application_name": "tiering log", "connect_timeout": 10, "options": _OPTIONS}
         with mapped(operation, "server"), closing(psycopg2.connect(**(_dsn(self._url) | options))) as connection:
             connection.autocommit = True
-            yield connection
+            yield track(connection, self._url)
 
     def _query(self, operation: str, statement: str) -> Any:
         """Return the single value of a query."""
@@ -272,7 +273,7 @@ class WalServer:
     def _extensions(self, database: str) -> dict[str, str]:
         dsn = _dsn(self._url) | {"dbname": database, "connect_timeout": 10, "options": _OPTIONS}
         with mapped("list extensions of", database), closing(psycopg2.connect(**dsn)) as connection:
-            rows = fetch(connection, "SELECT extname, extversion FROM pg_extension ORDER BY 1")
+            rows = fetch(track(connection, self._url), "SELECT extname, extversion FROM pg_extension ORDER BY 1")
         return {str(name): str(version) for name, version in rows}
 
 
@@ -286,7 +287,7 @@ def connect_replication(url: SecretStr, application_name: str) -> Any:
     options = {"application_name": application_name, "connect_timeout": 10, "options": ""}
     dsn: dict[str, Any] = KEEPALIVES | _dsn(url) | options
     with mapped("connect for replication", application_name):
-        return psycopg2.connect(**dsn, connection_factory=PhysicalReplicationConnection)
+        return track(psycopg2.connect(**dsn, connection_factory=PhysicalReplicationConnection), url)
 
 
 def places_of(url: SecretStr) -> frozenset[str]:

@@ -1,0 +1,37 @@
+"""Task states: set one for work that found a problem or had nothing to do, and read them in a flow."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from typing import Any, TypeVar, cast
+
+from prefect import State
+from prefect.futures import PrefectFuture
+from prefect.states import Completed, Failed
+
+T = TypeVar("T")
+
+
+def failed_if(problem: str, result: T) -> T:
+    """Return a task's result. With a problem, the task ends as Failed, and `result_of` still gives the result."""
+    return cast(T, Failed(message=problem, data=result)) if problem else result
+
+
+def skipped(reason: str) -> Any:
+    """End a task as Skipped, a completed state, with None as its result. The task must return this."""
+    return Completed(name="Skipped", message=reason)
+
+
+def states_of(futures: Iterable[PrefectFuture[T]]) -> Iterator[State[T]]:
+    """Wait for each submitted task in turn, and yield its state."""
+    for future in futures:
+        future.wait()
+        yield future.state
+
+
+def result_of(state: State[T]) -> T:
+    """Return the result of a task, also of one that `failed_if` failed. If the task raised an exception, raise it."""
+    result = state.result(raise_on_failure=False)
+    if isinstance(result, BaseException):
+        raise result
+    return cast(T, result)

@@ -1,0 +1,124 @@
+"""Put the work of a task under its flow run's watchdog (`tiering/monitor/watchdog.py`).
+
+A run that makes no progress is stopped: the waiting task and all later ones fail with NoProgress, and the flow ends as
+it does after any failure. If a task does not end even then, the process exits, but only if a worker started it for one
+of our flows.
+"""
+
+from __future__ import annotations
+
+import functools
+import logging
+import os
+import signal
+import threading
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from contextvars import Context, ContextVar, copy_context
+from pathlib import Path
+from typing import TYPE_CHECKING
+from uuid import UUID
+
+from prefect import get_client, runtime
+from prefect.concurrency.context import ConcurrencyContext
+from prefect.concurrency.sync import concurrency
+from prefect.context import FlowRunContext, TaskRunContext
+from prefect.logging.handlers import APILogHandler
+from prefect.states import Failed
+
+from tiering.errors import NoProgress
+from tiering.launch import PROJECT
+from tiering.settings import load_watchdog_settings
+
+if TYPE_CHECKING:
+    from tiering.monitor.watchdog import Watchdog
+
+log = logging.getLogger("tiering")
+
+_task_run: ContextVar[str] = ContextVar("watched task run", default="")
+_slot_leases: ContextVar[Sequence[UUID]] = ContextVar("leases of the flow run's slots", default=())
+_creating = threading.Lock()
+
+
+@contextmanager
+def watched() -> Iterator[None]:
+    """Watch the body of a task, as a decorator or a `with` block. Outside a task run, do nothing.
+
+    Raises:
+        NoProgress: the flow run was stopped, before or during the body.
+    """
+    context, parent = TaskRunContext.get(), _task_run.get()
+    if context is None or parent == str(context.task_run.id):
+        yield
+        return
+    run = context.task_run
+    with _creating:
+        watchdog = _watchdog_of(run.flow_run_id or run.id, run.flow_run_run_count)
+    if watchdog is None:
+        yield
+        return
+    token = _task_run.set(str(run.id))
+    try:
+        with watchdog.step(str(run.id), run.name, parent):
+            yield
+    finally:
+        _task_run.reset(token)
+
+
+@contextmanager
+def concurrency_slot(name: str) -> Iterator[None]:
+    """Hold a slot of a global concurrency limit in a flow. It is also freed if the watchdog ends the process."""
+    context = ConcurrencyContext.get()  # the flow run's, which its tasks do not see; Prefect keeps the list up to date
+    token = _slot_leases.set(context.cleanup_lease_ids if context else ())
+    try:
+        with concurrency(name, lease_duration=60):
+            yield
+    finally:
+        _slot_leases.reset(token)
+
+
+@functools.lru_cache(maxsize=256)
+def _watchdog_of(run_id: UUID, attempt: int) -> Watchdog | None:
+    """Return the watchdog of one attempt of a run in this process, or None if the setting disables it."""
+    from tiering.monitor.watchdog import Watchdog
+
+    if not (seconds := load_watchdog_settings().no_progress_seconds):
+        return None
+    give_up = functools.partial(copy_context().run, _exit) if _has_own_process() else _keep_waiting
+    return Watchdog(runtime.flow_run.flow_name or runtime.task_run.task_name, seconds, give_up)
+
+
+def _has_own_process() -> bool:
+    """Return whether a worker started this process for the current flow run, and the flow is one of ours."""
+    context = FlowRunContext.get()
+    if context is None or context.flow is None or context.flow_run is None:
+        return False
+    started_for = Context().run(lambda: runtime.flow_run.id)  # outside any run, Prefect reads the worker's variable
+    is_ours = Path(context.flow.fn.__code__.co_filename).resolve().parent == Path(PROJECT, "flows").resolve()
+    return is_ours and started_for == str(context.flow_run.id)
+
+
+def _keep_waiting(error: NoProgress, _: Mapping[str, str]) -> None:
+    log.error("%s The task cannot be interrupted, and fails when its call returns.", error)
+
+
+def _exit(error: NoProgress, task_runs: Mapping[str, str]) -> None:
+    """Fail the run, free its concurrency slots, and exit. The stores treat that like any killed run."""
+    from tiering.embedded.processes import find_descendants, send_signal
+
+    state = functools.partial(Failed, message=f"NoProgress: {error}")
+    try:
+        log.error("%s The task cannot be interrupted, so its process exits.", error)
+        with get_client(sync_client=True) as client:
+            for lease_id in tuple(_slot_leases.get()):
+                client.release_concurrency_slots_with_lease(lease_id)
+            client.set_flow_run_state(runtime.flow_run.id, state(), force=True)  # this frees the deployment's slot
+            for task_run in task_runs:
+                client.set_task_run_state(UUID(task_run), state(), force=True)
+        APILogHandler.flush()
+    finally:
+        try:  # last, or a test restore would have time to blame its backup for the scratch server's death
+            for process in find_descendants(os.getpid()):
+                send_signal(process, signal.SIGKILL)
+        finally:
+            os._exit(1)

@@ -1,0 +1,105 @@
+"""A run that makes no progress fails with NoProgress and frees its slots, and the next run finishes its work."""
+
+from __future__ import annotations
+
+import sys
+import threading
+from contextlib import closing, contextmanager, nullcontext
+
+import pytest
+from prefect import flow
+from prefect.client.schemas.objects import StateType
+
+from flows.lifecycle import hot_to_warm
+from tasks.lifecycle import sweep_copies
+from tests.flows.test_engine import ENDS, forks_of, processes
+from tests.flows.test_worker import applied, client, resting
+from tests.flows.world import run, states, task_runs
+from tests.lifecycle.world import NOW, days_ago
+from tests.stores.faulty_proxy import FaultyProxy
+from tests.wait import wait_until
+from tiering.errors import NoProgress
+from tiering.model import Transition
+from tiering.stores.postgres.connection import execute
+
+pytestmark = pytest.mark.slow
+
+__all__ = ["applied", "client", "processes", "resting"]
+SETTING, SLOT = "TIERING_NO_PROGRESS_SECONDS", "tiering-market_bars"
+
+
+@contextmanager
+def locked(world, table, mode):
+    with world.stores.warm.transaction("hold up", table) as connection:
+        execute(connection, f"LOCK TABLE {table} IN {mode} MODE")
+        yield
+
+
+def active_slots(client, name=SLOT):
+    return client.read_global_concurrency_limit_by_name(name).active_slots
+
+
+def test_a_flow_that_is_called_in_a_program_fails_and_the_program_continues(world, client, monkeypatch):
+    for days in (0, 30):
+        world.insert_day(days_ago(days))
+    rows = world.rows()
+    assert run(hot_to_warm, dataset="market_bars", at=days_ago(30)).is_completed()
+    client.upsert_global_concurrency_limit_by_name(SLOT, 1)
+    monkeypatch.setenv(SETTING, "2")
+    with locked(world, "tiering.move", "EXCLUSIVE"):
+        ended = run(hot_to_warm, dataset="market_bars")
+        assert ended.is_failed()
+        for words in ("NoProgress", "run hot-to-warm: no progress for", "waits for a lock of backend", "HINT"):
+            assert words in ended.message
+        assert active_slots(client) == 0
+    monkeypatch.delenv(SETTING)
+    assert run(hot_to_warm, dataset="market_bars").is_completed()
+    assert [state for _, _, state in states(world)] == ["COMMITTED"]
+    assert world.rows() == rows
+
+
+def test_our_task_in_another_flow_raises_the_error_once(world, monkeypatch):
+    @flow
+    def theirs():
+        with pytest.raises(NoProgress, match="run theirs: no progress for .* in `sweep copies"):
+            sweep_copies(NOW, "test", False)
+
+    monkeypatch.setenv(SETTING, "2")
+    with locked(world, "tiering.trash", "ACCESS EXCLUSIVE"):
+        ended = theirs(return_state=True)
+    assert ended.is_completed(), ended.message
+    [swept] = task_runs(ended, 1).values()
+    assert (swept["state_name"], swept["run_count"]) == ("Failed", 1)
+
+
+@pytest.mark.parametrize("has_fork_server", [True, False])
+def test_a_run_that_cannot_be_interrupted_exits_and_frees_its_slots(world, processes, fresh_settings, has_fork_server):
+    """The object store takes an upload and never answers, for much longer than the run's grace period."""
+    for days in (0, 800):
+        world.insert_day(days_ago(days))
+    rows, client, over = world.rows(), processes.client, threading.Event()
+    world.run(Transition.HOT_TO_WARM)
+    deployment = client.read_deployment_by_name("warm-to-cold/market-data")
+
+    def run_once():
+        parameters = {"at": NOW.isoformat(), "dataset": "market_bars"}
+        started = client.create_flow_run_from_deployment(deployment.id, parameters=parameters, job_variables=job).id
+        processes.wait(started, *ENDS)
+        return client.read_flow_run(started).state
+
+    job = {} if has_fork_server else {"command": f"{sys.executable} -m prefect.engine"}
+    with closing(FaultyProxy(fresh_settings.s3_url)) as proxy:
+        proxy.before[b".parquet HTTP"] = over.wait
+        processes.variables |= {SETTING: "5", "TIERING_S3_URL": proxy.url}
+        with processes.fork_server() if has_fork_server else nullcontext() as fork_server, processes.worker() as worker:
+            ended = run_once()
+            assert ended.type is StateType.FAILED
+            assert ended.message.startswith("NoProgress: run warm-to-cold: no progress for"), ended.message
+            wait_until(lambda: not forks_of(fork_server or worker), "the end of the run's process")
+            assert client.read_flow_run(ended.state_details.flow_run_id).state.type is StateType.FAILED
+            assert active_slots(client) == 0
+            assert active_slots(client, f"deployment:{deployment.id}") == 0
+            assert run_once().type is StateType.COMPLETED
+        over.set()
+    assert len(world.cold_rows()) == len(rows) // 2
+    assert world.rows() == rows

@@ -1,0 +1,197 @@
+"""The watchdog of a flow run: it stops a run whose steps make no progress, however long healthy work takes.
+
+Time counts only while a step is running, so a run may wait for approval, a concurrency slot or a retry. Progress is:
+
+- a step that ends, or a call to a store that succeeds;
+- work of the run's threads or child processes, well above what their timers use;
+- a PostgreSQL backend of the run that is working, or whose COPY or base backup advances.
+
+The run is stopped by ending its PostgreSQL sessions; the other drivers have read timeouts. Its steps then fail as after
+a lost connection, release what they hold, and raise NoProgress. Decision 50 has the reasons.
+"""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager, suppress
+
+import psutil
+
+from tiering.errors import NoProgress
+from tiering.stores import activity
+from tiering.stores.postgres import sessions
+
+POLLS_PER_LIMIT, POLL_SECONDS_MAX = 10, 30.0
+GRACE_SECONDS_MAX = 120.0
+"""How long the steps of a stopped run have to end."""
+
+# Work counts as progress when it adds up to these rates over the limit. An idle scratch server stays below them.
+OWN_CPU_SHARE, CHILD_CPU_SHARE, CHILD_BYTES_PER_SECOND = 0.01, 0.1, 256 << 10
+
+HINT = (
+    "Repair the server or end the blocking session; the next run resumes the work. "
+    "See NoProgress in docs/runbooks/stuck-unit.md."
+)
+
+
+class Watchdog:
+    """Watches the steps that one run takes in this process.
+
+    Args:
+        flow: the flow's name, for the error.
+        limit_seconds: the time without progress after which the run is stopped.
+        give_up: called once, with the error and the steps by key, if steps are still running after the grace period.
+    """
+
+    def __init__(
+        self, flow: str, limit_seconds: float, give_up: Callable[[NoProgress, Mapping[str, str]], None]
+    ) -> None:
+        self._flow, self._limit_seconds, self._give_up = flow, limit_seconds, give_up
+        self._poll_seconds = min(limit_seconds / POLLS_PER_LIMIT, POLL_SECONDS_MAX)
+        self._activity, self._other_pids = activity.Activity(), frozenset(psutil.pids())
+        self._lock = threading.Lock()
+        self._steps: dict[str, str] = {}
+        self._is_polling = False
+        self._cause = ""
+        # Since the last progress:
+        self._idle_seconds = self._work_seconds = 0.0
+        # At the last poll:
+        self._calls = 0
+        self._children: dict[int, float] = {}
+        self._positions: dict[tuple[sessions.Server, int], str] = {}
+        self._obstacles: list[str] = []
+
+    @contextmanager
+    def step(self, key: str, name: str, parent: str = "") -> Iterator[None]:
+        """Watch a step. Its `parent` only calls other steps, and is no longer timed: it may wait for their retries.
+
+        Raises:
+            NoProgress: the run was stopped, before or during the step.
+        """
+        with self._lock:
+            if self._cause:
+                raise self._error()
+            self._steps.pop(parent, None)
+            self._steps[key] = name
+            self._activity.other_threads.discard(threading.current_thread())
+            if not self._is_polling:
+                self._is_polling = True
+                activity.watched.add(self._activity)
+                threading.Thread(target=self._watch, name="watchdog", daemon=True).start()
+        token = activity.current.set(self._activity)
+        try:
+            yield
+            activity.note_call()
+        except Exception as exc:
+            if self._cause and not isinstance(exc, NoProgress):
+                raise self._error() from exc
+            raise
+        finally:
+            activity.current.reset(token)
+            with self._lock:
+                self._steps.pop(key, None)
+        if self._cause:  # the step has caught the errors, and reports them as failures of its work
+            raise self._error()
+
+    def _error(self) -> NoProgress:
+        return NoProgress("run", self._flow, self._cause, HINT)
+
+    def _watch(self) -> None:
+        """Poll while there are steps, and stop the run when it has been idle for too long."""
+        while True:
+            began = time.monotonic()
+            self._work_seconds += self._sleep() / OWN_CPU_SHARE
+            if not self._steps or self._has_progressed():
+                elapsed = 0.0
+            else:  # capped, so that the time for which the machine was suspended does not count
+                elapsed = min(time.monotonic() - began, 2 * self._poll_seconds + sessions.ANSWER_SECONDS)
+            with self._lock:
+                if not self._steps:
+                    self._is_polling = False
+                    activity.watched.discard(self._activity)
+                    return
+                self._idle_seconds += elapsed
+                if self._idle_seconds >= self._limit_seconds:
+                    where = ", ".join(f"`{name}`" for name in list(self._steps.values())[:2])
+                    self._cause = "; ".join(
+                        [f"no progress for {self._idle_seconds:.0f} s in {where}", *self._obstacles]
+                    )
+                    self._activity.is_stopped = True
+                    activity.watched.discard(self._activity)
+                    break
+        self._stop()
+
+    def _stop(self) -> None:
+        """End the run's sessions until its steps have ended, or else give up."""
+        sessions.end(self._activity)
+        deadline = time.monotonic() + min(self._limit_seconds, GRACE_SECONDS_MAX)
+        while self._steps and time.monotonic() < deadline:
+            time.sleep(min(self._poll_seconds, 1.0))
+            sessions.end(self._activity)  # the threads that a step has started can still connect
+        if steps := dict(self._steps):
+            self._give_up(self._error(), steps)
+
+    def _has_progressed(self) -> bool:
+        """Return whether there was progress since the last poll, and if so start counting again."""
+        calls, self._calls = self._calls, self._activity.calls
+        before, self._children = self._children, self._measure_children()
+        self._work_seconds += sum(max(0.0, work - before.get(pid, 0.0)) for pid, work in self._children.items())
+        has_progressed = calls != self._calls or self._work_seconds >= self._limit_seconds or self._is_server_working()
+        if has_progressed:
+            self._idle_seconds = self._work_seconds = 0.0
+        return has_progressed
+
+    def _sleep(self) -> float:
+        """Sleep until the next poll, and return the CPU seconds that the run's threads have used meanwhile."""
+        before, began = self._measure_other_threads(), time.process_time()
+        time.sleep(self._poll_seconds)
+        used = time.process_time() - began
+        return used - sum(now - before.get(thread, now) for thread, now in self._measure_other_threads().items())
+
+    def _measure_other_threads(self) -> dict[int, float]:
+        """Return the CPU seconds of the threads that are not the run's. Only Linux identifies them."""
+        with self._lock:
+            others = {thread.native_id for thread in self._activity.other_threads}
+        with suppress(psutil.Error):
+            return {one.id: one.user_time + one.system_time for one in psutil.Process().threads() if one.id in others}
+        return {}
+
+    def _measure_children(self) -> dict[int, float]:
+        """Return the work of each process that was started during the run, as the seconds of progress it is worth."""
+        found = {}
+        with suppress(psutil.Error):
+            ours = [child for child in psutil.Process().children() if child.pid not in self._other_pids]
+            for process in [one for child in ours for one in _list_tree(child)]:
+                with suppress(psutil.Error, AttributeError):  # macOS has no I/O counters
+                    used = process.cpu_times()
+                    seconds = used.user + used.system + used.children_user + used.children_system
+                    found[process.pid] = seconds / CHILD_CPU_SHARE
+                    disk = process.io_counters()
+                    found[process.pid] += (disk.read_bytes + disk.write_bytes) / CHILD_BYTES_PER_SECOND
+        return found
+
+    def _is_server_working(self) -> bool:
+        backends, silent = sessions.inspect(self._activity)
+        stopped = [one for one in backends if _is_stopped(one)]
+        obstacles = [f"{server} does not answer" for server in silent]
+        obstacles += [f"on {one.server}, backend {one.pid} is suspended" for one in stopped]
+        self._obstacles = [*obstacles, *(one.obstacle for one in backends if one.obstacle)][:1]
+        before, self._positions = self._positions, {(one.server, one.pid): one.position for one in backends}
+        has_advanced = any(before.get(key, position) != position for key, position in self._positions.items())
+        return has_advanced or any(one.is_working and one not in stopped for one in backends)
+
+
+def _list_tree(process: psutil.Process) -> list[psutil.Process]:
+    with suppress(psutil.Error):
+        return [process, *process.children(recursive=True)]
+    return [process]
+
+
+def _is_stopped(backend: sessions.Backend) -> bool:
+    """Return whether a backend on this machine is suspended. Its server would still list it as active."""
+    if backend.server.host in ("localhost", "127.0.0.1", "::1") or backend.server.host.startswith("/"):
+        with suppress(psutil.Error):
+            return psutil.Process(backend.pid).status() in (psutil.STATUS_STOPPED, psutil.STATUS_TRACING_STOP)
+    return False

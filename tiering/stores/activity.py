@@ -1,0 +1,52 @@
+"""What a flow run does in the stores, recorded for its watchdog (`tiering/monitor/watchdog.py`).
+
+The adapters report each call that succeeds, and `postgres/sessions.py` each connection. Outside a flow run, nothing is
+recorded.
+"""
+
+from __future__ import annotations
+
+import threading
+from contextvars import ContextVar
+from dataclasses import dataclass, field
+from typing import Any
+from weakref import WeakKeyDictionary, WeakSet
+
+
+@dataclass(eq=False)
+class Activity:
+    """The store calls and PostgreSQL sessions of one run in this process.
+
+    Attributes:
+        other_threads: threads that are older than the run and have run none of its steps. Their work is not the run's.
+        calls: the number of calls that have succeeded. Only its changes matter, so it needs no lock.
+        sessions: the run's PostgreSQL sessions, by connection.
+        is_stopped: the watchdog has stopped the run, which may open no more connections.
+    """
+
+    other_threads: WeakSet[threading.Thread] = field(default_factory=lambda: WeakSet(threading.enumerate()))
+    calls: int = 0
+    sessions: WeakKeyDictionary[Any, Any] = field(default_factory=WeakKeyDictionary)
+    is_stopped: bool = False
+
+
+current: ContextVar[Activity | None] = ContextVar("activity", default=None)
+"""The activity of the run whose step this thread is running. The threads that a step starts do not inherit it."""
+
+watched: set[Activity] = set()
+"""The activities of the runs that are being watched now."""
+
+
+def note_call() -> None:
+    """Record that a call to a store has succeeded. If the thread's run is unknown, it counts for all that it may be."""
+    if (own := current.get()) is not None:
+        own.calls += 1
+        return
+    for activity in tuple(watched):
+        if threading.current_thread() not in activity.other_threads:
+            activity.calls += 1
+
+
+def ignore_this_thread() -> None:
+    """Do not count this thread's calls: it makes them on a timer, also while the run hangs."""
+    current.set(Activity())
