@@ -291,8 +291,8 @@ def _backup_upkeep() -> Iterator[Deployment]:
     times = _at("55 * * * *", "log-gaps-all-minutely")
     yield Deployment("backup.log_gaps", "all", text, ("backup", "log"), {"at": None}, times, needs)
     text = "Recovers stores to a point in time; waits for approval in the UI before it writes."
-    values = {"to": "latest", "into": {}, "timeline": None}
-    yield Deployment("drill.recover", "on-demand", text, ("recovery",), values, (), needs)
+    target: dict[str, object] = {"to": "latest", "into": {}, "timeline": None}
+    yield Deployment("drill.recover", "on-demand", text, ("recovery",), target, (), needs)
 
 
 def _drills(tiers: Sequence[Objective], backed_up: Collection[StoreName]) -> Iterator[Deployment]:
@@ -320,8 +320,8 @@ def _regions(standby: str) -> Iterator[Deployment]:
     text = "Switches back to the policy's primary region without data loss; waits for approval in the UI."
     yield Deployment("regions.failback", "on-demand", text, ("regions", "recovery"))
     text = "Drills a failover while the primary keeps running; fails if a replica could not be promoted in time."
-    times = _at("0 8 1 * *", "region-drill-monthly")
-    yield Deployment("regions.region_drill", "monthly", text, ("regions", "drill"), {"at": None}, times)
+    times, needs = _at("0 8 1 * *", "region-drill-monthly"), frozenset({BACKUP_KEY})  # for its signed report
+    yield Deployment("regions.region_drill", "monthly", text, ("regions", "drill"), {"at": None}, times, needs)
 
 
 def _scaling(scaled: Collection[str], policies: Policies, stores: Collection[str]) -> Iterator[Deployment]:
