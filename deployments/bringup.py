@@ -347,7 +347,8 @@ def _apply(stack: Stack, project: Path, report: Report, options: Collection[str]
     command = launch.command_of("deployments.apply", str(project), *options)
     environment = _child_environment(stack, project)
     output = run_tool(Command("deployments", command, _log(stack, "deployments"), environment, project))
-    report("deployments", output.strip().splitlines()[-1])
+    for line in output.strip().splitlines():  # the user's edits, what is not deployed, and the number of changes
+        report("deployments", line)
 
 
 def _start_worker(stack: Stack, project: Path, report: Report, *, has_monitor: bool) -> None:

@@ -105,7 +105,12 @@ def _bring_up(place: Path, deployments: Collection[str] | None) -> Stack:
     for name in (bringup.SERVER, bringup.MONITOR):
         stack.state.port(name)  # any free port: `make up` may be using the default ones
     # The scenes start WAL archiving and the heartbeat when they need them.
-    bringup.up(stack.directory, place, progress, guarded=False)
+
+    def report(name: str, text: str) -> None:
+        if "prefect.yaml" not in text:  # the edits in that file are the demo's own
+            progress(name, text)
+
+    bringup.up(stack.directory, place, report, guarded=False)
     stack = Stack(stack.directory)
     if down := [name for name, process in stack.status().items() if not is_running(process)]:
         raise Broken(f"not running: {', '.join(down)}")
