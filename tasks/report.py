@@ -77,7 +77,7 @@ def show_receipts(
         page = results.page_of(receipt.unit.name, receipt.transition)
         return Link("Data Docs", f"{index}{page}") if receipt.has_validation else ""
 
-    rows = [
+    rows: list[dict[str, Any]] = [
         {
             "unit": str(receipt.unit),
             "transition": receipt.transition.value,

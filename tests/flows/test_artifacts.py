@@ -22,7 +22,7 @@ from tasks import artifacts, backup, drill, report, restores
 from tests.flows.test_restores import events
 from tests.flows.world import PROJECT, artifact, environment, run
 from tests.lifecycle.world import World, days_ago
-from tests.text.difficult import TEXTS, acting, covers, demand_harmless
+from tests.text.difficult import TEXTS, acting, covers, demand_harmless, rendered
 from tests.text.test_outputs import drill_report
 from tests.wait import run_program, wait_until
 from tiering.backup.api import LogGap
@@ -72,6 +72,18 @@ def test_commands_in_a_quarantine_artifact_release_the_unit(world: World, fresh_
     assert run(hot_to_warm, dataset="market_bars").name == "Quarantined", "its checkpoint is tried again, and fails"
     typed(forced, fresh_settings)
     assert run(hot_to_warm, dataset="market_bars").message == "1 unit done"
+
+
+def test_artifacts_link_to_data_docs(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("TIERING_MONITOR_URL", "http://me:secret@127.0.0.1:1")
+    for days in (30, 0):
+        world.insert_day(days_ago(days))
+    with world.stores.hot.transaction("spoil", "bars") as connection:
+        execute(connection, "UPDATE hot.market_bars SET low = high + 1 WHERE ts = %s", (days_ago(30),))
+    assert run(hot_to_warm, dataset="market_bars").name == "Quarantined"
+    page = "http://127.0.0.1:1/data-docs/validations/market_bars/2024-05-21"
+    assert f'<a href="{page}">' in rendered(artifact(QUARANTINE))
+    assert [row["validation"] for row in artifact("hot-to-warm-market-bars")] == [f"[Data Docs]({page}/hot-to-warm)"]
 
 
 def recovery_plan(text: str) -> RecoveryPlan:

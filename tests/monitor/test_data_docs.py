@@ -19,6 +19,7 @@ from tests.text.difficult import acting
 from tests.wait import run_program
 from tiering.lifecycle.checkpoints import results
 from tiering.model.text import lines
+from tiering.monitor.docs import DataDocs
 from tiering.monitor.polling import Poller
 from tiering.monitor.web import Server
 from tiering.stores.ledger.schema import install_ledger
@@ -26,6 +27,11 @@ from tiering.stores.postgres.connection import Postgres
 
 LOGIN = {"Authorization": "Basic bWU6c2VjcmV0"}
 UNIT = "/data-docs/validations/readings/2024-06-10"
+POLICY = """
+telemetry: {hot_to_warm: 7d, warm_to_cold: 6mo, retention: 5y}
+datasets:
+  readings: {class: telemetry, time_column: ts, key: [id, ts], unit: 1d, suite: readings.json}
+"""
 TAGS = {
     *("html", "head", "meta", "title", "link", "body", "header", "img", "nav", "main", "section", "div", "p", "span"),
     *("h1", "h2", "h5", "h6", "ul", "li", "a", "b", "i", "strong", "code", "details", "summary", "br"),
@@ -59,13 +65,26 @@ def ledger(fresh_settings):
     database.close()
 
 
+@pytest.fixture
+def policy_file(tmp_path):
+    (tmp_path / "policies.yaml").write_text(POLICY)
+    return tmp_path / "policies.yaml"
+
+
+def write_suite(policy_file, validation):
+    """Write the suite of a result beside the policy file."""
+    expectations = [result["expectation_config"] for result in validation["results"]]
+    suite = {"name": HOSTILE[0], "notes": [f"remark {text}" for text in HOSTILE], "expectations": expectations}
+    policy_file.with_name("readings.json").write_text(json.dumps(suite))
+
+
 def store(ledger, validation, days=10, dataset="readings"):
     with ledger.transaction("store", "a result") as connection:
         results.store(connection, move_of(dataset, days_ago(days)), validation, validation["success"])
 
 
 @contextmanager
-def served(ledger, login="me:secret"):
+def served(ledger, policy_file, login="me:secret"):
     """Yield a function that requests a path and returns the status, the headers and the body."""
 
     def get(path, headers=LOGIN):
@@ -77,7 +96,7 @@ def served(ledger, login="me:secret"):
             with refused:
                 return refused.code, refused.headers, refused.read().decode()
 
-    with Server("127.0.0.1:0", Poller([]), login and SecretStr(login), ledger) as server:
+    with Server("127.0.0.1:0", Poller([]), login and SecretStr(login), DataDocs(ledger, policy_file)) as server:
         threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
         try:
             yield get
@@ -85,9 +104,10 @@ def served(ledger, login="me:secret"):
             server.shutdown()
 
 
-def test_hostile_text_stays_text_and_every_link_stays_on_the_monitor(ledger):
+def test_hostile_text_stays_text_and_every_link_stays_on_the_monitor(ledger, policy_file):
+    write_suite(policy_file, validated())
     store(ledger, validated())
-    with served(ledger) as get:
+    with served(ledger, policy_file) as get:
         for path in (UNIT, "/data-docs/expectations/readings", "/data-docs/"):
             assert get(path, {})[0] == 401
             status, headers, source = get(path)
@@ -110,42 +130,43 @@ def test_hostile_text_stays_text_and_every_link_stays_on_the_monitor(ledger):
         assert "raised an exception" in shown
         assert "Evaluated Expectations" in shown
         suite = Page(get("/data-docs/expectations/readings")[2]).text
-        assert all(lines(f"note {text}") in suite for text in HOSTILE)
+        assert all(lines(f"{place} {text}") in suite for text in HOSTILE for place in ("note", "remark"))
         for font in re.findall(r"url\((.*?)\)", get("/data-docs/static/style.css")[2]):
             assert get(f"/data-docs/static/{font}")[0] == 200
 
 
 @pytest.mark.slow
-def test_samples_are_withheld_without_a_login(ledger):
+def test_samples_are_withheld_without_a_login(ledger, policy_file):
     store(ledger, validated())
-    with served(ledger, login=None) as get:
+    with served(ledger, policy_file, login=None) as get:
         for path in (UNIT, f"{UNIT}?format=json"):
             status, _, source = get(path, {})
             assert status == 200
             assert not re.search("value {{7|key {{7|observed {{7", source)
         assert "TIERING_MONITOR_LOGIN" in get(UNIT, {})[2]
-    with served(ledger) as get:
+    with served(ledger, policy_file) as get:
         assert "value {{7*7}}" in str(json.loads(get(f"{UNIT}?format=json")[2]))
 
 
 @pytest.mark.slow
-def test_an_unknown_expectation_does_not_cost_the_page(ledger):
+def test_an_unknown_expectation_does_not_cost_the_page(ledger, policy_file):
     validation = validated()
     validation["results"][0]["expectation_config"]["type"] = "expect_a_later_release"
+    write_suite(policy_file, validation)
     store(ledger, validation)
-    with served(ledger) as get:
+    with served(ledger, policy_file) as get:
         for path in (UNIT, "/data-docs/expectations/readings"):
             assert "expect_a_later_release(" in get(path)[2]
             assert "values must belong to this set" in get(path)[2]
 
 
-def test_index_is_paged_with_failures_first(ledger):
+def test_index_is_paged_with_failures_first(ledger, policy_file):
     passed = {"success": True, "suite_name": "s", "results": []}
     store(ledger, passed | {"success": False}, days=200)
     for days in range(60, 0, -1):
         store(ledger, passed, days)
     store(ledger, passed, dataset="other")
-    with served(ledger) as get:
+    with served(ledger, policy_file) as get:
 
         def units(query):
             return re.findall(r">(\w+/\d{4}-\d\d-\d\d)<", get(f"/data-docs/{query}")[2])
@@ -166,7 +187,7 @@ def test_great_expectations_is_not_imported_for_the_monitor_or_its_static_files(
     code = """
 import sys, tiering.monitor.api
 from tiering.monitor.docs import DataDocs
-assert DataDocs(None, True).get("static/logo.png")[1].startswith(b"\\x89PNG")
+assert DataDocs(None, None).get("static/logo.png")[1].startswith(b"\\x89PNG")
 assert "great_expectations" not in sys.modules"""
     done = run_program([sys.executable, "-c", code], POLICIES.parents[1], None)
     assert done.returncode == 0, done.stderr

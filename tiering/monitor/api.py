@@ -24,6 +24,7 @@ from tiering.model.backup import StoreName
 from tiering.model.text import plural
 from tiering.model.watched import Sample, Series
 from tiering.monitor.data import collect_data, collect_divergences
+from tiering.monitor.docs import DataDocs
 from tiering.monitor.plan import alerts, notices
 from tiering.monitor.polling import Notify, Poller, Target
 from tiering.monitor.stores.collectors import (
@@ -127,7 +128,7 @@ class Monitor(Service):
         for market in EXCHANGES:  # loading the calendars takes two seconds, which would delay a poll
             sessions_for(market, datetime.now(UTC))
         ledger = Postgres(settings.warm_pg_url, "silences")
-        results = Postgres(settings.warm_pg_url, "the ledger")
+        docs = DataDocs(Postgres(settings.warm_pg_url, "the ledger"), settings.policies)
         # Notifications have their own thread, so that a mail server that hangs does not delay polling.
         with ThreadPoolExecutor(1, "notify") as sender, open_targets(settings, POLL_SECONDS, self._more) as targets:
             self._poller = poller = Poller(
@@ -137,7 +138,7 @@ class Monitor(Service):
                 settings.notify_urls is not None and self._has_alerts,
                 file=settings.monitor_file,
             )
-            with Server(self._listen, poller, settings.monitor_login, results) as server:
+            with Server(self._listen, poller, settings.monitor_login, docs) as server:
                 host, port = server.server_address[:2]
                 threading.Thread(target=server.serve_forever, name="page", daemon=True).start()
                 self._report(f"watching {plural(len(targets), 'store')}; http://{str(host)}:{port}")

@@ -15,9 +15,11 @@ from pathlib import Path
 from urllib.parse import parse_qsl, quote, unquote, urlencode
 
 from tiering import errors
+from tiering.context import load_policies
 from tiering.lifecycle.checkpoints import data_docs, results
 from tiering.lifecycle.checkpoints.data_docs import Section
-from tiering.lifecycle.checkpoints.markup import table, text
+from tiering.lifecycle.checkpoints.markup import table, text, write
+from tiering.lifecycle.checkpoints.suite_files import load_suite
 from tiering.model.text import plural
 from tiering.monitor.plan.docs_style import STYLE
 from tiering.stores.ledger import validations
@@ -46,10 +48,11 @@ _WITHOUT_SAMPLES = {
 
 @dataclass(frozen=True, slots=True)
 class DataDocs:
-    """The pages below `results.PATH`. `shows_samples` is False if the server has no login."""
+    """The pages below `results.PATH`. Suites are read from their files at each request."""
 
     ledger: Postgres
-    shows_samples: bool
+    policy_file: Path
+    shows_samples: bool = False
 
     def get(self, target: str) -> tuple[str, bytes]:
         """Return the content type and content for a request's path and query, relative to the index.
@@ -105,18 +108,21 @@ class DataDocs:
         title = f"Validation Results of {dataset}" if dataset else "Validation Results"
         return _page(root, "Data Docs", title, side, [Section(title, f"{body}<p>{' · '.join(pages)}</p>")])
 
-    def _suite(self, root: str, dataset: str) -> str:
-        with self.ledger.transaction("list results of", dataset, read_only=True) as connection:
-            listed = validations.list_results(connection, dataset)
-        if not listed:
-            raise errors.NotFound("show the suite of", dataset, "no checkpoint has run yet")
-        newest = max(listed, key=lambda one: one.checked_at)
-        validation = results.read(self.ledger, newest.unit, newest.transition, with_samples=False).validation
-        expectations = [result["expectation_config"] for result in validation["results"]]
-        overview = f"<p>{plural(len(expectations), 'expectation')}.</p>"
-        sections = [Section("Overview", overview), *data_docs.render_expectations(expectations)]
-        side = _menu("Actions", [_link(f"{root}?{urlencode({'dataset': dataset})}", "Validation Results")])
-        return _page(root, "Expectation Suite", f"Expectations / {dataset}", side + _contents(sections), sections)
+    def _suite(self, root: str, name: str) -> str:
+        dataset = load_policies(self.policy_file).dataset(name)
+        if dataset is None:
+            raise errors.NotFound("show the suite of", name, "the policy file has no such dataset")
+        suite = load_suite(dataset)
+        overview = [
+            f"<p><b>Expectation Suite Name:</b> {text(suite.name)}</p>",
+            f"<p>The suite of {text(name)} currently contains {plural(len(suite.expectations), 'expectation')}. "
+            "Checkpoints add their own, for the row count, the key and the time range of a unit.</p>",
+            *(f"<h6>Notes</h6><p>{write(note)}</p>" for note in suite.notes),
+        ]
+        expectations = data_docs.render_expectations(one.to_json() for one in suite.expectations)
+        sections = [Section("Overview", "".join(overview)), *expectations]
+        side = _menu("Actions", [_link(root + results.index_of(name), "Validation Results")])
+        return _page(root, "Expectation Suite", f"Expectations / {suite.name}", side + _contents(sections), sections)
 
 
 def _result_page(root: str, stored: results.StoredResult, only_failed: bool) -> str:
@@ -125,12 +131,12 @@ def _result_page(root: str, stored: results.StoredResult, only_failed: bool) -> 
     if omitted := validation["meta"].get("results_omitted"):
         notes.append(f"This result was too large to store whole: it omits {plural(omitted, 'expectation')}.")
     if record.outcome == "quarantined":
-        notes.append(f"To check it again after correcting the rows: tiering release {record.unit}")
+        notes.append(f"Correct the rows or the suite, and run <code>tiering release {text(record.unit)}</code>.")
     overview = [
         f"<p><b>Expectation Suite:</b> {_suite_link(root, record)}</p>",
         f"<p><b>Data asset:</b> {text(record.unit)}, checked for {text(record.transition)} at {_time(record)}</p>",
         f"<p><b>Status:</b> {_status(record)}</p>",
-        *(f'<p class="note">{text(note)}</p>' for note in notes),
+        *(f'<p class="note">{note}</p>' for note in notes),
         data_docs.render_overview(validation),
     ]
     shown = [result for result in validation["results"] if not (only_failed and result["success"])]
@@ -161,7 +167,8 @@ def _listing(root: str, listed: Iterable[ResultRecord]) -> str:
 
 def _status(record: ResultRecord) -> str:
     if record.outcome == "passed":
-        return '<span class="passed"><i class="fas fa-check-circle"></i> Succeeded</span>'
+        more = f" with {plural(record.failures, 'warning')}" if record.failures else ""
+        return f'<span class="passed"><i class="fas fa-check-circle"></i> Succeeded{more}</span>'
     more = "" if record.outcome == "failed" else f", {record.outcome}"
     return f'<span class="{record.outcome}"><i class="fas fa-times"></i> Failed{more}</span>'
 

@@ -6,6 +6,7 @@ import hmac
 import ipaddress
 from base64 import b64encode
 from collections.abc import Iterator
+from dataclasses import replace
 from functools import partial
 from http import HTTPStatus
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
@@ -21,7 +22,6 @@ from tiering.monitor.docs import SECURITY_POLICY, DataDocs
 from tiering.monitor.plan.metrics import METRICS
 from tiering.monitor.plan.page import render_page
 from tiering.monitor.polling import Poller
-from tiering.stores.postgres.connection import Postgres
 
 SECONDS_MAX = 10.0
 """The socket timeout for a client."""
@@ -42,7 +42,7 @@ class Server(ThreadingHTTPServer):
         listen: host:port.
         poller: the source of the state.
         login: user:password for basic authentication; None for no authentication.
-        ledger: the database with the validation results; None for no Data Docs. Samples are shown only with a login.
+        docs: the pages of Data Docs, if any. They show samples only if there is a login.
 
     Raises:
         SettingsError: the address is invalid or in use.
@@ -50,8 +50,8 @@ class Server(ThreadingHTTPServer):
 
     daemon_threads = True
 
-    def __init__(self, listen: str, poller: Poller, login: SecretStr | None, ledger: Postgres | None = None) -> None:
-        docs = DataDocs(ledger, shows_samples=bool(login)) if ledger else None
+    def __init__(self, listen: str, poller: Poller, login: SecretStr | None, docs: DataDocs | None = None) -> None:
+        docs = docs and replace(docs, shows_samples=bool(login))
         host, _, port = listen.rpartition(":")
         if not host or not port.isdigit():
             raise errors.SettingsError("listen", listen, "invalid address", "Use host:port, such as 127.0.0.1:9464.")

@@ -101,6 +101,7 @@ class Suite:
 
     name: str
     expectations: tuple[Expectation, ...]
+    notes: tuple[str, ...] = ()
 
 
 def read_suite_key(value: object, at: Key) -> tuple[str, str]:
@@ -130,7 +131,9 @@ def parse_suite(text: str, file: str) -> Suite:
         raise (at / "suite_parameters").error("must be a mapping of names to values")
     found = [_expectation(body, parameters, at / "expectations" / index) for index, body in enumerate(listed)]
     name = document.get("name") or document.get("expectation_suite_name") or posixpath.basename(file)
-    return Suite(str(name), tuple(_with_distinct_rules(found)))
+    notes = document.get("notes") or []
+    texts = tuple(map(str, notes if isinstance(notes, list) else [notes]))
+    return Suite(str(name), tuple(_with_distinct_rules(found)), texts)
 
 
 def _load(text: str, at: Key) -> object:

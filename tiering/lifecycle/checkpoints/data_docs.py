@@ -32,7 +32,7 @@ def render_overview(validation: Json) -> str:
     """Render a result's statistics and the information about its run."""
     gx.prepare()
     from great_expectations.core import ExpectationSuiteValidationResult
-    from great_expectations.render.renderer import ValidationResultsPageRenderer
+    from great_expectations.render.renderer.page_renderer import ValidationResultsPageRenderer
 
     empty = ExpectationSuiteValidationResult(
         validation["success"],
@@ -79,18 +79,31 @@ def _configuration(expectation: Json) -> Any:
 
 
 def _expectation(expectation: Json) -> str:
-    from great_expectations.render.renderer import ExpectationSuiteColumnSectionRenderer
+    from great_expectations.render.renderer.content_block import bullet_list_content_block as lists
 
     def render() -> Any:
-        section = ExpectationSuiteColumnSectionRenderer().render([_configuration(expectation)])
-        return section.to_json_dict()["content_blocks"][1]["bullet_list"][:-1]  # the last one is a rule
+        renderer = lists.ExpectationSuiteBulletListContentBlockRenderer
+        items = _json(renderer.render([_configuration(expectation)], include_column_name=False))["bullet_list"]
+        return items[:-1]  # the last one is a horizontal line
 
-    return markup.write(_rendered(render) or _call(expectation))
+    return markup.write(_rendered(render) or _call(expectation)) + _rule(expectation)
+
+
+def _rule(expectation: Json) -> str:
+    """Render what the renderers leave out: the severity, and the name that messages give the expectation."""
+    meta, severity = expectation.get("meta") or {}, expectation.get("severity") or "critical"
+    badge = f' <span class="badge badge-warning">{markup.text(severity)}</span>' if severity != "critical" else ""
+    named = ": ".join(str(meta[key]) for key in ("rule", "description") if meta.get(key))
+    return badge + (f'<p class="text-muted">{markup.text(named)}</p>' if named else "")
+
+
+def _json(block: Any) -> Any:
+    return block.to_json_dict()
 
 
 def _result_row(result: Json) -> Sequence[str]:
     from great_expectations.core import ExpectationValidationResult
-    from great_expectations.render.renderer import ValidationResultsColumnSectionRenderer
+    from great_expectations.render.renderer.content_block import validation_results_table_content_block as tables
 
     config, found = result["expectation_config"], result["result"]
 
@@ -98,14 +111,15 @@ def _result_row(result: Json) -> Sequence[str]:
         one = ExpectationValidationResult(
             result["success"], _configuration(config), _with_flat_values(found), {}, result["exception_info"]
         )
-        status, expectation, observed, *_ = (
-            ValidationResultsColumnSectionRenderer().render([one]).to_json_dict()["content_blocks"][1]["table"][0]
-        )
+        table = tables.ValidationResultsTableContentBlockRenderer.render([one], include_column_name=False)
+        status, expectation, observed, *_ = _json(table)["table"][0]
         return status, expectation, observed
 
     plain = _call(config), result["exception_info"].get("exception_message") or _flat(found)
     status, expectation, observed = _rendered(render) or ("passed" if result["success"] else "failed", *plain)
-    return markup.write(status), markup.write(expectation) + _sample_rows(found), markup.write(observed)
+    statement, *findings = expectation if isinstance(expectation, list) else [expectation]
+    middle = markup.write(statement) + _rule(config) + markup.write(findings) + _sample_rows(found)
+    return markup.write(status), middle, markup.write(observed)
 
 
 def _rendered(render: Callable[[], Any]) -> Any:

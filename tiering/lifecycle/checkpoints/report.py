@@ -10,6 +10,7 @@ from typing import Any
 
 from tiering.lifecycle.checkpoints.gx import Json
 from tiering.lifecycle.checkpoints.plan import Check, Counts, Operation, UnitChecks, is_number, result_of
+from tiering.lifecycle.checkpoints.results import observes_no_value
 from tiering.model import Column
 from tiering.model.text import plural
 from tiering.policy.suites import ROW_COUNT, WARN_BELOW, Expectation, is_comparable, row_count_floor
@@ -110,6 +111,8 @@ def build_report(checks: UnitChecks, measured: Measured, stage: str, began: floa
         if failed:
             rows = [row for one in failed for row in samples.get(one) or _rows_of(results[one])]
             observed = _observed([results[one] for one in failed], metrics[rule], rule in checks.rules_missing)
+            if checks.dataset.subject and _may_quote([results[one] for one in failed if one not in checks.missing]):
+                observed = "see its validation result"  # a message goes to the audit trail, which cannot be erased
             texts = tuple(dict.fromkeys(map(_row_text, rows)))[:SAMPLES_MAX]
             failure = Failure(rule, observed, failed[0].description, texts)
             failures += [failure] if failed[0].is_critical else []
@@ -148,6 +151,12 @@ def _observed(failed: Sequence[Json], violations: int | None, lacks_columns: boo
     if isinstance(value, int | float):
         return f"{value:,}"
     return "no value" if value is None else str(value)[:SAMPLE_TEXT_MAX]
+
+
+def _may_quote(failed: Sequence[Json]) -> bool:
+    """Return whether the summary of these results could contain a value from the rows."""
+    is_counted = all(one["result"].get("unexpected_count") is not None for one in failed)
+    return any(map(error_of, failed)) or not (is_counted or all(map(observes_no_value, failed)))
 
 
 def _rows_of(result: Json) -> list[Mapping[str, object]]:

@@ -32,15 +32,13 @@ PATH = "/data-docs/"
 NO_LINK = "To get links to Data Docs, run `tiering monitor` and set TIERING_MONITOR_EXTERNAL_URL to its address."
 
 _COUNTS = frozenset((
-    *("element_count", "missing_count", "missing_percent"),
+    *("element_count", "missing_count", "missing_percent", "unexpected_index_column_names"),
     *("unexpected_count", "unexpected_percent", "unexpected_percent_total", "unexpected_percent_nonmissing"),
 ))  # fmt: skip
 _OBSERVES_NO_VALUE = (
     *("expect_table_", "unexpected_rows_expectation", "expect_column_proportion_", "expect_column_unique_value_count_"),
     *("expect_column_values_to_be_of_type", "expect_column_values_to_be_in_type_list"),
 )
-"""The expectation types, or their prefixes, whose observed value is a count, a type or the names of the columns."""
-
 _NO_EXCEPTION = {"raised_exception": False, "exception_message": None, "exception_traceback": None}
 _HIDDEN_EXCEPTION = {"raised_exception": True, "exception_message": "(not shown)", "exception_traceback": ""}
 _SAMPLE_LIMITS = ((20, 500), (5, 200), (2, 80))
@@ -96,6 +94,8 @@ def read(database: Postgres, unit: str, transition: str | None = None, *, with_s
         samples = validations.read_samples(connection, record) if may_see else None
     state = "shown" if samples else "removed" if may_see else "withheld"
     state = state if validation["meta"].pop("has_samples") else "none"
+    run = {"run_name": f"{record.transition} {unit}", "run_time": record.checked_at.isoformat()}
+    validation["meta"] = {"run_id": run, "batch_spec": {"data_asset_name": unit}} | validation["meta"]
     return StoredResult(record, join(validation, samples or {}), state, tuple(listed))
 
 
@@ -170,16 +170,20 @@ def join(validation: Json, samples: Mapping[str, Json]) -> Json:
     return validation | {"results": results}
 
 
+def observes_no_value(result: Mapping[str, Any]) -> bool:
+    """Return whether an expectation's observed value is a count, a type or the names of the columns."""
+    return bool(result["expectation_config"]["type"].startswith(_OBSERVES_NO_VALUE))
+
+
 def _split_one(result: Mapping[str, Any]) -> tuple[Json, Json]:
     """Divide one expectation's result. Whatever is not known to be free of row values is a sample."""
-    config = result["expectation_config"]
-    safe = _COUNTS | {"observed_value"} if config["type"].startswith(_OBSERVES_NO_VALUE) else _COUNTS
+    safe = _COUNTS | {"observed_value"} if observes_no_value(result) else _COUNTS
     found = result.get("result") or {}
     values = {key: value for key, value in found.items() if key not in safe and value not in (None, [], {})}
     raised = _raised(result.get("exception_info") or {})
     plain = {
         "success": result["success"],
-        "expectation_config": config,
+        "expectation_config": result["expectation_config"],
         "result": {key: value for key, value in found.items() if key not in values},
         "meta": result.get("meta") or {},
         "exception_info": _HIDDEN_EXCEPTION if raised else _NO_EXCEPTION,

@@ -24,6 +24,7 @@ th,td{padding:.35rem .7rem;text-align:left;vertical-align:top;border-bottom:1px 
 .results{table-layout:fixed}.results>thead th:first-child{width:3.5rem}.results>thead th:last-child{width:11rem}
 .results table{margin-top:.5rem;font-size:.9rem;overflow-wrap:normal}
 .results table :is(th,td){border:1px solid var(--edge);padding:.2rem .5rem}
+.results table .value{white-space:pre}
 .value,code{white-space:pre-wrap}strong{display:block;margin-top:.5rem}summary{cursor:pointer;color:var(--link)}
 .badge{padding:.1em .4em;border-radius:.25rem;font-size:.85em;font-weight:600;color:#fff;background:#6c757d}
 .badge-primary{background:#0062cc}.badge-danger{background:#c82333}.badge-warning{background:#b45309}

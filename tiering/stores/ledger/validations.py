@@ -48,7 +48,7 @@ class ResultRecord:
 def put_result(
     connection: Connection, move: MoveRecord, summary: tuple[str, int, int, bool], result: str, samples: str | None
 ) -> None:
-    """Store a result in place of the unit's last one for this transition, with one statement.
+    """Store a result in place of the unit's last one for this transition, in one round trip.
 
     `summary` has the suite's name, the numbers of expectations and failures, and the verdict. `result` and `samples`
     are JSON.
