@@ -27,7 +27,8 @@ from tiering import errors
 from tiering.context import load_policies
 from tiering.embedded.processes import Command, inherited_environment, run_tool
 from tiering.launch import command_of
-from tiering.prefect_api import BLOCK, Entry, Server
+from tiering.model.text import one_line
+from tiering.prefect_api import BLOCK, Entry, Server, is_reference
 from tiering.settings import (
     configured_policies,
     is_plain_setting,
@@ -65,7 +66,7 @@ def deploy(
     pool = pool or settings.get("TIERING_PREFECT_POOL") or choose_pool(found.pools.values(), found.deployments.values())
     variables, notes = exported_settings(lines, exported) if forward else ({}, [])
     for name, value in settings.items():
-        if name.startswith("TIERING_") and "prefect.blocks." in value:
+        if name.startswith("TIERING_") and is_reference(value):
             read_block(name, value)  # without the settings, `derive` cannot tell which stores there are
     derived = derive(project, pool)
     document = derived.document | {
@@ -214,7 +215,7 @@ def main() -> int:
         print(exc, file=sys.stderr)
         return 1
     for note in done.notes:
-        print(note)
+        print(one_line(note))
     actions = [change.action for change in done.changes if change.kind == "deployment" and change.action != "left"]
     print(f"{len(actions) - actions.count('unchanged')} of {len(actions)} changed")
     return 0

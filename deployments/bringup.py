@@ -4,13 +4,11 @@ from __future__ import annotations
 
 import argparse
 import contextlib
-import hashlib
 import os
 import re
 import shlex
 import shutil
 import signal
-import socket
 import sys
 import time
 import urllib.request
@@ -22,7 +20,8 @@ from pathlib import Path
 import certifi
 
 from deployments.external import SERVER as SERVER
-from deployments.external import Target, find_external, remove_ours, without_ours
+from deployments.external import WORKER as WORKER
+from deployments.external import Target, apply_options, find_external, remove_ours, without_ours, worker_name
 from deployments.ownership import DEFAULT_POOL, choose_pool, is_our_pool
 from deployments.pause import resume
 from tiering import launch
@@ -48,7 +47,7 @@ from tiering.settings import load_prefect_server, read_variables
 
 PROJECT = Path(launch.PROJECT)
 """The directory of the shipped prefect.yaml, policies and automations."""
-WORKER, FORK_SERVER, MONITOR = "prefect-worker", "resident", "monitor"
+FORK_SERVER, MONITOR = "resident", "monitor"
 # Flow runs get these from prefect.yaml, but modules read them once, when the fork server imports them.
 PRELOAD_VARIABLES = {"PREFECT_LOGGING_EXTRA_LOGGERS": "tiering", "ARROW_DEFAULT_MEMORY_POOL": "system"}
 # The background services and the servers that each uses. If one of those is external, the user runs the service:
@@ -134,7 +133,7 @@ def up(stack_dir: Path, project: Path, report: Report = ignore_report, *, guarde
     require_restored(stack_dir)
     marks = [time.monotonic()]
     unused = find_unused_services(stack_dir, project)
-    given = find_given_services(stack_dir) - unused
+    given = find_given_services(stack_dir, project / ".env") - unused
     if external := find_external(stack_dir, project / ".env"):
         external.check()
     stack = Stack(stack_dir, own_services(given, has_prefect=external is None), report, unused=unused)
@@ -160,7 +159,7 @@ def up(stack_dir: Path, project: Path, report: Report = ignore_report, *, guarde
         _write_monitor_url(stack, project / ".env", given)
     pool = external.find("/work_pools", target.pool) if external else None
     has_worker = pool is None or is_our_pool(pool)  # in another project's pool, a worker would take its runs too
-    _apply(stack, project, report, _apply_options(stack, target, external, has_worker=has_worker))
+    _apply(stack, project, report, apply_options(stack.state, target, external, has_worker=has_worker))
     marks.append(time.monotonic())
     if has_worker:
         _start_worker(stack, project, report, has_monitor=MONITOR in services)
@@ -326,21 +325,6 @@ def _start_server(stack: Stack, report: Report) -> None:
     report(SERVER, f"{'already up' if was_up else 'up'}, UI on http://{HOST}:{_server_port(stack)}")
 
 
-def _apply_options(stack: Stack, target: Target, external: Server | None, *, has_worker: bool) -> list[str]:
-    """Build the options of `deployments.apply`. Unfinished runs are dead only if no worker can be running them."""
-    options = ["--pool", target.pool, *([] if external else ["--take-over"]), *([] if has_worker else ["--forward"])]
-    if not has_worker or is_running(stack.state.process(WORKER)):
-        return options
-    is_shared = external and external.find("/work_pools", target.pool)
-    others = set(external.online_workers(target.pool)) - {_worker_name(stack)} if external and is_shared else set()
-    return options if others else [*options, "--reconcile"]
-
-
-def _worker_name(stack: Stack) -> str:
-    """Name the worker, so that it can be told from others: after its death, it still counts as online for a while."""
-    return f"tiering-{socket.gethostname()}-{hashlib.sha256(os.fsencode(stack.directory)).hexdigest()[:8]}"
-
-
 def _apply(stack: Stack, project: Path, report: Report, options: Collection[str] = ()) -> None:
     """Run `deployments.apply` in a process that has this stack's Prefect settings."""
     report("deployments", "applying")
@@ -356,7 +340,7 @@ def _start_worker(stack: Stack, project: Path, report: Report, *, has_monitor: b
         report(WORKER, "already up")
         return
     report(WORKER, "starting")
-    options = ["--pool", Target.read(stack.directory).pool, "--name", _worker_name(stack)]
+    options = ["--pool", Target.read(stack.directory).pool, "--name", worker_name(stack.state)]
     options += ["--type", "process", "--limit", str(os.cpu_count() or 1)]
     monitor = {"TIERING_MONITOR_URL": monitor_url(stack.directory), **_monitor_login(stack)}
     _spawn(stack, WORKER, ["deployments.engine", "worker", "start", *options], project, monitor if has_monitor else {})

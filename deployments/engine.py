@@ -38,6 +38,11 @@ SLOW_START = (
 def main() -> None:
     """Pass the run to the fork server, or execute it here."""
     home, arguments = os.environ.get("PREFECT_HOME", ""), sys.argv[1:]
+    if not arguments:  # a worker's own Prefect settings override those of the deployment
+        loggers = os.environ.get("PREFECT_LOGGING_EXTRA_LOGGERS", "")
+        if "tiering" not in loggers:
+            os.environ["PREFECT_LOGGING_EXTRA_LOGGERS"] = f"{loggers},tiering".lstrip(",")
+        os.environ["PREFECT_FLOWS_HEARTBEAT_FREQUENCY"] = "30"  # or automations.yaml would crash a healthy run
     if has_fork_server():
         with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as connection:
             if home and connect(connection, home) and submit(connection, arguments):

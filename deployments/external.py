@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import hashlib
 import json
+import os
 import re
+import socket
 from collections.abc import Mapping
 from dataclasses import asdict, dataclass
 from pathlib import Path
@@ -14,7 +17,7 @@ from tiering.embedded.state import State, write_private
 from tiering.prefect_api import AUTH_STRING, URL, Server, find_server, is_embedded
 from tiering.settings import read_text, read_variables
 
-SERVER = "prefect-server"
+SERVER, WORKER = "prefect-server", "prefect-worker"
 
 
 @dataclass(frozen=True)
@@ -69,3 +72,17 @@ def remove_ours(env_file: Path, stack_dir: Path) -> None:
     if ours := lines.keys() - without_ours(lines, stack_dir).keys():
         kept = [line for line in read_text(env_file).splitlines() if line.partition("=")[0].strip() not in ours]
         write_private(env_file, "\n".join(kept) + "\n")
+
+
+def worker_name(state: State) -> str:
+    """Name the worker, so that it can be told from others: after its death, it still counts as online for a while."""
+    return f"tiering-{socket.gethostname()}-{hashlib.sha256(os.fsencode(state.directory)).hexdigest()[:8]}"
+
+
+def apply_options(state: State, target: Target, external: Server | None, *, has_worker: bool) -> list[str]:
+    """Build the options of `deployments.apply`. Unfinished runs are dead only if no worker can be running them."""
+    options = ["--pool", target.pool, *([] if external else ["--take-over"]), *([] if has_worker else ["--forward"])]
+    may_be_alive = not has_worker or is_running(state.process(WORKER))
+    if external and not may_be_alive and external.find("/work_pools", target.pool):
+        may_be_alive = bool(set(external.online_workers(target.pool)) - {worker_name(state)})
+    return options if may_be_alive else [*options, "--reconcile"]

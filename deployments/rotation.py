@@ -65,7 +65,7 @@ def change_secrets(names: Collection[str], stack_dir: Path, project: Path, repor
 
 
 def _change(names: Collection[str], stack_dir: Path, project: Path) -> None:
-    given = find_given_services()
+    given = find_given_services(env_file=project / ".env")
     target = Target.read(stack_dir)
     stack = Stack(stack_dir, bringup.own_services(given, has_prefect=not target.address))
     has_prefect = stack.state.process(bringup.SERVER) is not None

@@ -203,7 +203,8 @@ class Server:
                 tls.load_verify_locations(given.get(CERT_FILE) or certifi.where())
             except OSError as exc:
                 raise errors.SettingsError("read settings", CERT_FILE, exc.strerror or "unreadable") from exc
-        return httpx.Client(headers=headers, verify=tls, follow_redirects=True)
+        limits = httpx.Limits(keepalive_expiry=2)  # the server closes a connection after 5 idle seconds
+        return httpx.Client(headers=headers, verify=tls, follow_redirects=True, limits=limits)
 
 
 def find_server(given: Mapping[str, str]) -> Server | None:
@@ -231,6 +232,11 @@ def is_embedded(variables: Mapping[str, str]) -> bool:
     """Return whether `tiering up` wrote these variables for an embedded server, judging by its CA bundle."""
     bundle = Path(variables.get("PREFECT_HOME", ""), "authority.pem")
     return URL in variables and variables.get(CERT_FILE) == str(bundle)
+
+
+def is_reference(value: str) -> bool:
+    """Return whether a setting's value is meant to refer to a block, even if it is malformed."""
+    return "prefect.blocks." in value
 
 
 def read_mark(deployment: Entry) -> Entry | None:

@@ -383,7 +383,7 @@ def _live(found: AnySettings, lines: _Lines) -> AnySettings:
 
     def read(name: str, before: str) -> str:
         value = lines.read(name, before)
-        return before if "prefect.blocks." in value else value
+        return before if prefect_api.is_reference(value) else value
 
     given = {name.upper() for name in os.environ}
     changed: dict[str, SecretStr] = {}
@@ -401,7 +401,7 @@ def _load(kind: type[AnySettings], env_file: Path | None, hint: str) -> AnySetti
     blocks: dict[str, Any] = {
         key: read_block(name, variables[name], None if kind is RegionSettings else file)
         for key in kind.model_fields
-        if "prefect.blocks." in variables.get(name := f"TIERING_{key.upper()}", "")
+        if prefect_api.is_reference(variables.get(name := f"TIERING_{key.upper()}", ""))
     }
     try:
         return _live(kind(_env_file=file, **blocks), lines)  # type: ignore[call-arg]
@@ -474,7 +474,7 @@ def load_url(variable: str) -> SecretStr:
     found = os.environ.get(variable) or _Lines(ENV_FILE).read(variable.upper(), "")
     if not found:
         raise SettingsError("read", variable, "not set in the environment", f"export {variable}=…, then run again.")
-    return SecretStr(read_block(variable, found) if "prefect.blocks." in found else found)
+    return SecretStr(read_block(variable, found) if prefect_api.is_reference(found) else found)
 
 
 def _missing(exc: ValidationError, hint: str) -> SettingsError:

@@ -14,7 +14,7 @@ from deployments import bringup
 from deployments.external import find_external, remove_ours
 from deployments.ownership import Installation, choose_pool, is_unmarked_ours
 from tiering import errors
-from tiering.embedded import Stack
+from tiering.embedded import Stack, find_given_services
 from tiering.embedded.ports import choose_port
 from tiering.monitor.orchestration import examine_prefect
 from tiering.prefect_api import Server
@@ -83,6 +83,12 @@ def test_deploy_reads_the_active_profile_and_up_does_not(tmp_path):
     (tmp_path / ".prefect" / "profiles.toml").write_text(profile)
     assert load_prefect_server().variables == {"PREFECT_API_URL": THEIRS, "PREFECT_API_KEY": "key"}
     assert external(tmp_path) is None
+
+
+def test_a_store_whose_url_is_in_a_block_is_the_users(tmp_path):
+    lines = "TIERING_HOT_PG_URL='{{ prefect.blocks.secret.hot }}'\nTIERING_REDIS_URL=redis://x\n"
+    (tmp_path / ".env").write_text(lines)
+    assert find_given_services(tmp_path / ".stack", tmp_path / ".env") == {"postgres"}
 
 
 def test_name_entrypoint_and_tag_do_not_make_a_deployment_ours():

@@ -30,17 +30,21 @@ from tiering.prefect_api import Server
 pytestmark = pytest.mark.slow
 
 FLOW = """\
+import logging
 import os
 from pathlib import Path
 
-from prefect import flow
+from prefect import flow, pause_flow_run
 from prefect.settings import get_current_settings
 
 from tiering.settings import load_settings
 
 
 @flow
-def tell(file: str = "/dev/null") -> None:
+def tell(file: str = "/dev/null", waits: bool = False) -> None:
+    logging.getLogger("tiering.library").warning("a line of the library")
+    if waits:
+        pause_flow_run(poll_interval=1)
     settings = load_settings()
     found = [os.getcwd(), settings.policies, get_current_settings().flows.heartbeat_frequency, settings.fan_out]
     found += [settings.hot_pg_url.get_secret_value(), settings.notify_urls.get_secret_value()]
@@ -103,6 +107,8 @@ def run_to_end(shared, name, **parameters):
 
     def ended():
         state = shared.api.request("GET", f"/flow_runs/{run}")["state"]
+        if state["type"] == "PAUSED":
+            shared.api.request("POST", f"/flow_runs/{run}/resume", {})
         return state["type"] in ("COMPLETED", "FAILED", "CRASHED") and state
 
     return wait_until(ended, "the run to end")
@@ -233,16 +239,22 @@ def test_a_stock_worker_in_a_stock_pool_runs_flows_with_secrets_from_blocks(shar
     assert api.find("/work_pools", "prod")["base_job_template"] == template
 
     command = [sys.executable, "-m", "prefect", "worker", "start", "--pool", "prod"]
-    variables = shared.environment(PREFECT_WORKER_QUERY_SECONDS="1")
+    theirs = {"PREFECT_FLOWS_HEARTBEAT_FREQUENCY": "600", "PREFECT_LOGGING_EXTRA_LOGGERS": "dbt,dlt"}
+    variables = shared.environment(PREFECT_WORKER_QUERY_SECONDS="1", **theirs)
     worker = spawn(Command("worker", command, project / "worker.log", variables, Path("/")))
     try:
-        state = run_to_end(shared, "tell/a", file=str(project / "told"))
+        state = run_to_end(shared, "tell/a", file=str(project / "told"), waits=True)
     finally:
         stop(worker, signal.SIGTERM, 15.0)
     assert state["type"] == "COMPLETED", (project / "worker.log").read_text()
     told = [str(project), "own.yaml", "30", "5", url, "json://hook-token@127.0.0.1:9"]
     assert (project / "told").read_text().splitlines() == told
     stored = json.dumps([api.read_all(kind) for kind in ("deployments", "flow_runs", "logs")])
+    wait_until(lambda: "a line of the library" in json.dumps(api.read_all("logs")), "the library's log line")
+    beats = {"filter": {"event": {"name": ["prefect.flow-run.heartbeat"]}}}
+    beat = ReceivedEvent.model_validate(wait_until(lambda: api.request("POST", "/events/filter", beats)["events"])[0])
+    (rule,) = (one for one in api.read_all("automations") if one["name"] == "crash-runs-without-heartbeat")
+    assert Automation.model_validate(rule).trigger.covers(beat)
     for secret in (url, "hook-token", "exported-key"):
         assert secret not in stored + (project / "worker.log").read_text()
 

@@ -30,7 +30,7 @@ EXCUSED = {
             "tiering/cli/main.py": ("_exit_interrupted",),
             "tiering/kernels.py": ("",),
             "tiering/stores/postgres/restored.py": ("configure_recovery",),
-            "deployments/apply.py": ("main", "apply_all"),
+            "deployments/apply.py": ("main", "deploy_with_prefect"),
             "deployments/engine.py": ("warn_once",),
             "deployments/restart.py": ("log_to_stderr",),
             "tasks/backup.py": ("check_monitor_liveness",),

@@ -68,7 +68,7 @@ def up(
 
     require_restored(directory)
     unused = find_unused_services(directory, env=env)
-    external = find_given_services(directory) - unused
+    external = find_given_services(directory, env) - unused
     with show_progress(IN_TABLE) as report:
         stack = Stack(directory, [name for name in SERVICES if name not in external], report, unused=unused)
         if regions > 1:
@@ -139,7 +139,7 @@ def start(
         ports = [stack.port(name) for name in servers]
         stack.resume(servers)
         if ports != [stack.port(name) for name in servers]:
-            stack.write_env(env, given=find_given_services(directory))
+            stack.write_env(env, given=find_given_services(directory, env))
             report(server, f"another program has its port; the new URL is in {env}")
     _show(stack, as_json)
 

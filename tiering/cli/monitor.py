@@ -22,8 +22,8 @@ alerts_app = typer.Typer(help="List, silence, test and export alerts.", no_args_
 def doctor(directory: Directory = DEFAULT_DIRECTORY, as_json: Json = False) -> None:
     """Check the configured servers and suggest fixes.
 
-    Reports which features work on each server and changes nothing. Exits with 3 if it finds a problem.
-    See docs/reference/servers.md.
+    Reports which features work on each server, Prefect included, and changes nothing. Exits with 3 if it finds a
+    problem. See docs/reference/servers.md.
 
     Examples:
         tiering doctor
@@ -35,7 +35,7 @@ def doctor(directory: Directory = DEFAULT_DIRECTORY, as_json: Json = False) -> N
     from tiering.settings import load_settings
 
     with out.progress("checking") as advance:
-        remarks = list(examine_prefect())
+        remarks = list(examine_prefect(directory))
         if not any(one.topic == SECRETS and one.verdict is Verdict.PROBLEM for one in remarks):
             settings = load_settings()
             for remark in examine(settings, load_policies(settings.policies), directory):

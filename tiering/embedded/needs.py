@@ -30,7 +30,7 @@ def find_unused_services(directory: Path, project: Path = Path(), env: Path | No
         if not any(_has_data(directory / service) for service in GIVEN_BY):
             raise
         named = usage.ALWAYS
-    environment, given = inherited_environment(), find_given_services(directory)
+    environment, given = inherited_environment(), find_given_services(directory, env or project / ENV_FILE)
     return {
         service
         for service, store in OPTIONAL_SERVICES.items()

@@ -39,7 +39,8 @@ from tiering.embedded.replicas import Replica, Replicas
 from tiering.embedded.s3 import BUCKETS, REGION, S3
 from tiering.embedded.service import Service
 from tiering.embedded.state import Origin, Program, State
-from tiering.settings import Settings
+from tiering.prefect_api import is_reference
+from tiering.settings import Settings, read_variables
 
 STOP_SECONDS_MAX = 20.0
 SERVICES = ("postgres", "redis", "mongo", "s3")
@@ -58,12 +59,17 @@ PRIVATE = ("logs", "redis", "mongo", "s3", "prefect")
 Report = Callable[[str, str], None]
 
 
-def find_given_services(directory: Path | None = None) -> set[str]:
-    """Return the external services: those whose URLs are set in the environment.
+def find_given_services(directory: Path | None = None, env_file: Path | None = None) -> set[str]:
+    """Return the external services: those whose URLs are set in the environment, or refer to a block in `env_file`.
 
     A URL of the stack in `directory` does not count. A shell has those after `set -a; . ./.env`.
     """
-    environment, given = inherited_environment(), set()
+    environment, lines = inherited_environment(), read_variables(env_file)[0] if env_file else {}
+    given = {
+        service
+        for service, variables in (GIVEN_BY | {"s3": ("TIERING_S3_SECRET_KEY",)}).items()
+        if any(is_reference(lines.get(name, "")) for name in variables)
+    }
     for service, variables in GIVEN_BY.items():
         port = State(directory).known_port(PORT_NAMES.get(service, service)) if directory else None
         if any(not is_local(environment[v], port) for v in variables if v in environment):

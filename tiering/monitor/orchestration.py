@@ -2,31 +2,32 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from contextlib import closing
+from pathlib import Path
 
 from tiering import errors
+from tiering.embedded.processes import is_running
+from tiering.embedded.state import State
 from tiering.model.text import plural
 from tiering.monitor.plan.doctor import Remark, Verdict, summarize
-from tiering.prefect_api import BLOCK, URL, Server, client_version, is_embedded, parse_version
+from tiering.prefect_api import BLOCK, URL, Server, client_version, is_embedded, is_reference, parse_version, read_mark
 from tiering.settings import load_prefect_server, read_block, read_variables
 
 PREFECT, SECRETS = "prefect", "secrets"
 
 
-def examine_prefect() -> Iterator[Remark]:
+def examine_prefect(stack_dir: Path = Path(".stack")) -> Iterator[Remark]:
     """Check the Prefect server, if one is configured, and the Secret blocks that settings refer to."""
     lines, exported = read_variables()
     variables = (lines | exported).items()
-    references = {
-        name: value for name, value in variables if name.startswith("TIERING_") and "prefect.blocks." in value
-    }
+    references = {name: value for name, value in variables if name.startswith("TIERING_") and is_reference(value)}
     if server := load_prefect_server():
         try:
             with closing(server):
                 yield from check_version(server.check())
                 yield from check_setup(server)
-                yield from _deployments(server)
+                yield from _deployments(server, is_running(State(stack_dir).process("prefect-worker")))
         except errors.TieringError as exc:
             is_ours = is_embedded(lines) and lines[URL] == server.variables[URL]
             remedy = "Run `tiering up`." if is_ours else exc.hint
@@ -58,8 +59,11 @@ def check_setup(server: Server) -> Iterator[Remark]:
         yield Remark(PREFECT, "settings", Verdict.LIMIT, text, "Run `tiering up`, or remove its PREFECT_* lines.")
 
 
-def check_workers(server: Server, pools: Iterable[str]) -> Iterator[Remark]:
-    """Report each pool that would start no run: one that is paused or has no online worker."""
+def check_workers(server: Server, pools: Iterable[str], starting: Collection[str] = ()) -> Iterator[Remark]:
+    """Report each pool that would start no run: one that is paused or has no online worker.
+
+    In the pools of `starting`, `tiering up` has started a worker, which takes seconds to come online.
+    """
     for name in pools:
         pool, where = server.find("/work_pools", name), f"the work pool {name}"
         workers = server.online_workers(name) if pool else []
@@ -68,15 +72,19 @@ def check_workers(server: Server, pools: Iterable[str]) -> Iterator[Remark]:
             yield Remark(PREFECT, "workers", Verdict.PROBLEM, f"{where} is paused", remedy)
         elif workers or (pool and pool["type"].endswith((":push", ":managed"))):
             yield Remark(PREFECT, "workers", Verdict.OK, f"{where} has {plural(len(workers), 'online worker')}")
+        elif name in starting:
+            remedy = "If this lasts, read logs/prefect-worker.log in the stack's directory."
+            yield Remark(PREFECT, "workers", Verdict.LIMIT, f"the worker of {where} is not online yet", remedy)
         else:
             remedy = f"Run `prefect worker start --pool {name}`."
             yield Remark(PREFECT, "workers", Verdict.PROBLEM, f"{where} has no online worker", remedy)
 
 
-def _deployments(server: Server) -> Iterator[Remark]:
+def _deployments(server: Server, has_own_worker: bool) -> Iterator[Remark]:
     if not (ours := server.read_ours()):
         yield Remark(PREFECT, "deployments", Verdict.LIMIT, "no flows are deployed there", "Run `tiering deploy`.")
-    yield from check_workers(server, sorted({one["work_pool_name"] for one in ours if one["work_pool_name"]}))
+    starting = [mark["pool"] for one in ours if has_own_worker and (mark := read_mark(one))]
+    yield from check_workers(server, sorted({one["work_pool_name"] for one in ours if one["work_pool_name"]}), starting)
     passed = {
         item for one in ours for item in (one["job_variables"].get("env") or {}).items() if BLOCK.search(str(item[1]))
     }
