@@ -101,7 +101,8 @@ class Day:
         for days in AGES:
             self.user.sql(INSERT, (datetime.now(UTC) - timedelta(days=days), 50))
         self.tiering("deploy", "--pool", "prod")
-        if started := [path.name for path in (self.project / ".stack").iterdir() if UNUSED.search(path.name)]:
+        written = self.project.glob(".stack/*/*")
+        if started := [path for path in written if UNUSED.search(str(path.relative_to(self.project)))]:
             self.problems.append(f"the stack has {started}")
 
     @contextlib.contextmanager
