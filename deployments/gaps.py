@@ -12,13 +12,14 @@ from flows.backup import LATE
 from tiering.backup import api
 from tiering.errors import TieringError
 from tiering.service import Reporter, Service
+from tiering.settings import load_settings
 
 EVERY_SECONDS = 60.0
 DEPLOYMENT = "log-gaps/all"
 
 
 class GapWatch(Service):
-    """Checks the archives once a minute."""
+    """Checks the archives once a minute, if the policy file has any."""
 
     def __init__(self, log: Reporter) -> None:
         self._log = log
@@ -28,6 +29,9 @@ class GapWatch(Service):
     def run(self, stop: threading.Event) -> None:
         while not stop.wait(EVERY_SECONDS):
             try:
+                if not api.strategy_of(load_settings()).archived:
+                    self._known = frozenset()
+                    continue
                 gaps = api.check_archives(*api.opened(), datetime.now(UTC), LATE)
                 found = frozenset((str(gap.store), gap.source) for gap in gaps)
                 if found != self._known:

@@ -16,6 +16,7 @@ from pathlib import Path
 from deployments.memory import release_memory_periodically
 from deployments.restart import DELAY_SECONDS, keep_running, log_to_stderr
 from tiering.errors import TieringError
+from tiering.model.backup import StoreName
 from tiering.model.text import lines
 from tiering.service import Reporter, Service
 
@@ -28,13 +29,14 @@ def make_service(name: str, log: Reporter) -> Service:
     """Create the service of this name, importing only what it needs."""
     match name:
         case "postgresql-log":
+            from tiering.backup.archiver import Archiver
             from tiering.backup.postgres.service import WalArchiveService
 
-            return WalArchiveService(log)
+            return Archiver(log, StoreName.POSTGRESQL, lambda: WalArchiveService(log))
         case "mongodb-log":
-            from tiering.backup.mongo.service import OplogArchiveService
+            from tiering.backup.archiver import Archiver
 
-            return OplogArchiveService(log)
+            return Archiver(log, StoreName.MONGODB, lambda: _make_oplog_service(log))
         case "heartbeat":
             from tiering.recovery.heartbeat import Heartbeat
 
@@ -53,6 +55,12 @@ def make_service(name: str, log: Reporter) -> Service:
             from deployments.gaps import GapWatch
 
             return GapWatch(log)
+
+
+def _make_oplog_service(log: Reporter) -> Service:
+    from tiering.backup.mongo.service import OplogArchiveService
+
+    return OplogArchiveService(log)
 
 
 def run_services(names: Sequence[str], logs: Path | None) -> int:

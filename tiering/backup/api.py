@@ -206,13 +206,17 @@ def check_archives(settings: Settings, catalogue: Catalogue, now: datetime, late
             return [f"the bucket has no backup of it any more, but PostgreSQL lists one from {began:%F %TZ}"]
         return []
 
-    logged = [strategy.store for strategy in strategy_of(settings).stores if strategy.log_window is not None]
     return [
         LogGap(store, source, text)
-        for store in logged
+        for store in strategy_of(settings).archived
         for source, url in sources_of(settings, store).items()
         for text in problems(store, source, url)
     ]
+
+
+def check_configured_archives(now: datetime, late: timedelta) -> list[LogGap]:
+    """Like `check_archives`, from the settings. A policy that archives nothing needs no backup location or key."""
+    return check_archives(*opened(), now, late) if strategy_of(load_settings()).archived else []
 
 
 def _newest_in_mirror(settings: Settings) -> dict[tuple[str, str], datetime]:

@@ -14,7 +14,7 @@ from datetime import datetime, timedelta
 
 from tiering.backup.catalogue import REMOVED, Catalogue, Listed, began_at
 from tiering.backup.chunks import place_of
-from tiering.backup.plan.retention import CLOCK_AHEAD_MAX, RetentionPlan, plan_retention
+from tiering.backup.plan.retention import CLOCK_AHEAD_MAX, RetentionPlan, keep_all, plan_retention
 from tiering.backup.plan.wal import parse_history
 from tiering.backup.postgres.wal.archive import histories
 from tiering.errors import LeaseHeld
@@ -76,6 +76,10 @@ def retain(
         if store in (None, rules.store):
             sources = sorted({listed.source for listed in catalogue.listed(rules.store)})
             results += [_retain(sweep, rules, source, owner, apply) for source in sources]
+    for other in (one for one in StoreName if store in (None, one) and strategy.of(one) is None):
+        for source in sorted({listed.source for listed in catalogue.listed(other) if listed.exists}):
+            entries, logs = catalogue.all_entries(other, source), catalogue.logs(other, source)
+            results.append(Retained(keep_all(other, source, entries, logs, now)))
     if apply:
         _discard(sweep, past_epoch_names(catalogue.vault, now - LEFTOVER_AFTER))
         catalogue.vault.drop_unfinished(now - LEFTOVER_AFTER)

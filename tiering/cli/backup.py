@@ -64,9 +64,10 @@ def backups(context: typer.Context, store: Only = None, as_json: Json = False) -
     due = _due(strategy, entries, now, store) if strategy else []
     archives = api.describe_archives(catalogue, entries, kit.scratch_dir)
     gaps, timelines = api.gaps_of(catalogue, entries, archives), _timelines(archives)
+    gaps = [gap for gap in gaps if strategy is None or gap.store in strategy.archived]
     latest = [{"store": a.store, "source": a.source, "at": a.latest_at, "problem": a.problem} for a in archives]
     document = {"now": now, "backups": [_document_of(entry) for entry in entries], "due": due, "gaps": gaps}
-    tables = [_entries_table(entries, now), *([_due_table(due)] if strategy else [])]
+    tables = [_entries_table(entries, now), *([_due_table(due)] if due else [])]
     if archives:
         heads = ["store", "source", "timeline", "state", "parent", "fork", "forked at", "from", "to"]
         rows = [tuple(timeline.values()) for timeline in timelines]
@@ -358,7 +359,9 @@ def stream_postgresql(
     """
     from tiering.backup.postgres.service import WalArchiveService
 
-    document = run_in_foreground(WalArchiveService(out.note, source, slot, name, full))
+    service = WalArchiveService(out.note, source, slot, name, full)
+    _note_unarchived(StoreName.POSTGRESQL)
+    document = run_in_foreground(service)
     out.emit(document, as_json, out.record("streamed", document))
 
 
@@ -376,8 +379,19 @@ def stream_mongodb(source: Source = None, full: FullOnGap = True, as_json: Json 
     """
     from tiering.backup.mongo.service import OplogArchiveService
 
-    document = run_in_foreground(OplogArchiveService(out.note, source, full))
+    service = OplogArchiveService(out.note, source, full)
+    _note_unarchived(StoreName.MONGODB)
+    document = run_in_foreground(service)
     out.emit(document, as_json, out.record("archived", document))
+
+
+def _note_unarchived(store: StoreName) -> None:
+    from tiering.backup import api
+    from tiering.settings import load_settings
+
+    with suppress(errors.PolicyError):  # archiving needs no policy file
+        if store not in api.strategy_of(load_settings()).archived:
+            out.note(f"backup_strategy.{store} has no `log: continuous`, so this archive is not checked for gaps")
 
 
 def wal_push(

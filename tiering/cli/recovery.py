@@ -22,7 +22,7 @@ evidence_app = typer.Typer(help="List and verify signed drill reports.", no_args
 
 
 def drill(
-    tier: Annotated[int, typer.Option(help="The recovery tier; 1 is restored first.", min=1, max=3)] = 1,
+    tier: Annotated[int, typer.Option(help="The recovery tier; 1 is restored first.", min=1)] = 1,
     incident: Annotated[
         Incident,
         typer.Option(

@@ -183,6 +183,11 @@ class BackupStrategy:
 
     stores: tuple[StoreStrategy, ...]
 
+    @property
+    def archived(self) -> tuple[StoreName, ...]:
+        """The stores whose WAL or oplog is archived continuously."""
+        return tuple(one.store for one in self.stores if one.log_window is not None)
+
     def of(self, store: StoreName) -> StoreStrategy | None:
         """Return a store's strategy, or None if it has none."""
         return next((one for one in self.stores if one.store is store), None)

@@ -8,7 +8,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, closing, contextmanager
+from contextlib import ExitStack, closing, contextmanager, suppress
 from datetime import UTC, datetime
 from functools import partial
 from pathlib import Path
@@ -16,7 +16,9 @@ from types import MappingProxyType
 
 from typing_extensions import override
 
+from tiering import errors
 from tiering.access.plan.calendars import EXCHANGES, sessions_for
+from tiering.backup.api import strategy_of
 from tiering.backup.sources import sources_of
 from tiering.backup.vault.opening import vault_of
 from tiering.context import load_policies
@@ -44,7 +46,7 @@ from tiering.settings import Settings, load_settings
 from tiering.stores.mongo.server.connection import MongoServer
 from tiering.stores.objects.backups import backup_objects
 from tiering.stores.objects.directory import INCOMING
-from tiering.stores.opening import open_stores
+from tiering.stores.opening import Stores, open_stores
 from tiering.stores.postgres.connection import Postgres
 
 POLL_SECONDS, TIMEOUT_SECONDS = 15.0, 5.0
@@ -81,7 +83,7 @@ def open_targets(
         directories += [settings.backup_dir / INCOMING] if settings.backup_dir else []
         collectors["disks"] = partial(collect_disks, directories)
         targets = [Target(name, collect, every_seconds) for name, collect in collectors.items()]
-        targets.append(Target("data", lambda: collect_data(stores, datetime.now(UTC)), DATA_POLLS * every_seconds))
+        targets.append(Target("data", partial(_collect_data, settings, stores), DATA_POLLS * every_seconds))
         targets.append(Target("marks", partial(collect_divergences, stores), DATA_POLLS * every_seconds))
         if settings.backup_key is not None:
             targets.append(Target("drills", partial(_collect_drill_age, settings), DRILL_POLLS * every_seconds))
@@ -89,6 +91,13 @@ def open_targets(
         if collect_lag := open_lag_collector(settings, until_end):
             targets.append(Target("regions", collect_lag, REGION_POLLS * every_seconds))
         yield targets
+
+
+def _collect_data(settings: Settings, stores: Stores) -> Sample:
+    backed_up = list(StoreName)
+    with suppress(errors.PolicyError):  # while the file is being edited
+        backed_up = [rules.store for rules in strategy_of(settings).stores]
+    return collect_data(stores, datetime.now(UTC), backed_up)
 
 
 def _collect_drill_age(settings: Settings) -> Sample:

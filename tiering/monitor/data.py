@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from datetime import datetime
 
 from psycopg2 import sql
@@ -11,6 +12,7 @@ from tiering.access.plan.calendars import EXCHANGES, sessions_for
 from tiering.lifecycle import marks
 from tiering.lifecycle.stores.expiries import kept_units
 from tiering.model import Dataset, Form
+from tiering.model.backup import StoreName
 from tiering.model.document_time import time_field
 from tiering.model.watched import Sample, Series
 from tiering.stores.ledger import catalogue as backup_rows
@@ -20,8 +22,8 @@ from tiering.stores.postgres import partitions as tables
 from tiering.stores.postgres.connection import fetch, fetch_one, identifier
 
 
-def collect_data(stores: Stores, now: datetime) -> Sample:
-    """Query the ledger and the hot tier.
+def collect_data(stores: Stores, now: datetime, backed_up: Collection[str] = tuple(StoreName)) -> Sample:
+    """Query the ledger and the hot tier. The age of backups is reported only for the stores in `backed_up`.
 
     Raises:
         StoreUnavailable: a database is unreachable.
@@ -33,7 +35,8 @@ def collect_data(stores: Stores, now: datetime) -> Sample:
             values[Series("quarantined_units")] = float(count)
             for name, is_proven in (("backup_age", False), ("proven_backup_age", True)):
                 for (store, source), began in backup_rows.newest(connection, proven=is_proven).items():
-                    values[Series(name, f"{store}/{source}")] = (now - began).total_seconds()
+                    if store in backed_up:
+                        values[Series(name, f"{store}/{source}")] = (now - began).total_seconds()
         if fetch(connection, "SELECT to_regclass('tiering.retention')")[0][0]:
             kept = {d.name: 0 for d in stores.policies.datasets if d.state == "moves"} | kept_units(connection)
             values |= {Series("unusually_expired_units", name): float(count) for name, count in kept.items()}

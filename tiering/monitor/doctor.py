@@ -37,6 +37,7 @@ from tiering.monitor.plan.doctor import (
     summarize,
 )
 from tiering.monitor.readers import check_readers
+from tiering.monitor.recovery import check_probes, check_slots
 from tiering.monitor.stores.facts import mongo_facts, postgres_facts, redis_facts
 from tiering.policy.lint import Severity
 from tiering.settings import Settings
@@ -79,6 +80,9 @@ def examine(settings: Settings, policies: Policies, stack_dir: Path = Path(".sta
             moving = [one for one in policies.datasets if one.state == "moves" and one.form is Form.DOCUMENTS]
             yield from _run_check("hot collections", lambda: (r for one in moving for r in _times(stores, one)))
         yield from _run_check("ledger", partial(_marks, stores))
+        is_installed = all(remark.verdict is Verdict.OK for remark in ledger)
+        yield from _run_check("policy", partial(check_probes, settings, stores, is_installed=is_installed))
+        yield from _run_check("policy", partial(check_slots, settings))
 
 
 def _run_check(server: str, check: Callable[[], Iterable[Remark]]) -> list[Remark]:

@@ -158,6 +158,20 @@ def longest_pause(schedule: BackupSchedule) -> timedelta:
     return max(after - before for before, after in zip(moments, following, strict=True))
 
 
+def longest_unprotected(strategy: StoreStrategy) -> timedelta:
+    """Return the longest interval between two scheduled backups of any kind."""
+    times = sorted({when for schedule in strategy.schedules for when in schedule.times})
+    return longest_pause(BackupSchedule(BackupKind.FULL, tuple(times)))
+
+
+def describe_unscheduled(strategy: BackupStrategy, store: StoreName, kind: BackupKind, on_change: bool) -> str:
+    """Say that the policy file does not schedule this backup; return "" if it does."""
+    rules = strategy.of(store)
+    if rules and any(one.kind == kind and (one.on_change or not on_change) for one in rules.schedules):
+        return ""
+    return f"the policy file schedules no {kind} backup of {store}" + (f" {ON_CHANGE}" if on_change else "")
+
+
 def due_next(
     strategy: StoreStrategy, begun: Iterable[tuple[BackupKind, datetime]], now: datetime, grace: timedelta
 ) -> tuple[Due, ...]:

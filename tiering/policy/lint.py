@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from enum import StrEnum
 
 from tiering.model import Dataset, Form, Policies
+from tiering.policy.coverage import find_mismatches
 from tiering.policy.deployments import check_schedules, derive_deployments
 
 
@@ -94,8 +95,13 @@ def _schedules(policy: PolicyFile) -> Iterator[Finding]:
         yield Finding(severity, f"schedules.{name}", code, error.cause, error.hint)
 
 
+def _backups(policy: PolicyFile) -> Iterator[Finding]:
+    return (Finding(Severity.WARNING, *one) for one in find_mismatches(policy.text, policy.file, policy.policies))
+
+
 CHECKS: tuple[Check, ...] = (
     _movement,
     _unused_classes,
     _schedules,
+    _backups,
 )

@@ -25,16 +25,23 @@ RECOVERIES = {
 
 
 def parse_objectives(text: str, file: str) -> Objectives:
+    """Like `find_objectives`, but raise PolicyError if the section is missing."""
+    if objectives := find_objectives(text, file):
+        return objectives
+    hint = "Define the recovery tiers: see docs/reference/policies.md."
+    raise Key(file, SECTION).error("missing: drills are evaluated against it", hint)
+
+
+def find_objectives(text: str, file: str) -> Objectives | None:
     """Read the section from the text of a policy file, with each probe needing only stores that the policy uses.
 
     Raises:
-        PolicyError: the section is missing or invalid.
+        PolicyError: the section is invalid.
     """
     at = Key(file, SECTION)
     sections = read_sections(text, at)
     if SECTION not in sections:
-        hint = "Define the recovery tiers: see docs/reference/policies.md."
-        raise at.error("missing: drills are evaluated against it", hint)
+        return None
     objectives = read_objectives(sections[SECTION], at)
     datasets, strategy = sections.get("datasets"), sections.get(backups.SECTION)
     bodies = datasets.items() if isinstance(datasets, dict) else ()

@@ -41,7 +41,8 @@ def _mentions(document: dict[str, object]) -> Iterator[tuple[str, object]]:
         yield from ((f"{section}.{store}", store) for store in _mapping(document.get(section)))
     recovery = _mapping(document.get("disaster_recovery"))
     for name, body in _mapping(recovery.get("components")).items():
-        yield f"disaster_recovery.components.{name}", _mapping(body).get("store")
+        for probe in body if isinstance(body, list) else [body]:
+            yield f"disaster_recovery.components.{name}", _mapping(probe).get("store")
     for number, body in _mapping(recovery.get("tiers")).items():
         components = _mapping(body).get("components")
         for component in components if isinstance(components, list) else ():

@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any
 
 from tiering import errors
-from tiering.backup.api import backups_of
+from tiering.backup.api import LOGGED, backups_of
 from tiering.backup.catalogue import Catalogue
 from tiering.backup.interface import Restored, StoreBackups
 from tiering.backup.vault.encrypted import Vault
@@ -34,7 +34,7 @@ from tiering.recovery.live import EraseAgain
 from tiering.recovery.notify import Delivery, Notice, send
 from tiering.recovery.plan.report import document_of
 from tiering.recovery.run import Kit
-from tiering.settings import RecoverySettings, load_recovery_settings, load_url
+from tiering.settings import RecoverySettings, load_recovery_settings, load_settings, load_url, read_policies
 from tiering.stores.keyring import Keyring
 from tiering.stores.mongo.server.connection import with_database
 from tiering.stores.objects.backups import backup_objects
@@ -51,8 +51,9 @@ def kit_of(settings: RecoverySettings) -> Kit:
     vault, file = vault_of(settings), "the vault's policy file"
     policies = baseline.newest(vault).site.get("policies", "")
     sources = backed_up_sources(Catalogue(vault), settings.scratch_dir)
-    objectives, stores = parse_objectives(policies, file), parse_strategy(policies, file).stores
-    return Kit(vault, sources, objectives, {rules.store: min(map(longest_pause, rules.schedules)) for rules in stores})
+    objectives, strategy = parse_objectives(policies, file), parse_strategy(policies, file)
+    cadence = {rules.store: min(map(longest_pause, rules.schedules)) for rules in strategy.stores}
+    return Kit(vault, sources, objectives, cadence, frozenset(cadence.keys() & LOGGED).difference(strategy.archived))
 
 
 def backed_up_sources(catalogue: Catalogue, scratch_dir: Path | None) -> list[StoreBackups]:
@@ -67,9 +68,15 @@ def drill(
     """Run one drill. `check` is a query that returns rows only if the data is corrupt.
 
     If the primary is reachable, its baseline is updated meanwhile. Otherwise a table that a migration has changed since
-    the last baseline would be reported as wrongly restored.
+    the last baseline would be reported as wrongly restored. After a change of the policy file, that is done first.
+
+    Raises:
+        PolicyError: the policy file has no recovery tiers.
+        BadArgument: it has no such tier.
     """
     settings = load_recovery_settings()
+    if _has_other_policy(vault_of(settings)):
+        _describe_if_reachable()
     try:
         kit = kit_of(settings)
     except errors.KeyMissing:
@@ -80,6 +87,17 @@ def drill(
     with ThreadPoolExecutor(1, "describe") as background:
         background.submit(_describe_if_reachable)
         return run_drill(kit, tier, incident, seed=seed, incident_at=incident_at, check=is_good, is_quick=is_quick)
+
+
+def _has_other_policy(vault: Vault) -> bool:
+    """Return whether this machine has the primary's settings, and a policy file that is not in the newest baseline."""
+    with suppress(errors.TieringError):
+        text = read_policies(load_settings().policies)
+        try:
+            return baseline.newest(vault).site.get("policies") != text
+        except errors.NotFound:
+            return bool(Catalogue(vault).readable())  # an empty or mistyped backup location stays untouched
+    return False
 
 
 def _describe_if_reachable() -> None:

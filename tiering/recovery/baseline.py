@@ -28,7 +28,7 @@ from tiering.stores.servers.shapes import mongo_shape, postgres_shape
 PREFIX = "expected/"
 NAME_FORMAT = "%Y%m%dT%H%M%S%fZ"
 WITHOUT = "without"
-"""The key in `site` that names a store the platform does not have."""
+"""The key in `site` that names the stores which the platform does not have, separated by spaces."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -112,8 +112,13 @@ def describe_primary() -> bool:
 def site_of(settings: Settings, policies: str) -> dict[str, str]:
     """Return the database and bucket names that are needed to query restored servers. They contain no secrets."""
     site = {"lake_bucket": settings.lake_bucket, "files_bucket": settings.files_bucket, "policies": policies}
-    if settings.app_data_dir is None:
-        site[WITHOUT] = StoreName.APPLICATION_DATA
+    optional = {
+        StoreName.APPLICATION_DATA: settings.app_data_dir,
+        StoreName.MONGODB: settings.hot_mongo_url,
+        StoreName.REDIS: settings.redis_url,
+    }
+    if without := [store for store, place in optional.items() if place is None]:
+        site[WITHOUT] = " ".join(without)
     for key in ("hot_pg", "warm_pg", "hot_mongo", "warm_mongo"):
         url: SecretStr | None = getattr(settings, f"{key}_url")
         if url is not None:

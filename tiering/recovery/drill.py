@@ -58,14 +58,22 @@ def run_drill(
 
     RTO and RPO are measured from `incident_at`, by default the start of the drill. Without `check`, a corruption is
     simulated at a random heartbeat. `is_quick`: restore only the latest recovery point, not the older ones.
+
+    Raises:
+        BadArgument: the policy file has no such tier.
     """
+    if not 1 <= tier <= (count := len(kit.objectives.tiers)):
+        hint = "Choose tier 1." if count == 1 else f"Choose a tier from 1 to {count}."
+        raise errors.BadArgument("drill", f"tier {tier}", "the policy file has no such recovery tier", hint)
     began_at, began = datetime.now(UTC), time.monotonic()
     objective = kit.objectives.of(tier)
     absent = _find_absent(kit)
     scope = plan.scope_of(objective, incident, kit.objectives.recoveries[incident], seed, absent)
     happened = incident_at or began_at
     run = Run(kit, objective, incident, scope, seed, happened, happened, began_at, began=began)
-    run.notes += [f"this platform has no {store}, so none was restored" for store in absent]
+    noted = [store for store in sorted(absent) if store in objective.stores or store in kit.cadence]
+    run.notes += [f"this platform has no {store}, so none was restored" for store in noted]
+    run.notes += [f"backup_strategy has no {store}" for store in scope.stores if store not in kit.cadence]
     with run.phase("choose"):
         pairs = _find_windows(run)
     points = plan.choose_points([window for _, window in pairs], seed)
@@ -99,10 +107,14 @@ def _in_parallel(function: Callable[[Item], Result], items: Sequence[Item]) -> l
 
 
 def _find_absent(kit: Kit) -> frozenset[StoreName]:
-    """Return the stores that the platform does not have, according to its baseline."""
+    """Return the stores that the platform does not have, according to its baseline.
+
+    A server that has backups counts as present, so that a URL which was unset by mistake cannot make a drill pass.
+    """
     with suppress(errors.TieringError):  # a later phase reports the same error
-        without = baseline.newest(kit.vault).site.get(baseline.WITHOUT, "")
-        return frozenset(store for store in StoreName if store == without)
+        without = baseline.newest(kit.vault).site.get(baseline.WITHOUT, "").split()
+        present = {backups.store for backups in kit.sources} - {StoreName.APPLICATION_DATA}
+        return frozenset(store for store in StoreName if store in without and store not in present)
     return frozenset()
 
 
@@ -116,6 +128,9 @@ def _find_windows(run: Run) -> list[tuple[StoreBackups, Window]]:
         try:
             newest = backups.newest().backup.began_at
             window = backups.window()
+            if backups.store in run.kit.unarchived:
+                run.ends[subject] = window.ends
+                window = Window(window.store, window.source, window.ends, window.ends, (window.ends,))
             # A drill compares its recovery points with each other, so they must be on one timeline.
             pairs.append((backups, replace(window, holes=window.holes + window.abandoned)))
             if window.gap:
@@ -165,7 +180,7 @@ def _restore_all(
 
     def restore(backups: StoreBackups) -> tuple[StoreBackups, Restored] | None:
         with run.phase("restore", f"{backups.store}/{backups.source}"):
-            manager = backups.restore_to_scratch(at)
+            manager = backups.restore_to_scratch(run.ends.get(backups.subject, at))
             restored = manager.__enter__()
             with run.lock:
                 servers.push(manager)

@@ -25,12 +25,14 @@ class Kit:
 
     Attributes:
         cadence: the backup interval of each store, according to the policy.
+        unarchived: the stores that could have PITR, but that the policy backs up without their WAL or oplog.
     """
 
     vault: Vault
     sources: Sequence[StoreBackups]
     objectives: Objectives
     cadence: Mapping[StoreName, timedelta]
+    unarchived: frozenset[StoreName] = frozenset()
 
 
 @dataclass(kw_only=True)
@@ -78,6 +80,7 @@ class Run(Findings):
         answered: for each component, when its last probe succeeded (seconds since the start), and the results.
         failed: the components with a failed probe.
         reached: the time up to which each store's data was restored.
+        ends: the end of each source's recovery window, if that is the only time that it is restored to.
     """
 
     kit: Kit
@@ -91,6 +94,7 @@ class Run(Findings):
     answered: dict[str, tuple[float, list[str]]] = field(default_factory=dict)
     failed: set[str] = field(default_factory=set)
     reached: dict[StoreName, datetime] = field(default_factory=dict)
+    ends: dict[str, datetime] = field(default_factory=dict)
 
 
 def code_of(error: errors.TieringError) -> str:

@@ -126,6 +126,15 @@ def plan_retention(
     return RetentionPlan(strategy.store, source, now, backups, ranges)
 
 
+def keep_all(
+    store: StoreName, source: str, entries: Sequence[CatalogueEntry], logs: Sequence[LogRange], now: datetime
+) -> RetentionPlan:
+    """Plan for a store that the strategy does not mention. It gets no new backups, so the old ones are its last."""
+    why = f"backup_strategy has no {store}, and so no retention for it"
+    kept = tuple(Verdict(entry, True, (why,)) for entry in entries)
+    return RetentionPlan(store, source, now, kept, tuple(LogVerdict(log, True, why) for log in logs), why)
+
+
 def _keep_for_unreadable(
     ranges: Sequence[LogVerdict], newest: Backup, entries: Sequence[CatalogueEntry]
 ) -> tuple[LogVerdict, ...]:
@@ -338,13 +347,13 @@ def _plan_ranges(strategy: StoreStrategy, kept: Sequence[Backup], bases: _Bases)
         floor = bases.floor(history)
         needed_logs = [needed for needed in own if needed[1] == history]
         for span in logs:
-            why = _why_kept(span, floor, needed_logs, bases.opens) if bases.has_window else ""
+            why = _why_kept(span, floor, needed_logs, bases.opens if bases.has_window else None)
             verdicts.append(LogVerdict(span.log, bool(why), why or "no target in the PITR window needs it"))
     return tuple(sorted(verdicts, key=lambda verdict: verdict.log.stored_at))
 
 
-def _why_kept(span: _Log, floor: str | None, own: Sequence[tuple[str, str, str, str]], opens: datetime) -> str:
-    if span.log.stored_at >= opens:
+def _why_kept(span: _Log, floor: str | None, own: Sequence[tuple[str, str, str, str]], opens: datetime | None) -> str:
+    if opens is not None and span.log.stored_at >= opens:
         return "inside the PITR window"
     if floor is not None and span.ends > floor:
         return "needed to reach the PITR window"

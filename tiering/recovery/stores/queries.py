@@ -43,6 +43,10 @@ class BadProbe(errors.PermanentError):
     """A probe's query is wrong, so it says nothing about the recovery."""
 
 
+class NoCollection(BadProbe):
+    """A probe names a collection that does not exist."""
+
+
 @dataclass(frozen=True, slots=True)
 class Answer:
     """The number of rows of a result, and its `summary` if it has one."""
@@ -96,7 +100,8 @@ def ask_mongo(database: Documents, text: str, rows_max: int, limit: timedelta, *
         command = {verb: collection, **command, **({"cursor": {}} if verb == "aggregate" else {})}
         if is_dry:
             if not database._database.list_collection_names(filter={"name": collection}):
-                raise bad_probe(database.name, f"collection {collection!r} does not exist")
+                hint = "Correct its name in the policy file, unless an application has yet to create it."
+                raise NoCollection("probe", database.name, f"collection {collection!r} does not exist", hint)
             database._database.command({"explain": command, "verbosity": "queryPlanner"})
             return Answer(0)
         with database._database.cursor_command(command, codec_options=database._database.codec_options) as cursor:

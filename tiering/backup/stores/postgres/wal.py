@@ -49,10 +49,11 @@ class ServerPosition:
 
 @dataclass(frozen=True, slots=True)
 class Slot:
-    """The state of a replication slot: its restart LSN, and whether the server has removed WAL that it needs."""
+    """The state of a replication slot: its restart LSN, whether WAL that it needs is gone, and whether it is in use."""
 
     restart: int
     is_lost: bool
+    is_active: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -168,12 +169,12 @@ class WalServer:
         with self.connected("inspect slot") as connection:
             row = fetch_one(
                 connection,
-                "SELECT restart_lsn::text, wal_status FROM pg_replication_slots WHERE slot_name = %s",
+                "SELECT restart_lsn::text, wal_status, active FROM pg_replication_slots WHERE slot_name = %s",
                 (name,),
             )
         if row is None:
             return None
-        return Slot(lsn_number(row[0]) if row[0] else 0, row[0] is None or row[1] == "lost")
+        return Slot(lsn_number(row[0]) if row[0] else 0, row[0] is None or row[1] == "lost", row[2])
 
     def create_slot(self, name: str) -> Slot:
         """Create a physical replication slot that reserves WAL immediately."""

@@ -1,0 +1,229 @@
+"""Backups, drills and recoveries of a user's own policy, on PostgreSQL and S3 alone, in one shared installation."""
+
+import re
+import shutil
+import signal
+import subprocess
+import sys
+from contextlib import contextmanager
+from datetime import UTC, datetime, timedelta
+
+import pytest
+
+from tests.runbooks.lost import new_directory
+from tests.runbooks.pages import Shell
+from tests.together.installation import Installation
+from tests.wait import wait_until
+from tiering.backup import api
+from tiering.backup.catalogue import open_catalogue
+from tiering.embedded import Stack
+from tiering.model.backup import StoreName
+from tiering.model.recovery import Incident
+from tiering.settings import load_recovery_settings
+
+pytestmark = pytest.mark.slow
+
+DATA = """\
+telemetry: {hot_to_warm: 7d, warm_to_cold: 6mo, retention: 5y}
+datasets:
+  readings: {class: telemetry, time_column: ts, key: [sensor, ts], unit: 1d}
+"""
+POSTGRESQL = "  postgresql: {full: daily 02:00 UTC, log: continuous, retention: {full: 30d, log: 7d}}\n"
+STRATEGY = f"backup_strategy:\n{POSTGRESQL}  lake: {{full: every 6h, retention: 30d}}\n"
+RECOVERY = """\
+disaster_recovery:
+  probe: 10min
+  components:
+    sensors_api: {store: postgresql, query: "SELECT * FROM live.readings ORDER BY ts DESC LIMIT 1"}
+  tiers:
+    1: {components: [postgresql_primary, sensors_api], rto: 15min, rpo: 1min}
+"""
+POLICY = DATA + STRATEGY + RECOVERY
+ROWS = 1 + 2 + 4
+FOREIGN = re.compile("mongo|redis|market_bars|positions|trading_api", re.IGNORECASE)
+SERVICES = """from pathlib import Path; from deployments.services import run_services
+run_services(["postgresql-log", "mongodb-log", "heartbeat"], Path("logs"))"""
+
+
+class Site(Installation):
+    """An installation that fails a test if a command mentions a store or a table that its policy does not name."""
+
+    def tiering(self, *words):
+        ran = super().tiering(*words)
+        assert not FOREIGN.search(ran.out + ran.err), ran.out + ran.err
+        return ran
+
+    def write_policy(self, text):
+        new = self.directory / "deployments" / "new.yaml"
+        new.write_text(text)
+        new.replace(new.with_name("policies.yaml"))
+
+    @contextmanager
+    def policy(self, text):
+        self.write_policy(text)
+        try:
+            yield
+        finally:
+            self.write_policy(POLICY)
+
+    def log(self, service):
+        file = self.directory / "logs" / f"{service}.log"
+        return file.read_text() if file.exists() else ""
+
+    def slots(self):
+        return self.sql("SELECT slot_name, active FROM pg_replication_slots")
+
+    def wait_archived(self, seconds=0):
+        due = datetime.now(UTC) + timedelta(seconds=seconds)
+        wait_until(lambda: self.sql("SELECT max(at) > %s FROM tiering.heartbeat", (due,))[0][0], "a heartbeat")
+        catalogue = open_catalogue(load_recovery_settings(self.directory / ".env"))
+        wait_until(lambda: api.backups_of(catalogue, StoreName.POSTGRESQL, "main").window().ends > due, "the WAL")
+
+    def remarks(self, topic):
+        found = self.tiering("doctor", "--json").json["remarks"]
+        return [(one["verdict"], one["text"]) for one in found if one["topic"] == topic]
+
+
+@pytest.fixture(scope="module")
+def site():
+    with new_directory() as parent:
+        site = Site(parent / "site")
+        for name in ("deployments", "logs"):
+            (site.directory / name).mkdir(parents=True)
+        (site.directory / ".env").write_text(f"TIERING_BACKUP_DIR={parent / 'backups'}\n")
+        site.write_policy(POLICY)
+        with Stack(site.directory / ".stack", services={"postgres", "s3"}) as stack:
+            stack.write_env(site.directory / ".env")
+            _fill(site)
+            variables = Shell(site.directory, prepared=False).variables
+            with subprocess.Popen([sys.executable, "-c", SERVICES], cwd=site.directory, env=variables) as services:
+                site.services = services
+                try:
+                    wait_until(lambda: "took full backup" in site.log("postgresql-log"), "the archiver's backup")
+                    site.ok("backup", "lake")
+                    site.wait_archived(2)
+                    yield site
+                finally:
+                    services.terminate()
+
+
+def _fill(site):
+    site.ok("backups", "init")
+    site.sql("""CREATE SCHEMA hot; CREATE TABLE hot.readings (sensor text, ts timestamptz, value float8,
+                PRIMARY KEY (sensor, ts)) PARTITION BY RANGE (ts)""")
+    site.ok("install")
+    now = datetime.now(UTC)
+    for count, days in ((1, 0), (2, 30), (4, 400)):
+        insert = "INSERT INTO hot.readings SELECT 's' || n, %s, n FROM generate_series(1, %s) n"
+        site.sql(insert, (now - timedelta(days=days), count))
+    site.move("readings", "hot-to-warm", "warm-to-cold", at=now)
+
+
+def with_probes(components, tier):
+    definitions = "".join(f"    {line}\n" for line in components)
+    text = POLICY.replace("  components:\n", f"  components:\n{definitions}")
+    return text.replace("sensors_api], rto: 15min, rpo: 1min", f"{tier}], rto: 1h, rpo: 6h")
+
+
+@pytest.mark.parametrize("incident", list(Incident))
+def test_tier_1_passes(site, incident):
+    report = site.ok("drill", "--tier", "1", "--incident", incident, "--seed", "1", "--json").json
+    assert [one["component"] for one in report["measured"]] == ["postgresql_primary", "sensors_api"]
+    assert report["measured"][1]["text"].startswith("its query: 1 row ")
+    assert not [note for note in report["notes"] if "has no" in note]
+
+
+def test_the_commands_and_services_agree_with_the_policy(site):
+    listed = site.ok("backups", "--json").json
+    assert (
+        {one["store"] for one in listed["due"]} == {one["store"] for one in listed["backups"]} == {"postgresql", "lake"}
+    )
+    assert listed["gaps"] == []
+    with site.entered():
+        assert api.check_configured_archives(datetime.now(UTC), timedelta(minutes=1)) == []
+    site.ok("backups", "retention", "--apply")
+    assert site.remarks("probes") == [("ok", "queries accepted: 1 of 1")]
+    assert "no such recovery tier" in site.tiering("drill", "--tier", "2").err
+    assert "writing heartbeats to postgresql/main" in site.log("heartbeat")
+    assert not FOREIGN.search(site.log("heartbeat") + site.log("postgresql-log"))
+    assert site.log("mongodb-log") == ""
+
+
+def test_a_wrong_probe_is_found_by_doctor_and_is_not_called_a_failed_recovery(site):
+    wrong = {
+        "syntax": "{store: postgresql, query: SELEC 1}",
+        "table": "{store: postgresql, query: SELECT * FROM live.reading}",
+        "writes": "{store: postgresql, query: DELETE FROM hot.readings RETURNING 1}",
+        "two": "{store: postgresql, query: COMMIT; DELETE FROM hot.readings}",
+        "column": "{store: lake, query: SELECT valve FROM readings}",
+    }
+    right = f"""right: [{{store: lake, query: SELECT * FROM readings;, min_rows: {ROWS}}},
+        {{store: postgresql, query: "SELECT '100%' AS summary -- a comment"}}]"""
+    definitions = [right, *(f"{name}: {probe}" for name, probe in wrong.items())]
+    with site.policy(with_probes(definitions, ", ".join(["right", "archival_data", "batch_jobs", *wrong]))):
+        found = site.remarks("probes")
+        report = site.tiering("drill", "--incident", "performance_degradation", "--json").json
+    assert [(verdict, text.partition(":")[0]) for verdict, text in found] == [("problem", name) for name in wrong]
+    assert [(one["code"], one["subject"]) for one in report["defects"]] == [
+        ("bad_probe", f"{name}: its query") for name in wrong
+    ]
+    assert report["failed_by"] == ["bad_probe"]
+    assert re.sub(r" \(.*?\)", "", report["measured"][1]["text"]) == f"query 1: {ROWS} rows; query 2: 100%"
+    assert site.count("readings") == ROWS
+
+
+def test_too_few_rows_and_an_endless_query_fail_the_drill(site):
+    definitions = [
+        f"few: {{store: lake, query: SELECT * FROM readings, min_rows: {ROWS + 1}}}",
+        "sleeps: {store: postgresql, query: SELECT pg_sleep(3600), timeout: 1s}",
+        "counts: {store: lake, query: SELECT sum(hash(range)) FROM range(1000000000000), timeout: 1s}",
+    ]
+    with site.policy(with_probes(definitions, "few, sleeps, counts")):
+        report = site.tiering("drill", "--incident", "performance_degradation", "--json").json
+    assert [one["code"] for one in report["defects"]] == ["failed_verification", "slow_probe", "slow_probe"]
+    assert [one["is_recovered"] for one in report["measured"]] == [True, False, False, False]
+
+
+def test_a_lost_machine_is_recovered_and_rebuilt(site):
+    site.wait_archived()
+    with new_directory() as parent:
+        site.ok("recover", "--to", "latest", "--into", f"postgresql={parent / 'recovered'}")
+        assert (parent / "recovered" / "PG_VERSION").exists()
+        site.services.send_signal(signal.SIGSTOP)
+        try:
+            shutil.copytree(site.setting("backup_dir"), parent / "backups")
+        finally:
+            site.services.send_signal(signal.SIGCONT)
+        new = Site(parent / "new")
+        new.directory.mkdir()
+        kit = {"TIERING_BACKUP_DIR": str(parent / "backups"), "TIERING_BACKUP_KEY": site.setting("backup_key")}
+        ran = Shell(new.directory, prepared=False, variables=kit).run("tiering rebuild --no-start")
+        assert not FOREIGN.search(ran.out + ran.err), ran.out + ran.err
+        assert new.count("readings") == ROWS
+        assert not [name for name in ("mongo", "redis") if (new.directory / ".stack" / name).exists()]
+
+
+def test_a_store_that_leaves_the_strategy_keeps_its_backups_and_frees_its_slot(site):
+    before = {one["backup_id"] for one in site.ok("backups", "--json").json["backups"]}
+    with site.policy(DATA):
+        wait_until(lambda: "dropped the replication slot" in site.log("postgresql-log"), "the archiver to stop")
+        assert site.slots() == []
+        site.ok("backup", "postgresql", "--no-prove")
+        retention = site.ok("backups", "retention", "--apply", "--json").json["retention"]
+        assert all("backup_strategy has no" in one["refused"] for one in retention)
+        assert before < {backup["backup_id"] for one in retention for backup in one["backups"] if backup["is_kept"]}
+        assert [site.ok("backups", "--json").json[key] for key in ("due", "gaps")] == [[], []]
+        with site.entered():
+            assert api.check_configured_archives(datetime.now(UTC), timedelta(0)) == []
+        assert "disaster_recovery: missing" in " ".join(site.tiering("drill").err.split())
+        site.sql("SELECT pg_create_physical_replication_slot('tiering', true)")
+        assert [verdict for verdict, _ in site.remarks("slot")] == ["limit"]
+
+        without_log = "  postgresql: {full: daily 02:00 UTC, retention: 30d}\n"
+        site.write_policy(POLICY.replace(POSTGRESQL, without_log).replace("rpo: 1min", "rpo: 1d"))
+        site.ok("backup", "postgresql")
+        assert site.ok("backups", "retention", "--store", "postgresql", "--apply", "--json").json["retention"][0][
+            "logs_removed"
+        ]
+        site.ok("drill")
+    wait_until(lambda: site.slots() == [("tiering", True)], "the archiver to start again")

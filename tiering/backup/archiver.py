@@ -1,0 +1,83 @@
+"""The background service that archives a store's WAL or oplog for as long as the policy file asks for it."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+
+from typing_extensions import override
+
+from tiering import errors
+from tiering.backup.catalogue import open_catalogue
+from tiering.backup.sources import sources_of
+from tiering.model.backup import StoreName
+from tiering.policy.backups import parse_strategy
+from tiering.policy.parser import parse_policies
+from tiering.service import Reporter, Service
+from tiering.settings import load_settings, read_policies
+
+POLICY_SECONDS = 5.0
+
+
+class Archiver(Service):
+    """Runs the service that `make` returns while the store has a server and `log: continuous`, and idles otherwise.
+
+    The policy file is read again every `POLICY_SECONDS`. An unreadable or invalid one never stops the archiving.
+    """
+
+    def __init__(self, report: Reporter, store: StoreName, make: Callable[[], Service]) -> None:
+        self._report, self._store, self._make = report, store, make
+        self._settings = load_settings()
+        self._running: Service | None = None
+
+    @override
+    def run(self, stop: threading.Event) -> None:
+        if not sources_of(self._settings, self._store):
+            stop.wait()
+        while not stop.is_set():
+            if self._is_wanted(True):
+                self._archive(stop)
+                continue
+            self._report(f"not archiving: backup_strategy.{self._store} has no `log: continuous` in the policy file")
+            if self._store is StoreName.POSTGRESQL:
+                self._release_slots()
+            while not stop.wait(POLICY_SECONDS) and not self._is_wanted(False):
+                pass
+
+    @override
+    def status(self) -> str:
+        return self._running.status() if self._running else "idle"
+
+    @override
+    def result(self) -> dict[str, object]:
+        return self._running.result() if self._running else {}
+
+    def _is_wanted(self, so_far: bool) -> bool:
+        with suppress(errors.PolicyError):
+            text, file = read_policies(self._settings.policies), str(self._settings.policies)
+            if (self._store in parse_strategy(text, file).archived) != so_far:
+                parse_policies(text, file)  # a mistyped section, or a file that is half saved, changes nothing
+                return not so_far
+        return so_far
+
+    def _archive(self, stop: threading.Event) -> None:
+        self._running, ending = self._make(), threading.Event()
+        with ThreadPoolExecutor(1, "archive") as pool:
+            archiving = pool.submit(self._running.run, ending)
+            try:
+                while not stop.wait(POLICY_SECONDS) and not archiving.done() and self._is_wanted(True):
+                    pass
+            finally:
+                ending.set()
+        self._running = None
+        archiving.result()
+
+    def _release_slots(self) -> None:
+        from tiering.backup.postgres.wal.slot import release_slot
+
+        if self._settings.backup_key is not None:  # without a key, nothing was ever archived
+            for source, url in sources_of(self._settings, self._store).items():
+                for text in release_slot(open_catalogue(self._settings), url, source):
+                    self._report(f"{source}: {text}")

@@ -1,0 +1,43 @@
+"""Release the WAL archiver's replication slot when archiving ends. An unused slot retains WAL until a disk is full."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterator
+from contextlib import closing
+
+from pydantic import SecretStr
+
+from tiering.backup.catalogue import Catalogue
+from tiering.backup.postgres.wal.archive import STORE
+from tiering.backup.postgres.wal.stream import APPLICATION_NAME, SLOT
+from tiering.backup.stores.postgres.wal import WalServer, WalStream
+
+DROP = f"SELECT pg_drop_replication_slot('{SLOT}')"
+RELEASE_SECONDS = 3.0
+"""How long the server may take to notice that our own receiver has disconnected."""
+
+
+def release_slot(catalogue: Catalogue, url: SecretStr, source: str) -> Iterator[str]:
+    """Drop the slot unless it is in use or may be another installation's, and yield what an operator should know.
+
+    Raises:
+        StoreUnavailable: the server or the backup location is unreachable.
+    """
+    server, deadline = WalServer(url), time.monotonic() + RELEASE_SECONDS
+    while (slot := server.slot(SLOT)) and slot.is_active and time.monotonic() < deadline:
+        time.sleep(0.1)
+    if slot is None:
+        return
+    if slot.is_active:
+        yield f"the replication slot {SLOT} is in use by another archiver, and stays. When that one has ended: {DROP}"
+        return
+    with closing(WalStream(url, f"{APPLICATION_NAME} check")) as stream:
+        system_id = stream.identify().system_id
+    if not catalogue.covered(STORE, source, system_id):
+        yield f"the replication slot {SLOT} stays, because this backup location has no WAL from it. If unused: {DROP}"
+        return
+    server.drop_slot(SLOT)
+    yield f"dropped the replication slot {SLOT}, which would retain WAL until the disk is full. The backups are kept."
+    if server.waits_for(APPLICATION_NAME):
+        yield f"ALARM: commits may wait for the archiver: remove {APPLICATION_NAME} from synchronous_standby_names"

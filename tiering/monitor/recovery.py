@@ -1,0 +1,63 @@
+"""The checks of `tiering doctor` for drills and WAL archiving. They read no rows of PostgreSQL, MongoDB or the lake."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import suppress
+from dataclasses import replace
+from datetime import timedelta
+
+from tiering import errors
+from tiering.backup.api import strategy_of
+from tiering.backup.postgres.wal.slot import DROP
+from tiering.backup.postgres.wal.stream import SLOT
+from tiering.backup.sources import sources_of
+from tiering.backup.stores.postgres.wal import WalServer
+from tiering.model.backup import StoreName
+from tiering.monitor.plan.doctor import Remark, Verdict
+from tiering.policy import recovery
+from tiering.recovery.probes import NOWHERE, ask
+from tiering.recovery.stores.queries import BadProbe, NoCollection
+from tiering.settings import Settings, read_policies
+from tiering.stores.opening import Stores
+
+TIMEOUT = timedelta(seconds=10)
+
+
+def check_probes(settings: Settings, stores: Stores, *, is_installed: bool) -> Iterator[Remark]:
+    """Have the primary's servers check the query of each probe, so that a wrong one does not fail the next drill.
+
+    Before `tiering install`, a missing table is expected, so a rejected query is only a limit.
+    """
+    objectives = recovery.find_objectives(read_policies(settings.policies), str(settings.policies))
+    for tier in objectives.tiers if objectives else ():
+        probes = [one for one in tier.probes if one.query and all(sources_of(settings, store) for store in one.stores)]
+        name, verdict = f"recovery tier {tier.tier}", Verdict.PROBLEM if is_installed else Verdict.LIMIT
+        found: list[Remark] = []
+        accepted = 0
+        for probe in probes:
+            assert probe.query is not None
+            try:
+                ask(stores, settings.redis_url or NOWHERE, replace(probe.query, timeout=None), TIMEOUT, is_dry=True)
+                accepted += 1
+            except BadProbe as exc:
+                # An application may create its collection later, and until then the drill reads it as empty.
+                is_harmless = isinstance(exc, NoCollection) and not probe.query.rows_min
+                text = f"{probe.component}: {probe.name}: {exc.cause}"
+                found.append(Remark(name, "probes", Verdict.LIMIT if is_harmless else verdict, text, exc.hint))
+            except errors.TieringError:  # the checks of the servers report it
+                continue
+        if accepted and not found:
+            found.append(Remark(name, "probes", Verdict.OK, f"queries accepted: {accepted} of {len(probes)}"))
+        yield from found
+
+
+def check_slots(settings: Settings) -> Iterator[Remark]:
+    """Report the archiver's replication slot if the policy archives no WAL and nothing reads from it."""
+    if StoreName.POSTGRESQL in strategy_of(settings).archived:
+        return
+    for source, url in sources_of(settings, StoreName.POSTGRESQL).items():
+        with suppress(errors.TieringError):  # the check of the server reports it
+            if (slot := WalServer(url).slot(SLOT)) and not slot.is_active:
+                text = f"the policy archives no WAL, but the unused replication slot {SLOT} retains it on the disk"
+                yield Remark(f"postgresql/{source}", "slot", Verdict.LIMIT, text, f"Drop it: {DROP}.")

@@ -1,0 +1,68 @@
+"""The lint checks that compare `backup_strategy` with the recovery tiers and with `wait_for_backup`."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from tiering.model import Form, Policies
+from tiering.model.backup import BackupStrategy, StoreName
+from tiering.model.recovery import Component, Objective, Objectives
+from tiering.policy import backups, recovery
+
+Mismatch = tuple[str, str, str, str]
+"""The key, code, text and remedy of a warning."""
+
+_COVERED_BY = {
+    StoreName.POSTGRESQL: Component.POSTGRESQL_PRIMARY,
+    StoreName.MONGODB: Component.MONGODB,
+    StoreName.REDIS: Component.REDIS,
+    StoreName.LAKE: Component.ARCHIVAL_DATA,
+    StoreName.APPLICATION_DATA: Component.ARCHIVAL_DATA,
+    StoreName.CONFIGURATION: Component.BATCH_JOBS,
+}
+_WITHOUT_RPO = (StoreName.REDIS, StoreName.CONFIGURATION)
+
+
+def find_mismatches(text: str, file: str, policies: Policies) -> Iterator[Mismatch]:
+    """Yield what a drill or a move would need of the backups and not get, and the backups that no drill restores."""
+    strategy = backups.parse_strategy(text, file)
+    yield from _endless_waits(policies, strategy)
+    if objectives := recovery.find_objectives(text, file):
+        for tier in objectives.tiers:
+            yield from _unmet_needs(tier, strategy)
+        yield from _never_drilled(objectives, strategy)
+
+
+def _endless_waits(policies: Policies, strategy: BackupStrategy) -> Iterator[Mismatch]:
+    for dataset in (one for one in policies.datasets if one.wait_for_backup and one.state == "moves"):
+        stores = [] if dataset.form is Form.FILES else [StoreName(dataset.hot)]
+        stores += [StoreName.LAKE] if dataset.form is Form.FILES or dataset.policy.warm_to_cold else []
+        for store in (one for one in stores if strategy.of(one) is None):
+            text = f"its units wait for a backup of {store}, and none is scheduled: they do not move or expire"
+            remedy = (
+                f"Add {store} to backup_strategy, remove wait_for_backup, or run `tiering backup {store}` yourself."
+            )
+            yield f"datasets.{dataset.name}.wait_for_backup", "waits_for_no_backup", text, remedy
+
+
+def _unmet_needs(tier: Objective, strategy: BackupStrategy) -> Iterator[Mismatch]:
+    key = f"{recovery.SECTION}.tiers.{tier.tier}"
+    for store in (one for one in StoreName if one in tier.stores):
+        users = ", ".join(dict.fromkeys(probe.component for probe in tier.probes if store in probe.stores))
+        if (rules := strategy.of(store)) is None:
+            text = f"{store} is not backed up, so drills cannot recover {users}"
+            yield key, "not_backed_up", text, f"Add {store} to backup_strategy, or take them out of the tier."
+        elif store not in (*strategy.archived, *_WITHOUT_RPO) and backups.longest_unprotected(rules) > tier.rpo:
+            text = f"backups of {store} are further apart than the RPO, so drills of {users} can miss it"
+            better = "Write `log: continuous`" if store in backups.LOGGED else "Back it up more often"
+            yield f"{key}.rpo", "rpo_too_short", text, f"{better}, or choose a longer RPO."
+
+
+def _never_drilled(objectives: Objectives, strategy: BackupStrategy) -> Iterator[Mismatch]:
+    drilled = {store for tier in objectives.tiers for store in tier.stores}
+    for store in (rules.store for rules in strategy.stores if rules.store not in drilled):
+        text, remedy = "no recovery tier needs it, so no drill restores it", f"Add {_COVERED_BY[store]} to a tier."
+        yield f"{backups.SECTION}.{store}", "never_drilled", text, remedy
+    for name in objectives.unused:
+        key = f"{recovery.SECTION}.components.{name}"
+        yield key, "unused_component", "it is in no recovery tier", "Add it to a tier, or remove it."
