@@ -3,22 +3,33 @@
 from __future__ import annotations
 
 import logging
+import re
 import tempfile
 import threading
 from collections.abc import Iterator
+from contextlib import closing
 from dataclasses import replace
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
+from itertools import product
 from pathlib import Path
 
 import pytest
+from pymongo import MongoClient
 
 from tests.faults.recovery.drill_defects import DEFECTS, Defect
 from tests.faults.recovery.drills import check_planted, run_planted
-from tests.recovery.drill_world import KEY, DrillWorld, open_drill_world
+from tests.recovery.drill_world import KEY, POLICIES, DrillWorld, open_drill_world
 from tests.wait import wait_until
 from tiering.backup.interface import Restored
 from tiering.embedded import Stack
-from tiering.model.recovery import Incident, Pick
+from tiering.model.backup import StoreName
+from tiering.model.recovery import Incident, Pick, ProbeQuery
+from tiering.monitor.recovery import check_probes
+from tiering.policy.recovery import parse_objectives
+from tiering.query.api import query
+from tiering.recovery.probes import RestoredPlatform, ask, run_probe
+from tiering.recovery.stores.queries import BadProbe
+from tiering.stores.redis.errors import connect_redis
 from tiering.recovery.drill import run_drill
 from tiering.recovery.plan.report import codes_of, document_of, markdown_of
 from tiering.stores.postgres.connection import Postgres, execute, fetch
@@ -117,3 +128,59 @@ def test_drill_without_backups_reports_them_missing(world: DrillWorld) -> None:
     assert not report.passed
     assert {"configuration", "lake", "application_data", "postgresql", "mongodb"} <= missing
     assert "not_recovered" in codes_of(report)
+
+
+@pytest.mark.slow
+def test_the_shipped_probes_answer_as_the_data_says(world: DrillWorld) -> None:
+    copies = {StoreName.REDIS: Restored(StoreName.REDIS, "main", datetime.now(UTC), world.settings.redis_url, None, "")}
+    platform = RestoredPlatform(world.stores, copies, timedelta(minutes=10))
+    probes = [one for tier in world.kit().objectives.tiers for one in tier.probes if one.query]
+    answers = {probe.name: run_probe(platform, probe) for probe in probes}
+    with world.stores.hot.transaction("count", "positions", read_only=True) as connection:
+        assert answers["the open positions"] == f"{len(fetch(connection, 'TABLE hot.positions'))} positions"
+    bars = query(world.stores, "SELECT ts FROM market_bars")["ts"].to_pylist()
+    months = {(at.year, at.month) for at in bars}
+    assert answers["bars by month over all tiers"] == f"{len(bars)} bars in {len(months)} months"
+    assert re.fullmatch(r"[1-9]\d* bars of \w+, last close [\d.]+", answers["the last 7 days of one symbol"])
+    with MongoClient(world.settings.hot_mongo_url.get_secret_value()) as client:
+        database = client.get_default_database()
+        assert answers["sentiment by symbol"] == f"{len(database.social_sentiment.distinct('symbol'))} rows"
+        newest = sum(min(20, database[name].count_documents({})) for name in ("analysis_sessions", "research_reports"))
+        assert answers["the newest sessions and reports"] == f"{newest} rows"
+    remarks = list(check_probes(world.settings.model_copy(update={"policies": POLICIES}), world.stores, is_installed=True))
+    assert [remark.verdict for remark in remarks] == ["ok"] * 3, remarks
+
+
+@pytest.mark.slow
+def test_probes_of_mongodb_and_redis_count_rows_and_reject_wrong_queries(world: DrillWorld) -> None:
+    def rows(store, text, is_dry=False):
+        read = ProbeQuery(StoreName(store), text)
+        return ask(world.stores, world.settings.redis_url, read, timedelta(minutes=10), is_dry=is_dry).rows
+
+    with closing(connect_redis(world.settings.redis_url)) as client:
+        client.hset("a hash", mapping={"one": b"\xff", "two": 2})
+    assert [rows("redis", text) for text in ("hgetall 'a hash'", "HLEN 'a hash'", "GET none", "EXISTS none")] == [2, 2, 0, 0]
+    since = '{"publish_time": {"$gt": {"$date": "1999-01-01T00:00:00Z"}}}'
+    assert rows("mongodb", f'{{"limit": 2, "find": "news", "filter": {since}}}') == 2
+    wrong = [
+        ("redis", "GET 'a hash'"),
+        ("redis", "LRANGE list"),
+        ("mongodb", '{"find": "news", "filter": {"a": {"$nope": 1}}}'),
+        ("mongodb", '{"find": "news", "filter": {"a": {"$oid": "x"}}}'),
+        ("mongodb", '{"aggregate": "news", "pipeline": [{"$nope": 1}]}'),
+    ]
+    for (store, text), is_dry in product(wrong, (False, True)):
+        with pytest.raises(BadProbe):
+            rows(store, text, is_dry)
+    with pytest.raises(BadProbe, match="does not exist"):
+        rows("mongodb", '{"find": "newz"}', is_dry=True)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("tier", [2, 3])
+def test_a_released_policy_is_drilled_with_the_shipped_probes(world: DrillWorld, tier: int) -> None:
+    released = parse_objectives((POLICIES.parents[1] / "tests/upgrade/policies.yaml").read_text(), "released")
+    kit = replace(world.kit(), objectives=released)
+    report = run_drill(kit, tier, Incident.COMPLETE_OUTAGE, seed=2, is_quick=True)
+    assert report.passed, markdown_of(report)
+    assert tuple(one.component for one in report.measured) == released.of(tier).components

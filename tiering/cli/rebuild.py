@@ -65,7 +65,7 @@ def rebuild(
     out.emit(document, as_json, _table("restored", plan), *reconciled_tables(done.reconciled))
     out.note(f"Reconciled: {done.reconciled.summary}.")
     out.note(f"Took {plural(len(done.backups), 'new backup')}. The URLs and passwords are in .env.")
-    out.note(addresses(directory) if start else "The WAL and the oplog are not archived until you run `tiering up`.")
+    out.note(addresses(directory) if start else "Nothing is archived or scheduled until you run `tiering up`.")
     out.exit_on_problems([f"{problem} Then run `tiering rebuild` again." for problem in done.problems])
     if done.reconciled.lost_rows:
         raise typer.Exit(out.DIFFERENCES)

@@ -164,12 +164,11 @@ def longest_unprotected(strategy: StoreStrategy) -> timedelta:
     return longest_pause(BackupSchedule(BackupKind.FULL, tuple(times)))
 
 
-def describe_unscheduled(strategy: BackupStrategy, store: StoreName, kind: BackupKind, on_change: bool) -> str:
-    """Say that the policy file does not schedule this backup; return "" if it does."""
+def describe_unscheduled(strategy: BackupStrategy, store: StoreName, kind: BackupKind) -> str:
+    """Say that the strategy has no such backup; return "" if it has."""
     rules = strategy.of(store)
-    if rules and any(one.kind == kind and (one.on_change or not on_change) for one in rules.schedules):
-        return ""
-    return f"the policy file schedules no {kind} backup of {store}" + (f" {ON_CHANGE}" if on_change else "")
+    is_scheduled = rules is not None and any(one.kind == kind for one in rules.schedules)
+    return "" if is_scheduled else f"the policy file has no {kind} backup of {store}"
 
 
 def due_next(

@@ -230,6 +230,13 @@ def test_random_histories_against_the_oracle() -> None:
     assert seen["refused"] < SAMPLE / 2
 
 
+def test_without_a_pitr_window_a_backup_keeps_the_wal_that_makes_it_consistent() -> None:
+    history = History(StoreStrategy(PG, (), {FULL: timedelta(days=6)}), at_hour(10))
+    history.logs += [log_range(PG, "1", 1, 10_000 + hour, 10_001 + hour, hour) for hour in range(10)]
+    add_backup(history, random.Random(0), FULL, Moment(4, "1", 1, 10_005), 10_004, (0, 0, 1, 0))
+    assert kept_of(plan_of(history)) == (history.entries, [history.logs[4]])
+
+
 def test_new_timeline_keeps_the_wal_that_leads_to_it() -> None:
     """The server was recovered this hour, so the timeline has no archived WAL yet. Found among 20,000 histories."""
     history = make_history(5968)
