@@ -42,6 +42,8 @@ def backup(
         if_changed: for files and the configuration, skip the backup if it would equal the newest one.
         at: the run's reference time, with time zone; by default its scheduled time.
     """
+    if reason := tasks.why_outdated(store, kind):
+        return Completed(message=reason)
     now = run_now(at)
     sources = [source] if source else tasks.list_sources(store)
 

@@ -30,7 +30,7 @@ def dr_drill(
     """Restore a recovery tier from backups alone onto scratch servers, measure RTO and RPO, sign the report, notify.
 
     Args:
-        tier: 1, 2 or 3.
+        tier: a recovery tier of the policy file.
         incident: the incident to simulate.
         seed: seeds the random recovery point and the choice of what fails; default: derived from the date.
         at: the time of the simulated incident, with time zone; default: when the run was scheduled. The RTO counts
@@ -39,6 +39,8 @@ def dr_drill(
             corruption started at a random second.
         quick: restore only the latest recovery point, not also a random one and the oldest.
     """
+    if reason := tasks.why_outdated(tier):
+        return Completed(message=reason)
     now = run_now(at)
     seed = now.toordinal() if seed is None else seed
     return conclude(result_of(tasks.run_drill(tier, incident, seed, now, check, quick, return_state=True)))

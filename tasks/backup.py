@@ -12,7 +12,7 @@ from prefect.events import emit_event
 
 from tasks.artifacts import artifact_key, publish_table
 from tasks.options import BOUNDED, EFFECT, ONCE, PLAN
-from tasks.outcomes import failed_if, skipped
+from tasks.outcomes import failed_if, is_scheduled, skipped
 from tasks.watchdog import watched
 from tiering.errors import LeaseHeld, TieringError, Unsupported
 from tiering.model.backup import BackupKind, CatalogueEntry, StoreName
@@ -25,6 +25,13 @@ if TYPE_CHECKING:
 
 FAILED_EVENT, GAP_EVENT = "tiering.backup.failed", "tiering.log.gap"
 NO_BACKUP = "no backup was taken"
+
+
+def why_outdated(store: StoreName, kind: BackupKind) -> str:
+    """Return why a scheduled run takes no backup; "" if the policy has this backup, or a person started the run."""
+    from tiering.backup import api
+
+    return api.describe_unscheduled(store, kind) if is_scheduled() else ""
 
 
 @task(name="sources of backups", **PLAN)
@@ -119,7 +126,7 @@ def check_archive_gaps(now: datetime, late: timedelta) -> list[LogGap]:
     """Check the WAL and oplog archives for gaps and lag. The task fails if there are any."""
     from tiering.backup import api
 
-    gaps = api.check_archives(*api.opened(), now, late)
+    gaps = api.check_configured_archives(now, late)
     return failed_if("; ".join(f"{gap.store}/{gap.source}: {gap.text}" for gap in gaps), gaps)
 
 

@@ -14,7 +14,7 @@ from pydantic import create_model
 
 from tasks.artifacts import artifact_key, publish_page
 from tasks.options import BOUNDED, ONCE
-from tasks.outcomes import failed_if
+from tasks.outcomes import failed_if, is_scheduled
 from tasks.watchdog import watched
 from tiering.errors import NoProgress
 from tiering.model.recovery import Approval, DrillReport, Incident
@@ -23,6 +23,13 @@ from tiering.model.text import markdown
 if TYPE_CHECKING:
     from tiering.model.regions import SwitchPlan
     from tiering.recovery.recover import Outcome, Recovered, RecoveryPlan
+
+
+def why_outdated(tier: int) -> str:
+    """Return why a scheduled run has nothing to drill; "" if the policy has this tier, or a person started the run."""
+    from tiering.recovery import api
+
+    return api.describe_missing_tier(tier) if is_scheduled() else ""
 
 
 def notify_if_stopped(task: Task[..., Any], task_run: TaskRun, state: State[Any]) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from typing import Any, TypeVar, cast
 
-from prefect import State
+from prefect import State, runtime
 from prefect.futures import PrefectFuture
 from prefect.states import Completed, Failed
 
@@ -20,6 +20,11 @@ def failed_if(problem: str, result: T) -> T:
 def skipped(reason: str) -> Any:
     """End a task as Skipped, a completed state, with None as its result. The task must return this."""
     return Completed(name="Skipped", message=reason)
+
+
+def is_scheduled() -> bool:
+    """Return whether Prefect's scheduler created this flow run, possibly from a schedule that is outdated by now."""
+    return "auto-scheduled" in runtime.flow_run.tags
 
 
 def states_of(futures: Iterable[PrefectFuture[T]]) -> Iterator[State[T]]:

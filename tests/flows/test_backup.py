@@ -9,11 +9,12 @@ from pathlib import Path
 from urllib.parse import urlsplit
 
 import pytest
-from prefect import get_client
+from prefect import get_client, tags
 from pydantic import SecretStr
 
 import tiering.sql
 from flows.backup import backup, backup_retention, log_gaps
+from flows.drill import dr_drill
 from tests.flows.world import artifact, environment, failed_tasks, task_runs
 from tests.stores.faulty_proxy import FaultyProxy
 from tiering.backup.catalogue import Catalogue, mirror
@@ -139,3 +140,23 @@ def test_backups_that_vanished_from_the_bucket_are_reported(catalogue: Catalogue
     state = log_gaps(return_state=True)
     assert state.is_failed()
     assert "mongodb/main: the bucket has no backup of it any more" in (state.message or "")
+
+
+def test_a_run_of_an_old_schedule_does_nothing_but_a_manual_one_backs_up(
+    catalogue: Catalogue, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with tags("auto-scheduled"):  # as Prefect's scheduler does
+        backup(FILES, FULL, proof=False)
+        (policy := tmp_path / "own.yaml").write_text("telemetry: {hot_to_warm: 7d, retention: 5y}\n")
+        monkeypatch.setenv("TIERING_POLICIES", str(policy))
+        states = [backup(FILES, FULL, return_state=True), dr_drill(return_state=True)]
+    assert [(state.is_completed(), state.message) for state in states] == [
+        (True, "the policy file has no full backup of application_data, so none was taken"),
+        (True, "the policy file has no recovery tier 1, so nothing was drilled"),
+    ]
+    assert len(catalogue.entries()) == 1
+    backup(FILES, FULL, proof=False)
+    backup_retention(at=datetime.now(UTC) + timedelta(hours=1))
+    assert len(catalogue.entries()) == 2
+    monkeypatch.delenv("TIERING_BACKUP_KEY")
+    assert log_gaps(return_state=True).is_completed()

@@ -35,7 +35,7 @@ def strategy(*stores):
 
 def test_a_released_policy_has_the_objectives_and_probes_of_the_shipped_one():
     released, shipped = (PROJECT / name for name in ("tests/upgrade/policies.yaml", "deployments/policies.yaml"))
-    assert "query" not in released.read_text().partition("disaster_recovery:")[2].partition("backup_strategy:")[0]
+    assert "query:" not in released.read_text()
     assert parse_objectives(released.read_text(), "old") == parse_objectives(shipped.read_text(), "new")
 
 

@@ -27,12 +27,12 @@ from tiering.model.recovery import Incident, Pick, ProbeQuery
 from tiering.monitor.recovery import check_probes
 from tiering.policy.recovery import parse_objectives
 from tiering.query.api import query
-from tiering.recovery.probes import RestoredPlatform, ask, run_probe
-from tiering.recovery.stores.queries import BadProbe
-from tiering.stores.redis.errors import connect_redis
 from tiering.recovery.drill import run_drill
 from tiering.recovery.plan.report import codes_of, document_of, markdown_of
+from tiering.recovery.probes import RestoredPlatform, ask, run_probe
+from tiering.recovery.stores.queries import BadProbe
 from tiering.stores.postgres.connection import Postgres, execute, fetch
+from tiering.stores.redis.errors import connect_redis
 
 SAMPLE = ("missing WAL object", "flipped byte in the base", "wrong slot map")
 
@@ -147,7 +147,9 @@ def test_the_shipped_probes_answer_as_the_data_says(world: DrillWorld) -> None:
         assert answers["sentiment by symbol"] == f"{len(database.social_sentiment.distinct('symbol'))} rows"
         newest = sum(min(20, database[name].count_documents({})) for name in ("analysis_sessions", "research_reports"))
         assert answers["the newest sessions and reports"] == f"{newest} rows"
-    remarks = list(check_probes(world.settings.model_copy(update={"policies": POLICIES}), world.stores, is_installed=True))
+    remarks = list(
+        check_probes(world.settings.model_copy(update={"policies": POLICIES}), world.stores, is_installed=True)
+    )
     assert [remark.verdict for remark in remarks] == ["ok"] * 3, remarks
 
 
@@ -159,7 +161,12 @@ def test_probes_of_mongodb_and_redis_count_rows_and_reject_wrong_queries(world: 
 
     with closing(connect_redis(world.settings.redis_url)) as client:
         client.hset("a hash", mapping={"one": b"\xff", "two": 2})
-    assert [rows("redis", text) for text in ("hgetall 'a hash'", "HLEN 'a hash'", "GET none", "EXISTS none")] == [2, 2, 0, 0]
+    assert [rows("redis", text) for text in ("hgetall 'a hash'", "HLEN 'a hash'", "GET none", "EXISTS none")] == [
+        2,
+        2,
+        0,
+        0,
+    ]
     since = '{"publish_time": {"$gt": {"$date": "1999-01-01T00:00:00Z"}}}'
     assert rows("mongodb", f'{{"limit": 2, "find": "news", "filter": {since}}}') == 2
     wrong = [

@@ -17,6 +17,7 @@ from tiering.backup.catalogue import Catalogue, Progress, no_progress, open_cata
 from tiering.backup.interface import StoreBackups
 from tiering.backup.plan.timelines import Timelines
 from tiering.backup.sources import sources_of
+from tiering.context import load_policies
 from tiering.model.backup import Backup, BackupKind, BackupStrategy, CatalogueEntry, StoreName
 from tiering.policy.backups import KINDS, parse_strategy
 from tiering.settings import Settings, load_settings, read_policies
@@ -98,6 +99,24 @@ def opened() -> tuple[Settings, Catalogue]:
 def strategy_of(settings: Settings) -> BackupStrategy:
     """Read the backup strategy from the policy file; raise PolicyError if the file is unreadable or invalid."""
     return parse_strategy(read_policies(settings.policies), str(settings.policies))
+
+
+def backed_up_stores(settings: Settings) -> list[StoreName]:
+    """List the stores that the policy file backs up; all of them while that file is unreadable or invalid."""
+    with suppress(errors.PolicyError):
+        return [rules.store for rules in strategy_of(settings).stores]
+    return list(StoreName)
+
+
+def describe_unscheduled(store: StoreName, kind: BackupKind) -> str:
+    """Say that the policy file has no such backup. Return "" if it has, or is invalid: that must not stop backups."""
+    with suppress(errors.PolicyError):
+        settings = load_settings()
+        rules = strategy_of(settings).of(store)
+        if rules is None or all(schedule.kind != kind for schedule in rules.schedules):
+            load_policies(settings.policies)
+            return f"the policy file has no {kind} backup of {store}, so none was taken"
+    return ""
 
 
 def take(

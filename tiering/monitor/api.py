@@ -8,7 +8,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, closing, contextmanager, suppress
+from contextlib import ExitStack, closing, contextmanager
 from datetime import UTC, datetime
 from functools import partial
 from pathlib import Path
@@ -16,9 +16,8 @@ from types import MappingProxyType
 
 from typing_extensions import override
 
-from tiering import errors
 from tiering.access.plan.calendars import EXCHANGES, sessions_for
-from tiering.backup.api import strategy_of
+from tiering.backup.api import backed_up_stores
 from tiering.backup.sources import sources_of
 from tiering.backup.vault.opening import vault_of
 from tiering.context import load_policies
@@ -94,10 +93,7 @@ def open_targets(
 
 
 def _collect_data(settings: Settings, stores: Stores) -> Sample:
-    backed_up = list(StoreName)
-    with suppress(errors.PolicyError):  # while the file is being edited
-        backed_up = [rules.store for rules in strategy_of(settings).stores]
-    return collect_data(stores, datetime.now(UTC), backed_up)
+    return collect_data(stores, datetime.now(UTC), backed_up_stores(settings))
 
 
 def _collect_drill_age(settings: Settings) -> Sample:

@@ -12,6 +12,7 @@ from pathlib import Path
 from pydantic import SecretStr
 
 from tiering import errors
+from tiering.backup.api import backed_up_stores
 from tiering.backup.location import MOVE_THEM, shared_disk
 from tiering.backup.sources import sources_of
 from tiering.backup.stores.postgres.programs import find_programs, major_of
@@ -59,11 +60,12 @@ def examine(settings: Settings, policies: Policies, stack_dir: Path = Path(".sta
         (StoreName.MONGODB, lambda name, url: check_mongo(name, mongo_facts(url, name)), find_mongod),
         (StoreName.REDIS, lambda name, url: check_redis(name, redis_facts(url)), find_redis_server),
     )
+    backed_up = backed_up_stores(settings)
     for store, check, find_program in kinds:
         for source, url in sources_of(settings, store).items():
             name = f"{store}/{source}"
-            yield from _run_check(name, partial(check, name, url))
-            yield from _missing_program(name, find_program)
+            remarks = [*_run_check(name, partial(check, name, url)), *_missing_program(name, find_program)]
+            yield from (one for one in remarks if store in backed_up or one.topic not in ("backups", "programs"))
     with open_stores(settings, policies, migrates=False) as stores:
         uses = {"lake": settings.lake_bucket, "files": settings.files_bucket}
         for use, bucket in uses.items():

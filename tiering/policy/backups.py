@@ -164,13 +164,6 @@ def longest_unprotected(strategy: StoreStrategy) -> timedelta:
     return longest_pause(BackupSchedule(BackupKind.FULL, tuple(times)))
 
 
-def describe_unscheduled(strategy: BackupStrategy, store: StoreName, kind: BackupKind) -> str:
-    """Say that the strategy has no such backup; return "" if it has."""
-    rules = strategy.of(store)
-    is_scheduled = rules is not None and any(one.kind == kind for one in rules.schedules)
-    return "" if is_scheduled else f"the policy file has no {kind} backup of {store}"
-
-
 def due_next(
     strategy: StoreStrategy, begun: Iterable[tuple[BackupKind, datetime]], now: datetime, grace: timedelta
 ) -> tuple[Due, ...]:

@@ -21,11 +21,12 @@ from tiering.backup.catalogue import Catalogue
 from tiering.backup.interface import Restored, StoreBackups
 from tiering.backup.vault.encrypted import Vault
 from tiering.backup.vault.opening import vault_of
+from tiering.context import load_policies
 from tiering.lifecycle.compliance import read_backed_up
 from tiering.lifecycle.plan.compliance import ErasureRequest, HoldChange, holds_in_force
 from tiering.model.recovery import DrillReport, Incident
 from tiering.policy.backups import longest_pause, parse_strategy
-from tiering.policy.recovery import parse_objectives
+from tiering.policy.recovery import find_objectives, parse_objectives
 from tiering.recovery import baseline, evidence, recover
 from tiering.recovery.baseline import site_of as site_of
 from tiering.recovery.drill import run_drill
@@ -87,6 +88,17 @@ def drill(
     with ThreadPoolExecutor(1, "describe") as background:
         background.submit(_describe_if_reachable)
         return run_drill(kit, tier, incident, seed=seed, incident_at=incident_at, check=is_good, is_quick=is_quick)
+
+
+def describe_missing_tier(tier: int) -> str:
+    """Say that this machine's policy file has no such recovery tier; return "" if it has, or if there is no file."""
+    with suppress(errors.PolicyError, errors.SettingsError):
+        file = load_settings().policies
+        load_policies(file)
+        objectives = find_objectives(read_policies(file), str(file))
+        if objectives is None or tier > len(objectives.tiers):
+            return f"the policy file has no recovery tier {tier}, so nothing was drilled"
+    return ""
 
 
 def _has_other_policy(vault: Vault) -> bool:
