@@ -1,7 +1,7 @@
 """The flows that move units through the tiers: hot → warm → compressed → cold → archived → expired.
 
-All five run the same sequence for different transitions: prepare, plan, then seal → check → copy → verify → commit for
-the units that are due, several groups in parallel. Small units share one task run per step; a large unit has its own.
+All five run the same DAG for different transitions. For each dataset: prepare → plan → begin, and then for each group
+of due units seal → check → copy → verify → commit (`submit_move`). Small units share a group; a large unit has its own.
 
 A run ends as **Failed** if a unit or dataset failed; the message names them, and the others were still moved. It ends
 as **Quarantined**, a completed state, while a unit of its datasets is in quarantine and needs an operator. Otherwise
@@ -11,26 +11,50 @@ it ends as Completed. Units that another run has leased are reported and skipped
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections import deque
+from collections.abc import Callable, Sequence
 from contextlib import nullcontext
 from dataclasses import replace
 from datetime import UTC, datetime
 from typing import Any
 
-from prefect import State, flow, get_run_logger, runtime
-from prefect.futures import PrefectFuture, as_completed
+from prefect import State, allow_failure, flow, get_run_logger, runtime
+from prefect.futures import PrefectFuture, as_completed, wait
 from prefect.states import Completed, Failed
-from prefect.task_runners import TaskRunner
 from pydantic import AwareDatetime
 
 from tasks import artifacts, lifecycle, report
-from tasks.lifecycle import Problems
-from tasks.options import open_runner
+from tasks.lifecycle import NAMED_MAX, Group, Problems, check, commit, copy, group_of, reusing_stores, seal, verify
+from tasks.runner import ThreadsOrDask, groups_at_once
 from tasks.watchdog import concurrency_slot
-from tiering.model import Plan, Receipt, Transition, Unit
+from tiering.model import Plan, Receipt, Transition
 from tiering.model.text import one_line, plural
 
-NAMED_MAX = 5
+
+def submit_move(group: Group) -> PrefectFuture[Any]:
+    """Submit the five steps of a group of units, and return the future of the last.
+
+    A step fails if one of its units does. With `allow_failure`, the other units still take the next step.
+    """
+    sealed = seal.submit(group)
+    checked = check.submit(allow_failure(sealed))
+    copied = copy.submit(allow_failure(checked))
+    verified = verify.submit(allow_failure(copied))
+    return commit.submit(allow_failure(verified))
+
+
+def fan_out(groups: Sequence[Group], lanes: int, on_end: Callable[[Group], None]) -> None:
+    """Move `lanes` groups at a time. The next is submitted when one has ended, so that none is sealed while queued."""
+    waiting, running = deque(groups), list[PrefectFuture[Any]]()
+    try:
+        while waiting or running:
+            while waiting and len(running) < lanes:
+                running.append(submit_move(waiting.popleft()))
+            running.remove(ended := next(as_completed(running)))
+            on_end(group_of(ended.result(raise_on_failure=False)))
+    except Exception:
+        wait(running)  # leave no group sealed; a cancellation or Ctrl-C is not an Exception, and does not wait
+        raise
 
 
 def name_run() -> str:
@@ -42,7 +66,7 @@ def name_run() -> str:
     return f"{name} (dry run)" if given.get("dry_run") else name
 
 
-@flow(name="hot-to-warm", flow_run_name=name_run)
+@flow(name="hot-to-warm", flow_run_name=name_run, task_runner=ThreadsOrDask())
 def hot_to_warm(
     data_class: str | None = None,
     dataset: str | None = None,
@@ -60,7 +84,7 @@ def hot_to_warm(
     return _run_transitions((Transition.HOT_TO_WARM, Transition.MERGE), data_class, dataset, run_now(at), dry_run)
 
 
-@flow(name="compress", flow_run_name=name_run)
+@flow(name="compress", flow_run_name=name_run, task_runner=ThreadsOrDask())
 def compress(
     data_class: str | None = None,
     dataset: str | None = None,
@@ -71,7 +95,7 @@ def compress(
     return _run_transitions((Transition.COMPRESS,), data_class, dataset, run_now(at), dry_run)
 
 
-@flow(name="warm-to-cold", flow_run_name=name_run)
+@flow(name="warm-to-cold", flow_run_name=name_run, task_runner=ThreadsOrDask())
 def warm_to_cold(
     data_class: str | None = None,
     dataset: str | None = None,
@@ -82,7 +106,7 @@ def warm_to_cold(
     return _run_transitions((Transition.WARM_TO_COLD,), data_class, dataset, run_now(at), dry_run)
 
 
-@flow(name="archive", flow_run_name=name_run)
+@flow(name="archive", flow_run_name=name_run, task_runner=ThreadsOrDask())
 def archive(
     data_class: str | None = None,
     dataset: str | None = None,
@@ -93,7 +117,7 @@ def archive(
     return _run_transitions((Transition.ARCHIVE,), data_class, dataset, run_now(at), dry_run)
 
 
-@flow(name="expire", flow_run_name=name_run)
+@flow(name="expire", flow_run_name=name_run, task_runner=ThreadsOrDask())
 def expire(
     data_class: str | None = None,
     dataset: str | None = None,
@@ -123,10 +147,13 @@ def _run_transitions(
     problems: Problems = {}
     receipts: list[Receipt] = []
     quarantined: list[str] = []
-    for name in lifecycle.choose_datasets(data_class, dataset):
+    datasets = lifecycle.choose_datasets(data_class, dataset)
+    if not datasets:
+        return Completed(message=f"nothing to do: no dataset of the class {data_class} moves between tiers")
+    for name in datasets:
         try:
             # One run per dataset at a time. If the concurrency limit is missing, the leases still keep runs apart.
-            with nullcontext() if dry_run else concurrency_slot(f"tiering-{name}"):
+            with nullcontext() if dry_run else concurrency_slot(f"tiering-{name}"), reusing_stores():
                 plan = _plan(name, transitions, now, dry_run)
                 quarantined += report.quarantined(plan)
                 get_run_logger().info("%s: %d due, %d stay", name, len(plan.moves), len(plan.stays))
@@ -153,12 +180,15 @@ def _plan(dataset: str, transitions: Sequence[Transition], now: datetime, dry_ru
 def _move(plan: Plan, now: datetime, problems: Problems, waited: float) -> list[Receipt]:
     """Run the plan's moves, several groups in parallel, and add the failures to `problems`."""
     began = time.monotonic()
-    groups = lifecycle.begin_moves(replace(plan, stays=()))
-    with open_runner() as runner:
-        submitted = time.monotonic()
-        found = _watch(plan, _submit(runner, groups, now))
+    # The undo window starts now. A run that is days late must not give its superseded copies an expired window.
+    since = now if runtime.flow_run.parameters.get("at") else datetime.now(UTC)
+    lanes = groups_at_once()
+    groups = lifecycle.begin_moves(replace(plan, stays=()), since, owner(), lanes)
+    submitted = time.monotonic()
+    found: Problems = {}
+    fan_out(groups, lanes, _track(plan, found))
     problems.update(found)
-    receipts = lifecycle.take_receipts([move_id for units in groups.values() for move_id in units])
+    receipts = lifecycle.take_receipts([move_id for group in groups for move_id in group.units])
     seconds = {
         "submit to flow": waited,
         "plan to first unit": submitted - began,
@@ -169,44 +199,27 @@ def _move(plan: Plan, now: datetime, problems: Problems, waited: float) -> list[
     return receipts
 
 
-def _submit(
-    runner: TaskRunner[Any], groups: Mapping[str, Mapping[int, Unit]], now: datetime
-) -> dict[PrefectFuture[Any], list[str]]:
-    # The undo window starts now. A run that is days late must not give its superseded copies an expired window.
-    began = now if runtime.flow_run.parameters.get("at") else datetime.now(UTC)
-    given = {"now": began, "owner": owner()}
-    futures = {}
-    for subject, units in groups.items():
-        future = runner.submit(lifecycle.move_units, {"subject": subject, "units": units, **given})
-        futures[future] = [str(unit) for unit in units.values()]
-    return futures
-
-
-def _watch(plan: Plan, futures: dict[PrefectFuture[Any], list[str]]) -> Problems:
-    """Wait for all groups, updating the progress artifact, and return the units that failed."""
-    log = get_run_logger()
+def _track(plan: Plan, problems: Problems) -> Callable[[Group], None]:
+    """Publish a progress bar. Return a function that advances it by an ended group and collects its failed units."""
     done, total = 0, len(plan.moves)
     key = artifacts.artifact_key(runtime.flow_run.flow_name, plan.dataset, "progress")
     advance = artifacts.start_progress(key, f"{plan.dataset}: {plural(total, 'unit')}")
-    problems: Problems = {}
-    for future in as_completed(list(futures)):
-        future.wait()
-        units, result = futures[future], future.state.result(raise_on_failure=False)
-        # An exception applies to the whole group: the stores or the Prefect server were unavailable.
-        failed, left = (dict.fromkeys(units, str(result)), {}) if isinstance(result, Exception) else result
-        problems |= failed
-        for unit, reason in left.items():
-            log.info("%s is leased by another run: %s", unit, reason)
-        done += len(units)
+
+    def note(group: Group) -> None:
+        nonlocal done
+        problems.update(group.failed)
+        for unit, reason in group.leased.items():
+            get_run_logger().info("%s is leased by another run: %s", unit, reason)
+        done += group.size
         advance(done, total)
-    return problems
+
+    return note
 
 
 def _conclude(summary: str, problems: Problems, quarantined: Sequence[str]) -> State[None]:
     """Build the run's final state. Its message lists the first few problems; the artifacts list all."""
     if quarantined:
-        listed = ", ".join(quarantined[:NAMED_MAX]) + (", …" if len(quarantined) > NAMED_MAX else "")
-        summary += f"; {len(quarantined)} in quarantine until `tiering release`: {listed}"
+        summary += f"; {len(quarantined)} in quarantine until `tiering release`: {lifecycle.abbreviate(quarantined)}"
     if problems:
         listed = "; ".join(f"{name}: {text[:400]}" for name, text in list(problems.items())[:NAMED_MAX])
         return Failed(message=f"{len(problems)} failed; {summary}. {listed}")

@@ -2,33 +2,45 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Sequence
 from datetime import datetime
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any, TypeAlias
 
-from prefect import get_run_logger, task
+from prefect import State, get_run_logger, runtime, task
+from prefect.states import Completed
 
 from tasks import report
-from tasks.options import EFFECT, ONCE, PLAN
+from tasks.options import EFFECT, PLAN
 from tasks.stores import opened
 from tiering.context import load_policies, select_datasets
-from tiering.lifecycle.plan.steps import Step, group_moves, name_units
-from tiering.model import Plan, Receipt, Transition, Unit
+from tiering.context import reusing_stores as reusing_stores
+from tiering.lifecycle.plan.steps import Group as Group
+from tiering.lifecycle.plan.steps import Step, StepFailed, group_moves
+from tiering.lifecycle.plan.steps import group_of as group_of
+from tiering.model import Plan, Receipt, Transition
+from tiering.model.text import plural
 from tiering.settings import load_settings
 
 if TYPE_CHECKING:
     from tiering.lifecycle.steps import Outcome
     from tiering.lifecycle.sweep import Swept
 
+NAMED_MAX = 5
+
 Problems = dict[str, str]
 """Error messages by unit or dataset name."""
+
+Upstream: TypeAlias = Any
+"""A step's input: a `Group`, or the step before in `allow_failure`, which Prefect resolves to its group or error."""
 
 
 @task(name="choose datasets", **PLAN)
 def choose_datasets(data_class: str | None, dataset: str | None) -> tuple[str, ...]:
-    """Return the names of the datasets that a run covers. Opens no store."""
-    found = select_datasets(load_policies(load_settings().policies), dataset, data_class)
-    return tuple(d.name for d in found)
+    """Return the names of the datasets that a run covers; none for a class whose datasets never move."""
+    policies = load_policies(load_settings().policies)
+    if dataset is None and any(one.name == data_class and not policies.of_class(one.name) for one in policies.classes):
+        return ()
+    return tuple(d.name for d in select_datasets(policies, dataset, data_class))
 
 
 @task(name="prepare dataset", task_run_name="prepare {dataset}", **EFFECT)
@@ -59,8 +71,8 @@ def plan_moves(dataset: str, now: datetime, transitions: Sequence[Transition], w
 
 
 @task(name="begin moves", **EFFECT)
-def begin_moves(plan: Plan) -> dict[str, dict[int, Unit]]:
-    """Record the plan's moves in the ledger and return them in groups: group name → move id → unit."""
+def begin_moves(plan: Plan, now: datetime, owner: str, lanes: int) -> list[Group]:
+    """Record the plan's moves in the ledger, and return them in groups for that many parallel `lanes`."""
     from tiering.lifecycle import api as lifecycle
     from tiering.lifecycle import unusual_expiry
 
@@ -69,43 +81,82 @@ def begin_moves(plan: Plan) -> dict[str, dict[int, Unit]]:
         if warning := unusual_expiry.warning(stores, begun):
             get_run_logger().warning("%s", warning)
     ids = iter(begun)
-    groups = [[move.unit for move in group] for group in group_moves(plan.moves, load_settings().fan_out)]
-    return {name_units(units): {next(ids): unit for unit in units} for units in groups}
+    return [Group({next(ids): move.unit for move in moves}, now, owner) for moves in group_moves(plan.moves, lanes)]
 
 
-@task(name="move units", task_run_name="move {subject}", **ONCE)
-def move_units(subject: str, units: Mapping[int, Unit], now: datetime, owner: str) -> tuple[Problems, Problems]:
-    """Move a group of units of one dataset, with one task run per step.
+def _named(step: Step) -> Callable[..., str]:
+    """Name a step's task run after its units: `copy 40 units of market_bars, 2024-01-03 … 2024-02-11`."""
 
-    Returns:
-        The units that failed and the units that another run has leased, each with the reason.
+    def name(parameters: dict[str, Any]) -> str:
+        return f"{step} {group_of(parameters['group']).name}"
+
+    return name
+
+
+@task(name="seal units", task_run_name=_named(Step.SEAL), **EFFECT)
+def seal(group: Upstream) -> State[Group]:
+    """Block writes to the units' rows."""
+    return _take(Step.SEAL, group_of(group))
+
+
+@task(name="check units", task_run_name=_named(Step.CHECK), **EFFECT)
+def check(group: Upstream) -> State[Group]:
+    """Run each unit's checkpoint, and quarantine the units that fail it."""
+    return _take(Step.CHECK, group_of(group))
+
+
+@task(name="copy units", task_run_name=_named(Step.COPY), **EFFECT)
+def copy(group: Upstream) -> State[Group]:
+    """Write each unit's new copy, which readers do not see yet."""
+    return _take(Step.COPY, group_of(group))
+
+
+@task(name="verify units", task_run_name=_named(Step.VERIFY), **EFFECT)
+def verify(group: Upstream) -> State[Group]:
+    """Compare each new copy with its source."""
+    return _take(Step.VERIFY, group_of(group))
+
+
+@task(name="commit units", task_run_name=_named(Step.COMMIT), **EFFECT)
+def commit(group: Upstream) -> State[Group]:
+    """Make each new copy the authoritative one, and leave the old one to the sweep."""
+    return _take(Step.COMMIT, group_of(group))
+
+
+def _take(step: Step, group: Group) -> State[Group]:
+    """Run one step for a group, and return the task's state with the units that go on.
+
+    Raises:
+        StepFailed: the step failed for a unit. A retry repeats only the unfinished work.
     """
-    from tiering.lifecycle.steps import run_group
+    from tiering.lifecycle.steps import UnitsFailed, run_step
 
-    def run(step: Step, move_ids: Sequence[int]) -> Outcome:
-        group = [units[move_id] for move_id in move_ids]
-        return STEPS[step](step, name_units(group), group[0].dataset, move_ids, now, owner)
-
-    with opened():
-        outcome = run_group(tuple(units), run)
-    failed = {str(units[move_id]): str(error) for move_id, error in outcome.failed.items()}
-    return failed, {str(units[move_id]): str(error) for move_id, error in outcome.leased.items()}
-
-
-@task(name="take step", task_run_name="{step} {subject}", **EFFECT)
-def take_step(step: Step, subject: str, dataset: str, move_ids: Sequence[int], now: datetime, owner: str) -> Outcome:
-    """Run one step for a group of moves. A retry repeats only the unfinished work.
-
-    `subject` and `dataset` identify the task run in the UI.
-    """
-    from tiering.lifecycle.steps import run_step
-
-    with opened() as stores:
-        return run_step(stores, step, move_ids, now, owner, report.show_quarantine)
+    if not group.units:
+        return Completed(name="Skipped", message="no unit is left for this step", data=group.after((), {}, {}))
+    try:
+        with opened() as stores:
+            outcome = run_step(stores, step, tuple(group.units), group.now, group.owner, report.show_quarantine)
+    except UnitsFailed as exc:
+        raise StepFailed(exc.message, _after(group, exc.outcome)) from exc
+    except Exception as exc:  # it applies to every unit: a server is away, or the stores have diverged
+        raise StepFailed(str(exc), group.after((), dict.fromkeys(group.units, exc), {})) from exc
+    left = _after(group, outcome)
+    leased = f"; {len(outcome.leased)} leased by another run" if outcome.leased else ""
+    if held := [str(group.units[move_id]) for move_id in outcome.done if move_id not in left.units]:
+        message = f"{len(held)} in quarantine: {abbreviate(held)}; {len(left.units)} passed{leased}"
+        return Completed(name="Quarantined", message=message, data=left)
+    if runtime.task_run.run_count == 1 and all(result.seconds is None for result in outcome.done.values()):
+        return Completed(name="Skipped", message=f"no unit needs this step{leased}", data=left)
+    return Completed(message=plural(len(left.units), "unit") + leased, data=left)
 
 
-STEPS = {step: take_step.with_options(name=f"{step} units") for step in Step}
-"""One task per step, so that the UI lists the steps separately."""
+def _after(group: Group, outcome: Outcome) -> Group:
+    return group.after(outcome.remaining, outcome.failed, outcome.leased)
+
+
+def abbreviate(names: Sequence[str]) -> str:
+    """List the first few names, for a state's message."""
+    return ", ".join(names[:NAMED_MAX]) + (", …" if len(names) > NAMED_MAX else "")
 
 
 @task(name="take receipts", **PLAN)

@@ -1,4 +1,4 @@
-"""Task options: retries, and the task runner.
+"""Task options: retries.
 
 A store retries a driver call for milliseconds, and these options retry a step for minutes. Nothing else retries, or
 attempts would multiply. No task has tags, because Prefect requests a concurrency slot per tag before each task run.
@@ -11,11 +11,10 @@ from typing import Any
 from prefect import Task
 from prefect.cache_policies import NO_CACHE
 from prefect.client.schemas.objects import State, TaskRun
-from prefect.task_runners import TaskRunner, ThreadPoolTaskRunner
 from prefect.tasks import exponential_backoff
 
 from tiering.errors import LeaseHeld, TransientError
-from tiering.settings import load_settings
+from tiering.lifecycle.plan.steps import StepFailed
 
 
 def is_transient(task: Task[..., Any], task_run: TaskRun, state: State[Any]) -> bool:
@@ -24,6 +23,8 @@ def is_transient(task: Task[..., Any], task_run: TaskRun, state: State[Any]) -> 
     A unit that another run has leased is left to that run.
     """
     error = state.result(raise_on_failure=False)
+    if isinstance(error, StepFailed):
+        error = error.__cause__
     causes = error.exceptions if isinstance(error, ExceptionGroup) else (error,)
     return any(isinstance(cause, TransientError) and not isinstance(cause, LeaseHeld) for cause in causes)
 
@@ -53,13 +54,3 @@ A test restore or a drill that needs a second attempt has failed, and a repeated
 
 BOUNDED: dict[str, Any] = ONCE | {"timeout_seconds": 300}
 """For tasks that send a few HTTP requests. Work that grows with the data has no timeout, but `tasks/watchdog.py`."""
-
-
-def open_runner() -> TaskRunner[Any]:
-    """Create the task runner: the Dask cluster of TIERING_DASK_SCHEDULER, or else TIERING_FAN_OUT threads."""
-    settings = load_settings()
-    if settings.dask_scheduler is None:
-        return ThreadPoolTaskRunner(max_workers=settings.fan_out)
-    from prefect_dask.task_runners import DaskTaskRunner  # 1 s, paid only by those who use it
-
-    return DaskTaskRunner(address=settings.dask_scheduler)

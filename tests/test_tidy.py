@@ -61,7 +61,7 @@ THIRD_PARTY = {
     "great_expectations": (("tiering/lifecycle/checkpoints", "tests"), "validate through the checkpoints package"),
     "prefect": (("tasks", "flows", "deployments", "tests"), "the library never imports Prefect: wrap it in tasks/"),
     "prefect.artifacts": (("tasks/artifacts.py", "tests"), "publish through it, so that user text is escaped"),
-    "prefect_dask": (("tasks", "tests"), "choose the task runner in tasks/options.py"),
+    "prefect_dask": (("tasks", "tests"), "choose the task runner in tasks/runner.py"),
 }
 IMPURE = ("time", "random", "secrets", "uuid", "logging", "os", "pathlib", "io", "socket", "subprocess", "threading")
 DESTROYERS = ("delete", "drop", "unlink", "rmtree", "rmdir", "remove_table", "drop_table", "delete_object",
@@ -131,6 +131,7 @@ EXCEPTIONS = {
     ("swallows", "deployments/forks.py", "preload"): "logged; each run tells by itself what is wrong",
     ("swallows", "deployments/forks.py", "fork"): "logged; the fork ends with exit code 1",
     ("swallows", "deployments/services.py", "run_once"): "written to the service's log; it is started again",
+    ("thin", "tasks/runner.py", ""): "Prefect takes a task runner as an instance of its own class",
     ("swallows", "flows/lifecycle.py", "_run_transitions"): "the run ends as Failed, naming each dataset",
     ("swallows", "deployments/demo/story.py", "play"): "prints the traceback and ends with exit code 1",
     ("swallows", "tiering/lifecycle/checkpoints/data_docs.py", "_rendered"): "the page shows the plain JSON instead",

@@ -7,8 +7,9 @@ and drivers to load.
 from __future__ import annotations
 
 import functools
+import threading
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from contextvars import ContextVar
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -18,9 +19,11 @@ from tiering import errors
 if TYPE_CHECKING:
     from tiering.model import Dataset, Policies
     from tiering.policy.lint import Check, Finding
+    from tiering.settings import Settings
     from tiering.stores.opening import Stores
 
 _open: ContextVar[Stores | None] = ContextVar("stores", default=None)
+_kept: ContextVar[_Kept | None] = ContextVar("kept_stores", default=None)
 
 
 def load_policies(file: Path) -> Policies:
@@ -61,8 +64,7 @@ def _parse(text: str, file: str) -> Policies:
 def opened() -> Iterator[Stores]:
     """Open the stores named in the settings, and close their connections on exit.
 
-    A nested call shares the stores of the outer one: a unit's steps run in one process, and connecting costs more than
-    most steps.
+    A nested call shares the stores of the outer one. See also `reusing_stores`.
     """
     if (current := _open.get()) is not None:
         yield current
@@ -70,13 +72,63 @@ def opened() -> Iterator[Stores]:
     from tiering.settings import load_settings
     from tiering.stores.opening import open_stores
 
-    settings = load_settings()
-    with open_stores(settings, load_policies(settings.policies)) as stores:
+    settings, kept = load_settings(), _kept.get()
+    policies = load_policies(settings.policies)
+    with kept.borrow(settings, policies) if kept else open_stores(settings, policies) as stores:
         token = _open.set(stores)
         try:
             yield stores
         finally:
             _open.reset(token)
+
+
+@contextmanager
+def reusing_stores() -> Iterator[None]:
+    """Let `opened` reuse the stores of its earlier calls in this block: connecting costs more than most steps.
+
+    This includes the calls in threads that have a copy of this context, as Prefect's have.
+    """
+    kept = _Kept()
+    token = _kept.set(kept)
+    try:
+        yield
+    finally:
+        _kept.reset(token)
+        kept.close()
+
+
+class _Kept:
+    """Open stores between two uses. Each is lent to one thread at a time, so threads do not compete for connections."""
+
+    def __init__(self) -> None:
+        self._idle: list[tuple[Settings, Stores, ExitStack]] = []
+        self._lock = threading.Lock()
+        self._is_closed = False
+
+    @contextmanager
+    def borrow(self, settings: Settings, policies: Policies) -> Iterator[Stores]:
+        """Lend idle stores, or new ones. Stores are not reused after an error, or a change of settings or policy."""
+        from tiering.stores.opening import open_stores
+
+        with self._lock:
+            idle = self._idle.pop() if self._idle else None
+        with idle[2] if idle else ExitStack() as closing:
+            if idle and (idle[0], idle[1].policies) == (settings, policies):
+                stores = idle[1]
+            else:
+                closing.close()
+                stores = closing.enter_context(open_stores(settings, policies))
+            yield stores
+            with self._lock:
+                if not self._is_closed:
+                    self._idle.append((settings, stores, closing.pop_all()))
+
+    def close(self) -> None:
+        """Close the idle stores now, and the others when they come back."""
+        with self._lock:
+            self._is_closed, idle, self._idle = True, self._idle, []
+        for _, _, closing in idle:
+            closing.close()
 
 
 def select_datasets(policies: Policies, dataset: str | None = None, data_class: str | None = None) -> list[Dataset]:

@@ -12,6 +12,7 @@ import distributed
 import pytest
 
 from flows.lifecycle import hot_to_warm
+from tests.flows.test_steps import REFUSE, at_state, chain, chains
 from tests.flows.world import PROJECT, environment, run, states
 from tests.lifecycle.world import World, days_ago
 from tiering.embedded.ports import choose_port
@@ -58,3 +59,13 @@ def test_units_are_moved_by_both_workers(
     assert sorted(state for _, _, state in states(world)) == ["COMMITTED"] * 15 + ["QUARANTINED"]
     assert len({record["worker"] for record in stream.data}) == 2, stream.data
     assert world.rows() == rows
+    assert chains(ended.state_details.flow_run_id, 2) == [chain(), chain(check="Quarantined")]
+
+    # A failed step passes the rest of its group on, here too.
+    for day in (41, 40):
+        world.insert_day(days_ago(day))
+    at_state(world, "COPIED", f"NEW.begin_at = '{days_ago(40)}'", REFUSE)
+    ended = run(hot_to_warm, dataset="market_bars")
+    assert ended.message.startswith("1 failed; 1 unit done; 1 in quarantine"), ended.message
+    assert "refused by the test" in ended.message
+    assert chains(ended.state_details.flow_run_id, 1) == [chain(copy="Failed")]

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from concurrent.futures import ThreadPoolExecutor
 from contextvars import copy_context
+from pathlib import Path
 
 import pytest
 from prefect.client.orchestration import get_client
@@ -227,6 +228,20 @@ def test_wrong_parameters_are_refused(world: World, parameters: dict[str, str], 
     except TypeError as exc:  # called as a function, a flow gets Python's own error for an unknown argument
         message = str(exc)
     assert told in message
+
+
+def test_a_class_without_a_moving_dataset_has_nothing_to_do(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+    policies = Path("policies.yaml").absolute()
+    policies.write_text(
+        "market_data: {hot_to_warm: 7d, warm_to_cold: 2y, retention: 10y}\n"
+        "news_data: {hot_to_warm: 1d, warm_to_cold: 6m, retention: 5y}\n"
+        "datasets:\n  market_bars: {class: market_data, time_column: ts, key: [symbol, ts], unit: 1d}\n"
+    )
+    monkeypatch.setenv("TIERING_POLICIES", str(policies))
+    ended = run(hot_to_warm, data_class="news_data")
+    assert ended.is_completed(), ended.message
+    assert ended.message == "nothing to do: no dataset of the class news_data moves between tiers"
+    assert run(hot_to_warm, data_class="news_data", dataset=BARS).is_failed()
 
 
 @pytest.mark.slow

@@ -1,9 +1,14 @@
-"""Small units are moved as a group: one that fails stops only itself, and the task runs are named after the group."""
+"""The DAG of a move: its edges, its task states, and that a unit that fails stops only itself in its group."""
 
 from __future__ import annotations
 
+import os
+import signal
+import sys
 from collections import Counter
+from contextvars import copy_context
 from datetime import datetime
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -11,15 +16,17 @@ from prefect import flow
 from prefect.client.orchestration import get_client
 from prefect.utilities.math import lower_clamp_multiple
 
-from flows.lifecycle import hot_to_warm
-from tasks import lifecycle as tasks
+from flows.lifecycle import hot_to_warm, submit_move
 from tasks.options import EFFECT
-from tests.flows.world import artifact, ask, refuse_unit, run
+from tasks.runner import ThreadsOrDask
+from tests.flows.world import PROJECT, artifact, ask, refuse_unit, run
 from tests.lifecycle.world import NOW, World, days_ago
 from tests.wait import wait_until
+from tiering import context
+from tiering.embedded.processes import Command, is_running, spawn, stop
 from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle import install
-from tiering.lifecycle.plan.steps import name_units
+from tiering.lifecycle.plan.steps import Group
 from tiering.model import Transition, Unit
 from tiering.stores.postgres.connection import execute
 
@@ -41,9 +48,60 @@ def task_runs(flow_run_id: object, count: int) -> list[dict[str, Any]]:
     return found
 
 
-@flow(name="one-group")
+def chains(flow_run_id: object, groups: int) -> list[list[str]]:
+    """Follow the edges of the server's graph from each seal, and return each path as `step: state` of its task runs."""
+    runs = {one["id"]: one for one in task_runs(flow_run_id, 5 + 5 * groups)}
+    with get_client(sync_client=True) as client:
+        nodes = dict(client.request("GET", f"/flow_runs/{flow_run_id}/graph-v2").json()["nodes"])
+
+    def linked(node: dict[str, Any], side: str) -> set[str]:
+        return {edge["id"] for edge in node[side]}  # the server repeats an edge for each input of its source
+
+    found = []
+    for node in sorted((one for one in nodes.values() if one["label"].startswith("seal ")), key=lambda n: n["label"]):
+        (begin,) = linked(node, "parents")
+        assert nodes[begin]["label"].startswith("begin moves")
+        path = [node]
+        while path[-1]["children"]:
+            (child,) = linked(path[-1], "children")
+            assert linked(nodes[child], "parents") == {path[-1]["id"]}
+            path.append(nodes[child])
+        found.append([f"{one['label'].split()[0]}: {runs[one['id']]['state_name']}" for one in path])
+    return found
+
+
+def chain(**states: str) -> list[str]:
+    return [f"{step}: {states.get(step, 'Completed')}" for step in ("seal", "check", "copy", "verify", "commit")]
+
+
+@flow(name="one-group", task_runner=ThreadsOrDask())
 def one_group(units: dict[int, Unit]) -> tuple[dict[str, str], dict[str, str]]:
-    return tasks.move_units(name_units(units.values()), units, NOW, "the group's run")
+    group = submit_move(Group(units, NOW, "the group's run")).result()
+    return group.failed, group.leased
+
+
+def at_state(world: World, state: str, when: str, action: str) -> None:
+    """Make the server run a statement whenever a move that meets a condition is about to reach a state."""
+    with world.stores.warm.transaction("arrange", "a trigger") as connection:
+        execute(
+            connection,
+            f"""CREATE FUNCTION tiering.at_state() RETURNS trigger LANGUAGE plpgsql AS
+                $$BEGIN {action}; RETURN NEW; END$$;
+                CREATE TRIGGER at_state BEFORE UPDATE ON tiering.move FOR EACH ROW
+                WHEN (NEW.state = '{state}' AND OLD.state <> '{state}' AND {when})
+                EXECUTE FUNCTION tiering.at_state()""",
+        )
+
+
+REFUSE = "RAISE EXCEPTION 'refused by the test' USING ERRCODE = 'XX001'"
+WAIT_FOR_TWO_COMMITS = """WHILE (SELECT count(*) FROM tiering.move WHERE state = 'COMMITTED') < 2 LOOP
+    ASSERT clock_timestamp() < now() + interval '2 minutes', 'the other groups do not move';
+    PERFORM pg_sleep(0.05);
+END LOOP"""
+INTERRUPTIBLE_RUN = f"""import signal
+from flows.lifecycle import hot_to_warm
+signal.signal(signal.SIGINT, signal.default_int_handler)
+hot_to_warm(dataset="market_bars", at="{NOW.isoformat()}")"""
 
 
 def spoil(world: World, day: datetime) -> None:
@@ -79,9 +137,8 @@ def test_problem_of_one_unit_does_not_affect_its_group(world: World) -> None:
     epochs = dict(ask(world, "SELECT begin_at, lease_epoch FROM tiering.move"))
     assert epochs[BROKEN] == max(epochs.values()) == 6, "five steps, and one retry of the last"
 
-    runs = task_runs(state.state_details.flow_run_id, 6)
+    runs = task_runs(state.state_details.flow_run_id, 5)
     assert {one["name"]: one["run_count"] for one in runs} == {
-        "move 8 units of market_bars, 2024-05-24 … 2024-05-31": 1,
         "seal 8 units of market_bars, 2024-05-24 … 2024-05-31": 1,
         "check 7 units of market_bars, 2024-05-24 … 2024-05-31": 1,
         "copy 6 units of market_bars, 2024-05-24 … 2024-05-31": 1,
@@ -104,11 +161,102 @@ def test_permanent_failure_names_the_unit_and_fails_its_task_run(world: World) -
     shown = artifact("hot-to-warm-market-bars")
     assert Counter(row["state"] for row in shown) == {"COMMITTED": 7, "VERIFIED": 1}
     assert [bool(row["problem"]) for row in shown] == [True] + [False] * 7
-    runs = task_runs(ended.state_details.flow_run_id, 11)
+    runs = task_runs(ended.state_details.flow_run_id, 10)
     (commit,) = (one for one in runs if one["name"].startswith("commit "))
     assert (commit["state_type"], commit["run_count"]) == ("FAILED", 1)
     assert "refused by the test" in commit["state"]["message"]
     assert world.rows() == rows
+
+
+def test_graph_has_the_five_steps_and_their_true_states(world: World) -> None:
+    for days in (30, 0):
+        world.insert_day(days_ago(days))
+    spoil(world, days_ago(30))
+    ended = run(hot_to_warm, dataset="market_bars")
+    skipped = dict.fromkeys(("copy", "verify", "commit"), "Skipped")
+    assert chains(ended.state_details.flow_run_id, 1) == [chain(check="Quarantined", **skipped)]
+
+
+@pytest.mark.slow
+def test_units_go_on_after_a_failed_step_and_a_resumed_unit_skips_what_it_has_done(world: World) -> None:
+    for days in (31, 30, 0):
+        world.insert_day(days_ago(days))
+    at_state(world, "COPIED", f"NEW.begin_at = '{days_ago(30)}'", REFUSE)
+    ended = run(hot_to_warm, dataset="market_bars")
+    assert ended.message.startswith("1 failed; 1 unit done. market_bars/2024-05-21/g1: ")
+    assert chains(ended.state_details.flow_run_id, 1) == [chain(copy="Failed")]
+    again = run(hot_to_warm, dataset="market_bars")
+    skipped = dict.fromkeys(("seal", "check", "verify", "commit"), "Skipped")
+    assert chains(again.state_details.flow_run_id, 1) == [chain(copy="Failed", **skipped)]
+
+
+@pytest.mark.slow
+def test_at_most_fan_out_groups_are_sealed_and_a_blocked_group_stops_no_other(world: World) -> None:
+    """Three groups, as the units have 400,000 rows by their statistics. The first cannot finish before the third."""
+    days = [days_ago(days) for days in (32, 31, 30)]
+    for day in (*days, days_ago(0)):
+        world.insert_day(day)
+    install.prepare_units(world.stores, world.dataset, NOW)
+    with world.stores.hot.transaction("arrange", "statistics") as connection:
+        execute(
+            connection, "UPDATE pg_class SET reltuples = 400000, relpages = 1 WHERE relname ~ '^market_bars_202405..$'"
+        )
+    at_state(world, "COPIED", f"NEW.begin_at = '{days[0]}'", WAIT_FOR_TWO_COMMITS)
+    ended = run(hot_to_warm, dataset="market_bars")
+    assert ended.message == "3 units done"
+    assert chains(ended.state_details.flow_run_id, 3) == [chain()] * 3
+    runs = {one["name"]: one for one in task_runs(ended.state_details.flow_run_id, 20)}
+    second_committed = datetime.fromisoformat(runs["commit market_bars/2024-05-20"]["end_time"])
+    assert second_committed < datetime.fromisoformat(runs["seal market_bars/2024-05-21"]["start_time"])
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
+def test_a_signal_ends_the_run_after_its_current_step(
+    world: World, prefect_environment: dict[str, str], tmp_path: Path, number: signal.Signals
+) -> None:
+    for days in (30, 0):
+        world.insert_day(days_ago(days))
+    at_state(world, "COPIED", "true", "PERFORM pg_advisory_xact_lock(38)")
+    command = Command(
+        "run",
+        [sys.executable, "-c", INTERRUPTIBLE_RUN],
+        tmp_path / "run.log",
+        os.environ | prefect_environment | {"PYTHONPATH": str(PROJECT), "PREFECT_LOGGING_LEVEL": "DEBUG"},
+        tmp_path,
+    )
+    process = spawn(command)
+    try:
+        with world.stores.warm.transaction("block", "the copy") as connection:
+            execute(connection, "SELECT pg_advisory_xact_lock(38)")
+            wait_until(lambda: ask(world, "SELECT 1 FROM pg_locks WHERE objid = 38 AND NOT granted"), "the copy")
+            os.kill(process.pid, number)
+            wait_until(lambda: command.log.read_text().count("Set cancel event") >= 5, "the steps to be cancelled")
+        wait_until(lambda: not is_running(process), "the end of the run")
+    finally:
+        stop(process, signal.SIGKILL, 10.0)
+    assert ask(world, "SELECT state FROM tiering.move") in ([("SEALED",)], [("COPIED",)])
+    assert run(hot_to_warm, dataset="market_bars").message == "1 unit done"
+
+
+def test_stores_are_reused_by_one_caller_at_a_time_until_an_error_or_a_change(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def borrow() -> object:
+        with context.opened() as stores:
+            return stores
+
+    with context.reusing_stores():
+        first, elsewhere = borrow(), copy_context()
+        with context.opened() as lent:
+            assert lent is first
+            assert elsewhere.run(borrow) is not first
+        with pytest.raises(ZeroDivisionError), context.opened() as failed:
+            raise ZeroDivisionError
+        kept = borrow()
+        assert kept is not failed
+        monkeypatch.setenv("TIERING_LAKE_BUCKET", "another")
+        assert borrow().lake_bucket == "another"
 
 
 def test_step_retries_outlast_the_transaction_of_a_killed_run_despite_jitter() -> None:

@@ -13,9 +13,12 @@ from itertools import islice
 from tiering import errors
 from tiering.lifecycle import marks, unusual_expiry
 from tiering.lifecycle.cancel import cancel_if_abandoned, emptied_moves
+from tiering.lifecycle.plan.moves import plan_moves
 from tiering.lifecycle.plan.steps import Step, group_moves
-from tiering.lifecycle.steps import StepResult, retire_source, run_group, run_step
+from tiering.lifecycle.plan.verdicts import Range, Verdict, verdict_of
+from tiering.lifecycle.steps import StepResult, retire_source, run_group
 from tiering.lifecycle.survey import dataset_named as dataset_named
+from tiering.lifecycle.survey import pins_of
 from tiering.lifecycle.survey import plan_dataset as plan_dataset
 from tiering.lifecycle.survey import survey as survey
 from tiering.lifecycle.work import Work
@@ -39,7 +42,7 @@ def run_moves(
 
     A move that fails does not stop the others; the first error is raised when they have finished.
     """
-    outcome = run_group(move_ids, lambda step, ids: run_step(stores, step, ids, now, owner), steps)
+    outcome = run_group(stores, move_ids, now, owner, steps)
     for error in (*outcome.failed.values(), *outcome.leased.values()):
         raise error
     return [outcome.done[move_id] for move_id in move_ids]
@@ -64,7 +67,7 @@ def run_in_groups(
     waiting = iter(move_ids)
     for group in group_moves(moves, 1):
         ids = list(islice(waiting, len(group)))
-        outcome = run_group(ids, lambda step, some: run_step(stores, step, some, now, owner))
+        outcome = run_group(stores, ids, now, owner)
         for move_id, done in zip(ids, receipts(stores, ids), strict=True):
             error = outcome.failed.get(move_id) or outcome.leased.get(move_id)
             if error and not isinstance(error, errors.TieringError):
@@ -128,6 +131,17 @@ def _receipt(record: MoveRecord) -> Receipt:
         stage_seconds=tuple(sorted(record.stage_seconds.items())),
         has_validation=bool(record.details.get("has_validation")),
     )
+
+
+def read_verdict(stores: Stores, dataset: Dataset, span: Range, now: datetime) -> Verdict:
+    """Return the results of the checkpoints that the rows of a range take on leaving the hot tier. Read-only."""
+    leaving = (Transition.HOT_TO_WARM, Transition.MERGE)
+    # Moves first: one that commits in between is then found in its new tier.
+    moves = stores.ledger.moves(dataset.name, OPEN_STATES)
+    checked = {move.unit.begin for move in moves if move.transition in leaving and move.details.get("checked")}
+    residences, newest = survey(stores, dataset)
+    plan = plan_moves(dataset, residences, newest, now, leaving, pins_of(stores, dataset, now))
+    return verdict_of(span.limit(plan), residences, checked)
 
 
 def release(stores: Stores, unit: Unit, actor: str, force_reason: str = "") -> MoveRecord:

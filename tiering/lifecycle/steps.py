@@ -1,8 +1,8 @@
 """The move driver, shared by the flows, the CLI and the fault campaigns.
 
-`run_group` takes a group of moves through the steps in order. `run_step` runs one step for the group: it leases the
-moves, performs each one's effect and advances it in the ledger. Steps are idempotent: one whose state has already been
-reached returns at once, so any process can repeat any step after a crash.
+`run_step` runs one step for a group of moves: it leases them, performs each one's effect and advances it in the ledger.
+Steps are idempotent: one whose state has already been reached returns at once, so any process can repeat any step after
+a crash. `run_group` runs the steps in order in this process; the flows run each as a task (flows/lifecycle.py).
 
 Every step first checks the high-water marks (marks.py). The commit step writes one mark before the group's commits,
 to reveal a restore that loses a copy, and one before any source is retired, to reveal a restore that loses a commit.
@@ -112,18 +112,15 @@ class UnitsFailed(ExceptionGroup[Exception]):
 
 
 def run_group(
-    move_ids: Sequence[int], run: Callable[[Step, Sequence[int]], Outcome], steps: Iterable[Step] = Step
+    stores: Stores, move_ids: Sequence[int], now: datetime, owner: str, steps: Iterable[Step] = Step
 ) -> Outcome:
-    """Take a group of moves through the steps. A move that fails, is leased or is quarantined drops out alone.
-
-    `run` calls `run_step`, either directly or inside a Prefect task with retries.
-    """
+    """Take a group of moves through the steps. A move that fails, is leased or is quarantined drops out alone."""
     total = Outcome({}, {}, {})
     for step in steps:
         if not move_ids:
             break
         try:
-            outcome = run(step, move_ids)
+            outcome = run_step(stores, step, move_ids, now, owner)
         except UnitsFailed as exc:
             outcome = exc.outcome
         earlier = {move_id: result for move_id, result in total.done.items() if move_id not in move_ids}

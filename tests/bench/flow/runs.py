@@ -143,12 +143,16 @@ def _first_line(api: Api, run_id: str) -> datetime | None:
 
 
 def _task_seconds(api: Api, run_id: str) -> float | None:
-    """Seconds of the `move` task runs, once all of them are recorded as ended (events, so a little later)."""
-    runs = api.post("/task_runs/filter", flow_runs={"id": {"any_": [run_id]}}, task_runs={"name": {"like_": "move "}})
-    ended = [run for run in runs if run["state_type"] == "COMPLETED"]
-    # `move 12 units of …`, or `move` and the name of one.
-    units = sum(int(run["name"].split()[1]) if " units of " in run["name"] else 1 for run in ended)
-    return sum(run["total_run_time"] for run in ended) if units == UNITS else None
+    """Seconds from each group's seal to the end of its commit, once all are recorded (events, so a little later)."""
+    runs = api.post("/task_runs/filter", flow_runs={"id": {"any_": [run_id]}})
+    ended = {run["name"]: run for run in runs if run["state_type"] == "COMPLETED"}
+    seconds, units = 0.0, 0
+    for group in (name.removeprefix("commit ") for name in ended if name.startswith("commit ")):
+        if seal := ended.get(f"seal {group}"):
+            end = datetime.fromisoformat(ended[f"commit {group}"]["end_time"])
+            seconds += (end - datetime.fromisoformat(seal["start_time"])).total_seconds()
+            units += int(group.split()[0]) if " units of " in group else 1  # `12 units of …`, or the name of one
+    return seconds if units == UNITS else None
 
 
 NAMES = ("flow_overhead_seconds", "flow_overhead_per_unit_seconds", *resident.NAMES)

@@ -10,8 +10,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import closing, suppress
-from dataclasses import dataclass, fields, replace
-from datetime import UTC, datetime
+from dataclasses import asdict, dataclass, fields, replace
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
 from psycopg2.extensions import connection as Connection
@@ -63,8 +63,16 @@ class Loaded:
 
     def __add__(self, other: Loaded) -> Loaded:
         """Add the counts of two loads."""
-        counts = [one.name for one in fields(self)][1:]
+        counts = [one.name for one in fields(Loaded)][1:]
         return Loaded(self.dataset, *(getattr(self, name) + getattr(other, name) for name in counts))
+
+
+@dataclass(frozen=True, slots=True)
+class LoadedFile(Loaded):
+    """The counts of a load, and the whole hours `[begin, end)` that contain its rows; None if those are unknown."""
+
+    begin: datetime | None = None
+    end: datetime | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -210,6 +218,16 @@ def load(
             _refuse_changed(path, ready[0].stamp)
             connection.commit()
     return loaded
+
+
+def with_range(loaded: Loaded, ready: Sequence[Prepared]) -> LoadedFile:
+    """Add the time range of a file's tables to the counts of its load. Without rows, the range is empty."""
+    if any(one.summary.hours is None for one in ready):
+        return LoadedFile(**asdict(loaded))
+    hours = [instant for one in ready for instant in _hours(one.summary)]
+    epoch = datetime.fromtimestamp(0, UTC)
+    begin, end = (min(hours), max(hours) + timedelta(hours=1)) if hours else (epoch, epoch)
+    return LoadedFile(**asdict(loaded), begin=begin, end=end)
 
 
 def rehearse(stores: Stores, ready: Sequence[Prepared], on_conflict: str) -> tuple[Loaded, list[str]]:

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
+from copy import copy
+from datetime import datetime
 from enum import StrEnum
 
 from tiering.model import Move, Unit
@@ -52,3 +54,52 @@ def name_units(units: Iterable[Unit]) -> str:
         return first.name
     begins = [unit.name.partition("/")[2] for unit in (first, others[-1])]
     return f"{1 + len(others)} units of {first.dataset}, {' … '.join(begins)}"
+
+
+class Group:
+    """Moves of one dataset that take their steps together. Each step's task receives a group and returns the next.
+
+    Not a dataclass: Prefect would follow its fields, and draw an edge between any two tasks that share `now`.
+
+    Attributes:
+        units: the units that take the next step, by move id.
+        now: the time from which the undo window counts.
+        owner: the run's name in leases and the audit trail.
+        name: names the units that are left, or the last that were.
+        size: the number of units at the start.
+        failed: the error of each unit that failed in an earlier step.
+        leased: the reason for each unit that was left to another run.
+    """
+
+    def __init__(self, units: Mapping[int, Unit], now: datetime, owner: str) -> None:
+        self.units, self.now, self.owner = units, now, owner
+        self.name, self.size = name_units(units.values()), len(units)
+        self.failed: Mapping[str, str] = {}
+        self.leased: Mapping[str, str] = {}
+
+    def after(
+        self, remaining: Iterable[int], failed: Mapping[int, Exception], leased: Mapping[int, Exception]
+    ) -> Group:
+        """Return the group after a step: only the `remaining` moves go on."""
+        group = copy(self)
+        group.units = {move_id: self.units[move_id] for move_id in remaining}
+        group.name = name_units(group.units.values()) if group.units else self.name
+        group.failed = {**self.failed, **{str(self.units[move_id]): str(why) for move_id, why in failed.items()}}
+        group.leased = {**self.leased, **{str(self.units[move_id]): str(why) for move_id, why in leased.items()}}
+        return group
+
+
+class StepFailed(Exception):
+    """A step failed for some or all units of a group. The others are in `group`, and take the next step."""
+
+    def __init__(self, message: str, group: Group) -> None:
+        super().__init__(message, group)  # both, so that it can be passed between processes
+        self.group = group
+
+    def __str__(self) -> str:
+        return str(self.args[0])
+
+
+def group_of(result: Group | StepFailed) -> Group:
+    """Return the group that a step has left, whether it succeeded or failed."""
+    return result.group if isinstance(result, StepFailed) else result

@@ -1,0 +1,163 @@
+"""The tasks for your own flows: load a file, run its checkpoint, and move it. See docs/guides/own-flows.md.
+
+The names, parameters and results in this module are stable. The other modules of `tasks` are internal.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from prefect import Task, allow_failure, get_run_logger, runtime, task
+
+from tasks import lifecycle, report
+from tasks.lifecycle import NAMED_MAX, check, commit, copy, group_of, seal, verify
+from tasks.options import EFFECT, ONCE
+from tasks.stores import opened
+from tiering import errors
+from tiering.context import reusing_stores, select_datasets
+from tiering.lifecycle.plan.steps import Group
+from tiering.lifecycle.plan.verdicts import Range, Verdict, require_zone
+from tiering.model import Receipt, Transition
+from tiering.model.text import plural
+
+if TYPE_CHECKING:
+    from tiering.ingest.files.api import LoadedFile
+
+__all__ = ["Verdict", "load_file", "move_range", "run_checkpoint"]
+
+TRANSITIONS = {
+    "hot-to-warm": (Transition.HOT_TO_WARM, Transition.MERGE),
+    "compress": (Transition.COMPRESS,),
+    "warm-to-cold": (Transition.WARM_TO_COLD,),
+    "archive": (Transition.ARCHIVE,),
+    "expire": (Transition.EXPIRE,),
+}
+"""What the move flow of each name does."""
+
+PAUSE_SECONDS_MAX = 30
+
+
+@task(name="load file", task_run_name="load {dataset}", **EFFECT)
+def load_file(
+    path: str | Path,
+    dataset: str,
+    *,
+    constants: Mapping[str, str] | None = None,
+    columns: Mapping[str, str] | None = None,
+    zone: str | None = None,
+    on_conflict: str = "refuse",
+) -> LoadedFile:
+    """Load a file into a dataset's hot table in one transaction, as `tiering load` does. Safe to repeat.
+
+    Args:
+        constants: column → value, for columns that the file lacks (`--set`).
+        columns: the file's column → the table's column (`--map`).
+        zone: the time zone of times that have none (`--zone`).
+        on_conflict: refuse, skip or replace, if any tier has a different row for a key.
+
+    Raises:
+        SchemaMismatch: the file is invalid, and nothing was loaded. The error gives the lines.
+    """
+    from tiering.ingest.files import api as files
+    from tiering.ingest.files.plan.columns import ColumnOptions
+    from tiering.ingest.files.plan.values import Notation
+    from tiering.ingest.files.plan.zones import require_zone as zone_named
+
+    if on_conflict not in files.CONFLICTS:
+        hint = f"Use one of {', '.join(files.CONFLICTS)}."
+        raise errors.BadArgument("load", str(path), f"on_conflict is {on_conflict!r}", hint)
+    options, notation = ColumnOptions(constants or {}, columns or {}), Notation(zone=zone_named(zone) if zone else None)
+    with opened() as stores:
+        select_datasets(stores.policies, dataset)
+        ready = files.prepare(Path(path), files.target_of(stores, dataset), options, notation)
+        return files.with_range(files.load(stores, ready, on_conflict), ready)
+
+
+@task(name="run checkpoint", task_run_name="checkpoint {dataset}", **ONCE)
+def run_checkpoint(
+    dataset: str, begin: datetime | None = None, end: datetime | None = None, *, at: datetime | None = None
+) -> Verdict:
+    """Seal and check the units of `[begin, end)` that are due to leave the hot tier, and return the range's verdict.
+
+    A unit that fails is quarantined. The others stay sealed until `move_range` or the next scheduled run moves them.
+
+    Raises:
+        TieringError: a unit could not be checked. A failed checkpoint is a verdict, not an error.
+    """
+    from tiering.lifecycle import api
+
+    span, now = Range(begin, end), _now(at)
+    with reusing_stores():
+        _run((seal, check), dataset, TRANSITIONS["hot-to-warm"], span, now)
+        with opened() as stores:
+            return api.read_verdict(stores, api.dataset_named(stores, dataset), span, now)
+
+
+@task(name="move range", task_run_name="{transition} {dataset}", **ONCE)
+def move_range(
+    dataset: str,
+    begin: datetime | None = None,
+    end: datetime | None = None,
+    *,
+    transition: str = "hot-to-warm",
+    at: datetime | None = None,
+) -> list[Receipt]:
+    """Move the units of `[begin, end)` that are due for a transition, and return a receipt for each.
+
+    Raises:
+        TieringError: a unit failed. The others were still moved.
+    """
+    if transition not in TRANSITIONS:
+        hint = f"Use one of {', '.join(TRANSITIONS)}."
+        raise errors.BadArgument("move", dataset, f"the transition is {transition!r}", hint)
+    span, now, began = Range(begin, end), _now(at), time.monotonic()
+    with reusing_stores():
+        move_ids = _run((seal, check, copy, verify, commit), dataset, TRANSITIONS[transition], span, now)
+        receipts = lifecycle.take_receipts(move_ids) if move_ids else []
+    if receipts:
+        report.show_receipts(f"range-{transition}", dataset, receipts, {}, {"in all": time.monotonic() - began})
+    return receipts
+
+
+def _now(at: datetime | None) -> datetime:
+    require_zone(at)
+    return datetime.fromtimestamp(at.timestamp(), UTC) if at else datetime.now(UTC)
+
+
+def _run(
+    steps: Sequence[Task[..., Any]], dataset: str, transitions: Sequence[Transition], span: Range, now: datetime
+) -> list[int]:
+    """Take the range's due units through the steps, waiting for those that another run has leased. Return move ids."""
+    owner = f"{runtime.flow_run.name or runtime.task_run.name} ({runtime.flow_run.id or runtime.task_run.id})"
+    lifecycle.choose_datasets(None, dataset)
+    lifecycle.prepare_dataset(dataset, now, owner)
+    move_ids: set[int] = set()
+    pause = 1
+    while True:
+        plan = span.limit(lifecycle.plan_moves(dataset, now, transitions))
+        groups = lifecycle.begin_moves(replace(plan, stays=()), now, owner, 1) if plan.moves else []
+        move_ids.update(move_id for group in groups for move_id in group.units)
+        ended = [_take(steps, group) for group in groups]
+        if failed := [error for group in ended for error in group.failed.values()]:
+            cause = f"{plural(len(failed), 'unit')} failed: {'; '.join(text[:400] for text in failed[:NAMED_MAX])}"
+            raise errors.TieringError("move", dataset, cause)
+        leased = [unit for group in ended for unit in group.leased]
+        leased += [str(stay.unit) for stay in plan.stays if stay.reasons[0].code == "leased"]
+        if not leased:
+            return sorted(move_ids)
+        get_run_logger().info("waiting for another run that has leased %s", lifecycle.abbreviate(leased))
+        time.sleep(pause)
+        pause = min(2 * pause, PAUSE_SECONDS_MAX)
+
+
+def _take(steps: Sequence[Task[..., Any]], group: Group) -> Group:
+    """Call the steps in turn. Submitting them from inside a task could exhaust the threads of the caller's runner."""
+    state: Any = steps[0](group, return_state=True)
+    for step in steps[1:]:
+        state = step(allow_failure(state), return_state=True)
+    return group_of(state.result(raise_on_failure=False))

@@ -1,0 +1,141 @@
+"""The public tasks, and the example of docs/guides/own-flows.md exactly as it is printed."""
+
+import os
+import re
+import site
+import sys
+from concurrent.futures import ThreadPoolExecutor
+from contextvars import copy_context
+from datetime import UTC, datetime
+
+import pytest
+from prefect import flow
+from prefect.client.orchestration import get_client
+from prefect.task_runners import ThreadPoolTaskRunner
+
+from tasks.public import load_file, move_range, run_checkpoint
+from tests.flows.world import PROJECT, refuse_unit, states
+from tests.lifecycle.world import NOW, days_ago
+from tests.wait import run_program, wait_until
+from tiering import errors
+from tiering.model import Transition
+
+PAGE = (PROJECT / "docs/guides/own-flows.md").read_text(encoding="utf-8")
+EXAMPLE, _, PREFER_OURS = re.findall("```python\n(.*?)```", PAGE, re.DOTALL)
+(BARS_CSV,) = re.findall("```csv\n(.*?)```", PAGE, re.DOTALL)
+((COMMAND, PRINTED),) = re.findall(r"```console\n\$ python (.*?)\n(.*?)```", PAGE, re.DOTALL)
+BARS = "market_bars"
+
+
+def ingest(directory, rows):
+    """Run the page's flow in this process on a file with these rows."""
+    (directory / "bars.csv").write_text(rows)
+    (directory / "ingest.py").write_text(EXAMPLE)
+    names = {"__name__": "ingest"}
+    exec(compile(EXAMPLE, directory / "ingest.py", "exec"), names)
+    return names["ingest"]("bars.csv", return_state=True)
+
+
+def test_example_moves_a_good_file_and_only_its_units(world, tmp_path):
+    world.insert_day(datetime(2023, 12, 1, tzinfo=UTC), symbols=1, minutes=1)
+    ended = ingest(tmp_path, BARS_CSV)
+    assert (ended.is_completed(), ended.message) == (True, PRINTED.strip())
+    assert states(world) == [(day, "hot-to-warm", "COMMITTED") for day in ("2024-01-02", "2024-01-03")]
+    assert len(world.rows()) == 4
+
+
+@pytest.mark.slow
+def test_example_fails_for_a_file_that_is_quarantined(world, tmp_path):
+    bad = BARS_CSV.replace("10.6,10.1", "10.6,10.7")
+    for _ in range(2):  # the second run finds the earlier verdict
+        ended = ingest(tmp_path, bad)
+        assert ended.is_failed()
+        assert ended.message.startswith("in quarantine: {'market_bars/2024-01-03': ")
+        assert [state for _, _, state in states(world)] == ["COMMITTED", "QUARANTINED"]
+        assert len(world.rows()) == 3
+
+
+@pytest.mark.slow
+def test_example_runs_as_a_script_beside_a_package_named_tasks(world, prefect_environment, tmp_path):
+    (tmp_path / "tasks").mkdir()
+    for name in ("__init__.py", "mine.py"):
+        (tmp_path / "tasks" / name).touch()
+    (tmp_path / "bars.csv").write_text(BARS_CSV)
+    # The import path of an installed wheel: ours last, and without the import hook of an editable installation.
+    path = os.pathsep.join([*site.getsitepackages(), str(PROJECT)])
+    variables = os.environ | prefect_environment | {"PYTHONPATH": path}
+    command = [sys.executable, "-S", *COMMAND.split()]
+
+    (tmp_path / "ingest.py").write_text(EXAMPLE)
+    assert "No module named 'tasks.public'" in run_program(command, tmp_path, variables).stderr
+
+    (tmp_path / "ingest.py").write_text(f"{PREFER_OURS}import tasks.mine\n{EXAMPLE}")
+    done = run_program(command, tmp_path, variables)
+    assert (done.returncode, done.stdout) == (0, PRINTED), done.stderr
+
+
+@flow(task_runner=ThreadPoolTaskRunner(max_workers=1))
+def submitted(one, *arguments, **options):
+    """A user's flow whose only thread is taken by our task."""
+    return one.submit(*arguments, **options).result()
+
+
+@pytest.mark.slow
+def test_checkpoint_waits_for_the_run_that_has_the_unit(world):
+    for days in (31, 30, 0):
+        world.insert_day(days_ago(days))
+    leased, _ = world.begin(Transition.HOT_TO_WARM)
+
+    def is_waiting():
+        with get_client(sync_client=True) as client:
+            logs = client.request("POST", "/logs/filter", json={"sort": "TIMESTAMP_DESC"}).json()
+        return any("another run that has leased market_bars/2024-05-20" in log["message"] for log in logs)
+
+    with ThreadPoolExecutor(1) as pool:
+        with world.stores.ledger.lease(leased, "another run"):
+            run = pool.submit(copy_context().run, submitted, run_checkpoint, BARS, at=NOW)
+            wait_until(lambda: run.done() or is_waiting(), "the task to wait")
+            assert not run.done(), run.result()
+        verdict = run.result()
+    assert (verdict.passed, verdict.quarantined) == (("market_bars/2024-05-20", "market_bars/2024-05-21"), {})
+    assert verdict.pending == {"market_bars/2024-06-20": "hot-to-warm at 2024-06-28 00:00Z"}
+    assert [state for _, _, state in states(world)] == ["SEALED", "SEALED"]
+
+
+@pytest.mark.slow
+def test_late_rows_are_checked_and_a_failed_unit_fails_the_task(world, tmp_path):
+    for days in (800, 31, 30, 0):
+        world.insert_day(days_ago(days))
+    refuse_unit(world, days_ago(31), "XX001")
+    with pytest.raises(errors.TieringError, match="1 unit failed: commit .*2024-05-20.*refused by the test"):
+        submitted(move_range, BARS, at=NOW)
+    assert [state for _, _, state in states(world)] == ["COMMITTED", "VERIFIED", "COMMITTED"]
+    (cold,) = submitted(move_range, BARS, transition="warm-to-cold", at=NOW)
+    assert (cold.unit.begin, cold.state) == (days_ago(800), "COMMITTED")
+
+    (tmp_path / "late.csv").write_text("when,open,high,low,close,volume\n2024-05-21 09:30,10,11,12,10,5\n")
+    constants = {"symbol": "LATE", "market": "US", "timeframe": "1m", "source": "late"}
+    loaded = submitted(load_file, "late.csv", BARS, constants=constants, columns={"when": "ts"}, zone="Europe/Berlin")
+    hour = days_ago(30).replace(hour=7)
+    assert (loaded.late, loaded.begin, loaded.end) == (1, hour, hour.replace(hour=8))
+    verdict = submitted(run_checkpoint, BARS, loaded.begin, loaded.end, at=NOW)
+    assert (verdict.passed, list(verdict.quarantined), verdict.pending) == ((), ["market_bars/2024-05-21"], {})
+
+
+@pytest.mark.slow
+def test_bad_arguments_are_refused_before_anything_moves(world):
+    for days in (30, 0):
+        world.insert_day(days_ago(days))
+    for one, arguments, options, told in (
+        (move_range, (BARS, datetime(2024, 1, 1)), {}, "time zone"),
+        (move_range, (BARS, NOW, days_ago(40)), {}, "ends before it begins"),
+        (move_range, (BARS,), {"transition": "delete"}, "one of hot-to-warm"),
+        (run_checkpoint, (BARS,), {"at": "2024-06-20"}, "time zone"),
+        (run_checkpoint, ("positions",), {}, "no such tiered dataset"),
+        (load_file, ("bars.csv", BARS), {"on_conflict": "merge"}, "one of refuse"),
+    ):
+        with pytest.raises(errors.BadArgument, match=told):
+            submitted(one, *arguments, **options)
+    noon = days_ago(30).replace(hour=12)
+    assert submitted(move_range, BARS, noon, noon) == [], "an empty range has no unit"
+    assert states(world) == []

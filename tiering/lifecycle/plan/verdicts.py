@@ -1,0 +1,72 @@
+"""Select the units of a time range, and say where each stands with its checkpoint."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass, replace
+from datetime import datetime
+
+from tiering.errors import BadArgument
+from tiering.model import Plan, Residence, Tier, Unit
+
+
+@dataclass(frozen=True, slots=True)
+class Range:
+    """The times `[begin, end)`; None leaves that side open. Raises BadArgument for naive or reversed times."""
+
+    begin: datetime | None = None
+    end: datetime | None = None
+
+    def __post_init__(self) -> None:
+        for bound in (self.begin, self.end):
+            require_zone(bound)
+        if self.begin and self.end and self.end < self.begin:
+            raise BadArgument("select units", f"{self.begin} to {self.end}", "the range ends before it begins")
+
+    def touches(self, unit: Unit) -> bool:
+        """Return whether the unit has any time in common with the range."""
+        return max(unit.begin, self.begin or unit.begin) < min(unit.end, self.end or unit.end)
+
+    def limit(self, plan: Plan) -> Plan:
+        """Return the part of a plan that concerns the units of this range."""
+        moves = tuple(move for move in plan.moves if self.touches(move.unit))
+        return replace(plan, moves=moves, stays=tuple(stay for stay in plan.stays if self.touches(stay.unit)))
+
+
+def require_zone(instant: object) -> None:
+    """Raise BadArgument unless the value is None or a datetime with a time zone."""
+    if instant is not None and not (isinstance(instant, datetime) and instant.utcoffset() is not None):
+        hint = "Pass a value such as datetime(2024, 1, 5, tzinfo=UTC)."
+        raise BadArgument("read time", str(instant), "not a datetime with a time zone", hint)
+
+
+@dataclass(frozen=True, slots=True)
+class Verdict:
+    """The checkpoint results of a range, by unit name (`market_bars/2024-01-05`).
+
+    Attributes:
+        passed: the units that passed, now or earlier, or that an operator released by force.
+        quarantined: the units that wait for `tiering release`, each with its problem.
+        pending: the units with rows that have not been checked, each with the reason; mostly they are not due yet.
+    """
+
+    passed: tuple[str, ...]
+    quarantined: Mapping[str, str]
+    pending: Mapping[str, str]
+
+
+def verdict_of(plan: Plan, residences: Sequence[Residence], checked: Collection[datetime]) -> Verdict:
+    """Classify the units of a plan. `checked` has the start of each unit whose open move is past its checkpoint."""
+    reasons = {move.unit.begin: f"{move.transition} is due" for move in plan.moves}
+    reasons |= {stay.unit.begin: "; ".join(reason.text for reason in stay.reasons) for stay in plan.stays}
+    passed, quarantined, pending = [], {}, {}
+    for home in residences:
+        if home.unit.begin not in reasons:
+            continue
+        if home.quarantine:
+            quarantined[home.unit.name] = home.quarantine
+        elif home.unit.begin in checked or (home.tier is not Tier.HOT and not home.late_count):
+            passed.append(home.unit.name)
+        else:
+            pending[home.unit.name] = reasons[home.unit.begin]
+    return Verdict(tuple(passed), quarantined, pending)
