@@ -22,6 +22,7 @@ import certifi
 from deployments.external import SERVER as SERVER
 from deployments.external import WORKER as WORKER
 from deployments.external import Target, apply_options, find_external, remove_ours, without_ours, worker_name
+from deployments.first_commands import first_commands
 from deployments.ownership import DEFAULT_POOL, choose_pool, is_our_pool
 from deployments.pause import resume
 from tiering import launch
@@ -441,11 +442,11 @@ Login:      {login}"""
 
 def next_steps(stack_dir: Path, stop: str) -> str:
     """Return the text that `tiering up` prints at the end; `stop` is the command that stops everything."""
-    activate = activate_command()
+    activate, (install, move) = activate_command(), first_commands()
     return f"""\
 {addresses(stack_dir)}
-Next:       {activate and f"{activate} && "}tiering install && tiering seed
-            prefect deployment run 'hot-to-warm/market-data' --watch
+Next:       {activate and f"{activate} && "}{install}
+            {move}
 Stop:       {stop} (keeps the data)"""
 
 

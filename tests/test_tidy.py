@@ -19,9 +19,9 @@ ROOT = Path(__file__).resolve().parent.parent
 TOP_LEVEL = ("tiering", "tasks", "flows", "deployments", "tests")
 # A package of the library imports only packages that come earlier in this list.
 ORDER = (
-    *("model", "errors", "launch", "prefect_api", "settings", "sql", "service", "policy", "stores", "context"),
-    *("embedded", "lifecycle", "query", "deletion", "backup", "recovery", "access", "ingest", "erasure", "scaling"),
-    *("regions", "monitor", "kernels", "cli"),
+    *("model", "errors", "launch", "prefect_api", "settings", "sql", "service", "policy", "schemas", "stores"),
+    *("context", "embedded", "lifecycle", "query", "deletion", "backup", "recovery", "access", "ingest", "erasure"),
+    *("scaling", "regions", "monitor", "kernels", "cli"),
 )
 LIBRARY = tuple(f"tiering.{package}" for package in ORDER)
 # Path (the longest match counts) → what it may import from this project.

@@ -46,10 +46,11 @@ def lint_policies(file: Path, *more: Check) -> list[Finding]:
         PolicyError: the file is unreadable or invalid.
     """
     from tiering.policy.lint import PolicyFile, lint
+    from tiering.schemas import lint_schemas
     from tiering.settings import read_policies
 
     text = read_policies(file)
-    return lint(PolicyFile(str(file), text, _parse(text, str(file))), more)
+    return lint(PolicyFile(str(file), text, _parse(text, str(file))), (lint_schemas, *more))
 
 
 @functools.lru_cache(maxsize=4)
@@ -142,5 +143,6 @@ def select_datasets(policies: Policies, dataset: str | None = None, data_class: 
     if not found:
         subject = " ".join(name for name in (data_class, dataset) if name) or "any"
         known = ", ".join(f"{d.name} ({d.policy.name})" for d in moving)
-        raise errors.BadArgument("choose datasets", subject, "no such tiered dataset", f"Tiered datasets: {known}.")
+        hint = f"Tiered datasets: {known}." if moving else "The policy file has none; see `tiering policies lint`."
+        raise errors.BadArgument("choose datasets", subject, "no such tiered dataset", hint)
     return found

@@ -18,7 +18,6 @@ from psycopg2 import sql
 from pydantic import SecretStr
 from pymongo import MongoClient
 
-import tiering.sql
 from tests.bench.moves import bars
 from tests.bench.world import DATASET, NOW, PROJECT, YEAR, begin, carry_out, opened
 from tiering.embedded import Stack
@@ -27,7 +26,7 @@ from tiering.model import Dataset, Transition, Unit
 from tiering.policy.spans import unit_of
 from tiering.settings import Settings
 from tiering.stores.opening import Stores
-from tiering.stores.postgres.connection import execute, identifier
+from tiering.stores.postgres.connection import identifier
 
 Size = TypeVar("Size")
 
@@ -180,9 +179,7 @@ def libpq_environment(url: str) -> dict[str, str]:
 
 def lay_out(stores: Stores, dataset: Dataset) -> None:
     """Create the tables, and bars of today."""
-    install.install_schemas(stores)
-    with stores.hot.transaction("create", "tables") as connection:
-        execute(connection, tiering.sql.read("market_data"))
+    install.install_tables(stores)
     install.install_dataset(stores, dataset)
     reach(stores, dataset, NOW)
 

@@ -75,6 +75,14 @@ def test_overrides_change_one_dataset_only() -> None:
     assert indicators.policy.retention == Span(months=120)
 
 
+def test_index_names_declared_fields_and_does_not_change_the_version() -> None:
+    news = "    suite: news\n"
+    before, after = (parse_policies(shipped().replace(news, news + more), "p") for more in ("", "    index: [title]\n"))
+    assert [d.index for one in (before, after) for d in one.datasets if d.name == "news"] == [("symbol",), ("title",)]
+    assert before.version == after.version
+    assert "Did you mean 'title'" in refusal(shipped().replace(news, news + "    index: [titel]\n"))
+
+
 def test_an_override_may_switch_a_stage_off() -> None:
     policies = parse_policies(ONE_CLASS + BARS + "    overrides: {compression: null, warm_to_cold: –}\n", "p.yaml")
     assert policies.datasets[0].policy.compression is None
@@ -192,6 +200,8 @@ def test_lint_names_the_key_and_the_rule(text: str, key: str, rule: str) -> None
         ("unit: 1d", "unit: 1d\n    time_zone: UTC", "time_zone", "Write time_format: iso"),
         ("unit: 1d", "unit: 1d\n    time_zone: '+08:00'", "time_zone", "not a time zone"),
         ("unit: 1d", "unit: 1d\n    time_zone: Asia", "time_zone", "not a time zone"),
+        ("unit: 1d", "unit: 1d\n    schema: hot", "schema", "not the path of an SQL file"),
+        ("unit: 1d", "unit: 1d\n    index: [symbol]", "index", "only to documents"),
         ("market_bars:", "Market-Bars:", "", "bad dataset name"),
         ("market_bars:", "m" * 41 + ":", "", "bad dataset name"),
     ],

@@ -138,7 +138,7 @@ class Directory:
         dataset = self._datasets.get(name)
         if dataset is None:
             known = ", ".join(self._datasets)
-            raise errors.NotFound("find", name, "no such dataset", f"Known: {known}.")
+            raise errors.NotFound("find", name, "no such dataset in the policy file", f"Known: {known}.")
         return dataset
 
     def readable(self, name: str) -> Dataset:

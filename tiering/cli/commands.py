@@ -164,7 +164,7 @@ app = typer.Typer(
     rich_markup_mode=None,
     pretty_exceptions_enable=False,
     context_settings={"max_content_width": 120},
-    epilog="Run `tiering COMMAND --help` for a command's options and examples.",
+    epilog="Run `tiering COMMAND --help` for a command's options, and examples with the shipped policy's datasets.",
 )
 
 

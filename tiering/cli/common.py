@@ -49,8 +49,9 @@ def parse_unit(stores: Stores, text: str) -> Unit:
         BadArgument: the dataset is unknown, the date is invalid, or no unit starts at that date.
     """
     parts = text.split("/")
-    hint = "Use a name from `tiering explain`, such as market_bars/2024-01-05."
     dataset = stores.policies.dataset(parts[0])
+    example = dataset or next(iter(stores.policies.datasets), None)
+    hint = f"Use a name from `tiering explain`, such as {example.name if example else 'DATASET'}/2024-01-05."
     if dataset is None or len(parts) not in (2, 3):
         raise errors.BadArgument("read unit name", text, "not a unit of a known dataset", hint)
     try:

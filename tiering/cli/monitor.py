@@ -92,7 +92,8 @@ def health(as_json: Json = False) -> None:
         poller.poll()
         time.sleep(BETWEEN_SECONDS)  # rates need two samples
         poller.poll()
-        problems = {one.name: one.problem or "it did not answer in time" for one in targets if not one.newest()}
+        silent = [one for one in targets if one.problem or not one.newest()]
+        problems = {one.name: one.problem or "it did not answer in time" for one in silent}
     state = poller.state
     beyond = {(BY_NAME[name].metric, of): name for name, of in state.alerts}
     rows, cells = [], []

@@ -13,6 +13,7 @@ from psycopg2.extensions import connection as Connection
 from tiering import errors
 from tiering.model import Column, Dataset, Kind
 from tiering.model.text import plural
+from tiering.schemas import is_shipped_table
 from tiering.stores.opening import Stores
 from tiering.stores.postgres import partitions as tables
 from tiering.stores.postgres.connection import fetch_value, identifier
@@ -26,6 +27,26 @@ def require_tierable(stores: Stores, dataset: Dataset, columns: Sequence[Column]
     with stores.hot.transaction("inspect", dataset.name, read_only=True) as connection:
         for cause, remedy in find_problems(connection, dataset, columns):
             raise errors.SchemaMismatch("install", dataset.name, cause, remedy)
+
+
+def describe_missing(connection: Connection, datasets: Sequence[Dataset]) -> str:
+    """Return the remedy for hot tables that do not exist, with statements that have the columns the policy names."""
+    if all(dataset.schema or is_shipped_table(dataset) for dataset in datasets):
+        return "Run `tiering install`, which creates it."
+    statements = " ".join(_sketch(connection, dataset) for dataset in datasets)
+    return (
+        f"Start from `CREATE SCHEMA IF NOT EXISTS hot; {statements}` with your own columns and types. Run that "
+        "yourself, or save it in a file that the dataset names with `schema:`. Then run `tiering install`."
+    )
+
+
+def _sketch(connection: Connection, dataset: Dataset) -> str:
+    names = dict.fromkeys(filter(None, (*dataset.key, *dataset.sort, *dataset.fingerprint, dataset.subject)))
+    quoted = {name: fetch_value(connection, "SELECT quote_ident(%s)", (name,)) for name in (*names, dataset.name)}
+    columns = [f"{quoted[name]} {'timestamptz' if name == dataset.time_column else 'text'}" for name in names]
+    key = f"PRIMARY KEY ({', '.join(quoted[name] for name in dataset.key)})"
+    body = ", ".join([*columns, key])
+    return f"CREATE TABLE hot.{quoted[dataset.name]} ({body}) PARTITION BY RANGE ({quoted[dataset.time_column]});"
 
 
 def reject_foreign_keys(connection: Connection, dataset: Dataset) -> None:

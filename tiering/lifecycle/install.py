@@ -14,9 +14,10 @@ from psycopg2.extensions import connection as Connection
 
 import tiering.sql
 from tiering import errors
-from tiering.lifecycle.columns import read_layout, record_layout, wanted, wanted_compressed
+from tiering.lifecycle.columns import Layout, read_layout, record_layout, wanted, wanted_compressed
+from tiering.lifecycle.creation import create_hot_tables
 from tiering.lifecycle.documents import places, times
-from tiering.lifecycle.hot_table import reject_foreign_keys, require_tierable
+from tiering.lifecycle.hot_table import describe_missing, reject_foreign_keys, require_tierable
 from tiering.lifecycle.late_writes import install_guard
 from tiering.lifecycle.live_view import create_view
 from tiering.lifecycle.survey import late_units, read_grid
@@ -47,9 +48,6 @@ log = logging.getLogger(__name__)
 UNITS_AHEAD = 2
 """Partitions created beyond the current unit, so that a delayed schedule does not fill the late partition."""
 
-INDEXED_FIELDS = ("symbol", "session_id")
-"""The document fields that applications filter by (docs/guides/queries.md). They are indexed, as the time is."""
-
 
 def install_schemas(stores: Stores, *, repair: bool = False) -> None:
     """Create the schemas and the write fence, and create or migrate the ledger. Idempotent and safe concurrently.
@@ -69,10 +67,9 @@ def install_schemas(stores: Stores, *, repair: bool = False) -> None:
 
 
 def install_tables(stores: Stores) -> None:
-    """Run `install_schemas`, and create the shipped application tables in the hot database."""
+    """Run `install_schemas`, and create the missing hot tables of the datasets that have a script."""
     install_schemas(stores, repair=True)
-    with stores.hot.transaction("install", "application tables") as connection:
-        execute(connection, tiering.sql.read("market_data") + tiering.sql.read("user_data"))
+    create_hot_tables(stores)
 
 
 def _require_two_databases(stores: Stores) -> None:
@@ -113,7 +110,7 @@ def install_dataset(stores: Stores, dataset: Dataset) -> tuple[Column, ...]:
     if dataset.form is Form.DOCUMENTS:
         times.forget_formats(stores, dataset)
         times.require_format(stores, dataset)
-        indexed = [field.path for field in dataset.fields if field.name in INDEXED_FIELDS]
+        indexed = [field.path for field in dataset.fields if field.name in dataset.index]
         for place in (places.hot(stores, dataset), places.warm(stores, dataset)):
             place.documents.prepare(place.collection, place.time_field, indexed)
             place.documents.prepare_undated(place.collection, place.time_field)
@@ -121,7 +118,7 @@ def install_dataset(stores: Stores, dataset: Dataset) -> tuple[Column, ...]:
     if dataset.form is Form.FILES:
         return ()
     parent = tables.hot_parent(dataset.name)
-    layout = record_layout(stores, dataset.name)
+    layout = _record_layout(stores, dataset)
     require_tierable(stores, dataset, layout.live)
     with stores.hot.transaction("install", dataset.name, lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
         lock_name(connection, "tiering.install")
@@ -155,6 +152,18 @@ def install_dataset(stores: Stores, dataset: Dataset) -> tuple[Column, ...]:
         create_view(stores, connection, dataset, layout, in_warm=True)
     install_guard(stores, dataset, layout.live)
     return layout.live
+
+
+def _record_layout(stores: Stores, dataset: Dataset) -> Layout:
+    try:
+        return record_layout(stores, dataset.name)
+    except errors.NotFound as exc:
+        with stores.hot.transaction("inspect", dataset.name, read_only=True) as connection:
+            if tables.exists(connection, tables.hot_parent(dataset.name)):
+                raise
+            raise errors.NotFound(
+                exc.operation, exc.subject, exc.cause, describe_missing(connection, [dataset])
+            ) from None
 
 
 def evolve_lake_table(stores: Stores, dataset: Dataset) -> None:

@@ -247,6 +247,8 @@ class Dataset:
         late: what a plain INSERT does to a row that has left the hot tier: "replace", "keep" or "refuse".
         wait_for_backup: whether a unit may leave a store only once a backup of that store contains it.
         cold_rows: whether a query of the live view that reaches cold rows omits them or fails.
+        schema: the SQL file that creates its hot table, relative to the policy file; empty if there is none.
+        index: the declared fields of documents that get an index together with the time.
     """
 
     name: str
@@ -272,6 +274,8 @@ class Dataset:
     time_format: TimeFormat = TimeFormat.DATE
     time_zone: str = ""
     suite_file: str = ""
+    schema: str = ""
+    index: tuple[str, ...] = ()
 
     @property
     def form(self) -> Form:
@@ -385,6 +389,7 @@ class Policies:
     prices: Prices = Prices()
     placement: Placement = Placement()
     regions: RegionPolicy | None = field(default=None, compare=False)
+    file: str = field(default="", compare=False)
 
     def dataset(self, name: str) -> Dataset | None:
         """Find a dataset by name."""

@@ -24,7 +24,7 @@ from tiering.context import load_policies
 from tiering.model.backup import StoreName
 from tiering.model.text import plural
 from tiering.model.watched import Sample, Series
-from tiering.monitor.data import collect_data, collect_divergences
+from tiering.monitor.data import collect_data, collect_divergences, has_trading_hours
 from tiering.monitor.docs import DataDocs
 from tiering.monitor.plan import alerts, notices
 from tiering.monitor.polling import Notify, Poller, Target
@@ -84,7 +84,7 @@ def open_targets(
         targets = [Target(name, collect, every_seconds) for name, collect in collectors.items()]
         targets.append(Target("data", partial(_collect_data, settings, stores), DATA_POLLS * every_seconds))
         targets.append(Target("marks", partial(collect_divergences, stores), DATA_POLLS * every_seconds))
-        if settings.backup_key is not None:
+        if settings.backup_key:
             targets.append(Target("drills", partial(_collect_drill_age, settings), DRILL_POLLS * every_seconds))
         targets += [Target(name, collect, DATA_POLLS * every_seconds) for name, collect in more.items()]
         if collect_lag := open_lag_collector(settings, until_end):
@@ -130,8 +130,9 @@ class Monitor(Service):
     @override
     def run(self, stop: threading.Event) -> None:
         settings = self._settings
-        for market in EXCHANGES:  # loading the calendars takes two seconds, which would delay a poll
-            sessions_for(market, datetime.now(UTC))
+        if any(map(has_trading_hours, load_policies(settings.policies).datasets)):
+            for market in EXCHANGES:  # loading the calendars takes two seconds, which would delay a poll
+                sessions_for(market, datetime.now(UTC))
         ledger = Postgres(settings.warm_pg_url, "silences")
         docs = DataDocs(Postgres(settings.warm_pg_url, "the ledger"), settings.policies)
         # Notifications have their own thread, so that a mail server that hangs does not delay polling.

@@ -52,6 +52,11 @@ def collect_divergences(stores: Stores) -> Sample:
     return Sample({Series("divergences"): float(len(marks.notice(stores)))})
 
 
+def has_trading_hours(dataset: Dataset) -> bool:
+    """Return whether a dataset is the shipped table of price bars, which gets no rows while exchanges are closed."""
+    return dataset.name == "market_bars" and "market" in dataset.key
+
+
 def _newest(stores: Stores, dataset: Dataset) -> tuple[datetime, str] | None:
     """Return the time and the market of a dataset's newest hot row."""
     if dataset.form is Form.DOCUMENTS:
@@ -70,12 +75,11 @@ def _newest(stores: Stores, dataset: Dataset) -> tuple[datetime, str] | None:
 
 
 def _last_row(connection: Connection, table: str, dataset: Dataset) -> tuple[datetime, str] | None:
-    has_market = dataset.name == "market_bars"
     row = fetch_one(
         connection,
         sql.SQL("SELECT {ts}, {market}::text FROM {t} WHERE {ts} < '9999-01-01' ORDER BY {ts} DESC LIMIT 1").format(
             ts=sql.Identifier(dataset.time_column),
-            market=sql.Identifier("market") if has_market else sql.Literal(""),
+            market=sql.Identifier("market") if has_trading_hours(dataset) else sql.Literal(""),
             t=identifier(table),
         ),
     )

@@ -22,7 +22,7 @@ from tiering.embedded.errors import StackError
 from tiering.lifecycle import marks
 from tiering.lifecycle.checkpoints import suite_files
 from tiering.lifecycle.documents.times import require_format, suggest_format
-from tiering.lifecycle.hot_table import find_problems, find_unmovable
+from tiering.lifecycle.hot_table import describe_missing, find_problems, find_unmovable
 from tiering.lifecycle.plan.columns import plan_columns
 from tiering.lifecycle.plan.marks import REMEDY
 from tiering.model import Column, Dataset, Form, Policies
@@ -41,7 +41,8 @@ from tiering.monitor.readers import check_readers
 from tiering.monitor.recovery import check_probes, check_slots
 from tiering.monitor.stores.facts import mongo_facts, postgres_facts, redis_facts
 from tiering.policy.lint import Severity
-from tiering.settings import Settings
+from tiering.policy.usage import MONGODB, REDIS, keys_naming
+from tiering.settings import Settings, read_policies
 from tiering.sql import LEDGER_VERSION
 from tiering.stores.ledger.schema import MIGRATE_HINT
 from tiering.stores.ledger.version import NOT_INSTALLED, read_version, require_known
@@ -98,6 +99,13 @@ def _policy(settings: Settings) -> Iterator[Remark]:
     for finding in lint_policies(settings.policies, suite_files.lint_suites):
         verdict = Verdict.PROBLEM if finding.severity is Severity.PROBLEM else Verdict.LIMIT
         yield Remark("policy", finding.code, verdict, f"{finding.key}: {finding.text}", finding.remedy)
+    urls = {MONGODB: ("HOT_MONGO_URL", settings.hot_mongo_url), REDIS: ("REDIS_URL", settings.redis_url)}
+    for store, keys in keys_naming(read_policies(settings.policies), str(settings.policies)).items():
+        variable, url = urls[store]
+        if url is None:
+            text = f"no server is configured, so these parts of the policy have no effect: {', '.join(keys)}"
+            remedy = f"Set TIERING_{variable} (`tiering up` does), or remove them from the policy file."
+            yield Remark(store, "settings", Verdict.LIMIT, text, remedy)
 
 
 def _missing_program(server: str, find: Callable[[], object]) -> Iterator[Remark]:
@@ -170,7 +178,7 @@ def _hot_tables(stores: Stores, datasets: Iterable[Dataset]) -> Iterator[Remark]
         for dataset in datasets:
             table = tables.hot_parent(dataset.name)
             if not tables.exists(connection, table):
-                remedy = "Create it (`tiering install` creates the shipped tables), or remove it from the policy."
+                remedy = describe_missing(connection, [dataset])
                 yield Remark(table, "table", Verdict.LIMIT, "there is no such table", remedy)
                 continue
             columns = plan_columns(tables.described_columns(connection, table))

@@ -51,7 +51,7 @@ SWEEP = ("undo_window", "grace")
 REQUIRED = ("class", "time_column", "key", "unit")
 OPTIONAL = (
     *("hot", "warm", "fingerprint", "suite", "sort", "overrides", "state"),
-    *("time_format", "time_zone"),
+    *("time_format", "time_zone", "schema", "index"),
     *("fields", "subject", "lock", "importance", "storage", "prefix", "wait_for_backup", "late", "cold_rows"),
 )
 FIELD_KINDS = {
@@ -64,6 +64,9 @@ FIELD_KINDS = {
     "json": Kind.EXACT_TEXT,
 }
 """The types of declared document fields, under their MongoDB names."""
+
+INDEX_DEFAULT = ("symbol", "session_id")
+"""The declared fields that are indexed if a dataset has no `index`, as they were before that key existed."""
 
 NAME_LENGTH_MAX = 40
 """PostgreSQL truncates identifiers at 63 bytes, and partition and stage names add up to 23 to a dataset's name."""
@@ -104,6 +107,7 @@ def parse_policies(text: str, file: str) -> Policies:
         prices=_prices(document.get("prices") or {}, at / "prices"),
         placement=_placement(document.get("placement") or {}, at / "placement"),
         regions=region_policy,
+        file=file,
     )
     return replace(policies, version=_version(policies))
 
@@ -145,9 +149,10 @@ def _dataset(name: object, body: object, classes: dict[str, Policy], at: Key) ->
         wait_for_backup=_flag(fields.get("wait_for_backup", False), at / "wait_for_backup"),
         late=(at / "late").one_of(fields.get("late", "replace"), ("replace", "keep", "refuse"), "value"),
         cold_rows=ColdRows((at / "cold_rows").one_of(fields.get("cold_rows", "omit"), [*ColdRows], "value")),
+        schema=_schema(fields["schema"], at / "schema") if "schema" in fields else "",
     )
     _check_form(dataset, at)
-    return dataset
+    return replace(dataset, index=_index(fields.get("index"), dataset, at / "index"))
 
 
 def _check_form(dataset: Dataset, at: Key) -> None:
@@ -172,6 +177,8 @@ def _check_form(dataset: Dataset, at: Key) -> None:
         raise (at / "late").error("applies only to tables", "A late document or file always replaces the older one.")
     if dataset.cold_rows is ColdRows.ERROR and dataset.hot != "postgresql":
         raise (at / "cold_rows").error("only tables have a live view", "Remove the key.")
+    if dataset.schema and dataset.hot != "postgresql":
+        raise (at / "schema").error("only tables have a schema file", "Remove the key.")
     if (dataset.hot == "s3") != bool(dataset.prefix):
         raise (at / "prefix").error("required for files datasets, not allowed for others", "For example files/charts/.")
     names = {field.name for field in dataset.fields}
@@ -194,6 +201,21 @@ def _fields(value: object, at: Key) -> tuple[Field, ...]:
         kind = FIELD_KINDS[(at / name).one_of(given.get("type"), FIELD_KINDS, "type")]
         fields.append(Field(_column(name, at / name), path, kind))
     return tuple(fields)
+
+
+def _schema(value: object, at: Key) -> str:
+    if not isinstance(value, str) or not value.lower().endswith(".sql") or not value.isprintable():
+        raise at.error(f"{value!r} is not the path of an SQL file", "For example schema/readings.sql.")
+    return value
+
+
+def _index(value: object, dataset: Dataset, at: Key) -> tuple[str, ...]:
+    declared = [field.name for field in dataset.fields]
+    if value is None:
+        return tuple(name for name in declared if name in INDEX_DEFAULT)
+    if dataset.hot != "mongodb":
+        raise at.error("applies only to documents", "Create a table's indexes on the hot table.")
+    return tuple(at.one_of(name, declared, "declared field") for name in _columns(value, at))
 
 
 def _storage(value: object, policy: Policy, at: Key) -> tuple[tuple[StorageClass, Span], ...]:
@@ -330,4 +352,5 @@ def _meaning(dataset: Dataset) -> dict[str, Any]:
     later = fields_of(Dataset)[names.index("wait_for_backup") + 1 :]
     unset = {one.name for one in later if getattr(dataset, one.name) == one.default}
     unset.add("suite_file")  # differs between copies of one policy file; `suite` has the path as written
+    unset |= {"schema", "index"}  # they affect no move
     return {name: value for name, value in asdict(dataset).items() if name not in unset}

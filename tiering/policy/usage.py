@@ -1,4 +1,4 @@
-"""Which stores a policy file uses. Nothing is started, scheduled or monitored for the others."""
+"""Which stores and files a policy file uses. Nothing is started, scheduled or monitored for other stores."""
 
 from __future__ import annotations
 
@@ -30,6 +30,13 @@ def keys_naming(text: str, file: str) -> dict[str, list[str]]:
         if isinstance(store, str) and store in OPTIONAL:
             found.setdefault(store, []).append(key)
     return found
+
+
+def files_named(text: str, file: str) -> list[str]:
+    """Return the paths of the suites and SQL files that a policy file names, as it writes them."""
+    bodies = map(_mapping, _mapping(read_sections(text, Key(file)).get("datasets")).values())
+    values = (body.get(key) for body in bodies for key in ("suite", "schema"))
+    return sorted({value for value in values if isinstance(value, str) and ("." in value or "/" in value)})
 
 
 def _mentions(document: dict[str, object]) -> Iterator[tuple[str, object]]:

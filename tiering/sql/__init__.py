@@ -1,4 +1,4 @@
-"""DDL scripts, in order: schemas (both databases), the ledger's revisions (warm), application tables (hot)."""
+"""DDL scripts, in order: schemas (both databases), then the ledger's revisions (warm)."""
 
 from __future__ import annotations
 
@@ -9,5 +9,5 @@ LEDGER_VERSION = 3
 
 
 def read(name: str) -> str:
-    """Return one script's text: `schemas`, `ledger`, `ledger_<version>`, `live`, `market_data` or `user_data`."""
+    """Return one script's text: `schemas`, `ledger`, `ledger_<version>`, `live`, `statements` or `late_writes`."""
     return files(__name__).joinpath(f"{name}.sql").read_text(encoding="utf-8")

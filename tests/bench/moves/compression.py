@@ -20,6 +20,7 @@ from tiering.lifecycle.plan.columns import plan_columns
 from tiering.model import Dataset, Span, Tier, Transition, Unit
 from tiering.policy.parser import parse_policies
 from tiering.policy.spans import unit_of
+from tiering.schemas import shipped_script
 from tiering.stores.ledger.records import UnitRecord
 from tiering.stores.postgres import partitions as tables
 from tiering.stores.postgres.connection import SESSION, fetch_one
@@ -114,7 +115,8 @@ def _prepared(url: str) -> Connection:
             cursor.execute("SELECT set_config(%s, %s, false)", (name, value))
         for statement in (
             "CREATE EXTENSION IF NOT EXISTS timescaledb",
-            *map(tiering.sql.read, ("schemas", "market_data")),
+            tiering.sql.read("schemas"),
+            shipped_script("market_bars"),
         ):
             cursor.execute(statement)
     connection.commit()

@@ -21,7 +21,6 @@ from psycopg2 import sql
 from psycopg2.extras import execute_values
 from pydantic import SecretStr
 
-import tiering.sql
 from tests.faults import mover
 from tests.faults.access import outages
 from tests.faults.mover import FINISH, NOW, SWEEP, Job
@@ -36,7 +35,6 @@ from tiering.model import Dataset, Policies, Tier, Transition
 from tiering.policy.parser import parse_policies
 from tiering.settings import Settings
 from tiering.stores.opening import Stores, open_stores
-from tiering.stores.postgres.connection import execute
 
 if TYPE_CHECKING:
     from tests.faults.tables.invariants import Inspector
@@ -232,9 +230,7 @@ def open_ground(
     # share the parent's open connections.
     own = settings.model_copy(update={"s3_url": settings.s3_url.replace("127.0.0.1", "localhost")})
     with open_stores(own, policies) as stores:
-        install.install_schemas(stores)
-        with stores.hot.transaction("create", "tables") as connection:
-            execute(connection, tiering.sql.read(shape.script))
+        install.install_tables(stores)
         writers_url = surround(settings)
         dataset = lifecycle.dataset_named(stores, shape.dataset)
         install.install_dataset(stores, dataset)

@@ -24,7 +24,6 @@ class Shape:
 
     Attributes:
         dataset: its name.
-        script: of tiering/sql that creates it.
         insert: a statement with `{}` for the values; a later version of a key overwrites an earlier one.
         columns: of a row, as the lake calls them.
         selected: the same as PostgreSQL is asked for them, in the words that the lake has.
@@ -37,7 +36,6 @@ class Shape:
     """
 
     dataset: str
-    script: str
     insert: str
     columns: tuple[str, ...]
     selected: str
@@ -83,7 +81,6 @@ def _event(key: Key, version: int) -> Row:
 _BAR = _names(SELECTED)
 BARS = Shape(
     "market_bars",
-    "market_data",
     INSERT,
     _BAR,
     SELECTED,
@@ -97,7 +94,6 @@ BARS = Shape(
 _ACTIVITY = "user_id, activity_id, ts, action, symbol, details, ip, session_id"
 ACTIVITY = Shape(
     "user_activity",
-    "user_data",
     f"""INSERT INTO hot.user_activity ({_ACTIVITY}) VALUES {{}} ON CONFLICT (user_id, ts, activity_id) DO UPDATE
         SET action = excluded.action, symbol = excluded.symbol, details = excluded.details, ip = excluded.ip,
             session_id = excluded.session_id""",
@@ -116,7 +112,6 @@ _EVENT = (
 )
 AUDIT = Shape(
     "audit_log",
-    "user_data",
     f"""INSERT INTO hot.audit_log ({_EVENT}) VALUES {{}} ON CONFLICT (ts, event_id) DO UPDATE
         SET user_id = excluded.user_id, action = excluded.action, details = excluded.details,
             success = excluded.success, error_message = excluded.error_message, duration_ms = excluded.duration_ms,

@@ -17,6 +17,7 @@ from tests.embedded.timescale import Timescale, find_missing_program
 from tiering.embedded import Stack
 from tiering.lifecycle.plan.columns import plan_columns
 from tiering.model import Dataset, Span, Tier, Unit
+from tiering.schemas import shipped_script
 from tiering.stores.ledger.columns import Wanted, follow
 from tiering.stores.ledger.records import UnitRecord
 from tiering.stores.postgres import partitions as tables
@@ -74,7 +75,7 @@ def connection(url: str) -> Iterator[Connection]:
             cursor.execute("SELECT set_config(%s, %s, false)", (name, value))
         cursor.execute("CREATE EXTENSION IF NOT EXISTS timescaledb")
         cursor.execute(tiering.sql.read("schemas"))
-        cursor.execute(tiering.sql.read("market_data"))
+        cursor.execute(shipped_script("market_bars"))
     opened.commit()
     yield opened
     opened.rollback()

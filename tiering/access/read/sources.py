@@ -208,6 +208,7 @@ class Sources:
         return list(watchlist) if isinstance(watchlist, list) else None
 
     async def _prefs(self, key: Key) -> dict[str, Any] | None:
+        self._directory.dataset("user_configurations")  # raises if the policy lacks it
         rows = await self._hot.fetch(
             "SELECT settings FROM hot.user_configurations WHERE user_id = $1", key.part("user_id"),
             seconds=self._seconds, subject="user_configurations",

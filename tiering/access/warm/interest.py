@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import defaultdict
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import replace
 from datetime import datetime, timedelta
 from typing import Any
@@ -23,6 +23,7 @@ EXAMPLES = 5
 """How many symbols are sampled to discover the indicators and timeframes."""
 
 DATASETS = ("market_bars", "technical_indicators", "news", "social_sentiment")
+TABLES = ("market_bars", "technical_indicators", "user_configurations", "user_activity", "positions", "alert_triggers")
 TIMEFRAME = "1m"
 RECENT = timedelta(days=7)
 SECONDS = 30.0
@@ -31,9 +32,11 @@ _WATCHERS = """SELECT one #>> '{}', count(*) FROM hot.user_configurations,
                jsonb_array_elements(CASE jsonb_typeof(settings -> 'watchlist') WHEN 'array'
                                     THEN settings -> 'watchlist' ELSE '[]' END) one
                WHERE jsonb_typeof(one) = 'string' GROUP BY 1 ORDER BY 2 DESC, 1 LIMIT $1"""
-_HOLDERS = """SELECT symbol, count(*) FROM (SELECT user_id, symbol FROM hot.positions WHERE quantity <> 0 UNION
-                                            SELECT user_id, symbol FROM hot.alert_triggers WHERE is_active) wanted
-              GROUP BY 1 ORDER BY 2 DESC, 1 LIMIT $1"""
+_HOLDERS = "SELECT symbol, count(DISTINCT user_id) FROM ({}) wanted GROUP BY 1 ORDER BY 2 DESC, 1 LIMIT $1"
+_HELD = {
+    "positions": "SELECT user_id, symbol FROM hot.positions WHERE quantity <> 0",
+    "alert_triggers": "SELECT user_id, symbol FROM hot.alert_triggers WHERE is_active",
+}
 _USERS = """SELECT user_id, count(*) / 7.0 FROM hot.user_activity WHERE ts >= $2 AND ts < $2 + interval '7 days'
             GROUP BY 1 ORDER BY 2 DESC, 1 LIMIT $1"""
 _MARKETS = """SELECT one, market FROM unnest($1::text[]) one, LATERAL
@@ -43,11 +46,11 @@ _TIMEFRAMES = "SELECT DISTINCT timeframe FROM hot.market_bars WHERE symbol = ANY
 
 
 async def find_interest(
-    hot: AsyncPostgres, heat: HeatCounters, market: str, now: datetime, *, with_users: bool
+    hot: AsyncPostgres, heat: HeatCounters, market: str, now: datetime, tables: Collection[str]
 ) -> tuple[Interest, str]:
     """Return the demand in one market, and a note if heat is missing.
 
-    `with_users` also queries user activity, the largest of these tables.
+    Of TABLES, only those in `tables` are queried.
 
     Raises:
         StoreUnavailable: PostgreSQL does not respond.
@@ -55,22 +58,26 @@ async def find_interest(
     """
     since = now - RECENT
 
-    async def query(statement: str, *values: Any) -> list[Any]:
-        return await hot.fetch(statement, *values, seconds=SECONDS, subject="interest")
+    async def query(table: str, statement: str, *values: Any) -> list[Any]:
+        return await hot.fetch(statement, *values, seconds=SECONDS, subject="interest") if table in tables else []
 
     reads, note = await asyncio.to_thread(_read_heat, heat, now)
-    watchers, holders = await asyncio.gather(query(_WATCHERS, ROWS_MAX), query(_HOLDERS, ROWS_MAX))
-    users = await query(_USERS, ROWS_MAX, since) if with_users else []
+    held = {table: statement for table, statement in _HELD.items() if table in tables}
+    watchers, holders = await asyncio.gather(
+        query("user_configurations", _WATCHERS, ROWS_MAX),
+        query(next(iter(held), ""), _HOLDERS.format(" UNION ALL ".join(held.values())), ROWS_MAX),
+    )
+    users = await query("user_activity", _USERS, ROWS_MAX, since)
     counted: list[Mapping[str, Any]] = [reads, dict(watchers), dict(holders)]
     # A symbol's market comes from its recent bars or, without any, from its format.
-    markets = dict(await query(_MARKETS, list(set().union(*counted)), since))
+    markets = dict(await query("market_bars", _MARKETS, list(set().union(*counted)), since))
     by_source = [
         {s: n for s, n in each.items() if markets.get(s, market_of(PRICE.key(s))) == market} for each in counted
     ]
     interest = Interest(by_source[0], by_source[1], by_source[2], {user: float(actions) for user, actions in users})
     examples = [symbol for symbol, _, _ in popular_symbols(interest)[:EXAMPLES]]
     indicators, timeframes = await asyncio.gather(
-        query(_INDICATORS, examples, since), query(_TIMEFRAMES, examples, since)
+        query("technical_indicators", _INDICATORS, examples, since), query("market_bars", _TIMEFRAMES, examples, since)
     )
     names, frames = tuple(row[0] for row in indicators), tuple(row[0] for row in timeframes) or (TIMEFRAME,)
     return replace(interest, indicators=names, timeframes=frames), note

@@ -23,9 +23,10 @@ from tiering.access.plan.warming import Candidate, Choice, Mode
 from tiering.access.preload.plan.model import Prediction
 from tiering.access.read.by_key import Budgets
 from tiering.access.stores.cache.memory import Entry, measure_entries, read_memory
-from tiering.access.warm.interest import find_interest
+from tiering.access.warm.interest import TABLES, find_interest
 from tiering.model import Policies
 from tiering.model.text import plural
+from tiering.schemas import trading_datasets
 from tiering.settings import Settings
 from tiering.stores.redis.heat import HeatCounters
 
@@ -39,6 +40,16 @@ ROUND = 256
 HEAT_SECONDS = 5.0
 MONGO_KINDS = ("news", "sentiment", "analysis")
 """The kinds that need MongoDB. They are skipped if it is not configured."""
+
+DATASET_OF = {
+    **dict.fromkeys(("quote", "price", "volume", "ohlcv", "summary"), "market_bars"),
+    **dict.fromkeys(("watchlist", "prefs"), "user_configurations"),
+    "tech": "technical_indicators",
+    "news": "news",
+    "sentiment": "social_sentiment",
+    "analysis": "analysis_sessions",
+}
+"""The dataset that each kind of key is loaded from. A kind is skipped if the policy lacks its dataset."""
 
 _KINDS = {kind.name: kind for kind in KINDS}
 
@@ -102,6 +113,8 @@ def warm_market(
         SettingsError: Redis is not configured.
         StoreUnavailable: Redis or PostgreSQL does not respond. A retry skips the keys that are already loaded.
     """
+    if not trading_datasets(policies, DATASET_OF.values()):
+        return Warmed(market, mode, now, "warming loads trading data, and the policy has no such dataset")
     sessions = sessions_for(market, now)  # takes a second, so it runs before the event loop starts
     if not any_day and (closed := plan.closed(market, sessions, now)):
         return Warmed(market, mode, now, closed)
@@ -192,9 +205,10 @@ async def find_candidates(
         for memory in await read_memory(access.cache)
     }
     heat = HeatCounters(settings.redis_url, timeout_seconds=HEAT_SECONDS)
+    present = set(trading_datasets(access.policies, (*TABLES, *DATASET_OF.values())))
+    skipped = set() if "prefs" in plan.LOADS[mode].kinds else {"user_activity"}  # the largest of the tables
     try:
-        with_users = "prefs" in plan.LOADS[mode].kinds
-        interest, note = await find_interest(access.hot, heat, market, now, with_users=with_users)
+        interest, note = await find_interest(access.hot, heat, market, now, present - skipped)
     finally:
         await asyncio.to_thread(heat.close)
     sessions = sessions_for(market, now)
@@ -208,8 +222,9 @@ async def find_candidates(
         key_read = parse_key(prediction.key)
         if key_read is not None and key_read.kind.source and market_of(key_read) in ("", market):
             run.add_candidate(key_read, prediction.probability, "predicted by the model")
-    if settings.hot_mongo_url is None:
-        run.todo = {text: candidate for text, candidate in run.todo.items() if candidate.kind not in MONGO_KINDS}
+    lacking = {kind for kind, dataset in DATASET_OF.items() if dataset not in present}
+    lacking.update(MONGO_KINDS if settings.hot_mongo_url is None else ())
+    run.todo = {text: one for text, one in run.todo.items() if _KINDS[one.kind].source not in lacking}
     await _measure_candidates(access, run)
     return run
 

@@ -7,9 +7,10 @@ import json
 import re
 from abc import abstractmethod
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import ExitStack, closing, contextmanager
+from contextlib import ExitStack, closing, contextmanager, suppress
 from datetime import datetime
-from pathlib import Path
+from pathlib import Path, PurePosixPath
+from urllib.parse import quote
 
 from dotenv.parser import parse_stream
 from pydantic import SecretStr
@@ -21,13 +22,14 @@ from tiering.backup.files.take import Sources
 from tiering.backup.files.take import backup as take_backup
 from tiering.backup.interface import LATEST, Details, Restored, RestoreRequest, StoreBackups, move_aside
 from tiering.backup.stores.configuration import postgres_settings, redis_settings
-from tiering.errors import HeldError, VerificationError
+from tiering.errors import HeldError, PolicyError, VerificationError
 from tiering.launch import PROJECT
 from tiering.model.backup import Backup, BackupKind, BackupState, StoreName
 from tiering.model.recovery import Defect
 from tiering.model.text import plural
 from tiering.policy.instants import parse_instant
-from tiering.settings import ENV_FILE, Settings, read_text
+from tiering.policy.usage import files_named
+from tiering.settings import ENV_FILE, Settings, read_policies, read_text
 from tiering.stores.postgres.connection import Postgres
 from tiering.stores.servers.shapes import postgres_shape
 from tiering.stores.temporary import temporary_directory
@@ -38,6 +40,8 @@ CONFIGURATION_FILES = (
     "constraints.txt",
     "Makefile",
     "deployments/*.yaml",
+    "deployments/schema/*.sql",
+    "deployments/suites/*.json",
     "infra/*.yaml",
     "tiering/sql/*.sql",
     "infra/grafana/**/*",
@@ -48,6 +52,8 @@ CONFIGURATION_FILES = (
 OWN = "installation/"
 OWN_FILES = ("prefect.yaml", "deployments/automations.yaml")
 """With `.env`, the files of the working directory that override shipped ones. A snapshot has them under OWN."""
+
+_TAKEN = (("project",), ("servers",), ("installation",), ("elsewhere",), ("policies.yaml",))
 
 _NEVER_SAVED = re.compile(r"\b(TIERING_(BACKUP(_S3_ACCESS|_S3_SECRET)?|EVIDENCE)_KEY|AWS_\w+)\s*=", re.IGNORECASE)
 """Whoever can read one backup must not get the keys to the others, or the key that signs drill reports."""
@@ -158,6 +164,19 @@ class ConfigurationBackups(FileBackups):
         return Sources({**sources.trees, **own}, {**sources.texts, **env})
 
 
+def place_of_named(name: str) -> str:
+    """Return the path in a snapshot of a file that the policy names: beside `policies.yaml`, unless it leads away."""
+    path = PurePosixPath(name)
+    is_beside = not (path.is_absolute() or ".." in path.parts or path.parts[:1] in _TAKEN)
+    return str(path) if is_beside else f"elsewhere/{quote(name, safe='')}"
+
+
+def _named_by(policies: Path) -> list[str]:
+    with suppress(PolicyError):  # a broken policy file is backed up as it is
+        return files_named(read_policies(policies), str(policies))
+    return []
+
+
 def _saved_env(text: str) -> bytes:
     """Remove the keys from the text of `.env`, also where they are commented out."""
     entries = (entry.original.string for entry in parse_stream(io.StringIO(text)))
@@ -173,7 +192,7 @@ def without_variables(text: str, is_unwanted: Callable[[str], bool]) -> str:
 def collect_configuration(
     root: Path, policies: Path, databases: Mapping[str, Postgres], redis: SecretStr | None = None
 ) -> Sources:
-    """Collect the configuration files under `root`, the policy file in use, and the servers' settings and schemas.
+    """Collect the files under `root`, the policy file and those that it names, and the servers' settings and schemas.
 
     Raises:
         StoreUnavailable: a server is unreachable. A partial configuration is never backed up.
@@ -181,6 +200,9 @@ def collect_configuration(
     files = {path for pattern in CONFIGURATION_FILES for path in root.glob(pattern) if path.is_file()}
     trees = {f"project/{path.relative_to(root).as_posix()}": path for path in sorted(files)}
     trees["policies.yaml"] = policies
+    for name in _named_by(policies):
+        if (path := policies.parent / name).is_file():  # lint reports a missing one
+            trees[place_of_named(name)] = path.resolve()
     texts: dict[str, bytes] = {}
     for name, database in databases.items():
         texts[f"servers/postgresql-{name}.conf"] = postgres_settings(database)

@@ -14,6 +14,7 @@ from tiering.cli import output as out
 from tiering.cli.common import At, Class, Json, instant
 from tiering.cli.ingest.adopt import datasets_table, flaws_table, limit_heaps
 from tiering.context import opened, select_datasets
+from tiering.model import Form, Policies
 from tiering.model.text import plural
 
 if TYPE_CHECKING:
@@ -30,7 +31,9 @@ def load(
         list[str],
         typer.Argument(help="Files (optionally compressed), directories or patterns."),
     ],
-    dataset: Annotated[str, typer.Option("--dataset", help="Target; use index_bars for daily bars.")] = "market_bars",
+    dataset: Annotated[
+        str, typer.Option("--dataset", help="Target. If the policy lacks the default, its only table is used.")
+    ] = "market_bars",
     dry_run: Annotated[
         bool, typer.Option("--dry-run", help="Only show how the files would be read and loaded.")
     ] = False,
@@ -111,6 +114,7 @@ def load(
     notation = parse_notation(decimal, date_order, given_zone, is_rounded, first_year=first_year or 0, **times)
     codec = codec_named(encoding)
     with opened() as stores:
+        dataset = dataset if is_dataset_given else _default_dataset(stores.policies, dataset)
         select_datasets(stores.policies, dataset)
         target = api.target_of(stores, dataset)
         with out.progress("reading") as advance:
@@ -120,7 +124,7 @@ def load(
         if dry_run:
             _show(dataset, every, *api.rehearse(stores, every, on_conflict), as_json)
             return
-        if (units := api.count_units(stores, every)) > UNITS_USUAL and dataset == "market_bars":
+        if (units := api.count_units(stores, every)) > UNITS_USUAL and _has_daily_bars(stores.policies, dataset):
             out.note(f"the rows span {units:,} partitions of {dataset}; daily bars load faster into index_bars")
         total = api.Loaded(dataset)
         files: list[dict[str, Any]] = []
@@ -146,11 +150,25 @@ def _is_given(context: typer.Context, name: str) -> bool:
     return source is not None and source.name != "DEFAULT"
 
 
+def _default_dataset(policies: Policies, shipped: str) -> str:
+    """Return the target of a load without --dataset: the shipped policy's bars, or else the policy's only table."""
+    tables = [one.name for one in select_datasets(policies) if one.form is Form.TABLE]
+    if policies.dataset(shipped):
+        return shipped
+    if len(tables) != 1:
+        raise typer.BadParameter(f"name one of the tables: {', '.join(tables) or 'none'}", param_hint="--dataset")
+    return tables[0]
+
+
+def _has_daily_bars(policies: Policies, dataset: str) -> bool:
+    return dataset == "market_bars" and policies.dataset("index_bars") is not None
+
+
 def _load_documents(files: dict[Path, str], dataset: str, on_conflict: str, *, dry_run: bool, as_json: bool) -> None:
     """Load exports of TradingAgents-CN and print the result."""
     from tiering.ingest.platform import exports
     from tiering.ingest.platform.api import make_ready
-    from tiering.ingest.platform.plan.routes import BECOMES, DATASETS
+    from tiering.ingest.platform.plan.routes import BECOMES
     from tiering.ingest.platform.reading import survey
 
     with (
@@ -168,7 +186,7 @@ def _load_documents(files: dict[Path, str], dataset: str, on_conflict: str, *, d
             out.emit({"dry_run": True, "collections": counts}, as_json, shown, flaws_table(counts))
             return
         there = {BECOMES[one.name] for one in exported.collections()}
-        make_ready(stores, [name for name in DATASETS if name in there])
+        make_ready(stores, [name for name in dict.fromkeys(BECOMES.values()) if name in there])
         found, counts = exports.load(stores, exported, on_conflict, advance)
     out.emit({"datasets": found, "collections": counts}, as_json, datasets_table(found), flaws_table(counts))
 
@@ -276,9 +294,10 @@ def seed(
     at: At = None,
     as_json: Json = False,
 ) -> None:
-    """Generate deterministic test data for all tiers.
+    """Generate deterministic trading data for all tiers.
 
     The rows are dated so that some are due for each tier and for expiry. Units that already have rows are skipped.
+    Only datasets of the shipped policy are filled.
 
     Examples:
         tiering seed

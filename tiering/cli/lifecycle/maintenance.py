@@ -22,25 +22,31 @@ DEFAULT_POLICIES = Path("deployments/policies.yaml")
 
 
 def install(data_class: Class = None, as_json: Json = False, at: At = None) -> None:
-    """Create the schemas, the ledger and the application tables.
+    """Create the ledger, the buckets and the tables that the policy names.
 
-    Also creates the supporting objects of every tiered dataset. Safe to run again at any time. Without MongoDB, use
-    --class to install only data classes that are stored in PostgreSQL.
+    A hot table is created from its dataset's `schema:` file; the tables of the shipped policy need none. If a table
+    is missing and has no such file, nothing is created, and the error shows the statement to start from.
+
+    Safe to run again at any time. Without MongoDB, use --class to install only classes that have no documents.
 
     Examples:
         tiering install
         tiering install --class market_data
     """
-    from tiering.lifecycle import erased, holds, unusual_expiry
+    from tiering.lifecycle import creation, erased, holds, unusual_expiry
     from tiering.lifecycle import install as ops
 
     now = instant(at)
     with opened() as stores:
+        moving = [dataset for dataset in stores.policies.datasets if dataset.state == "moves"]
+        datasets = select_datasets(stores.policies, data_class=data_class) if data_class else moving
+        creation.require_sources(stores, datasets)
         ops.install_tables(stores)
+        creation.create_buckets(stores)
         holds.reapply(stores, actor())
         erased.synchronize(stores)
         rows = []
-        for dataset in select_datasets(stores.policies, data_class=data_class):
+        for dataset in datasets:
             columns = ops.install_dataset(stores, dataset)
             ops.evolve_lake_table(stores, dataset)
             unusual_expiry.note_retention(stores, dataset)

@@ -82,7 +82,7 @@ def run(
         if receipt.problem:
             hint = f"HINT: `tiering release {receipt.unit.name}`."
             out.note(f"{receipt.unit} is {receipt.state}: {receipt.problem}. {hint}")
-    out.exit_on_problems(problems)
+    out.exit_on_problems(dict.fromkeys(map(str, problems)))  # a missing server is the same error for each dataset
     if any(receipt.state is State.QUARANTINED for receipt in receipts):
         raise typer.Exit(out.DIFFERENCES)
 

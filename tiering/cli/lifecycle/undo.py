@@ -56,7 +56,7 @@ def undo(
     now, first, is_unit = instant(at), None if since is None else instant(since, "--since"), "/" in (subject or "")
     is_many = expired or since is not None
     if is_many and (not subject or is_unit):
-        raise typer.BadParameter("needs a dataset, such as market_bars", param_hint="--expired, --since")
+        raise typer.BadParameter("needs the name of a dataset", param_hint="--expired, --since")
 
     is_many = is_many or delete is not None
 

@@ -5,13 +5,13 @@ Every step only reads the platform's database, and can be killed and run again.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass, replace
 from datetime import datetime
 
 from tiering.errors import PermanentError, VerificationError
 from tiering.ingest.platform import state
-from tiering.ingest.platform.plan.routes import BARS, DATASETS, ROUTES, is_watched
+from tiering.ingest.platform.plan.routes import BARS, BECOMES, DATASETS, ROUTES, is_watched
 from tiering.ingest.platform.reading import Count, Progress, open_reader
 from tiering.ingest.platform.stores import ledger
 from tiering.ingest.platform.stores.ledger import SUBJECT, Switched
@@ -22,6 +22,7 @@ from tiering.lifecycle.survey import dataset_named
 from tiering.model.text import plural
 from tiering.query.api import query
 from tiering.query.engine import quoted
+from tiering.schemas import require_trading_datasets
 from tiering.stores.opening import Stores
 
 ROUNDS_PER_COMPARISON = 20
@@ -57,10 +58,15 @@ class Round:
         return text
 
 
-def make_ready(stores: Stores, datasets: Iterable[str] = DATASETS) -> None:
-    """Create the schemas, ledger, tables and datasets that a migration needs, unless they exist."""
+def make_ready(stores: Stores, datasets: Collection[str] = BECOMES.values()) -> None:
+    """Create the schemas, ledger, tables and datasets that a migration needs, unless they exist.
+
+    Raises:
+        BadArgument: the policy lacks one of the datasets.
+    """
+    require_trading_datasets(stores.policies, datasets, "migrate TradingAgents-CN")
     install.install_tables(stores)
-    for name in datasets:
+    for name in (name for name in DATASETS if name in datasets):
         install.install_dataset(stores, dataset_named(stores, name))
 
 
@@ -76,6 +82,7 @@ def copy(stores: Stores, platform: Platform, progress: Progress) -> Result:
 
 def verify(stores: Stores, platform: Platform, progress: Progress) -> Result:
     """Compare the platform's database with the datasets, in every tier. Writes nothing."""
+    require_trading_datasets(stores.policies, BECOMES.values(), "compare TradingAgents-CN")
     return sync(stores, open_reader(platform, progress), progress, READ_ONLY)
 
 

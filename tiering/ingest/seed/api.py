@@ -1,4 +1,4 @@
-"""Generate deterministic sample data for all six data classes, across the age ranges of all tiers.
+"""Generate deterministic sample data for the datasets of the shipped policy, across the age ranges of all tiers.
 
 The same seed, time and scale always give the same rows. Units that have rows or have left the hot tier are skipped, so
 seeding is idempotent. Everything goes into the hot tier, tables by COPY, and the lifecycle flows move it later.
@@ -26,6 +26,7 @@ from tiering.lifecycle import install
 from tiering.lifecycle.cache import invalidate_cache
 from tiering.model import Dataset, Form, Unit
 from tiering.policy.spans import joined, overlaps, unit_of
+from tiering.schemas import trading_datasets
 from tiering.stores.opening import Stores
 from tiering.stores.postgres import partitions as tables
 from tiering.stores.postgres.connection import execute, identifier, names
@@ -72,17 +73,21 @@ def seed(
 
     Raises:
         ValueError: the scale is not positive.
+        BadArgument: no dataset has a generator.
         NotFound: a dataset is not installed.
     """
     if scale.symbols < 1 or scale.days < 1 or (scale.rows is not None and scale.rows < 1):
         raise ValueError("symbols, days and rows must be at least 1")
-    chosen = [
-        dataset
-        for name in SEEDABLE
-        if (dataset := stores.policies.dataset(name)) and data_class in (None, dataset.policy.name)
-    ]
-    if data_class in (None, "user_data") and stores.policies.dataset("positions"):
-        users.load_state(stores, now, scale.users, scale.seed)
+    known = trading_datasets(stores.policies, (*SEEDABLE, *users.STATE_INSERTS))
+    datasets = [lifecycle.dataset_named(stores, name) for name in known]
+    datasets = [dataset for dataset in datasets if data_class in (None, dataset.policy.name)]
+    if not datasets:
+        cause = "it generates trading data, and the policy has no dataset of the shipped policy"
+        hint = "Load your own rows with `tiering load FILE --dataset NAME`, or INSERT them into hot.NAME."
+        raise errors.BadArgument("seed", data_class or "datasets", cause + " in this class" * bool(data_class), hint)
+    if states := [dataset.name for dataset in datasets if dataset.name in users.STATE_INSERTS]:
+        users.load_state(stores, now, scale.users, scale.seed, states)
+    chosen = [dataset for dataset in datasets if dataset.name in SEEDABLE]
     done = [seed_dataset(stores, dataset.name, now, scale, progress) for dataset in chosen if dataset.state == "moves"]
     invalidate_cache(stores)
     return done

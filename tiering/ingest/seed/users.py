@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from datetime import datetime, timedelta
 from decimal import Decimal
 from random import Random
@@ -73,32 +73,34 @@ def audit_log(unit: Unit, now: datetime, users: int, seed: int) -> Iterator[pa.T
     yield _table(rows)
 
 
-def load_state(stores: Stores, now: datetime, users: int, seed: int) -> None:
-    """Fill the state tables with settings, positions and alerts. Existing rows are left unchanged."""
+STATE_INSERTS = {
+    "user_configurations": "INSERT INTO hot.user_configurations VALUES (%s, %s, %s) ON CONFLICT DO NOTHING",
+    "positions": """INSERT INTO hot.positions (user_id, symbol, quantity, avg_price, currency, opened_at, updated_at)
+                    VALUES (%s, %s, %s, %s, 'CNY', %s, %s) ON CONFLICT DO NOTHING""",
+    "alert_triggers": """INSERT INTO hot.alert_triggers
+                             (alert_id, user_id, symbol, condition, threshold, is_active, updated_at)
+                         VALUES (%s, %s, %s, 'price_above', %s, true, %s) ON CONFLICT DO NOTHING""",
+}
+
+
+def load_state(stores: Stores, now: datetime, users: int, seed: int, names: Collection[str] = STATE_INSERTS) -> None:
+    """Fill the named state tables with settings, positions and alerts. Existing rows are left unchanged."""
     with stores.hot.transaction("seed", "state tables") as connection:
         for number in range(users):
-            who, rng = user_name(number), Random(f"{seed} state {number}")
-            execute(
-                connection,
-                "INSERT INTO hot.user_configurations VALUES (%s, %s, %s) ON CONFLICT DO NOTHING",
-                (who, _json({"language": "zh-CN", "depth": rng.choice((1, 3, 5))}), now),
-            )
-            for symbol in sorted({f"S{rng.randrange(100):05d}" for _ in range(2)}):
-                price = Decimal(rng.randrange(100, 50_000)) / 100
-                execute(
-                    connection,
-                    """INSERT INTO hot.positions (user_id, symbol, quantity, avg_price, currency, opened_at, updated_at)
-                       VALUES (%s, %s, %s, %s, 'CNY', %s, %s) ON CONFLICT DO NOTHING""",
-                    (who, symbol, rng.randrange(1, 100) * 100, price, now - timedelta(days=rng.randrange(400)), now),
-                )
-            alert = str(UUID(int=rng.getrandbits(128), version=4))
-            execute(
-                connection,
-                """INSERT INTO hot.alert_triggers
-                       (alert_id, user_id, symbol, condition, threshold, is_active, updated_at)
-                   VALUES (%s, %s, %s, 'price_above', %s, true, %s) ON CONFLICT DO NOTHING""",
-                (alert, who, f"S{rng.randrange(100):05d}", Decimal(rng.randrange(100, 50_000)) / 100, now),
-            )
+            for name, values in _state_of(user_name(number), Random(f"{seed} state {number}"), now):
+                if name in names:
+                    execute(connection, STATE_INSERTS[name], values)
+
+
+def _state_of(who: str, rng: Random, now: datetime) -> Iterator[tuple[str, tuple[Any, ...]]]:
+    yield "user_configurations", (who, _json({"language": "zh-CN", "depth": rng.choice((1, 3, 5))}), now)
+    for symbol in sorted({f"S{rng.randrange(100):05d}" for _ in range(2)}):
+        price = Decimal(rng.randrange(100, 50_000)) / 100
+        quantity, opened_at = rng.randrange(1, 100) * 100, now - timedelta(days=rng.randrange(400))
+        yield "positions", (who, symbol, quantity, price, opened_at, now)
+    alert = str(UUID(int=rng.getrandbits(128), version=4))
+    symbol, threshold = f"S{rng.randrange(100):05d}", Decimal(rng.randrange(100, 50_000)) / 100
+    yield "alert_triggers", (alert, who, symbol, threshold, now)
 
 
 def _rows(unit: Unit, now: datetime, users: int, seed: int) -> Iterator[tuple[Random, datetime, str]]:

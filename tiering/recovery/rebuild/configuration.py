@@ -1,10 +1,10 @@
-"""Restore an installation's own files into the working directory: the policy file, `prefect.yaml` and `.env`."""
+"""Restore an installation's own files: the policy with its files, `prefect.yaml`, `.env`."""
 
 from __future__ import annotations
 
 import io
 import os
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
@@ -14,19 +14,21 @@ from dotenv import dotenv_values
 
 from tiering import errors
 from tiering.backup.catalogue import Catalogue
-from tiering.backup.files.backups import OWN, OWN_FILES, without_variables
+from tiering.backup.files.backups import OWN, OWN_FILES, place_of_named, without_variables
 from tiering.backup.files.restore import read_files
 from tiering.backup.interface import move_aside
 from tiering.embedded.processes import inherited_environment
 from tiering.embedded.state import State, env_line, write_private
 from tiering.launch import PROJECT
-from tiering.model.backup import StoreName
+from tiering.model.backup import Backup, StoreName
+from tiering.policy.usage import files_named
 from tiering.recovery import baseline
 from tiering.recovery.rebuild.plan import Plan, find_logins, is_of_old_machine
 from tiering.settings import ENV_FILE, RecoverySettings, read_text
 
 APP_DATA = "TIERING_APP_DATA_DIR"
 POLICIES = "deployments/policies.yaml"
+ASIDE = Path("deployments/elsewhere")
 LOCAL_PATHS = ("SCRATCH_DIR", "JOURNAL_DIR", "MONITOR_FILE", "REGIONS_DIR", "STACK_DIR", "SERVERS_DIR")
 """Settings that are kept only if this machine has their path."""
 
@@ -87,8 +89,21 @@ def read_saved(catalogue: Catalogue, target: datetime | None) -> Saved:
     if POLICIES not in files and not (Path(POLICIES).exists() or "TIERING_POLICIES" in inherited_environment()):
         hint = f"Put the installation's policy file at {POLICIES}. Another policy could expire data too early."
         raise errors.NotFound("rebuild", "the policy file", "the backups do not have it", hint)
+    if snapshots:
+        files |= _read_named(catalogue, files.get(POLICIES, b""), [chosen[0], snapshots[-1]])
     text = env.decode("utf-8-sig")
     return Saved(files, text, _parse(text) | read_variables(ENV_FILE), site)
+
+
+def _read_named(catalogue: Catalogue, policy: bytes, snapshots: Sequence[Backup]) -> dict[str, bytes]:
+    """Read the files that a policy names, each from the first snapshot that has it, by their paths in a rebuild."""
+    files: dict[str, bytes] = {}
+    with suppress(errors.PolicyError, UnicodeDecodeError):  # reported when the policy is loaded
+        wanted = {place_of_named(name): name for name in files_named(policy.decode("utf-8-sig"), POLICIES)}
+        for snapshot in snapshots:
+            for place, data in (read_files(catalogue.vault, snapshot, wanted) if wanted else {}).items():
+                files[os.path.normpath(Path(POLICIES).parent / wanted.pop(place))] = data
+    return files
 
 
 def restore_logins(state: State, saved: Saved, plan: Plan, kit: RecoverySettings) -> None:
@@ -104,19 +119,34 @@ def restore_logins(state: State, saved: Saved, plan: Plan, kit: RecoverySettings
 def restore_files(saved: Saved) -> list[str]:
     """Write the installation's own files, and return their paths. A different file of that name is moved aside.
 
-    A file that equals the shipped one is left out, so that it follows upgrades. The policy file is always written.
+    An override that equals the shipped file is left out, so that it follows upgrades. A file that the policy names
+    outside the working directory never replaces one there; if that place is taken or closed, it goes to `ASIDE`.
     """
     written = []
     for name, data in saved.files.items():
         path, shipped = Path(name), Path(PROJECT, name)
-        if name != POLICIES and not path.exists() and shipped.exists() and shipped.read_bytes() == data:
+        if name in OWN_FILES and not path.exists() and shipped.exists() and shipped.read_bytes() == data:
             continue
-        if path.exists() and path.read_bytes() != data:
-            move_aside(path)
-        path.parent.mkdir(exist_ok=True)
-        path.write_bytes(data)
-        written.append(name)
+        if (path.is_absolute() or ".." in path.parts) and not _is_free(path, data):
+            path = ASIDE / place_of_named(name).removeprefix("elsewhere/")
+        if not (path.is_file() and path.read_bytes() == data):
+            if path.exists():
+                move_aside(path)
+            path.parent.mkdir(parents=True, exist_ok=True)
+            path.write_bytes(data)
+        written.append(name if path == Path(name) else f"{path} (the policy expects it at {name})")
     return written
+
+
+def _is_free(path: Path, data: bytes) -> bool:
+    """Return whether a path has this content already, or can be created."""
+    try:
+        if path.exists():
+            return path.read_bytes() == data
+        path.parent.mkdir(parents=True, exist_ok=True)
+    except OSError:
+        return False
+    return os.access(path.parent, os.W_OK)
 
 
 def restore_env(saved: Saved, plan: Plan, kit: RecoverySettings, given: Collection[str]) -> None:

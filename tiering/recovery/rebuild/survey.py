@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Collection, Mapping
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
@@ -19,6 +20,7 @@ from tiering.backup.lake.take import inventory
 from tiering.backup.lake.upload import find_lost_buckets
 from tiering.backup.sources import database_of, servers_of
 from tiering.backup.vault.opening import bucket_of
+from tiering.embedded.needs import OPTIONAL_SERVICES
 from tiering.embedded.ports import is_port_free
 from tiering.embedded.postgres import USER
 from tiering.embedded.processes import inherited_environment
@@ -26,6 +28,7 @@ from tiering.embedded.programs import choose_program
 from tiering.embedded.stack import REGIONS, SERVICES, Report
 from tiering.embedded.state import State
 from tiering.model.backup import StoreName
+from tiering.policy.usage import MONGODB, stores_named
 from tiering.recovery.rebuild import configuration
 from tiering.recovery.rebuild.plan import Plan, Step, choose_point, current_sources, find_logins, in_order
 from tiering.settings import ENV_FILE, RecoverySettings, load_url
@@ -117,7 +120,8 @@ def make_plan(machine: Machine, target: datetime | None) -> Plan:
             notes.append(f"{store} is not restored: its oldest backup is later than the target")
         else:
             steps.append(Step(store, source, at, _destination(machine, backups, sources[store], saved.variables)))
-    notes += [f"{store} has no backup" for store in (StoreName.LAKE, StoreName.MONGODB) if not sources[store]]
+    expected = [StoreName.LAKE, *([StoreName.MONGODB] if _may_use_mongodb(saved) else [])]
+    notes += [f"{store} has no backup" for store in expected if not sources[store]]
     if not find_logins(saved.variables):
         notes.append("the backups have no passwords, so applications need the new URLs from .env")
     names = _names(machine, saved, has_lake=any(step.store is StoreName.LAKE for step in steps))
@@ -125,6 +129,12 @@ def make_plan(machine: Machine, target: datetime | None) -> Plan:
     kept = [names[f"{role}_bucket"] for role in ("lake", "files") if role not in lost]
     notes += [f"the bucket {bucket} has survived, and is used as it is" for bucket in kept]
     return Plan(target, machine.timeline, in_order(steps), names, lost, tuple(notes))
+
+
+def _may_use_mongodb(saved: configuration.Saved) -> bool:
+    with suppress(KeyError, UnicodeDecodeError, errors.PolicyError):
+        return MONGODB in stores_named(saved.files[configuration.POLICIES].decode("utf-8-sig"), configuration.POLICIES)
+    return True
 
 
 def _newest_ids(catalogue: Catalogue, store: StoreName) -> dict[str, str]:
@@ -140,7 +150,8 @@ def _check_postgres(machine: Machine, sources: list[str]) -> None:
         cause = "the backups are of two servers, and the embedded stack has one"
         raise errors.Unsupported("rebuild", "PostgreSQL", cause, _OWN_SERVERS)
     facts = machine.backups(StoreName.POSTGRESQL).newest().backup.facts
-    program = choose_program(State(machine.directory), "postgres", machine.report, may_download=True)
+    state = State(machine.directory)  # the other programs are downloaded once it is known that they are needed
+    program = choose_program(state, "postgres", machine.report, may_download=True, unused=OPTIONAL_SERVICES)
     major = int(str(facts["server_version"])) // 10_000
     if (facts["superuser"], major) != (USER, program.version[0]):
         cause = f"the backup is of PostgreSQL {major} with the superuser {facts['superuser']}"

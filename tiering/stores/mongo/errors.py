@@ -91,7 +91,7 @@ def is_refused(exc: Exception) -> bool:
 
 def no_url(subject: str) -> errors.SettingsError:
     """Return the error for a documents dataset without a configured server."""
-    hint = "Set TIERING_HOT_MONGO_URL, or select a data class without documents, such as --class market_data."
+    hint = "Set TIERING_HOT_MONGO_URL, remove these datasets from the policy, or select others (--class, --dataset)."
     return errors.SettingsError("read settings", subject, "no MongoDB server is configured", hint)
 
 

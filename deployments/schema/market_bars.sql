@@ -1,0 +1,15 @@
+-- Intraday price bars.
+CREATE TABLE IF NOT EXISTS hot.market_bars (
+    symbol    text           NOT NULL,
+    market    text           NOT NULL,
+    timeframe text           NOT NULL,
+    ts        timestamptz    NOT NULL,
+    open      numeric(18, 8),
+    high      numeric(18, 8),
+    low       numeric(18, 8),
+    close     numeric(18, 8),
+    volume    bigint,
+    amount    numeric(18, 2),
+    source    text           NOT NULL,
+    PRIMARY KEY (symbol, market, timeframe, ts, source)
+) PARTITION BY RANGE (ts);

@@ -1,0 +1,82 @@
+"""What only `tiering install` creates: the hot tables that have a script, and the buckets."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Sequence
+
+from tiering import errors
+from tiering.lifecycle.hot_table import describe_missing
+from tiering.model import Dataset, Form, Tier
+from tiering.model.text import plural
+from tiering.schemas import read_schema
+from tiering.stores.mongo.errors import no_url
+from tiering.stores.opening import Stores
+from tiering.stores.postgres import partitions as tables
+from tiering.stores.postgres.connection import execute, lock_name
+
+log = logging.getLogger(__name__)
+
+
+def require_sources(stores: Stores, datasets: Sequence[Dataset]) -> None:
+    """Check that each dataset has a hot table, a script that creates it, or a MongoDB server. Changes nothing.
+
+    Raises:
+        PolicyError: a script is unreadable.
+        SettingsError: there are datasets of documents, and no MongoDB server.
+        NotFound: a hot table is missing; the hint has the statement to start from.
+    """
+    scripted = {one.name for one in stores.policies.datasets if read_schema(stores.policies, one)}
+    if not stores.hot_documents.is_named and (names := [one.name for one in datasets if one.form is Form.DOCUMENTS]):
+        raise no_url(", ".join(names))
+    own = [one for one in datasets if one.form is Form.TABLE and one.name not in scripted]
+    with stores.hot.transaction("inspect", "hot tables", read_only=True) as connection:
+        if missing := [one for one in own if not tables.exists(connection, tables.hot_parent(one.name))]:
+            subject = ", ".join(tables.hot_parent(one.name) for one in missing)
+            raise errors.NotFound("install", subject, "no such table", describe_missing(connection, missing))
+
+
+def create_hot_tables(stores: Stores) -> None:
+    """Run the script of each dataset whose hot table does not exist, all in one transaction.
+
+    Raises:
+        SchemaMismatch: a script does not create its table.
+    """
+    scripts = [(one, read_schema(stores.policies, one)) for one in stores.policies.datasets]
+    subject = ", ".join(dict.fromkeys(one.schema for one, _ in scripts if one.schema)) or "application tables"
+    with stores.hot.transaction("install", subject) as connection:
+        lock_name(connection, "tiering.install")
+        for dataset, script in scripts:
+            table = tables.hot_parent(dataset.name)
+            if not script or tables.exists(connection, table):
+                continue
+            execute(connection, script)
+            if not tables.exists(connection, table):
+                hint = f"Write the table's name with its schema: CREATE TABLE {table} …"
+                raise errors.SchemaMismatch("install", dataset.schema, f"it does not create {table}", hint)
+
+
+def create_buckets(stores: Stores) -> None:
+    """Create the lake's bucket and the files bucket if they are missing. A failure is only logged.
+
+    A bucket that the ledger has units in is lost, not new. An empty one in its place would hide that.
+    """
+    for bucket, is_lake in ((stores.objects, True), (stores.files, False)):
+        try:
+            if bucket.describe_bucket()[0]:
+                continue
+            if count := _count_units(stores, is_lake):
+                text = plural(count, "unit")
+                log.warning("bucket %s is missing, but has %s in the ledger: restore it", bucket.bucket, text)
+            else:
+                bucket.ensure_bucket(versioned=not is_lake, lockable=is_lake)
+        except errors.TieringError as exc:  # the hot and warm tiers work without it
+            log.warning("bucket %s was not checked or created: %s", bucket.bucket, exc)
+            if isinstance(exc, errors.TransientError):
+                return
+
+
+def _count_units(stores: Stores, in_lake: bool) -> int:
+    datasets = [one for one in stores.policies.datasets if (one.form is Form.FILES) != in_lake]
+    records = (record for one in datasets for record in stores.ledger.units(one.name, fingerprints=False))
+    return sum(record.tier is Tier.COLD or not in_lake for record in records)
