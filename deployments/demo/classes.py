@@ -105,7 +105,7 @@ def erase_person(stores: Stores, expected: Expected, now: datetime) -> tuple[str
         raise Broken("the erasure was not refused despite an object lock")
     certificate = erase.erase(stores, person, reason, "demo", now, except_locked=True)
     require_gone(stores, expected.person)
-    places = {place["dataset"] for place in certificate["places"]}
+    places = {place["dataset"] for place in certificate["places"] if place["store"] != "results"}
     if places != expected.places:
         raise Broken(f"the erased user was found in {', '.join(sorted(places))}, not in {sorted(expected.places)}")
     name = certificate["object"].rpartition("/")[2]

@@ -122,8 +122,11 @@ def test_a_reader_is_told_what_to_run_and_keeps_its_privileges(url, role):
     assert version_of(url) == 1
 
     install(url)
-    for (table,) in run(url, "SELECT tablename FROM pg_tables WHERE schemaname = 'tiering'"):
+    tables = {table for (table,) in run(url, "SELECT tablename FROM pg_tables WHERE schemaname = 'tiering'")}
+    for table in tables - {"validation_sample"}:
         use(reader, f"SELECT count(*) FROM tiering.{table}")
+    with pytest.raises(errors.AccessDenied):  # it quotes rows of datasets, which this role could not read before
+        use(reader, "SELECT count(*) FROM tiering.validation_sample")
 
 
 def test_a_migration_by_a_superuser_leaves_the_ledger_with_its_owner(url, role):
