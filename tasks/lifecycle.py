@@ -17,7 +17,7 @@ from tiering.context import reusing_stores as reusing_stores
 from tiering.lifecycle.plan.steps import Group as Group
 from tiering.lifecycle.plan.steps import Step, StepFailed, group_moves
 from tiering.lifecycle.plan.steps import group_of as group_of
-from tiering.model import Plan, Receipt, Transition
+from tiering.model import Form, Plan, Receipt, Transition
 from tiering.model.text import plural
 from tiering.settings import load_settings
 
@@ -36,11 +36,20 @@ Upstream: TypeAlias = Any
 
 @task(name="choose datasets", **PLAN)
 def choose_datasets(data_class: str | None, dataset: str | None) -> tuple[str, ...]:
-    """Return the names of the datasets that a run covers; none for a class whose datasets never move."""
-    policies = load_policies(load_settings().policies)
+    """Return the names of the datasets that a run covers; none for a class whose datasets never move.
+
+    Without MongoDB, a run that also covers tables or files leaves out the datasets of documents.
+    """
+    settings = load_settings()
+    policies = load_policies(settings.policies)
     if dataset is None and any(one.name == data_class and not policies.of_class(one.name) for one in policies.classes):
         return ()
-    return tuple(d.name for d in select_datasets(policies, dataset, data_class))
+    found = select_datasets(policies, dataset, data_class)
+    documents = [] if settings.hot_mongo_url else [d.name for d in found if d.form is Form.DOCUMENTS]
+    if not 0 < len(documents) < len(found):
+        return tuple(d.name for d in found)
+    get_run_logger().warning("left out, because TIERING_HOT_MONGO_URL is not set: %s", ", ".join(documents))
+    return tuple(d.name for d in found if d.name not in documents)
 
 
 @task(name="prepare dataset", task_run_name="prepare {dataset}", **EFFECT)
