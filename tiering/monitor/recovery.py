@@ -14,6 +14,7 @@ from tiering.backup.postgres.wal.stream import SLOT
 from tiering.backup.sources import sources_of
 from tiering.backup.stores.postgres.wal import WalServer
 from tiering.model.backup import StoreName
+from tiering.model.recovery import Probe
 from tiering.monitor.plan.doctor import Remark, Verdict
 from tiering.policy import recovery
 from tiering.recovery.probes import NOWHERE, ask
@@ -34,22 +35,27 @@ def check_probes(settings: Settings, stores: Stores, *, is_installed: bool) -> I
         probes = [one for one in tier.probes if one.query and all(sources_of(settings, store) for store in one.stores)]
         name, verdict = f"recovery tier {tier.tier}", Verdict.PROBLEM if is_installed else Verdict.LIMIT
         found: list[Remark] = []
-        accepted = 0
+        checked = 0
         for probe in probes:
-            assert probe.query is not None
-            try:
-                ask(stores, settings.redis_url or NOWHERE, replace(probe.query, timeout=None), TIMEOUT, is_dry=True)
-                accepted += 1
-            except BadProbe as exc:
-                # An application may create its collection later, and until then the drill reads it as empty.
-                is_harmless = isinstance(exc, NoCollection) and not probe.query.rows_min
-                text = f"{probe.component}: {probe.name}: {exc.cause}"
-                found.append(Remark(name, "probes", Verdict.LIMIT if is_harmless else verdict, text, exc.hint))
-            except errors.TieringError:  # the checks of the servers report it
-                continue
-        if accepted and not found:
-            found.append(Remark(name, "probes", Verdict.OK, f"queries accepted: {accepted} of {len(probes)}"))
-        yield from found
+            with suppress(errors.TieringError):  # the checks of the servers report it
+                if rejected := _find_rejection(settings, stores, probe):
+                    text = f"{probe.component}: {probe.name}: {rejected.cause}"
+                    is_minor = isinstance(rejected, NoCollection)  # an application may create it later
+                    found.append(Remark(name, "probes", Verdict.LIMIT if is_minor else verdict, text, rejected.hint))
+                checked += 1
+        if checked:
+            yield from found or [Remark(name, "probes", Verdict.OK, f"queries accepted: {checked} of {len(probes)}")]
+
+
+def _find_rejection(settings: Settings, stores: Stores, probe: Probe) -> BadProbe | None:
+    assert probe.query is not None
+    try:
+        ask(stores, settings.redis_url or NOWHERE, replace(probe.query, timeout=None), TIMEOUT, is_dry=True)
+    except NoCollection as exc:  # that of a dataset appears with its first document
+        return None if stores.policies.dataset(exc.subject) and not probe.query.rows_min else exc
+    except BadProbe as exc:
+        return exc
+    return None
 
 
 def check_slots(settings: Settings) -> Iterator[Remark]:

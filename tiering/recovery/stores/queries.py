@@ -44,7 +44,7 @@ class BadProbe(errors.PermanentError):
 
 
 class NoCollection(BadProbe):
-    """A probe names a collection that does not exist."""
+    """A probe names a collection that does not exist. The subject is its name."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -99,10 +99,10 @@ def ask_mongo(database: Documents, text: str, rows_max: int, limit: timedelta, *
         collection = command.pop(verb)
         command = {verb: collection, **command, **({"cursor": {}} if verb == "aggregate" else {})}
         if is_dry:
+            database._database.command({"explain": command, "verbosity": "queryPlanner"})
             if not database._database.list_collection_names(filter={"name": collection}):
                 hint = "Correct its name in the policy file, unless an application has yet to create it."
-                raise NoCollection("probe", database.name, f"collection {collection!r} does not exist", hint)
-            database._database.command({"explain": command, "verbosity": "queryPlanner"})
+                raise NoCollection("probe", collection, f"collection {collection!r} does not exist", hint)
             return Answer(0)
         with database._database.cursor_command(command, codec_options=database._database.codec_options) as cursor:
             first = next(cursor, None)
