@@ -99,11 +99,12 @@ def test_documents_without_mongodb_are_reported_once(site):
 @pytest.mark.slow
 def test_install_creates_missing_buckets_so_that_the_monitor_hears_from_s3(site):
     write(site, {"policies.yaml": WITH_SCHEMA, "sql/readings.sql": TABLE})
-    for bucket in ("lake_bucket", "files_bucket"):
+    for bucket in ("lake_bucket", "files_bucket", "backup_bucket"):
         site.s3().delete_bucket(Bucket=site.setting(bucket))
     assert list(site.tiering("health", "--json").json["silent"]) == ["s3"]
     site.ok("install")
     assert site.tiering("health", "--json").json["silent"] == {}
+    site.ok("doctor")  # a policy without backups needs no backup bucket
     assert site.s3().get_object_lock_configuration(Bucket=site.setting("lake_bucket"))
     assert site.s3().get_bucket_versioning(Bucket=site.setting("files_bucket"))["Status"] == "Enabled"
 

@@ -61,10 +61,14 @@ def copy(
 def warn_about_location(env: Path, stack_dir: Path) -> None:
     """Print a warning if the backups share the data's disk, or if their directory is not available."""
     from tiering.backup.location import MOVE_THEM, shared_disk
-    from tiering.settings import load_recovery_settings
+    from tiering.policy.backups import parse_strategy
+    from tiering.settings import configured_policies, load_recovery_settings, read_policies
     from tiering.stores.objects.backups import backup_objects
 
     try:
+        if not parse_strategy(read_policies(file := configured_policies(env)), str(file)).stores:
+            out.note(f"Nothing is backed up, because {file} has no `backup_strategy`.")
+            return
         settings = load_recovery_settings(env)
         if settings.backup_dir:
             backup_objects(settings).require_bucket()

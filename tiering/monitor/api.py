@@ -63,7 +63,7 @@ def open_targets(
 
     `more` has additional collectors, which run at every `DATA_POLLS`th poll.
     """
-    policies = load_policies(settings.policies)
+    policies, has_backups = load_policies(settings.policies), bool(backed_up_stores(settings))
     collectors: dict[str, Collector] = {}
     with ExitStack() as until_end:
         for source, url in sources_of(settings, StoreName.POSTGRESQL).items():
@@ -77,14 +77,14 @@ def open_targets(
         stores = until_end.enter_context(open_stores(settings, policies))
         collectors["s3"] = BucketCollector(stores.objects, "s3")
         directories = [Path.cwd(), settings.journal_dir, settings.scratch_dir or Path(tempfile.gettempdir())]
-        if settings.backup_dir or settings.backup_s3_url:
+        if has_backups and (settings.backup_dir or settings.backup_s3_url):
             collectors["backups"] = BucketCollector(backup_objects(settings), "backups")
         directories += [settings.backup_dir / INCOMING] if settings.backup_dir else []
         collectors["disks"] = partial(collect_disks, directories)
         targets = [Target(name, collect, every_seconds) for name, collect in collectors.items()]
         targets.append(Target("data", partial(_collect_data, settings, stores), DATA_POLLS * every_seconds))
         targets.append(Target("marks", partial(collect_divergences, stores), DATA_POLLS * every_seconds))
-        if settings.backup_key:
+        if has_backups and settings.backup_key:
             targets.append(Target("drills", partial(_collect_drill_age, settings), DRILL_POLLS * every_seconds))
         targets += [Target(name, collect, DATA_POLLS * every_seconds) for name, collect in more.items()]
         if collect_lag := open_lag_collector(settings, until_end):

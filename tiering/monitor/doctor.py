@@ -71,8 +71,9 @@ def examine(settings: Settings, policies: Policies, stack_dir: Path = Path(".sta
         uses = {"lake": settings.lake_bucket, "files": settings.files_bucket}
         for use, bucket in uses.items():
             yield from _run_check(f"s3/{bucket}", partial(_bucket, use, replace(stores.objects, bucket=bucket)))
-        name = str(settings.backup_dir or f"s3/{settings.backup_bucket}")
-        yield from _run_check(name, partial(_backup_location, name, settings, stack_dir))
+        if backed_up:
+            name = str(settings.backup_dir or f"s3/{settings.backup_bucket}")
+            yield from _run_check(name, partial(_backup_location, name, settings, stack_dir))
         yield from (ledger := _run_check("ledger", partial(_ledger, settings.warm_pg_url)))
         moving = [one for one in policies.datasets if one.state == "moves" and one.form is Form.TABLE]
         yield from (hot_tables := _run_check("hot tables", partial(_hot_tables, stores, moving)))
