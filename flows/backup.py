@@ -8,10 +8,11 @@ verification stays in the catalogue with its state.
 from __future__ import annotations
 
 from datetime import timedelta
+from typing import Any
 
 from prefect import State, flow
 from prefect.states import Completed, Failed
-from prefect.task_runners import ThreadPoolTaskRunner
+from prefect.task_runners import TaskRunner, ThreadPoolTaskRunner
 from pydantic import AwareDatetime
 
 from flows.lifecycle import name_run, owner, run_now
@@ -22,8 +23,11 @@ from tiering.model.text import plural
 
 LATE = timedelta(seconds=15)
 
+RUNNER: TaskRunner[Any] = ThreadPoolTaskRunner(max_workers=2)
+"""A store has at most two servers, the hot and the warm one. They are backed up concurrently."""
 
-@flow(name="backup", flow_run_name="back up {store} {kind}", task_runner=ThreadPoolTaskRunner(max_workers=2))
+
+@flow(name="backup", flow_run_name="back up {store} {kind}", task_runner=RUNNER)
 def backup(
     store: StoreName,
     kind: BackupKind = BackupKind.FULL,

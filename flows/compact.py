@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 from prefect import State, flow
 from prefect.states import Completed, Failed
-from prefect.task_runners import ThreadPoolTaskRunner
+from prefect.task_runners import TaskRunner, ThreadPoolTaskRunner
 from pydantic import AwareDatetime
 
 from flows.lifecycle import name_run, owner
@@ -12,9 +14,11 @@ from tasks import compact as tasks
 from tasks.lifecycle import choose_datasets
 from tasks.outcomes import states_of
 
+RUNNER: TaskRunner[Any] = ThreadPoolTaskRunner(max_workers=1)
+"""One dataset at a time, because compaction sorts in memory."""
 
-# One dataset at a time, because compaction sorts in memory.
-@flow(name="compact", flow_run_name=name_run, task_runner=ThreadPoolTaskRunner(max_workers=1))
+
+@flow(name="compact", flow_run_name=name_run, task_runner=RUNNER)
 def compact(
     data_class: str | None = None,
     dataset: str | None = None,

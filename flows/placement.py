@@ -5,9 +5,11 @@ It moves nothing itself. It shifts the due dates that the next lifecycle run use
 
 from __future__ import annotations
 
+from typing import Any
+
 from prefect import State, flow, get_run_logger
 from prefect.states import Completed, Failed
-from prefect.task_runners import ThreadPoolTaskRunner
+from prefect.task_runners import TaskRunner, ThreadPoolTaskRunner
 from pydantic import AwareDatetime
 
 from flows.lifecycle import name_run, owner, run_now
@@ -16,9 +18,11 @@ from tasks.outcomes import states_of
 from tasks.placement import place_dataset, show_placement
 from tiering.model.text import plural
 
+RUNNER: TaskRunner[Any] = ThreadPoolTaskRunner(max_workers=1)
+"""One dataset at a time, because each may install tables."""
 
-# One dataset at a time, because each may install tables.
-@flow(name="placement", flow_run_name=name_run, task_runner=ThreadPoolTaskRunner(max_workers=1))
+
+@flow(name="placement", flow_run_name=name_run, task_runner=RUNNER)
 def placement(
     data_class: str | None = None,
     dataset: str | None = None,

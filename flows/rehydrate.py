@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 from prefect import State, flow, get_run_logger
 from prefect.states import Completed, Failed
-from prefect.task_runners import ThreadPoolTaskRunner
+from prefect.task_runners import TaskRunner, ThreadPoolTaskRunner
 from pydantic import AwareDatetime
 
 from flows.lifecycle import name_run, owner, run_now
@@ -12,9 +14,11 @@ from tasks import rehydrate as tasks
 from tasks.outcomes import states_of
 from tiering.model.text import plural
 
+RUNNER: TaskRunner[Any] = ThreadPoolTaskRunner(max_workers=1)
+"""One unit at a time, because each is decoded in memory and locks the warm table."""
 
-# One unit at a time, because each is decoded in memory and locks the warm table.
-@flow(name="rehydrate", flow_run_name=name_run, task_runner=ThreadPoolTaskRunner(max_workers=1))
+
+@flow(name="rehydrate", flow_run_name=name_run, task_runner=RUNNER)
 def rehydrate(
     dataset: str, begin: AwareDatetime, end: AwareDatetime, keep_for: str = "7d", at: AwareDatetime | None = None
 ) -> State[None]:

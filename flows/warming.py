@@ -5,11 +5,11 @@ On a day without trading it ends immediately.
 
 from __future__ import annotations
 
-from typing import Literal
+from typing import Any, Literal
 
 from prefect import State, allow_failure, flow, get_run_logger, runtime, unmapped
 from prefect.states import Completed, Failed
-from prefect.task_runners import ThreadPoolTaskRunner
+from prefect.task_runners import TaskRunner, ThreadPoolTaskRunner
 from pydantic import AwareDatetime
 
 from flows.lifecycle import run_now
@@ -19,6 +19,9 @@ from tasks.outcomes import states_of
 Market = Literal["CN", "HK", "US"]
 MARKETS: tuple[Market, ...] = ("CN", "HK", "US")
 
+RUNNER: TaskRunner[Any] = ThreadPoolTaskRunner(max_workers=1)
+"""One market at a time, because each takes its budget from the memory that Redis has free."""
+
 
 def name_run() -> str:
     """Name a run by what it loads: `refresh-active HK 2026-11-23`."""
@@ -27,8 +30,7 @@ def name_run() -> str:
     return f"{name} (dry run)" if given.get("dry_run") else name
 
 
-# One market at a time, because each takes its budget from the memory that Redis has free.
-@flow(name="warm-cache", flow_run_name=name_run, task_runner=ThreadPoolTaskRunner(max_workers=1))
+@flow(name="warm-cache", flow_run_name=name_run, task_runner=RUNNER)
 def warm_cache(
     mode: Literal["pre-market", "refresh-active", "refresh-popular", "cache-summaries", "predicted"],
     market: Market | None = None,
@@ -53,7 +55,8 @@ def warm_cache(
     if not expected.is_completed():
         log.warning("no predictions: %s", expected.message)
     predicted = expected.result() if expected.is_completed() else ()
-    warming = tasks.warm_market.map(todo, mode, now, unmapped(predicted), dry_run, wait_for=[allow_failure(expected)])
+    after: list[Any] = [allow_failure(expected)]
+    warming = tasks.warm_market.map(todo, mode, now, unmapped(predicted), dry_run, wait_for=after)
     for one, ended in zip(todo, states_of(warming), strict=True):
         if not ended.is_completed():
             problems.append(f"{one}: {ended.message}")

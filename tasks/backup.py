@@ -58,8 +58,8 @@ def take(source: str, store: StoreName, kind: BackupKind, now: datetime, if_chan
             return api.take(*api.opened(), store, kind, source, now).backup_id
         found = api.take_if_changed(*api.opened(), store, source, now)
     except (LeaseHeld, Unsupported) as exc:
-        return _skip_with_warning(exc)
-    return found.backup_id if found else skipped("nothing has changed since the newest backup")
+        return skipped(_warn(exc), None)
+    return found.backup_id if found else skipped("nothing has changed since the newest backup", None)
 
 
 @task(name="verify backup", task_run_name="verify {source}", **PLAN)
@@ -69,13 +69,13 @@ def verify(source: str, backup_id: str | None, now: datetime) -> str | None:
     from tiering.backup import api
 
     if backup_id is None:
-        return skipped(NO_BACKUP)
+        return skipped(NO_BACKUP, None)
     _, catalogue = api.opened()
     backup = catalogue.entry(backup_id).backup
     try:
         api.backups_of(catalogue, backup.store, backup.source).verify(backup, now)
     except (LeaseHeld, Unsupported) as exc:
-        return _skip_with_warning(exc)
+        return skipped(_warn(exc), None)
     return backup_id
 
 
@@ -86,19 +86,19 @@ def test_restore(source: str, backup_id: str | None, now: datetime) -> Catalogue
     from tiering.backup import api
 
     if backup_id is None:
-        return skipped(NO_BACKUP)
+        return skipped(NO_BACKUP, None)
     settings, catalogue = api.opened()
     backup = catalogue.entry(backup_id).backup
     try:
         api.backups_of(catalogue, backup.store, backup.source, settings.scratch_dir).prove(backup, now)
     except (LeaseHeld, Unsupported) as exc:
-        return _skip_with_warning(exc)
+        return skipped(_warn(exc), None)
     return catalogue.entry(backup_id)
 
 
-def _skip_with_warning(reason: TieringError) -> Any:
+def _warn(reason: TieringError) -> str:
     get_run_logger().warning("%s", reason)
-    return skipped(str(reason))
+    return str(reason)
 
 
 @task(name="mirror the catalogue", **EFFECT)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
-from typing import Any, TypeVar, cast
+from typing import TypeVar, cast
 
 from prefect import State, runtime
 from prefect.futures import PrefectFuture
@@ -17,9 +17,9 @@ def failed_if(problem: str, result: T) -> T:
     return cast(T, Failed(message=problem, data=result)) if problem else result
 
 
-def skipped(reason: str) -> Any:
-    """End a task as Skipped, a completed state, with None as its result. The task must return this."""
-    return Completed(name="Skipped", message=reason)
+def skipped(reason: str, result: T) -> T:
+    """Return a task's result, and end the task as Skipped, a completed state."""
+    return cast(T, Completed(name="Skipped", message=reason, data=result))
 
 
 def is_scheduled() -> bool:
@@ -39,4 +39,4 @@ def result_of(state: State[T]) -> T:
     result = state.result(raise_on_failure=False)
     if isinstance(result, BaseException):
         raise result
-    return cast(T, result)
+    return result

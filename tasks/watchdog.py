@@ -13,7 +13,7 @@ import os
 import signal
 import threading
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from contextvars import Context, ContextVar, copy_context
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -23,46 +23,39 @@ from prefect import get_client, runtime
 from prefect.concurrency.context import ConcurrencyContext
 from prefect.concurrency.sync import concurrency
 from prefect.context import FlowRunContext, TaskRunContext
-from prefect.logging.handlers import APILogHandler
+from prefect.logging.handlers import APILogWorker
 from prefect.states import Failed
 
 from tiering.errors import NoProgress
 from tiering.launch import PROJECT
 from tiering.settings import load_watchdog_settings
+from tiering.stores import activity
 
 if TYPE_CHECKING:
     from tiering.monitor.watchdog import Watchdog
 
 log = logging.getLogger("tiering")
 
-_task_run: ContextVar[str] = ContextVar("watched task run", default="")
 _slot_leases: ContextVar[Sequence[UUID]] = ContextVar("leases of the flow run's slots", default=())
 _creating = threading.Lock()
 
 
 @contextmanager
 def watched() -> Iterator[None]:
-    """Watch the body of a task, as a decorator or a `with` block. Outside a task run, do nothing.
+    """Watch the body of a task, as a decorator or a `with` block. Outside a task, or if nested, do nothing.
 
     Raises:
         NoProgress: the flow run was stopped, before or during the body.
     """
-    context, parent = TaskRunContext.get(), _task_run.get()
-    if context is None or parent == str(context.task_run.id):
+    context = TaskRunContext.get()
+    if context is None or activity.current.get() is not None:
         yield
         return
     run = context.task_run
     with _creating:
         watchdog = _watchdog_of(run.flow_run_id or run.id, run.flow_run_run_count)
-    if watchdog is None:
+    with watchdog.step(str(run.id), run.name) if watchdog else nullcontext():
         yield
-        return
-    token = _task_run.set(str(run.id))
-    try:
-        with watchdog.step(str(run.id), run.name, parent):
-            yield
-    finally:
-        _task_run.reset(token)
 
 
 @contextmanager
@@ -84,7 +77,7 @@ def _watchdog_of(run_id: UUID, attempt: int) -> Watchdog | None:
 
     if not (seconds := load_watchdog_settings().no_progress_seconds):
         return None
-    give_up = functools.partial(copy_context().run, _exit) if _has_own_process() else _keep_waiting
+    give_up = functools.partial(_exit_in, copy_context()) if _has_own_process() else _keep_waiting
     return Watchdog(runtime.flow_run.flow_name or runtime.task_run.task_name, seconds, give_up)
 
 
@@ -102,6 +95,10 @@ def _keep_waiting(error: NoProgress, _: Mapping[str, str]) -> None:
     log.error("%s The task cannot be interrupted, and fails when its call returns.", error)
 
 
+def _exit_in(context: Context, error: NoProgress, task_runs: Mapping[str, str]) -> None:
+    context.run(_exit, error, task_runs)  # the watchdog's thread knows neither the run nor its server
+
+
 def _exit(error: NoProgress, task_runs: Mapping[str, str]) -> None:
     """Fail the run, free its concurrency slots, and exit. The stores treat that like any killed run."""
     from tiering.embedded.processes import find_descendants, send_signal
@@ -115,7 +112,7 @@ def _exit(error: NoProgress, task_runs: Mapping[str, str]) -> None:
             client.set_flow_run_state(runtime.flow_run.id, state(), force=True)  # this frees the deployment's slot
             for task_run in task_runs:
                 client.set_task_run_state(UUID(task_run), state(), force=True)
-        APILogHandler.flush()
+        APILogWorker.drain_all(timeout=10)
     finally:
         try:  # last, or a test restore would have time to blame its backup for the scratch server's death
             for process in find_descendants(os.getpid()):

@@ -15,14 +15,16 @@ from urllib.parse import urlsplit
 import pytest
 from pydantic import SecretStr
 
-from tests.lifecycle.world import NOW
+from tests.lifecycle.world import NOW, open_world
 from tests.stores.faulty_proxy import FaultyProxy
 from tests.wait import wait_until
 from tiering.backup import lease
 from tiering.backup.stores.postgres.base_backup import base_backup
+from tiering.embedded import Stack
 from tiering.errors import NoProgress
 from tiering.monitor.watchdog import Watchdog
 from tiering.regions.stores.witness import PlainRecords
+from tiering.stores.lake.catalog import open_catalog
 from tiering.stores.objects.backups import backup_objects
 from tiering.stores.postgres.connection import Postgres, execute, fetch, fetch_value, lock_name
 
@@ -97,6 +99,38 @@ def test_a_backend_that_is_suspended_in_a_statement_stops_the_run(database):
 
 
 @pytest.mark.slow
+def test_a_server_that_is_suspended_stops_the_run(stack_directory):
+    with (
+        Stack(stack_directory / "suspended", {"postgres"}) as stack,
+        closing(Postgres(SecretStr(stack.postgres.url("postgres")), "hot")) as database,
+    ):
+        [(backend,)] = ask(database, "SELECT pg_backend_pid()")
+        pids = [backend, *stack.state.pids(["postgres"])]
+        try:
+            with (  # noqa: PT012
+                pytest.raises(NoProgress, match="PostgreSQL at .* does not answer"),
+                step(),
+                database.transaction("ask", "the server") as connection,
+            ):
+                for pid in pids:
+                    os.kill(pid, signal.SIGSTOP)
+                execute(connection, "SELECT 1")
+        finally:
+            for pid in pids:
+                os.kill(pid, signal.SIGCONT)
+
+
+@pytest.mark.slow
+def test_a_lock_on_the_iceberg_catalog_stops_the_run(fresh_settings):
+    with open_world(fresh_settings) as world, world.stores.warm.transaction("hold", "the catalog") as holder:
+        catalog = open_catalog(fresh_settings.warm_pg_url, world.stores.objects)
+        execute(holder, "LOCK TABLE tiering.iceberg_tables")
+        with pytest.raises(NoProgress, match="waits for a lock"), step():
+            catalog.table_exists("lake.market_bars")
+        catalog.close()
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("words", [b"swallowed", b"BASE_BACKUP"])
 def test_a_connection_that_swallows_a_request_stops_the_run_while_its_lease_is_renewed(fresh_settings, words):
     records, over = PlainRecords(backup_objects(fresh_settings)), threading.Event()
@@ -144,11 +178,10 @@ def test_work_of_the_process_and_of_its_children_is_progress():
 
 def test_time_between_steps_does_not_count():
     watchdog = Watchdog("a-flow", 0.1, lambda error, steps: None)
-    with watchdog.step("1", "calls other steps"):
-        for key in "23":
-            with watchdog.step(key, "an attempt", parent="1"):
-                pass
-            threading.Event().wait(0.4)
+    for key in "12":
+        with watchdog.step(key, "an attempt"):
+            pass
+        threading.Event().wait(0.4)
 
 
 @pytest.mark.slow

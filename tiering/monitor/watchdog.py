@@ -64,8 +64,8 @@ class Watchdog:
         self._obstacles: list[str] = []
 
     @contextmanager
-    def step(self, key: str, name: str, parent: str = "") -> Iterator[None]:
-        """Watch a step. Its `parent` only calls other steps, and is no longer timed: it may wait for their retries.
+    def step(self, key: str, name: str) -> Iterator[None]:
+        """Watch a step, which has a unique `key` and a `name` for the error.
 
         Raises:
             NoProgress: the run was stopped, before or during the step.
@@ -73,7 +73,6 @@ class Watchdog:
         with self._lock:
             if self._cause:
                 raise self._error()
-            self._steps.pop(parent, None)
             self._steps[key] = name
             self._activity.other_threads.discard(threading.current_thread())
             if not self._is_polling:

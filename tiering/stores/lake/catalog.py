@@ -31,10 +31,12 @@ from pyiceberg.typedef import Identifier
 from pyiceberg.utils.datetime import datetime_to_millis
 from sqlalchemy import select
 from sqlalchemy.engine import URL, make_url
+from sqlalchemy.event import listen
 from sqlalchemy.orm import Session
 
 from tiering.errors import AlreadyExists, NotFound
 from tiering.stores.objects.s3 import S3Objects
+from tiering.stores.postgres.sessions import track
 
 CATALOG = "tiering"
 """The catalog name that external readers pass to `SqlCatalog(name, …)`."""
@@ -55,7 +57,7 @@ def open_catalog(database_url: SecretStr, objects: S3Objects) -> StagingCatalog:
     existing = url.query.get("options", "")
     options = f"{existing if isinstance(existing, str) else ' '.join(existing)} -csearch_path={CATALOG_SCHEMA}".strip()
     url = url.update_query_dict({"options": options, "application_name": "tiering", "connect_timeout": "5"})
-    return StagingCatalog(
+    catalog = StagingCatalog(
         CATALOG,
         **{
             "uri": url.render_as_string(hide_password=False),
@@ -68,6 +70,8 @@ def open_catalog(database_url: SecretStr, objects: S3Objects) -> StagingCatalog:
             "s3.region": objects.region,
         },
     )
+    listen(catalog.engine, "checkout", lambda connection, *_: track(connection, database_url))
+    return catalog
 
 
 def _parsed(text: str) -> URL:
