@@ -19,15 +19,16 @@ from tiering.backup.catalogue import open_catalogue
 from tiering.embedded import Stack
 from tiering.model.backup import StoreName
 from tiering.model.recovery import Incident
-from tiering.settings import load_recovery_settings
+from tiering.settings import load_recovery_settings, load_settings
 
 pytestmark = pytest.mark.slow
 
 DATA = """\
 telemetry: {hot_to_warm: 7d, warm_to_cold: 6mo, retention: 5y}
 datasets:
-  readings: {class: telemetry, time_column: ts, key: [sensor, ts], unit: 1d}
+  readings: {class: telemetry, time_column: ts, key: [sensor, ts], unit: 1d, suite: readings.suite.json}
 """
+SUITE = '{"name": "readings", "expectations": []}'
 POSTGRESQL = "  postgresql: {full: daily 02:00 UTC, log: continuous, retention: {full: 30d, log: 7d}}\n"
 STRATEGY = f"backup_strategy:\n{POSTGRESQL}  lake: {{full: every 6h, retention: 30d}}\n"
 RECOVERY = """\
@@ -91,6 +92,7 @@ def site():
         for name in ("deployments", "logs"):
             (site.directory / name).mkdir(parents=True)
         (site.directory / ".env").write_text(f"TIERING_BACKUP_DIR={parent / 'backups'}\n")
+        (site.directory / "deployments" / "readings.suite.json").write_text(SUITE)
         site.write_policy(POLICY)
         with Stack(site.directory / ".stack", services={"postgres", "s3"}) as stack:
             stack.write_env(site.directory / ".env")
@@ -200,7 +202,11 @@ def test_a_lost_machine_is_recovered_and_rebuilt(site):
         ran = Shell(new.directory, prepared=False, variables=kit).run("tiering rebuild --no-start")
         assert not FOREIGN.search(ran.out + ran.err), ran.out + ran.err
         assert new.count("readings") == ROWS
-        assert not [name for name in ("mongo", "redis") if (new.directory / ".stack" / name).exists()]
+        assert (new.directory / "deployments" / "readings.suite.json").read_text() == SUITE
+        written = [file for name in ("mongo", "redis") for file in (new.directory / ".stack" / name).rglob("*")]
+        assert not [file for file in written if file.is_file()]
+        settings = load_settings(new.directory / ".env")
+        assert (settings.hot_mongo_url, settings.redis_url) == (None, None)
 
 
 def test_a_store_that_leaves_the_strategy_keeps_its_backups_and_frees_its_slot(site):

@@ -20,7 +20,8 @@ from tiering.backup.vault.encrypted import Vault
 from tiering.backup.vault.opening import vault_of
 from tiering.model.backup import StoreName
 from tiering.policy.parser import parse_policies
-from tiering.settings import Settings, load_recovery_settings, load_settings, read_policies
+from tiering.policy.usage import files_named
+from tiering.settings import Settings, load_recovery_settings, load_settings, read_policies, read_text
 from tiering.stores.limits import parse_json
 from tiering.stores.opening import Stores, open_stores
 from tiering.stores.servers.shapes import mongo_shape, postgres_shape
@@ -29,6 +30,8 @@ PREFIX = "expected/"
 NAME_FORMAT = "%Y%m%dT%H%M%S%fZ"
 WITHOUT = "without"
 """The key in `site` that names the stores which the platform does not have, separated by spaces."""
+FILE = "file:"
+"""Followed by a path as the policy file writes it, the key in `site` of the text of that suite or SQL file."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,7 +40,7 @@ class Baseline:
 
     Attributes:
         site: hot_pg, warm_pg, hot_mongo and warm_mongo (database names), lake_bucket, files_bucket, and policies (the
-            text of the policy file).
+            text of the policy file); also `WITHOUT` and `FILE`.
         shapes: the schema objects of each `<store>/<database>`.
     """
 
@@ -110,7 +113,7 @@ def describe_primary() -> bool:
 
 
 def site_of(settings: Settings, policies: str) -> dict[str, str]:
-    """Return the database and bucket names that are needed to query restored servers. They contain no secrets."""
+    """Return the database and bucket names that are needed to query restored servers, and the policy's files."""
     site = {"lake_bucket": settings.lake_bucket, "files_bucket": settings.files_bucket, "policies": policies}
     optional = {
         StoreName.APPLICATION_DATA: settings.app_data_dir,
@@ -119,6 +122,9 @@ def site_of(settings: Settings, policies: str) -> dict[str, str]:
     }
     if without := [store for store, place in optional.items() if place is None]:
         site[WITHOUT] = " ".join(without)
+    for name in files_named(policies, str(settings.policies)):
+        with suppress(OSError, errors.SettingsError):  # lint reports an unreadable one
+            site[FILE + name] = read_text(settings.policies.parent / name)
     for key in ("hot_pg", "warm_pg", "hot_mongo", "warm_mongo"):
         url: SecretStr | None = getattr(settings, f"{key}_url")
         if url is not None:

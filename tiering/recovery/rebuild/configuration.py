@@ -79,6 +79,7 @@ def read_saved(catalogue: Catalogue, target: datetime | None) -> Saved:
         env = read_files(catalogue.vault, snapshots[-1], [f"{OWN}{ENV_FILE}"]).get(f"{OWN}{ENV_FILE}", b"")
         saved_at = chosen[0].began_at
     site: Mapping[str, str] = {}
+    named: dict[str, bytes] = {}
     with suppress(errors.NotFound):
         before, after = baseline.around(catalogue.vault, at)
         described = before or after
@@ -86,13 +87,15 @@ def read_saved(catalogue: Catalogue, target: datetime | None) -> Saved:
         site = described.site
         if site.get("policies") and (POLICIES not in files or saved_at < described.taken_at <= at):
             files[POLICIES] = site["policies"].encode()
+            texts = {key.removeprefix(baseline.FILE): site[key] for key in site if key.startswith(baseline.FILE)}
+            named = {_path_of_named(name): text.encode() for name, text in texts.items()}
     if POLICIES not in files and not (Path(POLICIES).exists() or "TIERING_POLICIES" in inherited_environment()):
         hint = f"Put the installation's policy file at {POLICIES}. Another policy could expire data too early."
         raise errors.NotFound("rebuild", "the policy file", "the backups do not have it", hint)
     if snapshots:
         files |= _read_named(catalogue, files.get(POLICIES, b""), [chosen[0], snapshots[-1]])
     text = env.decode("utf-8-sig")
-    return Saved(files, text, _parse(text) | read_variables(ENV_FILE), site)
+    return Saved(files | named, text, _parse(text) | read_variables(ENV_FILE), site)
 
 
 def _read_named(catalogue: Catalogue, policy: bytes, snapshots: Sequence[Backup]) -> dict[str, bytes]:
@@ -102,8 +105,12 @@ def _read_named(catalogue: Catalogue, policy: bytes, snapshots: Sequence[Backup]
         wanted = {place_of_named(name): name for name in files_named(policy.decode("utf-8-sig"), POLICIES)}
         for snapshot in snapshots:
             for place, data in (read_files(catalogue.vault, snapshot, wanted) if wanted else {}).items():
-                files[os.path.normpath(Path(POLICIES).parent / wanted.pop(place))] = data
+                files[_path_of_named(wanted.pop(place))] = data
     return files
+
+
+def _path_of_named(name: str) -> str:
+    return os.path.normpath(Path(POLICIES).parent / name)
 
 
 def restore_logins(state: State, saved: Saved, plan: Plan, kit: RecoverySettings) -> None:
