@@ -43,8 +43,10 @@ from tiering.embedded.processes import (
 from tiering.embedded.restored import require_restored
 from tiering.embedded.stack import Report, ignore_report
 from tiering.embedded.state import write_private
+from tiering.errors import PolicyError
+from tiering.policy.backups import parse_strategy
 from tiering.prefect_api import URL, Server
-from tiering.settings import load_prefect_server, read_variables
+from tiering.settings import configured_policies, load_prefect_server, read_policies, read_variables
 
 PROJECT = Path(launch.PROJECT)
 """The directory of the shipped prefect.yaml, policies and automations."""
@@ -195,6 +197,16 @@ def own_services(given: Collection[str], *, has_prefect: bool = True) -> list[st
 
 def _has_work(stack: Stack, background_service: str) -> bool:
     return not (background_service == "mongodb-log" and "mongo" in stack.unused)
+
+
+def _is_asked_for(project: Path, background_service: str) -> bool:
+    """Return False for the archiver of a store that has no `log: continuous`."""
+    if not background_service.endswith("-log"):
+        return True
+    file = configured_policies(project / ".env", project)
+    with contextlib.suppress(PolicyError):
+        return background_service.removesuffix("-log") in parse_strategy(read_policies(file), str(file)).archived
+    return True
 
 
 def has_old_login(stack: Stack) -> bool:
@@ -350,7 +362,7 @@ def _start_worker(stack: Stack, project: Path, report: Report, *, has_monitor: b
 
 def _start_fork_server(stack: Stack, project: Path, services: Collection[str], report: Report) -> None:
     for name, command in MANUAL_COMMANDS.items():
-        if services and name not in services and _has_work(stack, name):
+        if services and name not in services and _has_work(stack, name) and _is_asked_for(project, name):
             report(name, f"not started, because it would use an external server: run `tiering {command}`")
     if is_running(stack.state.process(FORK_SERVER)):
         report(FORK_SERVER, "already up")
