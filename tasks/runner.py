@@ -63,7 +63,7 @@ class ThreadsOrDask(TaskRunner[Any]):
             parameters, dependencies = dict(parameters), dict(dependencies or {})
             for name, value in parameters.items():
                 if isinstance(value, allow_failure):
-                    upstream = value.unwrap()
+                    upstream: Any = value.unwrap()
                     parameters[name] = self._runner.client.submit(_result_or_error, upstream.wrapped_future)
                     dependencies[name] = {TaskRunResult(id=upstream.task_run_id)}
         return self._runner.submit(task, parameters, wait_for, dependencies)
