@@ -63,7 +63,8 @@ def deploy(
     zoneinfo.reset_tzpath(())  # as in `bringup.SERVER_TUNING`
     project, (lines, exported), found = Path.cwd(), read_variables(), Survey(server)
     settings = lines | exported
-    pool = pool or settings.get("TIERING_PREFECT_POOL") or choose_pool(found.pools.values(), found.deployments.values())
+    default = choose_pool(found.pools.values(), found.deployments.values(), if_unused=not forward)
+    pool = pool or settings.get("TIERING_PREFECT_POOL") or default
     variables, notes = exported_settings(lines, exported) if forward else ({}, [])
     for name, value in settings.items():
         if name.startswith("TIERING_") and is_reference(value):

@@ -46,10 +46,15 @@ def is_our_pool(pool: Entry) -> bool:
     return pool["type"] == "process" and has_engine and is_named
 
 
-def choose_pool(pools: Iterable[Entry], deployments: Iterable[Entry]) -> str:
-    """Choose the default pool: that of the last deploy, or else `local` unless that is another project's."""
+def choose_pool(pools: Iterable[Entry], deployments: Collection[Entry], *, if_unused: bool = False) -> str:
+    """Choose the default pool: that of the last deploy, or else `local` unless that is another project's.
+
+    With `if_unused`, any `local` without deployments will do: a worker with `--pool local` may just have created it.
+    """
     used = [str(mark["pool"]) for one in deployments if (mark := read_mark(one))]
     is_taken = any(pool["name"] == DEFAULT_POOL and not is_our_pool(pool) for pool in pools)
+    if if_unused and not any(one["work_pool_name"] == DEFAULT_POOL for one in deployments):
+        is_taken = False
     return used[0] if used else SECOND_POOL if is_taken else DEFAULT_POOL
 
 

@@ -1,7 +1,8 @@
 """A container's entry point: `python -m deployments.worker OPTION …` runs a Prefect worker and its fork server.
 
-It takes the options of `prefect worker start`, and exits with the worker's exit code. If the fork server exits, it is
-restarted; until then, flow runs start as plain processes. If the fork server is disabled, only the worker runs.
+It takes the options of `prefect worker start`, and exits with the worker's exit code. Without `--pool`, it waits for
+the pool of our deployments. If the fork server exits, it is restarted; until then, flow runs start as plain processes.
+If the fork server is disabled, only the worker runs.
 """
 
 from __future__ import annotations
@@ -9,6 +10,7 @@ from __future__ import annotations
 import functools
 import os
 import signal
+import subprocess
 import sys
 import time
 from pathlib import Path
@@ -59,7 +61,19 @@ def supervise() -> str:
             os.kill(worker, number)
 
 
+def find_pool() -> str:
+    """Wait for our pool and return its name. Another process does that, so that this one stays small."""
+    for number in (signal.SIGTERM, signal.SIGINT):
+        signal.signal(number, lambda *_: sys.exit(1))
+    done = subprocess.run(command_of("deployments.pool"), stdout=subprocess.PIPE, text=True, check=False)
+    if done.returncode:
+        sys.exit(done.returncode)
+    return done.stdout.strip()
+
+
 if __name__ == "__main__":
+    if not any(word.partition("=")[0] in ("--pool", "-p") for word in sys.argv[1:]):
+        sys.argv += ["--pool", find_pool()]
     # Blocked and then taken with sigwait, because PID 1 of a container ignores signals that have no handler.
     signal.pthread_sigmask(signal.SIG_BLOCK, HANDLED)
     keep_running(supervise, time.sleep)

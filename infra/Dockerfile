@@ -60,4 +60,4 @@ ENV PATH=/opt/tiering/bin:$PATH \
     ARROW_DEFAULT_MEMORY_POOL=system \
     MALLOC_ARENA_MAX=2
 USER 10001:10001
-CMD ["python", "-m", "deployments.worker", "--pool", "local"]
+CMD ["python", "-m", "deployments.worker"]

@@ -24,6 +24,7 @@ x-app: &app
   environment: # a variable without a value is passed through if it is set
     PREFECT_API_URL: ${PREFECT_API_URL:-http://127.0.0.1:4200/api}
     PREFECT_API_AUTH_STRING:
+    PREFECT_API_KEY:
     SERVICES: ${SERVICES:-monitor heartbeat log-gaps}
     TIERING_HOT_PG_URL:
     TIERING_WARM_PG_URL:
@@ -48,6 +49,7 @@ x-app: &app
     TIERING_EVIDENCE_KEY:
     TIERING_WARMING_BYTES_MAX:
     TIERING_TRACES:
+    TIERING_PREFECT_POOL:
     TIERING_FAN_OUT:
     TIERING_NO_PROGRESS_SECONDS:
     TIERING_DASK_SCHEDULER:
@@ -155,7 +157,7 @@ services:
 
   worker:
     <<: *app
-    command: [python, -m, deployments.worker, --pool, local, --limit, "4"]
+    command: [python, -m, deployments.worker, --limit, "4"]
     depends_on: {install: {condition: service_completed_successfully}}
     restart: unless-stopped
     init: true

@@ -99,6 +99,8 @@ def test_name_entrypoint_and_tag_do_not_make_a_deployment_ours():
     assert is_unmarked_ours(released, wanted, True, ())
     assert not is_unmarked_ours(released, None, False, ["local"]), "a user's own deployment of our flow"
     assert choose_pool([{"name": "local", "type": "process", "base_job_template": {}}], [found]) == "tiering"
+    assert choose_pool([{"name": "local", "type": "process"}], [], if_unused=True) == "local"
+    assert choose_pool([{"name": "local", "type": "process"}], [found], if_unused=True) == "tiering"
     assert not Installation("/app", "s3.a/lake").may_be(Installation("/app", "s3.b/lake"))
 
 

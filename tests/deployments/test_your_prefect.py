@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import shutil
 import signal
+import subprocess
 import sys
 import tempfile
 from contextlib import closing
@@ -25,6 +26,7 @@ from tests.wait import wait_until
 from tiering.embedded import Stack
 from tiering.embedded.processes import Command, spawn, stop
 from tiering.embedded.state import env_line
+from tiering.launch import command_of
 from tiering.prefect_api import Server
 
 pytestmark = pytest.mark.slow
@@ -185,6 +187,8 @@ def test_name_clashes_and_a_second_installation_are_refused_before_any_change(sh
     assert "--take-over" in shared.tiering(second, "deploy", "--pool", "second", code=1)["error"]["hint"]
     assert shared.everything() == before
     assert shared.tiering(second, "deploy", "--take-over")["pool"] == "first"
+    of_containers = subprocess.check_output(command_of("deployments.pool"), env=shared.environment(), cwd=second)
+    assert of_containers == b"first\n"
     assert str(second) in json.dumps(shared.deployment("tell/a")["pull_steps"])
 
 

@@ -165,7 +165,7 @@ def leaves_nothing(processes: Processes, fork_server: Process, worker: Process, 
 def test_container_entry_point_supervises_worker_and_fork_server(world: World, processes: Processes) -> None:
     """It moves a unit, restarts a killed fork server, and leaves no process behind after SIGTERM."""
     world.insert_day(days_ago(30))
-    with processes.start("worker", "deployments.worker", "--pool", "local") as program:
+    with processes.start("worker", "deployments.worker") as program:
         assert processes.wait(processes.submit(), *ENDS) is StateType.COMPLETED
         first = fork_server_of(program)
         os.kill(first, signal.SIGKILL)

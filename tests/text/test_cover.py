@@ -32,6 +32,7 @@ EXCUSED = {
             "tiering/stores/postgres/restored.py": ("configure_recovery",),
             "deployments/apply.py": ("main", "deploy_with_prefect"),
             "deployments/engine.py": ("warn_once",),
+            "deployments/pool.py": ("",),
             "deployments/restart.py": ("log_to_stderr",),
             "tasks/backup.py": ("check_monitor_liveness",),
             "tiering/ingest/seed/api.py": ("_load",),

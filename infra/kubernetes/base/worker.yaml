@@ -19,7 +19,7 @@ spec:
       containers:
         - name: worker
           image: tiering
-          command: [python, -m, deployments.worker, --pool, local, --limit, "4"]
+          command: [python, -m, deployments.worker, --limit, "4"]
           envFrom: [{secretRef: {name: tiering}}]
           env: # overrides values from a .env written for another environment
             - {name: PREFECT_HOME, value: /tmp/prefect}

@@ -1,0 +1,38 @@
+"""`python -m deployments.pool`: wait until `deployments.apply` has created the work pool, and print its name.
+
+A container's worker may start before the installation job. It must neither create the pool, which would then not be
+ours, nor poll another project's pool `local`.
+"""
+
+from __future__ import annotations
+
+import time
+
+from deployments.ownership import choose_pool
+from deployments.restart import log_to_stderr
+from tiering.errors import TieringError
+from tiering.settings import read_variables, require_prefect_server
+
+POLL_SECONDS = 3.0
+
+
+def wait_for_pool() -> str:
+    """Return the name of the pool that `deployments.apply` uses, once it exists."""
+    lines, exported = read_variables()
+    named, server, is_first = (lines | exported).get("TIERING_PREFECT_POOL"), require_prefect_server(), True
+    while True:
+        pools = server.read_all("work_pools")
+        name = named or choose_pool(pools, server.read_all("deployments"), if_unused=True)
+        if any(pool["name"] == name for pool in pools):
+            return name
+        if is_first:
+            log_to_stderr(f"waiting for the installation job or `tiering deploy` to create the work pool {name}")
+        is_first = False
+        time.sleep(POLL_SECONDS)
+
+
+if __name__ == "__main__":
+    try:
+        print(wait_for_pool())
+    except TieringError as exc:
+        raise SystemExit(str(exc)) from None
