@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from datetime import UTC, datetime
+from pathlib import Path
 from typing import Any
 
 import psycopg2
@@ -19,6 +21,7 @@ from tiering.errors import NotFound
 from tiering.lifecycle.checkpoints import CheckpointReport, Metric, check_copy, check_metrics, run_checkpoint
 from tiering.model import Column, ColumnPrint, Fingerprint, Kind
 from tiering.settings import Settings
+from tiering.stores.postgres.connection import fetch_value
 
 SEED = 20240105
 ROWS = 500
@@ -93,6 +96,9 @@ def test_good_bars_pass(connection: Connection) -> None:
         ("low = 'NaN'", "prices_positive"),
         ("close = 'Infinity', high = 'Infinity'", "prices_positive"),
         ("low = '-Infinity'", "prices_positive"),
+        ("low = NULL, open = -1", "prices_positive"),
+        ("high = NULL, close = 'NaN'", "prices_positive"),
+        ("open = NULL, low = NULL, close = NULL, high = 0", "prices_positive"),
         ("low = high + 1", "low_open_close_high"),
         ("open = high + 1", "low_open_close_high"),
         ("close = low - 0.00000001", "low_open_close_high"),
@@ -156,6 +162,31 @@ def test_duplicates_are_counted_beyond_the_first_row(connection: Connection) -> 
     (failure,) = validate(connection).failures
     assert (failure.expectation, failure.observed) == ("key_unique", "3 violations")
     assert failure.samples[0].endswith("rows_of_key=4")
+
+
+def test_bounds_hold_for_columns_that_are_expected_to_be_equal(connection: Connection, tmp_path: Path) -> None:
+    """Each column's bound follows from the other's, but one of the two must be evaluated."""
+    pairs = ({"column_A": a, "column_B": b, "or_equal": True} for a, b in (("open", "close"), ("close", "open")))
+    suite = [{"type": "expect_column_pair_values_a_to_be_greater_than_b", "kwargs": kwargs} for kwargs in pairs]
+    suite += [
+        {"type": "expect_column_values_to_be_between", "kwargs": {"column": name, "min_value": 0}}
+        for name in ("open", "close")
+    ]
+    (tmp_path / "own.json").write_text(json.dumps({"expectations": suite}))
+    change(connection, "UPDATE market_bars SET open = -1, close = -1")
+    report = validate(connection, dataset=dataset(suite_file=str(tmp_path / "own.json")))
+    assert [failure.observed for failure in report.failures] == ["500 violations"] * 2
+
+
+def test_valid_unit_with_nulls_is_scanned_once(connection: Connection) -> None:
+    scans = "SELECT pg_stat_get_xact_numscans('pg_temp.market_bars'::regclass)"
+    change(connection, f"UPDATE market_bars SET open = NULL, low = NULL {ONE_BAR}")
+    before = fetch_value(connection, scans)
+    report = validate(connection, has_unique_key=True)
+    assert fetch_value(connection, scans) == before + 1
+    assert report.validation
+    # The ranges of open and low, and their pair.
+    assert sum(one["result"].get("missing_count", 0) for one in report.validation["results"]) == 3
 
 
 def test_an_empty_unit_fails(connection: Connection) -> None:

@@ -117,29 +117,51 @@ def _scan(connection: Connection, relation: sql.Composable, checks: UnitChecks) 
     def count_any(members: Iterable[Check]) -> sql.Composable:
         return _count_where(_any([conditions[check] for check in members]))
 
-    first: dict[object, sql.Composable] = {"rows": _COUNT, "strict": count_any(strict)}
+    first: dict[object, sql.Composable] = {"rows": _COUNT, "strict": _count_where(_any_unexpected(strict))}
     second: dict[object, sql.Composable] = {}
     for check in checks.compiled:
         if check in conditions:
             (second if check in strict else first)["unexpected", check] = count_any([check])
         if check.operation in AGGREGATES:
             first["observed", check] = sql.SQL(_STATISTICS[check.operation]).format(_name(check.columns[0]))
-        elif check.operation is not Operation.EXISTS and (considered := _count_considered(check)):
-            first["considered", check] = considered
+        elif check.operation is not Operation.EXISTS and (missing := _missing(check)):
+            first["missing", check] = _count_where(missing)
     for rule, members in joint.items():
         (second if all(check in strict for check in members) else first)["rule", rule] = count_any(members)
     found = _select(connection, relation, first)
     found |= _select(connection, relation, second) if found["strict"] else {}
-    rows = found["rows"]
     counts = {
         check: Counts(
             unexpected=found.get(("unexpected", check), 0),
-            missing=rows - found.get(("considered", check), rows),
+            missing=found.get(("missing", check), 0),
             observed=_plain(found.get(("observed", check))),
         )
         for check in checks.compiled
     }
-    return Measured(rows, counts, {rule: found.get(("rule", rule), 0) for rule in joint})
+    return Measured(found["rows"], counts, {rule: found.get(("rule", rule), 0) for rule in joint})
+
+
+def _any_unexpected(checks: Sequence[Check]) -> sql.Composable:
+    """Build the condition for a row that breaks any of the checks, without the comparisons that others imply.
+
+    If a ≥ b is checked, a lower bound of b is one of a, and an upper bound of a is one of b, unless a value is NULL.
+    For price bars, this saves six of fifteen numeric comparisons, which more than pays for counting the NULLs.
+    """
+    ranges = [check for check in checks if check.operation is Operation.BETWEEN]
+    bounds = {(one.columns[0], *bound): replace(one, bounds=(bound,)) for one in ranges for bound in one.bounds}
+    implied_by: dict[tuple[Column, str, Any], tuple[Column, str, Any]] = {}
+    for a, b in (one.columns for one in checks if one.operation is Operation.PAIR):
+        for bound in bounds if a.pg_type == b.pg_type else ():
+            column, sign, value = bound
+            implied, source = (a, (b, sign, value)) if ">" in sign else (b, (a, sign, value))
+            if column is implied and source in bounds and source not in implied_by and bound not in implied_by.values():
+                implied_by[bound] = source
+    conditions = [_unexpected(check) for check in checks if check.operation is not Operation.BETWEEN]
+    for bound, check in bounds.items():
+        if (condition := _unexpected(check)) and bound in implied_by:
+            condition = sql.SQL("({} IS NULL AND {})").format(_name(implied_by[bound][0]), condition)
+        conditions.append(condition)
+    return _any([condition for condition in conditions if condition])
 
 
 def _select(
@@ -157,17 +179,14 @@ def _plain(value: Any) -> Any:
     return float(value) if isinstance(value, Decimal) else value
 
 
-def _count_considered(check: Check) -> sql.Composable | None:
-    """Build the count of the rows that are not missing. None if that is every row, as NOT NULL constraints show."""
-    nullable = [_name(column) for column in check.columns if column.nullable]
-    if check.missing is Missing.NONE or not nullable:
+def _missing(check: Check) -> sql.Composable | None:
+    """Build the condition for a missing row; None if NOT NULL constraints rule one out. It is cheaper than count(c)."""
+    nulls = [sql.SQL("{} IS NULL").format(_name(column)) for column in check.columns if column.nullable]
+    if check.missing is Missing.NONE or not nulls:
         return None
-    if check.missing is Missing.ALL and len(nullable) < len(check.columns):
-        return None
-    if len(nullable) == 1:
-        return sql.SQL("count({})").format(nullable[0])
-    present = (sql.SQL("{} IS NOT NULL").format(name) for name in nullable)
-    return _count_where(sql.SQL(" OR " if check.missing is Missing.ALL else " AND ").join(present))
+    if check.missing is Missing.ANY:
+        return _any(nulls)
+    return sql.SQL(" AND ").join(nulls) if len(nulls) == len(check.columns) else None
 
 
 def _unexpected(check: Check) -> sql.Composable | None:
