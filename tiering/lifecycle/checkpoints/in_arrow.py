@@ -14,7 +14,7 @@ from collections.abc import Callable, Collection, Iterable, Sequence
 from datetime import timedelta
 from decimal import Decimal
 from fractions import Fraction
-from typing import Any
+from typing import Any, TypeAlias
 
 import pyarrow as pa
 import pyarrow.compute as pc
@@ -38,7 +38,7 @@ from tiering.model import Column, Dataset, Form, Kind
 from tiering.policy.spans import EPOCH
 from tiering.stores.arrow.types import DECIMAL64_DIGITS_MAX
 
-Mask = pa.BooleanArray | None
+Mask: TypeAlias = pa.BooleanArray | None
 """Marks rows of a batch; a null marks nothing. None stands for a mask without marks."""
 
 _VIOLATED_BY = {">": pc.less_equal, ">=": pc.less, "<": pc.greater_equal, "<=": pc.greater}

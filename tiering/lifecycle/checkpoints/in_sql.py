@@ -110,7 +110,7 @@ def _scan_or_delegate(
 
 
 def _scan(connection: Connection, relation: sql.Composable, checks: UnitChecks) -> Measured:
-    conditions = {check: found for check in checks.compiled if check.is_per_row and (found := _unexpected(check))}
+    conditions = {check: test for check in checks.compiled if check.is_per_row and (test := _unexpected(check))}
     strict = [check for check in conditions if check.mostly == 1 and check.expectation.is_critical]
     joint = {rule: [one for one in members if one in conditions] for rule, members in checks.joint_rules().items()}
 

@@ -216,7 +216,7 @@ def _validation(checks: UnitChecks, results: Sequence[Json]) -> Json:
         "success_percent": met / len(results) * 100,
     }
     meta = {"great_expectations_version": __version__}
-    built = ExpectationSuiteValidationResult(met == len(results), [], checks.suite.name, None, statistics, meta)
+    built: Any = ExpectationSuiteValidationResult(met == len(results), [], checks.suite.name, None, statistics, meta)
     return dict(built.to_json_dict()) | {"results": _storable(list(results))}
 
 

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import difflib
 import functools
+import time
 from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 
@@ -25,10 +26,12 @@ from tiering.policy.suites import SIZE_BYTES_MAX, Expectation, Suite, parse_suit
 from tiering.settings import read_text
 from tiering.stores.arrow.types import batch_type
 from tiering.stores.bson.columns import RAW_COLUMN, document_columns
-from tiering.stores.postgres.connection import Postgres, execute, typed_literal
+from tiering.stores.postgres.connection import Postgres, execute, mapped, typed_literal
 
 SHIPPED_DIR = Path(PROJECT, "deployments", "suites")
 PROBLEMS_SHOWN = 5
+RETRY_SECONDS = 30
+"""After this time an unchanged suite is tried again: a table that its query needs may have been created."""
 
 _TRIED = (*COMPILED, "unexpected_rows_expectation")
 """The types that raise an error on a trial unit only if they would on every unit."""
@@ -109,20 +112,24 @@ def remedy_for(dataset: Dataset) -> str:
     return f"Copy the shipped suite, correct the copy, and write its path in datasets.{dataset.name}.suite."
 
 
-_runnable: dict[tuple[Dataset, tuple[Column, ...]], Suite] = {}
-"""The suite in which `find_problems` last found nothing. A trial in Great Expectations costs more than a small move."""
+_found: dict[tuple[Dataset, tuple[Column, ...]], tuple[Suite, tuple[str, ...], float]] = {}
+"""The last result of `find_problems`, and its time. A trial in Great Expectations costs more than a small move."""
 
 
 def find_problems(
     dataset: Dataset, suite: Suite, columns: tuple[Column, ...], server: Postgres | None
 ) -> tuple[str, ...]:
     """Describe the expectations that cannot run on these columns. A table needs a `server` to try them on."""
-    if _runnable.get((dataset, columns)) is suite:
-        return ()
-    by_name, noun = (
-        {column.name: column for column in columns},
-        "column" if dataset.form is Form.TABLE else "declared field",
-    )
+    tried, problems, at = _found.get((dataset, columns), (None, (), 0.0))
+    if tried is not suite or (problems and time.monotonic() - at > RETRY_SECONDS):
+        problems = tuple(dict.fromkeys(_find_problems(dataset, suite, columns, server)))
+        _found[dataset, columns] = suite, problems, time.monotonic()
+    return problems
+
+
+def _find_problems(dataset: Dataset, suite: Suite, columns: Sequence[Column], server: Postgres | None) -> list[str]:
+    by_name = {column.name: column for column in columns}
+    noun = "column" if dataset.form is Form.TABLE else "declared field"
     problems: list[str] = []
     others = []
     for one in suite.expectations:
@@ -139,9 +146,7 @@ def find_problems(
     elif not problems and server:
         problems += _try_patterns(server, suite.expectations)
         problems += _try_on_no_rows(server, [one for one in others if one.type in _TRIED], columns)
-    if not problems:
-        _runnable[dataset, columns] = suite
-    return tuple(dict.fromkeys(problems))
+    return problems
 
 
 def _invalid(expectations: Sequence[Expectation], form: Form) -> tuple[str, ...]:
@@ -156,16 +161,19 @@ def _invalid(expectations: Sequence[Expectation], form: Form) -> tuple[str, ...]
     return tuple(problems)
 
 
-def _try_patterns(server: Postgres, expectations: Iterable[Expectation]) -> Iterator[str]:
+def _try_patterns(server: Postgres, expectations: Iterable[Expectation]) -> list[str]:
+    problems = []
     for one in expectations:
         if one.kwargs.get("condition_parser") == "pandas":  # evaluated by Python
             continue
         for pattern in filter(None, (one.kwargs.get("regex"), *(one.kwargs.get("regex_list") or ()))):
-            try:
-                with server.transaction("try", one.rule, read_only=True) as connection:
-                    execute(connection, "SELECT '' ~ %s", (str(pattern),))
-            except errors.PermanentError as exc:
-                yield f"{one.rule}: PostgreSQL rejects the pattern: {exc.cause}"
+            with server.transaction("try", one.rule, read_only=True) as connection:
+                try:
+                    with mapped("try", one.rule):
+                        execute(connection, "SELECT '' ~ %s", (str(pattern),))
+                except errors.PermanentError as exc:
+                    problems.append(f"{one.rule}: PostgreSQL rejects the pattern: {exc.cause}")
+    return problems
 
 
 def _try_on_no_rows(server: Postgres, expectations: Sequence[Expectation], columns: Sequence[Column]) -> list[str]:
