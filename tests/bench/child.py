@@ -85,9 +85,10 @@ def parts(values: dict[str, str], table: str, size_bytes: int, program: str, env
     import tempfile
     import uuid
 
+    from tiering.lifecycle.suite_files import load_suite
+
     from tests.bench.world import YEAR, opened
     from tiering.lifecycle.checkpoints.plan import unsigned_columns
-    from tiering.lifecycle.checkpoints.suite_files import load_suite
     from tiering.lifecycle.plan.columns import plan_columns
     from tiering.stores.postgres.connection import identifier
     from tiering.stores.postgres.fingerprint import hash_sums

@@ -13,6 +13,7 @@ import psycopg2
 import pytest
 from psycopg2 import sql
 from psycopg2.extras import execute_values
+from tiering.lifecycle.suite_files import load_suite
 
 from tests.builders import dataset, unit
 from tests.lifecycle.random_units import COLUMNS, draw_rows, draw_suite
@@ -20,7 +21,6 @@ from tests.seeds import choose_seed
 from tiering.lifecycle.checkpoints import gx, run_checkpoint
 from tiering.lifecycle.checkpoints.in_arrow import ArrowValidator, can_evaluate
 from tiering.lifecycle.checkpoints.plan import COMPILED, Operation, plan_checks
-from tiering.lifecycle.checkpoints.suite_files import load_suite
 from tiering.lifecycle.plan.columns import plan_columns
 from tiering.model import EXACT_COLUMN
 from tiering.stores.postgres import copy as pgcopy

@@ -8,6 +8,8 @@ from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
+from tiering.lifecycle.lint import lint_suites
+from tiering.lifecycle.suite_files import SHIPPED_DIR
 
 from tests.lifecycle.documents.document_world import open_documents
 from tests.lifecycle.world import POLICIES, World, days_ago
@@ -17,7 +19,6 @@ from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle import install
 from tiering.lifecycle.checkpoints import gx
 from tiering.lifecycle.checkpoints.plan import COMPILED
-from tiering.lifecycle.checkpoints.suite_files import SHIPPED_DIR, lint_suites
 from tiering.lifecycle.plan.steps import Step
 from tiering.model import State, Transition
 from tiering.monitor.doctor import examine
@@ -174,6 +175,13 @@ def test_lint_knows_the_fields_of_documents(tmp_path, expectation, message):
     (finding,) = lint_policies(policy_with(tmp_path, "news"), lint_suites)
     assert (finding.key, finding.severity) == ("datasets.news.suite", "problem")
     assert message in finding.text
+
+
+def test_lint_reports_a_field_that_a_shipped_suite_needs(tmp_path):
+    file = tmp_path / "policies.yaml"
+    file.write_text(POLICIES.read_text().replace("suite: news\n", "suite: trading_signals\n"))
+    texts = [one.text for one in lint_policies(file, lint_suites)]
+    assert any("trading_signals.json: there is no declared field 'strength'" in text for text in texts)
 
 
 @pytest.mark.slow

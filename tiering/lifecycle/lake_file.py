@@ -21,7 +21,7 @@ from psycopg2.extensions import connection as Connection
 
 from tiering import errors
 from tiering.lifecycle.checkpoints.plan import unsigned_columns
-from tiering.lifecycle.checkpoints.suite_files import load_suite
+from tiering.lifecycle.suite_files import load_suite
 from tiering.lifecycle.work import Work, both, compared_columns, fingerprint_of, made_at, verify_copy
 from tiering.model import Column, Fingerprint, Span, State, StorageClass, Tier, Unit
 from tiering.policy.spans import due

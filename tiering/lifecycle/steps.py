@@ -22,7 +22,7 @@ from types import ModuleType
 from tiering import errors
 from tiering.lifecycle import archive, checkpoints, columns, expire, files, marks
 from tiering.lifecycle.checkpoints import CheckpointReport, results
-from tiering.lifecycle.checkpoints.suite_files import require_runnable
+from tiering.lifecycle.checkpoints.trial import require_runnable
 from tiering.lifecycle.documents import collections as documents
 from tiering.lifecycle.documents import hot_to_warm as document_hot_to_warm
 from tiering.lifecycle.documents import merge as document_merge

@@ -19,7 +19,7 @@ from tiering.context import load_policies
 from tiering.lifecycle.checkpoints import data_docs, results
 from tiering.lifecycle.checkpoints.data_docs import Section
 from tiering.lifecycle.checkpoints.markup import table, text, write
-from tiering.lifecycle.checkpoints.suite_files import load_suite
+from tiering.lifecycle.suite_files import load_suite
 from tiering.model.text import plural
 from tiering.monitor.plan.docs_style import STYLE
 from tiering.stores.ledger import validations

@@ -19,10 +19,11 @@ from tiering.backup.stores.postgres.programs import find_programs, major_of
 from tiering.context import lint_policies
 from tiering.embedded.binaries import find_mongod, find_postgres_bin, find_redis_server
 from tiering.embedded.errors import StackError
-from tiering.lifecycle import marks
-from tiering.lifecycle.checkpoints import suite_files
+from tiering.lifecycle import marks, suite_files
+from tiering.lifecycle.checkpoints import trial
 from tiering.lifecycle.documents.times import require_format, suggest_format
 from tiering.lifecycle.hot_table import describe_missing, find_problems, find_unmovable
+from tiering.lifecycle.lint import lint_suites
 from tiering.lifecycle.plan.columns import plan_columns
 from tiering.lifecycle.plan.marks import REMEDY
 from tiering.model import Column, Dataset, Form, Policies
@@ -97,7 +98,7 @@ def _run_check(server: str, check: Callable[[], Iterable[Remark]]) -> list[Remar
 
 
 def _policy(settings: Settings) -> Iterator[Remark]:
-    for finding in lint_policies(settings.policies, suite_files.lint_suites):
+    for finding in lint_policies(settings.policies, lint_suites):
         verdict = Verdict.PROBLEM if finding.severity is Severity.PROBLEM else Verdict.LIMIT
         yield Remark("policy", finding.code, verdict, f"{finding.key}: {finding.text}", finding.remedy)
     urls = {MONGODB: ("HOT_MONGO_URL", settings.hot_mongo_url), REDIS: ("REDIS_URL", settings.redis_url)}
@@ -193,7 +194,7 @@ def _hot_tables(stores: Stores, datasets: Iterable[Dataset]) -> Iterator[Remark]
 def _suite(stores: Stores, dataset: Dataset, columns: tuple[Column, ...]) -> Iterator[Remark]:
     """Report the expectations that cannot run on a table's columns. A suite that is unreadable is a finding of lint."""
     with suppress(errors.PolicyError):
-        for problem in suite_files.find_problems(dataset, suite_files.load_suite(dataset), columns, stores.hot):
+        for problem in trial.find_problems(dataset, suite_files.load_suite(dataset), columns, stores.hot):
             text = f"{suite_files.suite_path(dataset)}: {problem}"
             yield Remark(
                 tables.hot_parent(dataset.name), "suite", Verdict.PROBLEM, text, suite_files.remedy_for(dataset)

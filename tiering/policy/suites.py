@@ -1,7 +1,7 @@
 """Expectation suites: parse the JSON that Great Expectations writes, and add the expectations of every dataset.
 
 The parser checks the structure of a suite. Only Great Expectations knows which types and arguments exist, and
-lifecycle/checkpoints/suite_files.py asks it.
+lifecycle/checkpoints/trial.py asks it.
 """
 
 from __future__ import annotations

@@ -16,7 +16,7 @@ from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle.checkpoints import run_checkpoint
 from tiering.lifecycle.checkpoints.in_arrow import unexpected_rows
 from tiering.lifecycle.checkpoints.plan import compile_expectation
-from tiering.lifecycle.checkpoints.suite_files import load_suite
+from tiering.lifecycle.suite_files import load_suite
 from tiering.model import Column, Kind, State, Transition
 from tiering.settings import Settings
 

@@ -2,7 +2,7 @@
 
 `plan.py` compiles the common expectations to conditions and aggregates, which `in_sql.py` evaluates in one scan and
 `in_arrow.py` on the batches of a copy. All other expectations run in Great Expectations (`in_gx.py`). `report.py`
-combines both into one validation result. `suite_files.py` reads suites and refuses those that cannot run.
+combines both into one validation result. `trial.py` refuses the suites that cannot run.
 """
 
 from tiering.lifecycle.checkpoints.in_sql import run_checkpoint

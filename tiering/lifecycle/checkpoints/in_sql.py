@@ -33,7 +33,7 @@ from tiering.lifecycle.checkpoints.plan import (
     result_of,
 )
 from tiering.lifecycle.checkpoints.report import SAMPLE_VALUE_MAX, SAMPLES_MAX, CheckpointReport, Measured, build_report
-from tiering.lifecycle.checkpoints.suite_files import load_suite
+from tiering.lifecycle.suite_files import load_suite
 from tiering.model import Column, Dataset, Kind, Unit
 from tiering.policy.suites import KEY_UNIQUE
 from tiering.stores.postgres.connection import execute, fetch, mapped, names

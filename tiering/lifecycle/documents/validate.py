@@ -17,7 +17,8 @@ import pyarrow as pa
 from tiering.lifecycle.checkpoints import CheckpointFailed, CheckpointReport, Metric, check_metrics
 from tiering.lifecycle.checkpoints.in_arrow import ArrowValidator, can_evaluate
 from tiering.lifecycle.checkpoints.plan import plan_checks
-from tiering.lifecycle.checkpoints.suite_files import field_columns, load_suite
+from tiering.lifecycle.checkpoints.trial import field_columns
+from tiering.lifecycle.suite_files import load_suite
 from tiering.lifecycle.work import Work
 from tiering.model import Transition
 from tiering.policy.suites import INSIDE_UNIT

@@ -10,8 +10,8 @@ import pyarrow as pa
 from tiering.lifecycle.checkpoints import CheckpointFailed, CheckpointReport, run_checkpoint
 from tiering.lifecycle.checkpoints.in_arrow import ArrowValidator, can_evaluate
 from tiering.lifecycle.checkpoints.plan import plan_checks
-from tiering.lifecycle.checkpoints.suite_files import load_suite
 from tiering.lifecycle.lake_file import publish, verify_object, warm_relation, write_object
+from tiering.lifecycle.suite_files import load_suite
 from tiering.lifecycle.work import Work, copied_at_check
 from tiering.model import EXACT_COLUMN, Column, Dataset, State, Tier, Unit
 from tiering.stores.ledger.records import MoveRecord, fingerprint_to_json

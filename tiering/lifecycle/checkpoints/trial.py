@@ -1,34 +1,27 @@
-"""Read a dataset's suite, and find what would make it fail for every unit: for lint, `doctor` and each move.
-
-The file is read at every use, so an edit applies at once, also in a long-running process. Only parsing is cached.
-"""
+"""Find what would make a suite fail for every unit, so that lint, `doctor` and each move can refuse it."""
 
 from __future__ import annotations
 
-import difflib
-import functools
 import time
 from collections.abc import Iterable, Iterator, Sequence
-from pathlib import Path
+from contextlib import suppress
 
 import pyarrow as pa
 from psycopg2 import sql
 
 from tiering import errors
-from tiering.launch import PROJECT
 from tiering.lifecycle.checkpoints import in_gx
 from tiering.lifecycle.checkpoints.in_arrow import can_evaluate
 from tiering.lifecycle.checkpoints.plan import COMPILED, compile_expectation, missing_columns
 from tiering.lifecycle.checkpoints.report import error_of
+from tiering.lifecycle.suite_files import bad_suite, describe_missing, load_suite, remedy_for, suite_path
 from tiering.model import Column, Dataset, Form, Kind
-from tiering.policy.lint import Finding, PolicyFile, Severity
-from tiering.policy.suites import SIZE_BYTES_MAX, Expectation, Suite, parse_suite
-from tiering.settings import read_text
+from tiering.policy.lint import Finding, PolicyFile
+from tiering.policy.suites import Expectation, Suite
 from tiering.stores.arrow.types import batch_type
 from tiering.stores.bson.columns import RAW_COLUMN, document_columns
 from tiering.stores.postgres.connection import Postgres, execute, mapped, typed_literal
 
-SHIPPED_DIR = Path(PROJECT, "deployments", "suites")
 PROBLEMS_SHOWN = 5
 RETRY_SECONDS = 30
 """After this time an unchanged suite is tried again: a table that its query needs may have been created."""
@@ -38,57 +31,21 @@ _TRIED = (*COMPILED, "unexpected_rows_expectation")
 _TRIAL_VALUES = {Kind.TEXT: "", Kind.EXACT_TEXT: "", Kind.BOOL: False, Kind.UUID: bytes(16)}
 
 
-def suite_path(dataset: Dataset) -> Path:
-    """Return the file of a dataset's suite."""
-    return Path(dataset.suite_file) if dataset.suite_file else SHIPPED_DIR / f"{dataset.suite or 'default'}.json"
-
-
-def load_suite(dataset: Dataset) -> Suite:
-    """Read and parse a dataset's suite.
-
-    Raises:
-        PolicyError: the file is missing, too large, not JSON or not a suite.
-    """
-    file, operation = suite_path(dataset), f"read the suite of {dataset.name}"
-    try:
-        if file.stat().st_size > SIZE_BYTES_MAX:
-            hint = "Check that it is the suite, and shorten its value sets."
-            raise errors.PolicyError(operation, str(file), f"it is larger than {SIZE_BYTES_MAX >> 20} MiB", hint)
-        return _parse(read_text(file), str(file))
-    except OSError as exc:
-        hint = f"The path in datasets.{dataset.name}.suite is relative to the policy file."
-        raise errors.PolicyError(operation, str(file), exc.strerror or "unreadable", hint) from exc
-    except (errors.SettingsError, errors.PolicyError) as exc:
-        raise errors.PolicyError(operation, exc.subject.removesuffix(": document"), exc.cause, exc.hint) from None
-
-
-_parse = functools.lru_cache(maxsize=64)(parse_suite)
-
-
 def field_columns(dataset: Dataset) -> tuple[Column, ...]:
     """Return the columns that a suite sees of documents: `_id`, the time and the declared fields."""
     return tuple(column for column in document_columns(dataset) if column.name != RAW_COLUMN)
 
 
 def lint_suites(policy: PolicyFile) -> Iterator[Finding]:
-    """Report the suites that cannot run, as far as that shows without a server: a table's columns are unknown."""
-    for dataset in policy.policies.datasets:
-        key = f"datasets.{dataset.name}.suite"
-        if dataset.form is Form.FILES and dataset.suite != "default":
-            yield Finding(Severity.WARNING, key, "unused_suite", "files have no checkpoint", "Remove the key.")
-        if dataset.form is Form.FILES or (dataset.state != "moves" and not dataset.suite_file):
-            continue
-        try:
+    """Report what is wrong with the user's own suites, as far as that shows without the columns of a table."""
+    for dataset in (one for one in policy.policies.datasets if one.suite_file and one.form is not Form.FILES):
+        with suppress(errors.PolicyError):  # `lint_suite_files` reports an unreadable file
             suite = load_suite(dataset)
-        except errors.PolicyError as exc:
-            yield Finding(Severity.PROBLEM, key, "bad_suite", f"{exc.subject}: {exc.cause}", exc.hint)
-            continue
-        if dataset.form is Form.DOCUMENTS:
-            problems = find_problems(dataset, suite, field_columns(dataset), None)
-        else:
-            problems = _invalid(suite.expectations, dataset.form) if dataset.suite_file else ()
-        for problem in problems:
-            yield Finding(Severity.PROBLEM, key, "bad_suite", f"{suite_path(dataset)}: {problem}", remedy_for(dataset))
+            if dataset.form is Form.DOCUMENTS:
+                problems = find_problems(dataset, suite, field_columns(dataset), None)
+            else:
+                problems = _invalid(suite.expectations, dataset.form)
+            yield from (bad_suite(dataset, problem) for problem in problems)
 
 
 def require_runnable(dataset: Dataset, columns: Sequence[Column], server: Postgres) -> None:
@@ -103,13 +60,6 @@ def require_runnable(dataset: Dataset, columns: Sequence[Column], server: Postgr
         raise errors.PolicyError(
             f"check the suite of {dataset.name}", str(suite_path(dataset)), cause, remedy_for(dataset)
         )
-
-
-def remedy_for(dataset: Dataset) -> str:
-    """Say what to do about a suite that cannot run."""
-    if dataset.suite_file:
-        return "Correct the suite (docs/guides/checkpoints.md). Until then, the dataset's units stay where they are."
-    return f"Copy the shipped suite, correct the copy, and write its path in datasets.{dataset.name}.suite."
 
 
 _found: dict[tuple[Dataset, tuple[Column, ...]], tuple[Suite, tuple[str, ...], float]] = {}
@@ -129,14 +79,11 @@ def find_problems(
 
 def _find_problems(dataset: Dataset, suite: Suite, columns: Sequence[Column], server: Postgres | None) -> list[str]:
     by_name = {column.name: column for column in columns}
-    noun = "column" if dataset.form is Form.TABLE else "declared field"
     problems: list[str] = []
     others = []
     for one in suite.expectations:
         absent = missing_columns(one, by_name)
-        for name in absent:
-            close = difflib.get_close_matches(name, by_name, 1)
-            problems.append(f"there is no {noun} {name!r}" + (f" (did you mean {close[0]!r}?)" if close else ""))
+        problems += describe_missing(dataset, absent, list(by_name))
         check = compile_expectation(one, by_name, dataset.key)
         is_compiled = check is not None and (dataset.form is Form.TABLE or can_evaluate(check, dataset))
         others += [] if absent or is_compiled else [one]
