@@ -20,6 +20,7 @@ TOP_LEVEL = ("tiering", "tasks", "flows", "deployments", "tests")
 # A package of the library imports only packages that come earlier in this list.
 ORDER = (
     *("model", "errors", "launch", "prefect_api", "settings", "sql", "service", "policy", "schemas", "stores"),
+    "suite_files",
     *("context", "embedded", "lifecycle", "query", "deletion", "backup", "recovery", "access", "ingest", "erasure"),
     *("scaling", "regions", "monitor", "kernels", "cli"),
 )

@@ -85,14 +85,13 @@ def parts(values: dict[str, str], table: str, size_bytes: int, program: str, env
     import tempfile
     import uuid
 
-    from tiering.lifecycle.suite_files import load_suite
-
     from tests.bench.world import YEAR, opened
     from tiering.lifecycle.checkpoints.plan import unsigned_columns
     from tiering.lifecycle.plan.columns import plan_columns
     from tiering.stores.postgres.connection import identifier
     from tiering.stores.postgres.fingerprint import hash_sums
     from tiering.stores.postgres.partitions import described_columns
+    from tiering.suite_files import load_suite
 
     data, key, seconds = os.urandom(size_bytes), f"parts/{uuid.uuid4()}", {}
     sha256 = hashlib.sha256(data).hexdigest()

@@ -13,7 +13,6 @@ import psycopg2
 import pytest
 from psycopg2 import sql
 from psycopg2.extras import execute_values
-from tiering.lifecycle.suite_files import load_suite
 
 from tests.builders import dataset, unit
 from tests.lifecycle.random_units import COLUMNS, draw_rows, draw_suite
@@ -25,6 +24,7 @@ from tiering.lifecycle.plan.columns import plan_columns
 from tiering.model import EXACT_COLUMN
 from tiering.stores.postgres import copy as pgcopy
 from tiering.stores.postgres import partitions as tables
+from tiering.suite_files import load_suite
 
 FRIDAY = unit("2024-01-05")
 TABLE = sql.Identifier("public", "drawn")

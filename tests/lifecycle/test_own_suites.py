@@ -8,8 +8,6 @@ from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
-from tiering.lifecycle.lint import lint_suites
-from tiering.lifecycle.suite_files import SHIPPED_DIR
 
 from tests.lifecycle.documents.document_world import open_documents
 from tests.lifecycle.world import POLICIES, World, days_ago
@@ -19,6 +17,7 @@ from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle import install
 from tiering.lifecycle.checkpoints import gx
 from tiering.lifecycle.checkpoints.plan import COMPILED
+from tiering.lifecycle.checkpoints.trial import lint_suites
 from tiering.lifecycle.plan.steps import Step
 from tiering.model import State, Transition
 from tiering.monitor.doctor import examine
@@ -26,6 +25,7 @@ from tiering.policy.parser import parse_policies
 from tiering.query.api import query
 from tiering.stores.opening import open_stores
 from tiering.stores.postgres.connection import execute
+from tiering.suite_files import SHIPPED_DIR
 
 GUIDE = Path(__file__).parents[2] / "docs" / "guides" / "checkpoints.md"
 

@@ -8,16 +8,16 @@ from pathlib import Path
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from tiering.lifecycle.lint import lint_suites
-from tiering.lifecycle.suite_files import SHIPPED_DIR, load_suite
 
 from tests.builders import dataset, unit
 from tiering.context import lint_policies
 from tiering.errors import PolicyError
 from tiering.lifecycle.checkpoints.plan import COMPILED, compile_expectation, unsigned_columns
+from tiering.lifecycle.checkpoints.trial import lint_suites
 from tiering.model import Column, Form, Kind, Span, Unit
 from tiering.policy.parser import parse_policies
 from tiering.policy.suites import SHIPPED, WARN_BELOW, common_expectations, is_comparable, parse_suite, row_count_floor
+from tiering.suite_files import SHIPPED_DIR, load_suite
 
 FILE = Path(__file__).parents[2] / "deployments" / "policies.yaml"
 FRIDAY, SATURDAY, SUNDAY = (unit(day) for day in ("2024-01-05", "2024-01-06", "2024-01-07"))

@@ -21,7 +21,6 @@ from psycopg2.extensions import connection as Connection
 
 from tiering import errors
 from tiering.lifecycle.checkpoints.plan import unsigned_columns
-from tiering.lifecycle.suite_files import load_suite
 from tiering.lifecycle.work import Work, both, compared_columns, fingerprint_of, made_at, verify_copy
 from tiering.model import Column, Fingerprint, Span, State, StorageClass, Tier, Unit
 from tiering.policy.spans import due
@@ -34,6 +33,7 @@ from tiering.stores.parquet import file as parquet
 from tiering.stores.parquet.description import Description
 from tiering.stores.postgres import copy as pgcopy
 from tiering.stores.postgres import fingerprint as pghash
+from tiering.suite_files import load_suite
 
 
 def lake_key(unit: Unit, length: Span, sha256: str) -> str:

@@ -19,12 +19,12 @@ from tiering.context import load_policies
 from tiering.lifecycle.checkpoints import data_docs, results
 from tiering.lifecycle.checkpoints.data_docs import Section
 from tiering.lifecycle.checkpoints.markup import table, text, write
-from tiering.lifecycle.suite_files import load_suite
 from tiering.model.text import plural
 from tiering.monitor.plan.docs_style import STYLE
 from tiering.stores.ledger import validations
 from tiering.stores.ledger.validations import ResultRecord
 from tiering.stores.postgres.connection import Postgres
+from tiering.suite_files import load_suite
 
 HTML = "text/html; charset=utf-8"
 PAGE_ROWS = 50

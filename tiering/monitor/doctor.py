@@ -11,7 +11,7 @@ from pathlib import Path
 
 from pydantic import SecretStr
 
-from tiering import errors
+from tiering import errors, suite_files
 from tiering.backup.api import backed_up_stores
 from tiering.backup.location import MOVE_THEM, shared_disk
 from tiering.backup.sources import sources_of
@@ -19,11 +19,10 @@ from tiering.backup.stores.postgres.programs import find_programs, major_of
 from tiering.context import lint_policies
 from tiering.embedded.binaries import find_mongod, find_postgres_bin, find_redis_server
 from tiering.embedded.errors import StackError
-from tiering.lifecycle import marks, suite_files
+from tiering.lifecycle import marks
 from tiering.lifecycle.checkpoints import trial
 from tiering.lifecycle.documents.times import require_format, suggest_format
 from tiering.lifecycle.hot_table import describe_missing, find_problems, find_unmovable
-from tiering.lifecycle.lint import lint_suites
 from tiering.lifecycle.plan.columns import plan_columns
 from tiering.lifecycle.plan.marks import REMEDY
 from tiering.model import Column, Dataset, Form, Policies
@@ -98,7 +97,7 @@ def _run_check(server: str, check: Callable[[], Iterable[Remark]]) -> list[Remar
 
 
 def _policy(settings: Settings) -> Iterator[Remark]:
-    for finding in lint_policies(settings.policies, lint_suites):
+    for finding in lint_policies(settings.policies, trial.lint_suites):
         verdict = Verdict.PROBLEM if finding.severity is Severity.PROBLEM else Verdict.LIMIT
         yield Remark("policy", finding.code, verdict, f"{finding.key}: {finding.text}", finding.remedy)
     urls = {MONGODB: ("HOT_MONGO_URL", settings.hot_mongo_url), REDIS: ("REDIS_URL", settings.redis_url)}

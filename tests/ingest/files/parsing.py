@@ -13,7 +13,7 @@ from tiering.ingest.files.plan.columns import ColumnOptions
 from tiering.ingest.files.plan.values import Notation, Problems, parse_notation
 from tiering.ingest.files.plan.zones import require_zone
 from tiering.ingest.files.reading import Target
-from tiering.lifecycle.suite_files import load_suite
+from tiering.suite_files import load_suite
 
 PRICES = ("open", "high", "low", "close")
 TARGET = Target(

@@ -16,9 +16,9 @@ from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle.checkpoints import run_checkpoint
 from tiering.lifecycle.checkpoints.in_arrow import unexpected_rows
 from tiering.lifecycle.checkpoints.plan import compile_expectation
-from tiering.lifecycle.suite_files import load_suite
 from tiering.model import Column, Kind, State, Transition
 from tiering.settings import Settings
+from tiering.suite_files import load_suite
 
 VALUES = (-math.inf, -1.5, -1.0, -0.5, -0.0, 0.0, 0.5, 1.0, 1.0000001, math.inf, math.nan, None)
 BROKEN = {

@@ -150,7 +150,7 @@ def policies_lint(
         tiering policies lint
         tiering policies lint deployments/policies.yaml
     """
-    from tiering.lifecycle.lint import lint_suites
+    from tiering.lifecycle.checkpoints.trial import lint_suites
     from tiering.policy.lint import Severity
     from tiering.settings import configured_policies, find_policies
 

@@ -29,13 +29,13 @@ from tiering.ingest.files.reading import TableReader, Target
 from tiering.ingest.files.sheet import abbreviate
 from tiering.ingest.files.staging import DryRun, has_late_rows, load_staged, make_units
 from tiering.ingest.files.validate import Summary, validate
-from tiering.lifecycle.suite_files import load_suite
 from tiering.lifecycle.survey import dataset_named
 from tiering.model import Dataset
 from tiering.policy.spans import unit_of
 from tiering.stores.opening import Stores
 from tiering.stores.postgres import partitions as tables
 from tiering.stores.postgres.connection import identifier, mapped
+from tiering.suite_files import load_suite
 
 CONFLICTS = ("refuse", "skip", "replace")
 FILES_SHOWN = 10

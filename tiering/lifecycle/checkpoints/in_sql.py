@@ -33,10 +33,10 @@ from tiering.lifecycle.checkpoints.plan import (
     result_of,
 )
 from tiering.lifecycle.checkpoints.report import SAMPLE_VALUE_MAX, SAMPLES_MAX, CheckpointReport, Measured, build_report
-from tiering.lifecycle.suite_files import load_suite
 from tiering.model import Column, Dataset, Kind, Unit
 from tiering.policy.suites import KEY_UNIQUE
 from tiering.stores.postgres.connection import execute, fetch, mapped, names
+from tiering.suite_files import load_suite
 
 SELECTED_MAX = 1500
 """PostgreSQL allows 1,664 entries in a target list. A suite that needs more takes another scan."""

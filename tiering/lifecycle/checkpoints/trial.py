@@ -14,13 +14,13 @@ from tiering.lifecycle.checkpoints import in_gx
 from tiering.lifecycle.checkpoints.in_arrow import can_evaluate
 from tiering.lifecycle.checkpoints.plan import COMPILED, compile_expectation, missing_columns
 from tiering.lifecycle.checkpoints.report import error_of
-from tiering.lifecycle.suite_files import bad_suite, describe_missing, load_suite, remedy_for, suite_path
 from tiering.model import Column, Dataset, Form, Kind
 from tiering.policy.lint import Finding, PolicyFile
 from tiering.policy.suites import Expectation, Suite
 from tiering.stores.arrow.types import batch_type
 from tiering.stores.bson.columns import RAW_COLUMN, document_columns
 from tiering.stores.postgres.connection import Postgres, execute, mapped, typed_literal
+from tiering.suite_files import bad_suite, describe_missing, load_suite, remedy_for, suite_path
 
 PROBLEMS_SHOWN = 5
 RETRY_SECONDS = 30

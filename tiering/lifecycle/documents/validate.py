@@ -18,12 +18,12 @@ from tiering.lifecycle.checkpoints import CheckpointFailed, CheckpointReport, Me
 from tiering.lifecycle.checkpoints.in_arrow import ArrowValidator, can_evaluate
 from tiering.lifecycle.checkpoints.plan import plan_checks
 from tiering.lifecycle.checkpoints.trial import field_columns
-from tiering.lifecycle.suite_files import load_suite
 from tiering.lifecycle.work import Work
 from tiering.model import Transition
 from tiering.policy.suites import INSIDE_UNIT
 from tiering.stores.bson.batches import RawBatch
 from tiering.stores.bson.typed import typed
+from tiering.suite_files import load_suite
 
 
 class Validator:

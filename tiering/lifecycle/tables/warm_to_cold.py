@@ -11,11 +11,11 @@ from tiering.lifecycle.checkpoints import CheckpointFailed, CheckpointReport, ru
 from tiering.lifecycle.checkpoints.in_arrow import ArrowValidator, can_evaluate
 from tiering.lifecycle.checkpoints.plan import plan_checks
 from tiering.lifecycle.lake_file import publish, verify_object, warm_relation, write_object
-from tiering.lifecycle.suite_files import load_suite
 from tiering.lifecycle.work import Work, copied_at_check
 from tiering.model import EXACT_COLUMN, Column, Dataset, State, Tier, Unit
 from tiering.stores.ledger.records import MoveRecord, fingerprint_to_json
 from tiering.stores.postgres import partitions as tables
+from tiering.suite_files import load_suite
 
 
 class Precheck:
