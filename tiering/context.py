@@ -40,7 +40,7 @@ def load_policies(file: Path) -> Policies:
 def lint_policies(file: Path, *more: Check) -> list[Finding]:
     """Return what `tiering policies lint` and `tiering doctor` report about a policy file.
 
-    `more` are the checks that need a feature's code or read other files.
+    `more` are the checks that need a feature's code.
 
     Raises:
         PolicyError: the file is unreadable or invalid.
@@ -48,9 +48,10 @@ def lint_policies(file: Path, *more: Check) -> list[Finding]:
     from tiering.policy.lint import PolicyFile, lint
     from tiering.schemas import lint_schemas
     from tiering.settings import read_policies
+    from tiering.suite_files import lint_suite_files
 
     text = read_policies(file)
-    return lint(PolicyFile(str(file), text, _parse(text, str(file))), (lint_schemas, *more))
+    return lint(PolicyFile(str(file), text, _parse(text, str(file))), (lint_schemas, lint_suite_files, *more))
 
 
 @functools.lru_cache(maxsize=4)

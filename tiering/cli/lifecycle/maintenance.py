@@ -150,14 +150,18 @@ def policies_lint(
         tiering policies lint
         tiering policies lint deployments/policies.yaml
     """
-    from tiering.lifecycle.checkpoints.trial import lint_suites
     from tiering.policy.lint import Severity
     from tiering.settings import configured_policies, find_policies
 
     if file == DEFAULT_POLICIES:
         source = context.get_parameter_source("file")
         file = configured_policies() if source and source.name == "DEFAULT" else find_policies()
-    policies, findings = load_policies(file), lint_policies(file, lint_suites)
+    policies, more = load_policies(file), []
+    if any(dataset.suite_file for dataset in policies.datasets):
+        from tiering.lifecycle.checkpoints.trial import lint_suites  # takes seconds; the shipped suites are valid
+
+        more.append(lint_suites)
+    findings = lint_policies(file, *more)
     problems = sum(finding.severity is Severity.PROBLEM for finding in findings)
     rows = [
         {
