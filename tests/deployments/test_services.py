@@ -8,6 +8,7 @@ import pytest
 
 from deployments.memory import clean_file_mappings
 from deployments.services import NAMES, make_service, supervise
+from tests.deployments.projects import PROTECTED, SHIPPED
 from tests.wait import wait_until
 from tiering.errors import StoreUnavailable
 from tiering.service import Service
@@ -102,3 +103,12 @@ def test_each_service_can_be_created(name, monkeypatch, tmp_path):
     }.items():
         monkeypatch.setenv(f"TIERING_{variable}", value)
     assert isinstance(make_service(name, print), Service)
+
+
+@pytest.mark.parametrize(("policy", "count"), [(SHIPPED, 1), (PROTECTED, 0)], ids=["asked for", "not asked for"])
+def test_archiver_without_a_url_says_so_if_the_policy_asks_for_it(derived, policy, count):
+    derived(policy, without=["hot_mongo_url"])
+    said, stop = [], threading.Event()
+    stop.set()
+    make_service("mongodb-log", said.append).run(stop)
+    assert ["no URL is set" in line for line in said] == [True] * count

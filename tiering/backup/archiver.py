@@ -35,6 +35,8 @@ class Archiver(Service):
     @override
     def run(self, stop: threading.Event) -> None:
         if not sources_of(self._settings, self._store):
+            if self._is_wanted(False):
+                self._report(f"not archiving: backup_strategy.{self._store} has `log: continuous`, but no URL is set")
             stop.wait()
         while not stop.is_set():
             if self._is_wanted(True):
