@@ -69,7 +69,7 @@ def deploy(
     for name, value in settings.items():
         if name.startswith("TIERING_") and is_reference(value):
             read_block(name, value)  # without the settings, `derive` cannot tell which stores there are
-    derived = derive(project, pool)
+    derived = derive(project, pool, found.our_keys())
     document = derived.document | {
         "deployments": [resolve_names(one, server) for one in derived.document["deployments"]]
     }

@@ -85,6 +85,14 @@ class Survey:
         self.automations = server.read_all("automations")
         self.limits = {limit["name"]: limit for limit in server.read_all("v2/concurrency_limits")}
 
+    def our_keys(self) -> set[str]:
+        """Return `key_of` the deployments that have our mark, or that a release created."""
+        return {
+            key_of(one)
+            for one in self.deployments.values()
+            if read_mark(one) or ownership.is_unmarked_ours(one, None, key_of(one) in shipped_slugs(), self.our_pools)
+        }
+
 
 @dataclass
 class Plan:

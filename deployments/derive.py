@@ -22,7 +22,7 @@ from tiering.policy.deployments import BACKUP_KEY, Deployment, check_schedules, 
 from tiering.policy.reader import read_yaml
 from tiering.policy.schedules import Schedule
 from tiering.policy.usage import MONGODB, REDIS
-from tiering.settings import configured_policies, load_settings, read_policies, read_text
+from tiering.settings import configured_policies, load_settings, read_policies, read_text, read_variables
 
 FILE = "prefect.yaml"
 NAME = TAG = "tiering"
@@ -64,15 +64,19 @@ def wanted_document(project: Path, pool: str = POOL) -> Entry:
     return derive(project, pool).document
 
 
-def derive(project: Path, pool: str = POOL) -> Derived:
+def derive(project: Path, pool: str = POOL, deployed: Collection[str] = ()) -> Derived:
     """Derive the deployments from a project's policy file, settings and prefect.yaml.
+
+    Args:
+        deployed: `key_of` our deployments on the server. They stay if only a setting is missing, because the workers
+            may have it: backups must not end because of a deploy from a machine without the backup key.
 
     Raises:
         PolicyError: the policy file is invalid, or its `schedules:` names no deployment.
         SettingsError: prefect.yaml is malformed.
     """
     with contextlib.chdir(project):
-        return _derive(configured_policies(), _missing_settings(), _read_edits(), pool)
+        return _derive(configured_policies(), _missing_settings(), _read_edits(), pool, deployed)
 
 
 def derive_shipped(pool: str = POOL) -> Derived:
@@ -80,14 +84,19 @@ def derive_shipped(pool: str = POOL) -> Derived:
     return _derive(Path(PROJECT, "deployments", "policies.yaml"), (), Edits(), pool)
 
 
-def _derive(policy_file: Path, missing: Collection[str], edits: Edits, pool: str) -> Derived:
+def _derive(
+    policy_file: Path, missing: Collection[str], edits: Edits, pool: str, deployed: Collection[str] = ()
+) -> Derived:
     text, policies = read_policies(policy_file), load_policies(policy_file)
     deployments = derive_deployments(text, str(policy_file), policies)
     for _, error, is_mistake in check_schedules(text, str(policy_file), deployments):
         if is_mistake:
             raise error
     offered = {f"{one.entrypoint}/{one.name}": one for one in deployments}
-    left_out = _find_left_out(offered, policies, missing, edits)
+    lacks = {key: [VARIABLES[need] for need in sorted(one.needs) if need in missing] for key, one in offered.items()}
+    switched_off = _switched_off()
+    kept = [key for key, unset in lacks.items() if unset and key in deployed and switched_off.isdisjoint(unset)]
+    left_out = _find_left_out(offered, policies, {key: lacks[key] for key in lacks if key not in kept}, edits)
     omitted = left_out.keys() - edits.removed  # a removed one keeps its checksums, so that an export keeps the edit
     generated = {key: _describe(one, pool) for key, one in offered.items() if key not in omitted}
     merged = lay_over(generated, edits)
@@ -103,6 +112,8 @@ def _derive(policy_file: Path, missing: Collection[str], edits: Edits, pool: str
         elif one.obstacle and key in found and key not in edited:
             remarks[key] = f"not scheduled, because {one.obstacle}"
     notes = list(_summarise(remarks | left_out))
+    doubt = "kept without {}; unless the workers have that, delete in Prefect"
+    notes += _summarise({key: doubt.format(" and ".join(lacks[key])) for key in kept if key in found})
     if steps := [step for step in ("build", "push", "pull") if edits.document.get(step)]:
         notes.append(f"steps from {FILE}: {', '.join(steps)}")
     document = {"name": NAME, "prefect-version": PREFECT_VERSION, **edits.document, "deployments": list(found.values())}
@@ -110,13 +121,10 @@ def _derive(policy_file: Path, missing: Collection[str], edits: Edits, pool: str
 
 
 def _find_left_out(
-    offered: Mapping[str, Deployment], policies: Policies, missing: Collection[str], edits: Edits
+    offered: Mapping[str, Deployment], policies: Policies, lacks: Mapping[str, Sequence[str]], edits: Edits
 ) -> dict[str, str]:
     """Return the deployments of the policy or of the user's file that could not run, each with the reason."""
-    left_out = {}
-    for key, deployment in offered.items():
-        if unset := [VARIABLES[need] for need in sorted(deployment.needs) if need in missing]:
-            left_out[key] = f"not deployed without {' and '.join(unset)}"
+    left_out = {key: f"not deployed without {' and '.join(unset)}" for key, unset in lacks.items() if unset}
     for key in edits.changed:
         if key not in offered:
             left_out[key] = f"changed in {FILE}, but not deployed, because the policy does not call for it"
@@ -134,6 +142,12 @@ def _missing_settings() -> list[str]:
         return []
     present = {MONGODB: settings.hot_mongo_url, REDIS: settings.redis_url, BACKUP_KEY: settings.backup_key}
     return [need for need, value in present.items() if not value]
+
+
+def _switched_off() -> set[str]:
+    """Return the servers' URLs that are exported without a value, which says that there is no such server."""
+    _, exported = read_variables()
+    return {VARIABLES[server] for server in (MONGODB, REDIS) if exported.get(VARIABLES[server]) == ""}
 
 
 def _describe(deployment: Deployment, pool: str) -> Entry:

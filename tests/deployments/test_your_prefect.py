@@ -19,6 +19,7 @@ from prefect.workers.process import ProcessWorker
 
 from deployments import bringup
 from deployments.runs import reconcile
+from tests.deployments.projects import PROTECTED, SETTINGS
 from tests.deployments.shared_server import LOGIN, Shared, add_deployment, add_other_project, add_run, add_secret
 from tests.flows.world import PROJECT, environment
 from tests.prefect_server import serve
@@ -261,6 +262,25 @@ def test_a_stock_worker_in_a_stock_pool_runs_flows_with_secrets_from_blocks(shar
     assert Automation.model_validate(rule).trigger.covers(beat)
     for secret in (url, "hook-token", "exported-key"):
         assert secret not in stored + (project / "worker.log").read_text()
+
+
+def test_a_deploy_that_lacks_a_setting_deletes_no_backup_and_creates_none(shared, project):
+    def backups(done):
+        return {name: action for name, action in actions(done, "deployment").items() if name.startswith("backup/")}
+
+    (project / "prefect.yaml").unlink()
+    (project / "own.yaml").write_text(PROTECTED.replace("  lake:", "  redis: {full: every 6h, retention: 7d}\n  lake:"))
+    lacking = {f"TIERING_{name.upper()}": value for name, value in SETTINGS.items()} | {"TIERING_POLICIES": "own.yaml"}
+    secrets = {name: lacking.pop(name) for name in ("TIERING_BACKUP_KEY", "TIERING_REDIS_URL")}
+    names = ("backup/postgresql-full", "backup/lake-full", "backup/redis-full")
+    assert backups(shared.tiering(project, "deploy", "--dry-run", **lacking)) == {}
+    assert backups(shared.tiering(project, "deploy", **lacking, **secrets)) == dict.fromkeys(names, "created")
+
+    done = shared.tiering(project, "deploy", **lacking)
+    assert backups(done) == dict.fromkeys(names, "unchanged")
+    assert any(note.startswith("kept without TIERING_BACKUP_KEY;") and names[0] in note for note in done["notes"])
+    done = shared.tiering(project, "deploy", **lacking, TIERING_REDIS_URL="")
+    assert [name for name, action in backups(done).items() if action == "removed"] == ["backup/redis-full"]
 
 
 def test_a_wrong_login_or_url_is_named(shared, project):
