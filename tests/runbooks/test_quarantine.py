@@ -24,8 +24,9 @@ def test_wrong_row_is_corrected_and_its_unit_moves(site):
     quarantine(site)
     shell = Shell(site.directory)
 
-    explained, moves = shell.follow("quarantine", "Diagnosis")
+    explained, result, moves = shell.follow("quarantine", "Diagnosis")
     assert "quarantined" in explained.out
+    assert "S3" in result.out
     assert "hot.market_bars_20240105" in moves.out
     shell.follow("quarantine", "Correcting rows in a sealed unit", fill={"…": "symbol = 'S3'"})
     shell.follow("quarantine", "Resolution", only=slice(1))

@@ -284,7 +284,7 @@ def test_monitor_page_and_metrics_are_escaped() -> None:
             for path in ("/", "/metrics")
         )
         server.shutdown()
-    assert not re.search(r"<(img|a|script)\b", page)
+    assert re.findall(r"<(?:img|a|script)\b[^>]*", page) == ['<a href="data-docs/"']
     assert not acting(page)
     shown = squeezed(html.unescape(re.sub(r"<[^>]*>", "", page)))
     assert not [text for text in TEXTS.values() if squeezed(one_line(text)) not in shown]

@@ -22,7 +22,7 @@ DEFAULT_POLICIES = Path("deployments/policies.yaml")
 
 
 def install(data_class: Class = None, as_json: Json = False, at: At = None) -> None:
-    """Create the ledger, the buckets and the tables that the policy names.
+    """Create the ledger, buckets and the policy's tables.
 
     A hot table is created from its dataset's `schema:` file; the tables of the shipped policy need none. If a table
     is missing and has no such file, nothing is created, and the error shows the statement to start from.
