@@ -193,7 +193,7 @@ def _hot_tables(stores: Stores, datasets: Iterable[Dataset]) -> Iterator[Remark]
 def _suite(stores: Stores, dataset: Dataset, columns: tuple[Column, ...]) -> Iterator[Remark]:
     """Report the expectations that cannot run on a table's columns. A suite that is unreadable is a finding of lint."""
     with suppress(errors.PolicyError):
-        for problem in trial.find_problems(dataset, suite_files.load_suite(dataset), columns, stores.hot):
+        for problem in trial.find_table_problems(dataset, columns, stores.hot):
             text = f"{suite_files.suite_path(dataset)}: {problem}"
             yield Remark(
                 tables.hot_parent(dataset.name), "suite", Verdict.PROBLEM, text, suite_files.remedy_for(dataset)

@@ -48,6 +48,13 @@ def lint_suites(policy: PolicyFile) -> Iterator[Finding]:
             yield from (bad_suite(dataset, problem) for problem in problems)
 
 
+def find_table_problems(dataset: Dataset, columns: tuple[Column, ...], server: Postgres) -> list[str]:
+    """Describe the problems of a table's suite that `lint_suites` does not find. Raises PolicyError as `load_suite`."""
+    suite = load_suite(dataset)
+    linted = _invalid(suite.expectations, dataset.form) if dataset.suite_file else ()
+    return [problem for problem in find_problems(dataset, suite, columns, server) if problem not in linted]
+
+
 def require_runnable(dataset: Dataset, columns: Sequence[Column], server: Postgres) -> None:
     """Refuse a suite that would fail every unit with these columns. `server` has the rows of a table.
 
