@@ -155,7 +155,7 @@ def test_a_unit_without_rows_passes_row_wise_expectations():
         (
             expect("column_values_to_be_betwen", column="a"),
             Form.TABLE,
-            "Did you mean expect_column_values_to_be_between",
+            "did you mean expect_column_values_to_be_between",
         ),
         (expect("column_values_to_be_between", column="a"), Form.TABLE, "min_value and max_value"),
         (expect("column_values_to_be_null", colum="a"), Form.TABLE, "column: field required"),

@@ -101,7 +101,7 @@ BROKEN = [
     (None, "No such file", True),
     ('{"expectations": [}', "not JSON in line 1, column 19", True),
     (" " * 2_000_000, "larger than 1 MiB", True),
-    (expect("column_values_to_be_betwen", column="open"), "Did you mean expect_column_values_to_be_between", True),
+    (expect("column_values_to_be_betwen", column="open"), "did you mean expect_column_values_to_be_between", True),
     (expect("column_values_to_be_between", column="open", minimum=1), "minimum: extra fields", True),
     (expect("column_values_to_be_between", column="open", min_value=2, max_value=1), "is greater than max_value", True),
     (expect("column_values_to_not_be_null", column="open", mostly=2), "mostly", True),

@@ -71,7 +71,7 @@ def _problem(expectation: Mapping[str, Any], form: Form) -> str:
     kind, known = expectation["type"], list_registered_expectation_implementations()
     if kind not in known:
         close = difflib.get_close_matches(kind, known, 1)
-        return "unknown expectation" + (f". Did you mean {close[0]}?" if close else "")
+        return "unknown expectation" + (f" (did you mean {close[0]}?)" if close else "")
     if kind in OTHER_SOURCE:
         return "a checkpoint has no second data source. For a table, use unexpected_rows_expectation with a query"
     if kind in SQL_ONLY and form is not Form.TABLE:
