@@ -68,7 +68,7 @@ def show_receipts(
     flow_name: str, dataset: str, receipts: Sequence[Receipt], problems: Mapping[str, str], seconds: Mapping[str, float]
 ) -> None:
     """Publish each unit's result, problems first, and the time spent in each step."""
-    from tiering.lifecycle.checkpoints import results
+    from tiering.lifecycle import results
 
     index = results.link(load_settings())
     has_links = index and any(receipt.has_validation for receipt in receipts)
@@ -101,7 +101,7 @@ def show_receipts(
 
 def show_quarantine(report: CheckpointReport) -> None:
     """Publish why a unit failed its checkpoint, with a link to its result. A report on personal data has no samples."""
-    from tiering.lifecycle.checkpoints import results
+    from tiering.lifecycle import results
 
     unit = "/".join(report.subject.split("/")[:2])  # as commands read it, without the generation
     url = results.link(load_settings(), results.page_of(unit))

@@ -11,7 +11,7 @@ from pydantic import SecretStr
 from tests.lifecycle.validations import move_of, validated
 from tests.text.difficult import HALF, NUL
 from tests.together.installation import NOW, Installation, days_ago
-from tiering.lifecycle.checkpoints import results
+from tiering.lifecycle import results
 from tiering.settings import load_settings
 from tiering.stores.ledger.schema import install_ledger
 from tiering.stores.postgres.connection import Postgres

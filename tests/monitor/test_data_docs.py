@@ -17,7 +17,7 @@ from tests.lifecycle.validations import HOSTILE, move_of, validated
 from tests.lifecycle.world import POLICIES, days_ago
 from tests.text.difficult import acting
 from tests.wait import run_program
-from tiering.lifecycle.checkpoints import results
+from tiering.lifecycle import results
 from tiering.model.text import lines
 from tiering.monitor.docs import DataDocs
 from tiering.monitor.polling import Poller

@@ -20,8 +20,8 @@ from datetime import datetime
 from types import ModuleType
 
 from tiering import errors
-from tiering.lifecycle import archive, checkpoints, columns, expire, files, marks
-from tiering.lifecycle.checkpoints import CheckpointReport, results
+from tiering.lifecycle import archive, checkpoints, columns, expire, files, marks, results
+from tiering.lifecycle.checkpoints import CheckpointReport
 from tiering.lifecycle.checkpoints.trial import require_runnable
 from tiering.lifecycle.documents import collections as documents
 from tiering.lifecycle.documents import hot_to_warm as document_hot_to_warm

@@ -16,7 +16,8 @@ from urllib.parse import parse_qsl, quote, unquote, urlencode
 
 from tiering import errors
 from tiering.context import load_policies
-from tiering.lifecycle.checkpoints import data_docs, results
+from tiering.lifecycle import results
+from tiering.lifecycle.checkpoints import data_docs
 from tiering.lifecycle.checkpoints.data_docs import Section
 from tiering.lifecycle.checkpoints.markup import table, text, write
 from tiering.model.text import plural

@@ -16,7 +16,7 @@ from prometheus_client.core import GaugeMetricFamily
 from pydantic import SecretStr
 
 from tiering import errors
-from tiering.lifecycle.checkpoints.results import PATH as DOCS_PATH
+from tiering.lifecycle.results import PATH as DOCS_PATH
 from tiering.model.text import one_line
 from tiering.monitor.docs import SECURITY_POLICY, DataDocs
 from tiering.monitor.plan.metrics import METRICS

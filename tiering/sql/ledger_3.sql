@@ -116,7 +116,7 @@ END $$;
 -- Validation results -----------------------------------------------------------------------------------------
 
 -- The result of each unit's last checkpoint per transition, as Great Expectations writes it, without any value from the
--- rows (lifecycle/checkpoints/results.py). The type json keeps the order of keys and accepts any text.
+-- rows (lifecycle/results.py). The type json keeps the order of keys and accepts any text.
 CREATE TABLE IF NOT EXISTS tiering.validation_result (
     dataset      text        NOT NULL,
     begin_at     timestamptz NOT NULL,

@@ -104,7 +104,7 @@ def test_lag_alert_fires_and_starts_the_replication_flow(prefect: None) -> None:
     standings = evaluate({}, {Series("region_lag", copy): 31.0}, 0.0)
     assert standings.keys() == {("RegionBehind", copy), ("RegionFarBehind", copy)}
     assert all(one.is_firing for one in standings.values())
-    deployment = str(replication.to_deployment("all", job_variables={"other": "project"}).apply())
+    deployment = str(replication.to_deployment("all").apply())
     emit_alert_events(Notification(tuple(standings)), standings)  # another project's deployment is not started
     mark = {"deployment": "all", "directory": "", "lake": "", "pool": "local", "schedules": {}}
     with get_client(sync_client=True) as client:

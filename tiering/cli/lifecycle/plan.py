@@ -179,8 +179,7 @@ def explain(
         tiering explain market_bars
         tiering explain market_bars market_bars/2024-01-05 --json
     """
-    from tiering.lifecycle import placement, plans
-    from tiering.lifecycle.checkpoints import results
+    from tiering.lifecycle import placement, plans, results
     from tiering.settings import load_settings
 
     now, name = instant(at), unit or unit_option
@@ -220,7 +219,7 @@ def explain(
 
 def _note_results(shown: Sequence[dict[str, Any]], index: str | None, *, is_one: bool) -> None:
     """Say where to read the validation result of a single unit, or those of the dataset and its quarantined units."""
-    from tiering.lifecycle.checkpoints.results import NO_LINK
+    from tiering.lifecycle.results import NO_LINK
 
     for one in [one for one in shown if is_one or one["outcome"] == "quarantined"][:LINKS_MAX]:
         place = one["data_docs"] or f"`tiering results show {one['unit']}`"

@@ -26,7 +26,7 @@ def list_results(
         tiering results list
         tiering results list --dataset market_bars --failed
     """
-    from tiering.lifecycle.checkpoints import results
+    from tiering.lifecycle import results
     from tiering.settings import load_settings
     from tiering.stores.ledger import validations
 
@@ -59,7 +59,7 @@ def show_result(
     Examples:
         tiering results show market_bars/2024-01-05
     """
-    from tiering.lifecycle.checkpoints import results
+    from tiering.lifecycle import results
 
     with opened() as stores:
         stored = results.read(stores.warm, parse_unit(stores, unit).name, transition)

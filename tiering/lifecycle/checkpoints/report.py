@@ -10,7 +10,7 @@ from typing import Any
 
 from tiering.lifecycle.checkpoints.gx import Json
 from tiering.lifecycle.checkpoints.plan import Check, Counts, Operation, UnitChecks, is_number, result_of
-from tiering.lifecycle.checkpoints.results import observes_no_value
+from tiering.lifecycle.results import observes_no_value
 from tiering.model import Column
 from tiering.model.text import plural
 from tiering.policy.suites import ROW_COUNT, WARN_BELOW, Expectation, is_comparable, row_count_floor

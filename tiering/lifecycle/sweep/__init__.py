@@ -17,9 +17,9 @@ from functools import partial
 from tiering.errors import NotReconciled, ObjectLocked, TieringError, TransientError
 from tiering.lifecycle import erased, holds, marks, rehydrate
 from tiering.lifecycle.audit import anchor_head
-from tiering.lifecycle.checkpoints.results import RESULTS_MAX
 from tiering.lifecycle.documents.times import require_format
 from tiering.lifecycle.plan.marks import LAKE
+from tiering.lifecycle.results import RESULTS_MAX
 from tiering.lifecycle.sweep import leftovers, trash
 from tiering.lifecycle.sweep.lake import sweep_lake
 from tiering.lifecycle.sweep.leftovers import unused_stage_tables as unused_stage_tables
