@@ -18,7 +18,7 @@ from tests.wait import wait_until
 from tiering import errors
 from tiering.embedded import Stack
 from tiering.lifecycle import api as lifecycle
-from tiering.lifecycle import install
+from tiering.lifecycle import install, results
 from tiering.model import Transition, Unit
 from tiering.query.api import query
 from tiering.settings import Settings
@@ -279,6 +279,8 @@ def test_database_with_another_encoding_can_be_tiered(stack, fresh_settings, enc
             for transition in (Transition.HOT_TO_WARM, Transition.WARM_TO_COLD):
                 assert {receipt.state for receipt in world.run(transition)} == {"COMMITTED"}, transition
             assert world.rows() == rows
+            stored = results.read(world.stores.warm, f"market_bars/{days_ago(800):%Y-%m-%d}")
+            assert "low ≤ high" in results.to_text(stored.validation)
         cursor.execute(f"DROP DATABASE {name} WITH (FORCE)")
 
 

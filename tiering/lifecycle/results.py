@@ -71,8 +71,16 @@ def store(connection: Connection, move: MoveRecord, validation: Mapping[str, Any
     if validation is None:
         return
     results = validation["results"]
-    summary = str(validation.get("suite_name", "")), len(results), sum(not one["success"] for one in results), passed
-    validations.put_result(connection, move, summary, *split(validation))
+    suite, (result, samples) = str(validation.get("suite_name", "")), split(validation)
+    if connection.get_parameter_status("server_encoding") != "UTF8":  # it may lack the suite's or a sample's characters
+        suite, result, samples = _in_ascii(suite), _in_ascii(result), samples and _in_ascii(samples)
+    summary = suite, len(results), sum(not one["success"] for one in results), passed
+    validations.put_result(connection, move, summary, result, samples)
+
+
+def _in_ascii(text: str) -> str:
+    """Write the other characters as the escapes of JSON."""
+    return "".join(one if one.isascii() else json.dumps(one)[1:-1] for one in text)
 
 
 def read(database: Postgres, unit: str, transition: str | None = None, *, with_samples: bool = True) -> StoredResult:
