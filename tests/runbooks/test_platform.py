@@ -32,6 +32,13 @@ def wait_for_heartbeats(site, count=3):
     wait_until(lambda: site.sql("SELECT 1 FROM pg_stat_replication WHERE flush_lsn >= %s", (lsn,)))
 
 
+def back_up(site, store):
+    """Take a backup. False while the archiver, which has found none, is taking the first one itself."""
+    ran = site.tiering("backup", store, "--no-prove")
+    assert ran.code == 0 or "full backup has held it" in ran.err, ran.err
+    return ran.code == 0
+
+
 @pytest.fixture(scope="module")
 def platform():
     """A running installation whose backups were moved as the guide says."""
@@ -49,7 +56,7 @@ def platform():
         wait_until(lambda: site.sql("SELECT to_regclass('tiering.heartbeat')") != [(None,)])
         wait_for_heartbeats(site)
         for store in ("postgresql", "redis"):
-            site.ok("backup", store, "--no-prove")
+            wait_until(lambda store=store: back_up(site, store))
 
         *_, started = shell.follow(
             "../guides/backups", "Move the backups", fill={"/mnt/backup/tiering": parent / "disk"}
