@@ -45,7 +45,7 @@ from tiering.settings import load_settings
 
 @flow
 def tell(file: str = "/dev/null", waits: bool = False) -> None:
-    logging.getLogger("tiering.library").warning("a line of the library")
+    logging.getLogger("tiering.example").warning("a line of the library")
     if waits:
         pause_flow_run(poll_interval=1)
     settings = load_settings()
