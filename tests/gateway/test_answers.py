@@ -85,6 +85,12 @@ def _through_a_collated_view(db: Db) -> object:
     return db.caseless.count_documents({"data_source": "TUSHARE"})
 
 
+def _replaced_by_a_view(db: Db) -> object:
+    db[BARS].rename("moved")
+    db.create_collection(BARS, viewOn="moved")
+    return db[BARS].count_documents(SHARE), db.other.count_documents({})
+
+
 def _unacknowledged(db: Db) -> object:
     db[BARS].with_options(write_concern=WriteConcern(w=0)).update_many(SHARE, {"$set": {"score": 9}})
     return db.command("ping")["ok"]
@@ -121,6 +127,7 @@ CASES: dict[str, Call] = {
 DESTROYING: dict[str, Call] = {
     "$out": lambda db: list(db.other.aggregate([{"$out": BARS}])),
     "rename onto": lambda db: db.other.rename(BARS, dropTarget=True)["ok"],
+    "view in its place": _replaced_by_a_view,
     "drop": lambda db: db[BARS].drop(),
     "dropDatabase": lambda db: db.command("dropDatabase")["ok"],
 }

@@ -13,7 +13,7 @@ from bson.raw_bson import RawBSONDocument
 from pydantic import SecretStr
 from pymongo import DeleteMany, MongoClient
 from pymongo.collection import Collection
-from pymongo.errors import BulkWriteError
+from pymongo.errors import BulkWriteError, OperationFailure
 from pymongo.uri_parser import parse_uri
 
 from tiering import errors
@@ -31,6 +31,7 @@ OWN_SCAN = "tiering: documents to trim"
 """The comment of the one cursor that does not keep its documents from being trimmed."""
 CONNECT_SECONDS = 5
 _COMPARED_AT_ONCE, _IDS_AT_ONCE = 25, 1000
+_NOT_SUPPORTED_ON_VIEW = 166
 
 
 class Server:
@@ -131,9 +132,14 @@ class Server:
             return next((one["info"].get("uuid") for one in listed), None)
 
     def indexes(self, namespace: str) -> list[Document]:
-        """List a collection's indexes."""
+        """List a collection's indexes. There are none if it was dropped, or a view has taken its name."""
         with mapped("list the indexes of", namespace):
-            return list(self._collection(namespace).list_indexes())
+            try:
+                return list(self._collection(namespace).list_indexes())
+            except OperationFailure as exc:
+                if exc.code != _NOT_SUPPORTED_ON_VIEW:
+                    raise
+                return []
 
     def count(self, namespace: str) -> int:
         """Return how many documents a collection has on the server, from its metadata."""
