@@ -13,6 +13,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from pathlib import Path
 
+import bson
 from pymongo.errors import ConnectionFailure
 
 from tests.backup.mongo.standalone import standalone_mongo
@@ -60,7 +61,9 @@ def compare(world: World, commands: int, seed: int, *, has_faults: bool) -> Coun
             print(f"{number:,} commands, {counts['recalling']:,} of them recalled", flush=True)
     world.stop()
     world.recall_all()
-    assert contents(world.direct) == contents(world.twin), f"seed {seed}: the final contents differ"
+    ours, expected = contents(world.direct), contents(world.twin)
+    differing = [bson.decode(one) for name in ours for one in {*ours[name]} ^ {*expected[name]}]
+    assert ours == expected, f"seed {seed}: the final contents differ in {differing[:10]}"
     return counts
 
 

@@ -214,7 +214,15 @@ class Draw:
         change = {"$inc": {"score": 1}, "$setOnInsert": {"_id": self._document["_id"]}}
         if self._time not in key:
             change["$setOnInsert"][self._time] = self._document[self._time]
-        return lambda db: db[self.name].find_one_and_update(key, change, upsert=True)
+
+        def call(db: Db) -> object:
+            if found := db[self.name].find_one_and_update(key, change, upsert=True):
+                return found
+            # MongoDB copies a filter's fields into a new document in an order that differs between connections.
+            inserted = dict(sorted(db[self.name].find_one(key).items()))
+            return db[self.name].replace_one(key, inserted).matched_count
+
+        return call
 
     def _delete(self) -> Call:
         if self._chance.random() < 0.5:
