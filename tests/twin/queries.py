@@ -50,17 +50,14 @@ def compare_aggregates(pair, reader, begin, end, random):
     """Compare counts, minimums, maximums, sums and products per symbol."""
     column = _choose_column(pair, random)
     name, value = pair.columns[column], quoted(column)
-    results = {
-        "symbol": "text",
-        "count(*)": "bigint",
-        f"count({value})": "bigint",
-        f"count(DISTINCT {value})": "bigint",
-    }
+    results = {"symbol": "text", "count(*)": "bigint", f"count({value})": "bigint"}
+    if needs_rows := random.random() < 0.5:  # otherwise PostgreSQL may aggregate its part
+        results[f"count(DISTINCT {value})"] = "bigint"
     if TYPES[name].has_extremes:
         results |= dict.fromkeys((f"min({value})", f"max({value})"), "numeric" if name == "broad" else name)
     if TYPES[name].is_number and name not in ("real", "double"):  # their sum depends on the order
         results[f"sum({value})"] = "numeric"
-    if name == "price":
+    if name == "price" and needs_rows:
         results[f"max({value} * {value})"] = "numeric"
     rest = f"WHERE {_choose_condition(pair, begin, end, random)} GROUP BY 1 ORDER BY 1"
     statement = f"SELECT {', '.join(results)} FROM {pair.name} {rest}"

@@ -31,11 +31,11 @@ from tiering.lifecycle import marks, readable
 from tiering.lifecycle.columns import read_layout
 from tiering.model import Column, Form, Kind
 from tiering.model.table_time import epoch_number, is_epoch
-from tiering.policy.spans import EPOCH
 from tiering.query import documents, tables
-from tiering.query.engine import HALF_TYPED, Bound, Progress, Scan, opened
-from tiering.query.plan.syntax import Filter, Need, find_needs, require_data_only, require_select
+from tiering.query.engine import Bound, Progress, Scan, opened
+from tiering.query.plan.syntax import find_needs, require_data_only, require_select
 from tiering.query.replicas import with_replica
+from tiering.query.scans import plan_scan
 from tiering.query.statement import prepare, run
 from tiering.query.stores import duck
 from tiering.stores.bson.columns import MD5_COLUMN, RAW_COLUMN, document_columns
@@ -69,8 +69,8 @@ def query(
 ) -> pa.Table:
     """Run one SELECT in which each dataset is a table. Timestamps without a zone are UTC.
 
-    If a dataset occurs once, WHERE conditions on its time column and on text columns of its key (`ts >= …`,
-    `symbol = …`, IN, BETWEEN) are pushed down to the stores. All other conditions are applied after fetching.
+    If a dataset occurs once, WHERE conditions that compare a column with constants are pushed down to the stores, and
+    simple aggregates to PostgreSQL (scans.py). Everything else is evaluated after fetching.
 
     With `now`, the query is recorded in the datasets' access counters at that time. Beyond `memory_limit`, DuckDB
     spills to the scratch directory. `may_use_replica` allows hot rows from a replica that has caught up; use it for
@@ -95,7 +95,9 @@ def query(
         columns_of = _columns_of(stores, select)
         needs = find_needs(select, {name: [c.name for c in columns] for name, columns in columns_of.items()})
         for need in needs:
-            scan = _plan_scan(engine, stores, need, columns_of[need.dataset])
+            dataset = stores.policies.dataset(need.dataset)
+            assert dataset is not None, "it has columns"
+            scan = plan_scan(engine, dataset, select, need, columns_of[need.dataset])
             first = epoch_number(scan.dataset, _BEFORE_ANY_ROW) if is_epoch(scan.dataset) else _BEFORE_ANY_ROW
             bounds = (Bound(scan.dataset.time_column, "<", (first,)),) if is_dry else scan.bounds
             scans.append(replace(scan, bounds=bounds, now=now, warn=warn))
@@ -192,60 +194,6 @@ def _columns_of(stores: Stores, select: Mapping[str, Any]) -> dict[str, tuple[Co
         else:
             columns[name] = read_layout(stores, dataset).live
     return columns
-
-
-# -- what to fetch ----------------------------------------------------------------------------------------------
-
-
-def _plan_scan(engine: Any, stores: Stores, need: Need, columns: tuple[Column, ...]) -> Scan:
-    dataset = stores.policies.dataset(need.dataset)
-    assert dataset is not None
-    wanted = set(need.columns)
-    if need.wants_exact:
-        # `_exact` covers only fetched columns, so fetch every column that can have such a value.
-        wanted |= {c.name for c in columns if c.kind in HALF_TYPED}
-    if not wanted or any(c.unknown_until for c in columns):
-        wanted.add(dataset.time_column)
-    kept = tuple(c for c in columns if c.name in wanted or c.name in dataset.key)
-    kinds = {c.name: c.kind for c in columns}
-    bounds = []
-    for condition in need.filters:
-        # Push down only key columns, so that two versions of a row are either both kept or both filtered out.
-        if condition.column in dataset.key and (bound := _evaluate(engine, condition, kinds[condition.column])):
-            bounds.append(bound)
-    return Scan(dataset, kept, tuple(bounds), wants_exact=True, only_for_identity=frozenset(dataset.key) - wanted)
-
-
-def _evaluate(engine: Any, condition: Filter, kind: Kind) -> Bound | None:
-    """Evaluate a filter's constants as DuckDB would compare them. Return None if the pushdown is not safe."""
-    values: list[Any] = []
-    is_time = kind in (Kind.TIMESTAMPTZ, Kind.TIMESTAMP, Kind.DATE)
-    for node in condition.values:
-        value = _constant(engine, node, f"epoch_us(CAST(({{}}) AS {kind}))" if is_time else "({})")
-        if is_time and isinstance(value, int):
-            try:
-                values.append(EPOCH + timedelta(microseconds=value))
-            except OverflowError:
-                return None
-        elif (kind in (Kind.INT4, Kind.INT8, Kind.FLOAT8) and type(value) is int and abs(value) < 2**53) or (
-            kind is Kind.TEXT and isinstance(value, str) and "\0" not in value and condition.operator == "="
-        ):
-            values.append(value)
-        else:
-            return None
-    is_truncated = kind in (Kind.TIMESTAMP, Kind.DATE) and condition.operator in ("<", ">")  # by the cast
-    return Bound(condition.column, condition.operator + "=" * is_truncated, tuple(values))
-
-
-def _constant(engine: Any, node: Mapping[str, Any], form: str) -> Any:
-    try:
-        with duck.mapped("evaluate", "constant"):
-            return engine.execute(f"SELECT {form.format(duck.expression_text(engine, node))}").fetchone()[0]
-    except errors.TieringError:
-        return None  # running the query will report the error
-
-
-# -- fetching ---------------------------------------------------------------------------------------------------
 
 
 def _fetch(engine: Any, stores: Stores, scan: Scan, progress: Progress, may_use_replica: bool) -> None:

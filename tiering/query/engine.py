@@ -15,6 +15,7 @@ from psycopg2 import sql
 from tiering.model import EXACT_COLUMN, Column, Dataset, Form, Kind
 from tiering.model.table_time import time_of
 from tiering.policy.spans import EARLIEST
+from tiering.query.plan.aggregates import Summary
 from tiering.query.stores import duck
 from tiering.stores.arrow.types import EXACT_FIELD_ID
 from tiering.stores.bson.columns import MD5_COLUMN, RAW_COLUMN, RAW_FIELD_ID
@@ -53,13 +54,23 @@ class Bound:
     operator: str
     values: tuple[Any, ...]
 
+    def as_sql(self, collation: str = "") -> sql.Composable:
+        """Return the condition for PostgreSQL. The values are literals, because COPY takes no parameters."""
+        literals = sql.SQL(", ").join(sql.Literal(value) for value in self.values)
+        form = "{}{} IN ({})" if len(self.values) > 1 else "{}{} " + self.operator + " {}"
+        collate = sql.SQL(" COLLATE {}").format(sql.Identifier(collation)) if collation else sql.SQL("")
+        return sql.SQL(form).format(sql.Identifier(self.column), collate, literals)
+
 
 @dataclass(frozen=True, slots=True)
 class Scan:
     """The columns and rows to fetch from one dataset.
 
     Attributes:
+        bounds: filters on the key, which all versions of a row pass or fail alike.
         only_for_identity: columns that are needed only to hide older versions of a row, and may be NULL otherwise.
+        value_bounds: filters on other columns. A row that fails them is still needed if it hides an older version.
+        summary: what can be fetched instead of the rows that pass all filters, and neither hide nor are hidden.
     """
 
     dataset: Dataset
@@ -69,6 +80,8 @@ class Scan:
     now: datetime | None = None
     warn: Callable[[str], None] = log.warning
     only_for_identity: frozenset[str] = frozenset()
+    value_bounds: tuple[Bound, ...] = ()
+    summary: Summary | None = None
 
     @property
     def identity(self) -> tuple[str, ...]:
@@ -86,18 +99,6 @@ class Scan:
     def visible(self) -> tuple[Column, ...]:
         """The columns that the reader uses."""
         return tuple(column for column in self.columns if column.name not in self.only_for_identity)
-
-    @property
-    def where(self) -> sql.Composable | None:
-        """The bounds as a condition for PostgreSQL; values are literals, because COPY takes no parameters."""
-        if not self.bounds:
-            return None
-        tests = []
-        for bound in self.bounds:
-            literals = sql.SQL(", ").join(sql.Literal(value) for value in bound.values)
-            form = "{} IN ({})" if len(bound.values) > 1 else "{} " + bound.operator + " {}"
-            tests.append(sql.SQL(form).format(sql.Identifier(bound.column), literals))
-        return sql.SQL(" AND ").join(tests)
 
     @property
     def condition(self) -> tuple[str, list[Any]]:

@@ -23,6 +23,7 @@ from tiering.query.plan.operands import Macro, Operands
 from tiering.query.plan.rewrite import Rewriter
 from tiering.query.plan.syntax import DIALECT, ONLY_DATA, BadQuery, Need, Node, walk
 from tiering.query.stores import catalog, duck
+from tiering.query.summaries import over_summaries
 from tiering.query.views import View
 from tiering.stores.opening import Stores
 
@@ -53,7 +54,7 @@ class Prepared:
 
 
 def prepare(engine: Any, stores: Stores, text: str, select: Node, scans: Sequence[Scan]) -> Prepared:
-    """Rewrite a statement for the columns that are stored as text. One that does not compute with them is unchanged.
+    """Rewrite a statement that computes with columns that are stored as text, or whose scan has a summary.
 
     Raises:
         BadQuery: an operation on such a column cannot give PostgreSQL's answer.
@@ -64,6 +65,8 @@ def prepare(engine: Any, stores: Stores, text: str, select: Node, scans: Sequenc
     if any(one.origin for fields in datasets.values() for one in fields):
         rewritten = deepcopy(select)
         outputs = rewriter.statement(rewritten, datasets)
+    if scans and scans[0].summary:
+        rewritten = over_summaries(engine, select, scans[0], scans[0].summary)
     if names := ", ".join(sorted(rewriter.unconverted)):
         warnings.append(f"SUMMARIZE and COLUMNS(…) compare {names} as text. Name a column to compare its values.")
     if any(is_plain_numeric(node, text) for node in walk(rewritten)):

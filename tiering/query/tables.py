@@ -7,9 +7,9 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Iterator, Sequence, Set
 from contextlib import closing, contextmanager, nullcontext
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from datetime import datetime
-from itertools import islice
+from itertools import chain, islice
 from typing import Any
 
 import pyarrow as pa
@@ -18,8 +18,9 @@ from psycopg2.extensions import connection as Connection
 
 from tiering.lifecycle import readable
 from tiering.lifecycle.columns import aligner, warm_columns
-from tiering.model import Tier
+from tiering.model import Column, Kind, Tier
 from tiering.policy.spans import joined, overlaps
+from tiering.query import summaries
 from tiering.query.defaults import warn_of_unknown
 from tiering.query.engine import Progress, Scan, define_view, fill
 from tiering.query.lake import open_files
@@ -30,11 +31,12 @@ from tiering.stores.ledger.trash import audit_position, require_nothing_given_ba
 from tiering.stores.opening import Stores
 from tiering.stores.postgres import copy as pgcopy
 from tiering.stores.postgres import partitions as tables
+from tiering.stores.postgres import times
 from tiering.stores.postgres.connection import Postgres, execute, identifier, mapped, names
 from tiering.stores.postgres.row_security import require_every_row
 from tiering.stores.postgres.rows.children import equal, hot_relation
 from tiering.stores.warm.rehydrate import list_copies
-from tiering.stores.warm.segments import Segments, array_columns
+from tiering.stores.warm.segments import Segments, array_columns, series_columns
 
 TABLES_PER_STATEMENT = 100
 """Tables per statement. Each costs planning time and two locks, and a server has locks for a few thousand tables."""
@@ -50,6 +52,7 @@ def fetch(engine: Any, stores: Stores, scan: Scan, progress: Progress) -> list[d
         NotFound: a table in the snapshot was renamed or rewritten meanwhile; retry.
     """
     name, position = scan.dataset.name, None
+    summaries.clear(engine, scan)
     if not stores.is_one_database:
         with stores.warm.transaction("query", name) as connection:
             position = audit_position(connection)
@@ -68,22 +71,25 @@ def fetch(engine: Any, stores: Stores, scan: Scan, progress: Progress) -> list[d
             # Prefer a rehydrated copy of the same generation: it has the same rows and is faster than the file.
             records = [copies.get(r.unit, r) for r in homes_of(warm, name) if r.tier is not Tier.EXPIRED]
             gone = joined((record.unit.begin, record.unit.end) for record in records)
+            away = joined([*gone, *((p.begin, p.end) for p in sealed if p.begin and p.end)])
             if scan.dataset.table:  # the owner may have created a partition again, whose rows are then late rows
-                away = joined([*gone, *((p.begin, p.end) for p in sealed if p.begin and p.end)])
                 late += [p.name for p in attached if p.begin and p.end and overlaps(p.begin, p.end, away)]
-            newer = fill(engine, scan, "late", _rows(hot, scan, "late", _late_rows(hot, scan, late)), progress)
+            reader = _Reader(engine, hot, scan, "late", progress)
+            end = max((end for _, end in away), default=None)
+            newer = reader.fill(reader.overriding(list(_late_rows(hot, scan, late)), end))
             tables.require_not_rewritten(hot, [*late, scan.dataset.hot_table, scan.dataset.root.hot_table])
             parts = [p for p in attached if scan.overlaps(p.begin, p.end) and p.name not in late]
             doubled = {p.name for p in parts if p.begin and p.end and overlaps(p.begin, p.end, gone)}
             once = paged(hot, [p.name for p in parts if p.name not in doubled])
-            narrow = replace(scan, columns=scan.visible)
-            fill(engine, scan, "hot", _rows(hot, narrow, "hot", map(identifier, once)), progress)
+            reader = replace(reader, place="hot")
+            reader.fill(reader.matching([identifier(part) for part in once]))
             twice = [p for p in parts if p.name in doubled] + [p for p in sealed if scan.overlaps(p.begin, p.end)]
             relations = _sealed_rows(hot, scan, paged(hot, [p.name for p in twice]), doubled)
-            newer += fill(engine, scan, "sealed", _rows(hot, scan, "sealed", relations), progress)
+            reader = replace(reader, place="sealed")
+            newer += reader.fill(reader.rows(relations, scan.columns, [bound.as_sql() for bound in scan.bounds]))
             tables.require_not_rewritten(hot, [*once, *(p.name for p in twice)])
             homes = [r for r in records if r.tier is Tier.WARM and scan.overlaps(r.unit.begin, r.unit.end)]
-            fill(engine, scan, "warm", _warm_rows(stores, warm, scan if newer else narrow, homes), progress)
+            _fill_warm(stores, _Reader(engine, warm, scan, "warm", progress), homes, may_be_hidden=newer > 0)
             tables.require_not_rewritten(warm, [record.location for record in homes])
     cold = [r for r in records if r.tier is Tier.COLD and scan.overlaps(r.unit.begin, r.unit.end)]
     if scan.now:
@@ -121,53 +127,107 @@ def _sealed_rows(hot: Connection, scan: Scan, parts: Sequence[str], attached: Se
         yield from (identifier(part) if part in attached else align(identifier(part)) for part in parts)
 
 
-def _warm_rows(stores: Stores, warm: Connection, scan: Scan, records: Sequence[UnitRecord]) -> Iterator[pa.RecordBatch]:
-    """Read warm units. Compressed ones come as whole segments, unless the server can filter out some of their rows."""
-    if not records:
-        return
-    dataset = scan.dataset
-    # Decompressing a unit needs all of the dataset's columns, whichever the query selects.
-    described = warm_columns(warm, dataset.name)
-    align = aligner(warm, tables.warm_parent(dataset.name), scan.columns)
-    unnested, whole, arrays = [], [], array_columns(dataset, scan.columns)
-    of_series = replace(scan, bounds=tuple(bound for bound in scan.bounds if bound.column != dataset.time_column))
+@dataclass(frozen=True, slots=True)
+class _Reader:
+    """Reads one place of a dataset in a snapshot. Unless it is told otherwise, no row there hides another."""
+
+    engine: Any
+    connection: Connection
+    scan: Scan
+    place: str
+    progress: Progress
+
+    def fill(self, batches: Iterable[pa.RecordBatch]) -> int:
+        """Load rows into DuckDB, and count them."""
+        return fill(self.engine, self.scan, self.place, batches, self.progress)
+
+    def matching(self, relations: Sequence[sql.Composable], *, may_be_hidden: bool = False) -> Iterator[pa.RecordBatch]:
+        """Read the rows that pass all filters; none if their summary has been loaded instead."""
+        if may_be_hidden:
+            return self.rows(relations, self.scan.columns, self._tests)
+        return self.rows(() if self._summarise(relations) else relations, self.scan.visible, self._tests)
+
+    def overriding(self, relations: Sequence[sql.Composable], end: datetime | None) -> Iterator[pa.RecordBatch]:
+        """Like `matching`, but rows before `end` may hide older versions, and are read whatever their values."""
+        if end is None:
+            return self.matching(relations)
+        scan = self.scan
+        time, limit = sql.Identifier(scan.dataset.time_column), times.bound(scan.dataset, end)
+        tests = [bound.as_sql() for bound in scan.bounds]
+        if self._summarise(relations, sql.SQL("{} >= {}").format(time, limit)):
+            tests.append(sql.SQL("({0} < {1} OR {0} IS NULL)").format(time, limit))
+        elif scan.value_bounds:
+            passes = sql.SQL(" AND ").join(bound.as_sql() for bound in scan.value_bounds)
+            tests.append(sql.SQL("({} < {} OR {})").format(time, limit, passes))
+        return self.rows(relations, scan.columns, tests)
+
+    def rows(
+        self,
+        relations: Iterable[sql.Composable],
+        columns: Sequence[Column],
+        tests: Sequence[sql.Composable],
+        arrays: Collection[str] | None = None,
+    ) -> Iterator[pa.RecordBatch]:
+        """Read the rows that pass some tests; with `arrays`, from relations of segments."""
+        listed = [*(() if arrays is None else ["row_count"]), *(column.name for column in columns)]
+        return self._read(_unions(self.connection, relations, listed, tests), columns, arrays)
+
+    @property
+    def _tests(self) -> list[sql.Composable]:
+        return [bound.as_sql() for bound in (*self.scan.bounds, *self.scan.value_bounds)]
+
+    def _summarise(self, relations: Sequence[sql.Composable], *more: sql.Composable) -> bool:
+        scan = self.scan
+        if not scan.summary or not relations:
+            return False
+        # No filter is repeated in DuckDB, so text must be equal byte for byte. The first test can use an index.
+        texts = {column.name for column in scan.columns if column.kind is Kind.TEXT}
+        exactly = [bound.as_sql("C") for bound in (*scan.bounds, *scan.value_bounds) if bound.column in texts]
+        unions = _unions(self.connection, relations, [c.name for c in scan.visible], [*self._tests, *exactly, *more])
+        batches = self._read((summaries.summarised(scan.summary, union) for union in unions), scan.summary.columns)
+        return summaries.add(self.engine, scan, batches, self.progress)
+
+    def _read(
+        self, relations: Iterable[sql.Composable], columns: Sequence[Column], arrays: Collection[str] | None = None
+    ) -> Iterator[pa.RecordBatch]:
+        subject = f"{self.scan.dataset.name} {self.place}"
+        for relation in relations:
+            # Rolling back to the savepoint releases the table locks but keeps the transaction's snapshot.
+            execute(self.connection, "SAVEPOINT before_group")
+            yield from pgcopy.read_batches(self.connection, relation, columns, arrays=arrays, subject=subject)
+            execute(self.connection, "ROLLBACK TO SAVEPOINT before_group")
+
+
+def _fill_warm(stores: Stores, warm: _Reader, records: Sequence[UnitRecord], *, may_be_hidden: bool) -> None:
+    """Load warm units. Compressed ones come as whole segments, unless the server can filter out rows by their time."""
+    scan, dataset, connection = warm.scan, warm.scan.dataset, warm.connection
+    columns = scan.columns if may_be_hidden else scan.visible
+    unnested, whole, arrays = [], [], array_columns(dataset, columns)
+    if records:
+        # Decompressing a unit needs all of the dataset's columns, whichever the query selects.
+        described = warm_columns(connection, dataset.name)
+        align = aligner(connection, tables.warm_parent(dataset.name), columns)
     for record in records:
-        relation = align(stores.warm_tables.relation(warm, dataset, record, described))
+        relation = align(stores.warm_tables.relation(connection, dataset, record, described))
         if isinstance(relation, Segments) and arrays is not None and not scan.cuts(record.unit.begin, record.unit.end):
             whole.append(relation.as_stored())
         else:
             unnested.append(relation)
-    yield from _rows(warm, scan, "warm", unnested)
-    yield from _rows(warm, of_series, "warm", whole, arrays)
+    of_series = [bound.as_sql() for bound in scan.bounds if bound.column in series_columns(dataset)]
+    plain = warm.matching(unnested, may_be_hidden=may_be_hidden)
+    warm.fill(chain(plain, warm.rows(whole, columns, of_series, arrays)))
 
 
-def _rows(
-    connection: Connection,
-    scan: Scan,
-    place: str,
-    relations: Iterable[sql.Composable],
-    arrays: Collection[str] | None = None,
-) -> Iterator[pa.RecordBatch]:
-    """Read the matching rows of relations; with `arrays`, of relations of segments."""
-    waiting, subject = iter(relations), f"{scan.dataset.name} {place}"
-    listed = [*(() if arrays is None else ["row_count"]), *(column.name for column in scan.columns)]
-    while group := list(islice(waiting, TABLES_PER_STATEMENT)):
-        # Rolling back to the savepoint releases the table locks but keeps the transaction's snapshot.
-        execute(connection, "SAVEPOINT before_group")
-        together = _union(connection, group, listed, scan.where)
-        yield from pgcopy.read_batches(connection, together, scan.columns, arrays=arrays, subject=subject)
-        execute(connection, "ROLLBACK TO SAVEPOINT before_group")
+def _unions(
+    connection: Connection, relations: Iterable[sql.Composable], listed: Sequence[str], tests: Sequence[sql.Composable]
+) -> Iterator[sql.Composable]:
+    """Combine the rows of relations that pass some tests with UNION ALL, `TABLES_PER_STATEMENT` at a time.
 
-
-def _union(
-    connection: Connection, relations: Sequence[sql.Composable], listed: Sequence[str], condition: sql.Composable | None
-) -> sql.Composable:
-    """Combine the matching rows of several relations with UNION ALL.
-
-    The filter is applied to each separately, because text with different collations cannot be compared after a union.
+    The tests are applied to each separately, because text with different collations cannot be compared after a union.
     """
-    select = sql.SQL("SELECT {} FROM ").format(names(listed))
-    where = sql.SQL(" WHERE {}").format(condition) if condition else sql.SQL("")
+    select, waiting = sql.SQL("SELECT {} FROM ").format(names(listed)), iter(relations)
+    where = sql.SQL(" WHERE ") + sql.SQL(" AND ").join(tests) if tests else sql.SQL("")
     # Render this once: quoting it for each table takes as long as reading a small one.
     between = sql.SQL((where + sql.SQL(" UNION ALL ") + select).as_string(connection))
-    return sql.SQL("({}{}{}) AS united").format(select, between.join(relations), where)
+    while group := list(islice(waiting, TABLES_PER_STATEMENT)):
+        yield sql.SQL("({}{}{}) AS united").format(select, between.join(group), where)

@@ -72,6 +72,11 @@ def call(name: str, *children: Node) -> Node:
     return _expression("FUNCTION", "FUNCTION", function_name=name, children=list(children), order_bys=order)
 
 
+def cast(child: Node, kind: str) -> Node:
+    """Build a cast to a type without parameters."""
+    return _expression("CAST", "OPERATOR_CAST", child=child, cast_type={"id": kind}, try_cast=False)
+
+
 def text(value: str) -> Node:
     """Build a string constant."""
     return _constant("VARCHAR", value)

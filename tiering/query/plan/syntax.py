@@ -112,6 +112,12 @@ def find_needs(select: Node, columns_of: Mapping[str, Sequence[str]]) -> list[Ne
     return needs
 
 
+def count_filters(select: Node) -> int:
+    """Return how many filters a SELECT has if they are its whole WHERE clause."""
+    conditions = _conjuncts(select["where_clause"]) if select["where_clause"] else ()
+    return sum(2 if condition["type"] == "COMPARE_BETWEEN" else 1 for condition in conditions)
+
+
 def _is_dataset(table: Node, dataset: str) -> bool:
     return str(table["table_name"]).lower() == dataset and not table["schema_name"]
 

@@ -1,0 +1,148 @@
+"""Recognise a SELECT whose counts, sums, minimums and maximums can be computed in parts, and combine the parts.
+
+PostgreSQL then sends one row per group. Any construct that is not listed here means "send the rows".
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from copy import deepcopy
+from dataclasses import dataclass, replace
+
+from tiering.model import Column, Kind
+from tiering.query.plan import nodes
+from tiering.query.plan.syntax import Node, walk
+
+_SUM_DIGITS, _SUMMED_DIGITS_MAX = 38, 24
+_INTEGERS = (Kind.INT2, Kind.INT4, Kind.INT8)
+_ORDERED = (*_INTEGERS, Kind.DECIMAL, Kind.FLOAT4, Kind.FLOAT8, Kind.DATE, Kind.TIMESTAMP, Kind.TIMESTAMPTZ)
+_GROUPED = (*_INTEGERS, Kind.TEXT, Kind.BOOL, Kind.UUID, Kind.DATE, Kind.TIMESTAMP, Kind.TIMESTAMPTZ)
+_SCALAR_CLASSES = ("COLUMN_REF", "CONSTANT", "CAST", "COMPARISON", "CONJUNCTION", "OPERATOR", "CASE", "BETWEEN")
+_SCALAR_FUNCTIONS = ("+", "-", "*", "/", "//", "%", "||", "round", "abs", "greatest", "least", "nullif")
+
+
+@dataclass(frozen=True, slots=True)
+class Measure:
+    """An aggregate of a column, or `count(*)`."""
+
+    function: str
+    column: Column | None
+
+    @property
+    def is_integer_sum(self) -> bool:
+        """Whether its type is HUGEINT in DuckDB, and `numeric` in PostgreSQL."""
+        return self.function == "sum" and self.column is not None and self.column.kind in _INTEGERS
+
+
+@dataclass(frozen=True, slots=True)
+class Summary:
+    """The aggregates that a statement needs of its only dataset, per combination of values of some columns."""
+
+    groups: tuple[Column, ...]
+    measures: tuple[Measure, ...]
+
+    def result_of(self, measure: Measure) -> Column:
+        """Return the column in which a part has a measure's value."""
+        name, column = f"tiering measure {self.measures.index(measure)}", measure.column
+        if column is None or measure.function == "count":
+            return Column(name, "bigint", Kind.INT8)
+        if measure.function == "sum":
+            return Column(name, f"numeric({_SUM_DIGITS},{column.scale})", Kind.DECIMAL, _SUM_DIGITS, column.scale)
+        return replace(column, name=name, nullable=True)
+
+    @property
+    def columns(self) -> tuple[Column, ...]:
+        """The columns of a part."""
+        return (*self.groups, *map(self.result_of, self.measures))
+
+
+def find_summary(select: Node, columns: Sequence[Column], key: Sequence[str]) -> Summary | None:
+    """Return what a SELECT from one dataset aggregates, whatever its WHERE; None if it needs the rows themselves."""
+    if not _is_plain(select):
+        return None
+    by_name = {column.name.lower(): column for column in columns}
+    aliases = {item["alias"].lower() for item in select["select_list"]}
+    groups: dict[str, Column] = {}
+    measures: list[Measure] = []
+    for node, measure in _expressions(_clauses(select), by_name):
+        if measure:
+            measures.append(measure)
+        elif node["class"] not in _SCALAR_CLASSES and node.get("function_name") not in _SCALAR_FUNCTIONS:
+            return None
+        elif column := _column_of(node, by_name):
+            groups[column.name] = column
+        elif node["class"] == "COLUMN_REF" and ".".join(node["column_names"]).lower() not in aliases:
+            return None
+    is_grouped = bool(select["group_expressions"]) or select["aggregate_handling"] != "STANDARD_HANDLING"
+    if not measures or is_grouped != bool(groups) or groups.keys() >= set(key):
+        return None
+    if any(column.kind not in _GROUPED for column in groups.values()):
+        return None
+    return Summary(tuple(groups.values()), tuple(dict.fromkeys(measures)))
+
+
+def combining(select: Node, summary: Summary, parts: Node, name_of: Callable[[Node], str]) -> Node:
+    """Return the same SELECT over `parts`, a subquery that has applied its WHERE and has the summary's columns."""
+    combined = deepcopy(select)
+    columns = (*summary.groups, *(measure.column for measure in summary.measures if measure.column))
+    by_name = {column.name.lower(): column for column in columns}
+    for item in combined["select_list"]:
+        if not item["alias"] and item["class"] != "COLUMN_REF":
+            item["alias"] = name_of(item)
+    for node, measure in list(_expressions(_clauses(combined), by_name)):
+        if measure:
+            is_count = measure.function == "count"
+            total = nodes.call("sum" if is_count else measure.function, nodes.column(summary.result_of(measure).name))
+            nodes.become(node, nodes.cast(total, "BIGINT") if is_count else total)
+    table = select["from_table"]
+    return combined | {"from_table": parts | {"alias": table["alias"] or table["table_name"]}, "where_clause": None}
+
+
+def _is_plain(select: Node) -> bool:
+    if select["type"] != "SELECT_NODE" or select["cte_map"]["map"] or select["sample"] or select["qualify"]:
+        return False
+    table = select["from_table"]
+    is_table = table["type"] == "BASE_TABLE" and not table["sample"] and not table["column_name_alias"]
+    return is_table and len(select["group_sets"]) <= 1
+
+
+def _clauses(select: Node) -> list[object]:
+    """List the parts that are evaluated after WHERE. An output's name in ORDER BY is not the column of that name."""
+    aliases = {item["alias"].lower() for item in select["select_list"]}
+    modifiers: list[object] = []
+    for modifier in select["modifiers"]:
+        keys = [order["expression"] for order in modifier.get("orders", ())]
+        modifiers += [key for key in keys if ".".join(key.get("column_names", ["*"])).lower() not in aliases]
+        modifiers += [] if keys else [modifier]
+    return [select["select_list"], select["group_expressions"], select["having"], modifiers]
+
+
+def _expressions(part: object, by_name: Mapping[str, Column]) -> Iterator[tuple[Node, Measure | None]]:
+    """Yield every expression that is not inside a measure, and its measure if it is one."""
+    inside: set[int] = set()
+    for node in walk(part):
+        if "class" in node and id(node) not in inside:
+            if measure := _measure_of(node, by_name):
+                inside.update(map(id, node["children"]))
+            yield node, measure
+
+
+def _measure_of(node: Node, by_name: Mapping[str, Column]) -> Measure | None:
+    if node["class"] != "FUNCTION" or node["schema"] or node["export_state"]:
+        return None
+    if node["distinct"] or node["filter"] or node["order_bys"]["orders"]:
+        return None
+    function, children = node["function_name"], node["children"]
+    if function == "count_star":
+        return Measure("count", None)
+    if len(children) != 1 or (column := _column_of(children[0], by_name)) is None:
+        return None
+    # The sum of floats depends on their order, and the minimum of text on its collation.
+    is_exact = column.kind in _INTEGERS or (column.kind is Kind.DECIMAL and column.precision <= _SUMMED_DIGITS_MAX)
+    is_allowed = {"count": True, "sum": is_exact, "min": column.kind in _ORDERED, "max": column.kind in _ORDERED}
+    return Measure(function, column) if is_allowed.get(function) else None
+
+
+def _column_of(node: Node, by_name: Mapping[str, Column]) -> Column | None:
+    path = node.get("column_names", ())
+    return by_name.get(path[-1].lower()) if 1 <= len(path) <= 2 else None

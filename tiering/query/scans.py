@@ -1,0 +1,88 @@
+"""Decide what a query fetches of a dataset: which columns, which rows, and whether aggregates can stand for rows."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import replace
+from datetime import timedelta
+from decimal import Decimal
+from typing import Any
+
+from tiering import errors
+from tiering.model import Column, Dataset, Form, Kind
+from tiering.policy.spans import EPOCH
+from tiering.query.engine import HALF_TYPED, Bound, Scan
+from tiering.query.plan.aggregates import find_summary
+from tiering.query.plan.syntax import Filter, Need, Node, count_filters
+from tiering.query.stores import duck
+
+_NUMBERS = (Kind.INT2, Kind.INT4, Kind.INT8, Kind.FLOAT8, Kind.DECIMAL)
+_TRUNCATED = (Kind.TIMESTAMP, Kind.DATE)
+"""The cast of a constant to these can drop a part of it, so their bounds may let more rows pass than the query does."""
+
+
+def plan_scan(engine: Any, dataset: Dataset, select: Node, need: Need, columns: tuple[Column, ...]) -> Scan:
+    """Evaluate the constants of a dataset's filters, and return its scan."""
+    wanted = set(need.columns)
+    if need.wants_exact:
+        # `_exact` covers only fetched columns, so fetch every column that can have such a value.
+        wanted |= {c.name for c in columns if c.kind in HALF_TYPED}
+    if not wanted or any(c.unknown_until for c in columns):
+        wanted.add(dataset.time_column)
+    kept = tuple(c for c in columns if c.name in wanted or c.name in dataset.key)
+    # The rows in which a column's value is unknown must be seen, to warn of them.
+    kinds = {c.name: c.kind for c in columns if not c.unknown_until}
+    filters = [one for one in need.filters if one.column in kinds]
+    bounds = [bound for one in filters if (bound := _evaluate(engine, one, kinds[one.column]))]
+    scan = Scan(
+        dataset,
+        kept,
+        tuple(bound for bound in bounds if bound.column in dataset.key),
+        wants_exact=True,
+        only_for_identity=frozenset(dataset.key) - wanted,
+        value_bounds=tuple(bound for bound in bounds if bound.column not in dataset.key),
+    )
+    is_plain = all(c.kind is not Kind.EXACT_TEXT and not c.unknown_until for c in scan.visible)
+    if dataset.form is not Form.TABLE or need.wants_exact or not is_plain:
+        return scan
+    summary = find_summary(select, scan.visible, dataset.table_key or dataset.key)
+    if summary and count_filters(select) == sum(kinds[bound.column] not in _TRUNCATED for bound in bounds):
+        return replace(scan, summary=summary)
+    return scan
+
+
+def _evaluate(engine: Any, condition: Filter, kind: Kind) -> Bound | None:
+    """Evaluate a filter's constants as DuckDB would compare them. Return None if the pushdown is not safe."""
+    values: list[Any] = []
+    is_time = kind in (Kind.TIMESTAMPTZ, *_TRUNCATED)
+    form = f"epoch_us(CAST(({{}}) AS {kind}))" if is_time else "({})::UUID::VARCHAR" if kind is Kind.UUID else "({})"
+    for node in condition.values:
+        value = _constant(engine, node, form)
+        if is_time and isinstance(value, int):
+            try:
+                values.append(EPOCH + timedelta(microseconds=value))
+            except OverflowError:
+                return None
+        elif _is_comparable(kind, condition.operator, value):
+            values.append(value)
+        else:
+            return None
+    is_truncated = kind in _TRUNCATED and condition.operator in ("<", ">")
+    return Bound(condition.column, condition.operator + "=" * is_truncated, tuple(values))
+
+
+def _is_comparable(kind: Kind, operator: str, value: object) -> bool:
+    """Return whether PostgreSQL compares a column with a constant as DuckDB does."""
+    if isinstance(value, str):
+        return kind in (Kind.TEXT, Kind.UUID) and operator == "=" and "\0" not in value
+    if isinstance(value, Decimal):
+        return kind is Kind.DECIMAL
+    return kind in _NUMBERS and type(value) is int and abs(value) < 2**53
+
+
+def _constant(engine: Any, node: Mapping[str, Any], form: str) -> Any:
+    try:
+        with duck.mapped("evaluate", "constant"):
+            return engine.execute(f"SELECT {form.format(duck.expression_text(engine, node))}").fetchone()[0]
+    except errors.TieringError:
+        return None  # running the query will report the error
