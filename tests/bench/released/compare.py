@@ -29,7 +29,13 @@ _numbers = itertools.count(1)
 
 def _pairs(ground: Ground, side: Callable[[Path], Callable[[], Any]], *, warm_up: bool) -> list[tuple[Any, Any]]:
     released = check_out(RELEASE, with_benchmarks=True)
+    compiling = [sys.executable, "-m", "tiering.stores.kernels"]  # or its first run would be timed with that
+    subprocess.run(compiling, cwd=released, env=_environment(released), check=True)
     return alternate(side(PROJECT), side(released), ground.pairs, warm_up=warm_up)
+
+
+def _environment(project: Path) -> dict[str, str]:
+    return os.environ | VARIABLES | {"PYTHONPATH": str(project), "GX_ANALYTICS_ENABLED": "false"}
 
 
 def _job(ground: Ground, project: Path, job: str, database: str, **arguments: Any) -> Any:
@@ -39,7 +45,7 @@ def _job(ground: Ground, project: Path, job: str, database: str, **arguments: An
         stdout=subprocess.PIPE,
         text=True,
         cwd=project,
-        env=os.environ | VARIABLES | {"PYTHONPATH": str(project), "GX_ANALYTICS_ENABLED": "false"},
+        env=_environment(project),
         check=True,
     )
     return json.loads(done.stdout.splitlines()[-1])
