@@ -17,7 +17,7 @@ from rich.console import Console
 from rich.table import Table
 
 from tests.bench import access, backup, drill, gateway, loading, mirror, monitor, regions, scaling, warming
-from tests.bench.flow import commands, units, weekend
+from tests.bench.flow import commands, units, weekend, workers
 from tests.bench.flow import runs as flow
 from tests.bench.growth import documents as hourly
 from tests.bench.growth import history, lake, many, persons, platform, queries, upkeep
@@ -59,7 +59,7 @@ GROUPS = tuple(
     for module in (
         *(export, stream, metadata, plan, compression, documents, erase, fidelity, backup, flow, drill, access),
         *(units, warming, commands, weekend, scaling, mirror, regions, monitor, gateway, loading),
-        *(ordinary, history, platform, lake, upkeep, hourly, persons, many, queries, round_trip, compare),
+        *(ordinary, history, platform, lake, upkeep, hourly, persons, many, queries, round_trip, compare, workers),
     )
     for group in module.GROUPS
 )
@@ -82,7 +82,7 @@ def main() -> int:
     wanted = tuple(arguments.only) or ("",)
     groups = [g for g in GROUPS if any(is_wanted(name, wanted) for name in g.names)]
     if arguments.skip_prefect:
-        groups = [g for g in groups if g not in (*flow.GROUPS, *units.GROUPS, *weekend.GROUPS)]
+        groups = [g for g in groups if g not in (*flow.GROUPS, *units.GROUPS, *weekend.GROUPS, *workers.GROUPS)]
     if not groups:
         parser.error(f"no such row; there are: {', '.join(name for g in GROUPS for name in g.names)}")
     size = (FULL if arguments.full else SMALL) + (f", {arguments.rows:,} rows" if arguments.rows else "")

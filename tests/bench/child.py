@@ -18,6 +18,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+from tests.bench.flow.backlog_job import backlog
 from tests.bench.growth.child import ask_and_plan
 from tests.bench.moves.ordinary_jobs import archive_script, rows_to_lake
 from tests.bench.moves.peers import duckdb, pandas, pipe, rivet, run_program
@@ -387,7 +388,7 @@ JOBS: dict[str, Callable[..., Found]] = {
     job.__name__: job
     for job in (
         *(export, duckdb, move, parts, documents, documents_copy, rivet, pandas, pump, pipe, backup, small_units),
-        *(copy_csv, load_csv, adopt, tier, rows_to_lake, archive_script, ask_and_plan),
+        *(copy_csv, load_csv, adopt, tier, rows_to_lake, archive_script, ask_and_plan, backlog),
     )
 }
 

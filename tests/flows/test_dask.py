@@ -2,44 +2,27 @@
 
 from __future__ import annotations
 
-import signal
-import sys
 from collections.abc import Iterator
-from contextlib import ExitStack
 from pathlib import Path
 
 import distributed
 import pytest
 
 from flows.lifecycle import hot_to_warm
+from tests.flows.cluster import dask_cluster
 from tests.flows.test_steps import REFUSE, at_state, chain, chains
-from tests.flows.world import PROJECT, environment, run, states
+from tests.flows.world import environment, run, states
 from tests.lifecycle.world import World, days_ago
-from tiering.embedded.ports import choose_port
-from tiering.embedded.processes import Command, inherited_environment, spawn, stop
 from tiering.settings import Settings
 
 pytestmark = pytest.mark.slow
-
-WAIT_SECONDS_MAX = 120
 
 
 @pytest.fixture
 def cluster(
     tmp_path: Path, prefect_environment: dict[str, str], fresh_settings: Settings
 ) -> Iterator[distributed.Client]:
-    """Start the scheduler and the workers with the flows' environment, and yield a client once both are connected."""
-    address = f"tcp://127.0.0.1:{choose_port(set())}"
-    variables = inherited_environment() | prefect_environment | environment(fresh_settings)
-    scheduler = ["scheduler", "--host", address, "--no-dashboard", "--no-show"]
-    worker = ["worker", address, "--nthreads", "1", "--no-dashboard", "--no-nanny", "--local-directory", str(tmp_path)]
-    with ExitStack() as ending:
-        for name, arguments in (("scheduler", scheduler), ("worker-1", worker), ("worker-2", worker)):
-            command = [sys.executable, "-m", "dask", *arguments]
-            process = spawn(Command(name, command, tmp_path / f"{name}.log", variables, PROJECT))
-            ending.callback(stop, process, signal.SIGKILL, 10.0)  # it has no state to save
-        client = ending.enter_context(distributed.Client(address, timeout=WAIT_SECONDS_MAX, set_as_default=False))
-        client.wait_for_workers(2, timeout=WAIT_SECONDS_MAX)
+    with dask_cluster(tmp_path, prefect_environment | environment(fresh_settings), 2) as (client, _):
         yield client
 
 
