@@ -17,6 +17,7 @@ _SUM_DIGITS, _SUMMED_DIGITS_MAX = 38, 24
 _INTEGERS = (Kind.INT2, Kind.INT4, Kind.INT8)
 _ORDERED = (*_INTEGERS, Kind.DECIMAL, Kind.FLOAT4, Kind.FLOAT8, Kind.DATE, Kind.TIMESTAMP, Kind.TIMESTAMPTZ)
 _GROUPED = (*_INTEGERS, Kind.TEXT, Kind.BOOL, Kind.UUID, Kind.DATE, Kind.TIMESTAMP, Kind.TIMESTAMPTZ)
+_WITH_SPECIALS, _EXTREMES = (Kind.DECIMAL, Kind.DATE, Kind.TIMESTAMP, Kind.TIMESTAMPTZ), ("min", "max")
 _SCALAR_CLASSES = ("COLUMN_REF", "CONSTANT", "CAST", "COMPARISON", "CONJUNCTION", "OPERATOR", "CASE", "BETWEEN")
 _SCALAR_FUNCTIONS = ("+", "-", "*", "/", "//", "%", "||", "round", "abs", "greatest", "least", "nullif")
 
@@ -78,6 +79,8 @@ def find_summary(select: Node, columns: Sequence[Column], key: Sequence[str]) ->
         return None
     if any(column.kind not in _GROUPED for column in groups.values()):
         return None
+    # NaN and the infinities are NULL in a query, in every tier. The extremes show whether a part has any.
+    measures += [Measure(edge, column) for column in columns if column.kind in _WITH_SPECIALS for edge in _EXTREMES]
     return Summary(tuple(groups.values()), tuple(dict.fromkeys(measures)))
 
 
