@@ -129,7 +129,7 @@ def _sealed_rows(hot: Connection, scan: Scan, parts: Sequence[str], attached: Se
 
 @dataclass(frozen=True, slots=True)
 class _Reader:
-    """Reads one place of a dataset in a snapshot. Unless it is told otherwise, no row there hides another."""
+    """Reads one place of a dataset in a snapshot. Only the rows of `overriding` can hide others."""
 
     engine: Any
     connection: Connection
