@@ -13,8 +13,11 @@ pytestmark = pytest.mark.slow
 
 FORK_SERVER = "from deployments.forks import preload; assert preload()"
 CHECKPOINT = """
-from tiering.lifecycle.checkpoints import Metric, check_metrics
-assert check_metrics("unit", "COPIED", [Metric("size", 1, 0, 9, "there is a size")]).passed
+import pyarrow
+from tiering.lifecycle.checkpoints.in_gx import BatchValidator
+validator = BatchValidator([{"type": "expect_column_values_to_not_be_null", "kwargs": {"column": "size"}}], ())
+validator.add(pyarrow.record_batch({"size": [1]}))
+assert validator.results()[0]["success"]
 """
 CAMPAIGN = "from tests.children import share_no_lock_with_forks; share_no_lock_with_forks()" + CHECKPOINT
 INSPECT = """

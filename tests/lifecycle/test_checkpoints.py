@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterator
-from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from datetime import UTC, datetime
 from pathlib import Path
@@ -17,8 +16,9 @@ from psycopg2.extensions import connection as Connection
 from psycopg2.extras import execute_values
 
 from tests.builders import BAR_COLUMNS, bars, dataset, unit
-from tiering.errors import NotFound
-from tiering.lifecycle.checkpoints import CheckpointReport, Metric, check_copy, check_metrics, run_checkpoint
+from tiering.errors import FingerprintMismatch, NotFound
+from tiering.lifecycle.checkpoints import CheckpointReport, run_checkpoint
+from tiering.lifecycle.work import verify_copy
 from tiering.model import Column, ColumnPrint, Fingerprint, Kind
 from tiering.settings import Settings
 from tiering.stores.postgres.connection import fetch_value
@@ -291,50 +291,25 @@ def test_missing_table_raises_a_tiering_error(connection: Connection) -> None:
         validate(connection, relation=sql.Identifier("nowhere"))
 
 
-# --- metrics of copies ------------------------------------------------------------------------------------------
+# --- copies -----------------------------------------------------------------------------------------------------
 
 SOURCE = Fingerprint(3, (ColumnPrint("ts", 3, 2**64 - 1), ColumnPrint("close", 2, 17)))
 
 
-def test_an_equal_copy_passes() -> None:
-    report = check_copy("market_bars/2024-01-05/g1", "COPIED", SOURCE, SOURCE, 100)
-    assert report.passed
-    assert report.expectations == 3
-
-
 @pytest.mark.parametrize(
-    ("copy", "size_bytes", "expectations"),
+    ("copy", "size_bytes", "cause"),
     [
-        (replace(SOURCE, row_count=2), 100, ["row_count"]),
-        (replace(SOURCE, row_count=4), 100, ["row_count"]),
-        (replace(SOURCE, columns=SOURCE.columns[:1]), 100, ["columns_differing"]),
-        (replace(SOURCE, columns=(*SOURCE.columns, ColumnPrint("x", 3, 1))), 100, ["columns_differing"]),
-        (replace(SOURCE, columns=(SOURCE.columns[0], ColumnPrint("close", 2, 18))), 100, ["columns_differing"]),
-        (replace(SOURCE, columns=(SOURCE.columns[0], ColumnPrint("close", 3, 17))), 100, ["columns_differing"]),
-        (SOURCE, 0, ["size_bytes"]),
-        (Fingerprint(0, ()), 0, ["row_count", "columns_differing", "size_bytes"]),
+        (replace(SOURCE, row_count=2), 100, "rows 3 != 2"),
+        (replace(SOURCE, row_count=4), 100, "rows 3 != 4"),
+        (replace(SOURCE, columns=SOURCE.columns[:1]), 100, "close: only on one side"),
+        (replace(SOURCE, columns=(*SOURCE.columns, ColumnPrint("x", 3, 1))), 100, "x: only on one side"),
+        (replace(SOURCE, columns=(SOURCE.columns[0], ColumnPrint("close", 2, 18))), 100, "close: hash"),
+        (replace(SOURCE, columns=(SOURCE.columns[0], ColumnPrint("close", 3, 17))), 100, "close: 2 values != 3"),
+        (SOURCE, 0, "the copy is empty"),
+        (Fingerprint(0, ()), 0, "rows 3 != 0; column close: only on one side"),
     ],
 )
-def test_a_copy_that_differs_fails(copy: Fingerprint, size_bytes: int, expectations: list[str]) -> None:
-    report = check_copy("market_bars/2024-01-05/g1", "COPIED", SOURCE, copy, size_bytes)
-    assert [failure.expectation for failure in report.failures] == expectations
-
-
-def test_unmeasured_metric_fails() -> None:
-    report = check_metrics("unit", "COPIED", [Metric("size", None, 0, None, "there is a size")])
-    assert [failure.observed for failure in report.failures] == ["could not be measured"]
-
-
-def test_expectation_that_raises_counts_as_failed() -> None:
-    broken = Metric("size", "not a number", 0, 9, "there is a size")  # type: ignore[arg-type]
-    (failure,) = check_metrics("unit", "COPIED", [broken]).failures
-    assert "itself failed" in failure.observed
-
-
-@pytest.mark.slow
-def test_concurrent_threads_get_their_own_results() -> None:
-    def verdict(number: int) -> bool:
-        return check_metrics("unit", "COPIED", [Metric(f"m{number % 3}", number % 2, 0, 0, "even")]).passed
-
-    with ThreadPoolExecutor(8) as pool:
-        assert list(pool.map(verdict, range(200))) == [number % 2 == 0 for number in range(200)]
+def test_only_an_equal_copy_passes(copy: Fingerprint, size_bytes: int, cause: str) -> None:
+    verify_copy("market_bars/2024-01-05/g1", SOURCE, SOURCE, 100)
+    with pytest.raises(FingerprintMismatch, match=cause):
+        verify_copy("market_bars/2024-01-05/g1", SOURCE, copy, size_bytes)

@@ -95,6 +95,11 @@ def differences(ours, theirs):
             yield f"{name}: {mine}, not {wanted}"
 
 
+def without_configs(validation):
+    """Great Expectations adds defaults to an expectation when it loads one."""
+    return validation | {"results": [one | {"expectation_config": None} for one in validation["results"]]}
+
+
 @pytest.mark.parametrize("count", [2, pytest.param(200, marks=pytest.mark.slow)])
 def test_random_units_get_the_results_of_great_expectations(connection, oracle, tmp_path, count):
     from great_expectations.core.expectation_validation_result import ExpectationSuiteValidationResultSchema
@@ -110,7 +115,10 @@ def test_random_units_get_the_results_of_great_expectations(connection, oracle, 
         checks = plan_checks(of, load_suite(of), FRIDAY, columns, None)
         assert [one.to_json() for one in checks.in_gx] == [], "it would be compared with itself"
         report = run_checkpoint(connection, TABLE, of, FRIDAY, columns, None, False, "sealed")
-        ExpectationSuiteValidationResultSchema().load(json.loads(json.dumps(report.validation, allow_nan=False)))
+        loaded = ExpectationSuiteValidationResultSchema().load(
+            json.loads(json.dumps(report.validation, allow_nan=False))
+        )
+        assert without_configs(loaded.to_json_dict()) == without_configs(report.validation)
         configs = [*(one.to_json() for one in checks.expectations[: -len(suite)]), *suite]
         wanted = oracle(configs)
         found = {"SQL": dict(enumerate(report.validation["results"])), "Arrow": in_arrow(connection, checks)}

@@ -20,7 +20,7 @@ from datetime import datetime
 from types import ModuleType
 
 from tiering import errors
-from tiering.lifecycle import archive, checkpoints, columns, expire, files, marks, results
+from tiering.lifecycle import archive, columns, expire, files, marks, results
 from tiering.lifecycle.checkpoints import CheckpointReport
 from tiering.lifecycle.checkpoints.trial import require_runnable
 from tiering.lifecycle.documents import collections as documents
@@ -231,7 +231,6 @@ def _check(work: Work) -> StepResult:
     record = work.record
     if record.state is not State.SEALED or record.transition not in CHECKED or record.details.get("checked"):
         return StepResult(record)
-    checkpoints.prepare()  # takes seconds, once per process; not counted as this unit's time
     began = time.perf_counter()
     try:
         if not record.forced_because:

@@ -15,7 +15,6 @@ from tenacity import Retrying, retry_if_exception_type, stop_after_attempt, wait
 
 from tiering import errors
 from tiering.lifecycle import columns
-from tiering.lifecycle.checkpoints import check_copy
 from tiering.lifecycle.columns import Layout
 from tiering.model import FINGERPRINT_VERSION, Column, Dataset, Fingerprint, Form, State, Tier, Transition
 from tiering.stores.bson.columns import document_columns
@@ -212,15 +211,10 @@ def require_equal(subject: str, source: Fingerprint, copy: Fingerprint) -> None:
 
 
 def verify_copy(subject: str, source: Fingerprint, copy: Fingerprint, size_bytes: int) -> None:
-    """Verify a copy by its fingerprint, and record the result as a Great Expectations checkpoint.
-
-    Raises:
-        FingerprintMismatch: the copy differs from its source.
-    """
+    """Raise FingerprintMismatch if a copy differs from its source or has no bytes."""
     require_equal(subject, source, copy)
-    report = check_copy(subject, "copied", source, copy, size_bytes)
-    if not report.passed:
-        raise errors.FingerprintMismatch("verify", subject, report.problem, "Both copies are kept. See the report.")
+    if size_bytes < 1:
+        raise errors.FingerprintMismatch("verify", subject, "the copy is empty", "Both copies are kept.")
 
 
 def both(first: Any, second: Any) -> tuple[Any, Any]:

@@ -1,8 +1,9 @@
-"""Import Great Expectations once per process, and run its Checkpoints."""
+"""Import Great Expectations when a suite first needs it, and run its Checkpoints."""
 
 from __future__ import annotations
 
 import functools
+import importlib.metadata
 import threading
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
@@ -35,6 +36,12 @@ def _import() -> None:
         project_manager.get_current_project()  # a user's flow may have a context of its own, which must stay current
     except DataContextRequiredError:
         project_manager.set_project(new_context())
+
+
+@functools.cache
+def version() -> str:
+    """Return the installed version of Great Expectations, without importing it."""
+    return importlib.metadata.version("great_expectations")
 
 
 def new_context() -> Any:

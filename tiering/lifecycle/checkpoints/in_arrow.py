@@ -19,7 +19,7 @@ from typing import Any, TypeAlias
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from tiering.lifecycle.checkpoints import gx, in_gx
+from tiering.lifecycle.checkpoints import in_gx
 from tiering.lifecycle.checkpoints.plan import (
     AGGREGATES,
     FLOATS,
@@ -103,7 +103,6 @@ class ArrowValidator:
 
     def report(self, stage: str) -> CheckpointReport:
         """Build the report, after the last batch."""
-        gx.prepare()
         began = time.perf_counter() - self._seconds
         for check, statistic in self._statistics.items():
             self._counts[check].observed = statistic.value()

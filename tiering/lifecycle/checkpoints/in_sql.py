@@ -18,7 +18,7 @@ from psycopg2 import sql
 from psycopg2.extensions import connection as Connection
 
 from tiering import errors
-from tiering.lifecycle.checkpoints import gx, in_gx
+from tiering.lifecycle.checkpoints import in_gx
 from tiering.lifecycle.checkpoints.plan import (
     AGGREGATES,
     INTEGERS,
@@ -72,7 +72,6 @@ def run_checkpoint(
         PolicyError: the dataset's suite cannot be read.
         TieringError: the driver's error.
     """
-    gx.prepare()
     began = time.perf_counter()
     checks = plan_checks(dataset, load_suite(dataset), unit, columns, row_count_before, is_late=is_late)
     with mapped("checkpoint", str(unit)):

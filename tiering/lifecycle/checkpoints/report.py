@@ -8,7 +8,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
-from tiering.lifecycle.checkpoints.gx import Json
+from tiering.lifecycle.checkpoints.gx import Json, version
 from tiering.lifecycle.checkpoints.plan import Check, Counts, Operation, UnitChecks, is_number, result_of
 from tiering.lifecycle.results import observes_no_value
 from tiering.model import Column
@@ -47,9 +47,9 @@ class CheckpointReport:
         subject, stage: what was validated and when, for example "market_bars/2024-01-05/g1" and "sealed".
         metrics: the row count, and the violations of each rule; None where there is no count.
         warnings: anomalies and failed expectations that do not quarantine the unit.
-        seconds: the time to scan and evaluate, excluding the import of Great Expectations.
+        seconds: the time to scan and evaluate.
         validation: the JSON of an ExpectationSuiteValidationResult for the unit's rows, with bounded sample rows.
-            None for a checkpoint that validates only metrics.
+            None if there were no rows to validate.
     """
 
     subject: str
@@ -192,22 +192,20 @@ def _sample_lists(check: Check, samples: Sequence[Mapping[str, str | None]], che
 def _typed(text: str | None, column: Column) -> object:
     if text is None or not is_number(column):
         return text
+    if text.lower() == "nan":  # as Great Expectations writes it
+        return None
     return int(text) if text.lstrip("-").isdigit() else float(text)
 
 
 def _result(expectation: Expectation, success: bool, result: Json, error: str | None = None) -> Json:
-    from great_expectations.core import ExpectationValidationResult
-
+    """Build the JSON of an ExpectationValidationResult. Importing that class takes longer than most moves."""
     info = {"raised_exception": error is not None, "exception_message": error, "exception_traceback": None}
-    built = ExpectationValidationResult(success=success, result=result, exception_info=info)
-    return dict(built.to_json_dict()) | {"expectation_config": expectation.to_json()}
+    config = expectation.to_json()
+    return {"success": success, "expectation_config": config, "result": result, "meta": {}, "exception_info": info}
 
 
 def _validation(checks: UnitChecks, results: Sequence[Json]) -> Json:
     """Build the JSON of the suite's result. As in Great Expectations, `success` disregards severities."""
-    from great_expectations import __version__
-    from great_expectations.core import ExpectationSuiteValidationResult
-
     met = sum(result["success"] for result in results)
     statistics = {
         "evaluated_expectations": len(results),
@@ -215,9 +213,15 @@ def _validation(checks: UnitChecks, results: Sequence[Json]) -> Json:
         "unsuccessful_expectations": len(results) - met,
         "success_percent": met / len(results) * 100,
     }
-    meta = {"great_expectations_version": __version__}
-    built: Any = ExpectationSuiteValidationResult(met == len(results), [], checks.suite.name, None, statistics, meta)
-    return dict(built.to_json_dict()) | {"results": _storable(list(results))}
+    return {
+        "success": met == len(results),
+        "results": _storable(list(results)),
+        "suite_name": checks.suite.name,
+        "suite_parameters": {},
+        "statistics": statistics,
+        "meta": {"great_expectations_version": version()},
+        "id": None,
+    }
 
 
 def _storable(value: Any) -> Any:

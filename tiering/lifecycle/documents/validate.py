@@ -14,7 +14,7 @@ from functools import cached_property
 
 import pyarrow as pa
 
-from tiering.lifecycle.checkpoints import CheckpointFailed, CheckpointReport, Metric, check_metrics
+from tiering.lifecycle.checkpoints import CheckpointFailed, CheckpointReport
 from tiering.lifecycle.checkpoints.in_arrow import ArrowValidator, can_evaluate
 from tiering.lifecycle.checkpoints.plan import plan_checks
 from tiering.lifecycle.checkpoints.trial import field_columns
@@ -60,7 +60,7 @@ class Validator:
         work = self._work
         if self._is_late and not self._rows.row_count:
             # This merge only removes documents that have moved to another unit from the unit's file.
-            return check_metrics(str(work.unit), "sealed", (Metric("row_count", 0, 0, 0, "no late documents"),))
+            return CheckpointReport(str(work.unit), "sealed", 0, (), (("row_count", 0),), 0.0)
         report = self._rows.report("sealed")
         drift = (f"{n:,} values of {name} are not of its declared type" for name, n in self._untyped.items() if n)
         return replace(report, warnings=(*report.warnings, *drift))
