@@ -19,7 +19,8 @@ ROOT = Path(__file__).resolve().parent.parent
 TOP_LEVEL = ("tiering", "tasks", "flows", "deployments", "tests")
 # A package of the library imports only packages that come earlier in this list.
 ORDER = (
-    *("model", "errors", "launch", "prefect_api", "settings", "sql", "service", "policy", "schemas", "stores"),
+    *("model", "errors", "launch", "prefect_api", "env_file", "settings", "sql", "service", "policy"),
+    *("schemas", "stores"),
     "suite_files",
     *("context", "embedded", "lifecycle", "query", "deletion", "backup", "onboarding", "recovery", "access"),
     *("originals", "gateway", "ingest", "erasure", "scaling", "regions", "monitor", "kernels", "cli"),
@@ -125,6 +126,8 @@ EXCEPTIONS = {
     ): "ranges that a merged, verified object contains",
     ("destroys", "tiering/backup/mongo/oplog.py", "_merge"): "ranges that a merged, verified object contains",
     ("environment", "tiering/embedded/processes.py", "inherited_environment"): "what a started server inherits",
+    ("environment", "tiering/cli/main.py", "main"): "sets a variable that NumPy reads on import",
+    ("environment", "tiering/stores/objects/connection.py", "load_models"): "botocore's own variable",
     ("environment", "deployments/engine.py", "main"): "standard library only, for speed: where the socket is",
     ("environment", "deployments/engine.py", "has_fork_server"): "standard library only, for speed",
     ("environment", "deployments/resident.py", "_serve_with_services"): "all of it goes to the services",
@@ -145,7 +148,11 @@ EXCEPTIONS = {
     ("swallows", "deployments/demo/story.py", "play"): "prints the traceback and ends with exit code 1",
     ("swallows", "tiering/lifecycle/checkpoints/data_docs.py", "_rendered"): "the page shows the plain JSON instead",
     ("swallows", "tiering/cli/commands.py", "run"): "_usage_code raises again what it does not know",
-    ("swallows", "tiering/stores/postgres/copy/read.py", "read_range"): "handed to the reading thread, which raises it",
+    (
+        "swallows",
+        "tiering/stores/postgres/copy/parallel.py",
+        "read_range",
+    ): "handed to the reading thread, which raises it",
     ("swallows", "tests/faults/mover.py", "_be_child"): "told to the parent process, which judges it",
     ("swallows", "tests/matrix/__main__.py", "try_column"): "the cell is wrong, and has the traceback",
 }

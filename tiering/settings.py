@@ -1,4 +1,4 @@
-"""Settings, from the environment and `.env`; no other module reads either. Load them once and pass them on.
+"""Settings, from the environment and `.env`; no other module interprets either. Load them once and pass them on.
 
 This module opens no connection, except to read the Prefect Secret blocks that settings refer to. `stores/opening.py`
 creates the stores from a `Settings`.
@@ -9,17 +9,16 @@ from __future__ import annotations
 import os
 import re
 from contextlib import closing
-from dataclasses import dataclass, field
-from functools import partial
+from functools import lru_cache, partial
 from pathlib import Path
-from typing import Annotated, Any, TypeVar
+from typing import Annotated, Any, TypeVar, cast
 
-from dotenv import dotenv_values
 from pydantic import AfterValidator, BeforeValidator, Field, SecretStr, ValidationError, ValidationInfo, field_validator
 from pydantic_settings import BaseSettings, SettingsConfigDict
 from pydantic_settings import PydanticBaseSettingsSource as Source
 
 from tiering import prefect_api
+from tiering.env_file import EnvFile, shared_env_file
 from tiering.errors import PolicyError, SettingsError
 from tiering.launch import PROJECT
 from tiering.model.operators import OF_POSTGRES, OF_REDIS, parse_operator
@@ -330,7 +329,7 @@ def find_policies(project: Path = Path()) -> Path:
 
 def configured_policies(env_file: Path | None = None, project: Path = Path()) -> Path:
     """Return the policy file that TIERING_POLICIES names, or else `find_policies`. No other setting is needed."""
-    named = os.environ.get("TIERING_POLICIES") or _Lines(env_file or ENV_FILE).read("TIERING_POLICIES", "")
+    named = os.environ.get("TIERING_POLICIES") or EnvFile(env_file or ENV_FILE).read("TIERING_POLICIES", "")
     return project / named if named else find_policies(project)
 
 
@@ -365,32 +364,7 @@ def read_text(file: Path) -> str:
         raise SettingsError("read", str(file), cause, "Save it as UTF-8, then run again.") from exc
 
 
-@dataclass
-class _Lines:
-    """The values of `.env`, reloaded when the file changes. If it cannot be read, the previous values stay."""
-
-    file: Path
-    values: dict[str, str] = field(default_factory=dict, repr=False)
-    seen: tuple[int, int] = (0, 0)
-
-    def read(self, name: str, before: str) -> str:
-        """Return a variable's current value, or `before` if the file does not set it."""
-        return self.read_all().get(name, before)
-
-    def read_all(self) -> dict[str, str]:
-        """Return the current values that are not empty."""
-        try:
-            found = self.file.stat()
-            if self.seen != (now := (found.st_ino, found.st_mtime_ns)):
-                lines = dotenv_values(self.file, encoding="utf-8")
-                self.values = {key.upper(): value for key, value in lines.items() if value}
-                self.seen = now
-        except (OSError, UnicodeDecodeError):
-            pass
-        return self.values
-
-
-def _live(found: AnySettings, lines: _Lines) -> AnySettings:
+def _live(found: AnySettings, lines: EnvFile) -> AnySettings:
     """Make the secrets that come from `.env` follow that file, so that they can be rotated while the program runs."""
 
     def read(name: str, before: str) -> str:
@@ -407,8 +381,8 @@ def _live(found: AnySettings, lines: _Lines) -> AnySettings:
 
 
 def _load(kind: type[AnySettings], env_file: Path | None, hint: str) -> AnySettings:
-    file = env_file or ENV_FILE
-    lines = _Lines(file.absolute())
+    file = (env_file or ENV_FILE).expanduser()
+    lines = shared_env_file(file, os.environ)
     variables = lines.read_all() | ({} if kind is RegionSettings else _exported())
     blocks: dict[str, Any] = {
         key: read_block(name, variables[name], None if kind is RegionSettings else file)
@@ -416,12 +390,18 @@ def _load(kind: type[AnySettings], env_file: Path | None, hint: str) -> AnySetti
         if prefect_api.is_reference(variables.get(name := f"TIERING_{key.upper()}", ""))
     }
     try:
-        return _live(kind(_env_file=file, **blocks), lines)  # type: ignore[call-arg]
+        return _live(cast(AnySettings, _validate(kind, lines, **blocks)), lines)
     except ValidationError as exc:
         raise _missing(exc, hint) from None
     except UnicodeDecodeError:
         read_text(file)  # raises a clearer error
         raise
+
+
+@lru_cache(maxsize=16)
+def _validate(kind: type[BaseSettings], lines: EnvFile, **blocks: Any) -> BaseSettings:
+    """Cached, because every task loads the settings, and pydantic-settings takes longer than a small task."""
+    return kind(_env_file=lines.file, **blocks)
 
 
 def _exported() -> dict[str, str]:
@@ -430,7 +410,7 @@ def _exported() -> dict[str, str]:
 
 def read_variables(env_file: Path | None = None) -> tuple[dict[str, str], dict[str, str]]:
     """Return the variables of `.env`, and the TIERING_* and PREFECT_* variables of the environment, unvalidated."""
-    return _Lines(env_file or ENV_FILE).read_all(), _exported()
+    return EnvFile(env_file or ENV_FILE).read_all(), _exported()
 
 
 def is_plain_setting(variable: str) -> bool:
@@ -483,7 +463,7 @@ def load_url(variable: str) -> SecretStr:
     Raises:
         SettingsError: it is not set.
     """
-    found = os.environ.get(variable) or _Lines(ENV_FILE).read(variable.upper(), "")
+    found = os.environ.get(variable) or EnvFile(ENV_FILE).read(variable.upper(), "")
     if not found:
         raise SettingsError("read", variable, "not set in the environment", f"export {variable}=…, then run again.")
     return SecretStr(read_block(variable, found) if prefect_api.is_reference(found) else found)

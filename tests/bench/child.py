@@ -53,7 +53,7 @@ def export(values: dict[str, str], table: str, out: str) -> Found:
 
 def move(values: dict[str, str], servers: dict[str, int]) -> Found:
     """The whole verified move of the one warm unit: plan, seal, check, copy, upload, read back, compare, commit."""
-    from tests.bench.world import NOW, OWNER, YEAR, begin, carry_out, opened
+    from tests.bench.world import NOW, OWNER, YEAR, begin, opened
     from tiering.embedded.progress import measure_work
     from tiering.lifecycle import api as lifecycle
     from tiering.lifecycle.plan.steps import Step
@@ -70,9 +70,11 @@ def move(values: dict[str, str], servers: dict[str, int]) -> Found:
         (move_id,) = begin(stores, dataset, Transition.WARM_TO_COLD)
         lifecycle.run_moves(stores, [move_id], NOW, OWNER, [Step.SEAL])
         report = lifecycle.run_moves(stores, [move_id], NOW, OWNER, [Step.CHECK])[0].report
-        (receipt,) = carry_out(stores, [move_id])
+        lifecycle.run_moves(stores, [move_id], NOW, OWNER, [Step.COPY, Step.VERIFY, Step.COMMIT])
+        receipt = lifecycle.receipt(stores, move_id)
         seconds = time.perf_counter() - began
         processor = {name: total - before[name] for name, total in used().items()}
+    assert receipt.state == "COMMITTED", receipt
     assert report is not None, "a unit that was sealed is validated"
     stages = dict(receipt.stage_seconds)
     # The checkpoint also writes the copy; only the validation counts as its own time.
@@ -166,11 +168,11 @@ def documents_copy(values: dict[str, str], days: int) -> Found:
 
     from tests.bench.world import NOW, opened_documents
     from tiering.lifecycle.documents import collections as ops
-    from tiering.lifecycle.documents.pipe import read_ahead, write_behind
     from tiering.policy.spans import unit_of
     from tiering.stores.bson.columns import document_columns
     from tiering.stores.bson.typed import typed
     from tiering.stores.parquet import file as parquet
+    from tiering.stores.pipe import map_behind, read_ahead
 
     with opened_documents(settings_of(values)) as (stores, dataset):
         from tiering.model import Unit
@@ -180,7 +182,7 @@ def documents_copy(values: dict[str, str], days: int) -> Found:
         began = time.perf_counter()
         tally = ops.Tally()
         read = tally.passing(read_ahead(source.read(unit)))
-        for _ in write_behind(lambda batch: source.documents.insert_missing("copy", batch), read):
+        for _ in map_behind(lambda batch: source.documents.insert_missing("copy", batch), read):
             pass
         source.documents.drop("copy")
         with tempfile.TemporaryFile(dir=stores.scratch_dir) as file:
@@ -342,11 +344,12 @@ def _warm_up() -> None:
 
 
 def _import_as_a_flow_run() -> None:
-    """Import Great Expectations and pyiceberg, which a run from the fork server has already loaded."""
-    from tiering.lifecycle import checkpoints
+    """Load the libraries of a move, which a run from the fork server already has."""
+    from tiering.stores.objects.connection import load_models
 
-    checkpoints.prepare()
-    importlib.import_module("tiering.stores.lake.tables")
+    load_models()
+    for name in ("tiering.stores.lake.tables", "pyiceberg.io.pyarrow", "sqlalchemy.dialects.postgresql"):
+        importlib.import_module(name)
     gc.freeze()
 
 

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.cli.test_commands import POLICIES, Run, environment, run  # noqa: F401 - a fixture
+from tests.cli.test_commands import AT, POLICIES, Run, environment, run  # noqa: F401 - a fixture
 from tests.wait import run_program
 from tiering.settings import Settings
 
@@ -71,6 +71,18 @@ def test_read_only_commands_import_no_data_libraries(
         found = imported_by(tmp_path, fresh_settings, *words)
         assert not packages(found) & NEVER, words
         assert "tiering.lifecycle.api" not in found, words
+
+
+@pytest.mark.slow
+def test_moves_and_queries_import_only_what_they_need(run, fresh_settings, tmp_path):  # noqa: F811
+    assert run("install").returncode == 0
+    assert run("seed", "--symbols", "1", "--days", "1", "--class", "market_data", "--at", AT).returncode == 0
+    for step in ("hot-to-warm", "warm-to-cold"):
+        found = imported_by(tmp_path, fresh_settings, "run", step, "--dataset", "market_bars", "--at", AT)
+        assert not packages(found) & {"great_expectations", "prefect"}
+    assert "pyiceberg.io.pyarrow" in found, "a file was committed"
+    found = imported_by(tmp_path, fresh_settings, "query", "SELECT count(*) FROM market_bars")
+    assert not found & {"great_expectations", "pandas", "pyiceberg", "sqlalchemy", "pymongo", "botocore.session"}
 
 
 PRESSES_CTRL_C = """

@@ -274,7 +274,7 @@ from pathlib import Path
 import psycopg2, pyiceberg.catalog.sql
 from tests.stores.postgres.pg_tables import BARS_KEY, describe
 from tiering.stores.parquet.file import read_parquet_batches, write_parquet
-from tiering.stores.postgres.copy.read import read_parallel
+from tiering.stores.postgres.copy import read_parallel
 from tiering.stores.postgres.fingerprint import fingerprint_batches
 url, file = sys.stdin.readline().strip(), Path(sys.argv[1])
 columns = describe(url, "bars")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import _thread
 import gc
+import os
 import signal
 import sys
 import threading
@@ -89,6 +90,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
     """Run a command line and exit with its code."""
     if arguments is None and sys.argv[1:2] == ["query"]:
         sys.meta_path.insert(0, _WithoutPandas())
+        os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")  # NumPy would start a spinning thread for each core
     try:
         with _interruptible():
             code = run(sys.argv[1:] if arguments is None else arguments)

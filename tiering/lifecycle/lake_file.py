@@ -34,6 +34,7 @@ from tiering.stores.parquet import file as parquet
 from tiering.stores.parquet.description import Description
 from tiering.stores.postgres import copy as pgcopy
 from tiering.stores.postgres import fingerprint as pghash
+from tiering.stores.postgres.connection import identifier
 from tiering.stores.warm.segments import Segments, array_columns
 from tiering.suite_files import load_suite
 
@@ -138,19 +139,19 @@ def _put(work: Work, key: str, file: IO[bytes], written: parquet.ParquetReceipt)
 def read_rows(
     work: Work, relation: sql.Composable, columns: tuple[Column, ...]
 ) -> Generator[pa.RecordBatch, None, None]:
-    """Read a relation's rows. A plain table is read over several connections, and segments as arrays."""
+    """Read a relation's rows. A table is read over several connections, and segments as arrays."""
 
     def connect() -> Connection:
         return work.stores.warm.connect(f"export {work.unit}")
 
     if isinstance(relation, sql.Identifier):
         yield from pgcopy.read_parallel(connect, relation.strings, columns)
-        return
-    arrays = None
-    if isinstance(relation, Segments) and (arrays := array_columns(work.dataset, columns)) is not None:
-        relation = relation.as_stored()
-    with closing(connect()) as connection:
-        yield from pgcopy.read_batches(connection, relation, columns, arrays=arrays)
+    elif isinstance(relation, Segments) and (arrays := array_columns(work.dataset, columns)) is not None:
+        table, stored = identifier(relation.table).strings, relation.as_stored(columns)
+        yield from pgcopy.read_parallel(connect, table, columns, through=stored, arrays=arrays, readers=2)
+    else:
+        with closing(connect()) as connection:
+            yield from pgcopy.read_batches(connection, relation, columns)
 
 
 def verify_object(work: Work, relation: sql.Composable, columns: tuple[Column, ...]) -> Fingerprint:

@@ -31,7 +31,7 @@ from tiering.lifecycle import marks, readable
 from tiering.lifecycle.columns import read_layout
 from tiering.model import Column, Form, Kind
 from tiering.model.table_time import epoch_number, is_epoch
-from tiering.query import documents, tables
+from tiering.query import tables
 from tiering.query.engine import Bound, Progress, Scan, opened
 from tiering.query.plan.syntax import find_needs, require_data_only, require_select
 from tiering.query.replicas import with_replica
@@ -223,7 +223,11 @@ def _from_replica(engine: Any, stores: Stores, scan: Scan, progress: Progress) -
 
 def _materialise(engine: Any, stores: Stores, scan: Scan, progress: Progress) -> list[datetime]:
     """Fetch a dataset's hot and warm rows and define its view. Retry if a unit moves meanwhile."""
-    fetch = documents.fetch if scan.dataset.form is Form.DOCUMENTS else tables.fetch
+    fetch = tables.fetch
+    if scan.dataset.form is Form.DOCUMENTS:
+        from tiering.query import documents  # imports MongoDB's driver
+
+        fetch = documents.fetch
     for attempt in range(1, ATTEMPTS + 1):
         try:
             return fetch(engine, stores, scan, progress)

@@ -205,6 +205,18 @@ def opened(stores: Stores, memory_limit: str, threads: int) -> Iterator[Any]:
             engine.close()
 
 
+@contextmanager
+def single_threaded(engine: Any) -> Iterator[None]:
+    """Stop DuckDB's other threads for a series of `fill`s. A batch is inserted by one, while the others would spin."""
+    with duck.mapped("set threads of", "DuckDB"):
+        (threads,) = engine.execute("SELECT current_setting('threads')").fetchone()
+        engine.execute("SET threads = 1")
+        try:
+            yield
+        finally:
+            engine.execute(f"SET threads = {threads:d}")
+
+
 def fill(engine: Any, scan: Scan, place: str, batches: Iterable[pa.RecordBatch], progress: Progress) -> int:
     """Create or replace the DuckDB table `<dataset> <place>` from batches, and count their rows."""
     table = quoted(f"{scan.dataset.name} {place}")

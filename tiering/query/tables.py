@@ -6,7 +6,7 @@ One statement reads many partitions, because ten years of daily units are thousa
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Iterator, Sequence, Set
-from contextlib import closing, contextmanager, nullcontext
+from contextlib import nullcontext
 from dataclasses import dataclass, replace
 from datetime import datetime
 from itertools import chain, islice
@@ -22,7 +22,7 @@ from tiering.model import Column, Kind, Tier
 from tiering.policy.spans import joined, overlaps
 from tiering.query import summaries
 from tiering.query.defaults import warn_of_unknown
-from tiering.query.engine import Progress, Scan, define_view, fill
+from tiering.query.engine import Progress, Scan, define_view, fill, single_threaded
 from tiering.query.lake import open_files
 from tiering.stores.ledger.records import UnitRecord
 from tiering.stores.ledger.survey import homes as homes_of
@@ -32,7 +32,7 @@ from tiering.stores.opening import Stores
 from tiering.stores.postgres import copy as pgcopy
 from tiering.stores.postgres import partitions as tables
 from tiering.stores.postgres import times
-from tiering.stores.postgres.connection import Postgres, execute, identifier, mapped, names
+from tiering.stores.postgres.connection import execute, identifier, names
 from tiering.stores.postgres.row_security import require_every_row
 from tiering.stores.postgres.rows.children import equal, hot_relation
 from tiering.stores.warm.rehydrate import list_copies
@@ -56,7 +56,7 @@ def fetch(engine: Any, stores: Stores, scan: Scan, progress: Progress) -> list[d
     if not stores.is_one_database:
         with stores.warm.transaction("query", name) as connection:
             position = audit_position(connection)
-    with _snapshot(stores.hot, name) as hot:
+    with single_threaded(engine), stores.hot.snapshot("query", name) as hot:
         require_every_row(hot, scan.dataset)
         late = [p for p in [tables.late_partition(hot, scan.dataset)] if tables.exists(hot, p)]
         attached = [
@@ -64,7 +64,7 @@ def fetch(engine: Any, stores: Stores, scan: Scan, progress: Progress) -> list[d
         ]
         sealed = [p for p in tables.partitions(hot, scan.dataset, tables.sealed_parent(name)) if p.begin is not None]
         # The warm snapshot must be taken after the hot one, which the queries above have established.
-        with nullcontext(hot) if stores.is_one_database else _snapshot(stores.warm, name) as warm:
+        with nullcontext(hot) if stores.is_one_database else stores.warm.snapshot("query", name) as warm:
             if position is not None:
                 require_nothing_given_back(warm, name, position)
             copies = {copy.unit: copy.as_warm for copy in list_copies(warm, name)}
@@ -98,14 +98,6 @@ def fetch(engine: Any, stores: Stores, scan: Scan, progress: Progress) -> list[d
     warn_of_unknown(engine, scan)
     progress("cold files", len(cold))
     return [p.begin for p in parts if p.begin] + [record.unit.begin for record in [*homes, *cold]]
-
-
-@contextmanager
-def _snapshot(database: Postgres, subject: str) -> Iterator[Connection]:
-    """Open a read-only snapshot. It uses a dedicated connection, because COPY may have to close it."""
-    with closing(database.connect(f"query {subject}")) as connection, mapped("query", subject):
-        connection.set_session(isolation_level="REPEATABLE READ", readonly=True)
-        yield connection
 
 
 def _late_rows(hot: Connection, scan: Scan, late: Sequence[str]) -> Iterator[sql.Composable]:
@@ -210,7 +202,7 @@ def _fill_warm(stores: Stores, warm: _Reader, records: Sequence[UnitRecord], *, 
     for record in records:
         relation = align(stores.warm_tables.relation(connection, dataset, record, described))
         if isinstance(relation, Segments) and arrays is not None and not scan.cuts(record.unit.begin, record.unit.end):
-            whole.append(relation.as_stored())
+            whole.append(relation.as_stored(columns))
         else:
             unnested.append(relation)
     of_series = [bound.as_sql() for bound in scan.bounds if bound.column in series_columns(dataset)]

@@ -16,7 +16,6 @@ from tiering.model import Policies
 from tiering.settings import RegionSettings, Settings, load_region_settings
 from tiering.stores.ledger.schema import LedgerDatabase
 from tiering.stores.ledger.units import Ledger
-from tiering.stores.mongo.documents import Documents
 from tiering.stores.objects.backups import backup_objects
 from tiering.stores.objects.ownership import require_ours
 from tiering.stores.objects.s3 import S3Objects
@@ -29,6 +28,7 @@ from tiering.stores.warm.timescale import ChosenWarm
 if TYPE_CHECKING:
     from tiering.stores.keyring import Keyring
     from tiering.stores.lake.tables import IcebergLake
+    from tiering.stores.mongo.documents import Documents
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,8 +44,8 @@ class Stores:
     objects: S3Objects
     files: S3Objects
     lake_bucket: str
-    hot_documents: Documents
-    warm_documents: Documents
+    open_documents: Callable[[], tuple[Documents, Documents]]
+    """Returns the hot and the warm MongoDB. A query of tables does not import their driver."""
     is_one_database: bool
     scratch_dir: Path | None
     heat: HeatCounters
@@ -63,6 +63,16 @@ class Stores:
     def lake(self) -> IcebergLake:
         """The lake. Imported on first use, because that takes a second and many commands do not need it."""
         return self.open_lake()
+
+    @property
+    def hot_documents(self) -> Documents:
+        """The hot MongoDB."""
+        return self.open_documents()[0]
+
+    @property
+    def warm_documents(self) -> Documents:
+        """The warm MongoDB."""
+        return self.open_documents()[1]
 
     def location(self, key: str) -> str:
         """Return the URL of a lake object, as recorded in the ledger and in Iceberg."""
@@ -90,11 +100,8 @@ def open_stores(settings: Settings, policies: Policies, *, migrates: bool = True
     )
     files = replace(objects, bucket=settings.files_bucket)
     heat = HeatCounters(settings.redis_url, timeout_seconds=HEAT_SECONDS)
-    nowhere = SecretStr("")
-    hot_documents = Documents(settings.hot_mongo_url or nowhere, "hot MongoDB")
-    warm_documents = Documents(settings.warm_mongo_url or settings.hot_mongo_url or nowhere, "warm MongoDB")
     with ExitStack() as closing:
-        for store in (hot, warm, warm_documents, hot_documents, heat):
+        for store in (hot, warm, heat):
             closing.callback(store.close)
 
         @cache
@@ -104,6 +111,16 @@ def open_stores(settings: Settings, policies: Policies, *, migrates: bool = True
             lake = IcebergLake(settings.warm_pg_url, objects)
             closing.callback(lake.close)
             return lake
+
+        @cache
+        def open_documents() -> tuple[Documents, Documents]:
+            from tiering.stores.mongo.documents import Documents
+
+            url = settings.hot_mongo_url or SecretStr("")
+            both = Documents(url, "hot MongoDB"), Documents(settings.warm_mongo_url or url, "warm MongoDB")
+            for documents in both:
+                closing.callback(documents.close)
+            return both
 
         yield Stores(
             policies=policies,
@@ -115,8 +132,7 @@ def open_stores(settings: Settings, policies: Policies, *, migrates: bool = True
             objects=objects,
             files=files,
             lake_bucket=settings.lake_bucket,
-            hot_documents=hot_documents,
-            warm_documents=warm_documents,
+            open_documents=open_documents,
             is_one_database=settings.is_one_database,
             scratch_dir=settings.scratch_dir,
             heat=heat,

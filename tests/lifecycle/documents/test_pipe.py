@@ -12,12 +12,12 @@ from tests.lifecycle.world import NOW, days_ago
 from tiering import errors
 from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle.documents import collections as documents
-from tiering.lifecycle.documents.pipe import read_ahead, write_behind
 from tiering.lifecycle.plan.steps import Step
 from tiering.lifecycle.work import Work
 from tiering.model import State, Transition
 from tiering.settings import Settings
 from tiering.stores.bson.batches import RawBatch
+from tiering.stores.pipe import map_behind, read_ahead
 
 
 @pytest.fixture
@@ -73,6 +73,22 @@ def test_two_sources_are_read_concurrently_and_completely() -> None:
     assert sorted(read_ahead(source(1, 3, 5, 7), source(2))) == [1, 2, 3, 5, 7]
 
 
+def test_lanes_run_concurrently_keep_the_order_and_stop_after_an_error() -> None:
+    together, started = threading.Barrier(3, timeout=60), []
+
+    def process(number: int) -> int:
+        started.append(number)
+        if number < 3:
+            together.wait()
+        return 12 // (4 - number)
+
+    results = map_behind(process, range(100), lanes=3)
+    assert [next(results) for _ in range(4)] == [3, 4, 6, 12]
+    with pytest.raises(ZeroDivisionError):
+        next(results)
+    assert sorted(started) == list(range(7))
+
+
 def test_source_error_is_raised_in_place_of_its_batch() -> None:
     def source() -> Iterator[RawBatch]:
         yield RawBatch.from_documents([b"\5\0\0\0\0"])
@@ -97,7 +113,7 @@ def test_no_write_is_in_flight_after_an_early_exit(world: DocumentWorld) -> None
             raise errors.StoreUnavailable("read", "news", "gone")
 
         with pytest.raises(errors.StoreUnavailable):
-            list(write_behind(writing(work), source()))
+            list(map_behind(writing(work), source()))
         assert world.warm.count_documents({}) == 400, "the write in flight finished, and no other started"
 
 
@@ -106,7 +122,7 @@ def test_run_that_lost_its_lease_stops_writing(world: DocumentWorld) -> None:
     batches = batches_of(world, 3, 50)
     work = sealed(world)
     with world.stores.ledger.lease(work.record.move_id, "another"), pytest.raises(errors.LeaseHeld):
-        list(write_behind(writing(work), batches))
+        list(map_behind(writing(work), batches))
     assert world.warm.count_documents({}) == 0
 
 
@@ -115,7 +131,7 @@ def test_all_batches_are_written_in_order(world: DocumentWorld) -> None:
     batches = batches_of(world, 5, 40)
     work = sealed(world)
     with world.stores.ledger.lease(work.record.move_id, "test") as record:
-        written = list(write_behind(writing(work.at(record)), read_ahead(batches)))
+        written = list(map_behind(writing(work.at(record)), read_ahead(batches)))
     assert [batch.documents() for batch in written] == [batch.documents() for batch in batches]
     assert lifecycle.run_move(world.stores, work.record.move_id, NOW, "test").state is State.COMMITTED
     assert world.left(world.hot) == 0

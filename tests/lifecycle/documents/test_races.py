@@ -168,7 +168,8 @@ def test_slow_run_does_not_overwrite_a_newer_version_in_another_unit(
         lifecycle.run_move(world.stores, other, NOW, "quick")
         assert world.seen() == raw([*here, *there])
 
-    stalled = replace(world.stores, hot_documents=Stalled(world.stores.hot_documents, overtake))
+    both = Stalled(world.stores.hot_documents, overtake), world.stores.warm_documents
+    stalled = replace(world.stores, open_documents=lambda: both)
     lifecycle.run_moves(stalled, [slow], NOW, "slow", [Step.COPY])
     assert world.seen() == raw([*here, *there])
     for step in STEPS[3:]:

@@ -18,7 +18,8 @@ from tiering.model import State, Transition, Unit
 from tiering.query.api import query
 from tiering.stores.arrow.types import arrow_schema
 from tiering.stores.postgres.connection import execute, fetch
-from tiering.stores.postgres.copy import prepare_session, read_batches
+from tiering.stores.postgres.copy import prepare_session, read_batches, read_parallel
+from tiering.stores.postgres.fingerprint import fingerprint, fingerprint_batches
 from tiering.stores.warm import segments
 from tiering.stores.warm.native import NativeWarm
 
@@ -55,9 +56,41 @@ def test_arrays_give_the_rows_of_the_plain_table(fresh_settings, series, copies)
         assert fetch(connection, "SELECT max(row_count) FROM packed")[0][0] <= segments.SEGMENT_ROWS
         packed = segments.Segments("packed", dataset, columns)
         expected, unnested = read("plain"), read(packed)
-        as_arrays = read(packed.as_stored(), segments.array_columns(dataset, columns))
+        as_arrays = read(packed.as_stored(columns), segments.array_columns(dataset, columns))
     assert bits(as_arrays) == bits(unnested) == bits(expected)
     assert expected["_exact"].null_count < expected.num_rows == 19 * copies
+
+
+@pytest.mark.parametrize("key", ["symbol ts source", "ts symbol source", "source symbol ts"])
+@pytest.mark.parametrize("source", ["'of ' || symbol", "(n % 2)::text"], ids=["one source each", "two sources"])
+@pytest.mark.parametrize("length", [1000, 2001, pytest.param(66_000, marks=pytest.mark.slow)])
+def test_every_way_to_build_segments_keeps_the_rows_and_fills_them_in_order(fresh_settings, key, source, length):
+    url = fresh_settings.hot_pg_url.get_secret_value()
+    run(
+        url,
+        "CREATE SCHEMA warm",
+        f"""CREATE TABLE plain AS SELECT symbol, timestamptz '2024-01-01Z' - n * interval '1 s' AS ts,
+                {source} AS source, nullif(hashint4(n) % 1000, 7)::numeric(9, 2) AS price
+            FROM (VALUES ('a', {length}), ('B', 1), ('c', 999)) s (symbol, length), generate_series(1, length) n""",
+        f"ALTER TABLE plain ADD PRIMARY KEY ({key.replace(' ', ', ')})",
+    )
+    columns = describe(url, "plain")
+    dataset = replace(own_policies().dataset("market_bars"), name="t", key=tuple(key.split()))
+    with closing(connect(url)) as connection:
+        NativeWarm().install(connection, dataset, columns)
+        execute(connection, "CREATE TABLE packed (LIKE warm.t_packed INCLUDING ALL)")
+        segments.write(connection, dataset, Unit("t", days_ago(1), days_ago(0)), "plain", "packed", columns)
+        connection.commit()
+        stored = """SELECT symbol, source, segment * 1000 + i, u.ts, u.price
+                    FROM packed p, unnest(p.ts, p.price) WITH ORDINALITY u (ts, price, i) ORDER BY 1, 2, 3"""
+        numbered = """SELECT symbol, source, row_number() OVER (PARTITION BY symbol, source ORDER BY ts), ts, price
+                      FROM plain ORDER BY 1, 2, 3"""
+        assert fetch(connection, stored) == fetch(connection, numbered)
+        through = segments.Segments("packed", dataset, columns).as_stored(columns)
+        batches = read_parallel(lambda: connect(url), "packed", columns, through=through, arrays={"ts", "price"})
+        assert fingerprint_batches(batches, columns, dataset.key) == fingerprint(
+            connection, "plain", columns, dataset.key
+        )
 
 
 def bits(rows):
@@ -113,6 +146,23 @@ def test_segments_that_change_after_their_export_are_noticed(world, change):
     with pytest.raises(errors.FingerprintMismatch):
         lifecycle.run_move(world.stores, move.move_id, world.now, "test")
     assert not world.cold_rows()
+
+
+@pytest.mark.slow
+def test_a_unit_that_needs_several_readers_reaches_the_lake_unchanged(fresh_settings):
+    with open_world(fresh_settings) as world:
+        for age in (900, 0):
+            world.insert_day(days_ago(age))
+        more = """INSERT INTO hot.market_bars SELECT symbol || '.' || n, market, timeframe, ts, open, high, low, close,
+                      volume + n, amount, source FROM hot.market_bars, generate_series(1, 1000) n WHERE ts < %s"""
+        with world.stores.hot.transaction("add", "symbols") as connection:
+            execute(connection, more, (EARLIER,))
+            statement = "SELECT symbol, ts, close, volume FROM {}market_bars"
+            expected = sorted(fetch(connection, statement.format("hot.")))
+        world.run(Transition.HOT_TO_WARM)
+        assert world.run(Transition.COMPRESS, at=EARLIER)[0].bytes_after > 2 << 20
+        assert [receipt.state for receipt in world.run(Transition.WARM_TO_COLD)] == [State.COMMITTED]
+        assert sorted(tuple(row.values()) for row in query(world.stores, statement.format("")).to_pylist()) == expected
 
 
 def test_rewritten_segments_and_a_new_column_are_exported(world):

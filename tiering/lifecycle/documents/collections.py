@@ -15,6 +15,8 @@ from collections.abc import Callable, Iterable, Iterator, Sequence, Set
 from contextlib import contextmanager
 from dataclasses import replace
 from datetime import UTC
+from functools import partial
+from itertools import chain, islice
 from typing import Any
 
 import numpy as np
@@ -37,7 +39,11 @@ from tiering.stores.ledger.records import MoveRecord, UnitRecord, fingerprint_fr
 from tiering.stores.ledger.superseded import put_superseded
 from tiering.stores.opening import Stores
 from tiering.stores.parquet import file as parquet
+from tiering.stores.pipe import map_behind
 from tiering.stores.postgres import fingerprint as pghash
+
+LANES = 3
+"""Batches that are retired at a time. MongoDB uses one core for each, and then waits for its journal."""
 
 RECOPIES_MAX = 3
 """How often a copy is repeated because source documents were deleted meanwhile, before the move fails."""
@@ -331,12 +337,19 @@ def retire_source(work: Work) -> None:
     if work.record.transition in (Transition.HOT_TO_WARM, Transition.MERGE):
         hide_in_other_files(work)
     for place in _places_to_empty(work):
-        for batch in _to_remove(work, place):
-            with fenced(work):
-                place.documents.remove_unchanged(place.collection, batch, place.time_field)
+        _remove_unchanged(work, place)
     if work.record.details.get("key"):
         _record_superseded(work)
     work.advance_and_commit(work.record.state, details={"unsettled": None})
+
+
+def _remove_unchanged(work: Work, place: Place) -> None:
+    """Remove in rounds with one fence each. Overlapping fences would keep a takeover waiting until the end."""
+    remove = partial(place.documents.remove_unchanged, place.collection, time_field=place.time_field)
+    batches = _to_remove(work, place)
+    for first in batches:
+        with fenced(work):
+            list(map_behind(remove, chain([first], islice(batches, 3 * LANES - 1)), LANES))
 
 
 def _record_superseded(work: Work) -> None:
@@ -344,8 +357,8 @@ def _record_superseded(work: Work) -> None:
 
     Doing this once is enough: a document that is in no collection now can only return as a new document.
     """
-    for batch in _copy_batches(work):
-        if keys := moved_away(work, batch):
+    for keys in map_behind(partial(moved_away, work), _copy_batches(work), LANES):
+        if keys:
             with work.stores.warm.transaction("supersede", str(work.unit)) as connection:
                 work.stores.ledger.require_lease(connection, work.record)
                 put_superseded(connection, work.unit, keys)

@@ -10,13 +10,13 @@ from contextlib import closing
 from tiering import errors
 from tiering.lifecycle.checkpoints import CheckpointFailed, CheckpointReport
 from tiering.lifecycle.documents import collections as documents
-from tiering.lifecycle.documents.pipe import read_ahead, write_behind
 from tiering.lifecycle.documents.trash import record_source, trash_location
 from tiering.lifecycle.documents.validate import Validator
 from tiering.lifecycle.work import Work, copied_at_check
 from tiering.model import State, Tier
 from tiering.stores.ledger.records import MoveRecord, UnitRecord
 from tiering.stores.ledger.trash import is_waiting
+from tiering.stores.pipe import map_behind, read_ahead
 
 
 def seal(work: Work) -> MoveRecord:
@@ -49,7 +49,7 @@ def _copy(work: Work, validator: Validator | None) -> MoveRecord:
     with closing(read_ahead(source.read(unit))) as batches:
         unique = documents.deduplicated(batches)
         read = validator.passing(unique) if validator else unique
-        for batch in write_behind(lambda part: documents.put(begun, target, part), read):
+        for batch in map_behind(lambda part: documents.put(begun, target, part), read):
             tally.note(batch)
     if validator:
         validator.require_passed()

@@ -11,17 +11,17 @@ from dataclasses import dataclass
 from datetime import datetime, timedelta
 from typing import TYPE_CHECKING
 
-from tiering.lifecycle.documents.pipe import read_ahead
 from tiering.lifecycle.documents.times import require_format
 from tiering.model import Dataset, Residence, Tier, Unit
 from tiering.model.document_time import TimeField, time_field
 from tiering.policy.spans import LATEST, unit_of
 from tiering.stores.ledger.superseded import list_superseded
-from tiering.stores.mongo.documents import Documents
 from tiering.stores.opening import Stores
+from tiering.stores.pipe import read_ahead
 
 if TYPE_CHECKING:
     from tiering.stores.bson.batches import RawBatch
+    from tiering.stores.mongo.documents import Documents
 
 COUNTED_AT_ONCE = timedelta(days=10)
 """The range of one count query. One query per unit would mean thousands; a single one would be an unbounded scan."""

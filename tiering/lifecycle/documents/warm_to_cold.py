@@ -12,7 +12,6 @@ import pyarrow as pa
 from tiering.lifecycle import lake_file
 from tiering.lifecycle.checkpoints import CheckpointFailed, CheckpointReport
 from tiering.lifecycle.documents import collections as documents
-from tiering.lifecycle.documents.pipe import read_ahead
 from tiering.lifecycle.documents.times import record_format
 from tiering.lifecycle.documents.trash import record_source
 from tiering.lifecycle.documents.validate import Validator
@@ -22,6 +21,7 @@ from tiering.stores.bson.batches import RawBatch
 from tiering.stores.bson.columns import document_columns
 from tiering.stores.bson.typed import typed
 from tiering.stores.ledger.records import MoveRecord
+from tiering.stores.pipe import read_ahead
 
 
 def seal(work: Work) -> MoveRecord:

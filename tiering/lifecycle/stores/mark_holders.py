@@ -8,20 +8,18 @@ import json
 import re
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import Any, Protocol
-
-import pymongo
-from pymongo.errors import DuplicateKeyError
+from typing import TYPE_CHECKING, Any, Protocol
 
 import tiering.sql
 from tiering import errors
 from tiering.lifecycle.plan.marks import HOT_MONGO, HOT_POSTGRES, LAKE, WARM_MONGO, Mark
 from tiering.stores.limits import fetch_bytes, parse_json
-from tiering.stores.mongo.documents import Documents
-from tiering.stores.mongo.errors import mapped
 from tiering.stores.objects.s3 import S3Objects
 from tiering.stores.opening import Stores
 from tiering.stores.postgres.connection import Postgres, execute, fetch_value, lock_name
+
+if TYPE_CHECKING:
+    from tiering.stores.mongo.documents import Documents
 
 PREFIX = "_marks/"
 """Sorts before the lake's other keys, so a listing that contains a mark also contains the objects written before it."""
@@ -115,17 +113,17 @@ class MongoHolder:
 
     def read(self, first: int) -> Held:
         """Read the document."""
-        collection = self.documents._collection(COLLECTION)
-        with mapped("read the high-water mark of", self.documents.name), pymongo.timeout(self.seconds):
+        with self.documents.using(COLLECTION, "read the high-water mark of", self.seconds) as collection:
             return _held(collection.find_one({"_id": self.tier}))
 
     def write(self, mark: Mark, confirmed: int | None) -> None:
         """Replace the document."""
-        collection = self.documents._collection(COLLECTION)
+        from pymongo.errors import DuplicateKeyError  # a query of tables does not need the driver
+
         where: dict[str, Any] = {"_id": self.tier}
         if confirmed is not None:
             where["number"] = {"$gte": confirmed, "$lt": mark.number}
-        with mapped("write the high-water mark of", self.documents.name), pymongo.timeout(self.seconds):
+        with self.documents.using(COLLECTION, "write the high-water mark of", self.seconds) as collection:
             with suppress(DuplicateKeyError):  # a concurrent writer created it
                 collection.replace_one(where, mark.to_json(), upsert=not confirmed)
                 return

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import closing
+from contextlib import closing, contextmanager
 from datetime import UTC, datetime, timedelta
 from functools import cached_property
 from typing import TYPE_CHECKING, Any
@@ -18,7 +18,7 @@ from bson.codec_options import CodecOptions, DatetimeConversion
 from bson.datetime_ms import DatetimeMS
 from bson.raw_bson import RawBSONDocument
 from pydantic import SecretStr
-from pymongo import ASCENDING, DESCENDING, ReadPreference, ReplaceOne, WriteConcern
+from pymongo import ASCENDING, DESCENDING, ReadPreference, ReplaceOne, WriteConcern, timeout
 from pymongo.collection import Collection
 from pymongo.database import Database
 from pymongo.errors import BulkWriteError, DuplicateKeyError, PyMongoError
@@ -86,6 +86,13 @@ class Documents:
 
     def _collection(self, collection: str) -> Collection[dict[str, Any]]:
         return self.database[collection]
+
+    @contextmanager
+    def using(self, collection: str, operation: str, seconds: float | None) -> Iterator[Collection[dict[str, Any]]]:
+        """Yield the driver's collection, with its errors mapped and a timeout for the whole block."""
+        opened = self._collection(collection)
+        with mapped(operation, self.name), timeout(seconds):
+            yield opened
 
     @cached_property
     def has_transactions(self) -> bool:

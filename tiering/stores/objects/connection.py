@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import functools
+import os
 from dataclasses import dataclass
 from typing import Any
 
+import botocore.loaders
 import botocore.session
 from botocore.config import Config
 from botocore.credentials import Credentials, ReadOnlyCredentials
@@ -18,6 +20,17 @@ from tiering.stores.objects.headers import reject_truncated_headers
 from tiering.stores.objects.listing import install_parser, parse_time
 
 _SMALL_BYTES_MAX = 1 << 20
+
+
+@functools.cache
+def load_models() -> Any:
+    """Return a loader that has read botocore's description of S3, which is most of the work of creating a client."""
+    loader = botocore.loaders.create_loader(os.environ.get("AWS_DATA_PATH"))
+    for part in ("service-2", "endpoint-rule-set-1"):
+        loader.load_service_model("s3", part, api_version=None)
+    loader.load_service_model("s3", "paginators-1", loader.determine_latest_version("s3", "service-2"))
+    loader.load_data_with_path("endpoints")
+    return loader
 
 
 class _RotatingCredentials(Credentials):  # type: ignore[misc]
@@ -70,13 +83,14 @@ def make_client(
     attempts: int,
     owner: str,
 ) -> Any:
-    """Create a thread-safe client. This takes 50–200 ms, so the client is cached.
+    """Create a thread-safe client, once for each set of arguments.
 
     Three attempts with short timeouts cover outages of seconds (a lost packet, a restarting gateway). Prefect's retries
     cover minutes, and need to see a failure in time to report it.
     """
     with mapped("open object store", endpoint_url):
         session = botocore.session.get_session()
+        session.register_component("data_loader", load_models())
         session.get_component("response_parser_factory").set_parser_defaults(timestamp_parser=parse_time)
         session.register_component("credential_provider", _Provider(find_credentials(access_key, secret_key)))
         client = session.create_client(

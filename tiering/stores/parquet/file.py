@@ -9,7 +9,6 @@ from __future__ import annotations
 import hashlib
 import json
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, BinaryIO
@@ -24,6 +23,7 @@ from tiering.stores.arrow.exact import exact_json
 from tiering.stores.arrow.pages import check_pages, open_parquet
 from tiering.stores.arrow.types import EXACT_FIELD_ID, arrow_type, batch_schema, field_names
 from tiering.stores.parquet.sort import SortedRows, release_memory
+from tiering.stores.pipe import read_ahead
 
 ROW_GROUP_ROWS_MAX = 131_072
 _ROW_GROUP_BYTES = 16 << 20
@@ -111,9 +111,10 @@ def _write(
         pa.BufferedOutputStream(pa.PythonFile(hashed, "w"), _SINK_BYTES) as sink,
         pq.ParquetWriter(sink, schema, **_options(columns, sort)) as writer,
     ):
-        for group in _prefetch(_groups(rows, schema, per_group)):
+        for group in read_ahead(_groups(rows, schema, per_group)):
             writer.write_table(group, row_group_size=per_group)
-            release_memory()
+            if per_group < ROW_GROUP_ROWS_MAX:  # narrow groups reuse the memory, and would fault it in again
+                release_memory()
         if footer:
             writer.add_key_value_metadata(footer)
     file.flush()
@@ -171,15 +172,6 @@ def _groups(rows: SortedRows, schema: pa.Schema, per_group: int) -> Iterator[pa.
             waiting, count = [table.slice(per_group)], count - per_group
     if count:
         yield rows.decode(pa.concat_tables(waiting, promote_options="default")).cast(schema).combine_chunks()
-
-
-def _prefetch(tables: Iterator[pa.Table]) -> Iterator[pa.Table]:
-    """Prepare the next table on another thread while this one is written."""
-    with ThreadPoolExecutor(1, thread_name_prefix="sort") as pool:
-        coming = pool.submit(next, tables, None)
-        while (table := coming.result()) is not None:
-            coming = pool.submit(next, tables, None)
-            yield table
 
 
 def _options(columns: Sequence[Column], sort: Sequence[str]) -> dict[str, Any]:

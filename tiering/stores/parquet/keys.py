@@ -13,6 +13,8 @@ from tiering.stores.parquet.radix import order_of
 
 WORDS_MAX = 1 << 15
 _DICTIONARIES_KEPT = 4
+_ASCENDING_ROWS_MIN = 100
+"""If keys ascend for this many rows on average, as those of segments do, merging them beats a radix sort."""
 
 
 class Words:
@@ -58,7 +60,11 @@ class Words:
 def order_rows(words: list[Any], count: int) -> Any:
     """Return the sort order of rows, by radix sort if their keys fit in one packed integer."""
     packed, bits = pack(words)
-    return order_of(packed, bits) if packed is not None else np.lexsort(words[::-1] or [np.zeros(count)])
+    if packed is None:
+        return np.lexsort(words[::-1] or [np.zeros(count)])
+    if np.count_nonzero(packed[1:] < packed[:-1]) * _ASCENDING_ROWS_MIN < count:
+        return np.argsort(packed, kind="stable")
+    return order_of(packed, bits)
 
 
 def pack(words: list[Any]) -> tuple[Any, int]:

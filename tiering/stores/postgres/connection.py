@@ -237,6 +237,19 @@ class Postgres:
                 raise
 
     @contextlib.contextmanager
+    def snapshot(self, operation: str, subject: str) -> Iterator[Connection]:
+        """Open a read-only snapshot for COPY. After an error the connection is closed: a COPY may still be running."""
+        with mapped(operation, subject), self._pool.borrow_for_read() as connection:
+            try:
+                self._track(connection)
+                connection.set_session(isolation_level="REPEATABLE READ", readonly=True)
+                yield connection
+                connection.rollback()  # also undoes the session settings of COPY
+            except BaseException:
+                connection.close()
+                raise
+
+    @contextlib.contextmanager
     def exclusive(self, operation: str, subject: str, hint: str) -> Iterator[Callable[[], bool]]:
         """Prevent other processes from running the same operation on this database while the body runs.
 

@@ -22,6 +22,7 @@ from psycopg2.extensions import connection as Connection
 
 from tiering.errors import SchemaMismatch
 from tiering.model import FINGERPRINT_VERSION, Column, ColumnPrint, Fingerprint, Kind
+from tiering.stores.pipe import map_behind
 from tiering.stores.postgres.connection import fetch_one, names
 from tiering.stores.postgres.copy import hash_kernels as kernel
 from tiering.stores.postgres.copy.matrix import Matrix
@@ -201,13 +202,16 @@ def fingerprint_batches(
     kinds = np.array([{1: _KERNEL_1, 2: _KERNEL}[version][c.kind] for c in columns], np.int64)
     scales = np.array([c.scale for c in columns], np.int64)
     is_key = np.array([c.name in key for c in columns], np.bool_)
-    counts, sums = np.zeros(len(columns), np.int64), np.zeros(len(columns), np.uint64)
-    row_count = 0
-    for batch in batches:
-        for begin in range(0, batch.num_rows, _HASH_ROWS):
-            part = Matrix(batch.slice(begin, _HASH_ROWS), columns)
-            row_count += part.row_count
-            kernel.hash_rows(version, kinds, scales, keys, is_key, part.values, part.extra, part.state, counts, sums)
+
+    def hash_part(rows: pa.RecordBatch) -> tuple[int, Any, Any]:
+        part, counts, sums = Matrix(rows, columns), np.zeros(len(columns), np.int64), np.zeros(len(columns), np.uint64)
+        kernel.hash_rows(version, kinds, scales, keys, is_key, part.values, part.extra, part.state, counts, sums)
+        return part.row_count, counts, sums
+
+    row_count, counts, sums = 0, np.zeros(len(columns), np.int64), np.zeros(len(columns), np.uint64)
+    parts = (batch.slice(begin, _HASH_ROWS) for batch in batches for begin in range(0, batch.num_rows, _HASH_ROWS))
+    for more_rows, more_counts, more_sums in map_behind(hash_part, parts, lanes=2):
+        row_count, counts, sums = row_count + more_rows, counts + more_counts, sums + more_sums
     prints = tuple(_print(c.name, int(counts[i]), int(sums[i])) for i, c in enumerate(columns))
     return Fingerprint(row_count, prints, version)
 

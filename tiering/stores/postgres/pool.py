@@ -5,7 +5,8 @@ from __future__ import annotations
 import threading
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager, suppress
+from weakref import WeakKeyDictionary
 
 import psycopg2
 from psycopg2.extensions import TRANSACTION_STATUS_IDLE
@@ -14,22 +15,30 @@ from psycopg2.extensions import connection as Connection
 from tiering.errors import StoreUnavailable
 
 IDLE_MAX, OPEN_MAX = 4, 20
+_IS_WRITABLE = "SELECT NOT pg_is_in_recovery() AND current_setting('default_transaction_read_only') = 'off'"
 
 
 class Pool:
-    """At most OPEN_MAX connections in use, and IDLE_MAX kept open between uses.
+    """At most OPEN_MAX connections in use for transactions, and IDLE_MAX kept open between uses.
 
     Args:
         connect: opens a new connection.
         wait_seconds: how long to wait for a free connection.
         ping_seconds: a connection that was idle for this long is tested before use. No server restarts faster, and a
             test before every transaction would cost as much as a short transaction.
+        read_age_seconds: a read reuses no older connection, because the URL or its host may now mean another server.
     """
 
     def __init__(
-        self, connect: Callable[[], Connection], wait_seconds: float = 30.0, ping_seconds: float = 0.05
+        self,
+        connect: Callable[[], Connection],
+        wait_seconds: float = 30.0,
+        ping_seconds: float = 0.05,
+        read_age_seconds: float = 10.0,
     ) -> None:
         self._connect, self._wait_seconds, self._ping_seconds = connect, wait_seconds, ping_seconds
+        self._read_age_seconds = read_age_seconds
+        self._opened_at: WeakKeyDictionary[Connection, float] = WeakKeyDictionary()
         self._slots = threading.BoundedSemaphore(OPEN_MAX)
         self._idle: list[tuple[Connection, float]] = []
 
@@ -43,24 +52,42 @@ class Pool:
         if not self._slots.acquire(timeout=self._wait_seconds):
             raise StoreUnavailable(operation, subject, "no free connection in the pool")
         try:
-            idle = self._idle  # `invalidate` replaces the list
-            connection = self._reuse() or self._connect()
-            try:
+            with self._lend(is_for_read=False) as connection:
                 yield connection
-            finally:
-                is_clean = not connection.closed and connection.get_transaction_status() == TRANSACTION_STATUS_IDLE
-                if is_clean and idle is self._idle and len(idle) < IDLE_MAX:
-                    idle.append((connection, time.monotonic()))
-                else:
-                    connection.close()
         finally:
             self._slots.release()
 
-    def _reuse(self) -> Connection | None:
+    def borrow_for_read(self) -> AbstractContextManager[Connection]:
+        """Like `borrow`, for a read of any length: it does not count towards the limit.
+
+        No write would reveal that the server is a former primary, so a read-only session is never reused.
+        """
+        return self._lend(is_for_read=True)
+
+    @contextmanager
+    def _lend(self, *, is_for_read: bool) -> Iterator[Connection]:
+        idle = self._idle  # `invalidate` replaces the list
+        connection = self._reuse(is_for_read) or self._connect()
+        self._opened_at.setdefault(connection, time.monotonic())
+        try:
+            yield connection
+        finally:
+            is_clean = not connection.closed and connection.get_transaction_status() == TRANSACTION_STATUS_IDLE
+            if is_clean and idle is self._idle and len(idle) < IDLE_MAX:
+                idle.append((connection, time.monotonic()))
+            else:
+                connection.close()
+
+    def _reuse(self, is_for_read: bool) -> Connection | None:
         with suppress(IndexError):  # no idle connection is left
             while True:
                 connection, since = self._idle.pop()
-                if time.monotonic() - since < self._ping_seconds or _ping(connection):
+                if is_for_read:
+                    is_young = time.monotonic() - self._opened_at[connection] < self._read_age_seconds
+                    is_usable = is_young and _ping(connection, _IS_WRITABLE)
+                else:
+                    is_usable = time.monotonic() - since < self._ping_seconds or _ping(connection)
+                if is_usable:
                     return connection
                 connection.close()
         return None
@@ -78,11 +105,12 @@ class Pool:
             self._idle.pop()[0].close()
 
 
-def _ping(connection: Connection) -> bool:
+def _ping(connection: Connection, test: str = "SELECT true") -> bool:
     try:
         with connection.cursor() as cursor:
-            cursor.execute("SELECT 1")
+            cursor.execute(test)
+            passed = cursor.fetchall() == [(True,)]
         connection.rollback()
     except psycopg2.Error:
         return False
-    return True
+    return passed

@@ -6,41 +6,56 @@ A segment is one row: the key's columns other than the time, and for each remain
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
+from itertools import takewhile
+from typing import Any
 
 from psycopg2 import sql
 from psycopg2.extensions import connection as Connection
 
 from tiering.model import Column, Dataset, Kind, Unit
-from tiering.stores.postgres.connection import execute, execute_format, fetch_value, identifier, names, typed_literal
+from tiering.stores.postgres.connection import (
+    execute,
+    execute_format,
+    fetch,
+    fetch_value,
+    identifier,
+    names,
+    typed_literal,
+)
 from tiering.stores.postgres.partitions import regclass
 
 SEGMENT_ROWS = 1000
 """Maximum rows per segment: enough to compress well, few enough that reading one symbol's day is cheap."""
 
+SLICED_ROWS_MAX = 32 * SEGMENT_ROWS
+"""A series of fixed-size values up to this length is aggregated whole and then sliced, which saves a sort."""
+
 _UNBOUNDED = (Kind.TEXT, Kind.BYTES, Kind.EXACT_TEXT)
 
 
-class Segments(sql.Composed):
+class Segments(sql.Composable):
     """The rows of a table of segments, as a subquery that unnests them."""
 
     def __init__(self, table: str, dataset: Dataset, columns: Sequence[Column]) -> None:
-        super().__init__([sql.SQL("({}) AS unpacked").format(decompressed(table, dataset, columns))])
-        self._table, self._series, self._columns = table, series_columns(dataset), columns
+        super().__init__(table)
+        self.table, self._dataset, self._columns = table, dataset, columns
 
-    def as_stored(self) -> sql.Composed:
-        """Return a subquery with `row_count` and the arrays, which `copy.read_batches` decodes without unnesting."""
+    def as_string(self, context: Any) -> str:
+        """Build the subquery. Most readers use `as_stored` instead, some for thousands of units."""
+        return f"({decompressed(self.table, self._dataset, self._columns).as_string(context)}) AS unpacked"
+
+    def as_stored(self, columns: Sequence[Column]) -> sql.Composable:
+        """Return a relation with `row_count` and these arrays, which `copy.read_batches` decodes without unnesting."""
+        series, wanted = series_columns(self._dataset), {column.name for column in columns}
         filled = sql.SQL("COALESCE({0}, array_fill({1}, ARRAY[row_count])) AS {0}")
-        listed = [
-            sql.Identifier(c.name)
-            if c.name in self._series
-            else filled.format(sql.Identifier(c.name), typed_literal(c.initial_default, c.pg_type))
+        arrays = [
+            filled.format(sql.Identifier(c.name), typed_literal(c.initial_default, c.pg_type))
             for c in self._columns
-            if c.name in self._series or c.kind not in _UNBOUNDED
+            if c.name in wanted and c.name not in series
         ]
-        return sql.SQL("(SELECT row_count, {} FROM {}) AS packed").format(
-            sql.SQL(", ").join(listed), identifier(self._table)
-        )
+        listed = sql.SQL(", ").join([names(["ctid", "row_count", *series]), *arrays])
+        return sql.SQL("(SELECT {} FROM {}) AS packed").format(listed, identifier(self.table))
 
     def stamp(self, connection: Connection) -> str:
         """Return a text that changes whenever a segment is written or deleted, or the table is rewritten or restored.
@@ -50,8 +65,8 @@ class Segments(sql.Composed):
         statement = sql.SQL(
             """SELECT concat_ws('-', pg_relation_filenode(%s::regclass), count(*),
                                 sum(hashtextextended(xmin::text || ctid::text, 0))) FROM {}"""
-        ).format(identifier(self._table))
-        return str(fetch_value(connection, statement, (regclass(self._table),)))
+        ).format(identifier(self.table))
+        return str(fetch_value(connection, statement, (regclass(self.table),)))
 
 
 def series_columns(dataset: Dataset) -> list[str]:
@@ -105,31 +120,11 @@ def write(
     """Fill an empty table of segments with the rows of a unit's table."""
     series = series_columns(dataset)
     arrays = [c for c in columns if c.name not in series]
-    order = [*series, dataset.time_column, *(k for k in dataset.key if k not in series and k != dataset.time_column)]
-    values = [
-        sql.SQL("array_agg({}::text)" if _is_array(c) else "array_agg({})").format(sql.Identifier(c.name))
-        for c in arrays
-    ]
-    numbered = sql.SQL("(row_number() OVER (PARTITION BY {} ORDER BY {}) - 1) / {}").format(
-        names(series) if series else sql.SQL("1"), names(order), sql.Literal(SEGMENT_ROWS)
-    )
-    is_split = not series or _longest_series(connection, source, series) > SEGMENT_ROWS
-    # All arrays of a segment are built from the same input order, so index i is the same row in each. The ORDER BY only
-    # puts similar values together, for compression.
-    statement = sql.SQL(
-        """INSERT INTO {stage} (unit_begin, segment, row_count, {columns})
-           SELECT {begin}, {segment}, count(*), {values}
-           FROM (SELECT *{number} FROM {source} ORDER BY {order}) rows GROUP BY {group}"""
-    ).format(
-        stage=identifier(stage),
-        columns=names([*series, *(c.name for c in arrays)]),
-        begin=sql.Literal(unit.begin),
-        segment=sql.SQL("segment" if is_split else "0"),
-        values=sql.SQL(", ").join([*map(sql.Identifier, series), *values]),
-        number=sql.SQL(", {} AS segment").format(numbered) if is_split else sql.SQL(""),
-        source=identifier(source),
-        order=names(order),
-        group=names([*series, "segment"] if is_split else series),
+    statement = sql.SQL("INSERT INTO {} (unit_begin, segment, row_count, {}) SELECT {}, * FROM ({}) segments").format(
+        identifier(stage),
+        names([*series, *(c.name for c in arrays)]),
+        sql.Literal(unit.begin),
+        _select_segments(connection, dataset, source, columns),
     )
     # pglz takes longer than all the rest of this statement.
     execute(
@@ -137,12 +132,77 @@ def write(
         """SELECT set_config(name, 'lz4', true) FROM pg_settings
            WHERE name = 'default_toast_compression' AND 'lz4' = ANY(enumvals)""",
     )
+    if series[:1] == [dataset.key[0]]:
+        _prefer_index(connection, source)
     execute(connection, statement)
     # Statistics of the arrays would take as long as building them, and no query filters on an array.
     unsampled = sql.SQL(", ").join(sql.SQL("ALTER {} SET STATISTICS 0").format(sql.Identifier(c.name)) for c in arrays)
     execute_format(connection, "ALTER TABLE {0} {1}; ANALYZE {0}", stage, unsampled)
 
 
-def _longest_series(connection: Connection, source: str, series: Sequence[str]) -> int:
-    statement = sql.SQL("SELECT coalesce(max(n), 0) FROM (SELECT count(*) AS n FROM {} GROUP BY {}) series")
-    return int(fetch_value(connection, statement.format(identifier(source), names(series))))
+def _prefer_index(connection: Connection, source: str) -> None:
+    """Read a table in key order instead of sorting it, if it is likely to be in memory after the scans before.
+
+    The planner assumes a random disk read for each row. `effective_cache_size` is commonly half of the memory.
+    """
+    statement = """SELECT set_config('enable_seqscan', 'off', true)
+                   WHERE pg_relation_size(%s::regclass) < 2 * pg_size_bytes(current_setting('effective_cache_size'))"""
+    execute(connection, statement, (regclass(source),))
+
+
+def _select_segments(connection: Connection, dataset: Dataset, source: str, columns: Sequence[Column]) -> sql.Composed:
+    """Build the cheapest SELECT of each segment's number, row count, series and arrays, for the rows that a table has.
+
+    All arrays of a segment are built from the same input order, so index i is the same row in each. The ORDER BY only
+    puts similar values together, for compression.
+    """
+    series = series_columns(dataset)
+    arrays = [c for c in columns if c.name not in series]
+    limit = SEGMENT_ROWS if array_columns(dataset, columns) is None else SLICED_ROWS_MAX
+    group, longest = _survey(connection, dataset, source, columns, limit) if series else ([], limit + 1)
+    order = names(list(dict.fromkeys([*group, dataset.time_column, *dataset.key])))
+    forms = {name: "{0}" if name in group else 'min({0} COLLATE "C") AS {0}' for name in series}
+    forms |= {c.name: "array_agg({0}::text) AS {0}" if _is_array(c) else "array_agg({0}) AS {0}" for c in arrays}
+    parts = {"values": _listed(forms), "source": identifier(source), "order": order, "size": sql.Literal(SEGMENT_ROWS)}
+    if longest > limit:
+        return sql.SQL(
+            """SELECT segment, count(*), {values}
+               FROM (SELECT *, (row_number() OVER (PARTITION BY {series} ORDER BY {order}) - 1) / {size} AS segment
+                     FROM {source} ORDER BY {order}) rows GROUP BY {group}"""
+        ).format(series=names(group) if group else sql.SQL("1"), group=names([*group, "segment"]), **parts)
+    whole = sql.SQL(
+        "(SELECT count(*)::int AS row_count, {values} FROM (TABLE {source} ORDER BY {order}) rows GROUP BY {}) whole"
+    ).format(names(group), **parts)
+    if longest <= SEGMENT_ROWS:
+        return sql.SQL("SELECT 0, * FROM {}").format(whole)
+    sliced = f"{{}}[segment * {SEGMENT_ROWS} + 1:(segment + 1) * {SEGMENT_ROWS}]"
+    return sql.SQL(
+        """SELECT segment, least({size}, row_count - segment * {size}), {}
+           FROM (SELECT *, generate_series(0, (row_count - 1) / {size}) AS segment FROM {}) numbered"""
+    ).format(_listed({name: "{}" if name in series else sliced for name in forms}), whole, **parts)
+
+
+def _listed(forms: Mapping[str, str]) -> sql.Composed:
+    return sql.SQL(", ").join(sql.SQL(form).format(sql.Identifier(name)) for name, form in forms.items())
+
+
+def _survey(
+    connection: Connection, dataset: Dataset, source: str, columns: Sequence[Column], limit: int
+) -> tuple[list[str], int]:
+    """Return the columns that tell a table's series apart, and an upper bound of their length.
+
+    Key columns after the time, such as `source`, are left out if the first column determines them. The primary key
+    then yields the rows in order, without a sort.
+    """
+    series, texts = series_columns(dataset), {c.name for c in columns if c.kind is Kind.TEXT and not c.nullable}
+    leading = list(takewhile(lambda name: name != dataset.time_column, dataset.key))
+    trailing = [name for name in series[max(1, len(leading)) :] if name in texts]
+    is_same = sql.SQL('min({0} COLLATE "C") = max({0} COLLATE "C")')
+    tests = sql.SQL(" AND ").join([sql.SQL("true"), *(is_same.format(sql.Identifier(name)) for name in trailing)])
+    statement = sql.SQL(
+        "SELECT coalesce(max(n), 0), bool_and(t) FROM (SELECT count(*), {} FROM {} GROUP BY {}) g (n, t)"
+    )
+    ((longest, is_determined),) = fetch(connection, statement.format(tests, identifier(source), names(series[:1])))
+    if longest > limit and series[1:]:  # counting by all columns takes twice as long
+        longest = fetch_value(connection, statement.format(sql.SQL("true"), identifier(source), names(series)))
+    return [name for name in series if not (is_determined and name in trailing)], longest

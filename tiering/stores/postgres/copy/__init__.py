@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from tiering.stores.postgres.copy.libpq import copying, prepare_session
-from tiering.stores.postgres.copy.read import ROWS_PER_BATCH, read_batches, read_parallel
+from tiering.stores.postgres.copy.parallel import read_parallel
+from tiering.stores.postgres.copy.read import ROWS_PER_BATCH, read_batches
 from tiering.stores.postgres.copy.write import stream_table, write_rows
 
 __all__ = [

@@ -6,9 +6,7 @@ must match ours. Any unexpected input raises.
 
 from __future__ import annotations
 
-import queue
-import threading
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from typing import Any, TypeAlias
 
 import numpy as np
@@ -21,7 +19,6 @@ from tiering.model import Column, Kind
 from tiering.stores.arrow.buffers import bitmap
 from tiering.stores.arrow.exact import exact_array, exact_text
 from tiering.stores.arrow.types import DECIMAL64_DIGITS_MAX, batch_schema, batch_type
-from tiering.stores.postgres.connection import mapped
 from tiering.stores.postgres.copy import decode as kernel
 from tiering.stores.postgres.copy.libpq import CopyStream, copying
 from tiering.stores.postgres.copy.receive import release
@@ -99,123 +96,6 @@ def read_batches(
     subject = subject or (relation if isinstance(relation, str) else identify(relation).as_string(connection))
     with copying(connection, statement, True, "read", subject) as stream:
         yield from _Decoder(stream, columns, rows_per_batch, arrays).batches()
-
-
-def read_parallel(
-    connect: Callable[[], Connection],
-    table: str | tuple[str, ...],
-    columns: Sequence[Column],
-    *,
-    readers: int = 3,
-    rows_per_batch: int = ROWS_PER_BATCH,
-) -> Iterator[pa.RecordBatch]:
-    """Read one table over several connections, by block ranges in one snapshot. Batches come in any order.
-
-    Args:
-        connect: opens a connection that is not in a transaction; this function closes it.
-        table: a plain table or leaf partition. Views and partitioned parents have no blocks.
-        columns: the columns to read, in order.
-        readers: the maximum connections; small tables use one. Two cores need three to stay busy.
-        rows_per_batch: the maximum rows per batch.
-
-    Raises:
-        TieringError: the first error of any reader, as for `read_batches`.
-    """
-    with mapped("read", ".".join(table) if isinstance(table, tuple) else table):
-        leader = connect()
-        try:
-            blocks, snapshot = _export_snapshot(leader, table)
-        except BaseException:
-            leader.close()
-            raise
-    ranges = _split_blocks(blocks, readers)
-    results: queue.Queue[pa.RecordBatch | BaseException | None] = queue.Queue(maxsize=len(ranges))
-    stop = threading.Event()
-
-    def read_range(number: int, where: sql.Composable) -> None:
-        connection: Connection | None = None
-        try:
-            if number == 0:
-                connection = leader
-            else:
-                with mapped("read", "snapshot"):
-                    connection = connect()
-                    _import_snapshot(connection, snapshot)
-            for batch in read_batches(connection, table, columns, where=where, rows_per_batch=rows_per_batch):
-                if not _offer(results, batch, stop):
-                    return
-            _offer(results, None, stop)
-        except BaseException as exc:
-            _offer(results, exc, stop)
-        finally:
-            # The leader is closed last, below: its snapshot must exist until the others have imported it.
-            if connection is not None and connection is not leader:
-                connection.close()
-
-    threads = [
-        threading.Thread(target=read_range, args=(i, where), name=f"read-{i}", daemon=True)
-        for i, where in enumerate(ranges)
-    ]
-    for thread in threads:
-        thread.start()
-    try:
-        waiting = len(threads)
-        while waiting:
-            item = results.get()
-            if item is None:
-                waiting -= 1
-            elif isinstance(item, BaseException):
-                raise item
-            else:
-                yield item
-    finally:
-        stop.set()
-        for thread in threads:
-            thread.join()
-        leader.close()
-
-
-def _offer(target: queue.Queue[Any], item: object, stop: threading.Event) -> bool:
-    """Put an item on the queue, unless the consumer has stopped."""
-    while not stop.is_set():
-        try:
-            target.put(item, timeout=0.1)
-            return True
-        except queue.Full:
-            continue
-    return False
-
-
-def _export_snapshot(connection: Connection, table: str | tuple[str, ...]) -> tuple[int, str]:
-    name = identify(table).as_string(connection)
-    with connection.cursor() as cursor:
-        connection.autocommit = True
-        cursor.execute("BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY")
-        cursor.execute(
-            "SELECT pg_relation_size(%s::regclass) / current_setting('block_size')::int, pg_export_snapshot()", (name,)
-        )
-        blocks, snapshot = cursor.fetchone() or (0, "")
-    return int(blocks), str(snapshot)
-
-
-def _import_snapshot(connection: Connection, snapshot: str) -> None:
-    with connection.cursor() as cursor:
-        connection.autocommit = True
-        cursor.execute("BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY")
-        cursor.execute(sql.SQL("SET TRANSACTION SNAPSHOT {}").format(sql.Literal(snapshot)))
-
-
-def _split_blocks(blocks: int, readers: int) -> list[sql.Composable]:
-    """Split a table into block ranges. The last is open-ended, for rows beyond the measured size."""
-    readers = max(1, min(readers, blocks // 64))
-    edges = [blocks * i // readers for i in range(readers)]
-    ranges: list[sql.Composable] = []
-    for i, begin in enumerate(edges):
-        condition = sql.SQL("ctid >= {}").format(sql.Literal(f"({begin},0)"))
-        if i + 1 < readers:
-            condition += sql.SQL(" AND ctid < {}").format(sql.Literal(f"({edges[i + 1]},0)"))
-        ranges.append(condition)
-    return ranges
 
 
 class _Dictionary:

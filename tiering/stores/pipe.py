@@ -1,0 +1,43 @@
+"""Pipelining: read, process and write batches concurrently, in bounded memory.
+
+Threads suffice, because the drivers, Arrow and our kernels release the GIL.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Generator, Iterable, Iterator
+from concurrent.futures import Future, ThreadPoolExecutor
+from typing import TypeVar
+
+T = TypeVar("T")
+Result = TypeVar("Result")
+
+
+def read_ahead(*sources: Iterable[T]) -> Generator[T, None, None]:
+    """Prefetch one batch per source on background threads. One batch is the limit, to bound memory.
+
+    Each source's batches keep their order; the sources are interleaved.
+    """
+    with ThreadPoolExecutor(len(sources), thread_name_prefix="read") as pool:
+        coming = [(lane, pool.submit(next, lane, None)) for lane in map(iter, sources)]
+        while coming:
+            lane, future = coming.pop(0)
+            if (batch := future.result()) is not None:
+                coming.append((lane, pool.submit(next, lane, None)))
+                yield batch
+
+
+def map_behind(process: Callable[[T], Result], batches: Iterable[T], lanes: int = 1) -> Iterator[Result]:
+    """Process `lanes` batches at a time on background threads while the next is produced; yield the results in order.
+
+    No call is in flight once the generator has exited, for any reason, so the caller can then remove or repeat a copy.
+    """
+    with ThreadPoolExecutor(lanes, thread_name_prefix="process") as pool:
+        in_flight: deque[Future[Result]] = deque()
+        for batch in batches:
+            # Wait first, so that no call starts after a failure has been seen.
+            done = [in_flight.popleft().result()] if len(in_flight) == lanes else []
+            in_flight.append(pool.submit(process, batch))
+            yield from done
+        yield from (future.result() for future in in_flight)
