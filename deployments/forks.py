@@ -39,6 +39,8 @@ PRELOADED = (
     *("prefect.runner", "prefect.deployments.steps.pull", "prefect.utilities.visualization"),
     "anyio._backends._asyncio",
     *("tiering.stores.opening", "tiering.lifecycle.install", "tiering.lifecycle.api"),
+    *("tiering.stores.mongo.documents", "tiering.stores.lake.tables", "pyiceberg.io.pyarrow"),
+    "sqlalchemy.dialects.postgresql",
     *("deployments.lateness", "deployments.gaps", "tiering.recovery.heartbeat", "tiering.monitor.watchdog"),
     *("tiering.backup.postgres.service", "tiering.backup.mongo.service"),
     *(f"tiering.backup.{store}.backups" for store in ("postgres", "mongo", "redis", "lake", "files")),
@@ -93,7 +95,7 @@ def preload() -> bool:
             importlib.import_module(name)
         for file in sorted(Path(PROJECT, "flows").glob("[a-z]*.py")):
             importlib.import_module(f"flows.{file.stem}")
-        importlib.import_module("tiering.lifecycle.checkpoints").prepare()
+        _build_models()
     except Exception:  # most likely an unfinished edit
         log.exception("the code cannot be imported: flow runs start as plain processes until it changes")
         return False
@@ -101,6 +103,18 @@ def preload() -> bool:
     gc.freeze()
     release_memory()
     return True
+
+
+def _build_models() -> None:
+    """Build what botocore and Prefect build on first use, which each run would otherwise repeat."""
+    from prefect.client.schemas import objects, responses
+    from prefect.events import Event
+
+    from tiering.stores.objects.connection import load_models
+
+    load_models()
+    for model in (objects.FlowRun, objects.TaskRun, objects.WorkPool, responses.DeploymentResponse, Event):
+        model.model_rebuild()
 
 
 def accept_run(listener: socket.socket, can_fork: bool) -> None:
