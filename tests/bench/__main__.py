@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import argparse
 import json
+import os
 import sys
 from dataclasses import replace
 from functools import partial
@@ -79,6 +80,7 @@ def main() -> int:
     parser.add_argument("--out", type=Path, default=OUT, help="where the rows go")
     parser.add_argument("--skip-prefect", action="store_true", help="without the rows that need a Prefect server")
     arguments = parser.parse_args()
+    os.environ.pop("PYTHONDONTWRITEBYTECODE", None)  # or every start-up would include compiling the libraries
     wanted = tuple(arguments.only) or ("",)
     groups = [g for g in GROUPS if any(is_wanted(name, wanted) for name in g.names)]
     if arguments.skip_prefect:

@@ -2,7 +2,7 @@
 
 Ours hashes, compresses and encrypts, and is published once its WAL is archived. pg_basebackup does none of that.
 barman-cloud-backup uploads with its defaults, without encryption. All three read the same server in alternation, each
-in its own process. Python's start-up time counts in the comparison with Barman, but not with pg_basebackup.
+in its own process. Python's start-up time counts, except in the first row.
 """
 
 from __future__ import annotations
@@ -52,8 +52,10 @@ def backups(ground: Ground) -> Iterator[Row]:
     ground.admin("VACUUM (FREEZE)", NAME)
     with place.streaming():
         ground.settle()
-        pairs = alternate(place.ours, place.raw, ground.pairs, warm_up=ground.is_full)
+        found = alternate(place.ours, place.raw, ground.pairs, warm_up=ground.is_full)
+        pairs, whole = ([(ours[key], raw) for ours, raw in found] for key in ("seconds", "process_seconds"))
         yield lower("backup.full_vs_pg_basebackup", "s", pairs, "pg_basebackup -D", PAIRS_RAW_MAX, place.told())
+        yield lower("backup.full_whole_process", "s", whole, "pg_basebackup -D", None, "the same with our start-up")
         barman = alternate(place.ours_whole, place.barman, ground.repeats, warm_up=ground.is_full)
         note = "default: uploaded as it comes, neither compressed nor encrypted by it"
         yield lower("backup.full_vs_barman", "s", barman, "barman-cloud-backup", PAIRS_BARMAN_MAX, note)
@@ -95,9 +97,9 @@ class Place:
     def pgbench(self, *arguments: str) -> None:
         subprocess.run([self._tools.program("pgbench"), *arguments], env=self._libpq, check=True, capture_output=True)
 
-    def ours(self) -> float:
-        """Take a full backup; return the seconds of the backup itself."""
-        return self._backup(BackupKind.FULL)[1]["seconds"]
+    def ours(self) -> dict[str, float]:
+        """Take a full backup; return the seconds of the backup itself and of its process."""
+        return self._backup(BackupKind.FULL)[1]
 
     def ours_whole(self) -> float:
         """Take a full backup; return the seconds of the whole process."""
@@ -188,5 +190,10 @@ class Place:
         return target
 
 
-NAMES = ("backup.full_vs_pg_basebackup", "backup.full_vs_barman", "backup.increment_vs_changed_blocks")
+NAMES = (
+    "backup.full_vs_pg_basebackup",
+    "backup.full_whole_process",
+    "backup.full_vs_barman",
+    "backup.increment_vs_changed_blocks",
+)
 GROUPS = (Group(NAMES, backups, full_only=NAMES),)

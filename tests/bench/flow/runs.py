@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import json
 import shutil
+import time
 import urllib.request
 from base64 import b64encode
 from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import astuple, dataclass
 from datetime import UTC, datetime, timedelta
+from functools import partial
 from statistics import median
 from typing import Any
 
@@ -21,12 +23,14 @@ from tests.bench.rows import Group, Row, at_most
 from tests.bench.world import DATASET, DAY, NOW, opened
 from tests.wait import wait_until
 from tiering.embedded import Stack
+from tiering.embedded.progress import measure_work
 from tiering.ingest.seed import api as history
 from tiering.model import State, Unit
 from tiering.policy.spans import unit_of
 from tiering.stores.opening import Stores
 
 DEPLOYMENT = "hot-to-warm/market-data"
+UP = ("flow.up_first_s", "flow.up_again_s")
 UNITS = 12
 SECONDS_MAX = 6.0
 POLL_SECONDS = 0.25
@@ -85,8 +89,10 @@ def run(ground: Ground) -> Iterator[Row]:
     try:
         # A port of its own: the well-known one may be another stack's at any moment.
         Stack(project / ".stack").state.port(bringup.SERVER)
-        timings = bringup.up(project / ".stack", project, guarded=False)
-        ground.say(f"up: {timings}")
+        for name in UP:
+            bringup.down(project / ".stack")
+            timings = bringup.up(project / ".stack", project, guarded=False)
+            yield at_most(name, "s", sum(astuple(timings)), None, str(timings), None, "")
         yield from _measure(ground, Stack(project / ".stack"))
     finally:
         bringup.down(project / ".stack")
@@ -116,7 +122,33 @@ def _measure(ground: Ground, stack: Stack) -> Iterator[Row]:
     note = "the units' task runs less the time in the stores, per unit; beside it the time in the stores"
     extra = (whole - sum(data.values())) / UNITS
     yield at_most("flow_overhead_per_unit_seconds", "s", extra, None, note, median(data.values()), "our own data time")
+    yield _expire_runs(ground, stack, api)
     yield from resident.measure(ground, stack, api, lambda: _submit(api, dry_run=True))
+
+
+def _expire_runs(ground: Ground, stack: Stack, api: Api) -> Row:
+    """Submit every `expire` deployment at once with nothing due, so that all of the time is overhead."""
+    deployments = api.post("/deployments/filter", flows={"name": {"any_": ["expire"]}})
+    pids = {name: stack.state.processes()[name].pid for name in (bringup.FORK_SERVER, bringup.SERVER, "postgres")}
+
+    def poll(run: str) -> Any:
+        time.sleep(2 * POLL_SECONDS)  # each request takes CPU time from the runs
+        return _terminal(api, run)
+
+    def once() -> list[float]:
+        began, before = datetime.now(UTC), [measure_work([pid])[0] for pid in pids.values()]
+        paths = (f"/deployments/{one['id']}/create_flow_run" for one in deployments)
+        runs = [api.post(path, parameters={"at": NOW.isoformat()})["id"] for path in paths]
+        ended = [wait_until(partial(poll, run), "the flow run to end") for run in runs]
+        assert {state["type"] for state in ended} == {"COMPLETED"}, ended
+        last = max(datetime.fromisoformat(state["timestamp"]) for state in ended)
+        used = [measure_work([pid])[0] - then for pid, then in zip(pids.values(), before, strict=True)]
+        return [(last - began).total_seconds(), *used]
+
+    seconds, *used = map(median, zip(*(once() for _ in range(ground.pairs)), strict=True))
+    cpu = ", ".join(f"{name} {one:.1f}" for name, one in zip(pids, used, strict=True))
+    note = f"{len(deployments)} runs, from submission to the last one's end; CPU seconds: {cpu}"
+    return at_most("flow.expire_runs_s", "s", seconds, None, note, None, "")
 
 
 def _submit(api: Api, dry_run: bool) -> tuple[str, float]:
@@ -155,5 +187,5 @@ def _task_seconds(api: Api, run_id: str) -> float | None:
     return seconds if units == UNITS else None
 
 
-NAMES = ("flow_overhead_seconds", "flow_overhead_per_unit_seconds", *resident.NAMES)
+NAMES = (*UP, "flow_overhead_seconds", "flow_overhead_per_unit_seconds", "flow.expire_runs_s", *resident.NAMES)
 GROUPS = (Group(NAMES, run, full_only=("flow.idle_hour_cpu_s",), services=()),)

@@ -2,17 +2,20 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import replace
+from functools import partial
 
 import psycopg2
+from psycopg2 import sql
 from psycopg2.extensions import connection as Connection
 
 import tiering.sql
 from tests.bench.ground import Ground, fill, lay_out
 from tests.bench.moves import bars
-from tests.bench.rows import Group, Row
+from tests.bench.rows import Group, Row, alternate, lower
 from tests.bench.world import DATASET, DAY, POLICIES, YEAR, begin, carry_out, opened
 from tests.embedded.timescale import Timescale, find_missing_program
 from tiering.embedded.errors import StackError
@@ -23,7 +26,9 @@ from tiering.policy.spans import unit_of
 from tiering.schemas import shipped_script
 from tiering.stores.ledger.records import UnitRecord
 from tiering.stores.postgres import partitions as tables
-from tiering.stores.postgres.connection import SESSION, fetch_one
+from tiering.stores.postgres.connection import SESSION, execute, fetch_one, identifier
+from tiering.stores.warm.native import NativeWarm
+from tiering.stores.warm.segments import Segments, write
 from tiering.stores.warm.timescale import TimescaleWarm
 
 FIRST = bars.day("2023-01-02")
@@ -33,9 +38,7 @@ SEGMENTS_MAX, COLUMNSTORE_MAX = 0.45, 0.30
 SEGMENTS_SHARE = 4
 """Segments are measured on a quarter of the bench's rows: the ratio does not depend on how many there are."""
 
-COLUMNSTORE_MINUTES = 120
-"""Bars reach the WebAssembly build by INSERTs of one network packet each: 60,000 of them are enough for a ratio."""
-
+READS = 200
 INSERT_ROWS = 200
 
 
@@ -75,11 +78,25 @@ def columnstore(ground: Ground) -> Iterator[Row]:
             ground.say(f"no row columnstore_bytes: {found}")
             return
         connection, where = found
-        after, before = _pack_chunk(connection, ground.seed)
+        minutes = ground.size(bars.SESSION_MINUTES // 2, bars.SESSION_MINUTES)
+        after, before, relations = _pack_chunk(connection, ground.seed, minutes)
+        ours = _sizes(connection, "segments")[0]
+        reads = alternate(*(partial(_read_symbols, connection, one, minutes) for one in relations), ground.pairs)
         connection.close()
-    rows = COLUMNSTORE_MINUTES * bars.SYMBOLS
-    note = f"{rows:,} rows, heap, columnstore and indexes by TimescaleDB's own account; {where}"
+    note = f"{minutes * bars.SYMBOLS:,} rows, indexes included; {where}"
     yield _share("columnstore_bytes", after, before, "heap with its indexes", COLUMNSTORE_MAX, note)
+    yield _share("columnstore_vs_segment_bytes", ours, after, "columnstore", None, note)
+    note = f"one symbol's {minutes} bars from segments, on the same server; {where}"
+    yield lower("columnstore_vs_segment_read", "ms", reads, "columnstore", None, note)
+
+
+def _read_symbols(connection: Connection, relation: sql.Composable, minutes: int) -> float:
+    """Return the milliseconds of reading one symbol."""
+    statement = sql.SQL("SELECT ts, close FROM {} WHERE symbol = %s").format(relation).as_string(connection)
+    began = time.perf_counter()
+    for number in range(READS):
+        assert execute(connection, statement, (f"{600_000 + number}.SH",)) == minutes
+    return 1000 * (time.perf_counter() - began) / READS
 
 
 @contextmanager
@@ -123,22 +140,27 @@ def _prepared(url: str) -> Connection:
     return connection
 
 
-def _pack_chunk(connection: Connection, seed: int) -> tuple[int, int]:
-    """Put one unit into a hypertable and compress it; return the bytes after and before."""
+def _pack_chunk(connection: Connection, seed: int, minutes: int) -> tuple[int, int, list[sql.Composable]]:
+    """Compress one unit as segments and as a chunk; return the chunk's bytes after and before, and both relations."""
     warm, dataset = TimescaleWarm(), _dataset()
     unit = Unit(DATASET, *unit_of(FIRST, DAY))
     columns = plan_columns(tables.described_columns(connection, tables.hot_parent(dataset)))
     warm.install(connection, dataset, columns)
     table = tables.hot_partition(unit)
     tables.create_like(connection, table, tables.hot_parent(dataset), unit, dataset)
-    _insert(connection, table, seed)
+    _insert(connection, table, seed, minutes)
+    NativeWarm().install(connection, replace(dataset, name="native"), columns)
+    execute(connection, "CREATE TABLE segments (LIKE warm.native_packed INCLUDING ALL)")
+    write(connection, dataset, unit, table, "segments", columns)
     connection.commit()
     record = UnitRecord(unit, Tier.WARM, warm.put(connection, dataset, unit, table), False, 0, 0)
     connection.commit()
     before = warm.size_bytes(connection, dataset, record.location)
     packed = warm.compress(connection, dataset, record, unit, columns)
     connection.commit()
-    return warm.size_bytes(connection, dataset, packed), before
+    execute(connection, "ANALYZE")
+    relations = [Segments("segments", dataset, columns), identifier(tables.warm_parent(DATASET))]
+    return warm.size_bytes(connection, dataset, packed), before, relations
 
 
 def _dataset() -> Dataset:
@@ -147,8 +169,8 @@ def _dataset() -> Dataset:
     return replace(found, unit=DAY)
 
 
-def _insert(connection: Connection, table: str, seed: int) -> None:
-    chunk = bars.Walk(seed).chunk(FIRST.replace(hour=1, minute=30), COLUMNSTORE_MINUTES)
+def _insert(connection: Connection, table: str, seed: int, minutes: int) -> None:
+    chunk = bars.Walk(seed).chunk(FIRST.replace(hour=1, minute=30), minutes)
     pattern = "(" + ", ".join(["%s"] * chunk.num_columns) + ")"
     with connection.cursor() as cursor:
         for part in chunk.to_batches(max_chunksize=INSERT_ROWS):
@@ -171,5 +193,5 @@ def _share(name: str, after: int, before: int, peer_name: str, bar: float | None
 
 GROUPS = (
     Group(("segment_bytes", "segment_bytes_of_heap_alone", "segment_bytes_day_unit"), segments),
-    Group(("columnstore_bytes",), columnstore),
+    Group(("columnstore_bytes", "columnstore_vs_segment_bytes", "columnstore_vs_segment_read"), columnstore),
 )

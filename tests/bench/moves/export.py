@@ -3,18 +3,24 @@
 from __future__ import annotations
 
 import itertools
+import json
+import os
+import re
 import shutil
+import subprocess
 import sys
 import tempfile
+import time
 from collections.abc import Iterator
 from datetime import timedelta
 from pathlib import Path
 from statistics import median
 from typing import Any
 
+from tests.bench.flow.commands import COMMAND
 from tests.bench.ground import BIG, OLD, Ground, as_values, libpq_environment
 from tests.bench.rows import Group, Row, alternate, at_most, higher, lower
-from tests.bench.world import PROJECT, YEAR, begin, carry_out, opened
+from tests.bench.world import DATASET, NOW, POLICIES, PROJECT, YEAR, begin, carry_out, opened
 from tiering.model import Transition
 
 TRIPLE, PACKED = "bench_triple", "bench_packed"
@@ -73,22 +79,19 @@ def whole_move(ground: Ground) -> Iterator[Row]:
     """Plan to commit, beside tools that export and no more."""
     table = ground.big()
     ground.say("whole verified move against DuckDB's copy and rivet --validate")
-    rounds = alternate(
-        lambda: (move_once(ground, BIG), _duckdb(ground, BIG, table)),
-        lambda: _rivet(ground, table),
-        ground.pairs,
-        warm_up=ground.is_full,
+    unproven = alternate(
+        lambda: move_once(ground, BIG), lambda: _duckdb(ground, BIG, table), ground.pairs, warm_up=ground.is_full
     )
-    unproven, pairs = [pair for pair, _ in rounds], [(ours, rivet) for (ours, _), rivet in rounds]
-    _demand_rows(ground, unproven + pairs)
-    moves = [ours for ours, _ in pairs]
-    note = f"plan to commit with upload, read-back and comparison; seconds: {_medians(moves, 'stages')}"
+    whole = alternate(lambda: _move_by_command(ground), lambda: _rivet(ground, table), ground.pairs, warm_up=False)
+    _demand_rows(ground, unproven + whole)
+    moves = [ours for ours, _ in unproven]
+    pairs = [(ours, rivet) for ours, (_, rivet) in zip(moves, whole, strict=True)]
+    note = f"plan to commit, without our start-up; seconds: {_medians(moves, 'stages')}"
     yield higher("verified_move_rows_per_s", "rows/s", _rates(pairs), "rivet run --validate", None, note)
     note = f"beside a copy into a local file that nobody checks; CPU seconds: {_medians(moves, 'processor')}"
     yield higher("verified_move_rows_per_s_duckdb", "rows/s", _rates(unproven), "DuckDB COPY", MOVE_MIN, note)
-    whole = [(o["rows"] / o["process_seconds"], p["rows"] / p["process_seconds"]) for o, p in pairs]
-    note = "the same with interpreter start, imports and loading of compiled code: what one lone run costs"
-    yield higher("verified_move_rows_per_s_whole_process", "rows/s", whole, "rivet run --validate", RIVET_MIN, note)
+    rates, note = _rates(whole), "`tiering run warm-to-cold` and rivet, each from its start to its exit"
+    yield higher("verified_move_rows_per_s_whole_process", "rows/s", rates, "rivet run --validate", RIVET_MIN, note)
     shares = [(found["stages"]["check"], found["stages"]["copy"]) for found in moves]
     note = "the checkpoint at SEALED beside the copy it guards, in the whole move"
     yield lower("checkpoint_share", "s", shares, "our copy stage", 0.5, note)
@@ -155,8 +158,8 @@ def triple_memory(ground: Ground) -> Iterator[Row]:
     note = f"{copied['rows']:,} rows"
     yield at_most("export_peak_rss_mb_3x", "MB", copied["rss_mb"], RSS_MB_MAX, note, peer, "DuckDB COPY")
     moved = move_once(ground, TRIPLE)
-    note += ", whole verified move, Great Expectations included"
-    yield at_most("move_peak_rss_mb_3x", "MB", moved["rss_mb"], None, note, peer, "DuckDB COPY")
+    note += ", whole verified move"
+    yield at_most("move_peak_rss_mb_3x", "MB", moved["rss_mb"], MOVE_MB_MAX, note, peer, "DuckDB COPY")
     ground.drop(TRIPLE)
 
 
@@ -175,6 +178,21 @@ def move_once(ground: Ground, template: str) -> Found:
     found = ground.child("move", values=as_values(settings), servers=servers)
     ground.drop(name)
     return found
+
+
+def _move_by_command(ground: Ground) -> Found:
+    """Like `move_once`, with the command that a user runs."""
+    name, policies = f"bench_move_{next(_numbers)}", ground.directory / "yearly.yaml"
+    policies.write_text(re.sub(rf"(\n  {DATASET}:.*?unit:) 1d", r"\1 1y", POLICIES.read_text(), flags=re.DOTALL))
+    values = as_values(ground.create(name, BIG)) | {"policies": str(policies)}
+    variables = {f"TIERING_{key.upper()}": value for key, value in values.items()} | {"PYTHONPATH": str(PROJECT)}
+    command = [sys.executable, "-c", COMMAND, "run", "warm-to-cold", f"--dataset={DATASET}", f"--at={NOW}", "--json"]
+    ground.settle()
+    began = time.perf_counter()
+    printed = subprocess.check_output(command, cwd=ground.directory, env=os.environ | variables)
+    seconds = time.perf_counter() - began
+    ground.drop(name)
+    return {"seconds": seconds, "rows": sum(receipt["row_count"] for receipt in json.loads(printed)["receipts"])}
 
 
 def find_rivet() -> str:

@@ -15,6 +15,7 @@ from typing import Any
 
 from tests.bench.flow.commands import COMMAND, cpu_seconds
 from tests.bench.ground import VARIABLES, Ground, as_values
+from tests.bench.growth.cost import FLAT
 from tests.bench.moves import bars
 from tests.bench.moves.documents import BARS_FOR_EACH
 from tests.bench.rows import WITH_MONGO, Group, Row, alternate, higher, lower
@@ -23,6 +24,7 @@ from tests.upgrade.test_state import check_out
 
 RELEASE = "647879d"
 DAY, DOCUMENTS, QUERY = "released.day_cpu_s", "released.documents_per_s", "released.small_query_cpu_s"
+TENFOLD = ("growth.tenfold_day_cpu_per_row", "growth.tenfold_day_rss_mb")
 STATEMENT = "SELECT count(*), max(close) FROM market_bars WHERE symbol = '600007.SH'"
 _numbers = itertools.count(1)
 
@@ -61,7 +63,7 @@ def _filled(ground: Ground, project: Path, symbols: int) -> str:
     return name
 
 
-def _move_day(ground: Ground, project: Path, database: str) -> dict[str, float]:
+def _move_day(ground: Ground, project: Path, database: str) -> dict[str, Any]:
     ground.settle()
     return dict(_job(ground, project, "move_day", database, postgres=ground.stack.state.processes()["postgres"].pid))
 
@@ -70,7 +72,7 @@ def day(ground: Ground) -> Iterator[Row]:
     symbols = ground.rows // bars.SESSION_MINUTES
 
     def once(project: Path, template: str) -> dict[str, float]:
-        seconds = _move_day(ground, project, name := _create(ground, template))
+        seconds = _move_day(ground, project, name := _create(ground, template))["seconds"]
         ground.drop(name)
         ground.say(f"{project.name}: {sum(seconds.values()):.1f} CPU seconds")
         return seconds
@@ -82,6 +84,18 @@ def day(ground: Ground) -> Iterator[Row]:
     )
     totals = [(sum(ours.values()), sum(theirs.values())) for ours, theirs in pairs]
     yield lower(DAY, "s", totals, RELEASE, 0.45, f"{symbols:,} symbols, hot to compressed to the lake: {steps}")
+
+
+def tenfold_day(ground: Ground) -> Iterator[Row]:
+    """Move a day with ten times the symbols, beside the usual one."""
+    found = []
+    for symbols in (factor * ground.rows // bars.SESSION_MINUTES for factor in (1, 10)):
+        moved = _move_day(ground, PROJECT, name := _filled(ground, PROJECT, symbols))
+        ground.drop(name)
+        ground.say(f"{symbols:,} symbols: {moved}")
+        found.append((1e6 * sum(moved["seconds"].values()) / symbols / bars.SESSION_MINUTES, moved["rss_mb"]))
+    for name, unit, usual, tenfold in zip(TENFOLD, ("µs", "MB"), *found, strict=True):
+        yield lower(name, unit, [(tenfold, usual)], "a tenth of it", FLAT, f"{symbols:,} symbols, hot to the lake")
 
 
 def documents(ground: Ground) -> Iterator[Row]:
@@ -111,6 +125,7 @@ def small_query(ground: Ground) -> Iterator[Row]:
 
 GROUPS = (
     Group((DAY,), day, full_only=(DAY,)),
+    Group(TENFOLD, tenfold_day, full_only=TENFOLD),
     Group((DOCUMENTS,), documents, full_only=(DOCUMENTS,), services=WITH_MONGO),
     Group((QUERY,), small_query),
 )

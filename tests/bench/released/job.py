@@ -9,6 +9,7 @@ import time
 from datetime import timedelta
 
 import psutil
+import pyiceberg.io.pyarrow  # noqa: F401 - so that neither side imports it while it is timed
 
 from tests.bench import child, ground
 from tests.bench.moves import bars, documents
@@ -27,7 +28,7 @@ def fill_day(settings, symbols, seed):
 
 
 def move_day(settings, postgres):
-    """Return the CPU seconds of each transition, in this process and PostgreSQL."""
+    """Return the CPU seconds of each transition, in this process and PostgreSQL, and the peak memory."""
 
     def used():
         server = psutil.Process(postgres)
@@ -43,7 +44,7 @@ def move_day(settings, postgres):
             before = used()
             carry_out(stores, begin(stores, dataset, step, now, 1), now)
             seconds[str(step)] = used() - before
-    return seconds
+    return {"seconds": seconds, "rss_mb": child.peak_mb()}
 
 
 def move_documents(settings, count, seed):
