@@ -29,8 +29,8 @@ PROJECT = Path(__file__).parents[2]
 CODE = ("tiering", "tasks", "flows", "deployments", "tests", "prefect.yaml", "constraints.txt")
 SUFFIXES = (".py", ".sql", ".yaml", ".json", ".txt")
 SMALL, FULL = "small", "full"
-CPU_SECONDS_MAX, FULL_CPU_SECONDS_MAX = 900.0, 12 * 3600.0
-"""A group that uses more is in an endless loop."""
+CPU_SECONDS_MAX, FULL_CPU_SECONDS_MAX = 3600.0, 12 * 3600.0
+"""A group that uses more is in an endless loop. The longest needs about 1,200, and machines differ threefold."""
 
 IDLE_SECONDS_MAX = 300.0
 """Longer than any wait inside a group, whose own error says more."""
