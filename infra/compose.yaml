@@ -22,7 +22,7 @@ x-redis: &redis
   restart: unless-stopped
 
 x-app: &app
-  image: tiering:${TIERING_VERSION:-0.1.0}
+  image: tiering:${TIERING_VERSION:-0.4.0}
   profiles: [app]
   network_mode: host # reaches the stores at the same addresses as programs on the host
   read_only: true

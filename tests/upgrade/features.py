@@ -29,15 +29,22 @@ INSPECTIONS = (
     "verify --store configuration",
 )  # fmt: skip
 
-# Run only by release 647879d, whose internal modules it imports: real training would need weeks of logged reads.
+# Run only by releases, whose internal modules it imports: real training would need weeks of logged reads.
 DEPLOY_PRELOAD_MODEL = """
 from datetime import UTC, datetime
 import numpy as np
-from tiering.cli.common import opened
-from tiering.ops.preload.model import Trained, deploy
-from tiering.ops.preload.reads import Index
-from tiering.plan.preload.habits import Habits
-from tiering.plan.preload.model import Model, Scores
+try:  # 0.2.0
+    from tiering.cli.common import opened
+    from tiering.ops.preload.model import Trained, deploy
+    from tiering.ops.preload.reads import Index
+    from tiering.plan.preload.habits import Habits
+    from tiering.plan.preload.model import Model, Scores
+except ImportError:  # 0.3.0
+    from tiering.access.preload.model import Trained, deploy
+    from tiering.access.preload.plan.habits import Habits
+    from tiering.access.preload.plan.model import Model, Scores
+    from tiering.access.preload.reads import Index
+    from tiering.context import opened
 
 now = datetime.now(UTC)
 trained = Trained(now, "CN", 9, "", Scores(200, 0.9, 0.5, 0.4), until=now.date())

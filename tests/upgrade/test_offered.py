@@ -13,7 +13,7 @@ import yaml
 from tests.upgrade.compare import gone
 
 PROJECT, HERE = Path(__file__).parents[2], Path(__file__).parent
-RELEASES = ("7ade208", "647879d")
+RELEASES = ("7ade208", "647879d", "554dd816")
 
 
 def read_record(kind: str, release: str) -> dict[str, Any]:

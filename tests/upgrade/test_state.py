@@ -27,6 +27,7 @@ from tests.upgrade.test_offered import HERE, PROJECT, RELEASES, offered_by, read
 
 CODE = ("tiering", "tasks", "flows", "deployments", "infra", "Makefile", "prefect.yaml", "pyproject.toml")
 STORES = {"postgresql", "mongodb", "redis", "application_data", "configuration", "lake"}
+RELEASES_ON_WHEELS = ("7ade208", "647879d")  # later ones run the servers of conda-forge
 MAGIC = b"TIERBK1"  # the first bytes of every encrypted object
 FEATURES = {"adopt", "erasure", "evidence", "monitor", "preload", "recovery", "scaling", "silences"}
 pytestmark = [
@@ -109,12 +110,14 @@ def test_servers_from_wheels_are_replaced_and_mongodb_has_a_new_backup(upgrade: 
     stack = upgrade.directory / ".stack"
     programs = json.loads((stack / "stack.json").read_text())["programs"]
     assert {name for name, one in programs.items() if one["origin"] == "conda-forge"} == {"postgres", "redis", "mongo"}
-    assert (stack / "mongo.secantusdb" / "data").is_dir()
+    ran_on_wheels = upgrade.release in RELEASES_ON_WHEELS
+    assert (stack / "mongo.secantusdb" / "data").is_dir() == ran_on_wheels
     before, after = (
         {one["backup_id"]: one for one in seen["answers"]["backups"]["backups"]}
         for seen in (upgrade.live, upgrade.look)
     )
-    assert [(after[new]["store"], after[new]["state"]) for new in after.keys() - before] == [("mongodb", "PROVEN")]
+    new_backups = [(after[new]["store"], after[new]["state"]) for new in after.keys() - before]
+    assert new_backups == ([("mongodb", "PROVEN")] if ran_on_wheels else [])
 
 
 def test_every_row_is_unchanged(upgrade: Upgrade) -> None:
