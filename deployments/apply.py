@@ -1,6 +1,6 @@
 """Deploy to the Prefect server: `tiering deploy`, or `python -m deployments.apply PROJECT [--reconcile]`. Idempotent.
 
-Applies the work pool, deployments, concurrency limits and automations, and changes nothing that is not ours.
+Applies the work pool, deployments and automations, and changes nothing that is not ours.
 """
 
 from __future__ import annotations
@@ -73,11 +73,11 @@ def deploy(
     document = derived.document | {
         "deployments": [resolve_names(one, server) for one in derived.document["deployments"]]
     }
-    plan = Plan(found, Installation(str(project), lake_of(settings)), pool, document, limits(), variables)
+    plan = Plan(found, Installation(str(project), lake_of(settings)), pool, document, variables)
     plan.require_possible(take_over)
 
     is_plain = definitions.is_plain(document)
-    pools, rest = plan.pool_changes(), [*plan.removals(), *plan.limit_changes()]
+    pools, rest = plan.pool_changes(), [*plan.removals(), *plan.limit_removals(former_limits())]
     deployments = (
         plan.deployment_changes()
         if is_plain
@@ -188,10 +188,9 @@ def lake_of(settings: dict[str, str]) -> str:
     return "" if is_local else f"{host}/{settings.get('TIERING_LAKE_BUCKET', 'tiering-lake')}"
 
 
-def limits() -> dict[str, int]:
-    """Return the global concurrency limits: one flow run per dataset. Correctness rests on the ledger's lease."""
-    datasets = load_policies(configured_policies()).datasets
-    return {f"tiering-{dataset.name}": 1 for dataset in datasets if dataset.state == "moves"}
+def former_limits() -> list[str]:
+    """Return the names of the concurrency limits that releases up to 0.3.0 created, one for each dataset."""
+    return [f"tiering-{dataset.name}" for dataset in load_policies(configured_policies()).datasets]
 
 
 def main() -> int:

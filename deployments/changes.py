@@ -107,7 +107,6 @@ class Plan:
     installation: Installation
     pool: str
     document: Entry
-    limits: dict[str, int]
     variables: dict[str, str]
 
     @cached_property
@@ -149,6 +148,7 @@ class Plan:
         if self.variables:
             variables["env"] = self.variables | (variables.get("env") or {})
         variables[TAG] = {
+            "version": 2,  # releases up to 0.3.0 wrote none
             "deployment": entry["name"],
             "directory": self.installation.directory,
             "lake": self.installation.lake,
@@ -182,9 +182,6 @@ class Plan:
         for wanted in self.automations:
             if any(one["name"] == wanted["name"] for one in self.found.automations) and not self._ours_for(wanted):
                 taken.append(f"automation {wanted['name']}")
-        for name, limit in self.limits.items():
-            if not self.ours and self.found.limits.get(name, {"limit": limit})["limit"] != limit:
-                taken.append(f"concurrency limit {name}")
         if taken:
             cause = f"another project has the {', the '.join(taken)}; nothing was changed"
             raise errors.AlreadyExists(*where, cause, "Rename or delete these, or use another server or workspace.")
@@ -288,18 +285,18 @@ class Plan:
                 changes.append(Change("deployment", name, REMOVED, "no longer defined", requests))
         return changes
 
-    def limit_changes(self) -> list[Change]:
-        """Create the missing concurrency limits. An existing one is never changed: a limit has no room for a mark."""
+    def limit_removals(self, names: list[str]) -> list[Change]:
+        """Delete the concurrency limits of these names, when upgrading from a release that created them.
+
+        A limit has no room for a mark. One that appears later, or that somebody has changed, is not ours to delete.
+        """
+        if all("version" in (read_mark(deployment) or {}) for deployment in self.ours.values()):
+            return []
         changes = []
-        for name, limit in self.limits.items():
-            if (found := self.found.limits.get(name)) is None:
-                create: Request = ("POST", "/v2/concurrency_limits/", {"name": name, "limit": limit})
-                changes.append(Change("concurrency limit", name, CREATED, "", [create]))
-            elif found["limit"] != limit or not found["active"]:
-                detail = f"somebody set it to {found['limit']}" if found["active"] else "disabled"
-                changes.append(Change("concurrency limit", name, LEFT, detail))
-            else:
-                changes.append(Change("concurrency limit", name, UNCHANGED))
+        for name in names:
+            if (found := self.found.limits.get(name)) and found["limit"] == 1:
+                delete: Request = ("DELETE", f"/v2/concurrency_limits/{found['id']}", None)
+                changes.append(Change("concurrency limit", name, REMOVED, "no longer used", [delete]))
         return changes
 
     def automation_changes(self, deployments: list[str]) -> list[Change]:

@@ -13,7 +13,6 @@ from __future__ import annotations
 import time
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import nullcontext
 from dataclasses import replace
 from datetime import UTC, datetime
 from typing import Any
@@ -26,7 +25,6 @@ from pydantic import AwareDatetime
 from tasks import artifacts, lifecycle, report
 from tasks.lifecycle import NAMED_MAX, Group, Problems, check, commit, copy, group_of, reusing_stores, seal, verify
 from tasks.runner import ThreadsOrDask, groups_at_once
-from tasks.watchdog import concurrency_slot
 from tiering.model import Plan, Receipt, Transition
 from tiering.model.text import one_line, plural
 
@@ -152,8 +150,7 @@ def _run_transitions(
         return Completed(message=f"nothing to do: no dataset of the class {data_class} moves between tiers")
     for name in datasets:
         try:
-            # One run per dataset at a time. If the concurrency limit is missing, the leases still keep runs apart.
-            with nullcontext() if dry_run else concurrency_slot(f"tiering-{name}"), reusing_stores():
+            with reusing_stores():
                 for plan in _plans(name, transitions, now, dry_run):
                     quarantined += report.quarantined(plan)
                     get_run_logger().info("%s: %d due, %d stay", name, len(plan.moves), len(plan.stays))

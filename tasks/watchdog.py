@@ -12,16 +12,14 @@ import logging
 import os
 import signal
 import threading
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, nullcontext
-from contextvars import Context, ContextVar, copy_context
+from contextvars import Context, copy_context
 from pathlib import Path
 from typing import TYPE_CHECKING
 from uuid import UUID
 
 from prefect import get_client, runtime
-from prefect.concurrency.context import ConcurrencyContext
-from prefect.concurrency.sync import concurrency
 from prefect.context import FlowRunContext, TaskRunContext
 from prefect.logging.handlers import APILogWorker
 from prefect.states import Failed
@@ -36,7 +34,6 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("tiering")
 
-_slot_leases: ContextVar[Sequence[UUID]] = ContextVar("leases of the flow run's slots", default=())
 _creating = threading.Lock()
 
 
@@ -56,18 +53,6 @@ def watched() -> Iterator[None]:
         watchdog = _watchdog_of(run.flow_run_id or run.id, run.flow_run_run_count)
     with watchdog.step(str(run.id), run.name) if watchdog else nullcontext():
         yield
-
-
-@contextmanager
-def concurrency_slot(name: str) -> Iterator[None]:
-    """Hold a slot of a global concurrency limit in a flow. It is also freed if the watchdog ends the process."""
-    context = ConcurrencyContext.get()  # the flow run's, which its tasks do not see; Prefect keeps the list up to date
-    token = _slot_leases.set(context.cleanup_lease_ids if context else ())
-    try:
-        with concurrency(name, lease_duration=60):
-            yield
-    finally:
-        _slot_leases.reset(token)
 
 
 @functools.lru_cache(maxsize=256)
@@ -100,15 +85,13 @@ def _exit_in(context: Context, error: NoProgress, task_runs: Mapping[str, str]) 
 
 
 def _exit(error: NoProgress, task_runs: Mapping[str, str]) -> None:
-    """Fail the run, free its concurrency slots, and exit. The stores treat that like any killed run."""
+    """Fail the run and exit. The stores treat that like any killed run."""
     from tiering.embedded.processes import find_descendants, send_signal
 
     state = functools.partial(Failed, message=f"NoProgress: {error}")
     try:
         log.error("%s The task cannot be interrupted, so its process exits.", error)
         with get_client(sync_client=True) as client:
-            for lease_id in tuple(_slot_leases.get()):
-                client.release_concurrency_slots_with_lease(lease_id)
             client.set_flow_run_state(runtime.flow_run.id, state(), force=True)  # this frees the deployment's slot
             for task_run in task_runs:
                 client.set_task_run_state(UUID(task_run), state(), force=True)

@@ -1,4 +1,4 @@
-"""Validate prefect.yaml, the automations and the limits: Prefect itself silently ignores unknown keys."""
+"""Validate prefect.yaml and the automations: Prefect itself silently ignores unknown keys."""
 
 from __future__ import annotations
 
@@ -24,15 +24,12 @@ from prefect.events.schemas.automations import AutomationCore
 from prefect.server.schemas.schedules import CronSchedule
 from pydantic import BaseModel
 
-from deployments.apply import limits
-from tests.cli.test_commands import environment
 from tiering.access.plan.calendars import ZONES
 from tiering.access.plan.warming import HOURS, Mode
 from tiering.model import Dataset
 from tiering.model.backup import BackupSchedule
 from tiering.policy.backups import parse_strategy
 from tiering.policy.parser import parse_policies
-from tiering.settings import Settings
 
 PROJECT = Path(__file__).parents[2]
 DOCUMENT: dict[str, Any] = yaml.safe_load((PROJECT / "prefect.yaml").read_text())
@@ -190,24 +187,3 @@ def test_automations_expect_every_state_of_a_live_run() -> None:
     assert found.pop("crash-runs-that-never-beat") == {"heartbeat"} | ends
     waits = {"Pending", "Submitting", "Scheduled", "Late", "AwaitingConcurrencySlot", "AwaitingRetry"}
     assert found == {"start-abandoned-runs-again": waits | {"Running", "Cancelling", "Cancelled", "Crashed", "Failed"}}
-
-
-def test_each_dataset_that_moves_has_a_limit() -> None:
-    assert limits() == {
-        f"tiering-{dataset.name}": 1
-        for dataset in parse_policies((PROJECT / "deployments/policies.yaml").read_text(), "policies.yaml").datasets
-        if dataset.state == "moves"
-    }
-    assert {"tiering-market_bars", "tiering-news", "tiering-audit_log", "tiering-chart_images"} <= limits().keys()
-    assert "tiering-positions" not in limits()
-
-
-def test_limits_follow_the_policy_file_of_the_settings(
-    fresh_settings: Settings, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    text = (PROJECT / "deployments" / "policies.yaml").read_text().replace("index_bars", "other_bars")
-    (tmp_path / "own.yaml").write_text(text)
-    for name, value in environment(fresh_settings).items():
-        monkeypatch.setenv(name, value)
-    monkeypatch.setenv("TIERING_POLICIES", str(tmp_path / "own.yaml"))
-    assert {"tiering-other_bars", "tiering-market_bars"} <= limits().keys()

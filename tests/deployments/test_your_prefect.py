@@ -204,8 +204,14 @@ def test_what_a_release_created_is_adopted_and_automations_match_only_our_runs(s
     released["actions"][0]["message"] = "No heartbeat for 90 s. The next run goes on from the ledger; nothing is lost."
     rule = api.request("POST", "/automations/", released | {"description": "Another wording."})
 
+    leaked = {"name": "tiering-news", "limit": 1, "active_slots": 1}
+    api.request("POST", "/v2/concurrency_limits/", leaked)
+
     done = shared.tiering(project, "deploy", "--pool", "local")
     assert actions(done, "deployment") == {"tell/a": "created", "sweep/all": "changed", "compact/all": "removed"}
+    assert actions(done, "concurrency limit") == {"tiering-news": "removed"}
+    api.request("POST", "/v2/concurrency_limits/", leaked)  # the name is free, and now somebody else's
+    assert not actions(shared.tiering(project, "deploy"), "concurrency limit")
     assert [one["active"] for one in shared.deployment("sweep/all")["schedules"]] == [False]
     rules = [Automation.model_validate(one) for one in api.read_all("automations") if one["name"] != "theirs"]
     assert len(rules) == 3

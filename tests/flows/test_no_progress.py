@@ -25,7 +25,7 @@ from tiering.stores.postgres.connection import execute
 pytestmark = pytest.mark.slow
 
 __all__ = ["applied", "client", "processes", "resting"]
-SETTING, SLOT = "TIERING_NO_PROGRESS_SECONDS", "tiering-market_bars"
+SETTING = "TIERING_NO_PROGRESS_SECONDS"
 
 
 @contextmanager
@@ -35,23 +35,21 @@ def locked(world, table, mode):
         yield
 
 
-def active_slots(client, name=SLOT):
+def active_slots(client, name):
     return client.read_global_concurrency_limit_by_name(name).active_slots
 
 
-def test_a_flow_that_is_called_in_a_program_fails_and_the_program_continues(world, client, monkeypatch):
+def test_a_flow_that_is_called_in_a_program_fails_and_the_program_continues(world, monkeypatch):
     for days in (0, 30):
         world.insert_day(days_ago(days))
     rows = world.rows()
     assert run(hot_to_warm, dataset="market_bars", at=days_ago(30)).is_completed()
-    client.upsert_global_concurrency_limit_by_name(SLOT, 1)
     monkeypatch.setenv(SETTING, "2")
     with locked(world, "tiering.move", "EXCLUSIVE"):
         ended = run(hot_to_warm, dataset="market_bars")
         assert ended.is_failed()
         for words in ("NoProgress", "run hot-to-warm: no progress for", "waits for a lock of backend", "HINT"):
             assert words in ended.message
-        assert active_slots(client) == 0
     monkeypatch.delenv(SETTING)
     assert run(hot_to_warm, dataset="market_bars").is_completed()
     assert [state for _, _, state in states(world)] == ["COMMITTED"]
@@ -97,7 +95,6 @@ def test_a_run_that_cannot_be_interrupted_exits_and_frees_its_slots(world, proce
             assert ended.message.startswith("NoProgress: run warm-to-cold: no progress for"), ended.message
             wait_until(lambda: not forks_of(fork_server or worker), "the end of the run's process")
             assert client.read_flow_run(ended.state_details.flow_run_id).state.type is StateType.FAILED
-            assert active_slots(client) == 0
             assert active_slots(client, f"deployment:{deployment.id}") == 0
             assert run_once().type is StateType.COMPLETED
         over.set()

@@ -46,7 +46,7 @@ def client(prefect: None) -> Iterator[SyncPrefectClient]:
 
 @pytest.fixture(scope="module")
 def applied(prefect_environment: dict[str, str]) -> dict[str, str]:
-    """Apply prefect.yaml, limits and automations, as `make up` does; yields a client's variables."""
+    """Apply prefect.yaml and the automations, as `make up` does; yields a client's variables."""
     variables = inherited_environment() | prefect_environment | {"PREFECT_WORKER_QUERY_SECONDS": "1"}
     command = [sys.executable, "-m", "deployments.apply", str(PROJECT)]
     done = subprocess.run(command, env=variables, cwd=PROJECT, capture_output=True, text=True, check=False)

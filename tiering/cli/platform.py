@@ -152,7 +152,7 @@ def deploy(
 ) -> None:
     """Deploy the flows to your own Prefect server.
 
-    Creates or updates the work pool, deployments, concurrency limits and automations on the server of PREFECT_API_URL,
+    Creates or updates the work pool, deployments and automations on the server of PREFECT_API_URL,
     and starts nothing. Other projects' objects, paused schedules and schedules added in the UI stay as they are. See
     docs/guides/your-prefect.md.
 

@@ -1,6 +1,6 @@
 """The watchdog of a flow run: it stops a run whose steps make no progress, however long healthy work takes.
 
-Time counts only while a step is running, so a run may wait for approval, a concurrency slot or a retry. Progress is:
+Time counts only while a step is running, so a run may wait for approval or a retry. Progress is:
 
 - a step that ends, or a call to a store that succeeds;
 - work of the run's threads or child processes, well above what their timers use;
