@@ -8,16 +8,18 @@ from __future__ import annotations
 
 from typing import Literal
 
-from prefect import State, flow
-from prefect.states import Completed, Failed
+from prefect import flow
 
+from flows.runs import conclude_run, failed, inherits_parameters
 from tasks import adopt as tasks
 from tasks.outcomes import result_of
+from tiering.model.results import FlowResult
 from tiering.model.text import plural
 
 
+@inherits_parameters
 @flow(name="adopt", flow_run_name="adopt {step}")
-def adopt(step: Literal["survey", "copy", "follow", "verify"]) -> State[None]:
+def adopt(step: Literal["survey", "copy", "follow", "verify"]) -> FlowResult:
     """Run one step of the migration from the database at TIERING_PLATFORM_URL, which is only read.
 
     Args:
@@ -27,14 +29,15 @@ def adopt(step: Literal["survey", "copy", "follow", "verify"]) -> State[None]:
     if step == "survey":
         counts = tasks.survey()
         tasks.show_collections(step, counts)
-        return Completed(message=f"{plural(sum(one.documents for one in counts), 'document')} read, nothing written")
+        read = sum(count.documents for count in counts)
+        return conclude_run(FlowResult(f"{plural(read, 'document')} read, nothing written", read))
     if step == "follow":
         done = tasks.follow()
         if isinstance(done, str):
-            return Completed(name="Skipped", message=done)
+            return conclude_run(FlowResult(done), "Skipped")
         tasks.show_datasets(step, done.datasets)
         tasks.show_collections(step, done.collections)
-        return Completed(message=str(done))
+        return conclude_run(FlowResult(str(done), sum(dataset.written for dataset in done.datasets)))
     written = 0
     if step == "copy":
         copied, counts = tasks.copy()
@@ -44,4 +47,6 @@ def adopt(step: Literal["survey", "copy", "follow", "verify"]) -> State[None]:
     compared, _ = result_of(verified)
     tasks.show_datasets(step, compared)
     summary = f"{plural(written, 'row')} written, {sum(one.expected for one in compared):,} compared"
-    return Failed(message=f"{verified.message}. {summary}") if verified.is_failed() else Completed(message=summary)
+    if verified.is_failed():
+        return failed(FlowResult(summary, written, {step: str(verified.message)}), f"{verified.message}. {summary}")
+    return conclude_run(FlowResult(summary, written))

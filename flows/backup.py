@@ -10,15 +10,15 @@ from __future__ import annotations
 from datetime import timedelta
 from typing import Any
 
-from prefect import State, flow
-from prefect.states import Completed, Failed
+from prefect import flow
 from prefect.task_runners import TaskRunner, ThreadPoolTaskRunner
 from pydantic import AwareDatetime
 
-from flows.lifecycle import name_run, owner, run_now
+from flows.runs import conclude_run, failed, inherits_parameters, name_run, owner, run_now
 from tasks import backup as tasks
 from tasks.outcomes import result_of, states_of
 from tiering.model.backup import BackupKind, StoreName
+from tiering.model.results import BackupResult, FlowResult
 from tiering.model.text import plural
 
 LATE = timedelta(seconds=15)
@@ -27,6 +27,7 @@ RUNNER: TaskRunner[Any] = ThreadPoolTaskRunner(max_workers=2)
 """A store has at most two servers, the hot and the warm one. They are backed up concurrently."""
 
 
+@inherits_parameters
 @flow(name="backup", flow_run_name="back up {store} {kind}", task_runner=RUNNER)
 def backup(
     store: StoreName,
@@ -35,19 +36,19 @@ def backup(
     proof: bool = True,
     if_changed: bool = False,
     at: AwareDatetime | None = None,
-) -> State[None]:
+) -> BackupResult:
     """Back up every server of a store, read each backup back, and verify it by a test restore.
 
     Args:
         store: the store to back up.
         kind: the kind of backup.
-        source: back up only this server: main, hot or warm.
+        source: back up only this server: main, hot or warm. Default: each server of the store.
         proof: verify each backup by a test restore, and mark it PROVEN.
         if_changed: for files and the configuration, skip the backup if it would equal the newest one.
-        at: the run's reference time, with time zone; by default its scheduled time.
+        at: the time to run for, with a time zone. Default: the run's scheduled start.
     """
     if reason := tasks.why_outdated(store, kind):
-        return Completed(message=reason)
+        return conclude_run(BackupResult(reason))
     now = run_now(at)
     sources = [source] if source else tasks.list_sources(store)
 
@@ -64,41 +65,55 @@ def backup(
     proven = [entry for state in restored if state.is_completed() and (entry := state.result())]
     tasks.show_backups(proven)
     tasks.mirror()
-    if problems:
-        return Failed(message="; ".join(problems))
-    return Completed(message=f"{plural(len(proven), 'backup')} of {store} proven")
+    backup_ids = [backup_id for state in states_of(taken) if state.is_completed() and (backup_id := state.result())]
+    if backup_ids or problems:
+        summary = f"{plural(len(backup_ids), 'backup')} of {store} taken, {len(proven)} verified by a test restore"
+    else:
+        summary = f"no backup of {store} taken: {'; '.join(str(state.message) for state in states_of(taken))}"
+    result = BackupResult(summary, len(backup_ids), problems, tuple(backup_ids), tuple(proven))
+    return failed(result, _listed(problems)) if problems else conclude_run(result)
 
 
+@inherits_parameters
 @flow(name="backup-retention", flow_run_name=name_run)
-def backup_retention(at: AwareDatetime | None = None, dry_run: bool = False) -> State[None]:
+def backup_retention(at: AwareDatetime | None = None, dry_run: bool = False) -> FlowResult:
     """Expire the backups, WAL and oplog that the retention rules no longer keep, and report the reason for each backup.
 
     Args:
-        at: the run's reference time, with time zone; by default its scheduled time.
+        at: the time to run for, with a time zone. Default: the run's scheduled start.
         dry_run: report what would expire, and delete nothing.
     """
     found = tasks.retain(run_now(at), owner(), dry_run)
     tasks.show_retention(found, dry_run)
     tasks.mirror()
     expired = sum(len(one.plan.removed) for one in found)
-    return Completed(message=f"{plural(expired, 'backup')} {'would expire' if dry_run else 'expired'}")
+    return conclude_run(FlowResult(f"{plural(expired, 'backup')} {'would expire' if dry_run else 'expired'}", expired))
 
 
+@inherits_parameters
 @flow(name="log-gaps", flow_run_name=name_run)
-def log_gaps(at: AwareDatetime | None = None) -> State[None]:
+def log_gaps(at: AwareDatetime | None = None) -> FlowResult:
     """Check the WAL and oplog archives for gaps and lag. A problem fails the run and emits `tiering.log.gap`.
 
     The run also fails and sends a notification if the monitor has stopped, which the monitor cannot report itself.
 
     Args:
-        at: the run's reference time, with time zone; by default its scheduled time.
+        at: the time to run for, with a time zone. Default: the run's scheduled start.
     """
     gaps = result_of(tasks.check_archive_gaps(run_now(at), LATE, return_state=True))
     if gaps:
         tasks.report_gaps(gaps)
-    problems = [f"{gap.store}/{gap.source}: {gap.text}" for gap in gaps]
+    problems: dict[str, str] = {}
+    for gap in gaps:
+        archive = f"{gap.store}/{gap.source}"
+        problems[archive] = f"{problems[archive]}; {gap.text}" if archive in problems else gap.text
     if trouble := result_of(tasks.check_monitor_liveness(return_state=True)):
-        problems.append(trouble)
+        problems["monitor"] = trouble
     if problems:
-        return Failed(message="; ".join(problems))
-    return Completed(message="no gap in the WAL or oplog archive of any server that has a backup")
+        summary = f"{plural(len(gaps), 'problem')} with the WAL and oplog archives"
+        return failed(FlowResult(summary, len(gaps), problems), _listed(problems))
+    return conclude_run(FlowResult("no gap in the WAL or oplog archive of any server that has a backup"))
+
+
+def _listed(problems: dict[str, str]) -> str:
+    return "; ".join(f"{subject}: {text}" for subject, text in problems.items())

@@ -4,31 +4,32 @@ from __future__ import annotations
 
 from typing import Any
 
-from prefect import State, flow
-from prefect.states import Completed, Failed
+from prefect import flow
 from prefect.task_runners import TaskRunner, ThreadPoolTaskRunner
 from pydantic import AwareDatetime
 
-from flows.lifecycle import name_run, owner
+from flows.runs import conclude_run, inherits_parameters, name_run, owner
 from tasks import compact as tasks
 from tasks.lifecycle import choose_datasets
-from tasks.outcomes import states_of
+from tasks.outcomes import error_of, states_of
+from tiering.model.results import FlowResult
 
 RUNNER: TaskRunner[Any] = ThreadPoolTaskRunner(max_workers=1)
 """One dataset at a time, because compaction sorts in memory."""
 
 
+@inherits_parameters
 @flow(name="compact", flow_run_name=name_run, task_runner=RUNNER)
 def compact(
     data_class: str | None = None,
     dataset: str | None = None,
     at: AwareDatetime | None = None,
     dry_run: bool = False,
-) -> State[None]:
+) -> FlowResult:
     """Compact adjacent small lake files, one dataset at a time. A failure in one dataset does not stop the others.
 
     Args:
-        data_class: only the datasets of this class.
+        data_class: only the datasets of this class. Default: the deployment's class, or else all.
         dataset: only this dataset.
         at: used only in the run's name; compaction does not depend on time.
         dry_run: publish what would be compacted, and change nothing.
@@ -36,13 +37,11 @@ def compact(
     datasets = choose_datasets(data_class, dataset)
     compacted = tasks.compact_dataset.map(datasets, owner(), dry_run)
 
-    joined, problems = [], []
+    joined, problems = [], {}
     for name, ended in zip(datasets, states_of(compacted), strict=True):
         if ended.is_completed():
             joined += ended.result()
         else:
-            problems.append(f"{name}: {ended.message}")
+            problems[name] = error_of(ended)
     summary = tasks.show_compacted(joined, dry_run)
-    if problems:
-        return Failed(message=f"{len(problems)} failed; {summary}. {'; '.join(problems[:5])}")
-    return Completed(message=summary)
+    return conclude_run(FlowResult(summary, len(joined), problems))

@@ -2,24 +2,27 @@
 
 from __future__ import annotations
 
-from prefect import State, flow
-from prefect.states import Completed, Failed
+from prefect import flow
 from pydantic import AwareDatetime
 
-from flows.lifecycle import run_now
+from flows.runs import conclude_run, inherits_parameters, name_run, run_now
 from tasks import gateway as tasks
-from tasks.outcomes import result_of
+from tasks.outcomes import error_of
+from tiering.model.results import FlowResult
 
 
-@flow(name="trim")
-def trim(at: AwareDatetime | None = None) -> State[None]:
+@inherits_parameters
+@flow(name="trim", flow_run_name=name_run)
+def trim(at: AwareDatetime | None = None) -> FlowResult:
     """Trim the documents that are older than their window in `hot_windows:`, including unused recalled ones.
 
     Args:
-        at: the run's time, with time zone; default: when the run was scheduled.
+        at: the time to run for, with a time zone. Default: the run's scheduled start.
     """
     now = run_now(at)
     states = {name: tasks.trim(name, now, return_state=True) for name in tasks.list_collections()}
-    if failed := [f"{name}: {state.message}" for name, state in states.items() if not state.is_completed()]:
-        return Failed(message="; ".join(failed))
-    return Completed(message="; ".join(map(result_of, states.values())) or "`tiering gateway trim` has not been run")
+    trimmed = [state.result() for state in states.values() if state.is_completed()]
+    problems = {name: error_of(state) for name, state in states.items() if not state.is_completed()}
+    if not states:
+        return conclude_run(FlowResult("`tiering gateway trim` has not been run"))
+    return conclude_run(FlowResult("; ".join(trimmed) or "nothing trimmed", len(trimmed), problems))

@@ -17,16 +17,18 @@ from dataclasses import replace
 from datetime import UTC, datetime
 from typing import Any
 
-from prefect import State, allow_failure, flow, get_run_logger, runtime
+from prefect import allow_failure, flow, get_run_logger, runtime
 from prefect.futures import PrefectFuture, as_completed, wait
-from prefect.states import Completed, Failed
 from pydantic import AwareDatetime
 
+from flows.runs import conclude_run, inherits_parameters, name_run, owner
+from flows.runs import run_now as run_now
 from tasks import artifacts, lifecycle, report
-from tasks.lifecycle import NAMED_MAX, Group, Problems, check, commit, copy, group_of, reusing_stores, seal, verify
+from tasks.lifecycle import Group, Problems, check, commit, copy, group_of, reusing_stores, seal, verify
 from tasks.runner import ThreadsOrDask, groups_at_once
-from tiering.model import Plan, Receipt, Transition
-from tiering.model.text import one_line, plural
+from tiering.model import Move, Plan, Receipt, Transition
+from tiering.model.results import MoveResult
+from tiering.model.text import plural
 
 
 def submit_move(group: Group) -> PrefectFuture[Any]:
@@ -55,103 +57,119 @@ def fan_out(groups: Sequence[Group], lanes: int, on_end: Callable[[Group], None]
         raise
 
 
-def name_run() -> str:
-    """Name a run after what it moves: `warm-to-cold market_data 2026-11-22`."""
-    given = runtime.flow_run.parameters
-    words = [given.get("data_class"), given.get("dataset")]
-    subject = one_line("/".join(word for word in words if word)) or "everything"
-    name = f"{runtime.flow_run.flow_name} {subject} {run_now(given.get('at')):%Y-%m-%d}"
-    return f"{name} (dry run)" if given.get("dry_run") else name
-
-
+@inherits_parameters
 @flow(name="hot-to-warm", flow_run_name=name_run, task_runner=ThreadsOrDask())
 def hot_to_warm(
     data_class: str | None = None,
     dataset: str | None = None,
     at: AwareDatetime | None = None,
     dry_run: bool = False,
-) -> State[None]:
+) -> MoveResult:
     """Move units to the warm tier, and merge late rows into the units that have left the hot tier.
 
     Args:
-        data_class: limit the run to the datasets of this data class.
-        dataset: limit the run to this dataset.
-        at: the time to plan for, with a time zone. Defaults to the run's scheduled start.
-        dry_run: publish the plan without changing anything.
+        data_class: only the datasets of this class. Default: the deployment's class, or else all.
+        dataset: only this dataset.
+        at: the time to plan for, with a time zone. Default: the run's scheduled start.
+        dry_run: publish the plan, and change nothing.
     """
     return _run_transitions((Transition.HOT_TO_WARM, Transition.MERGE), data_class, dataset, run_now(at), dry_run)
 
 
+@inherits_parameters
 @flow(name="compress", flow_run_name=name_run, task_runner=ThreadsOrDask())
 def compress(
     data_class: str | None = None,
     dataset: str | None = None,
     at: AwareDatetime | None = None,
     dry_run: bool = False,
-) -> State[None]:
-    """Compress warm units in place. Takes the same parameters as `hot_to_warm`."""
+) -> MoveResult:
+    """Compress warm units in place.
+
+    Args:
+        data_class: only the datasets of this class. Default: the deployment's class, or else all.
+        dataset: only this dataset.
+        at: the time to plan for, with a time zone. Default: the run's scheduled start.
+        dry_run: publish the plan, and change nothing.
+    """
     return _run_transitions((Transition.COMPRESS,), data_class, dataset, run_now(at), dry_run)
 
 
+@inherits_parameters
 @flow(name="warm-to-cold", flow_run_name=name_run, task_runner=ThreadsOrDask())
 def warm_to_cold(
     data_class: str | None = None,
     dataset: str | None = None,
     at: AwareDatetime | None = None,
     dry_run: bool = False,
-) -> State[None]:
-    """Export warm units to the lake. Takes the same parameters as `hot_to_warm`."""
+) -> MoveResult:
+    """Export warm units to the lake.
+
+    Args:
+        data_class: only the datasets of this class. Default: the deployment's class, or else all.
+        dataset: only this dataset.
+        at: the time to plan for, with a time zone. Default: the run's scheduled start.
+        dry_run: publish the plan, and change nothing.
+    """
     return _run_transitions((Transition.WARM_TO_COLD,), data_class, dataset, run_now(at), dry_run)
 
 
+@inherits_parameters
 @flow(name="archive", flow_run_name=name_run, task_runner=ThreadsOrDask())
 def archive(
     data_class: str | None = None,
     dataset: str | None = None,
     at: AwareDatetime | None = None,
     dry_run: bool = False,
-) -> State[None]:
-    """Move files and cold objects to the storage class for their age. Takes the same parameters as `hot_to_warm`."""
+) -> MoveResult:
+    """Move files and cold objects to the storage class for their age.
+
+    Args:
+        data_class: only the datasets of this class. Default: the deployment's class, or else all.
+        dataset: only this dataset.
+        at: the time to plan for, with a time zone. Default: the run's scheduled start.
+        dry_run: publish the plan, and change nothing.
+    """
     return _run_transitions((Transition.ARCHIVE,), data_class, dataset, run_now(at), dry_run)
 
 
+@inherits_parameters
 @flow(name="expire", flow_run_name=name_run, task_runner=ThreadsOrDask())
 def expire(
     data_class: str | None = None,
     dataset: str | None = None,
     at: AwareDatetime | None = None,
     dry_run: bool = False,
-) -> State[None]:
-    """Expire units past their retention, unless under legal hold. Takes the same parameters as `hot_to_warm`."""
+) -> MoveResult:
+    """Expire units past their retention, unless under legal hold.
+
+    Args:
+        data_class: only the datasets of this class. Default: the deployment's class, or else all.
+        dataset: only this dataset.
+        at: the time to plan for, with a time zone. Default: the run's scheduled start.
+        dry_run: publish the plan, and change nothing.
+    """
     return _run_transitions((Transition.EXPIRE,), data_class, dataset, run_now(at), dry_run)
-
-
-def run_now(at: datetime | None) -> datetime:
-    """Return the run's `now`: the given time, or else the scheduled start, which does not change across retries."""
-    return datetime.fromtimestamp((at or runtime.flow_run.scheduled_start_time).timestamp(), UTC)
-
-
-def owner() -> str:
-    """Return the name of this run for leases and the audit trail."""
-    return f"{runtime.flow_run.name} ({runtime.flow_run.id})"
 
 
 def _run_transitions(
     transitions: Sequence[Transition], data_class: str | None, dataset: str | None, now: datetime, dry_run: bool
-) -> State[None]:
+) -> MoveResult:
     """Run the transitions for each dataset in turn. A dataset that fails does not stop the others."""
     waited = time.time() - runtime.flow_run.scheduled_start_time.timestamp()
     get_run_logger().info("at %s, started %.1f s after it was scheduled", now.isoformat(), waited)
     problems: Problems = {}
+    due: list[Move] = []
     receipts: list[Receipt] = []
     quarantined: list[str] = []
     datasets = lifecycle.choose_datasets(data_class, dataset)
     if not datasets:
-        return Completed(message=f"nothing to do: no dataset of the class {data_class} moves between tiers")
+        return conclude_run(MoveResult(f"nothing to do: no dataset of the class {data_class} moves between tiers"))
     for name in datasets:
         try:
             with reusing_stores():
                 for plan in _plans(name, transitions, now, dry_run):
+                    due += plan.moves
                     quarantined += report.quarantined(plan)
                     get_run_logger().info("%s: %d due, %d stay", name, len(plan.moves), len(plan.stays))
                     if plan.moves and not dry_run:
@@ -162,7 +180,11 @@ def _run_transitions(
     quarantined += [str(receipt.unit) for receipt in receipts if receipt.state.value == "QUARANTINED"]
     done = sum(state.value in ("COMMITTED", "RECLAIMED") for state in {r.unit: r.state for r in receipts}.values())
     summary = "dry run, nothing was changed" if dry_run else f"{plural(done, 'unit')} done"
-    return _conclude(summary, problems, list(dict.fromkeys(quarantined)))
+    quarantined = list(dict.fromkeys(quarantined))
+    if quarantined:
+        summary += f"; {len(quarantined)} in quarantine until `tiering release`: {lifecycle.abbreviate(quarantined)}"
+    result = MoveResult(summary, done, problems, tuple(due), tuple(receipts), tuple(quarantined))
+    return conclude_run(result, "Quarantined" if quarantined else "Completed")
 
 
 def _plans(dataset: str, transitions: Sequence[Transition], now: datetime, dry_run: bool) -> Iterator[Plan]:
@@ -190,10 +212,10 @@ def _move(plan: Plan, now: datetime, problems: Problems, waited: float) -> list[
     problems.update(found)
     receipts = lifecycle.take_receipts([move_id for group in groups for move_id in group.units])
     seconds = {
-        "submit to flow": waited,
-        "plan to first unit": submitted - began,
-        "units": time.monotonic() - submitted,
-        "of which in the stores, all lanes": sum(receipt.seconds for receipt in receipts),
+        "waiting for a worker": waited,
+        "recording the plan": submitted - began,
+        "moving": time.monotonic() - submitted,
+        "database and S3 time, summed over all units": sum(receipt.seconds for receipt in receipts),
     }
     report.show_receipts(runtime.flow_run.flow_name, plan.dataset, receipts, found, seconds)
     return receipts
@@ -214,15 +236,3 @@ def _track(plan: Plan, problems: Problems) -> Callable[[Group], None]:
         advance(done, total)
 
     return note
-
-
-def _conclude(summary: str, problems: Problems, quarantined: Sequence[str]) -> State[None]:
-    """Build the run's final state. Its message lists the first few problems; the artifacts list all."""
-    if quarantined:
-        summary += f"; {len(quarantined)} in quarantine until `tiering release`: {lifecycle.abbreviate(quarantined)}"
-    if problems:
-        listed = "; ".join(f"{name}: {text[:400]}" for name, text in list(problems.items())[:NAMED_MAX])
-        return Failed(message=f"{len(problems)} failed; {summary}. {listed}")
-    if quarantined:
-        return Completed(name="Quarantined", message=summary)
-    return Completed(message=summary)

@@ -7,49 +7,48 @@ from __future__ import annotations
 
 from typing import Any
 
-from prefect import State, flow, get_run_logger
-from prefect.states import Completed, Failed
+from prefect import flow, get_run_logger
 from prefect.task_runners import TaskRunner, ThreadPoolTaskRunner
 from pydantic import AwareDatetime
 
-from flows.lifecycle import name_run, owner, run_now
+from flows.runs import conclude_run, inherits_parameters, name_run, owner, run_now
 from tasks.lifecycle import choose_datasets
-from tasks.outcomes import states_of
+from tasks.outcomes import error_of, states_of
 from tasks.placement import place_dataset, show_placement
+from tiering.model.results import FlowResult
 from tiering.model.text import plural
 
 RUNNER: TaskRunner[Any] = ThreadPoolTaskRunner(max_workers=1)
 """One dataset at a time, because each may install tables."""
 
 
+@inherits_parameters
 @flow(name="placement", flow_run_name=name_run, task_runner=RUNNER)
 def placement(
     data_class: str | None = None,
     dataset: str | None = None,
     at: AwareDatetime | None = None,
     dry_run: bool = False,
-) -> State[None]:
+) -> FlowResult:
     """Decide from access frequency, age and importance which transitions come earlier or later.
 
     Args:
-        data_class: only the datasets of this class.
+        data_class: only the datasets of this class. Default: the deployment's class, or else all.
         dataset: only this dataset.
-        at: the run's time, with time zone; default: when the run was scheduled.
+        at: the time to run for, with a time zone. Default: the run's scheduled start.
         dry_run: publish the terms of every score, and record nothing.
     """
     datasets = choose_datasets(data_class, dataset)
     placed = place_dataset.map(datasets, run_now(at), owner(), dry_run)
 
-    changed, problems = 0, []
+    changed, problems = 0, {}
     for name, ended in zip(datasets, states_of(placed), strict=True):
         if not ended.is_completed():
-            problems.append(f"{name}: {ended.message}")
+            problems[name] = error_of(ended)
             continue
         applied = ended.result()
         show_placement(applied)
         changed += applied.shifts_changed
         get_run_logger().info("%s: %s; %d dates changed", name, applied.outcome.heat, applied.shifts_changed)
     summary = "dry run, nothing was changed" if dry_run else f"{plural(changed, 'date')} changed"
-    if problems:
-        return Failed(message=f"{len(problems)} failed; {summary}. {'; '.join(problems)}")
-    return Completed(message=summary)
+    return conclude_run(FlowResult(summary, changed, problems))

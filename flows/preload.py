@@ -4,29 +4,32 @@ from __future__ import annotations
 
 from typing import Literal
 
-from prefect import State, flow
-from prefect.states import Completed
+from prefect import flow
 from pydantic import AwareDatetime
 
-from flows.lifecycle import run_now
+from flows.runs import conclude_run, inherits_parameters, name_run, run_now
 from tasks import preload as tasks
+from tiering.model.results import FlowResult
 from tiering.model.text import plural
 
 
-@flow(name="train-preload")
-def train_preload(market: Literal["CN", "HK", "US"] = "CN", at: AwareDatetime | None = None) -> State[None]:
+@inherits_parameters
+@flow(name="train-preload", flow_run_name=name_run)
+def train_preload(market: Literal["CN", "HK", "US"] = "CN", at: AwareDatetime | None = None) -> FlowResult:
     """Train on the reads of the last six weeks. A model that is no better than simple rules is not deployed.
 
     Args:
         market: the market whose trading hours and holidays the users follow.
-        at: the run's time, with time zone; default: when the run was scheduled.
+        at: the time to run for, with a time zone. Default: the run's scheduled start.
     """
     trained = tasks.train(run_now(at), market)
     tasks.show_trained(trained)
-    return Completed(message=str(trained))
+    return conclude_run(FlowResult(str(trained)))
 
 
-@flow(name="collect-reads")
-def collect_reads() -> State[None]:
+@inherits_parameters
+@flow(name="collect-reads", flow_run_name=name_run)
+def collect_reads() -> FlowResult:
     """Move the read log from its capped Redis stream to S3."""
-    return Completed(message=f"{plural(tasks.collect(), 'client minute')} of reads stored")
+    minutes = tasks.collect()
+    return conclude_run(FlowResult(f"{plural(minutes, 'client minute')} of reads stored", minutes))

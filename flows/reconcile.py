@@ -2,27 +2,28 @@
 
 from __future__ import annotations
 
-from prefect import State, flow
-from prefect.states import Completed, Failed
+from prefect import flow
 from pydantic import AwareDatetime
 
-from flows.lifecycle import name_run, owner, run_now
+from flows.runs import completed, failed, inherits_parameters, name_run, owner, run_now
 from tasks.outcomes import result_of
 from tasks.reconcile import reconcile_stores, show_reconciled
+from tiering.model.reconcile import Reconciled
 
 
+@inherits_parameters
 @flow(name="reconcile", flow_run_name=name_run)
-def reconcile(at: AwareDatetime | None = None, dry_run: bool = False, accept_loss: bool = False) -> State[None]:
+def reconcile(at: AwareDatetime | None = None, dry_run: bool = False, accept_loss: bool = False) -> Reconciled:
     """Bring the ledger, the databases and the lake together after a restore or a failover.
 
     The run ends as Failed if rows are lost; its artifact lists them.
 
     Args:
-        at: the run's time, with time zone; default: when the run was scheduled.
+        at: the time to run for, with a time zone. Default: the run's scheduled start.
         dry_run: list the repairs, and change nothing.
         accept_loss: continue without the lake objects that are in no store.
     """
     done = result_of(reconcile_stores(run_now(at), owner(), dry_run, accept_loss, return_state=True))
     show_reconciled(done)
     message = f"{'dry run: ' if dry_run else ''}{done.summary}"
-    return Failed(message=message) if done.losses else Completed(message=message)
+    return failed(done, message) if done.losses else completed(done, message)

@@ -5,15 +5,16 @@ A restore takes hours, so no worker waits for it: each scheduled run polls once.
 
 from __future__ import annotations
 
-from prefect import State, flow
-from prefect.states import Completed
+from prefect import flow
 from pydantic import AwareDatetime
 
-from flows.lifecycle import name_run, owner, run_now
+from flows.runs import conclude_run, inherits_parameters, name_run, owner, run_now
 from tasks import restores as tasks
+from tiering.model.results import FlowResult
 from tiering.model.text import plural
 
 
+@inherits_parameters
 @flow(name="rehydrate-objects", flow_run_name=name_run)
 def rehydrate_objects(
     dataset: str | None = None,
@@ -23,7 +24,7 @@ def rehydrate_objects(
     days: int = 7,
     speed: str = "Standard",
     at: AwareDatetime | None = None,
-) -> State[None]:
+) -> FlowResult:
     """Request restores for a dataset or prefix, if one is given, and report the restores that have completed.
 
     Each object that became readable is reported once, by the event `tiering.object.available` and in the artifact
@@ -36,7 +37,7 @@ def rehydrate_objects(
         prefix: restore the objects with this key prefix, of any dataset.
         days: how long the restored objects stay readable.
         speed: "Standard" (12 hours) or "Bulk" (48 hours, cheapest).
-        at: the run's time, with time zone; default: when the run was scheduled.
+        at: the time to run for, with a time zone. Default: the run's scheduled start.
     """
     now, requested = run_now(at), []
     if dataset or prefix:
@@ -47,4 +48,5 @@ def rehydrate_objects(
     ready = sum(change.record.restore_state.value == "AVAILABLE" for change in changes)
     expected = [record.ready_at for record in requested if record.ready_at]
     until = f", the last ready about {max(expected):%Y-%m-%d %H:%M}Z" if expected else ""
-    return Completed(message=f"{plural(len(requested), 'restore')} requested{until}; {ready} became readable")
+    summary = f"{plural(len(requested), 'restore')} requested{until}; {ready} became readable"
+    return conclude_run(FlowResult(summary, len(requested)))

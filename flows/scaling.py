@@ -4,21 +4,22 @@ from __future__ import annotations
 
 from typing import Literal
 
-from prefect import State, flow
-from prefect.states import Completed
+from prefect import flow
 from pydantic import AwareDatetime
 
-from flows.lifecycle import run_now
+from flows.runs import conclude_run, inherits_parameters, name_run, run_now
 from tasks import scaling as tasks
+from tiering.model.results import FlowResult
 
 
-@flow(name="autoscale")
-def autoscale(at: AwareDatetime | None = None, store: Literal["redis", "postgresql"] = "redis") -> State[None]:
+@inherits_parameters
+@flow(name="autoscale", flow_run_name=name_run)
+def autoscale(at: AwareDatetime | None = None, store: Literal["redis", "postgresql"] = "redis") -> FlowResult:
     """Measure a store's utilisation, and add or remove a node if a threshold is crossed.
 
     Args:
-        at: the run's time, with time zone; default: when the run was scheduled.
+        at: the time to run for, with a time zone. Default: the run's scheduled start.
         store: the Redis Cluster, whose nodes are masters, or PostgreSQL, whose nodes are replicas.
     """
     scale = tasks.scale_redis if store == "redis" else tasks.scale_postgresql
-    return Completed(message=scale(run_now(at)))
+    return conclude_run(FlowResult(scale(run_now(at))))

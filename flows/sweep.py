@@ -2,24 +2,26 @@
 
 from __future__ import annotations
 
-from prefect import State, flow, runtime
-from prefect.states import Completed
+from prefect import flow, runtime
 from pydantic import AwareDatetime
 
-from flows.lifecycle import name_run, owner, run_now
+from flows.runs import conclude_run, inherits_parameters, name_run, owner, run_now
 from tasks import report
 from tasks.lifecycle import sweep_copies
+from tiering.model.results import FlowResult
 from tiering.model.text import plural
 
 
+@inherits_parameters
 @flow(name="sweep", flow_run_name=name_run)
-def sweep(at: AwareDatetime | None = None, dry_run: bool = False) -> State[None]:
+def sweep(at: AwareDatetime | None = None, dry_run: bool = False) -> FlowResult:
     """Delete superseded copies whose undo window is over, and the leftovers of crashed runs.
 
     Args:
-        at: the run's time, with time zone; default: when the run was scheduled.
+        at: the time to run for, with a time zone. Default: the run's scheduled start.
         dry_run: list what would be deleted, and delete nothing.
     """
     swept = sweep_copies(run_now(at), owner(), dry_run)
     report.show_swept(runtime.flow_run.flow_name, swept, dry_run)
-    return Completed(message=f"{plural(len(swept), 'copy', 'copies')} {'to delete' if dry_run else 'deleted'}")
+    summary = f"{plural(len(swept), 'copy', 'copies')} {'to delete' if dry_run else 'deleted'}"
+    return conclude_run(FlowResult(summary, len(swept)))

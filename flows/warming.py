@@ -7,14 +7,14 @@ from __future__ import annotations
 
 from typing import Any, Literal
 
-from prefect import State, allow_failure, flow, get_run_logger, runtime, unmapped
-from prefect.states import Completed, Failed
+from prefect import allow_failure, flow, get_run_logger, runtime, unmapped
 from prefect.task_runners import TaskRunner, ThreadPoolTaskRunner
 from pydantic import AwareDatetime
 
-from flows.lifecycle import run_now
+from flows.runs import conclude_run, inherits_parameters, run_now
 from tasks import warming as tasks
-from tasks.outcomes import states_of
+from tasks.outcomes import error_of, states_of
+from tiering.model.results import FlowResult
 
 Market = Literal["CN", "HK", "US"]
 MARKETS: tuple[Market, ...] = ("CN", "HK", "US")
@@ -30,27 +30,28 @@ def name_run() -> str:
     return f"{name} (dry run)" if given.get("dry_run") else name
 
 
+@inherits_parameters
 @flow(name="warm-cache", flow_run_name=name_run, task_runner=RUNNER)
 def warm_cache(
     mode: Literal["pre-market", "refresh-active", "refresh-popular", "cache-summaries", "predicted"],
     market: Market | None = None,
     at: AwareDatetime | None = None,
     dry_run: bool = False,
-) -> State[None]:
+) -> FlowResult:
     """Load the keys that are worth their memory, ranked by heat, watchlists, positions and the preload model.
 
     Args:
         mode: which keys to load.
         market: the market whose keys to load; default: each market that trades today.
-        at: the run's time, with time zone; default: when the run was scheduled.
+        at: the time to run for, with a time zone. Default: the run's scheduled start.
         dry_run: publish what would be loaded, and load nothing.
     """
     now, log = run_now(at), get_run_logger()
     reasons = {one: tasks.closed(one, now) for one in ([market] if market else MARKETS)}
-    summaries, problems = [f"nothing to do: {reason}" for reason in reasons.values() if reason], []
+    summaries, problems = [f"nothing to do: {reason}" for reason in reasons.values() if reason], {}
     todo = [one for one, reason in reasons.items() if not reason]
     if not todo:
-        return Completed(message="; ".join(summaries))
+        return conclude_run(FlowResult("; ".join(summaries)))
     expected = tasks.predict_keys(now, return_state=True)
     if not expected.is_completed():
         log.warning("no predictions: %s", expected.message)
@@ -59,11 +60,12 @@ def warm_cache(
     warming = tasks.warm_market.map(todo, mode, now, unmapped(predicted), dry_run, wait_for=after)
     for one, ended in zip(todo, states_of(warming), strict=True):
         if not ended.is_completed():
-            problems.append(f"{one}: {ended.message}")
+            problems[str(one)] = error_of(ended)
         if not isinstance(warmed := ended.result(raise_on_failure=False), BaseException):
             tasks.show_warmed(warmed)
             summaries.append(f"{one}: {warmed}")
             log.info("%s: %s %s", one, warmed, " ".join(warmed.notes))
-    if problems:
-        return Failed(message=f"{'; '.join(problems)}. {'; '.join(summaries)}")
-    return Completed(message=f"{'dry run, nothing was loaded: ' if dry_run else ''}{'; '.join(summaries)}")
+    summary = "; ".join(summaries) or "nothing was loaded"
+    if dry_run:
+        summary = f"dry run, nothing was loaded: {summary}"
+    return conclude_run(FlowResult(summary, len(todo) - len(problems), problems))

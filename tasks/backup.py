@@ -183,20 +183,23 @@ def show_retention(found: Sequence[Retained], dry_run: bool) -> None:
     publish_table(rows, artifact_key("backup-retention"), text)
 
 
-def report_failures(store: StoreName, sources: Sequence[str], *steps: Iterable[State[Any]]) -> list[str]:
-    """Report each source for which a step has failed. Each of `steps` has one task state per source."""
-    return [
-        report_failure(store, source, str(state.result(raise_on_failure=False)))
-        for states in steps
-        for source, state in zip(sources, states, strict=False)
-        if state.is_failed() or state.is_crashed()
-    ]
+def report_failures(store: StoreName, sources: Sequence[str], *steps: Iterable[State[Any]]) -> dict[str, str]:
+    """Emit an event for each source for which a step has failed, and return the errors by `store/source`.
+
+    Each of `steps` has one task state per source.
+    """
+    problems = {}
+    for states in steps:
+        for source, state in zip(sources, states, strict=False):
+            if state.is_failed() or state.is_crashed():
+                problems[f"{store}/{source}"] = problem = str(state.result(raise_on_failure=False))
+                report_failure(store, source, problem)
+    return problems
 
 
-def report_failure(store: StoreName, source: str, problem: str) -> str:
-    """Emit the event that automations turn into a notification, and return the problem prefixed with its source."""
+def report_failure(store: StoreName, source: str, problem: str) -> None:
+    """Emit the event that automations turn into a notification."""
     emit_event(FAILED_EVENT, {"prefect.resource.id": f"tiering.backup.{store}.{source}"}, payload={"problem": problem})
-    return f"{store}/{source}: {problem}"
 
 
 def report_gaps(gaps: Sequence[LogGap]) -> None:

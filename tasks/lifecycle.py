@@ -7,7 +7,7 @@ from datetime import datetime
 from typing import TYPE_CHECKING, Any, TypeAlias
 
 from prefect import State, get_run_logger, runtime, task
-from prefect.states import Completed
+from prefect.states import Completed, Failed
 
 from tasks import report
 from tasks.options import EFFECT, PLAN
@@ -161,7 +161,7 @@ def _take(step: Step, group: Group) -> State[Group]:
     leased = f"; {len(outcome.leased)} leased by another run" if outcome.leased else ""
     if held := [str(group.units[move_id]) for move_id in outcome.done if move_id not in left.units]:
         message = f"{len(held)} in quarantine: {abbreviate(held)}; {len(left.units)} passed{leased}"
-        return Completed(name="Quarantined", message=message, data=left)
+        return Failed(name="Quarantined", message=message, data=left)  # red in the graph; the others go on
     if runtime.task_run.run_count == 1 and all(result.seconds is None for result in outcome.done.values()):
         return Completed(name="Skipped", message=f"no unit needs this step{leased}", data=left)
     return Completed(message=plural(len(left.units), "unit") + leased, data=left)

@@ -9,6 +9,8 @@ from prefect import State, runtime
 from prefect.futures import PrefectFuture
 from prefect.states import Completed, Failed
 
+from tiering.errors import TieringError
+
 T = TypeVar("T")
 
 
@@ -40,3 +42,9 @@ def result_of(state: State[T]) -> T:
     if isinstance(result, BaseException):
         raise result
     return result
+
+
+def error_of(state: State[T]) -> str:
+    """Describe why a task did not complete. One of our errors speaks for itself, without Prefect's preamble."""
+    error = state.result(raise_on_failure=False) if state.is_failed() else None
+    return str(error if isinstance(error, TieringError) else state.message)

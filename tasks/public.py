@@ -10,9 +10,9 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypeVar, cast
 
-from prefect import Task, allow_failure, get_run_logger, runtime, task
+from prefect import State, Task, allow_failure, get_run_logger, runtime, task
 
 from tasks import lifecycle, report
 from tasks.lifecycle import NAMED_MAX, check, commit, copy, group_of, seal, verify
@@ -28,7 +28,7 @@ from tiering.model.text import plural
 if TYPE_CHECKING:
     from tiering.ingest.files.api import LoadedFile
 
-__all__ = ["Verdict", "load_file", "move_range", "run_checkpoint"]
+__all__ = ["Verdict", "flow_result", "load_file", "move_range", "run_checkpoint"]
 
 TRANSITIONS = {
     "hot-to-warm": (Transition.HOT_TO_WARM, Transition.MERGE),
@@ -40,6 +40,21 @@ TRANSITIONS = {
 """What the move flow of each name does."""
 
 PAUSE_SECONDS_MAX = 30
+T = TypeVar("T")
+
+
+def flow_result(state: State[T]) -> T:
+    """Return the result of one of our flows that was called with `return_state=True`, also if its run has failed.
+
+    Raises:
+        Exception: the run ended before it had a result, for example because of a wrong parameter.
+    """
+    result = state.result(raise_on_failure=False)
+    if not isinstance(result, BaseException):
+        return result
+    if "result" not in vars(result):
+        raise result
+    return cast(T, vars(result)["result"])
 
 
 @task(name="load file", task_run_name="load {dataset}", **EFFECT)

@@ -54,6 +54,8 @@ def test_a_backup_is_taken_proven_mirrored_and_shown(catalogue: Catalogue, fresh
     assert state.is_completed(), state.message
     [entry] = catalogue.entries()
     assert entry.state is BackupState.PROVEN
+    assert state.message == "1 backup of application_data taken, 1 verified by a test restore"
+    assert (state.result().backup_ids, state.result().proven) == ((entry.backup.backup_id,), (entry,))
     [row] = artifact("backup-application-data")
     assert (row["backup"], row["state"]) == (entry.backup.backup_id, "PROVEN")
     database = Postgres(fresh_settings.warm_pg_url, "warm PostgreSQL")
@@ -80,6 +82,10 @@ def test_if_changed_takes_no_backup_until_something_changes(catalogue: Catalogue
         assert [entry.state for entry in catalogue.entries()] == [BackupState.PROVEN] * count
         skipped = [name for name, one in task_runs(state, 5).items() if one["state_name"] == "Skipped"]
         assert len(skipped) == (3 if count == before else 0)
+        is_unchanged = (
+            state.message == "no backup of application_data taken: nothing has changed since the newest backup"
+        )
+        assert is_unchanged == (count == before)
         before = count
 
 

@@ -7,18 +7,22 @@ from contextvars import copy_context
 from pathlib import Path
 
 import pytest
+from prefect import flow
 from prefect.client.orchestration import get_client
+from prefect.exceptions import FailedRun
 from psycopg2 import sql
 from pydantic import SecretStr
 
 from flows.lifecycle import archive, compress, expire, hot_to_warm, warm_to_cold
 from flows.sweep import sweep
+from tasks.public import flow_result
 from tests.flows.world import artifact, ask, environment, refuse_unit, run, states
 from tests.lifecycle.world import NOW, World, days_ago
 from tiering.ingest.seed.api import Scale, seed
 from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle import install, marks
 from tiering.model import Tier, Unit
+from tiering.model.results import MoveResult
 from tiering.policy.spans import add
 from tiering.settings import Settings
 from tiering.stores.postgres.connection import execute
@@ -171,6 +175,26 @@ def test_failing_unit_is_named_in_the_failed_run_and_stops_no_other(world: World
     assert [state for _, _, state in states(world)] == ["COMMITTED", "VERIFIED", "COMMITTED"]
     assert artifact("hot-to-warm-market-bars")[0]["problem"].startswith("commit ")
     assert world.rows() == rows
+
+
+def test_a_parent_flow_gets_the_result_of_a_completed_and_of_a_failed_run(world: World) -> None:
+    for days in (30, 31, 0):
+        world.insert_day(days_ago(days))
+    refuse_unit(world, days_ago(31), "XX001")
+
+    @flow
+    def parent() -> tuple[MoveResult, MoveResult]:
+        planned = hot_to_warm(dataset=BARS, at=NOW, dry_run=True)
+        state = hot_to_warm(dataset=BARS, at=NOW, return_state=True)
+        with pytest.raises(FailedRun, match="1 failed; 1 unit done"):
+            state.result()
+        return planned, flow_result(state)
+
+    planned, moved = parent()
+    assert [move.unit.begin for move in planned.due] == [days_ago(31), days_ago(30)]
+    assert (planned.count, planned.receipts, planned.problems) == (0, (), {})
+    assert (moved.count, list(moved.problems)) == (1, ["market_bars/2024-05-20/g1"])
+    assert [(receipt.state.value, receipt.row_count) for receipt in moved.receipts][1] == ("COMMITTED", 60)
 
 
 def test_transient_error_is_retried(world: World) -> None:

@@ -175,6 +175,9 @@ def test_graph_has_the_five_steps_and_their_true_states(world: World) -> None:
     ended = run(hot_to_warm, dataset="market_bars")
     skipped = dict.fromkeys(("copy", "verify", "commit"), "Skipped")
     assert chains(ended.state_details.flow_run_id, 1) == [chain(check="Quarantined", **skipped)]
+    red = [run["name"] for run in task_runs(ended.state_details.flow_run_id, 10) if run["state_type"] == "FAILED"]
+    assert red == ["check market_bars/2024-05-21"]
+    assert (ended.is_completed(), ended.name) == (True, "Quarantined")
 
 
 @pytest.mark.slow
