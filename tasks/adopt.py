@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Sequence
 from contextlib import closing
+from datetime import UTC, datetime
 from typing import TYPE_CHECKING
 
 from prefect import task
@@ -42,10 +43,14 @@ def survey() -> list[Count]:
 def copy() -> Result:
     """Copy missing and changed documents. A retry resumes."""
     from tiering.ingest.platform import api
+    from tiering.lifecycle.past_retention import log_past_retention
 
     with opened() as stores, _platform() as platform:
         api.make_ready(stores)
-        return api.copy(stores, platform, _silent)
+        found, counts = api.copy(stores, platform, _silent)
+        names = {compared.dataset for compared in found}
+        log_past_retention(stores, (d for d in stores.policies.datasets if d.name in names), datetime.now(UTC))
+        return found, counts
 
 
 @task(name="follow platform", **EFFECT)

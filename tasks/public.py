@@ -82,15 +82,18 @@ def load_file(
     from tiering.ingest.files.plan.columns import ColumnOptions
     from tiering.ingest.files.plan.values import Notation
     from tiering.ingest.files.plan.zones import require_zone as zone_named
+    from tiering.lifecycle.past_retention import log_past_retention
 
     if on_conflict not in files.CONFLICTS:
         hint = f"Use one of {', '.join(files.CONFLICTS)}."
         raise errors.BadArgument("load", str(path), f"on_conflict is {on_conflict!r}", hint)
     options, notation = ColumnOptions(constants or {}, columns or {}), Notation(zone=zone_named(zone) if zone else None)
     with opened() as stores:
-        select_datasets(stores.policies, dataset)
+        selected = select_datasets(stores.policies, dataset)
         ready = files.prepare(Path(path), files.target_of(stores, dataset), options, notation)
-        return files.with_range(files.load(stores, ready, on_conflict), ready)
+        loaded = files.load(stores, ready, on_conflict)
+        log_past_retention(stores, selected, _now(None))
+        return files.with_range(loaded, ready)
 
 
 @task(name="run checkpoint", task_run_name="checkpoint {dataset}", **ONCE)

@@ -14,6 +14,7 @@ import uuid
 from base64 import b64encode
 from collections.abc import Mapping
 from dataclasses import dataclass, field
+from datetime import UTC, datetime
 from functools import cached_property
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -117,6 +118,20 @@ class Server:
     def read_ours(self) -> list[Entry]:
         """Read the deployments that `tiering deploy` has marked as ours."""
         return [one for one in self.read_all("deployments", deployments={"tags": {"all_": [TAG]}}) if read_mark(one)]
+
+    def next_run_time(self, deployment: str) -> datetime | None:
+        """Return when the next run of `flow/deployment` is scheduled, unless that is a dry run; None if none is."""
+        flow_name, _, name = deployment.partition("/")
+        filters = {
+            "flows": {"name": {"any_": [flow_name]}},
+            "deployments": {"name": {"any_": [name]}, "tags": {"all_": [TAG]}},
+            "flow_runs": {"state": {"type": {"any_": ["SCHEDULED"]}}},
+        }
+        body = filters | {"sort": "EXPECTED_START_TIME_ASC", "limit": 10}
+        for run in self.request("POST", "/flow_runs/filter", body, CHECK_SECONDS):
+            if not run["parameters"].get("dry_run"):
+                return datetime.fromisoformat(run["expected_start_time"]).astimezone(UTC)
+        return None
 
     def online_workers(self, pool: str) -> list[str]:
         """List the names of a pool's workers that send heartbeats."""

@@ -71,7 +71,7 @@ groups:
     labels:
       severity: critical
     annotations:
-      summary: An expiry followed a shortened retention, or took an unusual share of a dataset.
+      summary: An expiry took an unusual share of a dataset, or followed a shortened retention or a load of old rows.
       description: '`tiering undo` lists the units, and until when they can be brought back; see docs/runbooks/undo.md.'
       runbook: docs/runbooks/alerts.md#unusualexpiry
   - alert: GatewayDown

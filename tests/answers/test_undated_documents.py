@@ -161,6 +161,7 @@ def test_a_format_is_needed_until_its_documents_are_swept(site):
     declare(site, [])
     assert "time_format: epoch_seconds" in site.tiering("sweep", "--dry-run").err
     declare(site, ["time_format: epoch_seconds"])
+    site.ok("sweep", "--accept-expiry", "news")  # they arrived past their retention
     assert site.sweep_at_once().code == 0
     declare(site, [])
     assert names(site) == ["new"]

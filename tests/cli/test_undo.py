@@ -84,7 +84,10 @@ def test_the_runbook(site, fresh_settings):
 
 @slow
 def test_small_expiries_add_up_and_a_held_unit_returns_against_the_policy(site):
-    warm_years(site, 1960, 1961, 2000)
+    for year in (1960, 1961, 1970):  # they arrive in time, which makes no expiry unusual
+        site.add_bars(datetime(year, 6, 1, tzinfo=UTC), 10, "index_bars")
+    site.move("index_bars", "hot-to-warm", at=datetime(1970, 7, 1, tzinfo=UTC))
+    site.add_bars(datetime(2015, 6, 1, tzinfo=UTC), 10, "index_bars")
     site.ok("hold", "place", "index_bars/1961-01-01", "--reason", "a case")
     assert expire(site)["warnings"] == [], "one yearly unit is usual, however small the dataset"
     site.ok("hold", "lift", "index_bars/1961-01-01", "--reason", "closed")
@@ -165,7 +168,7 @@ def test_a_future_date_asks_on_a_terminal(site):
     code, printed, _ = on_terminal(site, b"y\n", *expiring)
     assert (code, printed[:1], site.count("index_bars")) == (0, b"{", 10)
 
-    site.sql("UPDATE tiering.trash SET trashed_at = %s", (NOW,))
+    site.sql("UPDATE tiering.trash SET trashed_at = %s, keep_until = NULL", (NOW,))
     code, _, shown = on_terminal(site, b"\x04", "sweep")
     assert (code, "tier_trash.index_bars_19600101" in shown, trash_tables(site)) == (1, True, 1)
     code, _, shown = on_terminal(site, b"n\n", "sweep", "--yes")

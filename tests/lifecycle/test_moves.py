@@ -11,6 +11,7 @@ from tests.lifecycle.world import World, days_ago, open_world
 from tests.older_postgres import MAJORS, older_postgres
 from tiering import errors
 from tiering.lifecycle import api as lifecycle
+from tiering.lifecycle import unusual_expiry
 from tiering.lifecycle.plan.steps import Step
 from tiering.lifecycle.sweep import sweep
 from tiering.model import State, Tier, Transition, Unit
@@ -132,6 +133,7 @@ def test_expiry_leaves_an_audit_row_and_the_sweep_removes_the_bytes(world: World
         with pytest.raises(Exception, match="append-only"):
             execute(connection, "DELETE FROM tiering.audit")
 
+    unusual_expiry.accept(world.stores, world.dataset, "test")  # the rows arrived past their retention
     assert sweep(world.stores, world.now, "test") == []
     later = add(world.now, world.stores.policies.undo_window)
     later = later.replace(minute=1)

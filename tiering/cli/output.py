@@ -8,7 +8,7 @@ import re
 import shutil
 import sys
 import textwrap
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any
 
@@ -97,6 +97,12 @@ def exit_on_problems(problems: Collection[object], code: int = FAILED) -> None:
 def note(text: str) -> None:
     """Print a message on stderr. Long lines are wrapped only on a terminal, so that logs can be searched."""
     sys.stderr.write((_wrap(lines(text)) if sys.stderr.isatty() else lines(text)) + "\n")
+
+
+def notes(messages: Iterable[object]) -> None:
+    """Print each message as a note."""
+    for message in messages:
+        note(str(message))
 
 
 def _wrap(text: str) -> str:

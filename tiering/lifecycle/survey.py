@@ -195,6 +195,21 @@ def _hot_units(stores: Stores, dataset: Dataset, parts: Sequence[tables.Partitio
     return sorted(residences, key=lambda home: home.unit.begin)
 
 
+def recount_hot_units(stores: Stores, dataset: Dataset, residences: Sequence[Residence]) -> list[Residence]:
+    """Count the rows of hot partitions again. A survey takes them from statistics, which lag behind a load."""
+    if dataset.form is not Form.TABLE:
+        return list(residences)
+    with stores.hot.transaction("survey", dataset.name, read_only=True) as connection:
+        partitions = {
+            partition.name for partition in tables.hot_and_sealed(connection, dataset) if partition.is_bounded
+        }
+    names = [home.location for home in residences if home.location in partitions]
+    rows: dict[str, int] = {}
+    for start in range(0, len(names), PARTITIONS_AT_ONCE):
+        rows |= _unless_gone(stores, names[start : start + PARTITIONS_AT_ONCE], sampled_rows) or {}
+    return [replace(home, row_count=rows.get(home.location, home.row_count)) for home in residences]
+
+
 def _unless_gone(stores: Stores, names: list[str], query: Callable[[Connection, list[str]], T]) -> T | None:
     """Query hot tables, retrying without those that another run has moved since they were listed.
 

@@ -6,15 +6,15 @@ them; only `accept` does.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from datetime import datetime
 
 from psycopg2.extensions import connection as Connection
 
-from tiering.lifecycle.plan.expiry import SHARE_MAX, Expiry, Retention, excesses, follow, share_of
+from tiering.lifecycle.plan.expiry import SHARE_MAX, Expiry, Retention, arrived_overdue, excesses, follow, share_of
 from tiering.lifecycle.stores import expiries
 from tiering.lifecycle.survey import dataset_named, survey
-from tiering.model import Dataset, Move, Plan, Tier, Transition
+from tiering.model import Dataset, Form, Move, Plan, Tier, Transition
 from tiering.model.text import plural
 from tiering.policy.spans import subtract
 from tiering.stores.ledger.records import UNUSUAL_KEEP
@@ -39,6 +39,7 @@ def _followed(connection: Connection, dataset: Dataset, server_now: datetime) ->
 
 def review(stores: Stores, plan: Plan) -> None:
     """If a plan's expiries are unusual, note that in their open moves, and keep the trash of those before them too."""
+    _note_overdue_arrivals(stores, plan)
     moves = [move for move in plan.moves if move.transition is Transition.EXPIRE]
     if not moves:
         return
@@ -46,7 +47,9 @@ def review(stores: Stores, plan: Plan) -> None:
     with stores.warm.transaction("review the expiry of", dataset.name) as connection:
         server_now = server_time(connection)
         at = min(plan.now, server_now)
-        since, why = _large_share(stores, connection, dataset, moves, at)
+        gone = {r.unit.begin for r in units(connection, dataset.name, fingerprints=False) if r.tier is Tier.EXPIRED}
+        since, why = _large_share(stores, connection, dataset, [m for m in moves if m.unit.begin not in gone], at)
+        why = why or _overdue_on_arrival(connection, dataset, moves, gone, plan.now)
         known, current = _followed(connection, dataset, server_now), dataset.policy.retention
         due_until = subtract(plan.reference or plan.now, known.usual) if known.usual else None
         if known.usual != current and any(due_until is None or move.unit.end > due_until for move in moves):
@@ -61,12 +64,35 @@ def review(stores: Stores, plan: Plan) -> None:
             audit(connection, "tiering", "unusual-expiry", dataset.name, None, {"units": len(moves), **unusual})
 
 
+def _note_overdue_arrivals(stores: Stores, plan: Plan) -> None:
+    """Remember which moves take rows out of the hot tier that are past their retention, for the expiry to come."""
+    leaving = [move.unit for move in plan.moves if move.transition in (Transition.HOT_TO_WARM, Transition.MERGE)]
+    if not leaving:
+        return
+    policy = dataset_named(stores, plan.dataset).policy
+    if begins := [unit.begin for unit in leaving if arrived_overdue(policy, unit, plan.now)]:
+        with stores.warm.transaction("record the moves of", plan.dataset) as connection:
+            expiries.note_overdue_arrival(connection, plan.dataset, begins, plan.now)
+
+
+def _overdue_on_arrival(
+    connection: Connection, dataset: Dataset, moves: Sequence[Move], gone: Collection[datetime], now: datetime
+) -> str:
+    """Say so if these expiries take rows that arrived past their retention, such as those of the units in `gone`."""
+    if dataset.form is Form.FILES:  # an object's age counts from its arrival
+        return ""
+    arrivals = expiries.overdue_arrivals(connection, dataset.name, [move.unit.begin for move in moves])
+    arrivals |= dict.fromkeys(gone, now)
+    units_with_arrival = (move.unit for move in moves if move.unit.begin in arrivals)
+    count = sum(arrived_overdue(dataset.policy, unit, arrivals[unit.begin]) for unit in units_with_arrival)
+    return f"rows of {plural(count, 'unit')} were already past their retention when they arrived" if count else ""
+
+
 def _large_share(
     stores: Stores, connection: Connection, dataset: Dataset, moves: Sequence[Move], at: datetime
 ) -> tuple[datetime, str]:
     """Return since when the expiries, including these, have taken an unusual share, and say so; or `at` and ""."""
-    gone = {r.unit.begin for r in units(connection, dataset.name, fingerprints=False) if r.tier is Tier.EXPIRED}
-    whole = {move.unit.begin: move.row_count for move in moves if move.unit.begin not in gone}
+    whole = {move.unit.begin: move.row_count for move in moves}
     earlier = [one for one in expiries.recent(connection, dataset.name, at - 2 * UNUSUAL_KEEP) if one.at <= at]
     taken = next(excesses([*earlier, Expiry(at, len(whole), sum(whole.values()))], dataset.unit, UNUSUAL_KEEP), None)
     if taken is None:

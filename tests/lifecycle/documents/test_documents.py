@@ -15,6 +15,7 @@ from tests.lifecycle.documents.document_world import DocumentWorld, open_documen
 from tests.lifecycle.world import NOW, days_ago
 from tests.seeds import choose_seed
 from tiering.lifecycle import api as lifecycle
+from tiering.lifecycle import unusual_expiry
 from tiering.lifecycle.plan.steps import Step
 from tiering.lifecycle.survey import survey
 from tiering.lifecycle.sweep import sweep
@@ -150,6 +151,7 @@ def test_expired_documents_are_hidden_immediately_and_destroyed_after_the_undo_w
     world.run(Transition.EXPIRE)
     assert raw(late).keys().isdisjoint(world.seen())
     assert world.left(world.warm) == 100
+    unusual_expiry.accept(world.stores, world.dataset, "test")  # the documents arrived past their retention
     sweep(world.stores, add(NOW, world.stores.policies.undo_window) + timedelta(minutes=1), "test")
     assert world.left(world.warm) == 50, "the held unit's documents remain"
     world.stores.ledger.lift_hold("news", days_ago(5 * 365 + 11), "settled", "counsel")  # it also kept the unit's trash

@@ -4,7 +4,8 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 
-from tiering.lifecycle.plan.expiry import Expiry, Retention, excesses, follow, share_of
+from tiering.lifecycle.plan.expiry import Expiry, Retention, arrived_overdue, excesses, follow, share_of
+from tiering.model import Policy, Unit
 from tiering.policy.spans import parse_span
 
 NOW, WEEKS = datetime(2026, 6, 15, tzinfo=UTC), timedelta(weeks=2)
@@ -54,3 +55,13 @@ def test_a_shorter_retention_becomes_the_usual_one_only_after_it_was_in_use():
         assert follow(known, five, NOW) == known
     assert follow(Retention(fifty, five, NOW), five, NOW) == Retention(five)
     assert follow(Retention(fifty, nine, NOW), five, NOW) == Retention(nine)
+
+
+@pytest.mark.parametrize(
+    ("retention", "age_days", "is_overdue"),
+    [("30d", 29, False), ("30d", 30, True), ("7d", 8, False), ("7d", 9, True), (None, 9000, False)],
+)
+def test_rows_arrived_overdue_if_they_left_the_hot_tier_past_their_retention_and_late(retention, age_days, is_overdue):
+    policy = Policy("events", parse_span("7d"), None, None, retention and parse_span(retention))
+    end = NOW - timedelta(days=age_days)
+    assert arrived_overdue(policy, Unit("events", end - timedelta(days=1), end), NOW) == is_overdue

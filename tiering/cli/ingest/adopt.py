@@ -22,6 +22,8 @@ if TYPE_CHECKING:
     from tiering.ingest.platform.reading import Count
     from tiering.ingest.platform.stores.mongo import Platform
     from tiering.ingest.platform.sync import Compared
+    from tiering.lifecycle.plan.past_retention import PastRetention
+    from tiering.stores.opening import Stores
 
 app = typer.Typer(
     help="Follow, restore or migrate the database of TradingAgents-CN.\n\nSee docs/guides/adopting.md.",
@@ -268,11 +270,23 @@ def _run(platform: str | None, as_json: bool, *, is_copy: bool, is_replaced: boo
         else:
             found, counts = api.verify(stores, source, advance)
         findings = [] if is_copy else checks.check(stores, source, advance)
+        past_retention = past_retention_after_copy(stores, found)
     rows = [(one.dataset, one.problem, one.count, "; ".join(one.examples)) for one in findings]
     failed = [out.Table("failed checks", ["dataset", "problem", "cases", "examples"], rows)] if rows else []
     document = {"datasets": found, "collections": counts} | ({} if is_copy else {"findings": findings})
-    out.emit(document, as_json, datasets_table(found), flaws_table(counts), *failed)
+    out.emit(
+        document | {"past_retention": past_retention}, as_json, datasets_table(found), flaws_table(counts), *failed
+    )
+    out.notes(past_retention)
     return not findings and not any(one.missing or one.different for one in found)
+
+
+def past_retention_after_copy(stores: Stores, found: list[Compared]) -> list[PastRetention]:
+    """List the rows past their retention in the datasets that were copied into."""
+    from tiering.lifecycle.past_retention import find_past_retention
+
+    names = {compared.dataset for compared in found}
+    return find_past_retention(stores, (d for d in stores.policies.datasets if d.name in names), instant(None))
 
 
 def datasets_table(found: list[Compared]) -> out.Table:

@@ -12,13 +12,15 @@ import typer
 from tiering import errors
 from tiering.cli import output as out
 from tiering.cli.common import At, Class, Json, instant
-from tiering.cli.ingest.adopt import datasets_table, flaws_table, limit_heaps
+from tiering.cli.ingest.adopt import datasets_table, flaws_table, limit_heaps, past_retention_after_copy
 from tiering.context import opened, select_datasets
 from tiering.model import Form, Policies
 from tiering.model.text import plural
 
 if TYPE_CHECKING:
     from tiering.ingest.files.api import Loaded, Prepared
+    from tiering.lifecycle.plan.past_retention import PastRetention
+    from tiering.stores.opening import Stores
 
 Words = list[str] | None
 FILES_SHOWN = 20
@@ -92,6 +94,7 @@ def load(
     from tiering.ingest.files.plan.values import parse_notation
     from tiering.ingest.files.plan.zones import require_zone
     from tiering.ingest.platform.detect import collections_in
+    from tiering.lifecycle.past_retention import find_past_retention
 
     limit_heaps()
     is_zone_given, is_dataset_given = (_is_given(context, name) for name in ("zone", "dataset"))
@@ -115,34 +118,48 @@ def load(
     codec = codec_named(encoding)
     with opened() as stores:
         dataset = dataset if is_dataset_given else _default_dataset(stores.policies, dataset)
-        select_datasets(stores.policies, dataset)
+        selected = select_datasets(stores.policies, dataset)
         target = api.target_of(stores, dataset)
         with out.progress("reading") as advance:
             ready = api.prepare_all(paths, target, options, notation, encoding=codec, progress=advance)
         every = [table for tables in ready for table in tables]
         _print_remarks(every)
-        if dry_run:
-            _show(dataset, every, *api.rehearse(stores, every, on_conflict), as_json)
-            return
         if (units := api.count_units(stores, every)) > UNITS_USUAL and _has_daily_bars(stores.policies, dataset):
             out.note(f"the rows span {units:,} partitions of {dataset}; daily bars load faster into index_bars")
-        total = api.Loaded(dataset)
-        files: list[dict[str, Any]] = []
-        with out.progress("loading", sum(table.summary.rows for table in every)) as advance:
-            for path, tables in zip(paths, ready, strict=True):
-                try:
-                    loaded = api.load(
-                        stores, tables, on_conflict, partial(advance, text=path.name), partial(advance, 0)
-                    )
-                except errors.TieringError:
-                    if files:
-                        done = f"{len(files)} of {len(paths)} files were loaded before this one"
-                        out.note(f"{done}. You can load them all again; existing rows are skipped.")
-                    raise
-                total += loaded
-                files.append({"file": str(path)} | out.plain(loaded) | {"held": _violations(tables)})
+        if dry_run:
+            counts, notes = api.rehearse(stores, every, on_conflict)
+            arriving = api.rows_by_hour(every) if counts.inserted else {}
+            _show(
+                dataset, every, counts, notes, find_past_retention(stores, selected, instant(None), arriving), as_json
+            )
+            return
+        total, files = _load_files(stores, dataset, paths, ready, on_conflict)
+        past_retention = find_past_retention(stores, selected, instant(None))
     fields = out.plain(total)
-    out.emit(fields | {"files": files}, as_json, out.record("loaded", fields))
+    out.emit(fields | {"files": files, "past_retention": past_retention}, as_json, out.record("loaded", fields))
+    out.notes(past_retention)
+
+
+def _load_files(
+    stores: Stores, dataset: str, paths: Sequence[Path], ready: Sequence[Sequence[Prepared]], on_conflict: str
+) -> tuple[Loaded, list[dict[str, Any]]]:
+    """Load validated files one by one. Return the total counts, and those of each file."""
+    from tiering.ingest.files import api
+
+    total = api.Loaded(dataset)
+    files: list[dict[str, Any]] = []
+    with out.progress("loading", sum(table.summary.rows for tables in ready for table in tables)) as advance:
+        for path, tables in zip(paths, ready, strict=True):
+            try:
+                loaded = api.load(stores, tables, on_conflict, partial(advance, text=path.name), partial(advance, 0))
+            except errors.TieringError:
+                if files:
+                    done = f"{len(files)} of {len(paths)} files were loaded before this one"
+                    out.note(f"{done}. You can load them all again; existing rows are skipped.")
+                raise
+            total += loaded
+            files.append({"file": str(path)} | out.plain(loaded) | {"held": _violations(tables)})
+    return total, files
 
 
 def _is_given(context: typer.Context, name: str) -> bool:
@@ -188,7 +205,10 @@ def _load_documents(files: dict[Path, str], dataset: str, on_conflict: str, *, d
         there = {BECOMES[one.name] for one in exported.collections()}
         make_ready(stores, [name for name in dict.fromkeys(BECOMES.values()) if name in there])
         found, counts = exports.load(stores, exported, on_conflict, advance)
-    out.emit({"datasets": found, "collections": counts}, as_json, datasets_table(found), flaws_table(counts))
+        past_retention = past_retention_after_copy(stores, found)
+    document = {"datasets": found, "collections": counts, "past_retention": past_retention}
+    out.emit(document, as_json, datasets_table(found), flaws_table(counts))
+    out.notes(past_retention)
 
 
 def _pairs(texts: Words, option: str) -> dict[str, str]:
@@ -247,7 +267,14 @@ def _warning(rule: dict[str, Any]) -> str:
     )
 
 
-def _show(dataset: str, tables: Sequence[Prepared], counts: Loaded, notes: Sequence[str], as_json: bool) -> None:
+def _show(
+    dataset: str,
+    tables: Sequence[Prepared],
+    counts: Loaded,
+    notes: Sequence[str],
+    past_retention: Sequence[PastRetention],
+    as_json: bool,
+) -> None:
     """Print a dry run: each column's source, the first rows, and what the load would count."""
     documents: list[dict[str, Any]] = []
     output: list[out.Table] = []
@@ -274,9 +301,10 @@ def _show(dataset: str, tables: Sequence[Prepared], counts: Loaded, notes: Seque
             heads = [name.replace("line_number", "line") for name in summary.preview[0]]
             output.append(out.Table("", heads, [[_exact(cell) for cell in row.values()] for row in summary.preview]))
     document = {"dataset": dataset, "dry_run": True, "files": documents, "would_load": counts, "notes": notes}
-    out.emit(document, as_json, *output, out.record("would load", out.plain(counts)))
-    for note in notes[:FILES_SHOWN]:
-        out.note(note)
+    out.emit(
+        document | {"past_retention": past_retention}, as_json, *output, out.record("would load", out.plain(counts))
+    )
+    out.notes([*notes[:FILES_SHOWN], *past_retention])
     if len(documents) > FILES_SHOWN:
         out.note(f"{FILES_SHOWN} of {len(documents)} tables shown; --json shows all.")
 

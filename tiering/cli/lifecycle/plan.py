@@ -41,7 +41,8 @@ def plan(
 ) -> None:
     """Show the moves that are due, with estimated time and cost.
 
-    Also counts the units that stay, by reason. Changes nothing unless --apply is given.
+    Also counts the units that stay, by reason, and the rows past their retention. Changes nothing unless --apply is
+    given.
 
     --apply runs exactly the moves that --out saved, provided that nothing has changed since. Applying a plan a second
     time has no effect.
@@ -53,6 +54,7 @@ def plan(
         tiering plan --apply plan.json
     """
     from tiering.lifecycle import plans
+    from tiering.lifecycle.past_retention import past_retention_of
 
     now = instant(at)
     if apply_file:
@@ -64,14 +66,18 @@ def plan(
         made = plans.make(stores, select_datasets(stores.policies, dataset, data_class), now)
         version = stores.policies.version
         notes = {one.dataset.name: found for one in made.surveyed if (found := plans.unmovable_of(stores, one.dataset))}
+        counted = (past_retention_of(stores, s.dataset, s.residences, s.newest, now) for s in made.surveyed)
+        past_retention = [overdue for overdue in counted if overdue]
     if out_file:
         plans.write(plans.to_document(made, version), out_file)
     document: dict[str, Any] = {"now": now, "policy_version": version, "plans": made.plans}
     document |= {"estimates": made.estimates, "totals": made.totals, "ledger_position": made.position, "notes": notes}
+    document |= {"past_retention": past_retention}
     tables = () if as_json else _plan_tables(made)
     out.emit(document | ({"file": out_file} if out_file else {}), as_json, *tables)
     for name, note in ((name, note) for name, found in notes.items() for note in found):
         out.note(f"{name}: {note.code}: {note.text}")
+    out.notes(past_retention)
     if out_file:
         out.note(f"Saved {plural(len(made.estimates), 'move')}. To apply: `tiering plan --apply {out_file}`.")
 

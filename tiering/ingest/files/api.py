@@ -8,6 +8,7 @@ Rows that are too old for the hot tier stay there until the next lifecycle run.
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import closing, suppress
 from dataclasses import asdict, dataclass, fields, replace
@@ -175,8 +176,16 @@ def prepare_all(
 def count_units(stores: Stores, ready: Sequence[Prepared]) -> int:
     """Count the units, and therefore partitions, that the rows of these tables belong to."""
     dataset = dataset_named(stores, ready[0].reader.target.name)
-    hours = {hour for one in ready if one.summary.hours is not None for hour in one.summary.hours[:, 0].tolist()}
-    return len({unit_of(instant, dataset.unit) for instant in _instants(dict.fromkeys(hours, 0))})
+    return len({unit_of(instant, dataset.unit) for instant in rows_by_hour(ready)})
+
+
+def rows_by_hour(ready: Sequence[Prepared]) -> dict[datetime, int]:
+    """Count the rows of these tables by hour, leaving out a table with times that only PostgreSQL can parse."""
+    counts = Counter[int]()
+    for table in ready:
+        if table.summary.hours is not None:
+            counts.update(dict(table.summary.hours.tolist()))
+    return _instants(counts)
 
 
 def load(

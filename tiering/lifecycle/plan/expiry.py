@@ -1,4 +1,8 @@
-"""Decide whether an expiry is unusual: it follows a shortened retention, or takes too large a share of its dataset."""
+"""Decide whether an expiry is unusual.
+
+It is if it follows a shortened retention, takes too large a share of its dataset, or takes rows that were already past
+their retention when they arrived.
+"""
 
 from __future__ import annotations
 
@@ -6,8 +10,8 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 
-from tiering.model import Span
-from tiering.policy.spans import never_longer
+from tiering.model import Policy, Span, Unit
+from tiering.policy.spans import never_longer, subtract
 
 SHARE_MAX = 0.1
 """An expiry of more units than came due is unusual if it takes more than this share of the units or rows."""
@@ -46,6 +50,18 @@ def follow(known: Retention | None, current: Span | None, accepted_before: datet
     if known is None or current is None or (known.usual is not None and never_longer(known.usual, current)):
         return Retention(current)
     return known
+
+
+def arrived_overdue(policy: Policy, unit: Unit, left_hot_at: datetime) -> bool:
+    """Return whether rows that left the hot tier at this time count as having arrived past their retention.
+
+    Arrivals are not recorded, but old rows leave with the next run. A unit that leaves on time does not count, even if
+    its retention is no longer than its time in the hot tier.
+    """
+    if policy.retention is None or policy.hot_age is None:
+        return False
+    is_on_time = unit.end > subtract(left_hot_at - 2 * USUAL_PAUSE, policy.hot_age)
+    return not is_on_time and unit.end <= subtract(left_hot_at, policy.retention)
 
 
 def excesses(expiries: Sequence[Expiry], unit: Span, window: timedelta) -> Iterator[Expiry]:

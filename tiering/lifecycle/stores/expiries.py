@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from collections.abc import Sequence
 from datetime import datetime
 
 from psycopg2.extensions import connection as Connection
@@ -49,6 +50,20 @@ def note_open(connection: Connection, dataset: str, details: dict[str, object]) 
     """Add details to the dataset's open expiries."""
     statement = f"UPDATE tiering.move SET details = details || %(details)s::jsonb WHERE {_EXPIRIES} AND {_IS_OPEN}"
     execute(connection, statement, {"dataset": dataset, "details": json.dumps(details, default=datetime.isoformat)})
+
+
+def note_overdue_arrival(connection: Connection, dataset: str, begins: Sequence[datetime], at: datetime) -> None:
+    """Record in the units' open moves that they take rows out of the hot tier which are past their retention."""
+    statement = f"""UPDATE tiering.move SET details = %s::jsonb || details
+                    WHERE dataset = %s AND begin_at = ANY(%s) AND {_IS_OPEN}"""
+    execute(connection, statement, (json.dumps({"overdue_at": at.isoformat()}), dataset, list(begins)))
+
+
+def overdue_arrivals(connection: Connection, dataset: str, begins: Sequence[datetime]) -> dict[datetime, datetime]:
+    """Return the latest time that `note_overdue_arrival` recorded for each of these units that has one."""
+    statement = """SELECT begin_at, max((details->>'overdue_at')::timestamptz) FROM tiering.move
+                   WHERE dataset = %s AND begin_at = ANY(%s) AND details ? 'overdue_at' GROUP BY 1"""
+    return dict(fetch(connection, statement, (dataset, list(begins))))
 
 
 def keep_trash(connection: Connection, dataset: str, since: datetime, until: datetime) -> None:

@@ -78,7 +78,7 @@ ALERTS = (
           "The stores are at different points in time. Moves and the sweep have stopped, and some queries fail.",
           "Finish the restore or failover, then run `tiering reconcile`; see docs/runbooks/reconcile.md."),
     Alert("UnusualExpiry", "unusually_expired_units", 0.0, 0, Severity.CRITICAL,
-          "An expiry followed a shortened retention, or took an unusual share of a dataset.",
+          "An expiry took an unusual share of a dataset, or followed a shortened retention or a load of old rows.",
           "`tiering undo` lists the units, and until when they can be brought back; see docs/runbooks/undo.md.",
           repeat_seconds=DAY),
     Alert("GatewayDown", "gateway_unreachable_documents", 0.0, 60, Severity.CRITICAL,

@@ -1,0 +1,91 @@
+"""Count the rows that are past their retention, and say what will happen to them."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from datetime import datetime
+
+from tiering.lifecycle.plan.expiry import arrived_overdue
+from tiering.model import Dataset, Form, Residence, Tier, Unit
+from tiering.model.table_time import on_clock
+from tiering.model.text import plural
+from tiering.policy.spans import subtract, unit_of
+
+
+@dataclass(frozen=True, slots=True)
+class PastRetention:
+    """A dataset's rows that the next runs will expire.
+
+    Attributes:
+        row_count: an estimate if large units are still hot.
+        before: all of the rows are older than this.
+        has_long_trash: some of them arrived past their retention, so the trash is kept for two weeks.
+        deployment, expires_at: the deployment that expires them, and its next run if one is scheduled.
+    """
+
+    dataset: str
+    row_count: int
+    before: datetime
+    retention: str
+    has_long_trash: bool
+    deployment: str = ""
+    expires_at: datetime | None = None
+
+    def __str__(self) -> str:
+        rows = plural(self.row_count, "row is", "rows are")
+        when = f"next run: {self.expires_at:%Y-%m-%d %H:%M}Z" if self.expires_at else "no run is scheduled now"
+        delay = "two weeks later" if self.has_long_trash else "after the undo window"
+        return (
+            f"{self.dataset}: {rows} past the retention of {self.retention} (before {self.before:%Y-%m-%d}). "
+            f"{self.deployment} will remove them once they have left the hot tier ({when}), and the sweep deletes them "
+            f"for good {delay}. To keep them, raise `retention` in the policy file."
+        )
+
+
+def units_past_retention(
+    dataset: Dataset,
+    residences: Sequence[Residence],
+    newest_row_at: datetime | None,
+    now: datetime,
+    arriving: Mapping[datetime, int],
+) -> list[Residence]:
+    """List the units that are old enough to expire, and that neither a hold nor `tiering untier` keeps.
+
+    Rows in `arriving`, counted by time, are listed as further hot units without a location.
+    """
+    times = [*arriving, newest_row_at] if newest_row_at else [*arriving]
+    if dataset.state != "moves" or dataset.policy.retention is None or not times:
+        return []
+    if dataset.policy.hot_age is None and dataset.form is not Form.FILES:  # rows expire only outside the hot tier
+        return []
+    cutoff = subtract(min(on_clock(dataset, now), max(times)), dataset.policy.retention)
+    kept = {home.unit.begin for home in residences if home.hold or home.is_kept}
+    coming = [
+        Residence(Unit(dataset.name, *unit_of(time, dataset.unit)), Tier.HOT, "", row_count=count)
+        for time, count in arriving.items()
+    ]
+    return [
+        home
+        for home in (*residences, *coming)
+        if home.unit.end <= cutoff
+        and home.unit.begin not in kept
+        and (home.tier is not Tier.EXPIRED or home.late_count)
+    ]
+
+
+def count_past_retention(
+    dataset: Dataset, units: Sequence[Residence], arrivals: Mapping[datetime, datetime], now: datetime
+) -> PastRetention | None:
+    """Sum up `units_past_retention`. `arrivals` has the times at which overdue rows left the hot tier, by unit."""
+    row_count = sum(home.row_count + home.late_count for home in units)
+    if not row_count:
+        return None
+    has_long_trash = dataset.form is not Form.FILES and any(_arrived_late(dataset, h, arrivals, now) for h in units)
+    before = max(home.unit.end for home in units)
+    return PastRetention(dataset.name, row_count, before, str(dataset.policy.retention), has_long_trash)
+
+
+def _arrived_late(dataset: Dataset, home: Residence, arrivals: Mapping[datetime, datetime], now: datetime) -> bool:
+    left_hot_at = now if home.tier is Tier.HOT or home.late_count else arrivals.get(home.unit.begin)
+    return left_hot_at is not None and arrived_overdue(dataset.policy, home.unit, left_hot_at)
