@@ -7,6 +7,7 @@ from datetime import UTC, datetime
 
 from typing_extensions import override
 
+from deployments.first_backups import FirstBackups
 from deployments.runs import start_run
 from flows.backup import LATE
 from tiering.backup import api
@@ -19,7 +20,7 @@ DEPLOYMENT = "log-gaps/all"
 
 
 class GapWatch(Service):
-    """Checks the archives once a minute, if the policy file has any."""
+    """Has the first backups taken and verified, and checks the archives once a minute if the policy file has any."""
 
     def __init__(self, log: Reporter) -> None:
         self._log = log
@@ -27,6 +28,7 @@ class GapWatch(Service):
 
     @override
     def run(self, stop: threading.Event) -> None:
+        threading.Thread(target=FirstBackups(self._log).run, args=(stop,), name="first backups", daemon=True).start()
         while not stop.wait(EVERY_SECONDS):
             try:
                 if not api.strategy_of(load_settings()).archived:

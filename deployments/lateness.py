@@ -5,7 +5,6 @@ Every flow of this project processes whatever is due when it runs, so a later ru
 
 from __future__ import annotations
 
-from contextlib import closing
 from datetime import UTC, datetime, timedelta
 from uuid import UUID
 
@@ -21,9 +20,7 @@ from prefect.client.schemas.objects import FlowRun, StateType
 from prefect.client.schemas.sorting import FlowRunSort
 from prefect.states import Cancelled
 
-from deployments.runs import current_server
-from tiering.model.watched import Sample, Series
-from tiering.prefect_api import TAG, read_mark
+from tiering.prefect_api import read_mark
 
 LATE = timedelta(seconds=60)
 
@@ -44,21 +41,6 @@ def skip_if_superseded(run_id: UUID, now: datetime | None = None) -> bool:
                 text = f"Due at {_start(one):%F %H:%M}Z; the run of {_start(newest):%F %H:%M}Z does the same work."
                 client.set_flow_run_state(one.id, Cancelled(name="Skipped", message=text))
         return newest is not run
-
-
-def count_late_runs() -> Sample:
-    """Count our flow runs in the state Late, for the monitor.
-
-    Raises:
-        StoreUnavailable: the Prefect server does not respond.
-    """
-    late = {"flow_runs": {"state": {"name": {"any_": ["Late"]}}}}
-    with closing(current_server()) as server:
-        count = server.request("POST", "/flow_runs/count", late | {"deployments": {"tags": {"all_": [TAG]}}})
-        if count:  # anybody can use the tag, but reading the deployments costs the server far more than counting
-            ids = [one["id"] for one in server.read_ours()]
-            count = ids and server.request("POST", "/flow_runs/count", late | {"deployments": {"id": {"any_": ids}}})
-    return Sample({Series("late_runs"): float(count or 0)})
 
 
 def _due(client: SyncPrefectClient, run: FlowRun, now: datetime) -> list[FlowRun]:

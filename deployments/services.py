@@ -43,10 +43,9 @@ def make_service(name: str, log: Reporter) -> Service:
             return Heartbeat(log)
         case "monitor":
             from deployments.events import emit_alert_events
-            from deployments.lateness import count_late_runs
             from tiering.monitor.api import Monitor
 
-            return Monitor(log, also=emit_alert_events, more={"prefect": count_late_runs})
+            return Monitor(log, also=emit_alert_events)
         case "mirror":
             from tiering.regions.mirrors import Mirrors
 

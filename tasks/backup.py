@@ -7,7 +7,7 @@ from collections.abc import Iterable, Sequence
 from datetime import datetime, timedelta
 from typing import TYPE_CHECKING, Any
 
-from prefect import State, get_run_logger, task
+from prefect import State, get_run_logger, runtime, task
 from prefect.events import emit_event
 
 from tasks.artifacts import artifact_key, publish_table
@@ -17,6 +17,7 @@ from tasks.watchdog import watched
 from tiering.errors import LeaseHeld, TieringError, Unsupported
 from tiering.model.backup import BackupKind, CatalogueEntry, StoreName
 from tiering.model.text import plural
+from tiering.prefect_api import FIRST_BACKUP_TAG
 from tiering.settings import load_settings
 
 if TYPE_CHECKING:
@@ -48,12 +49,15 @@ def take(source: str, store: StoreName, kind: BackupKind, now: datetime, if_chan
     """Take a backup and return its id.
 
     The task is skipped if another run holds the lease, if the server does not support this kind of backup, or if
-    `if_changed` is set and nothing has changed.
+    `if_changed` is set and nothing has changed. A run for the first backup uses the one that an archiver has taken.
     """
     from tiering.backup import api
 
     logging.getLogger("tiering").setLevel(logging.INFO)
     try:
+        if FIRST_BACKUP_TAG in runtime.flow_run.tags:
+            first = api.first_to_prove(*api.opened(), store, source, now)
+            return first.backup_id if first else skipped("a backup has passed a test restore already", None)
         if not if_changed:
             return api.take(*api.opened(), store, kind, source, now).backup_id
         found = api.take_if_changed(*api.opened(), store, source, now)
@@ -133,11 +137,11 @@ def check_archive_gaps(now: datetime, late: timedelta) -> list[LogGap]:
 @task(name="check monitor", **BOUNDED)
 def check_monitor_liveness() -> str:
     """Send a notification if the monitor has stopped, and fail with the problem as the result; else return ""."""
-    from tiering.monitor.liveness import check_monitor
+    from tiering.monitor.liveness import wait_for_monitor
     from tiering.recovery import notify
 
     settings = load_settings()
-    trouble = check_monitor(settings.monitor_url, settings.monitor_login) if settings.monitor_url else ""
+    trouble = wait_for_monitor(settings.monitor_url, settings.monitor_login) if settings.monitor_url else ""
     if trouble:
         first = "`tiering status` shows what is running, and `tiering up` starts what is not."
         notify.send(settings.notify_urls, notify.Notice("MonitorSilent", f"{trouble}. {first}", is_good=False))

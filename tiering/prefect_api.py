@@ -35,6 +35,7 @@ VERSION_MIN = (3, 5)
 UNFINISHED = ("RUNNING", "PENDING", "CANCELLING")
 TAG = "tiering"
 """The tag of our deployments, and the name of the job variable that marks them as ours."""
+FIRST_BACKUP_TAG = "first-backup"
 
 BLOCK = re.compile(r"\{\{\s*prefect\.blocks\.secret\.([a-z0-9-]+)(?:\.value)?\s*}}")
 """A reference to a Secret block, as in prefect.yaml."""
@@ -132,6 +133,14 @@ class Server:
             if not run["parameters"].get("dry_run"):
                 return datetime.fromisoformat(run["expected_start_time"]).astimezone(UTC)
         return None
+
+    def name_ours(self) -> dict[str, Entry]:
+        """Like `read_ours`, by their full names, such as `hot-to-warm/market-data`."""
+        ours = self.read_ours()
+        flow_ids = sorted({deployment["flow_id"] for deployment in ours})
+        flows = self.read_all("flows", flows={"id": {"any_": flow_ids}}) if ours else []
+        flow_names = {flow["id"]: flow["name"] for flow in flows}
+        return {f"{flow_names.get(deployment['flow_id'])}/{deployment['name']}": deployment for deployment in ours}
 
     def online_workers(self, pool: str) -> list[str]:
         """List the names of a pool's workers that send heartbeats."""

@@ -53,7 +53,7 @@ groups:
     labels:
       severity: critical
     annotations:
-      summary: A store has not responded for five minutes.
+      summary: A server has not responded for five minutes.
       description: '`tiering status` shows what is running; `tiering doctor` shows why a server refuses connections.'
       runbook: docs/runbooks/alerts.md#storesilent
   - alert: StoresDiverged
@@ -92,6 +92,63 @@ groups:
       summary: The gateway refuses commands, because it cannot recall their documents.
       description: Its log has the cause; see docs/guides/gateway.md.
       runbook: docs/runbooks/alerts.md#gatewayrecallsfail
+  - alert: RunFailed
+    expr: tiering_run_failed > 0
+    for: 60s
+    labels:
+      severity: critical
+    annotations:
+      summary: A flow run has failed.
+      description: 'Its log in Prefect has the cause. Correct that, then repeat it: `prefect deployment run DEPLOYMENT`.'
+      runbook: docs/runbooks/alerts.md#runfailed
+  - alert: BackupOverdue
+    expr: tiering_backup_overdue > 0
+    for: 1800s
+    labels:
+      severity: critical
+    annotations:
+      summary: A backup is overdue.
+      description: Check the runs of the flow `backup` in Prefect, and that its schedule is on. `tiering backup STORE` takes
+        one now.
+      runbook: docs/runbooks/alerts.md#backupoverdue
+  - alert: ArchiveGap
+    expr: tiering_archive_gaps > 0
+    for: 300s
+    labels:
+      severity: critical
+    annotations:
+      summary: The WAL or oplog archive has a gap or lags, so some times cannot be recovered.
+      description: Check that the archiver runs (`tiering status`), and that `tiering backups` lists a full backup after the
+        gap.
+      runbook: docs/runbooks/alerts.md#archivegap
+  - alert: RunCrashed
+    expr: tiering_run_crashed > 0
+    for: 60s
+    labels:
+      severity: warning
+    annotations:
+      summary: The process of a flow run has died.
+      description: The next run resumes its work; `prefect deployment run DEPLOYMENT` starts one now. If the machine was not
+        restarted, check its memory.
+      runbook: docs/runbooks/alerts.md#runcrashed
+  - alert: RunsLate
+    expr: tiering_run_delay > 300
+    for: 600s
+    labels:
+      severity: warning
+    annotations:
+      summary: Flow runs do not start on time.
+      description: '`tiering doctor` shows whether a worker is online. If so, look in Prefect for the runs that occupy it.'
+      runbook: docs/runbooks/alerts.md#runslate
+  - alert: UnitQuarantined
+    expr: tiering_dataset_quarantines > 0
+    for: 0s
+    labels:
+      severity: warning
+    annotations:
+      summary: A unit is quarantined, and does not move.
+      description: '`tiering explain DATASET` has the cause. Correct the rows or the suite, then run `tiering release UNIT`.'
+      runbook: docs/runbooks/alerts.md#unitquarantined
   - alert: RegionBehind
     expr: tiering_region_lag > 10
     for: 0s

@@ -20,9 +20,8 @@ from prefect.client.orchestration import SyncPrefectClient, get_client
 from prefect.client.schemas.objects import FlowRun, State, StateType
 from prefect.events import emit_event
 from prefect.events.schemas.automations import AutomationCore
-from prefect.states import Completed, Late, Pending, Running
+from prefect.states import Completed, Pending, Running
 
-from deployments.lateness import count_late_runs
 from tests.deployments.test_prefect_yaml import DEPLOYMENTS as ENTRIES
 from tests.deployments.test_prefect_yaml import flow_of
 from tests.flows.world import PROJECT, environment, refuse_unit, states
@@ -30,7 +29,6 @@ from tests.lifecycle.world import NOW, World, days_ago
 from tests.wait import wait_until
 from tiering.embedded import Stack
 from tiering.embedded.processes import Command, inherited_environment, spawn, stop
-from tiering.model.watched import Series
 from tiering.settings import Settings
 
 pytestmark = pytest.mark.slow
@@ -239,11 +237,3 @@ def begin_run(client: SyncPrefectClient, flow_id: Any) -> Any:
 def state_type(client: SyncPrefectClient, run: Any) -> StateType | None:
     state = client.read_flow_run(run).state
     return state.type if state else None
-
-
-def test_late_runs_are_counted_for_the_monitor(resting: None, client: SyncPrefectClient) -> None:
-    before = count_late_runs().values[Series("late_runs")]
-    client.create_flow_run(flow_of(ENTRIES[0]), state=Late(), tags=["tiering"])  # not of a deployment of ours
-    run = client.create_flow_run_from_deployment(client.read_deployment_by_name("sweep/all").id, state=Late())
-    assert count_late_runs().values == {Series("late_runs"): before + 1}
-    client.delete_flow_run(run.id)

@@ -293,8 +293,9 @@ def test_monitor_page_and_metrics_are_escaped() -> None:
 
 
 @pytest.mark.slow
-@covers("tiering/monitor/api.py:_notify")
-def test_alert_notification_is_escaped(monkeypatch: pytest.MonkeyPatch) -> None:
+@covers("tiering/monitor/api.py:_notify", "tiering/monitor/outbox.py:_save")
+def test_alert_notification_is_escaped(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    monkeypatch.setenv("TIERING_MONITOR_FILE", str(tmp_path / "monitor.npz"))
     for name in ("HOT_PG_URL", "WARM_PG_URL", "S3_URL"):
         monkeypatch.setenv(f"TIERING_{name}", "postgresql://u@127.0.0.1:1/x")
     with http_receiver() as (http, posts):
@@ -302,7 +303,9 @@ def test_alert_notification_is_escaped(monkeypatch: pytest.MonkeyPatch) -> None:
         told: list[str] = []
         for text in TEXTS.values():
             values = {Series("silence", text): 400.0}
-            Monitor(told.append)._notify(Notification((("StoreSilent", text),)), evaluate({}, values, 0.0))
+            state = State(0.0, values, evaluate({}, values, 0.0), {}, {}, True, (), dict.fromkeys(values, text))
+            Monitor(told.append)._notify(Notification((("StoreSilent", text),)), state)
+            Monitor(told.append).deliver(0.0)  # after a restart
     assert len(told) == len(posts) == len(TEXTS)
     for text, post in zip(TEXTS.values(), posts, strict=True):
         assert squeezed(lines(text)) in squeezed(post["message"])

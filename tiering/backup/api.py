@@ -18,7 +18,7 @@ from tiering.backup.interface import StoreBackups
 from tiering.backup.plan.timelines import Timelines
 from tiering.backup.sources import sources_of, sources_to_back_up
 from tiering.context import load_policies
-from tiering.model.backup import Backup, BackupKind, BackupStrategy, CatalogueEntry, StoreName
+from tiering.model.backup import Backup, BackupKind, BackupState, BackupStrategy, CatalogueEntry, StoreName
 from tiering.policy.backups import KINDS, parse_strategy
 from tiering.settings import Settings, load_settings, read_policies
 from tiering.stores.ledger import catalogue as backup_rows
@@ -138,6 +138,22 @@ def take(
         known = ", ".join(sources) or f"none, because {store} is not configured"
         raise errors.NotFound("back up", f"{store}/{source}", "no such source", f"Sources: {known}.")
     return backups_of(catalogue, store, source).take(settings, sources[source], kind, now, progress)
+
+
+def first_to_prove(
+    settings: Settings, catalogue: Catalogue, store: StoreName, source: str, now: datetime
+) -> Backup | None:
+    """Return a source's newest full backup, taking one if it has none; None if a backup has passed a test restore."""
+    if has_proven_backup(catalogue, store, source):
+        return None
+    full = [backup for backup in catalogue.backups(store, source) if backup.kind is BackupKind.FULL]
+    return full[-1] if full else take(settings, catalogue, store, BackupKind.FULL, source, now)
+
+
+def has_proven_backup(catalogue: Catalogue, store: StoreName, source: str) -> bool:
+    """Return whether a source has a backup that has passed a test restore, by the names of its records alone."""
+    records = (record for listed in catalogue.listed(store, source) if listed.exists for record in listed.records)
+    return any(record.state is BackupState.PROVEN for record in records)
 
 
 def take_if_changed(

@@ -153,8 +153,8 @@ def deploy(
     """Deploy the flows to your own Prefect server.
 
     Creates or updates the work pool, deployments and automations on the server of PREFECT_API_URL,
-    and starts nothing. Other projects' objects, paused schedules and schedules added in the UI stay as they are. See
-    docs/guides/your-prefect.md.
+    and schedules the first backups. Other projects' objects, paused schedules and schedules added in the UI stay as
+    they are. See docs/guides/your-prefect.md.
 
     Examples:
         tiering deploy --pool tiering --dry-run
@@ -171,6 +171,8 @@ def deploy(
         sys.path.append(os.getcwd())  # prefect.yaml may name flows of the user's
         with out.progress("deploying"):
             done = _deployments("apply").deploy(server, pool, dry_run=dry_run, take_over=take_over, forward=True)
+            if not dry_run:
+                _deployments("first_backups").schedule_first_backups(server, done.changes)
         pools = [one.name for one in done.changes if one.kind == "work pool"]
         remarks = [*check_version(version), *check_setup(server), *check_workers(server, pools)]
     notes = [*done.notes, *(f"Note: {one.text}. {one.remedy}" for one in remarks if one.remedy)]

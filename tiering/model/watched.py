@@ -38,8 +38,12 @@ class Sample:
     Attributes:
         values: gauges.
         counts: counters since the server started; the monitor shows their rate per second.
+        details: what an alert on a series says instead of its value.
+        notified: the series whose current problem has been sent to the channels already, by a flow.
     """
 
     values: Mapping[Series, float] = field(default_factory=dict)
     counts: Mapping[Series, float] = field(default_factory=dict)
     missing_rights: tuple[MissingRight, ...] = ()
+    details: Mapping[Series, str] = field(default_factory=dict)
+    notified: frozenset[Series] = frozenset()

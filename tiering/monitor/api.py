@@ -6,33 +6,37 @@ import math
 import tempfile
 import threading
 import time
-from collections.abc import Callable, Iterator, Mapping
-from concurrent.futures import ThreadPoolExecutor
+from collections import deque
+from collections.abc import Callable, Iterator
+from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import ExitStack, closing, contextmanager
 from datetime import UTC, datetime
 from functools import partial
 from pathlib import Path
-from types import MappingProxyType
 
 from typing_extensions import override
 
 from tiering.access.plan.calendars import EXCHANGES, sessions_for
 from tiering.backup.api import backed_up_stores
+from tiering.backup.catalogue import open_catalogue
 from tiering.backup.sources import sources_of
 from tiering.backup.vault.opening import vault_of
 from tiering.context import load_policies
 from tiering.gateway.status import collect_gateway
 from tiering.gateway.stores.server import Server as GatewayServer
 from tiering.model.backup import StoreName
-from tiering.model.text import plural
 from tiering.model.watched import Sample, Series
-from tiering.monitor.data import collect_data, collect_divergences, has_trading_hours
+from tiering.monitor.backups import collect_archive_gaps, collect_overdue_backups
+from tiering.monitor.data import collect_data, collect_divergences, collect_quarantines, has_trading_hours
 from tiering.monitor.docs import DataDocs
+from tiering.monitor.outbox import MESSAGES_MAX, Outbox
 from tiering.monitor.pages.site import Site
 from tiering.monitor.pages.sources import Sources
 from tiering.monitor.plan import alerts, notices
 from tiering.monitor.plan.replicas import Replicas
-from tiering.monitor.polling import Notify, Poller, Target
+from tiering.monitor.plan.state import State
+from tiering.monitor.polling import ANSWER_SECONDS, Poller, Target
+from tiering.monitor.runs import RunCollector
 from tiering.monitor.stores.collectors import (
     BucketCollector,
     RedisCollector,
@@ -44,8 +48,8 @@ from tiering.monitor.stores.silences import list_silences
 from tiering.monitor.web import Server
 from tiering.originals.stores.ledger import has_trimmed
 from tiering.prefect_api import ui_address
-from tiering.recovery import notify
 from tiering.recovery.evidence import newest_passed, signers_of
+from tiering.recovery.notify import Notice
 from tiering.regions.status import open_lag_collector
 from tiering.service import Reporter, Service
 from tiering.settings import Settings, load_prefect_server, load_settings, read_variables
@@ -56,20 +60,17 @@ from tiering.stores.opening import Stores, open_stores
 from tiering.stores.postgres.connection import Postgres
 
 POLL_SECONDS, TIMEOUT_SECONDS = 15.0, 5.0
-REGION_POLLS, DATA_POLLS, DRILL_POLLS = 4, 20, 240
-"""Collectors that cost more and change slowly run at every nth poll: each minute, five minutes and hour."""
+MINUTE_POLLS, ARCHIVE_POLLS, DATA_POLLS, DRILL_POLLS = 4, 8, 20, 240
+"""Collectors that cost more and change slowly run at every nth poll: every 1, 2, 5 and 60 minutes."""
 
 Collector = Callable[[], Sample]
+Check = tuple[str, Collector, int]
+"""What a check reads, its collector, and the number of polls between its runs."""
 
 
 @contextmanager
-def open_targets(
-    settings: Settings, every_seconds: float, more: Mapping[str, Collector] = MappingProxyType({})
-) -> Iterator[list[Target]]:
-    """Open a target for every configured store, and close the connections on exit.
-
-    `more` has additional collectors, which run at every `DATA_POLLS`th poll.
-    """
+def open_targets(settings: Settings, every_seconds: float) -> Iterator[list[Target]]:
+    """Open a target for every configured store, and close the connections on exit."""
     policies, has_backups = load_policies(settings.policies), bool(backed_up_stores(settings))
     collectors: dict[str, Collector] = {}
     with ExitStack() as until_end:
@@ -89,17 +90,43 @@ def open_targets(
         directories += [settings.backup_dir / INCOMING] if settings.backup_dir else []
         collectors["disks"] = partial(collect_disks, directories)
         targets = [Target(name, collect, every_seconds) for name, collect in collectors.items()]
-        targets.append(Target("data", partial(_collect_data, settings, stores), DATA_POLLS * every_seconds))
-        targets.append(Target("marks", partial(collect_divergences, stores), DATA_POLLS * every_seconds))
+        checks: list[Check] = [
+            ("the datasets", partial(_collect_data, settings, stores), DATA_POLLS),
+            ("the ledger", partial(collect_quarantines, stores), MINUTE_POLLS),
+            ("the high-water marks", partial(collect_divergences, stores), DATA_POLLS),
+        ]
         if has_backups and settings.backup_key:
-            targets.append(Target("drills", partial(_collect_drill_age, settings), DRILL_POLLS * every_seconds))
-        targets += [Target(name, collect, DATA_POLLS * every_seconds) for name, collect in more.items()]
+            checks.append(("the drill reports", partial(_collect_drill_age, settings), DRILL_POLLS))
+        targets += _targets_of(checks, every_seconds)
         if settings.platform_url is not None:
             behind = until_end.enter_context(closing(GatewayServer(settings.platform_url, "tiering monitor")))
             targets.append(Target("gateway", partial(_collect_gateway, settings, stores, behind), every_seconds))
         if collect_lag := open_lag_collector(settings, until_end):
-            targets.append(Target("regions", collect_lag, REGION_POLLS * every_seconds))
+            targets.append(Target("regions", collect_lag, MINUTE_POLLS * every_seconds))
         yield targets
+
+
+@contextmanager
+def open_job_targets(settings: Settings, every_seconds: float) -> Iterator[list[Target]]:
+    """Open the targets for scheduled work: the backups, their archives and, if there is a server, Prefect's runs."""
+    checks: list[Check] = []
+    if backed_up_stores(settings) and settings.backup_key:
+        catalogue = open_catalogue(settings)
+        checks.append(("the backups", partial(collect_overdue_backups, settings, catalogue), DATA_POLLS))
+        checks.append(("the archives", partial(collect_archive_gaps, settings, catalogue), ARCHIVE_POLLS))
+    targets = _targets_of(checks, every_seconds)
+    with ExitStack() as until_end:
+        if server := load_prefect_server():
+            until_end.callback(server.close)
+            targets.append(Target("prefect", RunCollector(server), MINUTE_POLLS * every_seconds))
+        yield targets
+
+
+def _targets_of(checks: list[Check], every_seconds: float) -> list[Target]:
+    return [
+        Target(f"check of {subject}", collect, polls * every_seconds, is_server=False)
+        for subject, collect, polls in checks
+    ]
 
 
 def _collect_data(settings: Settings, stores: Stores) -> Sample:
@@ -132,7 +159,6 @@ class Monitor(Service):
         has_alerts: False to show alerts without sending notifications.
         also: an additional receiver of notifications.
         seconds: exit after this time.
-        more: see `open_targets`.
     """
 
     def __init__(
@@ -140,14 +166,17 @@ class Monitor(Service):
         report: Reporter,
         listen: str = "",
         has_alerts: bool = True,
-        also: Notify = lambda notification, states: None,
+        also: Callable[[notices.Notification, alerts.AlertStates], object] = lambda notification, states: None,
         seconds: float = math.inf,
-        more: Mapping[str, Collector] = MappingProxyType({}),
     ) -> None:
-        self._report, self._has_alerts, self._also, self._more = report, has_alerts, also, more
+        self._report, self._has_alerts, self._also = report, has_alerts, also
         self._seconds, self._settings = seconds, load_settings()
         self._listen = listen or self._settings.monitor_listen
         self._poller: Poller | None = None
+        self._events: deque[tuple[notices.Notification, alerts.AlertStates]] = deque(maxlen=MESSAGES_MAX)
+        file = self._settings.monitor_file
+        urls = self._settings.notify_urls if has_alerts else None
+        self._outbox = Outbox(urls, file and file.with_name(f"{file.name}.outbox"), report)
 
     @override
     def run(self, stop: threading.Event) -> None:
@@ -155,40 +184,60 @@ class Monitor(Service):
         if any(map(has_trading_hours, load_policies(settings.policies).datasets)):
             for market in EXCHANGES:  # loading the calendars takes two seconds, which would delay a poll
                 sessions_for(market, datetime.now(UTC))
-        ledger = Postgres(settings.warm_pg_url, "silences")
         docs = DataDocs(Postgres(settings.warm_pg_url, "the ledger"), settings.policies)
-        # Notifications have their own thread, so that a mail server that hangs does not delay polling.
+        # Deliveries have their own thread, so that a mail server that hangs does not delay polling.
         with (
             ThreadPoolExecutor(1, "notify") as sender,
-            open_targets(settings, POLL_SECONDS, self._more) as targets,
+            self.open_poller(POLL_SECONDS) as poller,
             open_stores(settings, load_policies(settings.policies)) as stores,
         ):
-            self._poller = poller = Poller(
-                targets,
-                lambda notification, states: sender.submit(self._notify, notification, states),
-                lambda: {alert: until.timestamp() for alert, (until, _) in list_silences(ledger).items()},
-                settings.notify_urls is not None or not self._has_alerts,  # without alerts, Prometheus notifies
-                file=settings.monitor_file,
-            )
-            site = Site(poller, Sources(settings, stores), _prefect_url())
+            site = Site(poller, Sources(settings, stores), _prefect_url(), delivery_problems=self._outbox.problems)
             with Server(self._listen, poller, settings.monitor_login, docs, site) as server:
                 host, port = server.server_address[:2]
                 threading.Thread(target=server.serve_forever, name="page", daemon=True).start()
-                self._report(f"watching {plural(len(targets), 'store')}; http://{str(host)}:{port}")
+                self._report(f"watching the stores; http://{str(host)}:{port}")
                 ends_at = time.monotonic() + self._seconds
+                delivery: Future[None] | None = None
                 while not stop.is_set() and time.monotonic() < ends_at:
                     began = time.monotonic()
                     poller.poll()
+                    if delivery is None or delivery.done():
+                        delivery = sender.submit(self.deliver, time.time())
                     stop.wait(max(0.0, min(began + POLL_SECONDS, ends_at) - time.monotonic()))
                 server.shutdown()
-                poller.save()
 
-    def _notify(self, notification: notices.Notification, states: alerts.AlertStates) -> None:
-        title, body = notices.format_notification(notification, states)
+    @contextmanager
+    def open_poller(self, every_seconds: float, answer_seconds: float = ANSWER_SECONDS) -> Iterator[Poller]:
+        """Open a poller of all targets, whose notifications wait for `deliver`. Its state is saved on exit."""
+        settings = self._settings
+        with (
+            closing(Postgres(settings.warm_pg_url, "silences")) as ledger,
+            open_targets(settings, every_seconds) as stores,
+            open_job_targets(settings, every_seconds) as jobs,
+        ):
+            self._poller = Poller(
+                [*stores, *jobs],
+                self._notify,
+                lambda: {alert: until.timestamp() for alert, (until, _) in list_silences(ledger).items()},
+                settings.notify_urls is not None or not self._has_alerts,  # without alerts, Prometheus notifies
+                answer_seconds,
+                settings.monitor_file,
+            )
+            yield self._poller
+            self._poller.save()
+
+    def deliver(self, now: float) -> None:
+        """Send the notifications that are due, including those that a channel has not accepted before."""
+        self._outbox.deliver(now)
+        while self._events:
+            self._also(*self._events.popleft())
+
+    def _notify(self, notification: notices.Notification, state: State) -> None:
+        title, body = notices.format_notification(notification, state.alerts, state.details)
         self._report(f"{title}: {body}")
         if self._has_alerts:
-            notify.send(self._settings.notify_urls, notify.Notice(title, body, is_good=not notification.firing))
-            self._also(notification, states)
+            self._outbox.add(Notice(title, body, is_good=not notification.firing), state.now)
+            self._events.append((notification, state.alerts))
 
     @override
     def status(self) -> str:

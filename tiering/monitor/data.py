@@ -15,7 +15,9 @@ from tiering.model import Dataset, Form
 from tiering.model.backup import StoreName
 from tiering.model.document_time import time_field
 from tiering.model.table_time import off_clock, time_of
+from tiering.model.text import plural
 from tiering.model.watched import Sample, Series
+from tiering.monitor.stores.units import quarantine_counts
 from tiering.originals.stores.ledger import followed_until
 from tiering.stores.ledger import catalogue as backup_rows
 from tiering.stores.ledger.survey import paged
@@ -33,8 +35,6 @@ def collect_data(stores: Stores, now: datetime, backed_up: Collection[str] = tup
     values: dict[Series, float] = {}
     with stores.warm.transaction("inspect", "the ledger", read_only=True) as connection:
         if fetch(connection, "SELECT to_regclass('tiering.move')")[0][0]:
-            (count,) = fetch(connection, "SELECT count(*) FROM tiering.move WHERE state = 'QUARANTINED'")[0]
-            values[Series("quarantined_units")] = float(count)
             for name, is_proven in (("backup_age", False), ("proven_backup_age", True)):
                 for (store, source), began in backup_rows.newest(connection, proven=is_proven).items():
                     if store in backed_up:
@@ -52,6 +52,19 @@ def collect_data(stores: Stores, now: datetime, backed_up: Collection[str] = tup
             if until and dataset.name == "index_bars":  # a daily bar is dated at the start of its day
                 values[Series("platform_bar_age")] = _age(min(newest[0] + timedelta(days=1), now), "CN", now)
     return Sample(values)
+
+
+def collect_quarantines(stores: Stores) -> Sample:
+    """Count the quarantined units, in total and for each dataset that has any."""
+    with stores.warm.transaction("inspect", "the ledger", read_only=True) as connection:
+        if not tables.exists(connection, "tiering.move"):
+            return Sample()
+        counts = quarantine_counts(connection)
+    values = {Series("dataset_quarantines", name): float(count) for name, count in counts.items()}
+    details = {
+        Series("dataset_quarantines", name): f"It has {plural(count, 'such unit')}." for name, count in counts.items()
+    }
+    return Sample(values | {Series("quarantined_units"): float(sum(counts.values()))}, details=details)
 
 
 def collect_divergences(stores: Stores) -> Sample:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import threading
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 
@@ -22,6 +22,9 @@ log = logging.getLogger(__name__)
 LATE_SECONDS = 5.0
 """A sample is discarded when it is older than two intervals plus this."""
 
+RETRY_SECONDS = 30.0
+"""The longest interval of a target whose last poll failed."""
+
 
 class Target:
     """One store. It is polled in its own thread, so a store that hangs does not delay the others.
@@ -30,21 +33,26 @@ class Target:
         name: its name in messages and labels.
         collect: returns its current metrics.
         every_seconds: the polling interval. A poll is skipped while the previous one is still running.
+        is_server: False for a check that reads several servers, and so fails when any of them is down.
     """
 
-    def __init__(self, name: str, collect: Callable[[], Sample], every_seconds: float) -> None:
-        self.name = name
+    def __init__(self, name: str, collect: Callable[[], Sample], every_seconds: float, is_server: bool = True) -> None:
+        self.name, self.is_server = name, is_server
+        self.has_responded = False
         self.problem = ""
         self._collect, self._every = collect, every_seconds
         self._sample = Sample()
         self._began, self._responded = float("-inf"), time.monotonic()
+        self._unanswered_since: float | None = None
         self._thread: threading.Thread | None = None
 
-    def start_if_due(self) -> None:
+    def start_if_due(self, now: float) -> None:
         """Start a poll, unless one is running or the interval has not passed."""
         is_running = self._thread is not None and self._thread.is_alive()
-        if not is_running and time.monotonic() - self._began >= self._every * 0.9:
+        interval = min(self._every, RETRY_SECONDS) if self.problem else self._every
+        if not is_running and time.monotonic() - self._began >= interval * 0.9:
             self._began = time.monotonic()
+            self._unanswered_since = self._unanswered_since or now
             self._thread = threading.Thread(target=self._poll, name=f"poll {self.name}", daemon=True)
             self._thread.start()
 
@@ -52,6 +60,7 @@ class Target:
         try:
             self._sample = self._collect()
             self._responded, self.problem = time.monotonic(), ""
+            self._unanswered_since, self.has_responded = None, True
         except errors.TieringError as exc:
             if not self.problem:
                 log.warning("no data: %s", exc)
@@ -64,18 +73,22 @@ class Target:
 
     def newest(self) -> Sample | None:
         """Return the latest sample; None if it is stale."""
-        return self._sample if self.silence < 2 * self._every + LATE_SECONDS else None
+        return self._sample if time.monotonic() - self._responded < 2 * self._every + LATE_SECONDS else None
 
-    @property
-    def silence(self) -> float:
-        """The seconds since the store last responded, or since monitoring started."""
-        return time.monotonic() - self._responded
+    def silence(self, now: float) -> float:
+        """Return the seconds since the first poll that has had no response. The interval before it does not count."""
+        since = self._unanswered_since
+        return 0.0 if since is None else max(0.0, now - since)
 
 
 PROBE, PROBE_SECONDS, PROBES_MAX = "storage_latency", 600.0, 100
-SAVE_SECONDS = 300.0
+SAVE_SECONDS, ANSWER_SECONDS = 300.0, 2.0
 
-Notify = Callable[[notices.Notification, alerts.AlertStates], object]
+Notify = Callable[[notices.Notification, State], object]
+
+
+def _is_silence_of(key: alerts.Key, names: Collection[str]) -> bool:
+    return alerts.series_of(key).name == "silence" and key[1] in names
 
 
 class Poller:
@@ -93,10 +106,10 @@ class Poller:
     def __init__(
         self,
         targets: Sequence[Target],
-        on_notification: Notify = lambda notification, states: None,
+        on_notification: Notify = lambda notification, state: None,
         silences: Callable[[], Mapping[str, float]] = dict,
         has_channels: bool = True,
-        answer_seconds: float = 2.0,
+        answer_seconds: float = ANSWER_SECONDS,
         file: Path | None = None,
     ) -> None:
         self._targets, self._on_notification, self._silences = targets, on_notification, silences
@@ -110,20 +123,27 @@ class Poller:
         self.lock = threading.Lock()
         """Held while the state and the history change."""
 
-    def poll(self) -> None:
-        """Poll every target that is due, evaluate the alerts, and notify."""
+    def poll(self, now: float | None = None) -> None:
+        """Poll every target that is due, evaluate the alerts at `now` (in Unix time), and notify."""
         deadline = time.monotonic() + self._answer_seconds
         for target in self._targets:
-            target.start_if_due()
+            target.start_if_due(now or time.time())
         for target in self._targets:
             target.wait(deadline - time.monotonic())
-        now, silenced = time.time(), self.state.silenced
+        now, silenced = now or time.time(), self.state.silenced
+        is_complete = all(target.has_responded and not target.problem and target.newest() for target in self._targets)
         samples = [sample for target in self._targets if (sample := target.newest()) is not None]
         values = {series: value for sample in samples for series, value in sample.values.items()}
         counts = {series: count for sample in samples for series, count in sample.counts.items()}
-        silent = {target.name: target.silence for target in self._targets if target.problem or not target.newest()}
+        details = {series: text for sample in samples for series, text in sample.details.items()}
+        failing = [target for target in self._targets if target.problem or not target.newest()]
+        causes = [target for target in failing if target.is_server] or failing
+        silent = {target.name: target.silence(now) for target in causes}
+        details |= {Series("silence", target.name): f"Cause: {target.problem or 'a timeout'}" for target in causes}
         values |= rates(self._counts, counts, now - self.state.now)
         values |= {Series("silence", name): seconds for name, seconds in silent.items()}
+        recovered = {target.name for target in self._targets if target.has_responded and target not in failing}
+        before = {key: state for key, state in self.state.alerts.items() if not _is_silence_of(key, recovered)}
         self._counts = counts
         rights = [right for sample in samples for right in sample.missing_rights]
         with suppress(errors.TieringError):  # keep the known silences; the database's own target reports the outage
@@ -132,12 +152,14 @@ class Poller:
             self._probes.add(now, {series: value for series, value in values.items() if series.name == PROBE})
             values |= self._latencies(now)
             self.history.add(now, values)
-            states = alerts.evaluate(self.state.alerts, values, now)
-            self.state = State(now, values, states, silenced, silent, self.state.has_channels, rights)
-        notification, self._sent = notices.choose_notification(states, self._sent, silenced, now)
+            states = alerts.evaluate(before, values, now, is_complete)
+            self.state = State(now, values, states, silenced, silent, self.state.has_channels, rights, details)
+        notified = {series for sample in samples for series in sample.notified}
+        held = {key for key in states if alerts.series_of(key) in notified} | self._unknown(values, is_complete)
+        notification, self._sent = notices.choose_notification(states, self._sent, silenced, now, held)
         if notification is not None:
-            self._on_notification(notification, states)
-        if time.monotonic() - self._saved_at > SAVE_SECONDS:
+            self._on_notification(notification, self.state)
+        if notification is not None or time.monotonic() - self._saved_at > SAVE_SECONDS:
             self.save()
 
     def save(self) -> None:
@@ -145,6 +167,20 @@ class Poller:
         self._saved_at = time.monotonic()
         if self._file:
             record.save(self._file, self.history, self.state.alerts, self._sent)
+
+    def _unknown(self, values: Mapping[Series, float], is_complete: bool) -> set[alerts.Key]:
+        """List the notified alerts that cannot be evaluated now, and so must not be reported as resolved."""
+        unanswered = {target.name for target in self._targets if target.problem or not target.has_responded}
+        unknown = set()
+        for key in self._sent.at.keys() - self.state.alerts.keys():
+            series = alerts.series_of(key)
+            if series.name == "silence":  # a restart resets its value
+                is_unknown = series.of in unanswered
+            else:
+                is_unknown = not is_complete and series not in values
+            if is_unknown:
+                unknown.add(key)
+        return unknown
 
     def _latencies(self, now: float) -> dict[Series, float]:
         """Compute the p95 of the latency probes, of which each poll makes one."""

@@ -30,6 +30,8 @@ def save(file: Path, history: History, states: AlertStates, sent: Sent) -> None:
     with suppress(OSError):
         with open(new, "wb", opener=partial(os.open, mode=0o600)) as opened:
             np.savez(opened, allow_pickle=False, words=np.array(json.dumps(saved)), **history.columns())
+            opened.flush()
+            os.fsync(opened.fileno())
         new.replace(file)
 
 

@@ -56,6 +56,12 @@ def send(urls: SecretStr | None, notice: Notice) -> tuple[Delivery, ...]:
     return (Delivery("log"), *send_to(((_kind(url), _open(url)) for url in each), notice))
 
 
+def send_to_url(url: SecretStr, notice: Notice) -> Delivery:
+    """Send a notice to one channel, and not to the log."""
+    text = url.get_secret_value()
+    return send_to([(_kind(text), _open(text))], notice)[0]
+
+
 def send_to(channels: Iterable[tuple[str, apprise.NotifyBase | None]], notice: Notice) -> tuple[Delivery, ...]:
     """Send a notice to open channels in parallel, waiting at most `SECONDS_MAX` for each."""
     # Apprise's debug lines contain URLs, and so tokens.

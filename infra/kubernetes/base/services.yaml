@@ -34,6 +34,7 @@ spec:
           envFrom: [{secretRef: {name: tiering}}]
           env: # overrides values from a .env written for another environment
             - {name: PREFECT_HOME, value: /tmp/prefect}
+            - {name: TIERING_MONITOR_FILE, value: /tmp/monitor.npz}
             - {name: PREFECT_API_SSL_CERT_FILE, value: /etc/ssl/certs/ca-certificates.crt}
           resources: {requests: {cpu: 200m, memory: 512Mi}, limits: {memory: 2Gi}} # no CPU limit: throttling stalls exports
           securityContext:

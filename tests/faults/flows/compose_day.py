@@ -62,7 +62,7 @@ class Day:
         self.compose.up("worker", "services")
         self.site.ok("seed", "--symbols", 2, "--days", 1, "--seed", seed)
         self.wait_first_backups()
-        self.site.ok("verify", "--prove")  # as docs/guides/deployment.md says
+        self.site.ok("verify", "--prove")
         self.compose.stop()
         self.compose.up("worker", "services")
 

@@ -31,6 +31,13 @@ def test_missing_value_keeps_the_alert_state_for_the_gap():
     assert not polls(*[0.9] * 21, *[None] * (few + 2))[-1]
 
 
+def test_series_that_ends_while_every_store_responds_does_not_fire_later():
+    """The archiver's slot is inactive until it connects, and then has no series."""
+    states = evaluate({}, {Series("replication_lag", "postgresql/main, slot tiering"): 70.0}, 0.0, True)
+    assert states
+    assert evaluate(states, {}, 75.0, True) == {}
+
+
 def test_ratio_alert_needs_minimum_traffic():
     for reads, fires in ((0.9, False), (1.0, True)):
         states = {}
@@ -77,7 +84,7 @@ def test_silenced_alert_is_notified_only_after_the_silence():
             break
     assert notification is not None
     assert until <= now <= until + GATHER_SECONDS + 15
-    title, body = format_notification(notification, states)
+    title, body = format_notification(notification, states, {})
     assert title == "StoreSilent"
     assert "(redis)" in body
 

@@ -20,7 +20,7 @@ from tiering.model.backup import (
 )
 from tiering.model.recovery import Objective, Probe, Window
 from tiering.model.watched import Series
-from tiering.monitor.plan.attention import in_recovery
+from tiering.monitor.plan.attention import CRITICAL, WARNING, Issue, in_recovery, merge_issues
 from tiering.monitor.plan.cost import forecast
 from tiering.monitor.plan.coverage import Coverage, Drill, StoreCoverage
 from tiering.monitor.plan.data_map import DatasetMap, to_units
@@ -130,6 +130,26 @@ def test_timeline_claims_no_pitr_beyond_the_retention_or_across_missing_wal():
 def test_each_risk_to_a_recovery_is_one_issue(changes, title):
     coverage = Coverage(NOW, [replace(STORE, **changes)], [Drill(OBJECTIVE, {"passed": True})])
     assert "; ".join(issue.title for issue in in_recovery(coverage)) == title
+
+
+@pytest.mark.parametrize(
+    ("restored", "defects", "is_tested"),
+    [("postgresql/main", [], True), ("postgresql/main", ["postgresql/main"], False), ("mongodb/main", [], False)],
+)
+def test_restore_in_a_drill_counts_as_a_test_restore(restored, defects, is_tested):
+    report = {"passed": False, "failed_by": ["rto"], "phases": [{"name": "restore", "subject": restored}]}
+    report["defects"] = [{"subject": subject} for subject in defects]
+    coverage = Coverage(NOW, [replace(STORE, entries=[backup(1, BackupState.UPLOADED)])], [Drill(OBJECTIVE, report)])
+    assert ("No test restore yet" not in [issue.title for issue in in_recovery(coverage)]) == is_tested
+
+
+def test_missing_first_backup_is_critical_only_once_its_alert_fires():
+    findings = list(in_recovery(Coverage(NOW, [replace(STORE, entries=[], window=None)])))
+    alert = Issue(CRITICAL, "A backup is overdue", "", "", alert="BackupOverdue")
+    for alerts, severity in (([], WARNING), ([alert], CRITICAL)):
+        assert [(issue.title, issue.severity) for issue in merge_issues(findings, alerts)] == [
+            ("No backup yet", severity)
+        ]
 
 
 def test_line_is_interrupted_where_nothing_was_reported():

@@ -26,6 +26,8 @@ from tiering.monitor.plan.metrics import METRICS
 from tiering.monitor.polling import Poller
 
 PAGE_ROWS, POINTS = 50, 60
+FRESH_SECONDS = 30.0
+"""Older data is shown with times instead of ages, which would read as if they were current."""
 RANGES = {"15m": 900, "1h": 3600, "6h": 21_600, "24h": 86_400}
 UNIT_FILTERS: Mapping[str, Callable[[UnitRow], object]] = {
     "all": lambda row: True,
@@ -47,12 +49,14 @@ class Site:
         sources: None shows only the alerts and the metrics.
         prefect_url: the address of the Prefect UI, if it is known.
         wait_seconds: how long a request waits for fresh data. Then it shows the older data, and reloads soon.
+        delivery_problems: says why channels do not accept notifications.
     """
 
     poller: Poller
     sources: Sources | None = None
     prefect_url: str = ""
     wait_seconds: float = 3.0
+    delivery_problems: Callable[[], list[str]] = list
 
     def get(self, target: str) -> tuple[str, bytes]:
         """Return the content type and content for a request's path and query.
@@ -86,12 +90,16 @@ class Site:
         risks = list(attention.in_recovery(coverage.value)) if coverage.value else []
         unread = {"The data map is not available": data.error, "The backups cannot be read": coverage.error}
         issues = [Issue(CRITICAL, title, exc.cause, exc.hint or CHECK_SERVERS) for title, exc in unread.items() if exc]
-        issues += [*attention.in_data(maps), *risks, *attention.in_metrics(self.poller.state)]
+        alerts = list(attention.in_metrics(self.poller.state))
+        if problems := self.delivery_problems():
+            remedy = "They are retried for three days. Check `TIERING_NOTIFY_URLS` with `tiering alerts test`."
+            issues.append(Issue(CRITICAL, "Notifications are not delivered", "; ".join(problems), remedy))
         months = forecast(maps, data.value.prices, data.at) if data.value and data.at else []
         return {
             "data": data,
             "coverage": coverage,
-            "issues": sorted(issues, key=lambda issue: issue.severity is not CRITICAL),
+            "issues": attention.merge_issues([*issues, *attention.in_data(maps), *risks], alerts),
+            "is_coverage_old": bool(coverage.at and time.time() - coverage.at.timestamp() > FRESH_SECONDS),
             "risks": sorted(risks, key=lambda issue: issue.severity is not CRITICAL),
             "stored": {tier: sum(one.totals[tier].size_bytes for one in maps) for tier in TIERS},
             "months": months,

@@ -15,7 +15,7 @@ from tiering.model.watched import Series
 GAP_SECONDS = 300.0
 """The same as the lookback delta of Prometheus."""
 
-HOUR, DAY = 3600.0, 86_400.0
+HOUR, DAY, WEEK = 3600.0, 86_400.0, 7 * 86_400.0
 
 
 class Severity(StrEnum):
@@ -72,7 +72,7 @@ ALERTS = (
           "`tiering health` shows which store is unreachable; then see docs/runbooks/server-down.md.",
           traffic=("throughput_requests_per_second", 0.2)),
     Alert("StoreSilent", "silence", 300.0, 0, Severity.CRITICAL,
-          "A store has not responded for five minutes.",
+          "A server has not responded for five minutes.",
           "`tiering status` shows what is running; `tiering doctor` shows why a server refuses connections."),
     Alert("StoresDiverged", "divergences", 0.0, 0, Severity.CRITICAL,
           "The stores are at different points in time. Moves and the sweep have stopped, and some queries fail.",
@@ -87,6 +87,30 @@ ALERTS = (
     Alert("GatewayRecallsFail", "gateway_failed_recalls", 0.0, 0, Severity.CRITICAL,
           "The gateway refuses commands, because it cannot recall their documents.",
           "Its log has the cause; see docs/guides/gateway.md."),
+    Alert("RunFailed", "run_failed", 0.0, 60, Severity.CRITICAL,
+          "A flow run has failed.",
+          "Its log in Prefect has the cause. Correct that, then repeat it: `prefect deployment run DEPLOYMENT`.",
+          repeat_seconds=WEEK),
+    Alert("BackupOverdue", "backup_overdue", 0.0, 1800, Severity.CRITICAL,
+          "A backup is overdue.",
+          "Check the runs of the flow `backup` in Prefect, and that its schedule is on. `tiering backup STORE` takes "
+          "one now.", repeat_seconds=WEEK),
+    Alert("ArchiveGap", "archive_gaps", 0.0, 300, Severity.CRITICAL,
+          "The WAL or oplog archive has a gap or lags, so some times cannot be recovered.",
+          "Check that the archiver runs (`tiering status`), and that `tiering backups` lists a full backup after the "
+          "gap.", repeat_seconds=WEEK),
+    Alert("RunCrashed", "run_crashed", 0.0, 60, Severity.WARNING,
+          "The process of a flow run has died.",
+          "The next run resumes its work; `prefect deployment run DEPLOYMENT` starts one now. If the machine was not "
+          "restarted, check its memory.", repeat_seconds=WEEK),
+    Alert("RunsLate", "run_delay", 300.0, 600, Severity.WARNING,
+          "Flow runs do not start on time.",
+          "`tiering doctor` shows whether a worker is online. If so, look in Prefect for the runs that occupy it.",
+          repeat_seconds=WEEK),
+    Alert("UnitQuarantined", "dataset_quarantines", 0.0, 0, Severity.WARNING,
+          "A unit is quarantined, and does not move.",
+          "`tiering explain DATASET` has the cause. Correct the rows or the suite, then run `tiering release UNIT`.",
+          repeat_seconds=WEEK),
     Alert("RegionBehind", "region_lag", 10.0, 0, Severity.WARNING,
           "Replication to another region is lagging.",
           "Check the network link between the regions. `tiering regions` lists every replica.", repeat_seconds=DAY),
@@ -108,7 +132,7 @@ ALERTS = (
           "Check for blocked queries, as for QueriesSlow.", repeat_seconds=DAY),
     Alert("CacheMemoryFills", "cache_memory_utilization", 0.85, 600, Severity.WARNING,
           "Redis has little memory left.",
-          "A full cache is normal: act only if the hit ratio also falls.", repeat_seconds=7 * DAY),
+          "A full cache is normal: act only if the hit ratio also falls.", repeat_seconds=WEEK),
 )  # fmt: skip
 BY_NAME = {alert.name: alert for alert in ALERTS}
 
@@ -147,8 +171,16 @@ def _holds(alert: Alert, value: float, values: Mapping[Series, float]) -> bool:
     return value < alert.limit if alert.is_below else value > alert.limit
 
 
-def evaluate(before: AlertStates, values: Mapping[Series, float], now: float) -> AlertStates:
-    """Evaluate all rules against the values of a poll at `now` (in seconds), and return the new states."""
+def series_of(key: Key) -> Series:
+    """Return the series that an alert is about."""
+    return Series(BY_NAME[key[0]].metric, key[1])
+
+
+def evaluate(before: AlertStates, values: Mapping[Series, float], now: float, is_complete: bool = False) -> AlertStates:
+    """Evaluate all rules against the values of a poll at `now` (in seconds), and return the new states.
+
+    With `is_complete`, every store has responded, so a missing series has ended instead of being unknown.
+    """
     found = {}
     for alert in ALERTS:
         for series, value in values.items():
@@ -158,7 +190,7 @@ def evaluate(before: AlertStates, values: Mapping[Series, float], now: float) ->
                 is_firing = now - since >= alert.for_seconds
                 found[alert.name, series.of] = AlertState(since, now, value, is_firing)
     for key, state in before.items():
-        is_unknown = Series(BY_NAME[key[0]].metric, key[1]) not in values
+        is_unknown = not is_complete and series_of(key) not in values
         if is_unknown and now - state.seen_at <= GAP_SECONDS:
             is_firing = now - state.since >= BY_NAME[key[0]].for_seconds
             found[key] = replace(state, is_firing=is_firing)

@@ -3,16 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import groupby
 
 from tiering.model.backup import BackupState
 from tiering.model.text import plural
-from tiering.model.watched import Series
-from tiering.monitor.plan.alerts import BY_NAME, Severity, firing
+from tiering.monitor.plan.alerts import BY_NAME, Severity, firing, series_of
 from tiering.monitor.plan.coverage import Coverage, StoreCoverage
 from tiering.monitor.plan.data_map import DatasetMap
 from tiering.monitor.plan.metrics import shown_seconds
+from tiering.monitor.plan.notices import shorten_detail
 from tiering.monitor.plan.state import State
 
 CRITICAL, WARNING = Severity.CRITICAL, Severity.WARNING
@@ -21,13 +21,28 @@ CHECK_SERVERS = BY_NAME["StoreSilent"].remedy
 
 @dataclass(frozen=True, slots=True)
 class Issue:
-    """One thing that needs a person. `link` is the page with the details, relative to the overview."""
+    """One thing that needs a person.
+
+    Attributes:
+        link: the page with the details, relative to the overview.
+        alert: the name of the alert that is about the same thing.
+    """
 
     severity: Severity
     title: str
     detail: str
     remedy: str
     link: str = ""
+    alert: str = ""
+
+
+def merge_issues(findings: Sequence[Issue], alerts: Sequence[Issue]) -> list[Issue]:
+    """List each problem once, critical ones first. A finding replaces its firing alert, and takes its severity."""
+    severities = {issue.alert: issue.severity for issue in alerts if issue.alert}
+    issues = [replace(issue, severity=severities.get(issue.alert, issue.severity)) for issue in findings]
+    covered = {issue.alert for issue in findings if issue.alert}
+    issues += [issue for issue in alerts if issue.alert not in covered]
+    return sorted(issues, key=lambda issue: issue.severity is not CRITICAL)
 
 
 def in_metrics(state: State) -> Iterator[Issue]:
@@ -37,13 +52,15 @@ def in_metrics(state: State) -> Iterator[Issue]:
         lasts = shown_seconds(max(1.0, *(state.now - state.alerts[key].since for key in keys)))
         silenced = ", silenced" if state.silenced.get(name, 0.0) > state.now else ""
         detail = f"{'; '.join(of for _, of in keys)} ({name} for {lasts}{silenced})"
-        yield Issue(alert.severity, alert.text.removesuffix("."), detail, alert.remedy)
+        if cause := state.details.get(series_of(keys[0])):
+            detail += f". {shorten_detail(cause)}"
+        yield Issue(alert.severity, alert.text.removesuffix("."), detail, alert.remedy, alert=name)
     silent = {store: seconds for store, seconds in state.silent.items() if ("StoreSilent", store) not in state.alerts}
     if silent:
         detail = ", ".join(f"{store} for {shown_seconds(seconds)}" for store, seconds in sorted(silent.items()))
         yield Issue(CRITICAL, "No response", detail, CHECK_SERVERS)
-    if late := int(state.values.get(Series("late_runs"), 0)):
-        yield Issue(WARNING, plural(late, "late flow run"), "", "Check that a worker is running: `tiering doctor`.")
+    if (late := state.alerts.get(("RunsLate", ""))) and not late.is_firing:
+        yield Issue(WARNING, "A flow run is late", f"by {shown_seconds(late.value)}", BY_NAME["RunsLate"].remedy)
     yield from (Issue(WARNING, str(right), "", right.remedy) for right in state.missing_rights)
     if not state.has_channels:
         yield Issue(WARNING, "Notifications are off", "", "Set `TIERING_NOTIFY_URLS`, then run `tiering alerts test`.")
@@ -59,21 +76,29 @@ def in_data(maps: Sequence[DatasetMap]) -> Iterator[Issue]:
         if one.quarantined:
             title, name = plural(len(one.quarantined), "quarantined unit"), one.dataset.name
             remedy = "Correct the rows or the suite, then run `tiering release UNIT`."
-            yield Issue(WARNING, title, name, remedy, f"datasets/{name}?show=quarantined")
+            yield Issue(WARNING, title, name, remedy, f"datasets/{name}?show=quarantined", "UnitQuarantined")
 
 
 def in_recovery(coverage: Coverage) -> Iterator[Issue]:
     """Report whatever would make a recovery fail or lose data, or leaves it untested."""
 
-    def report(severity: Severity, title: str, remedy: str, test: Callable[[StoreCoverage], object]) -> Iterator[Issue]:
+    def report(
+        severity: Severity, title: str, remedy: str, test: Callable[[StoreCoverage], object], alert: str = ""
+    ) -> Iterator[Issue]:
         if found := [store for store in coverage.stores if test(store)]:
             command = remedy.format("STORE" if found[1:] else found[0].strategy.store)
-            yield Issue(severity, title, ", ".join(store.name for store in found), command)
+            yield Issue(severity, title, ", ".join(store.name for store in found), command, alert=alert)
 
     def is_behind(store: StoreCoverage) -> bool:
         # Only recovery tiers have a heartbeat. Without it, an idle database would look like a stopped archiver.
         rpo = coverage.rpo_of(store)
         return bool(rpo and store.window and coverage.at - store.window.ends > rpo)
+
+    def has_gap(store: StoreCoverage) -> bool:
+        return bool(store.window and store.window.gap)
+
+    def is_overdue(store: StoreCoverage) -> bool:
+        return store.is_overdue(coverage.at)
 
     def has_failed(store: StoreCoverage) -> bool:
         return bool(store.entries) and store.entries[-1].state is BackupState.FAILED
@@ -81,15 +106,18 @@ def in_recovery(coverage: Coverage) -> Iterator[Issue]:
     if not coverage.stores:
         yield Issue(WARNING, "Nothing is backed up", "", "Add a `backup_strategy` to the policy file.")
     back_up, inspect = "Run `tiering backup {}`.", "`tiering backups` has the details. "
-    yield from report(CRITICAL, "No backup yet", back_up, lambda store: not store.entries)
+    remedy = "The first backups start after `tiering install`. To take one now, run `tiering backup {}`."
+    yield from report(WARNING, "No backup yet", remedy, lambda store: not store.entries, "BackupOverdue")
     yield from report(CRITICAL, "The newest backup failed", inspect + back_up, has_failed)
-    yield from report(CRITICAL, "The archive has a gap", inspect + back_up, lambda one: one.window and one.window.gap)
+    yield from report(CRITICAL, "The archive has a gap", inspect + back_up, has_gap, "ArchiveGap")
     remedy = "Check that `tiering stream {}` and `tiering heartbeat` are running."
     yield from report(CRITICAL, "The latest recovery point is older than the RPO", remedy, is_behind)
     remedy = f"Check the flow's runs in Prefect. {back_up}"
-    yield from report(WARNING, "A backup is overdue", remedy, lambda store: store.is_overdue(coverage.at))
+    yield from report(WARNING, "A backup is overdue", remedy, is_overdue, "BackupOverdue")
     remedy = "Run `tiering verify --store {} --prove`."
-    yield from report(WARNING, "No test restore yet", remedy, lambda store: store.newest and not store.is_proven)
+    yield from report(
+        WARNING, "No test restore yet", remedy, lambda store: store.newest and not coverage.is_tested(store)
+    )
     for store in coverage.stores:
         if store.problem:
             yield Issue(CRITICAL, f"The PITR window of {store.name} is unknown", store.problem, inspect)

@@ -16,6 +16,14 @@ TICKS = 100
 """Backups that are closer together than this part of a timeline share one mark."""
 
 
+def backup_age_max(strategy: StoreStrategy) -> timedelta | None:
+    """Return twice the longest interval between a store's scheduled backups; None if it has no schedule."""
+    times = sorted(timedelta(hours=at.hour, minutes=at.minute) for s in strategy.schedules for at in s.times)
+    if not times:
+        return None
+    return 2 * max(later - earlier for earlier, later in pairwise([*times, times[0] + timedelta(days=1)]))
+
+
 @dataclass(frozen=True, slots=True)
 class StoreCoverage:
     """The backups of one source of a store.
@@ -54,10 +62,8 @@ class StoreCoverage:
 
     def is_overdue(self, now: datetime) -> bool:
         """Return whether the newest backup is older than twice the longest interval of the schedule."""
-        times = sorted(timedelta(hours=at.hour, minutes=at.minute) for s in self.strategy.schedules for at in s.times)
-        if not times or not self.newest:
-            return False
-        return now - self.newest > 2 * max(b - a for a, b in pairwise([*times, times[0] + timedelta(days=1)]))
+        age_max = backup_age_max(self.strategy)
+        return bool(age_max and self.newest and now - self.newest > age_max)
 
     def strip(self, begin: datetime, now: datetime) -> list[Piece]:
         """Lay out the PITR window, its gaps and the backups between `begin` and `now`."""
@@ -91,6 +97,12 @@ class Drill:
         """When the drill began."""
         return datetime.fromisoformat(self.report["began_at"]) if self.report else None
 
+    def has_restored(self, store: StoreCoverage) -> bool:
+        """Return whether the drill restored a source and found no defect in it."""
+        report, subject = self.report or {}, f"{store.strategy.store}/{store.source}"
+        is_restored = any(phase["subject"] == subject for phase in report.get("phases", ()))
+        return is_restored and all(defect["subject"] != subject for defect in report.get("defects", ()))
+
     def worst(self, measure: str) -> float | None:
         """Return the longest "rto" or "rpo" of the components in seconds; None if one of them has none."""
         values = [component[measure] for component in self.report["measured"]] if self.report else []
@@ -112,6 +124,10 @@ class Coverage:
         longest = max(filter(None, (store.strategy.log_window for store in self.stores)), default=timedelta(days=7))
         oldest = min((store.entries[0].backup.began_at for store in self.stores if store.entries), default=self.at)
         return self.at - min(longest, max(self.at - oldest, timedelta(minutes=10))) * 8 / 7
+
+    def is_tested(self, store: StoreCoverage) -> bool:
+        """Return whether a test restore or a drill has restored a source."""
+        return store.is_proven or any(drill.has_restored(store) for drill in self.drills)
 
     def rpo_of(self, store: StoreCoverage) -> timedelta | None:
         """Return the strictest RPO of the recovery tiers that need a store."""

@@ -55,6 +55,12 @@ METRICS = (
     Metric("follow_lag", "seconds", "", "Time since the start of the last complete round of following the platform."),
     Metric("platform_bar_age", "seconds", "", "Trading time in Shanghai since the day of the newest daily bar."),
     Metric("late_runs", "count", "", "Flow runs that should have started; check that a worker is running."),
+    Metric("run_delay", "seconds", "", "How long the oldest late flow run has been waiting."),
+    Metric("run_failed", "count", "deployment", "1 if a flow run has failed, and no later one has completed."),
+    Metric("run_crashed", "count", "deployment", "1 if a flow run has crashed, and no later one has completed."),
+    Metric("dataset_quarantines", "count", "dataset", "Quarantined units of a dataset that has any."),
+    Metric("backup_overdue", "count", "store", "1 if there is no backup, or two scheduled ones are missing."),
+    Metric("archive_gaps", "count", "store", "Gaps in the WAL or oplog archive, and whether it lags."),
     Metric("gateway_connections", "count", "", "Client connections of the gateway."),
     Metric("gateway_direct_clients", "count", "", "Hosts that bypass the gateway, and do not see trimmed documents."),
     Metric("gateway_command_rate", "per second", "", "Commands that the gateway received."),
@@ -62,7 +68,7 @@ METRICS = (
     Metric("gateway_failed_recalls", "count", "", "Commands that the gateway refused in the last five minutes."),
     Metric("gateway_trimmed_documents", "count", "collection", "Documents that are trimmed from MongoDB."),
     Metric("gateway_unreachable_documents", "count", "", "Trimmed documents while no gateway is running."),
-    Metric("silence", "seconds", "store", "Time since a store last responded."),
+    Metric("silence", "seconds", "store", "For how long a server has not responded."),
 )
 BY_NAME = {metric.name: metric for metric in METRICS}
 

@@ -2,15 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 
-from tiering.monitor.plan.alerts import BY_NAME, AlertStates, Key
+from tiering.model.text import one_line
+from tiering.model.watched import Series
+from tiering.monitor.plan.alerts import BY_NAME, AlertStates, Key, series_of
 from tiering.monitor.plan.metrics import BY_NAME as METRICS
 from tiering.monitor.plan.metrics import shown
 
 GATHER_SECONDS = 30.0
 """Alerts that fire within this time probably have one cause, and share a notification."""
+
+DETAIL_CHARACTERS_MAX = 500
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,16 +44,18 @@ class Sent:
 
 
 def choose_notification(
-    states: AlertStates, sent: Sent, silenced: Mapping[str, float], now: float
+    states: AlertStates, sent: Sent, silenced: Mapping[str, float], now: float, held: Collection[Key] = ()
 ) -> tuple[Notification | None, Sent]:
     """Return the notification that is due, if any, and the updated record of sent ones.
 
-    `silenced` has the end of each alert's silence.
+    `silenced` has the end of each alert's silence. Nothing is said about the alerts in `held`. An alert that is
+    pending again, as after a restart, has not resolved.
     """
-    firing = {key for key, state in states.items() if state.is_firing and silenced.get(key[0], 0.0) <= now}
+    audible = {key for key in (*states, *sent.at) if silenced.get(key[0], 0.0) <= now and key not in held}
+    firing = {key for key in audible & states.keys() if states[key].is_firing}
     new = {key for key in firing if key not in sent.at}
     repeated = {key for key in firing & sent.at.keys() if now - sent.at[key] >= BY_NAME[key[0]].repeat_seconds}
-    resolved = {key for key in sent.at if key not in firing and silenced.get(key[0], 0.0) <= now}
+    resolved = audible - states.keys()
     if not (new or repeated or resolved):
         return None, Sent(sent.at)
     waits_since = now if sent.waits_since is None else sent.waits_since
@@ -59,14 +65,24 @@ def choose_notification(
     return Notification(tuple(sorted(new | repeated)), tuple(sorted(resolved))), Sent(known)
 
 
-def format_notification(notification: Notification, states: AlertStates) -> tuple[str, str]:
+def shorten_detail(detail: str) -> str:
+    """Make one sentence of a bounded length from text such as the message of a flow run."""
+    text = one_line(" ".join(detail.split()))
+    if len(text) > DETAIL_CHARACTERS_MAX:
+        return text[:DETAIL_CHARACTERS_MAX] + "…"
+    return text.removesuffix(".") + "."
+
+
+def format_notification(
+    notification: Notification, states: AlertStates, details: Mapping[Series, str]
+) -> tuple[str, str]:
     """Return the title and the body of a notification."""
     names = list(dict.fromkeys(name for name, _ in notification.firing or notification.resolved))
     title = ", ".join(names) if notification.firing else f"resolved: {', '.join(names)}"
     lines = []
     for name, of in notification.firing:
         alert, state = BY_NAME[name], states[name, of]
-        value = shown(METRICS[alert.metric], state.value)
-        lines.append(f"{name}{f' ({of})' if of else ''}: {alert.text} Current value: {value}. {alert.remedy}")
+        detail = details.get(series_of((name, of))) or f"Current value: {shown(METRICS[alert.metric], state.value)}."
+        lines.append(f"{name}{f' ({of})' if of else ''}: {alert.text} {shorten_detail(detail)} {alert.remedy}")
     lines += [f"{name}{f' ({of})' if of else ''} is resolved." for name, of in notification.resolved]
     return title, "\n".join(lines)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from tiering.model.watched import MissingRight, Series
 from tiering.monitor.plan.alerts import AlertStates
@@ -18,6 +18,7 @@ class State:
         silenced: the end of each alert's silence.
         silent: for each unreachable store, the seconds since it last responded.
         has_channels: whether notifications go anywhere besides the log.
+        details: see `Sample`.
     """
 
     now: float
@@ -27,3 +28,4 @@ class State:
     silent: Mapping[str, float]
     has_channels: bool
     missing_rights: Sequence[MissingRight] = ()
+    details: Mapping[Series, str] = field(default_factory=dict)

@@ -49,6 +49,11 @@ def when_hot(connection: Connection, dataset: str) -> Total:
     return Total(*fetch(connection, _WHEN_HOT, (dataset,))[0])
 
 
+def quarantine_counts(connection: Connection) -> dict[str, int]:
+    """Return dataset → the number of its quarantined units."""
+    return dict(fetch(connection, "SELECT dataset, count(*) FROM tiering.move WHERE state = 'QUARANTINED' GROUP BY 1"))
+
+
 def last_runs(connection: Connection, dataset: str) -> dict[datetime, str]:
     """Return unit start → the run that last worked on the unit."""
     return dict(fetch(connection, _LAST_RUNS, (dataset,)))

@@ -1,0 +1,119 @@
+"""Give a new installation a verified backup of every store, without waiting for the schedules.
+
+The work is done by runs of the deployments `backup/<store>-full` with the tag `first-backup`. Such a run verifies the
+backup that an archiver has taken, takes one if there is none, and does nothing if one has passed a test restore.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Iterable
+from contextlib import closing
+from datetime import UTC, datetime, timedelta
+
+from deployments.changes import CREATED, Change
+from tiering.backup import api
+from tiering.backup.sources import sources_to_back_up
+from tiering.errors import TieringError
+from tiering.model.backup import StoreName
+from tiering.prefect_api import FIRST_BACKUP_TAG, UNFINISHED, Entry, Server, read_mark
+from tiering.service import Reporter
+from tiering.settings import Settings, load_settings, require_prefect_server
+from tiering.stores.postgres import partitions
+from tiering.stores.postgres.connection import Postgres
+
+POLL_SECONDS, RETRY_SECONDS = 5.0, 60.0
+STAGGER = timedelta(minutes=1)
+
+
+def schedule_first_backups(server: Server, changes: Iterable[Change]) -> None:
+    """Schedule a run, a minute apart, of each backup deployment that a deploy has created."""
+    created = {change.name for change in changes if change.kind == "deployment" and change.action == CREATED}
+    start_at = datetime.now(UTC)
+    for store in StoreName:
+        if _deployment_name(store) in created and (deployment := _find_scheduled(server, store)):
+            start_at += STAGGER
+            _create_run(server, deployment, start_at)
+
+
+class FirstBackups:
+    """Starts the runs once `tiering install` has run: one at a time, so that they leave the worker a free place.
+
+    After a failure, which is an alert, the schedule or the next start of the services tries again.
+    """
+
+    def __init__(self, log: Reporter) -> None:
+        self._log = log
+        self._started: set[tuple[StoreName, bool]] = set()
+        """Each store, and whether it had a backup: a run is skipped while an archiver is taking the first one."""
+
+    def run(self, stop: threading.Event) -> None:
+        """Poll until every store has a verified backup, or `stop` is set."""
+        delay, reported = POLL_SECONDS, ""
+        while delay and not stop.wait(delay):
+            try:
+                delay = self.advance()
+            except TieringError as exc:
+                if str(exc) != reported:
+                    self._log(f"the first backups have to wait: {exc}")
+                delay, reported = RETRY_SECONDS, str(exc)
+
+    def advance(self) -> float:
+        """Start the next run if it is time to; return the seconds until the next call, or 0 if all is done."""
+        settings = load_settings()
+        if settings.backup_key is None or not api.strategy_of(settings).stores:
+            return 0.0
+        if not _is_installed(settings):
+            return POLL_SECONDS
+        if not (untested := _find_untested(settings)):
+            return 0.0
+        with closing(require_prefect_server()) as server:
+            unfinished = {"type": {"any_": ["SCHEDULED", *UNFINISHED]}}
+            for store, has_backup in untested:
+                if (store, has_backup) in self._started or not (deployment := _find_scheduled(server, store)):
+                    continue
+                ours = {"tags": {"all_": [FIRST_BACKUP_TAG]}, "state": unfinished}
+                if not server.request("POST", "/flow_runs/count", {"flow_runs": ours}):
+                    _create_run(server, deployment, datetime.now(UTC))
+                    self._started.add((store, has_backup))
+                    self._log(f"started the first backup of {store}")
+                return POLL_SECONDS
+        return RETRY_SECONDS
+
+
+def _is_installed(settings: Settings) -> bool:
+    with (
+        closing(Postgres(settings.warm_pg_url, "warm PostgreSQL")) as database,
+        database.transaction("inspect", "the ledger", read_only=True) as connection,
+    ):
+        return partitions.exists(connection, "tiering.unit")
+
+
+def _find_untested(settings: Settings) -> list[tuple[StoreName, bool]]:
+    """List the stores that lack a verified backup, and whether they have any backup."""
+    _, catalogue = api.opened()
+    untested = []
+    for strategy in api.strategy_of(settings).stores:
+        store, sources = strategy.store, sources_to_back_up(settings, strategy.store)
+        if not all(api.has_proven_backup(catalogue, store, source) for source in sources):
+            untested.append((store, any(listed.exists for listed in catalogue.listed(store))))
+    return untested
+
+
+def _deployment_name(store: StoreName) -> str:
+    return f"backup/{store}-full".replace("_", "-")
+
+
+def _find_scheduled(server: Server, store: StoreName) -> Entry | None:
+    """Find our deployment of a store's full backups, unless somebody has switched it off."""
+    deployment = server.find("/deployments/name", _deployment_name(store))
+    if deployment is None or not read_mark(deployment) or deployment["paused"]:
+        return None
+    schedules = deployment["schedules"]
+    return None if schedules and not any(schedule["active"] for schedule in schedules) else deployment
+
+
+def _create_run(server: Server, deployment: Entry, start_at: datetime) -> None:
+    state = {"type": "SCHEDULED", "state_details": {"scheduled_time": start_at.isoformat()}}
+    run = {"state": state, "tags": [FIRST_BACKUP_TAG]}
+    server.request("POST", f"/deployments/{deployment['id']}/create_flow_run", run)

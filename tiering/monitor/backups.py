@@ -1,0 +1,54 @@
+"""Collect whether backups are overdue, and whether the WAL and oplog archives have gaps."""
+
+from __future__ import annotations
+
+from datetime import UTC, datetime, timedelta
+
+from tiering.backup import api
+from tiering.backup.catalogue import Catalogue, Listed, began_at
+from tiering.backup.sources import sources_of, sources_to_back_up
+from tiering.model.backup import BackupState
+from tiering.model.watched import Sample, Series
+from tiering.monitor.plan.coverage import backup_age_max
+from tiering.settings import Settings
+
+ARCHIVE_LAG_MAX = timedelta(seconds=15)
+CLOCK_SKEW_MAX = timedelta(minutes=5)
+
+
+def collect_overdue_backups(settings: Settings, catalogue: Catalogue) -> Sample:
+    """Compare each source's newest backup with its schedule. Only the names of the catalogue's records are read."""
+    now = datetime.now(UTC)
+    values, details = {}, {}
+    for strategy in api.strategy_of(settings).stores:
+        age_max = backup_age_max(strategy)
+        for source in sources_to_back_up(settings, strategy.store):
+            times = [began_at(item.backup_id) for item in catalogue.listed(strategy.store, source) if _is_usable(item)]
+            newest = max((at for at in times if at <= now + CLOCK_SKEW_MAX), default=None)
+            series = Series("backup_overdue", f"{strategy.store}/{source}")
+            if newest is None:
+                values[series], details[series] = 1.0, "There is no usable backup."
+            else:
+                values[series] = float(age_max is not None and now - newest > age_max)
+                details[series] = f"The newest one is from {newest:%F %H:%M} UTC."
+    return Sample(values, details=details)
+
+
+def collect_archive_gaps(settings: Settings, catalogue: Catalogue) -> Sample:
+    """Count the problems of each source's archive, as the flow `log-gaps` finds them."""
+    problems: dict[Series, list[str]] = {
+        Series("archive_gaps", f"{store}/{source}"): []
+        for store in api.strategy_of(settings).archived
+        for source in sources_of(settings, store)
+    }
+    for gap in api.check_archives(settings, catalogue, datetime.now(UTC), ARCHIVE_LAG_MAX):
+        problems.setdefault(Series("archive_gaps", f"{gap.store}/{gap.source}"), []).append(gap.text)
+    values = {series: float(len(texts)) for series, texts in problems.items()}
+    details = {series: f"Found: {'; '.join(texts)}" for series, texts in problems.items() if texts}
+    return Sample(values, details=details)
+
+
+def _is_usable(listed: Listed) -> bool:
+    """As in the catalogue, a failed check counts until a later test restore succeeds."""
+    verdicts = [record.state for record in listed.records if record.state is not BackupState.VERIFIED]
+    return listed.exists and verdicts[-1:] != [BackupState.FAILED]

@@ -1,0 +1,115 @@
+"""Keep each notification until every channel has accepted it, also across a restart of the monitor."""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import os
+import threading
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from dataclasses import asdict, dataclass, replace
+from functools import partial
+from pathlib import Path
+
+from pydantic import SecretStr
+
+from tiering.recovery.notify import Notice, send_to_url
+
+VERSION = 1
+RETRY_SECONDS_MIN, RETRY_SECONDS_MAX = 30.0, 1800.0
+KEEP_SECONDS, MESSAGES_MAX = 3 * 86_400.0, 100
+"""A channel's older messages are dropped."""
+
+
+@dataclass(frozen=True, slots=True)
+class PendingMessage:
+    """A notification that one channel has not accepted yet.
+
+    Attributes:
+        channel: the SHA-256 of its URL, which is a secret.
+        problem: why the last attempt failed; empty before the first.
+    """
+
+    channel: str
+    title: str
+    body: str
+    is_good: bool
+    created_at: float
+    retry_at: float
+    problem: str = ""
+
+
+class Outbox:
+    """Delivers each channel's messages in order. A channel that fails does not make the others get one twice.
+
+    Args:
+        urls: Apprise URLs, separated by whitespace.
+        file: where the messages are kept across restarts.
+        report: receives each failed attempt.
+    """
+
+    def __init__(self, urls: SecretStr | None, file: Path | None, report: Callable[[str], None]) -> None:
+        listed = urls.get_secret_value().split() if urls else []
+        self._urls = {hashlib.sha256(url.encode()).hexdigest(): SecretStr(url) for url in listed}
+        self._file, self._report, self._lock = file, report, threading.Lock()
+        saved = self._load()
+        self._queues = {channel: [item for item in saved if item.channel == channel] for channel in self._urls}
+
+    def add(self, notice: Notice, now: float) -> None:
+        """Queue a notice for every channel."""
+        with self._lock:
+            for channel, queue in self._queues.items():
+                queue.append(PendingMessage(channel, notice.title, notice.body, notice.is_good, now, now))
+            self._save()
+
+    def deliver(self, now: float) -> None:
+        """Send what is due, to all channels at once. Only one thread may call this."""
+        if channels := [channel for channel, queue in self._queues.items() if queue and queue[0].retry_at <= now]:
+            with ThreadPoolExecutor(len(channels), "deliver") as pool:
+                list(pool.map(partial(self._deliver_to, now=now), channels))
+
+    def problems(self) -> list[str]:
+        """Say why each failing channel did not accept its oldest message."""
+        with self._lock:
+            return [queue[0].problem for queue in self._queues.values() if queue and queue[0].problem]
+
+    def _deliver_to(self, channel: str, now: float) -> None:
+        queue = self._queues[channel]
+        with self._lock:
+            queue[:] = [message for message in queue[-MESSAGES_MAX:] if now - message.created_at <= KEEP_SECONDS]
+        while queue:
+            message = queue[0]
+            delivery = send_to_url(self._urls[channel], Notice(message.title, message.body, message.is_good))
+            with self._lock:
+                if delivery.problem:
+                    delay = min(max(now - message.created_at, RETRY_SECONDS_MIN), RETRY_SECONDS_MAX)
+                    problem = f"{delivery.channel}: {delivery.problem}"
+                    queue[0] = replace(message, retry_at=now + delay, problem=problem)
+                    self._report(f"the notification was not delivered ({problem}); retrying in {delay:.0f} s")
+                else:
+                    del queue[0]
+                self._save()
+            if delivery.problem:
+                return
+
+    def _load(self) -> list[PendingMessage]:
+        """An unreadable file counts as empty."""
+        with suppress(OSError, ValueError, KeyError, TypeError):
+            if self._file and (saved := json.loads(self._file.read_bytes()))["version"] == VERSION:
+                return [PendingMessage(**fields) for fields in saved["messages"]]
+        return []
+
+    def _save(self) -> None:
+        """Write errors are ignored: a full disk must not stop the notification about it."""
+        if self._file is None:
+            return
+        messages = [asdict(message) for queue in self._queues.values() for message in queue]
+        new = self._file.with_name(f"{self._file.name}.new")
+        with suppress(OSError):
+            with open(new, "w", encoding="utf-8", opener=partial(os.open, mode=0o600)) as opened:
+                json.dump({"version": VERSION, "messages": messages}, opened)
+                opened.flush()
+                os.fsync(opened.fileno())
+            new.replace(self._file)

@@ -1,0 +1,133 @@
+"""Collect the failed, crashed and late runs of our deployments from the Prefect server."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Collection, Iterator
+from datetime import UTC, datetime, timedelta
+
+from tiering.model.watched import Sample, Series
+from tiering.prefect_api import Entry, Server
+
+METRICS = {"FAILED": "run_failed", "CRASHED": "run_crashed"}
+SCHEDULED_AGE_MAX, MANUAL_AGE_MAX = timedelta(days=35), timedelta(days=1)
+"""How long a failure counts. Without an active schedule, no later run may ever come to resolve it."""
+
+FINDINGS = ("log-gaps/all", "replication/all")
+"""These runs fail to show what another alert reports: ArchiveGap, MonitorSilent or a region's lag."""
+
+SETUP_TIME = timedelta(hours=1)
+"""`tiering up` starts the schedules before `tiering install` can run. For so long, a run may fail for lack of it."""
+
+NOTIFY_TASK = "notify"
+DEPLOYMENTS_SECONDS = 300.0
+"""How long the list of deployments is reused: reading it costs the server far more than filtering runs."""
+
+PAGE_RUNS = 20
+
+
+class RunCollector:
+    """Reads only the runs of our deployments, because other projects may share the server. Not thread-safe."""
+
+    def __init__(self, server: Server) -> None:
+        self._server = server
+        self._deployments: dict[str, Entry] = {}
+        self._names: dict[str, str] = {}
+        self._read_at = 0.0
+        self._resolved: dict[Series, str] = {}
+        """The end time of the newest failure that a good run has followed."""
+
+    def __call__(self) -> Sample:
+        """Collect once.
+
+        Raises:
+            TieringError: the server does not respond, or refuses the login.
+        """
+        now = datetime.now(UTC)
+        self._read_deployments()
+        values = self._measure_lateness(now)
+        details, notified = {}, set()
+        for state_type, metric in METRICS.items():
+            for run in self._newest_runs(state_type, now - SCHEDULED_AGE_MAX):
+                series = Series(metric, self._names[run["deployment_id"]])
+                if state_type == "FAILED" and series.of in FINDINGS:
+                    continue
+                values[series] = float(self._is_unresolved(series, run, now))
+                if values[series]:
+                    details[series] = f"Run '{run['name']}': {_message_of(run)}"
+                    if state_type == "FAILED" and self._has_notified(run):
+                        notified.add(series)
+        return Sample(values, details=details, notified=frozenset(notified))
+
+    def _read_deployments(self) -> None:
+        if self._deployments and time.monotonic() - self._read_at < DEPLOYMENTS_SECONDS:
+            return
+        deployments = self._server.name_ours()
+        self._deployments = {deployment["id"]: deployment for deployment in deployments.values()}
+        self._names = {deployment["id"]: name for name, deployment in deployments.items()}
+        self._read_at = time.monotonic()
+
+    def _measure_lateness(self, now: datetime) -> dict[Series, float]:
+        count, delay = 0, 0.0
+        if self._deployments:
+            late = {"deployment_id": {"any_": list(self._deployments)}, "state": {"name": {"any_": ["Late"]}}}
+            count = self._server.request("POST", "/flow_runs/count", {"flow_runs": late})
+            for run in self._filter(late, "NEXT_SCHEDULED_START_TIME_ASC", 1) if count else ():
+                due_at = datetime.fromisoformat(run["next_scheduled_start_time"] or run["expected_start_time"])
+                delay = max(0.0, (now - due_at).total_seconds())
+        return {Series("late_runs"): float(count), Series("run_delay"): delay}
+
+    def _newest_runs(self, state_type: str, since: datetime) -> Iterator[Entry]:
+        """Yield each deployment's newest run of a state type. The requests do not grow with the number of runs."""
+        remaining = set(self._deployments)
+        while remaining and (runs := self._ended(remaining, state_type, since.isoformat())):
+            for run in runs:
+                if run["deployment_id"] in remaining:
+                    remaining.remove(run["deployment_id"])
+                    yield run
+            if len(runs) < PAGE_RUNS:
+                return
+
+    def _is_unresolved(self, series: Series, failure: Entry, now: datetime) -> bool:
+        """Return whether no good run has followed a failure. A dry run does not do the work of a real one."""
+        deployment = self._deployments[failure["deployment_id"]]
+        is_scheduled = not deployment["paused"] and any(schedule["active"] for schedule in deployment["schedules"])
+        ended_at = datetime.fromisoformat(failure["end_time"])
+        if not is_scheduled and now - ended_at > MANUAL_AGE_MAX:
+            return False
+        is_during_setup = ended_at - datetime.fromisoformat(deployment["created"]) < SETUP_TIME
+        if is_during_setup and "`tiering install`" in _message_of(failure):
+            return False
+        if self._resolved.get(series) == failure["end_time"]:
+            return False
+        good_runs = self._ended([deployment["id"]], "COMPLETED", failure["end_time"])
+        if any(failure["parameters"].get("dry_run") or not run["parameters"].get("dry_run") for run in good_runs):
+            self._resolved[series] = failure["end_time"]
+            return False
+        return True
+
+    def _has_notified(self, run: Entry) -> bool:
+        """Return whether a run has delivered its own notification, as a drill does, in its last attempt."""
+        tasks = {"name": {"like_": NOTIFY_TASK}, "state": {"type": {"any_": ["COMPLETED"]}}}
+        chosen = {"flow_runs": {"id": {"any_": [run["id"]]}}, "task_runs": tasks}
+        return any(
+            task["name"].partition("-")[0] == NOTIFY_TASK and task["flow_run_run_count"] == run["run_count"]
+            for task in self._server.request("POST", "/task_runs/filter", chosen)
+        )
+
+    def _ended(self, deployment_ids: Collection[str], state_type: str, since: str) -> list[Entry]:
+        """List the runs that have ended in a state type since a time, newest first."""
+        chosen = {
+            "deployment_id": {"any_": list(deployment_ids)},
+            "state": {"type": {"any_": [state_type]}},
+            "end_time": {"after_": since},
+        }
+        return self._filter(chosen, "END_TIME_DESC", PAGE_RUNS)
+
+    def _filter(self, chosen: Entry, order: str, limit: int) -> list[Entry]:
+        body = {"flow_runs": chosen, "sort": order, "limit": limit}
+        return list(self._server.request("POST", "/flow_runs/filter", body))
+
+
+def _message_of(run: Entry) -> str:
+    return str((run["state"] or {}).get("message") or "it has no message")
