@@ -114,7 +114,7 @@ def test_rows_stay_deleted_if_the_lake_loses_the_rewritten_object(site, dataset)
     site.delete(dataset, "person = 'anna'")
     site.forget(dataset, is_anna)
     [rewritten] = [key for key in site.lake_keys(f"lake/{dataset}/") if "-g2-" in key]
-    site.s3().delete_object(Bucket=site.setting("lake_bucket"), Key=rewritten)
+    site.destroy_object(rewritten)
 
     assert site.ok("reconcile", "--json").json["losses"] == []
 

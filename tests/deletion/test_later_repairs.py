@@ -60,13 +60,15 @@ def test_reconcile_says_when_it_returns_to_a_copy_from_before_a_delete(site, has
     site.fill(TABLE, (HOT, COLD))
     number = site.delete(TABLE, "person = 'anna'")["number"]
     [rewritten] = [key for key in site.lake_keys(f"lake/{TABLE}/") if "-g2-" in key]
-    site.s3().delete_object(Bucket=site.setting("lake_bucket"), Key=rewritten)
+    site.destroy_object(rewritten)
     if not has_newer_copy:
         [(stage,)] = site.sql("SELECT location FROM tiering.trash WHERE location LIKE '%stage'")
         site.sql(f"DROP TABLE {stage}")
 
-    is_reported = f"has the rows of delete {number} again" in site.ok("reconcile", "--json").out
+    done = site.tiering("reconcile", "--json")
 
+    is_reported = f"has the rows of delete {number} again" in done.out
+    assert (done.code, done.json["lost_rows"]) == ((0, 0) if has_newer_copy else (3, 1))
     assert (is_reported, site.count(TABLE, "person = 'anna'")) == ((False, 0) if has_newer_copy else (True, 1))
 
 

@@ -9,6 +9,7 @@ from psycopg2.extensions import make_dsn
 from tests.onboarding.round_trip import OBJECTS, create_shop
 from tests.text.difficult import TEXTS, covers
 from tests.together.installation import NOW, Installation
+from tiering.context import opened
 
 DRAFT = "deployments/policies.yaml"
 
@@ -22,7 +23,7 @@ def init(site, *words):
     """Return the reported sources by name, and the drafted datasets."""
     ran = site.ok("init", "--min-mb", 0, "--out", DRAFT, "--force", "--json", "--at", NOW, *words)
     drafted = yaml.safe_load((site.directory / DRAFT).read_text())
-    assert list(drafted) == ["history", "prices", "datasets"]
+    assert list(drafted) == ["history", "sweep", "prices", "datasets"]
     return {one["name"]: one for one in ran.json["sources"]}, drafted["datasets"] or {}
 
 
@@ -85,6 +86,8 @@ def test_drafted_collections_move(site):
         assert set(datasets) == {"page_views", "ticks", "lines"}
         assert ("n_1" in said(sources["pageViews"]), "latest" in said(sources["pageViews"])) == (True, True)
         site.ok("install")
+        with site.entered(), opened() as stores:
+            assert str(stores.policies.restore_window) == "35d"
         site.ok("run", "warm-to-cold", "--at", NOW)
         for name, entry in datasets.items():
             assert (database[entry["collection"]].count_documents({}), site.count(name)) == (2, 3)

@@ -112,3 +112,21 @@ def test_longest_interval_between_backups() -> None:
     times = (time(2), time(4), time(9, 30))
     schedule = backups.BackupSchedule(FULL, times)
     assert backups.longest_pause(schedule) == timedelta(hours=16, minutes=30)
+
+
+@pytest.mark.parametrize(
+    ("database", "lake_retention", "window"),
+    [
+        ("log: continuous, retention: {full: 30d, log: 7d}", "30d", timedelta(days=7)),
+        ("log: continuous, retention: {full: 30d, log: 7d}", "10d", timedelta(days=30)),
+        ("log: continuous, retention: {full: 30d, log: 7d}", "", timedelta(days=30)),
+        ("retention: 30d", "30d", timedelta(hours=4)),
+    ],
+)
+def test_superseded_objects_stay_until_lake_backups_cover_every_database_backup(
+    database: str, lake_retention: str, window: timedelta
+) -> None:
+    text = f"history: {{retention: 9y}}\nbackup_strategy:\n  postgresql: {{full: daily 02:00 UTC, {database}}}\n"
+    if lake_retention:
+        text += f"  lake: {{full: every 4h, retention: {lake_retention}}}\n"
+    assert parse_policies(text, "policy").backup_window == window

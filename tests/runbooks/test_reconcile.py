@@ -33,7 +33,7 @@ def test_rows_that_are_in_no_store_are_written_off(site, shell):
     site.move("market_bars", "hot-to-warm", "warm-to-cold")
     site.sweep_at_once()
     for key in site.lake_keys():
-        site.s3().delete_object(Bucket=site.setting("lake_bucket"), Key=key)
+        site.destroy_object(key)
     shell.follow("reconcile", "Resolution", codes={"reconcile": 3})
 
     shell.follow("reconcile", "Lost rows", codes={"--accept-loss": 3})

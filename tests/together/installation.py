@@ -139,6 +139,14 @@ class Installation:
         pages = self.s3().get_paginator("list_objects_v2").paginate(Bucket=self.setting("lake_bucket"), Prefix=prefix)
         return [item["Key"] for page in pages for item in page.get("Contents", [])]
 
+    def destroy_object(self, key):
+        """Delete every version of a lake object. A plain delete leaves one, from which it can be repaired."""
+        s3, bucket = self.s3(), self.setting("lake_bucket")
+        listing = s3.list_object_versions(Bucket=bucket, Prefix=key)
+        for version in [*listing.get("Versions", []), *listing.get("DeleteMarkers", [])]:
+            if version["Key"] == key:
+                s3.delete_object(Bucket=bucket, Key=key, VersionId=version["VersionId"])
+
     def add_bars(self, at, count, dataset="market_bars", first=0):
         """Insert `count` bars at one time, each of another symbol."""
         self.sql(

@@ -29,7 +29,7 @@ def assert_whole(site, dataset, count):
 
 def lose_objects(site, prefix):
     for key in site.lake_keys(prefix):
-        site.s3().delete_object(Bucket=site.setting("lake_bucket"), Key=key)
+        site.destroy_object(key)
 
 
 def test_a_ledger_behind_mongodb_hides_no_documents_and_the_sweep_destroys_none(site):
@@ -136,7 +136,8 @@ def test_a_swept_object_is_replaced_by_its_successor_with_the_columns_that_it_ha
         site.move("market_bars", "merge")
         site.sweep_at_once()
 
-    assert reconcile(site).code == 0
+    done = reconcile(site)
+    assert (done.code, done.json["lost_rows"]) == (3, 1)
     site.sql("ALTER TABLE hot.market_bars ADD COLUMN trades integer")
     site.ok("install")
     assert site.count("market_bars", "trades IS NULL") == 21

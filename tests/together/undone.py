@@ -41,4 +41,7 @@ def in_lake(site):
     before = set(site.lake_keys(""))
     yield
     for key in set(site.lake_keys("")) - before:
-        site.s3().delete_object(Bucket=site.setting("lake_bucket"), Key=key)
+        if key.startswith("lake/"):
+            site.destroy_object(key)
+        else:  # some are under object lock
+            site.s3().delete_object(Bucket=site.setting("lake_bucket"), Key=key)

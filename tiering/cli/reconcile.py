@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import asdict, astuple
+from dataclasses import asdict
 from typing import TYPE_CHECKING, Annotated
 
 import typer
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 def reconcile(
     dry_run: Annotated[bool, typer.Option("--dry-run", help="Only show what would be repaired.")] = False,
     accept_loss: Annotated[
-        bool, typer.Option("--accept-loss", help="Continue without the lake objects that are in no store.")
+        bool, typer.Option("--accept-loss", help="Continue without the lake objects that have no intact copy.")
     ] = False,
     at: At = None,
     as_json: Json = False,
@@ -27,7 +27,7 @@ def reconcile(
 
     Takes unknown lake objects and documents back into the ledger, returns units to their superseded copies, applies
     legal holds and erasures again, and lets moves and the sweep continue. Run it when every store is restored. Exits
-    with 3 if rows are lost, and lists them. See docs/runbooks/reconcile.md.
+    with 3 if rows are lost or changed, and lists them. See docs/runbooks/reconcile.md.
 
     Examples:
         tiering reconcile --dry-run
@@ -58,7 +58,7 @@ def reconcile(
 def reconciled_tables(done: Reconciled, *, dry_run: bool = False) -> list[out.Table]:
     """Build the tables of a reconciliation's repairs and losses; none if it has neither."""
     repairs = [(one.unit or one.dataset, one.text) for one in done.repairs]
-    losses = [(unit or dataset, rows, text) for dataset, unit, rows, text in map(astuple, done.losses)]
+    losses = [(loss.unit or loss.dataset, loss.row_count, loss.text) for loss in done.losses]
     return [
         *([out.Table("repairs to make" if dry_run else "repairs", ["subject", "repair"], repairs)] if repairs else []),
         *([out.Table("lost", ["subject", "rows", "cause"], losses)] if losses else []),

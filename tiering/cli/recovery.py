@@ -147,6 +147,8 @@ def recover(
         out.note(remark)
     if not all(result.is_good for result in done):
         raise typer.Exit(out.FAILED)
+    if outcome.reconciled and outcome.reconciled.losses:
+        raise typer.Exit(out.DIFFERENCES)
 
 
 @evidence_app.command("verify")

@@ -263,7 +263,7 @@ def purge(stores: Stores, dataset: Dataset, places: Sequence[PersonRows], erasur
         referenced |= {record.location for record in current.values()}
         old = [item.place for item in places if item.place not in referenced]
         manifests = _unreferenced_manifests(stores, dataset, referenced)
-        successors = {key: _successor(stores, key, current) for key in map(stores.key, old)}
+        successors = {stores.key(item.place): _successor(stores, item, current) for item in places if item.place in old}
         successors |= {key: None for key, _ in manifests if stores.location(key) not in referenced}
         if successors:  # before the deletion, so that no mirror copies them back
             compliance.add(stores, [ErasedObjects(erasure.request.subject_hash, successors)], requires_lake=True)
@@ -309,10 +309,15 @@ def _expire_snapshots(stores: Stores, dataset: Dataset) -> set[str]:
     return set(stores.lake.snapshot_files(dataset.name))
 
 
-def _successor(stores: Stores, key: str, current: Mapping[datetime, UnitRecord]) -> str | None:
+def _successor(stores: Stores, place: PersonRows, current: Mapping[datetime, UnitRecord]) -> str | None:
+    key = stores.key(place.place)
     begin = begin_in_key(key)
-    if begin is None or begin not in current:
-        return "" if begin else None
+    if begin is None:
+        return None
+    if begin not in current:  # emptied, unless it has other rows too: the superseded object of a unit that is hot again
+        with suppress(errors.NotFound), open_object(stores, stores.objects, key) as file:
+            return "" if read_footer(file)[1] == sum(place.counts.values()) else None
+        return ""
     return stores.key(current[begin].location) if current[begin].tier is Tier.COLD else None
 
 

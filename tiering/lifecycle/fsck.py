@@ -19,6 +19,7 @@ from tiering import errors
 from tiering.lifecycle import marks
 from tiering.lifecycle.audit import check_chain
 from tiering.lifecycle.columns import read_layout, recorded_fingerprint
+from tiering.lifecycle.damage import check_object, compare_listing
 from tiering.lifecycle.documents import collections as documents
 from tiering.lifecycle.documents import places
 from tiering.lifecycle.documents.trash import read_trash_location
@@ -31,11 +32,13 @@ from tiering.lifecycle.plan.marks import went_back
 from tiering.lifecycle.plan.undo import has_deleted_rows
 from tiering.lifecycle.readable import is_out_of_lake
 from tiering.lifecycle.sweep import unused_stage_tables
+from tiering.lifecycle.sweep.restore_window import restorable_until
 from tiering.model import Dataset, Fingerprint, Form, State, Tier
 from tiering.model.text import plural
 from tiering.policy.spans import subtract
 from tiering.stores.bson.columns import RAW_COLUMN, document_columns
 from tiering.stores.lake.compact import CompactedFile, list_compacted
+from tiering.stores.ledger.object_checks import LiveObject, list_damaged
 from tiering.stores.ledger.records import OPEN_STATES, TrashRecord, UnitRecord
 from tiering.stores.opening import Stores
 from tiering.stores.parquet import file as parquet
@@ -210,16 +213,14 @@ class _DatasetCheck:
                 yield Finding(Code.SCHEMA_DRIFT, f"{name}.{column}", text)
 
     def _objects(self, records: list[UnitRecord], listed: dict[str, ObjectStat]) -> Iterator[Finding]:
-        for record in records:
-            if record.tier is not Tier.COLD:
-                continue
-            stat, unit = listed.get(record.location), str(record.unit)
-            if stat is None:
-                yield Finding(Code.MISSING_OBJECT, unit, f"{record.location} is not in the bucket")
-            elif stat.size != record.size_bytes:
-                yield Finding(
-                    Code.WRONG_SIZE, unit, f"{record.location} has {stat.size} bytes, not {record.size_bytes}"
-                )
+        with self.stores.warm.transaction("list damaged objects of", self.dataset.name, read_only=True) as connection:
+            damaged = list_damaged(connection)
+        for live in (LiveObject.of_unit(record) for record in records if record.tier is Tier.COLD):
+            finding = compare_listing(live, listed.get(live.location))
+            if finding is None and live.location in damaged:
+                finding = check_object(self.stores, live, is_recorded=False)
+            if finding:
+                yield finding
         named = {record.location for record in records}
         named |= {file.location for file in self._compacted()}
         named |= {item.location for item in self.stores.ledger.trash(self.dataset.name)}
@@ -278,7 +279,8 @@ class _DatasetCheck:
         moves = stores.ledger.moves(self.dataset.name, [State.COMMITTED]) if items else []
         unsettled = {move.move_id for move in moves if move.details.get("unsettled")}  # their trash is still to be made
         for item in items:
-            is_kept = item.keep_until is not None and item.keep_until > subtract(self.now, stores.policies.grace)
+            kept_until = max(restorable_until(stores.policies, item), item.keep_until or item.trashed_at)
+            is_kept = kept_until > subtract(self.now, stores.policies.grace)
             if item.trashed_at < over and not is_kept and not self._is_locked(item):
                 text = f"superseded at {item.trashed_at:%Y-%m-%d %H:%M}Z and not swept yet, {item.size_bytes} bytes"
                 yield Finding(Code.OVERDUE_TRASH, item.location, text)

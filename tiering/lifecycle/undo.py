@@ -25,6 +25,7 @@ from tiering.lifecycle.readable import is_out_of_lake
 from tiering.lifecycle.tables import undo as tables
 from tiering.lifecycle.work import Work, retrying
 from tiering.model import Dataset, Form, StorageClass, Tier, Transition, Unit
+from tiering.policy.spans import add
 from tiering.stores.lake.compact import change_files, list_compacted
 from tiering.stores.lake.file import LakeFile
 from tiering.stores.ledger import trash as ledger
@@ -106,12 +107,21 @@ def return_unit(
             way = present and plan(dataset.form, present, moves, _usable(stores, dataset, items, moves))
             if not way or latest_id not in (None, way.moves[0].move_id):
                 return None
+            if is_missing and _is_outdated(stores, dataset, way, now):
+                return None
             ledger.take_leases(connection, known.unit, [*filter(None, [open_id]), *(m.move_id for m in way.moves)])
             undo = _Undo(Work(stores, dataset, way.move, now, actor, read_layout), connection, way)
             return undo.run(moves, items, open_id, reason)
 
     done: Returned | None = _retry_conflicts(attempt)
     return done
+
+
+def _is_outdated(stores: Stores, dataset: Dataset, way: Return, now: datetime) -> bool:
+    """Return whether a rescue needs an object that is kept only for restores, and that lacks later changes."""
+    if way.copy is None or way.copy.store != "lake" or add(way.copy.trashed_at, stores.policies.undo_window) > now:
+        return False
+    return way.lacks_late or bool(way.revived_deletes(dataset.form))
 
 
 def _usable(

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from datetime import datetime
+from datetime import datetime, timedelta
 from enum import StrEnum
 
 from tiering.model.columns import EXACT_COLUMN as EXACT_COLUMN
@@ -359,7 +359,12 @@ class Pin:
 
 @dataclass(frozen=True, slots=True)
 class Policies:
-    """The parsed and validated policy file. Later code does not validate it again."""
+    """The parsed and validated policy file. Later code does not validate it again.
+
+    Attributes:
+        restore_window: how far back the owner may restore the ledger's database with other tools.
+        backup_window: how long the backups of `backup_strategy` need a superseded object to stay in the lake.
+    """
 
     classes: tuple[Policy, ...]
     datasets: tuple[Dataset, ...]
@@ -370,6 +375,8 @@ class Policies:
     placement: Placement = Placement()
     regions: RegionPolicy | None = field(default=None, compare=False)
     file: str = field(default="", compare=False)
+    restore_window: Span = Span()
+    backup_window: timedelta = timedelta()
 
     def dataset(self, name: str) -> Dataset | None:
         """Find a dataset by name."""

@@ -18,12 +18,17 @@ class Repair:
 
 @dataclass(frozen=True, slots=True)
 class Loss:
-    """Rows that had left the hot tier and are in no store now."""
+    """Rows that had left the hot tier and are in no store now.
+
+    Attributes:
+        is_substitution: the unit continues with an earlier or later copy, in which at least that many rows differ.
+    """
 
     dataset: str
     unit: str
     row_count: int
     text: str
+    is_substitution: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,4 +48,5 @@ class Reconciled:
         """The result in one line."""
         if not (self.divergences or self.repairs or self.losses):
             return "the stores agree"
-        return f"{plural(len(self.repairs), 'repair')}, {plural(self.lost_rows, 'row')} lost"
+        fate = "lost or changed" if any(loss.is_substitution for loss in self.losses) else "lost"
+        return f"{plural(len(self.repairs), 'repair')}, {plural(self.lost_rows, 'row')} {fate}"

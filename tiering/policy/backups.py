@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from datetime import UTC, datetime, time, timedelta
 
@@ -64,6 +64,23 @@ def read_strategy(body: object, at: Key) -> BackupStrategy:
     if not stores:
         raise at.error("empty: nothing would be backed up", "If that is intended, remove the section.")
     return BackupStrategy(tuple(_store(StoreName(name), value, at / name) for name, value in stores.items()))
+
+
+def read_backup_window(document: Mapping[str, object], at: Key) -> timedelta:
+    """Return how long a superseded object must stay in the lake, so that every backup of PostgreSQL finds it.
+
+    That is the PITR window, if lake backups keep the object for the older full backups, and otherwise their retention.
+    """
+    if SECTION not in document:
+        return timedelta()
+    strategy = read_strategy(document[SECTION], at / SECTION)
+    database, lake = strategy.of(StoreName.POSTGRESQL), strategy.of(StoreName.LAKE)
+    if database is None:
+        return timedelta()
+    oldest_backup = database.retention[BackupKind.FULL]
+    if lake is None or lake.retention[BackupKind.FULL] < oldest_backup:
+        return oldest_backup
+    return max(database.log_window or timedelta(), longest_unprotected(lake))
 
 
 def _store(store: StoreName, body: object, at: Key) -> StoreStrategy:

@@ -51,7 +51,7 @@ _READERS = {
 
 SECTIONS = ("datasets", "sweep", "prices", "placement", usage.CACHE, *_READERS, regions.SECTION)
 PRICED = ("hot", "warm", *StorageClass)
-SWEEP = ("undo_window", "grace")
+SWEEP = {"undo_window": "1d", "grace": "1d", "restore_window": "0h"}
 REQUIRED = ("class", "time_column", "key", "unit")
 OPTIONAL = (
     *("parent", "acknowledge", "replica_lag_seconds"),
@@ -101,8 +101,8 @@ def parse_policies(text: str, file: str) -> Policies:
         if section in document:
             read(document[section], at / section)
     region_policy = regions.read_regions(document["regions"], at / "regions") if "regions" in document else None
-    sweep = (at / "sweep").mapping(document.get("sweep") or {}, SWEEP)
-    windows = {name: (at / "sweep" / name).span(sweep.get(name, "1d")) for name in SWEEP}
+    sweep = (at / "sweep").mapping(document.get("sweep") or {}, list(SWEEP))
+    windows = {name: (at / "sweep" / name).span(sweep.get(name, default)) for name, default in SWEEP.items()}
     policies = Policies(
         classes=tuple(classes.values()),
         datasets=read_datasets(
@@ -115,6 +115,8 @@ def parse_policies(text: str, file: str) -> Policies:
         placement=_placement(document.get("placement") or {}, at / "placement"),
         regions=region_policy,
         file=file,
+        restore_window=windows["restore_window"],
+        backup_window=backups.read_backup_window(document, at),
     )
     check_sources(policies.datasets, at / "datasets")
     return replace(policies, version=_version(policies))

@@ -12,3 +12,11 @@ CREATE TABLE IF NOT EXISTS tiering.installation (
 -- Dataset definitions ----------------------------------------------------------------------------------------
 
 -- Scrub and kept objects -------------------------------------------------------------------------------------
+
+-- The last time that each lake object was compared with its size and hash in tiering.unit or tiering.joined.
+CREATE TABLE IF NOT EXISTS tiering.object_check (
+    location   text        PRIMARY KEY,
+    checked_at timestamptz NOT NULL DEFAULT clock_timestamp(),
+    problem    text        NOT NULL                       -- empty if it was intact
+);
+CREATE INDEX IF NOT EXISTS object_check_damaged ON tiering.object_check (location) WHERE problem <> '';

@@ -38,6 +38,7 @@ class Return:
         late: their rows become late rows again, newest first.
         replaced: documents that return to the warm collection.
         is_missing: the present copy is missing or incomplete, and so is not relied on.
+        lacks_late: the late rows of one of the merges have been swept, so their changes are lost.
     """
 
     present: UnitRecord
@@ -47,6 +48,7 @@ class Return:
     late: tuple[TrashRecord, ...] = ()
     replaced: TrashRecord | None = None
     is_missing: bool = False
+    lacks_late: bool = False
 
     @property
     def move(self) -> MoveRecord:
@@ -154,6 +156,8 @@ def plan_rescue(
         if own[Role.RESULT]:
             return _to_copy(way, own[Role.RESULT][0])
         way = replace(way, late=(*way.late, *own[Role.LATE]))
+        if move.transition is Transition.MERGE and not own[Role.LATE]:
+            way = replace(way, lacks_late=True)
         if own[Role.COPY]:
             return _to_copy(way, own[Role.COPY][0])
         is_revival = move.details.get("before", {}).get("tier") == Tier.EXPIRED

@@ -2,22 +2,27 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from datetime import datetime
 
 from tiering.errors import NotFound
+from tiering.lifecycle.damage import check_object, compare_listing
 from tiering.lifecycle.sweep import successors
 from tiering.lifecycle.sweep.run import OBJECTS_AT_ONCE, Run, Swept
 from tiering.lifecycle.sweep.trash import reclaim
 from tiering.model import Dataset, Tier
 from tiering.policy.spans import subtract
+from tiering.stores.ledger.object_checks import LiveObject, list_damaged
 from tiering.stores.ledger.objects import forget_objects
 from tiering.stores.ledger.records import OPEN_STATES, TrashRecord, UnitRecord
 from tiering.stores.ledger.trash import take_back
 from tiering.stores.opening import Stores
 from tiering.stores.ports import ObjectStat
+
+log = logging.getLogger(__name__)
 
 
 def sweep_lake(run: Run, dataset: Dataset, due: Sequence[TrashRecord]) -> list[Swept]:
@@ -44,7 +49,8 @@ def sweep_lake(run: Run, dataset: Dataset, due: Sequence[TrashRecord]) -> list[S
     old = subtract(run.clock, stores.policies.grace)
     leftovers = {place: stat for place, stat in listed.items() if stat.modified_at < old and place not in referenced}
     kept = _locked(stores, dataset, [*(item.location for item in superseded), *leftovers], old)
-    if leftovers and (why := _any_missing(stores, dataset, records, listed)):
+    _record_missing(run, records if has_table else (), listed)
+    if leftovers and (why := _any_missing(run, dataset, records, listed)):
         kept |= dict.fromkeys(leftovers, f"it may have the rows of a missing copy: {why}")
     superseded = [item for item in superseded if item.location not in kept]
     leftovers = {place: stat for place, stat in leftovers.items() if place not in kept}
@@ -62,13 +68,21 @@ def sweep_lake(run: Run, dataset: Dataset, due: Sequence[TrashRecord]) -> list[S
     return swept + [Swept.kept("lake", place, why) for place, why in kept.items()]
 
 
-def _any_missing(
-    stores: Stores, dataset: Dataset, records: Sequence[UnitRecord], listed: Mapping[str, ObjectStat]
-) -> str:
+def _record_missing(run: Run, records: Sequence[UnitRecord], listed: Mapping[str, ObjectStat]) -> None:
+    """Record the cold units whose object the listing lacks, which fires the alert before the next scrub does."""
+    for live in (LiveObject.of_unit(record) for record in records if record.tier is Tier.COLD):
+        is_suspect = compare_listing(live, listed.get(live.location))  # it may have been written after the listing
+        if is_suspect and (finding := check_object(run.stores, live, is_recorded=not run.dry_run)):
+            log.warning("%s: %s. %s", finding.subject, finding.text, finding.remedy)
+
+
+def _any_missing(run: Run, dataset: Dataset, records: Sequence[UnitRecord], listed: Mapping[str, ObjectStat]) -> str:
     """Say why the copy of one of the dataset's units cannot be relied on; "" if all are there."""
-    sizes = {place: stat.size for place, stat in listed.items()}
+    with run.stores.warm.transaction("list damaged objects of", dataset.name, read_only=True) as connection:
+        damaged = list_damaged(connection)
+    sizes = {place: stat.size for place, stat in listed.items() if place not in damaged}
     doubtful = [r for r in records if r.tier is Tier.WARM or (r.location and sizes.get(r.location) != r.size_bytes)]
-    return next(iter(successors.missing(stores, dataset, doubtful).values()), "")
+    return next(iter(successors.missing(run, dataset, doubtful).values()), "")
 
 
 def _locked(stores: Stores, dataset: Dataset, places: Iterable[str], clock: datetime) -> dict[str, str]:

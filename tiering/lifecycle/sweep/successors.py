@@ -1,6 +1,7 @@
 """Look for the successors of superseded copies: the units' present copies, in the stores themselves.
 
 After a restore or failover the ledger may name a copy that does not exist. The superseded copy is then the only one.
+It is also the only good one if the successor is damaged, so this region's object is read whole.
 """
 
 from __future__ import annotations
@@ -11,10 +12,13 @@ from datetime import datetime
 from functools import cache, partial
 
 from tiering.errors import NotFound, TransientError
+from tiering.lifecycle.damage import check_object
 from tiering.lifecycle.documents import places
 from tiering.lifecycle.readable import is_out_of_lake
+from tiering.lifecycle.sweep.run import Run
 from tiering.model import Dataset, Form, Tier
 from tiering.stores.lake.compact import list_compacted
+from tiering.stores.ledger.object_checks import LiveObject
 from tiering.stores.ledger.records import UnitRecord
 from tiering.stores.objects.inventory import LANES, has
 from tiering.stores.objects.s3 import S3Objects
@@ -22,12 +26,18 @@ from tiering.stores.opening import Stores
 from tiering.stores.postgres import partitions as tables
 
 
-def missing(stores: Stores, dataset: Dataset, records: Sequence[UnitRecord]) -> dict[datetime, str]:
+def missing(run: Run, dataset: Dataset, records: Sequence[UnitRecord]) -> dict[datetime, str]:
     """Return, by the start of their unit, why present copies cannot be relied on. An expired unit needs none."""
     if dataset.form is Form.FILES:
         return {}
     cold = [record for record in records if record.tier is Tier.COLD]
-    return _missing_warm(stores, dataset, records) | (_missing_cold(stores, dataset, cold) if cold else {})
+    reasons = _missing_warm(run.stores, dataset, records) | (_missing_cold(run.stores, dataset, cold) if cold else {})
+    for record in cold:
+        if record.unit.begin in reasons:
+            continue
+        if finding := check_object(run.stores, LiveObject.of_unit(record), is_recorded=not run.dry_run):
+            reasons[record.unit.begin] = f"{finding.text}. {finding.remedy}"
+    return reasons
 
 
 def _missing_warm(stores: Stores, dataset: Dataset, records: Sequence[UnitRecord]) -> dict[datetime, str]:

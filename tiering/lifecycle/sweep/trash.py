@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from datetime import datetime
 from functools import partial
 
@@ -13,6 +13,7 @@ from tiering.errors import ObjectLocked
 from tiering.lifecycle.documents import places
 from tiering.lifecycle.documents.trash import read_trash_location
 from tiering.lifecycle.sweep import successors
+from tiering.lifecycle.sweep.restore_window import has_database_backups, restorable_until
 from tiering.lifecycle.sweep.run import OBJECTS_AT_ONCE, Run, Swept
 from tiering.lifecycle.tables import hot_to_warm
 from tiering.model import Dataset, Form, State, Tier, Unit
@@ -39,16 +40,16 @@ def choose(run: Run, dataset: Dataset) -> tuple[list[TrashRecord], list[Swept]]:
     over = [item for item in over if not held & {None, item.begin}]
     if not over:
         return [], []
-    begins = {item.begin for item in over}
-    records = {r.unit.begin: r for r in stores.ledger.units(dataset.name, fingerprints=False) if r.unit.begin in begins}
-    missing = successors.missing(stores, dataset, list(records.values()))
+    records = {record.unit.begin: record for record in stores.ledger.units(dataset.name, fingerprints=False)}
+    waiting = _waiting(run, over, {record.location for record in records.values()})
+    begins = {item.begin for item in over if item not in waiting}
+    missing = successors.missing(run, dataset, [record for begin, record in records.items() if begin in begins])
     committed = stores.ledger.moves(dataset.name, [State.COMMITTED]) if dataset.form is Form.DOCUMENTS else []
     unsettled = {move.move_id for move in committed if move.details.get("unsettled")}
 
     def why_kept(item: TrashRecord) -> str:
-        if item.keep_until and item.keep_until > run.clock:
-            cause = "an unusual expiry" if item.move_id else "a restore or failover"
-            return f"until {item.keep_until:%Y-%m-%d %H:%M}Z, after {cause}"
+        if item in waiting:
+            return waiting[item]
         if item.move_id in unsettled:
             return "its move has not finished; the next run finishes it"
         return missing.get(item.begin) or _incomplete(run, dataset, item, records.get(item.begin))
@@ -56,6 +57,21 @@ def choose(run: Run, dataset: Dataset) -> tuple[list[TrashRecord], list[Swept]]:
     reasons = {item: why_kept(item) for item in over}
     kept = [Swept.kept(item.store, item.location, why) for item, why in reasons.items() if why]
     return [item for item, why in reasons.items() if not why], kept
+
+
+def _waiting(run: Run, items: Sequence[TrashRecord], in_use: Collection[str]) -> dict[TrashRecord, str]:
+    """Return the items that are kept until a date after their undo window, each with the reason."""
+    policies, waiting = run.stores.policies, {}
+    restorable = [item for item in items if item.location not in in_use and restorable_until(policies, item) > run.now]
+    has_backups = bool(restorable and policies.backup_window) and has_database_backups(run.stores)
+    for item in restorable:
+        if (until := restorable_until(policies, item, has_backups=has_backups)) > run.now:
+            waiting[item] = f"until {until:%Y-%m-%d %H:%M}Z, because a restored database may need it"
+    for item in items:
+        if item.keep_until and item.keep_until > run.clock:
+            cause = "an unusual expiry" if item.move_id else "a restore or failover"
+            waiting[item] = f"until {item.keep_until:%Y-%m-%d %H:%M}Z, after {cause}"
+    return waiting
 
 
 def _incomplete(run: Run, dataset: Dataset, item: TrashRecord, record: UnitRecord | None) -> str:

@@ -13,6 +13,8 @@ from tiering.model.text import format_bytes, one_line, plural
 from tiering.onboarding.plan.candidates import Candidate, estimate
 
 CLASS, RETENTION = "history", "1000y"
+RESTORE_WINDOW = "35d"
+"""The longest retention of automated backups that Amazon RDS and Azure Database for PostgreSQL offer."""
 WIDTH = 116
 
 _HEAD = """\
@@ -22,6 +24,11 @@ _HEAD = """\
 {name}:
   warm_to_cold: {after}  # rows stay in their table until this age, and then go to the lake
   retention: {retention}  # rows are deleted at this age
+
+# Your own database backups name lake objects. One that a delete, a merge, an expiry or `tiering untier` has superseded
+# is kept this long, so that such a backup can still be restored. Set it to the age of your oldest backup.
+sweep:
+  restore_window: {restore_window}
 
 # Example prices, for estimates only.
 {prices}
@@ -33,7 +40,8 @@ datasets:"""
 def draft(candidates: Sequence[Candidate], after: Span, now: datetime, prices: Prices) -> str:
     """Return the policy's text. A dataset that cannot move yet is commented out, below the reasons."""
     section = {"currency": prices.currency, "gib_month": dict(prices.gib_month)}
-    lines = [_HEAD.format(name=CLASS, after=after, retention=RETENTION, prices=_yaml("prices", section))]
+    values = {"name": CLASS, "after": after, "retention": RETENTION, "restore_window": RESTORE_WINDOW}
+    lines = [_HEAD.format(**values, prices=_yaml("prices", section))]
     for candidate in candidates:
         freed = format_bytes(estimate(candidate, after, now, prices).freed_bytes)
         for member in candidate.family:

@@ -293,6 +293,6 @@ class _Unit:
             self.run.does(self.unit, f"took the later versions of {plural(count, 'document')} back")
 
     def _read(self, record: UnitRecord) -> Iterator[RawBatch]:
-        if not (self.run.dry_run and readable.is_out_of_lake(record)):
+        if record.location not in self.objects.assumed and not (self.run.dry_run and readable.is_out_of_lake(record)):
             readable.require_readable(self.run.stores, record, self.run.now)
             yield from collections.file_batches(self.run.stores, self.run.dataset, record)

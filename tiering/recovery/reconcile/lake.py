@@ -1,20 +1,21 @@
-"""Compare a dataset's cold units with its objects: fetch missing ones from other regions, take back unknown ones."""
+"""Compare a dataset's cold units with its objects: restore missing and damaged ones, take back unknown ones."""
 
 from __future__ import annotations
 
-import tempfile
 from collections import defaultdict
-from collections.abc import Mapping
-from contextlib import suppress
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from datetime import datetime
 from functools import cached_property
 
-from tiering import errors
+from tiering.backup.lake.repair import VAULT, ObjectRepair
 from tiering.lifecycle import readable
+from tiering.lifecycle.damage import check_object, compare_listing
 from tiering.lifecycle.erased import erased_objects
+from tiering.lifecycle.plan.marks import HOT_MONGO, HOT_POSTGRES
+from tiering.lifecycle.plan.scrub import ARCHIVE_CLASSES, count_within_budget
 from tiering.lifecycle.plan.storage_class import known_class
-from tiering.model import State, Tier
+from tiering.model import Form, State, Tier
 from tiering.model.text import plural
 from tiering.recovery.plan.reconcile import (
     LakeObject,
@@ -27,14 +28,20 @@ from tiering.recovery.reconcile import files
 from tiering.recovery.reconcile.run import Run
 from tiering.recovery.stores import ledger
 from tiering.stores.lake.compact import CompactedFile, list_compacted
+from tiering.stores.ledger.object_checks import LiveObject, list_live_objects
 from tiering.stores.ledger.records import UnitRecord
+from tiering.stores.ports import ObjectStat
+
+SAMPLE_OBJECTS, SAMPLE_BYTES = 32, 32 << 20
+"""How much of a dataset is read in search of damage. A failover waits for this; the scrub reads the rest."""
 
 
 class Objects:
     """A dataset's objects in the bucket. Footers are read only for the units that need a repair.
 
     Attributes:
-        listed: every object by its location, including compacted files.
+        listed: every object by its location, including compacted files, unless they are damaged.
+        assumed: the listed objects that cannot be read, because this is a dry run and has not restored them.
     """
 
     def __init__(self, run: Run) -> None:
@@ -43,14 +50,19 @@ class Objects:
             self._targets = ledger.committed_targets(connection, name)
             self._erased = ledger.erased_objects(connection, name)
         self.listed = {stores.location(stat.key): stat for stat in stores.objects.list(f"lake/{name}/")}
-        self._fetch_missing()
+        self.assumed: set[str] = set()
+        self._damaged = self._find_damaged()
+        self._restore_missing()
+        for location in self._damaged - {record.location for record in run.units.values()}:
+            del self.listed[location]  # a compacted file, whose parts then take its place
         known = {record.location for record in run.units.values()} | self._erased
         known |= {location for store, location in run.trashed if store == "lake"}
         known |= {move.target for move in stores.ledger.moves(name, [State.QUARANTINED])}  # it failed its verification
         self._by_unit: dict[datetime, list[LakeObject]] = defaultdict(list)
         self._described: set[datetime] = set()
         for location, stat in self.listed.items():
-            if unit := unit_of_key(run.dataset, stat.key):
+            is_readable = location not in self._damaged and location not in self.assumed
+            if is_readable and (unit := unit_of_key(run.dataset, stat.key)):
                 one = LakeObject(unit, location, stat.size, known_class(stat.storage_class), location not in known)
                 self._by_unit[unit.begin].append(one)
         if not run.dry_run:  # request all restores from deep archive at once
@@ -58,9 +70,13 @@ class Objects:
             readable.require_all_readable(stores, unknown, run.now)
 
     def is_missing(self, record: UnitRecord) -> bool:
-        """Return whether a unit is cold, and its object is absent or has another size."""
-        stat = self.listed.get(record.location)
-        return record.tier is Tier.COLD and (stat is None or stat.size != record.size_bytes)
+        """Return whether a unit is cold, and its object is absent or damaged."""
+        return record.tier is Tier.COLD and (record.location not in self.listed or record.location in self._damaged)
+
+    def describe_missing(self, record: UnitRecord) -> str:
+        """Say what is wrong with the object of a unit that `is_missing`."""
+        text = f"{record.location} is {'damaged' if record.location in self._damaged else 'missing'}"
+        return f"{text}, and the vault cannot be reached" if self._is_vault_unreachable else text
 
     def unsettled(self) -> list[datetime]:
         """List the starts of the units whose object is missing, or that have an unknown one."""
@@ -105,11 +121,31 @@ class Objects:
         if record and record.tier is Tier.EXPIRED and self._run.has_expired(record.unit):
             return None
         later = successors(unknown, record.unit if record else None, self.current(begin))
-        if record and self.is_missing(record):
-            # An erasure's rewrite of the object, or its original, which the erasure will be applied to again.
-            origin = self._after_erasures(record.location)
-            later += [one for one in self.of(begin) if self._after_erasures(one.location) == origin]
-        return next((one for one in later if self.take(one)), None)
+        if record is None or not self.is_missing(record):
+            return next((one for one in later if self.take(one)), None)
+        # An erasure's rewrite of the object, or its original, which the erasure will be applied to again.
+        origin = self._after_erasures(record.location)
+        later += [one for one in self.of(begin) if self._after_erasures(one.location) == origin]
+        if self._run.is_ahead(HOT_MONGO if self._run.dataset.form is Form.DOCUMENTS else HOT_POSTGRES):
+            return next((one for one in later if self.take(one)), None)  # the application has seen the later state
+        rewrites = (one for one in later if self._is_rewrite_of(record, one.location))
+        return next((one for one in rewrites if self.take(one)), None) or self._substitute(record, later)
+
+    def _substitute(self, record: UnitRecord, later: Sequence[LakeObject]) -> LakeObject | None:
+        """Continue a unit with an object from after the restored point, and report that its rows differ."""
+        if self._is_vault_unreachable and not self._run.accept_loss:
+            return None  # a substitution is final, and the vault may have the right object
+        for candidate in later:
+            if (new := self.verified(candidate)) is None:
+                continue
+            if new.fingerprint is None or new.fingerprint != record.fingerprint:
+                counts = f"{plural(new.row_count, 'row')} instead of {record.row_count:,}"
+                text = f"{self.describe_missing(record)}; a later object has {counts}, and at least this many differ"
+                differing = max(1, abs(new.row_count - record.row_count))
+                self._run.lose(record.unit, differing, text, is_final=True, is_substitution=True)
+            self._continue_with(new)
+            return candidate
+        return None
 
     def move_of(self, begin: datetime) -> int:
         """Return the move that wrote a cold unit's object, which has the rows of all earlier ones; 0 if unknown."""
@@ -130,8 +166,11 @@ class Objects:
     def take(self, one: LakeObject) -> bool:
         """Make an object its unit's copy, after reading it whole. Return False if it is damaged."""
         if record := self.verified(one):
-            self._run.replace(one.unit, record, f"continues with {one.location} ({plural(record.row_count, 'row')})")
+            self._continue_with(record)
         return record is not None
+
+    def _continue_with(self, record: UnitRecord) -> None:
+        self._run.replace(record.unit, record, f"continues with {record.location} ({plural(record.row_count, 'row')})")
 
     def verified(self, one: LakeObject) -> UnitRecord | None:
         """Return an object's record; None if it is damaged. A dry run assumes that it is not."""
@@ -171,19 +210,58 @@ class Objects:
             if stat and (kind := known_class(stat.storage_class)) is not record.storage_class:
                 run.replace(record.unit, replace(record, storage_class=kind), f"its object is in {kind}")
 
-    def _fetch_missing(self) -> None:
-        """Copy the missing objects of cold units from the other regions, as far as those are reachable."""
+    def _find_damaged(self) -> set[str]:
+        """Read the objects that are recorded as damaged, and a few of those that were verified longest ago."""
         stores = self._run.stores
-        missing = [r for r in self._run.units.values() if r.tier is Tier.COLD and r.location not in self.listed]
-        for region, mirror in stores.open_mirrors().items() if missing else ():
-            with suppress(errors.TransientError, errors.AccessDenied):
-                for record in [record for record in missing if record.location not in self.listed]:
-                    key = stores.key(record.location)
-                    with suppress(errors.NotFound, errors.CorruptCopy, errors.InDeepArchive):
-                        stat = mirror.stat(key)
-                        if not self._run.dry_run:
-                            with tempfile.TemporaryFile(dir=stores.scratch_dir) as file, suppress(errors.AlreadyExists):
-                                mirror.copy_to(stores.objects, key, file)
-                            stat = stores.objects.stat(key)
-                        self._run.does(record.unit, f"copied its object from {region}")
-                        self.listed[record.location] = stat
+        with stores.warm.transaction("list objects of", self._run.dataset.name, read_only=True) as connection:
+            present = [
+                live for live in list_live_objects(connection, self._run.dataset.name) if live.location in self.listed
+            ]
+        queue = [
+            live
+            for live in present
+            if not live.problem and live.size_bytes <= SAMPLE_BYTES
+            if known_class(self.listed[live.location].storage_class) not in ARCHIVE_CLASSES
+        ][:SAMPLE_OBJECTS]
+        sample = queue[: count_within_budget([live.size_bytes for live in queue], SAMPLE_BYTES)]
+        damaged = {live.location for live in present if compare_listing(live, self.listed[live.location])}
+        for live in [*(live for live in present if live.problem), *sample]:
+            # Recording an intact sample would make the run after a dry run read other objects than that did.
+            if check_object(stores, live, is_recorded=bool(live.problem) and not self._run.dry_run):
+                damaged.add(live.location)
+        return damaged
+
+    def _restore_missing(self) -> None:
+        """Write the missing and damaged objects of cold units again, from wherever an intact copy is."""
+        run, stores = self._run, self._run.stores
+        records = [
+            record for record in run.units.values() if self.is_missing(record) and not self._is_rewritten(record)
+        ]
+        repair = ObjectRepair(stores, run.actor, run.dry_run)
+        repair.run([LiveObject.of_unit(record) for record in records])
+        self._is_vault_unreachable = VAULT in repair.unreachable
+        for record in records:
+            if source := repair.sources.get(record.location):
+                key = stores.key(record.location)
+                self._damaged.discard(record.location)
+                if run.does(record.unit, f"copied its object from {source}"):
+                    self.listed[record.location] = stores.objects.stat(key)
+                else:
+                    self.assumed.add(record.location)
+                    self.listed[record.location] = ObjectStat(
+                        key, record.size_bytes, "", run.now, storage_class=record.storage_class
+                    )
+            elif record.location in self._damaged and not run.dry_run:
+                check_object(stores, LiveObject.of_unit(record), is_recorded=True)
+
+    def _is_rewritten(self, record: UnitRecord) -> bool:
+        """Return whether an erasure has emptied a unit's object, or the bucket has it without the erased rows."""
+        location = self._run.stores.location(self._after_erasures(record.location))
+        is_listed = location != record.location and location in self.listed
+        return self.is_emptied(record) or (is_listed and self._is_rewrite_of(record, location))
+
+    def _is_rewrite_of(self, record: UnitRecord, location: str) -> bool:
+        """Return whether an object differs from a unit's recorded one only by erasures, which keep the generation."""
+        unit = unit_of_key(self._run.dataset, self._run.stores.key(location))
+        is_same_generation = unit is not None and unit.generation == record.unit.generation
+        return is_same_generation and self._after_erasures(location) == self._after_erasures(record.location)

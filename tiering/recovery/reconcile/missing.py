@@ -1,4 +1,4 @@
-"""What becomes of a cold unit whose object is missing and has no successor, and how many rows are lost."""
+"""What becomes of a cold unit whose object is missing or damaged and has no successor, and how many rows are lost."""
 
 from __future__ import annotations
 
@@ -38,6 +38,10 @@ def return_to_trash(run: Run, record: UnitRecord) -> bool:
     if row_count < record.row_count:
         text = "its copy is missing, and the superseded one has fewer rows"
         run.lose(unit, record.row_count - row_count, text, is_final=True)
+    elif done.way.lacks_late or done.way.revived_deletes(run.dataset.form):
+        differing = max(1, done.row_count - record.row_count)
+        text = "its copy is missing, and the superseded one is older: at least this many rows differ"
+        run.lose(unit, differing, text, is_final=True, is_substitution=True)
     return True
 
 
@@ -62,8 +66,8 @@ def give_up(run: Run, objects: Objects, record: UnitRecord, found: int, without_
         return
     older = [one for one in objects.of(record.unit.begin) if one.location != record.location]
     # An older object with as many rows still lacks the corrections that were merged since.
-    lost = max(1, record.row_count - max([found, *(one.row_count for one in older[:1])]))
-    cause = f"{record.location} is missing"
+    lost = max(1, abs(record.row_count - max([found, *(one.row_count for one in older[:1])])))
+    cause = objects.describe_missing(record)
     run.lose(record.unit, lost, cause if run.accept_loss else f"{cause}. {REMEDY}", is_final=run.accept_loss)
     if run.accept_loss and not any(objects.take(one) for one in older):
         without_object()
@@ -76,6 +80,7 @@ def count_unrecorded_loss(run: Run, origin: str, found: int) -> None:
     `found` is how many rows that had left the hot tier are accounted for. Rows that were found twice hide a loss.
     """
     mark = marks.abandoned_mark(run.stores, origin) if run.is_ahead(origin) else None
-    reported = sum(loss.row_count for loss in run.losses if loss.dataset == run.dataset.name)
+    own_losses = [loss for loss in run.losses if loss.dataset == run.dataset.name]
+    reported = sum(loss.row_count for loss in own_losses if not loss.is_substitution)
     if mark and (lost := mark.rows.get(run.dataset.name, 0) - found - reported) > 0:
         run.lose(None, lost, "at least this many were moved after the ledger's point, to copies that are gone")

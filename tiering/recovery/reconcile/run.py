@@ -119,15 +119,17 @@ class Run:
         self.repairs.append(Repair(self.dataset.name, unit.name if unit else "", text))
         return not self.dry_run
 
-    def lose(self, unit: Unit | None, row_count: int, text: str, *, is_final: bool = False) -> None:
+    def lose(
+        self, unit: Unit | None, row_count: int, text: str, *, is_final: bool = False, is_substitution: bool = False
+    ) -> None:
         """Report a loss. One that `is_final` is recorded, because the unit will no longer show it."""
-        loss = Loss(self.dataset.name, unit.name if unit else "", row_count, text)
+        loss = Loss(self.dataset.name, unit.name if unit else "", row_count, text, is_substitution)
         if loss in self.losses:
             return
         self.losses.append(loss)
         if is_final and not self.dry_run:
             with self.transaction() as connection:
-                details = {"unit": loss.unit, "row_count": row_count, "text": text}
+                details = {"unit": loss.unit, "row_count": row_count, "text": text, "is_substitution": is_substitution}
                 audit(connection, self.actor, LOSS, loss.dataset, unit.begin if unit else None, details)
 
     @contextmanager

@@ -112,7 +112,10 @@ def _repair_cold(run: Run, objects: Objects, begin: datetime) -> None:
         if run.is_ahead(HOT_POSTGRES) or (record is None and _is_unknown_to_database(run, objects, begin)):
             objects.take_successor(begin)
     elif not (
-        objects.take_successor(begin) or objects.take_from_compacted(record) or missing.return_to_trash(run, record)
+        (run.is_ahead(HOT_POSTGRES) and objects.take_successor(begin))
+        or objects.take_from_compacted(record)
+        or objects.take_successor(begin)
+        or missing.return_to_trash(run, record)
     ):
         was_hot = run.was_hot(HOT_POSTGRES, record.unit)
         found = _count(run, tables.hot_parent(run.dataset), record.unit) if was_hot else 0

@@ -51,6 +51,8 @@ _LOCK_MARGIN = timedelta(minutes=1)
 _METADATA = "Metadata."
 """The prefix of user metadata among an object's attributes."""
 
+MIRRORED_ATTRIBUTES = {_METADATA + _MIRRORED: "yes"}
+
 _Parts = list[dict[str, Any]]
 
 
@@ -157,7 +159,18 @@ class S3Objects(ClassedBucket):
         if over and not self.is_versioned():
             hint = "Restore into an empty bucket, or enable versioning."
             raise PermanentError("put over", self.location(key), "the bucket is not versioned", hint)
-        given, condition = attributes or {}, {} if over else _NEW
+        self._put_with(attributes or {}, may_lock, key, file, size, sha256, {} if over else _NEW)
+
+    def put_intact(
+        self, key: str, file: IO[bytes], size: int, sha256: str, attributes: Mapping[str, str] | None
+    ) -> None:
+        """Write the bytes that a key is known to stand for, over a damaged object if there is one."""
+        self._put_with(attributes or {}, has_lock(attributes) and self.is_lockable(), key, file, size, sha256, {})
+
+    def _put_with(
+        self, given: Mapping[str, str], may_lock: bool, key: str, file: IO[bytes], size: int, sha256: str,
+        condition: dict[str, str],
+    ) -> None:  # fmt: skip
         metadata = {name.removeprefix(_METADATA): value for name, value in given.items() if name.startswith(_METADATA)}
         sent: dict[str, Any] = {name: given[name] for name in HEADERS if name in given}
         sent |= {"Metadata": metadata | {"sha256": sha256}} | (_lock_of(given) if may_lock else {})

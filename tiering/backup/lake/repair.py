@@ -1,0 +1,153 @@
+"""Replace missing or damaged lake objects with intact copies: an older version, a mirror's, or the vault's.
+
+A copy is used only if it has the hash that the ledger has recorded, so it does not matter who wrote it.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import logging
+import tempfile
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
+from functools import partial
+from typing import IO
+
+from tiering import errors
+from tiering.backup.catalogue import Catalogue
+from tiering.backup.chunks import ChunkReader
+from tiering.backup.lake.take import LAKE, Version, inventory
+from tiering.backup.vault.encrypted import Vault
+from tiering.model.backup import StoreName
+from tiering.stores.lake.compact import lock_publisher
+from tiering.stores.ledger.object_checks import LiveObject, is_live, put_check
+from tiering.stores.ledger.units import audit
+from tiering.stores.limits import fetch_into
+from tiering.stores.objects.client import TIMEOUT_SECONDS
+from tiering.stores.objects.s3 import MIRRORED_ATTRIBUTES, S3Objects
+from tiering.stores.opening import Stores
+
+log = logging.getLogger(__name__)
+
+VAULT, OLDER_VERSION = "the vault", "an older version"
+
+_UNUSABLE = (errors.NotFound, errors.CorruptCopy, errors.InDeepArchive, errors.KeyMissing)
+_UNREACHABLE = (errors.TransientError, errors.AccessDenied, errors.SettingsError)
+
+Download = Callable[[IO[bytes]], Mapping[str, str] | None]
+"""Writes a copy's bytes to a file, and returns its attributes (`S3Objects.read_attributes`)."""
+Candidates = Iterator[tuple[LiveObject, Download]]
+
+
+@dataclass
+class ObjectRepair:
+    """One search for intact copies. A dry run finds and verifies them, and writes nothing.
+
+    Attributes:
+        sources: location → where its intact copy came from.
+        unreachable: the places that could not be searched.
+    """
+
+    stores: Stores
+    actor: str
+    dry_run: bool
+    sources: dict[str, str] = field(default_factory=dict)
+    unreachable: list[str] = field(default_factory=list)
+
+    def run(self, objects: Sequence[LiveObject]) -> None:
+        """Repair as many of these missing or damaged objects as possible."""
+        if not objects:
+            return
+        places: dict[str, Callable[[Sequence[LiveObject]], Candidates]] = {OLDER_VERSION: self._older_versions}
+        places |= {region: partial(self._mirrored, mirror) for region, mirror in self.stores.open_regions().items()}
+        places[VAULT] = self._backed_up
+        for place, search in places.items():
+            if wanted := [live for live in objects if live.location not in self.sources]:
+                for live, file, attributes in self._intact_copies(place, search(wanted)):
+                    if self.dry_run or self._put(live, file, attributes, place):
+                        self.sources[live.location] = place
+
+    def _intact_copies(
+        self, place: str, candidates: Candidates
+    ) -> Iterator[tuple[LiveObject, IO[bytes], Mapping[str, str] | None]]:
+        try:
+            for live, download in candidates:
+                if live.location in self.sources:
+                    continue
+                with tempfile.TemporaryFile(dir=self.stores.scratch_dir) as file, suppress(*_UNUSABLE):
+                    attributes = download(file)
+                    file.seek(0)
+                    if hashlib.file_digest(file, "sha256").hexdigest() == live.sha256:
+                        yield live, file, attributes
+        except _UNREACHABLE as exc:
+            log.warning("cannot search %s for intact lake objects: %s", place, exc)
+            self.unreachable.append(place)
+
+    def _older_versions(self, wanted: Sequence[LiveObject]) -> Candidates:
+        bucket = self.stores.objects
+
+        def download(key: str, version_id: str, file: IO[bytes]) -> Mapping[str, str]:
+            bucket.fetch(key, file, version_id)
+            return bucket.read_attributes(key, version_id)
+
+        for live in wanted if bucket.is_versioned() else ():
+            for version in bucket.versions_of(self.stores.key(live.location)):
+                if not version.is_latest and version.size == live.size_bytes:
+                    yield live, partial(download, version.key, version.version_id)
+
+    def _mirrored(self, mirror: S3Objects, wanted: Sequence[LiveObject]) -> Candidates:
+        def download(live: LiveObject, file: IO[bytes]) -> Mapping[str, str]:
+            key = self.stores.key(live.location)
+            fetch_into(mirror, key, file, live.size_bytes)
+            return mirror.read_attributes(key) | MIRRORED_ATTRIBUTES
+
+        return ((live, partial(download, live)) for live in wanted)
+
+    def _backed_up(self, wanted: Sequence[LiveObject]) -> Candidates:
+        """Search the inventories from the newest, until one is older than the object and does not list it."""
+        opened = self.stores.open_backups(TIMEOUT_SECONDS)
+        if opened is None:
+            return
+        catalogue = Catalogue(Vault(*opened))
+        backups = []
+        with suppress(errors.NotFound):  # the backup bucket does not exist
+            backups = [entry.backup for entry in catalogue.readable(StoreName.LAKE)]
+        by_key = {self.stores.key(live.location): live for live in wanted}
+        while backups and by_key:
+            backup = backups.pop()
+            try:
+                chunks, versions = inventory(catalogue.vault, backup)
+            except (*_UNUSABLE, KeyError):
+                continue  # a corrupt inventory must not hide the others
+            with ChunkReader(catalogue.vault, chunks) as reader:
+                for version in versions:
+                    live = by_key.get(version.key)
+                    if live and version.bucket == LAKE and version.sha256 == live.sha256:
+                        yield live, partial(_download_from_vault, reader, version)
+            listed = {version.key for version in versions}
+            for key, live in list(by_key.items()):
+                is_older = live.recorded_at is not None and backup.ended_at < live.recorded_at
+                if live.location in self.sources or (is_older and key not in listed):
+                    del by_key[key]
+
+    def _put(self, live: LiveObject, file: IO[bytes], attributes: Mapping[str, str] | None, place: str) -> bool:
+        """Write the copy, unless the object has been superseded meanwhile: an erasure may just have deleted it."""
+        stores = self.stores
+        with stores.warm.transaction("repair", live.location) as connection:
+            lock_publisher(connection, live.dataset)
+            if not is_live(connection, live.location):
+                return False
+            stores.objects.put_intact(stores.key(live.location), file, live.size_bytes, live.sha256, attributes)
+            put_check(connection, live.location, "")
+            details = {"location": live.location, "from": place}
+            audit(
+                connection, self.actor, "repair-object", live.dataset, live.unit.begin if live.unit else None, details
+            )
+        log.info("repaired location=%s from=%s", live.location, place)
+        return True
+
+
+def _download_from_vault(reader: ChunkReader, version: Version, file: IO[bytes]) -> Mapping[str, str] | None:
+    file.writelines(reader.read(version.pieces))
+    return version.attributes

@@ -1,0 +1,47 @@
+"""Compare a lake object with the size and hash in the ledger, for `fsck`, the sweep, the scrub and reconcile.
+
+The hash in an object's metadata proves nothing about its bytes, so the object is read.
+"""
+
+from __future__ import annotations
+
+from tiering import errors
+from tiering.lifecycle.plan.fsck import Code, Finding
+from tiering.stores.ledger.object_checks import LiveObject, put_check
+from tiering.stores.opening import Stores
+from tiering.stores.ports import ObjectStat
+
+
+def compare_listing(live: LiveObject, stat: ObjectStat | None) -> Finding | None:
+    """Report an object that is absent or has another size."""
+    if stat is None:
+        return Finding(Code.MISSING_OBJECT, live.subject, f"{live.location} is not in the bucket")
+    if stat.size != live.size_bytes:
+        return Finding(Code.WRONG_SIZE, live.subject, f"{live.location} has {stat.size} bytes, not {live.size_bytes}")
+    return None
+
+
+def check_object(stores: Stores, live: LiveObject, *, is_recorded: bool) -> Finding | None:
+    """Read an object whole, and report how it differs. Of one in deep archive, only the size is compared.
+
+    With `is_recorded`, the result goes into the ledger, where queries and the alert find it.
+    """
+    finding = _read_and_compare(stores, live)
+    if is_recorded:
+        with stores.warm.transaction("record the check of", live.location) as connection:
+            put_check(connection, live.location, finding.text if finding else "")
+    return finding
+
+
+def _read_and_compare(stores: Stores, live: LiveObject) -> Finding | None:
+    key = stores.key(live.location)
+    try:
+        if finding := compare_listing(live, stores.objects.stat(key)):
+            return finding
+        if live.sha256 and stores.objects.digest(key) != live.sha256:
+            return Finding(Code.WRONG_HASH, live.subject, f"{live.location} differs from what was written")
+    except errors.NotFound:
+        return compare_listing(live, None)
+    except errors.InDeepArchive:
+        return None
+    return None

@@ -1,0 +1,23 @@
+"""Choose the lake objects that a scrub reads."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from tiering.model import StorageClass
+
+ARCHIVE_CLASSES = (StorageClass.GLACIER_IR, StorageClass.DEEP_ARCHIVE)
+"""Reading these costs a retrieval fee or takes hours, so only their presence and size are checked."""
+
+
+def count_within_budget(sizes: Sequence[int], budget_bytes: int) -> int:
+    """Return how many objects from the front of a queue fit the budget.
+
+    The first is always read: an object larger than the budget would otherwise block all those behind it.
+    """
+    spent = 0
+    for count, size in enumerate(sizes):
+        spent += size
+        if count and spent > budget_bytes:
+            return count
+    return len(sizes)

@@ -1,0 +1,100 @@
+"""The lake objects that hold live rows, and what was found when each was last read.
+
+Functions join the caller's transaction.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from datetime import datetime
+
+from psycopg2.extensions import connection as Connection
+
+from tiering.model import Unit
+from tiering.stores.ledger.records import UnitRecord
+from tiering.stores.postgres.connection import execute, fetch, fetch_value
+
+_LIVE = """(SELECT dataset, begin_at, end_at, generation, location, size_bytes, sha256, changed_at
+            FROM tiering.unit WHERE tier = 'cold' AND location ~ '^s3://[^/]+/lake/.+[.]parquet$'
+            UNION ALL
+            SELECT dataset, begin_at, end_at, NULL, location, size_bytes, sha256, NULL FROM tiering.joined) AS live"""
+
+
+@dataclass(frozen=True, slots=True)
+class LiveObject:
+    """The object of a cold unit, or a compacted file, as the ledger expects it.
+
+    Attributes:
+        unit: None for a compacted file.
+        recorded_at: a time since which the ledger has named it; None if unknown.
+        problem: what its last check found; empty if it was intact or has not been checked.
+    """
+
+    dataset: str
+    unit: Unit | None
+    location: str
+    size_bytes: int
+    sha256: str
+    recorded_at: datetime | None = None
+    problem: str = ""
+
+    @classmethod
+    def of_unit(cls, record: UnitRecord) -> LiveObject:
+        """Describe a cold unit's object."""
+        unit = record.unit
+        return cls(unit.dataset, unit, record.location, record.size_bytes, record.sha256, record.changed_at)
+
+    @property
+    def subject(self) -> str:
+        """The name by which findings refer to it."""
+        return str(self.unit or f"{self.dataset} (compacted)")
+
+
+def list_live_objects(connection: Connection, dataset: str | None = None) -> list[LiveObject]:
+    """List the live objects of one dataset or of all, least recently verified first. A move verifies what it writes."""
+    rows = fetch(
+        connection,
+        f"""SELECT dataset, begin_at, end_at, generation, location, size_bytes, coalesce(sha256, ''), changed_at,
+                   coalesce(problem, '')
+            FROM {_LIVE} LEFT JOIN tiering.object_check USING (location)
+            WHERE %(dataset)s::text IS NULL OR dataset = %(dataset)s
+            ORDER BY coalesce(checked_at, changed_at) NULLS FIRST, location""",
+        {"dataset": dataset},
+    )
+    return [
+        LiveObject(name, Unit(name, begin, end, generation) if generation else None, *fields)
+        for name, begin, end, generation, *fields in rows
+    ]
+
+
+def list_damaged(connection: Connection) -> dict[str, str]:
+    """Return location → dataset for the live objects whose last check found a problem.
+
+    The result is empty for a ledger that has not been migrated, and for a reader's role that lacks the privilege.
+    """
+    if not fetch_value(connection, "SELECT has_table_privilege(to_regclass('tiering.object_check'), 'SELECT')"):
+        return {}
+    statement = f"SELECT location, dataset FROM tiering.object_check JOIN {_LIVE} USING (location) WHERE problem <> ''"
+    return dict(fetch(connection, statement))
+
+
+def put_check(connection: Connection, location: str, problem: str) -> None:
+    """Record that an object has just been checked. `problem` is empty if it is intact."""
+    execute(
+        connection,
+        """INSERT INTO tiering.object_check (location, problem) VALUES (%s, %s)
+           ON CONFLICT (location) DO UPDATE SET checked_at = clock_timestamp(), problem = excluded.problem""",
+        (location, problem),
+    )
+
+
+def prune_checks(connection: Connection) -> None:
+    """Forget the checks of objects that are no longer live."""
+    statement = f"""DELETE FROM tiering.object_check AS checked
+                    WHERE NOT EXISTS (SELECT FROM {_LIVE} WHERE live.location = checked.location)"""
+    execute(connection, statement)
+
+
+def is_live(connection: Connection, location: str) -> bool:
+    """Return whether a cold unit or a compacted file has this location."""
+    return bool(fetch_value(connection, f"SELECT EXISTS (SELECT FROM {_LIVE} WHERE location = %s)", (location,)))
