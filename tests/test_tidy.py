@@ -106,6 +106,7 @@ EXCEPTIONS = {
         "tiering/lifecycle/tables/merge.py",
         "_overlay",
     ): "replaces rows in its own stage table; both copies still exist",
+    ("destroys", "tiering/lifecycle/definitions/pin.py", "_drop_empty"): "its own tables, locked and without rows",
     ("destroys", "tiering/cli/deletion.py", "delete"): "calls deletion, which keeps the rows in the trash",
     ("destroys", "tiering/ingest/platform/rederive.py", "rederive"): "calls deletion, which keeps rows in the trash",
     ("destroys", "tiering/originals/retention.py", "discard_unused"): "unused for longer than any backup is kept",

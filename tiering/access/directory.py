@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from bisect import bisect_right
 from collections.abc import Mapping, Sequence, Set
+from contextlib import suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from functools import cached_property
@@ -15,8 +16,10 @@ from tiering.access.column_types import ColumnType
 from tiering.access.stores.postgres import AsyncPostgres, quoted
 from tiering.lifecycle.plan.placement import hot_until
 from tiering.model import Dataset, Form, Policies, StorageClass, Tier
+from tiering.model.definition import Definition
 from tiering.model.table_time import time_of
 from tiering.policy.spans import EARLIEST, LATEST
+from tiering.stores.ledger.definitions import DEFINITIONS
 from tiering.stores.ledger.trash import GIVE_BACK
 
 WRITE_DELAY_MAX = timedelta(hours=1)
@@ -132,7 +135,10 @@ class Directory:
         self._whole_views: dict[str, str] = {}
         self._position: int | None = None
         self._locations: dict[str, list[UnitLocation]] | None = None
+        self._definitions: dict[str, Definition] = {}
         self._changes = 0
+        self.defined: set[str] = set()
+        """The datasets whose definition has been checked since a unit last moved."""
 
     def dataset(self, name: str) -> Dataset:
         """Return a dataset by name, or raise NotFound."""
@@ -228,6 +234,7 @@ class Directory:
     def units_moved(self) -> None:
         """Invalidate the cached unit locations."""
         self._changes += 1
+        self.defined = set()
         self._locations = self._position = None
 
     async def audit_position(self, seconds: float) -> int:
@@ -252,15 +259,27 @@ class Directory:
 
     async def locations(self, dataset: str, begin: datetime, end: datetime, seconds: float) -> list[UnitLocation]:
         """List a dataset's units that overlap `[begin, end)` and have left the hot tier, oldest first."""
+        locations = self._locations if self._locations is not None else await self._load_locations(seconds)
+        return [unit for unit in locations.get(dataset, ()) if unit.begin < end and unit.end > begin]
+
+    async def definitions(self, seconds: float) -> tuple[Mapping[str, Definition], Set[str]]:
+        """Return the recorded definitions, and the datasets that have units but none, as after an upgrade."""
+        locations = await self._load_locations(seconds)
+        return self._definitions, locations.keys() - self._definitions.keys()
+
+    async def _load_locations(self, seconds: float) -> dict[str, list[UnitLocation]]:
         while self._locations is None:
             before = self._changes
             rows = await self._ledger.fetch(_UNITS, seconds=seconds, subject="ledger")
             locations: dict[str, list[UnitLocation]] = {}
             for row in rows:
                 locations.setdefault(row[0], []).append(UnitLocation(row[1], row[2], Tier(row[3]), row[4], row[5]))
+            with suppress(errors.NotFound):  # a ledger of an earlier version
+                rows = await self._ledger.fetch(DEFINITIONS, seconds=seconds, subject="ledger")
+                self._definitions = {name: Definition.from_json(text) for name, text in rows}
             if before == self._changes:  # otherwise a unit moved during the query
                 self._locations = locations
-        return [unit for unit in self._locations.get(dataset, ()) if unit.begin < end and unit.end > begin]
+        return self._locations
 
 
 def hot_table(dataset: Dataset) -> str:

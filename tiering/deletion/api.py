@@ -22,7 +22,7 @@ from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle import install, marks, readable
 from tiering.lifecycle.cache import invalidate_cache
 from tiering.lifecycle.columns import Layout, record_layout
-from tiering.lifecycle.documents.times import require_format
+from tiering.lifecycle.definitions.check import require_definition
 from tiering.lifecycle.plan.undo import has_deleted_rows
 from tiering.model import Dataset, Form, Tier, Unit
 from tiering.model.text import plural
@@ -76,7 +76,7 @@ def require_deletable(dataset: Dataset) -> None:
 def select(stores: Stores, dataset: Dataset, find: Find) -> Selection:
     """Find the rows to delete. Read-only."""
     require_deletable(dataset)
-    require_format(stores, dataset)
+    require_definition(stores, dataset)
     homes = _homes(stores, dataset)
     bounds = {begin: home.unit.end for begin, home in homes.items()}
     if dataset.form is Form.TABLE:

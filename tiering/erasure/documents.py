@@ -15,7 +15,6 @@ from tiering.erasure.plan import Person, PersonRows, Spared
 from tiering.erasure.stores import ledger as erasures
 from tiering.erasure.stores import mongo as person_documents
 from tiering.erasure.stores.ledger import Erasure
-from tiering.lifecycle.documents.times import require_format
 from tiering.lifecycle.documents.trash import is_trash
 from tiering.lifecycle.plan.compliance import subject_path
 from tiering.model import Dataset, Tier, Unit
@@ -29,7 +28,6 @@ from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS
 
 def find(stores: Stores, dataset: Dataset, person: Person) -> list[PersonRows]:
     """Find the collections of a dataset that contain the person's documents, and count them per unit."""
-    require_format(stores, dataset)
     places = []
     for store, documents in servers(stores):
         for collection in _collections(documents, dataset):

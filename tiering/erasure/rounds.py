@@ -23,6 +23,7 @@ from tiering.erasure.stores.ledger import Erasure
 from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle import marks
 from tiering.lifecycle.cache import invalidate_cache
+from tiering.lifecycle.definitions.check import require_definition
 from tiering.lifecycle.survey import read_grid
 from tiering.model import Dataset, Form
 from tiering.model.table_time import on_clock
@@ -51,6 +52,8 @@ class ErasurePlan:
 
 def plan_erasure(stores: Stores, person: Person, skipped: Collection[str] = ()) -> ErasurePlan:
     """Find a person's rows in every store, except in the lake objects `skipped`, and every obstacle. Read-only."""
+    for dataset in datasets(stores):
+        require_definition(stores, dataset)
     places = [item for dataset in datasets(stores) for item in _find(stores, dataset, person, skipped)]
     keys = person_redis.count_keys(stores.heat, keys_of(person.name), person.is_in)
     places += [PersonRows("redis", f"redis {kind}", "", {None: count}) for kind, count in sorted(keys.items())]

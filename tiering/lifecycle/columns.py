@@ -19,7 +19,14 @@ from tiering.lifecycle.defaults import examine
 from tiering.lifecycle.plan.columns import Lineage, plan_columns, trace_columns
 from tiering.model import Column, Dataset, Fingerprint, Kind, LakeColumn
 from tiering.stores.arrow.types import fields_in
-from tiering.stores.ledger.columns import Wanted, identity_of, known_columns, put_columns, tagged_columns
+from tiering.stores.ledger.columns import (
+    Wanted,
+    identity_of,
+    known_columns,
+    put_columns,
+    tagged_columns,
+    without_timeline,
+)
 from tiering.stores.ledger.units import audit
 from tiering.stores.opening import Stores
 from tiering.stores.postgres import partitions as tables
@@ -121,8 +128,23 @@ def _trace(
         known = [LakeColumn(field_ids[name], name, kind, number) for number, name, kind in plain if name in field_ids]
         known_source = source
     highest = max(field_ids.values(), default=0)
-    lineage = trace_columns(dataset.name, plain, known, is_same_table=known_source == source, highest_id=highest)
+    is_same_table = without_timeline(known_source) == without_timeline(source)
+    unproven = _unproven(stores, dataset, known) if is_same_table and known_source != source else set()
+    lineage = trace_columns(
+        dataset.name, plain, known, is_same_table=is_same_table, highest_id=highest, unproven=unproven
+    )
     return replace(lineage, columns=examine(stores, dataset, lineage.columns, known))
+
+
+def _unproven(stores: Stores, dataset: Dataset, known: Sequence[LakeColumn]) -> set[int]:
+    """Return the field ids of the columns that the hot database may never have had on its new timeline.
+
+    A ledger in the same database went wherever the table went. Otherwise the sealed parent, which did, is the proof.
+    """
+    if stores.is_one_database:
+        return set()
+    with stores.hot.transaction("describe", dataset.name, read_only=True) as connection:
+        return {c.field_id for c in known} - tagged_columns(connection, tables.sealed_parent(dataset.name)).keys()
 
 
 def _layout(dataset: str, described: Sequence[tuple[int, str, str, bool]], lineage: Lineage) -> Layout:

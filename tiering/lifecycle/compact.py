@@ -22,6 +22,7 @@ from tiering import errors
 from tiering.lifecycle import marks
 from tiering.lifecycle.columns import read_layout, record_layout
 from tiering.lifecycle.defaults import default_row, with_defaults
+from tiering.lifecycle.definitions.check import require_definition
 from tiering.lifecycle.documents.collections import fingerprint_file, sum_of
 from tiering.lifecycle.lake_file import ensure_table, fetched
 from tiering.lifecycle.plan.compact import SMALL_BYTES, TARGET_BYTES, Group, Part, compacted_key, plan_groups
@@ -80,6 +81,7 @@ def compact(
         marks.require_reconciled(stores, f"compaction of {dataset.name}")
     if dataset.form is Form.FILES or not stores.lake.exists(dataset.name):
         return []
+    require_definition(stores, dataset)
     groups = find_groups(stores, dataset, target_bytes, small_bytes)
     if dry_run or not groups:
         return [_describe(dataset, group) for group in groups]

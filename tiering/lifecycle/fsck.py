@@ -20,6 +20,7 @@ from tiering.lifecycle import marks
 from tiering.lifecycle.audit import check_chain
 from tiering.lifecycle.columns import read_layout, recorded_fingerprint
 from tiering.lifecycle.damage import check_object, compare_listing
+from tiering.lifecycle.definitions.check import find_orphans, find_refusal
 from tiering.lifecycle.documents import collections as documents
 from tiering.lifecycle.documents import places
 from tiering.lifecycle.documents.trash import read_trash_location
@@ -95,7 +96,11 @@ def fsck(stores: Stores, now: datetime, *, deep: bool = False, progress: Progres
     all_findings = [Finding(Code.DIVERGED, one.store, one.text) for one in diverged]
     units = objects = rows = 0
     reader = _Reader()
+    all_findings += [Finding(Code.UNKNOWN_DATASET, name, text) for name, text in find_orphans(stores)]
     for dataset in moving:
+        if refusal := _find_edit(stores, dataset):
+            all_findings.append(Finding(Code.EDITED_DEFINITION, dataset.name, refusal.cause))
+            continue
         check = _DatasetCheck(stores, dataset, now, reader, bool(diverged))
         findings, counted = check.run()
         if findings:
@@ -109,6 +114,13 @@ def fsck(stores: Stores, now: datetime, *, deep: bool = False, progress: Progres
     all_findings += reader.check(_TABLES, "stage tables", lambda: _left_in_stage(stores))
     all_findings += reader.check(_LAKE, "audit trail", lambda: check_chain(stores, went_back=went_back(diverged)))
     return Checked((*all_findings, *reader.unreachable.values()), units, objects, rows)
+
+
+def _find_edit(stores: Stores, dataset: Dataset) -> errors.PolicyError | None:
+    try:
+        return find_refusal(stores, dataset)
+    except errors.TieringError:  # the dataset's check reports the store that cannot be read
+        return None
 
 
 class _Reader:

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 from datetime import datetime
 
 from psycopg2 import sql
@@ -16,6 +17,8 @@ import tiering.sql
 from tiering import errors
 from tiering.lifecycle.columns import Layout, read_layout, record_layout, wanted, wanted_compressed
 from tiering.lifecycle.creation import create_hot_tables
+from tiering.lifecycle.definitions.check import require_definition
+from tiering.lifecycle.definitions.pin import apply_edits, pin_definition
 from tiering.lifecycle.documents import places, times
 from tiering.lifecycle.hot_table import describe_missing, reject_foreign_keys, require_tierable
 from tiering.lifecycle.late_writes import install_guard
@@ -71,6 +74,9 @@ def install_schemas(stores: Stores, *, repair: bool = False) -> None:
 def install_tables(stores: Stores) -> None:
     """Run `install_schemas`, and create the missing hot tables of the datasets that have a script."""
     install_schemas(stores, repair=True)
+    for dataset in stores.policies.datasets:
+        if dataset.form is Form.TABLE:  # before a script creates an empty table in the place of the recorded one
+            require_definition(stores, dataset)
     create_hot_tables(stores)
 
 
@@ -108,10 +114,22 @@ def install_dataset(stores: Stores, dataset: Dataset) -> tuple[Column, ...]:
     Raises:
         NotFound: the hot table does not exist.
         SchemaMismatch: the hot table is unsuitable (hot_table.py), or a column changed its type.
+        PolicyError: rows have moved under another definition of the dataset.
     """
+    check = require_definition(stores, dataset)
+    if check.edits:
+        apply_edits(stores, dataset, check)
+    columns = _install_dataset(stores, dataset)
+    if dataset.form is Form.DOCUMENTS:  # its collection may be new
+        identity = stores.hot_documents.identity(dataset.hot_collection)
+        check = replace(check, present=replace(check.present, source_identity=identity))
+    pin_definition(stores, dataset, check)
+    return columns
+
+
+def _install_dataset(stores: Stores, dataset: Dataset) -> tuple[Column, ...]:
     if dataset.form is Form.DOCUMENTS:
         times.forget_formats(stores, dataset)
-        times.require_format(stores, dataset)
         indexed = [field.path for field in dataset.fields if field.name in dataset.index]
         for place in (places.hot(stores, dataset), places.warm(stores, dataset)):
             place.documents.prepare(place.collection, place.time_field, indexed)

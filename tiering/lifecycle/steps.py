@@ -23,11 +23,11 @@ from tiering import errors
 from tiering.lifecycle import archive, columns, expire, files, marks, results
 from tiering.lifecycle.checkpoints import CheckpointReport
 from tiering.lifecycle.checkpoints.trial import require_runnable
+from tiering.lifecycle.definitions.check import require_definition
 from tiering.lifecycle.documents import collections as documents
 from tiering.lifecycle.documents import hot_to_warm as document_hot_to_warm
 from tiering.lifecycle.documents import merge as document_merge
 from tiering.lifecycle.documents import warm_to_cold as document_warm_to_cold
-from tiering.lifecycle.documents.times import require_format
 from tiering.lifecycle.plan.marks import LAKE
 from tiering.lifecycle.plan.steps import Step
 from tiering.lifecycle.rows.give_back import return_quarantined, takes_rows
@@ -150,13 +150,14 @@ def run_step(
     """
     # Once per step is enough: a column added after this read has no values in any sealed unit.
     layout = functools.cache(lambda dataset: columns.record_layout(stores, dataset, owner))
+    checked = functools.cache(lambda dataset: require_definition(stores, dataset))
     done: dict[int, StepResult] = {}
     leased: dict[int, errors.LeaseHeld] = {}
     failed: dict[int, Exception] = {}
 
     def work_of(record: MoveRecord) -> Work:
         dataset = dataset_named(stores, record.unit.dataset)
-        require_format(stores, dataset)
+        checked(dataset)
         return Work(stores, dataset, record, now, owner, layout)
 
     before, after = _guard(stores, step), _guard(stores, step)

@@ -15,6 +15,7 @@ from psycopg2.extensions import connection as Connection
 
 from tiering import errors
 from tiering.lifecycle import files
+from tiering.lifecycle.definitions.check import require_definition
 from tiering.lifecycle.documents import places
 from tiering.lifecycle.plan.grid import Grid, overlapping
 from tiering.lifecycle.plan.moves import plan_moves
@@ -53,6 +54,7 @@ def survey(stores: Stores, dataset: Dataset) -> tuple[list[Residence], datetime 
     """
     if dataset.form is Form.FILES:
         return files.survey(stores, dataset)
+    require_definition(stores, dataset)
     survey_hot = places.survey_hot if dataset.form is Form.DOCUMENTS else survey_hot_table
     hot, waiting, newest = survey_hot(stores, dataset)
     late = {unit.begin: count for unit, count in waiting}

@@ -12,7 +12,7 @@ from tiering import errors
 from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle import install, marks
 from tiering.lifecycle.cache import invalidate_cache
-from tiering.lifecycle.documents.times import require_format
+from tiering.lifecycle.definitions.check import require_definition
 from tiering.lifecycle.plan.moves import plan_moves
 from tiering.lifecycle.plan.placement import Pins
 from tiering.lifecycle.plan.undo import Return, plan_undo
@@ -59,7 +59,7 @@ class Undoable:
 
 def list_undoable(stores: Stores, dataset: Dataset, now: datetime, begin: datetime | None = None) -> list[Undoable]:
     """List the units of a dataset, or the one that starts at `begin`, whose last move can be undone. Read-only."""
-    require_format(stores, dataset)
+    require_definition(stores, dataset)
     trash: dict[datetime, list[TrashRecord]] = defaultdict(list)
     for item in stores.ledger.trash(dataset.name):
         if item.move_id and begin in (None, item.begin):

@@ -22,9 +22,11 @@ from tiering.embedded.errors import StackError
 from tiering.lifecycle import marks
 from tiering.lifecycle.checkpoints import trial
 from tiering.lifecycle.creation import locked_datasets
-from tiering.lifecycle.documents.times import require_format, suggest_format
+from tiering.lifecycle.definitions.check import find_orphans, find_refusal
+from tiering.lifecycle.documents.times import suggest_format
 from tiering.lifecycle.hot_table import describe_missing, find_problems, find_unmovable
 from tiering.lifecycle.plan.columns import plan_columns
+from tiering.lifecycle.plan.fsck import REMEDIES, Code
 from tiering.lifecycle.plan.marks import REMEDY
 from tiering.lifecycle.row_obstacles import obstacles_of
 from tiering.model import Column, Dataset, Form, Policies
@@ -90,6 +92,8 @@ def examine(settings: Settings, policies: Policies, stack_dir: Path = Path(".sta
         if stores.hot_documents.is_named:
             moving = [one for one in policies.datasets if one.state == "moves" and one.form is Form.DOCUMENTS]
             yield from _run_check("hot collections", lambda: (r for one in moving for r in _times(stores, one)))
+        if not any(remark.topic == "answer" for remark in (*ledger, *hot_tables)):
+            yield from _run_check("policy", partial(_definitions, stores))
         yield from _run_check("ledger", partial(_marks, stores))
         is_installed = all(remark.verdict is Verdict.OK for remark in ledger)
         yield from _run_check("policy", partial(check_probes, settings, stores, is_installed=is_installed))
@@ -184,16 +188,22 @@ def _marks(stores: Stores) -> Iterable[Remark]:
     return summarize("ledger", "restores", Verdict.PROBLEM, found, "no store shows an unreconciled restore or failover")
 
 
+def _definitions(stores: Stores) -> Iterator[Remark]:
+    """Report units that the policy has no dataset for, and tables that it defines otherwise than when they moved."""
+    for name, text in find_orphans(stores):
+        yield Remark(name, "definition", Verdict.PROBLEM, text, REMEDIES[Code.UNKNOWN_DATASET])
+    for dataset in stores.policies.datasets:
+        if dataset.state == "moves" and dataset.form is Form.TABLE and (refusal := find_refusal(stores, dataset)):
+            yield Remark(dataset.name, "definition", Verdict.PROBLEM, refusal.cause, refusal.hint)
+
+
 def _times(stores: Stores, dataset: Dataset) -> Iterator[Remark]:
-    """Report a `time_format` that does not fit the documents."""
-    try:
-        require_format(stores, dataset)
-    except errors.PolicyError as exc:
-        yield Remark(dataset.name, "times", Verdict.PROBLEM, exc.cause, exc.hint)
-    else:
-        if advice := suggest_format(stores, dataset):
-            text = "some documents are undated: they never move or expire, and time conditions leave them out"
-            yield Remark(dataset.name, "times", Verdict.LIMIT, text, advice)
+    """Report a definition or a `time_format` that does not fit the documents."""
+    if refusal := find_refusal(stores, dataset):
+        yield Remark(dataset.name, "times", Verdict.PROBLEM, refusal.cause, refusal.hint)
+    elif advice := suggest_format(stores, dataset):
+        text = "some documents are undated: they never move or expire, and time conditions leave them out"
+        yield Remark(dataset.name, "times", Verdict.LIMIT, text, advice)
 
 
 def _hot_tables(stores: Stores, datasets: Iterable[Dataset]) -> Iterator[Remark]:

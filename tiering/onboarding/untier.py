@@ -17,6 +17,7 @@ from tiering import errors
 from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle import lake_file, marks, readable
 from tiering.lifecycle.cancel import cancel
+from tiering.lifecycle.definitions.check import require_definition
 from tiering.lifecycle.documents import rehydrate
 from tiering.lifecycle.survey import read_grid
 from tiering.lifecycle.work import Work, retrying
@@ -58,6 +59,8 @@ def list_away(
 ) -> list[Away]:
     """List what `untier` would bring back, oldest first, and children before their parent. Read-only."""
     _require_request(dataset, begin, end)
+    for member in dataset.family:
+        require_definition(stores, member, is_untier=True)
     found: list[Away] = []
     for member in reversed(dataset.family):
         units = {m.unit.begin: Away(m.unit, SEALED, 0) for m in stores.ledger.moves(member.name, OPEN_STATES)}
@@ -88,6 +91,8 @@ def untier(
     """
     _require_request(dataset, begin, end)
     marks.require_reconciled(stores, "untier", marks.stores_of(stores, dataset))
+    for member in dataset.family:  # before the range is marked
+        require_definition(stores, member, is_untier=True)
     with _exclusive(stores, dataset):
         _set_kept(stores, dataset, begin, end, actor, is_kept=True)
         return list(_bring_back(stores, list_away(stores, dataset, begin, end), now, actor, progress))

@@ -13,7 +13,6 @@ from psycopg2.extensions import connection as Connection
 
 from tiering import errors
 from tiering.lifecycle.documents import collections as documents
-from tiering.lifecycle.documents.times import require_format
 from tiering.lifecycle.documents.trash import trash_location
 from tiering.lifecycle.work import Work
 from tiering.model import Dataset, State, Tier, Transition, Unit
@@ -31,8 +30,7 @@ def has_unretired_source(stores: Stores, dataset: Dataset, unit: Unit) -> bool:
 
 
 def prepare(stores: Stores, dataset: Dataset) -> None:
-    """Require that the policy reads times as it did when the units moved, and that MongoDB will keep old documents."""
-    require_format(stores, dataset)
+    """Require that MongoDB will keep old documents."""
     for index in stores.hot_documents.indexes(dataset.hot_collection):
         if "expireAfterSeconds" in index:
             cause = f"its TTL index {index['name']} could delete the documents that return"

@@ -29,6 +29,7 @@ import pyarrow as pa
 from tiering import errors
 from tiering.lifecycle import marks, readable
 from tiering.lifecycle.columns import read_layout
+from tiering.lifecycle.definitions.check import require_definition
 from tiering.model import Column, Form, Kind
 from tiering.model.table_time import epoch_number, is_epoch
 from tiering.query import tables
@@ -122,6 +123,7 @@ def stored_view(
 
     Unless `is_fetched`, the caller defines the view.
     """
+    require_definition(stores, scan.dataset)
     with opened(stores, memory_limit, threads) as engine, _naming_missing_objects(stores) as scans:
         scans.append(scan)
         if is_fetched:
@@ -184,6 +186,7 @@ def _columns_of(stores: Stores, select: Mapping[str, Any]) -> dict[str, tuple[Co
     for name in [need.dataset for need in find_needs(dict(select), candidates)]:
         dataset = stores.policies.dataset(name)
         assert dataset is not None, "a candidate"
+        require_definition(stores, dataset)
         if dataset.form is Form.DOCUMENTS:
             named = json.dumps(select)
             columns[name] = tuple(

@@ -70,7 +70,6 @@ def fetch(engine: Any, stores: Stores, scan: Scan, progress: Progress) -> list[d
         require_nothing_given_back(connection, dataset.name, position)
         if units(connection, dataset.name, fingerprints=False) != before:
             raise NotFound("query", dataset.name, "units moved while being read")
-    times.require_format(stores, dataset)
     if advice := times.suggest_format(stores, dataset, begin, end):
         time = dataset.time_column
         scan.warn(f"{dataset.name} has undated documents, which every condition on {time} leaves out. {advice}")

@@ -11,6 +11,13 @@ CREATE TABLE IF NOT EXISTS tiering.installation (
 
 -- Dataset definitions ----------------------------------------------------------------------------------------
 
+-- The keys of a dataset's policy under which its rows moved (model/definition.py). Every client compares its own.
+CREATE TABLE IF NOT EXISTS tiering.dataset_definition (
+    dataset    text  PRIMARY KEY,
+    definition jsonb NOT NULL
+);
+GRANT SELECT ON tiering.dataset_definition TO PUBLIC;
+
 -- Scrub and kept objects -------------------------------------------------------------------------------------
 
 -- The last time that each lake object was compared with its size and hash in tiering.unit or tiering.joined.

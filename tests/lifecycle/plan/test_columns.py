@@ -86,6 +86,15 @@ def test_columns_that_swap_names_keep_their_field_ids() -> None:
     ]
 
 
+def test_a_column_that_a_recovered_table_may_never_have_had_is_matched_by_name() -> None:
+    swapped = [(1, "b", "integer"), (2, "a", "text")]
+    found = trace_columns("bars", [*swapped, (3, "d", "date"), (4, "c", "numeric(18,2)")], KNOWN, is_same_table=True,
+                          unproven={3})  # fmt: skip
+    assert [(c.field_id, c.name) for c in found.columns] == [(1, "b"), (2, "a"), (4, "d"), (3, "c")]
+    with pytest.raises(SchemaMismatch, match="lacks c"):
+        trace_columns("bars", [*swapped, (3, "d", "numeric(18,2)")], KNOWN, is_same_table=True, unproven={3})
+
+
 def test_recreated_table_is_matched_by_name_and_must_have_all_columns() -> None:
     found = traced((1, "c", "numeric(18,2)"), (2, "a", "integer"), (3, "b", "text"), (4, "d", "date"), same=False)
     assert [c[:2] for c in found] == [(3, "c"), (1, "a"), (2, "b"), (4, "d")]

@@ -66,6 +66,7 @@ class Cold:
             InDeepArchive: rows must be restored first. The restore was requested.
         """
         dataset, seconds = self._directory.readable(request.dataset), self._seconds
+        await self._reconciled.require_definition(dataset, seconds)
         shape = await self._shape(dataset, request) if dataset.form is DatasetForm.TABLE else None
         locations = await self._directory.locations(dataset.name, request.begin, request.end, seconds)
         parts: list[pa.Table] = []

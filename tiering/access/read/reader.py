@@ -49,7 +49,7 @@ class Reader:
         self._directory, self._budgets, self._calls = directory, budgets, calls
         self.tables = Tables(directory, *postgres)
         self._documents = Documents(directory, *mongo, threads)
-        self._reconciled = Reconciled(directory, *postgres, *mongo)
+        self._reconciled = Reconciled(directory, *postgres, *mongo, threads)
         self._cold = Cold(directory, postgres[0], self._documents, self._reconciled, threads, budgets.cold)
         self.tickets = Tickets(self._cold, cache)
         self._warned: set[str] = set()
@@ -64,6 +64,7 @@ class Reader:
             InDeepArchive: the answer needs a unit in deep archive.
         """
         dataset, seconds = self._directory.readable(request.dataset), budget or self._budgets.warm
+        await self._reconciled.require_definition(dataset, seconds)
         locations = []
         if dataset.state == "moves":
             locations = await self._directory.locations(dataset.name, request.begin, request.end, seconds)

@@ -1,22 +1,30 @@
-"""Refuse a range read that could be short because a store was restored. The rule is that of lifecycle/marks.py."""
+"""Refuse a range read that could be short because a store was restored or the policy was edited.
+
+The rules are those of lifecycle/marks.py and lifecycle/definitions/check.py.
+"""
 
 from __future__ import annotations
 
 import json
+from contextlib import suppress
 from datetime import UTC, datetime
 from typing import Any
 
 from tiering import errors
+from tiering.access.blocking import StoreThreads
 from tiering.access.directory import Directory
 from tiering.access.stores.mongo import AsyncDocuments
 from tiering.access.stores.postgres import AsyncPostgres
+from tiering.lifecycle.definitions.check import require_definition
 from tiering.lifecycle.documents.times import format_changed
 from tiering.lifecycle.plan import marks as plan
+from tiering.lifecycle.plan.definitions import find_edits, find_namesakes
 from tiering.lifecycle.plan.marks import HOT_MONGO, HOT_POSTGRES, WARM_MONGO, Mark, State
 from tiering.lifecycle.plan.placement import hot_until
 from tiering.lifecycle.stores.mark_holders import COLLECTION
 from tiering.lifecycle.stores.mark_ledger import STATE
 from tiering.model import Dataset, Form
+from tiering.model.definition import Definition
 from tiering.policy.spans import EARLIEST, LATEST
 from tiering.stores.ledger.time_formats import CONFLICT
 
@@ -35,9 +43,30 @@ class Reconciled:
         ledger: AsyncPostgres,
         hot_documents: AsyncDocuments,
         warm_documents: AsyncDocuments,
+        threads: StoreThreads,
     ) -> None:
+        self._threads = threads
         self._directory, self._hot, self._ledger = directory, hot, ledger
         self._documents = {HOT_MONGO: (hot_documents, "hot"), WARM_MONGO: (warm_documents, "warm")}
+
+    async def require_definition(self, dataset: Dataset, seconds: float) -> None:
+        """Raise PolicyError if rows have moved under another definition. Remembered until a unit moves."""
+        if dataset.name in (defined := self._directory.defined):
+            return
+        try:
+            recorded, unpinned = await self._directory.definitions(seconds)
+        except errors.TieringError:
+            if dataset.state == "moves":
+                raise
+            return  # it is read without the ledger
+        policies, present, own = self._directory.policies, Definition.of(dataset), recorded.get(dataset.name)
+        is_edited = own is not None and (dataset.state != "moves" or bool(find_edits(own, present)))
+        if is_edited or find_namesakes(dataset.name, present, recorded, policies):
+            await self._threads.read(lambda stores, _: require_definition(stores, dataset))
+        elif own is None and any(name == dataset.name or not policies.dataset(name) for name in unpinned):
+            with suppress(errors.AccessDenied):  # the evidence is in tables that a client need not be able to read
+                await self._threads.read(lambda stores, _: require_definition(stores, dataset))
+        defined.add(dataset.name)
 
     async def require(self, dataset: Dataset, begin: datetime, end: datetime, seconds: float) -> None:
         """Check a range. Makes no request for tables in one database, or for a range that is too recent to have moved.

@@ -30,6 +30,7 @@ from tiering.ingest.files.reading import TableReader, Target
 from tiering.ingest.files.sheet import abbreviate
 from tiering.ingest.files.staging import DryRun, has_late_rows, load_staged, make_units
 from tiering.ingest.files.validate import Summary, validate
+from tiering.lifecycle.definitions.check import require_definition
 from tiering.lifecycle.survey import dataset_named
 from tiering.model import Dataset
 from tiering.policy.spans import unit_of
@@ -107,6 +108,7 @@ def target_of(stores: Stores, dataset_name: str) -> Target:
     if dataset.parent:
         cause = f"its rows have no time of their own, and belong to rows of {dataset.parent.name}"
         raise errors.BadArgument("load into", dataset.name, cause, f"Use COPY into {dataset.table}.")
+    require_definition(stores, dataset)
     with stores.hot.transaction("describe", dataset.name) as connection:
         described = tables.described_columns(connection, tables.hot_parent(dataset))
     with suppress(errors.PolicyError):  # a broken suite stops moves, not loads

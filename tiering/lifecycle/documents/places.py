@@ -11,7 +11,6 @@ from dataclasses import dataclass
 from datetime import datetime, timedelta
 from typing import TYPE_CHECKING
 
-from tiering.lifecycle.documents.times import require_format
 from tiering.model import Dataset, Residence, Tier, Unit
 from tiering.model.document_time import TimeField, time_field
 from tiering.policy.spans import LATEST, unit_of
@@ -74,7 +73,6 @@ def warm(stores: Stores, dataset: Dataset) -> Place:
 
 def hot_units(stores: Stores, dataset: Dataset) -> tuple[list[Residence], datetime | None]:
     """Return the units with hot documents, and the newest timestamp. Sizes follow from the mean document size."""
-    require_format(stores, dataset)
     place = hot(stores, dataset)
     if (newest := place.documents.newest(place.collection, place.time_field)) is None:
         return [], None

@@ -7,7 +7,6 @@ from collections.abc import Iterator
 from datetime import datetime
 
 from tiering.lifecycle.documents import places
-from tiering.lifecycle.documents.times import require_format
 from tiering.lifecycle.documents.trash import is_trash, read_trash_location
 from tiering.lifecycle.plan.fsck import Code, Finding
 from tiering.model import Dataset, State, Tier, Unit
@@ -19,7 +18,6 @@ from tiering.stores.opening import Stores
 
 def find_unknown(stores: Stores, dataset: Dataset) -> Iterator[Finding]:
     """Report warm documents outside every unit, and trash collections of no known move."""
-    require_format(stores, dataset)
     # A move is open, then committed, then only a unit, so reading in this order misses none.
     moves = stores.ledger.moves(dataset.name, (*OPEN_STATES, State.COMMITTED))
     records = stores.ledger.units(dataset.name, fingerprints=False)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 import struct
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 
 from tiering.errors import SchemaMismatch
@@ -96,6 +96,7 @@ def trace_columns(
     *,
     is_same_table: bool,
     highest_id: int = 0,
+    unproven: Collection[int] = (),
 ) -> Lineage:
     """Match the hot table's columns with the known ones, and assign field ids to new columns.
 
@@ -110,18 +111,20 @@ def trace_columns(
         known: the columns in the ledger.
         is_same_table: whether the known attnums belong to this table.
         highest_id: the highest field id ever assigned, if the ledger does not have it.
+        unproven: the field ids whose attnums the same table may have given to other columns since a recovery.
 
     Raises:
         SchemaMismatch: the table was recreated and lacks columns.
     """
-    live = {(c.attnum if is_same_table else c.name): c for c in known if c.is_live}
-    if not is_same_table:
-        _require_all(dataset, {name for _, name, _ in described}, [c.name for c in known if c.is_live])
+    live = [c for c in known if c.is_live]
+    by_attnum = {c.attnum: c for c in live if is_same_table and c.field_id not in unproven}
+    by_name = {c.name: c for c in live if not is_same_table or c.field_id in unproven}
+    _require_all(dataset, {name for attnum, name, _ in described if attnum not in by_attnum}, list(by_name))
     taken = max([highest_id, *(c.field_id for c in known)], default=0)
     columns: list[LakeColumn] = []
     problems: list[str] = []
     for attnum, name, pg_type in described:
-        old = live.pop(attnum if is_same_table else name, None)
+        old = by_attnum.pop(attnum, None) or by_name.pop(name, None)
         if old is None:
             taken += 1
             columns.append(LakeColumn(taken, name, pg_type, attnum))
@@ -131,7 +134,7 @@ def trace_columns(
             pg_type = old.pg_type
         default = _widened(old.initial_default, old.pg_type, pg_type)
         columns.append(replace(old, name=name, pg_type=pg_type, attnum=attnum, initial_default=default))
-    return Lineage((*columns, *_retired(columns, known, live.values())), tuple(problems))
+    return Lineage((*columns, *_retired(columns, known, by_attnum.values())), tuple(problems))
 
 
 def _widened(text: str | None, old: str, new: str) -> str | None:

@@ -36,6 +36,8 @@ class Code(StrEnum):
     UNKNOWN_TRASH = "unknown_trash"
     MISSING_METADATA = "missing_metadata"
     REUSED_KEY = "reused_key"
+    EDITED_DEFINITION = "edited_definition"
+    UNKNOWN_DATASET = "unknown_dataset"
     UNREADABLE = "unreadable"
 
 
@@ -75,6 +77,8 @@ REMEDIES: dict[Code, str] = {
     Code.UNKNOWN_TRASH: "A restore left it behind. If `tiering reconcile` does not take it back, drop it by hand.",
     Code.MISSING_METADATA: "Restore the lake from a backup, or run `tiering reconcile`.",
     Code.REUSED_KEY: "Both rows are kept. Give the newer one another key, or remove one with `tiering delete`.",
+    Code.EDITED_DEFINITION: "Undo the edit of the policy file. Until then the dataset is not read, moved or checked.",
+    Code.UNKNOWN_DATASET: "Put the dataset back into the policy file. To remove it, run `tiering untier` on it first.",
     Code.UNREADABLE: "This part was not checked. `tiering doctor` shows why; then run `tiering fsck` again.",
 }
 

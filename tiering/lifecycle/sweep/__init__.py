@@ -18,7 +18,7 @@ from functools import partial
 from tiering.errors import NotReconciled, ObjectLocked, TieringError, TransientError
 from tiering.lifecycle import erased, holds, marks, rehydrate
 from tiering.lifecycle.audit import anchor_head
-from tiering.lifecycle.documents.times import require_format
+from tiering.lifecycle.definitions.check import require_definition
 from tiering.lifecycle.plan.marks import LAKE
 from tiering.lifecycle.results import RESULTS_MAX
 from tiering.lifecycle.sweep import leftovers, trash
@@ -92,7 +92,7 @@ def sweep(stores: Stores, now: datetime, actor: str, *, dry_run: bool = False) -
 
 def _sweep_dataset(run: Run, dataset: Dataset, attempt: Callable[[Job], None]) -> list[Swept]:
     """Destroy a dataset's due trash and lake leftovers, each through `attempt`. Return what is kept."""
-    require_format(run.stores, dataset)
+    require_definition(run.stores, dataset)
     due, kept = trash.choose(run, dataset)
     if due:
         run.before_destroying(marks.stores_of(run.stores, dataset))

@@ -11,6 +11,7 @@ from typing import Protocol
 from tiering import errors
 from tiering.lifecycle import holds, marks
 from tiering.lifecycle.cache import invalidate_cache
+from tiering.lifecycle.definitions.check import require_definition
 from tiering.lifecycle.install import install_schemas
 from tiering.lifecycle.marks import Divergence
 from tiering.lifecycle.work import retrying
@@ -128,6 +129,7 @@ def _repair(
             return repairs, losses
     datasets = _datasets(stores)
     for done, dataset in enumerate(datasets, start=1):
+        require_definition(stores, dataset)
         run = Run(stores, dataset, now, actor, found, dry_run, accept_loss, repairs, losses)
         objects = lake.Objects(run)
         untiered.repair(run, objects)

@@ -12,7 +12,7 @@ from dataclasses import dataclass, replace
 from datetime import datetime
 
 from tiering.lifecycle import readable
-from tiering.lifecycle.documents import collections, places, rehydrate, times, trash
+from tiering.lifecycle.documents import collections, places, rehydrate, trash
 from tiering.lifecycle.documents.places import Place
 from tiering.lifecycle.install import install_dataset
 from tiering.lifecycle.plan.marks import HOT_MONGO, WARM_MONGO
@@ -61,7 +61,6 @@ class Trashed:
 
 def repair(run: Run, objects: Objects) -> None:
     """Repair the dataset's units."""
-    times.require_format(run.stores, run.dataset)
     if run.found and not run.dry_run:
         install_dataset(run.stores, run.dataset)
         _forget_read_copies(run)

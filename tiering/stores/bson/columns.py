@@ -8,7 +8,7 @@ ID_COLUMN = "_id"
 RAW_COLUMN = "_raw"
 MD5_COLUMN = "_md5"
 """MD5 of the raw bytes, for queries that name it: compares documents without holding their contents in memory."""
-RAW_FIELD_ID, _FIRST_FIELD_ID = 2, 4
+RAW_FIELD_ID, TIME_FIELD_ID, _FIRST_FIELD_ID = 2, 3, 4
 _PG_TYPES = {
     Kind.TEXT: "text",
     Kind.FLOAT8: "double precision",
@@ -25,7 +25,7 @@ def document_columns(dataset: Dataset) -> tuple[Column, ...]:
     fixed = (
         Column(ID_COLUMN, "text", Kind.TEXT, field_id=1, nullable=False),
         Column(RAW_COLUMN, "bytea", Kind.BYTES, field_id=RAW_FIELD_ID, nullable=False),
-        Column(dataset.time_column, _PG_TYPES[Kind.TIMESTAMPTZ], Kind.TIMESTAMPTZ, field_id=3),
+        Column(dataset.time_column, _PG_TYPES[Kind.TIMESTAMPTZ], Kind.TIMESTAMPTZ, field_id=TIME_FIELD_ID),
     )
     return fixed + tuple(
         Column(field.name, _PG_TYPES[field.kind], field.kind, field_id=field_id)

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from pyiceberg.partitioning import PartitionField, PartitionSpec
 from pyiceberg.schema import Schema
+from pyiceberg.table.metadata import TableMetadata
 from pyiceberg.transforms import MonthTransform, Transform, YearTransform
 from pyiceberg.types import (
     BinaryType,
@@ -97,6 +98,17 @@ def partition_spec(unit: Span, schema: Schema, time_column: str) -> PartitionSpe
     source = schema.find_field(time_column)
     name = f"{time_column}_{transform.root}"
     return PartitionSpec(PartitionField(source.field_id, _PARTITION_FIELD_ID, transform, name), spec_id=0)
+
+
+def next_partition_spec(unit: Span, metadata: TableMetadata, time_column: str) -> PartitionSpec:
+    """Return the spec for another time column of a table: an earlier one that fits, or one with unused ids."""
+    wanted = partition_spec(unit, metadata.schema(), time_column).fields
+    for spec in metadata.partition_specs:
+        if [(f.source_id, f.transform) for f in spec.fields] == [(f.source_id, f.transform) for f in wanted]:
+            return spec
+    field_id = (metadata.last_partition_id or _PARTITION_FIELD_ID) + 1
+    fields = [PartitionField(f.source_id, field_id, f.transform, f"{f.name}_{field_id}") for f in wanted]
+    return PartitionSpec(*fields, spec_id=max(metadata.specs()) + 1)
 
 
 def table_properties(schema: Schema) -> dict[str, str]:

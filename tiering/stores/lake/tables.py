@@ -29,7 +29,14 @@ from pyiceberg.serializers import ToOutputFile
 from pyiceberg.table import Table
 from pyiceberg.table.metadata import TableMetadata, TableMetadataV2
 from pyiceberg.table.sorting import UNSORTED_SORT_ORDER
-from pyiceberg.table.update import AddSchemaUpdate, SetCurrentSchemaUpdate, SetPropertiesUpdate
+from pyiceberg.table.update import (
+    AddPartitionSpecUpdate,
+    AddSchemaUpdate,
+    SetCurrentSchemaUpdate,
+    SetDefaultSpecUpdate,
+    SetPropertiesUpdate,
+    TableUpdate,
+)
 from pyiceberg.types import DateType, DecimalType, TimestampType, TimestamptzType
 from sqlalchemy.exc import DBAPIError, SQLAlchemyError
 
@@ -48,7 +55,7 @@ from tiering.stores.lake.catalog import (
     open_catalog,
 )
 from tiering.stores.lake.file import LakeFile
-from tiering.stores.lake.schema import evolve_schema, lake_schema, partition_spec, table_properties
+from tiering.stores.lake.schema import evolve_schema, lake_schema, next_partition_spec, partition_spec, table_properties
 from tiering.stores.objects.s3 import S3Objects
 from tiering.stores.postgres import connection as postgres
 from tiering.stores.postgres.connection import Postgres
@@ -96,6 +103,7 @@ class IcebergLake:
         """
         try:
             self.evolve(dataset, columns)
+            self._follow_time_column(dataset, unit, time_column)
             return
         except NotFound:
             schema = lake_schema(dataset, columns)
@@ -125,6 +133,19 @@ class IcebergLake:
                 self._catalog.register_table((NAMESPACE, dataset), metadata_location)
             except TableAlreadyExistsError:
                 self.evolve(dataset, columns)
+
+    def _follow_time_column(self, dataset: str, unit: Span, time_column: str) -> None:
+        """Partition new files by the time column. The dataset can get another one while the table has no files."""
+        table = self._table(dataset)
+        source_id = table.schema().find_field(time_column).field_id
+        if all(field.source_id == source_id for field in table.spec().fields):
+            return
+        spec = next_partition_spec(unit, table.metadata, time_column)
+        updates: list[TableUpdate] = [] if spec.spec_id in table.specs() else [AddPartitionSpecUpdate(spec=spec)]
+        updates.append(SetDefaultSpecUpdate.model_validate({"spec-id": spec.spec_id}))
+        with _mapped("evolve lake table", dataset):
+            staged = self._catalog.commit_table(table, (), tuple(updates))
+        self.publish(StagedCommit(dataset, table.metadata_location, staged.metadata_location))
 
     def evolve(self, dataset: str, columns: tuple[Column, ...]) -> bool:
         """Apply added, widened and renamed columns to the lake table; return whether anything changed.

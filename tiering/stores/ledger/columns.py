@@ -35,7 +35,7 @@ class Wanted:
 def identity_of(connection: Connection, table: str) -> str:
     """Return an identity that distinguishes a table from earlier ones of the same name.
 
-    While it is unchanged, attnums identify the same columns. It includes the timeline, because a server may reuse an
+    While it is unchanged, attnums identify the same columns. It ends with the timeline, because a server may reuse an
     attnum after point-in-time recovery.
     """
     row = fetch_one(
@@ -51,6 +51,19 @@ def identity_of(connection: Connection, table: str) -> str:
         statement = "SELECT system_identifier, timeline_id FROM pg_control_system(), pg_control_checkpoint()"
         parts += [str(part) for part in fetch_one(connection, statement) or ()]
     return ".".join(parts)
+
+
+def without_timeline(identity: str) -> str:
+    """Return the part of a table's identity that a promotion and a point-in-time recovery keep."""
+    return ".".join(identity.split(".")[:3])
+
+
+def table_with(connection: Connection, identity: str) -> str:
+    """Return the present `schema.name` of the table with an identity; empty if this database has none."""
+    statement = """SELECT nspname || '.' || relname FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace
+                   WHERE c.oid::text = split_part(%s, '.', 2) AND relkind IN ('r', 'p')"""
+    table: str = fetch_value(connection, statement, (identity,)) or ""
+    return table if table and without_timeline(identity_of(connection, table)) == without_timeline(identity) else ""
 
 
 def known_columns(connection: Connection, dataset: str) -> tuple[str, list[LakeColumn]]:

@@ -125,6 +125,12 @@ class Documents:
         with mapped("query", collection):
             return bool(self.database.list_collection_names(filter={"name": collection}))
 
+    def identity(self, collection: str) -> str:
+        """Return a collection's UUID, which a rename keeps; empty if there is no such collection."""
+        with mapped("query", collection):
+            found = next(self.database.list_collections(filter={"name": collection}), {})
+        return str(found.get("info", {}).get("uuid", b"").hex())
+
     def prepare(self, collection: str, time_field: TimeField, lookup_fields: Sequence[str] = ()) -> None:
         """Create the collection and the time index that all reads here use, if they do not exist.
 

@@ -131,6 +131,14 @@ def _create_triggers(connection: Connection, dataset: Dataset, kind: Kind) -> No
             execute_format(connection, "COMMENT ON TRIGGER {} ON {} IS {}", name, late, sql.Literal(digest))
 
 
+def drop_triggers(connection: Connection, table: str) -> None:
+    """Drop our triggers from a late partition, without making its users wait."""
+    statement = "SELECT tgname FROM pg_trigger WHERE tgrelid = to_regclass(%s) AND starts_with(tgname, %s)"
+    lock_briefly(connection, table)
+    for (name,) in fetch(connection, statement, (regclass(table), TRIGGER_PREFIX)):
+        execute_format(connection, "DROP TRIGGER {} ON {}", sql.Identifier(name), table)
+
+
 def _moved_function(dataset: str) -> sql.Composed:
     return sql.SQL("{}()").format(sql.Identifier("tiering", f"moved_{dataset}"))
 

@@ -1,0 +1,140 @@
+"""Refuse a policy that defines a dataset otherwise than when its rows moved. Read-only."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
+
+from tiering import errors
+from tiering.lifecycle.definitions import evidence
+from tiering.lifecycle.documents.times import require_format
+from tiering.lifecycle.plan import definitions as plan
+from tiering.model import Dataset, Form
+from tiering.model.definition import Definition, PinnedColumn
+from tiering.model.text import plural
+from tiering.stores.ledger import definitions as ledger
+from tiering.stores.ledger.columns import identity_of, without_timeline
+from tiering.stores.opening import Stores
+from tiering.stores.postgres import partitions as tables
+
+
+@dataclass(frozen=True, slots=True)
+class DefinitionCheck:
+    """A dataset's definition in the ledger and in the policy.
+
+    Attributes:
+        pinned: as the ledger has it; None if it has none.
+        recorded: the pinned or recovered one, under the present names of its table and columns.
+        edits: how the policy differs from `recorded`. No copy depends on these.
+    """
+
+    pinned: Definition | None
+    recorded: Definition
+    present: Definition
+    edits: Sequence[plan.PolicyEdit]
+
+
+def require_definition(stores: Stores, dataset: Dataset, *, is_untier: bool = False) -> DefinitionCheck:
+    """Compare a dataset's policy with the ledger. MongoDB is asked only if they differ.
+
+    An earlier release may have moved one table's rows under two names. With `is_untier`, each can bring its own back.
+
+    Raises:
+        PolicyError: rows have moved under another definition or another name of the dataset.
+    """
+    with stores.warm.transaction("read the definition of", dataset.name, read_only=True) as connection:
+        definitions, unpinned = ledger.read_definitions(connection)
+    pinned, present = definitions.get(dataset.name), Definition.of(dataset)
+    names: Mapping[str, str] = {}
+    if dataset.form is Form.TABLE:
+        present, names = _identify_table(stores, dataset, present)
+    elif dataset.form is Form.DOCUMENTS and (pinned is None or pinned.source != present.source):
+        present = replace(present, source_identity=stores.hot_documents.identity(dataset.hot_collection))
+    for name, identity in unpinned.items():
+        definitions[name] = Definition("postgresql", source_identity=without_timeline(identity))
+    for other in plan.find_namesakes(dataset.name, present, definitions, stores.policies):
+        units = count_dependent_units(stores, other, all_trash=True)
+        if units and not (is_untier and count_dependent_units(stores, dataset.name)):
+            raise plan.refuse_rename(dataset.name, other, present.source, units)
+    if dataset.state != "moves":
+        if units := count_dependent_units(stores, dataset.name):
+            raise plan.refuse_state(dataset.name, dataset.state, units)
+        return DefinitionCheck(pinned, present, present, ())
+    recorded = plan.follow_renames(pinned or evidence.recover(stores, dataset, present, names), present, names)
+    edits = plan.find_edits(recorded, present)
+    require_harmless(stores, dataset, recorded, edits)
+    require_format(stores, dataset)
+    return DefinitionCheck(pinned, recorded, present, edits)
+
+
+def require_harmless(stores: Stores, dataset: Dataset, recorded: Definition, edits: Sequence[plan.PolicyEdit]) -> None:
+    """Raise PolicyError if a copy of any rows depends on what the edits change."""
+    if not edits:
+        return
+    keys = {edit.key for edit in edits}
+    # Warm documents are whole, so only lake files depend on the fields. The trash of documents is found by their time.
+    is_by_time = recorded.hot == "mongodb" and keys != {"fields"}
+    units = count_dependent_units(stores, dataset.name, in_lake=keys == {"fields"}, all_trash=is_by_time)
+    if not units and recorded.hot == "postgresql":
+        units = _count_sealed(stores, dataset.name, is_child=bool(recorded.parent))
+    if units:
+        root = recorded.parent or dataset.name
+        raise plan.refuse_edits(dataset.name, (stores.policies.dataset(root) or dataset).root.name, edits, units)
+
+
+def count_dependent_units(stores: Stores, name: str, *, in_lake: bool = False, all_trash: bool = False) -> int:
+    """Count the units of the ledger that depend on a dataset's definition."""
+    with stores.warm.transaction("count the units of", name, read_only=True) as connection:
+        return ledger.count_dependent_units(connection, name, in_lake=in_lake, all_trash=all_trash)
+
+
+def _count_sealed(stores: Stores, name: str, *, is_child: bool) -> int:
+    """Count the tables with rows that have left the application's table, such as those that an untier left behind."""
+    with stores.hot.transaction("count the sealed units of", name, read_only=True) as connection:
+        found = tables.existing(connection, [f"hot.{name}_late"] if is_child else [])
+        if tables.exists(connection, tables.sealed_parent(name)):
+            found += tables.children(connection, tables.sealed_parent(name))
+        return sum(tables.has_rows(connection, table) for table in found)
+
+
+def _identify_table(stores: Stores, dataset: Dataset, named: Definition) -> tuple[Definition, dict[str, str]]:
+    """Add the identities to a table's definition. Also return identity → name of every column that it could name."""
+    identities: dict[str, dict[str, str]] = {}
+    source_identity = ""
+    with stores.hot.transaction("identify", dataset.name, read_only=True) as connection:
+        for table in dict.fromkeys((dataset.root.hot_table, dataset.hot_table)):
+            columns = tables.numbered_columns(connection, table)
+            source_identity = without_timeline(identity_of(connection, table)) if columns else ""
+            identities[table] = {name: f"{source_identity}/{attnum}" for attnum, name, _, _ in columns}
+
+    def identified(column: PinnedColumn, table: str) -> PinnedColumn:
+        return replace(column, identity=identities[table].get(column.name, ""))
+
+    present = replace(
+        named,
+        source_identity=source_identity,
+        time_column=identified(named.time_column, dataset.root.hot_table),
+        key=tuple(identified(column, dataset.hot_table) for column in named.key),
+        subject=identified(named.subject, dataset.root.hot_table),
+    )
+    return present, {identity: name for columns in identities.values() for name, identity in columns.items()}
+
+
+def find_refusal(stores: Stores, dataset: Dataset) -> errors.PolicyError | None:
+    """Return the error that `require_definition` raises, if any."""
+    try:
+        require_definition(stores, dataset)
+    except errors.PolicyError as exc:
+        return exc
+    return None
+
+
+def find_orphans(stores: Stores) -> Iterator[tuple[str, str]]:
+    """Yield each dataset that has warm or cold units but that the policy does not tier, with a description."""
+    with stores.warm.transaction("count", "the units", read_only=True) as connection:
+        stored = ledger.count_stored(connection)
+    for name, units, rows in stored:
+        dataset = stores.policies.dataset(name)
+        if dataset is None or dataset.state != "moves":
+            why = f"has `state: {dataset.state}` for it" if dataset else "has no such dataset"
+            yield name, f"{plural(units, 'unit')} with {plural(rows, 'row')} left the hot tier, but the policy {why}"

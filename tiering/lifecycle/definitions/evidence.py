@@ -1,0 +1,105 @@
+"""Recover the definition of a dataset from a ledger that has none, because an earlier release wrote it. Read-only.
+
+The policy may have been edited since the rows moved. Where no trace of a key exists, its present value is assumed.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+
+from psycopg2.extensions import connection as Connection
+
+from tiering import errors
+from tiering.lifecycle.columns import read_layout, recorded_fingerprint
+from tiering.model import Dataset, Form, LakeColumn, StorageClass, Tier
+from tiering.model.definition import Definition, PinnedColumn
+from tiering.stores.arrow.types import columns_in, fields_in
+from tiering.stores.bson.columns import TIME_FIELD_ID
+from tiering.stores.ledger.columns import known_columns, table_with, tagged_columns, without_timeline
+from tiering.stores.ledger.definitions import count_dependent_units
+from tiering.stores.ledger.records import UnitRecord
+from tiering.stores.opening import Stores
+from tiering.stores.postgres import partitions as tables
+from tiering.stores.postgres.connection import fetch
+
+log = logging.getLogger(__name__)
+
+_PRIMARY_KEY = """SELECT attname FROM pg_index, unnest(indkey) WITH ORDINALITY k(number, place), pg_attribute
+                  WHERE indrelid = to_regclass(%s) AND indisprimary AND (attrelid, attnum) = (indrelid, number)
+                  ORDER BY place"""
+
+
+def recover(stores: Stores, dataset: Dataset, present: Definition, names: Mapping[str, str]) -> Definition:
+    """Return the definition under which a dataset's rows moved. `names` maps column identities to present names."""
+    with stores.warm.transaction("read the columns of", dataset.name, read_only=True) as connection:
+        if dataset.form is Form.FILES or not tables.exists(connection, "tiering.lake_column"):
+            return present
+        source, known = known_columns(connection, dataset.name)
+        key = _pinned(connection, tables.warm_parent(dataset.name), source, known, is_key=True)
+        has_moved = bool(count_dependent_units(connection, dataset.name, in_lake=False, all_trash=False))
+    if dataset.form is Form.DOCUMENTS:
+        return _of_documents(stores, dataset, present) if has_moved else present
+    if not known or dataset.parent:  # a child's time is checked with its parent's
+        return present
+    with stores.hot.transaction("inspect", dataset.name, read_only=True) as connection:
+        table = table_with(connection, source)
+        time = _pinned(connection, tables.sealed_parent(dataset.name), source, known, is_key=False)
+    recovered = replace(present, time_column=time[0] if time else present.time_column)
+    if table:
+        recovered = replace(recovered, source=table, source_identity=without_timeline(source))
+    # The warm table has the key of the first installation. That of the policy may be the one that the rows moved with.
+    is_other_key = tuple(names.get(column.identity, column.name) for column in key) != dataset.key
+    if key and is_other_key and (not has_moved or _has_other_fingerprint(stores, dataset)):
+        if dataset.table_key and key[-1] == recovered.time_column:
+            key = key[:-1]
+        recovered = replace(recovered, key=key)
+    return recovered
+
+
+def _pinned(
+    connection: Connection, table: str, source: str, known: Sequence[LakeColumn], *, is_key: bool
+) -> tuple[PinnedColumn, ...]:
+    """Return the hot table's columns by which a companion table is partitioned, or that are its primary key."""
+    if is_key:
+        names = [name for (name,) in fetch(connection, _PRIMARY_KEY, (tables.regclass(table),))]
+    else:
+        names = list(filter(None, [tables.partition_column(connection, table)]))
+    tagged, table_identity = tagged_columns(connection, table), without_timeline(source)
+    columns = {tagged.get(c.field_id, c.name): PinnedColumn(c.name, f"{table_identity}/{c.attnum}") for c in known}
+    return tuple(columns.get(name, PinnedColumn(name)) for name in names)
+
+
+def _readable_units(stores: Stores, dataset: Dataset) -> list[UnitRecord]:
+    records = stores.ledger.units(dataset.name)
+    return [r for r in records if r.tier is Tier.COLD and r.storage_class is not StorageClass.DEEP_ARCHIVE]
+
+
+def _has_other_fingerprint(stores: Stores, dataset: Dataset) -> bool:
+    """Return whether the smallest lake file was fingerprinted with another key than the policy's."""
+    from tiering.stores.parquet.file import read_parquet_batches  # deferred, as this is rarely needed
+    from tiering.stores.postgres.fingerprint import fingerprint_batches
+
+    records = [record for record in _readable_units(stores, dataset) if record.fingerprint and record.row_count]
+    record = min(records, key=lambda record: record.size_bytes, default=None)
+    if record is None or record.fingerprint is None:
+        return False
+    with stores.objects.open(stores.key(record.location)) as file:
+        in_file = columns_in(file, read_layout(stores, dataset).stored)
+        expected, columns = recorded_fingerprint(file, record.fingerprint, in_file)
+        if not set(dataset.key) <= {column.name for column in columns}:
+            return True
+        found = fingerprint_batches(read_parquet_batches(file, columns), columns, dataset.key, expected.version)
+    return bool(expected.differences(found))
+
+
+def _of_documents(stores: Stores, dataset: Dataset, present: Definition) -> Definition:
+    """Take the time field from the newest lake file."""
+    for record in _readable_units(stores, dataset)[-1:]:
+        try:
+            with stores.objects.open(stores.key(record.location)) as file:
+                return replace(present, time_column=PinnedColumn(fields_in(file)[TIME_FIELD_ID].name))
+        except errors.TieringError as exc:  # hot and warm documents do not need the lake
+            log.info("definition not checked dataset=%s cause=%s", dataset.name, exc.cause)
+    return present

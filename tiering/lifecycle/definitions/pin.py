@@ -1,0 +1,92 @@
+"""Record a dataset's definition. After a harmless edit, first drop the empty tables that were built for the old one."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from psycopg2.extensions import connection as Connection
+
+from tiering.lifecycle.definitions.check import DefinitionCheck, count_dependent_units, require_harmless
+from tiering.lifecycle.hot_table import require_tierable
+from tiering.lifecycle.plan.columns import follows, plan_columns
+from tiering.model import Dataset, Form
+from tiering.stores.ledger.columns import known_columns, put_columns
+from tiering.stores.ledger.definitions import block_new_moves, put_definition
+from tiering.stores.ledger.units import audit
+from tiering.stores.opening import Stores
+from tiering.stores.postgres import late_guard
+from tiering.stores.postgres import partitions as tables
+from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS, execute_format, lock_name
+from tiering.stores.postgres.rows.children import hot_columns
+from tiering.stores.postgres.views import drop_marker
+
+
+def apply_edits(stores: Stores, dataset: Dataset, check: DefinitionCheck) -> None:
+    """Record a definition that differs from the ledger's. Can be killed and repeated.
+
+    Raises:
+        PolicyError: a move has begun since the check.
+        SchemaMismatch: the table does not fit the new definition. Nothing was changed.
+    """
+    is_table = dataset.form is Form.TABLE
+    described = []
+    if is_table:
+        with stores.hot.transaction("describe", dataset.name, read_only=True) as connection:
+            described = [column[1:] for column in hot_columns(connection, dataset)]
+        if not described:  # the installation goes on to report the missing table
+            return
+        require_tierable(stores, dataset, plan_columns(described))
+    keys = {edit.key for edit in check.edits}
+    with stores.warm.transaction("redefine", dataset.name, lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
+        block_new_moves(connection)
+        require_harmless(stores, dataset, check.recorded, check.edits)
+        if check.recorded.hot == "postgresql" and keys != {"time_zone"}:
+            with stores.hot.transaction("redefine", dataset.name, lock_timeout_ms=LOCK_TIMEOUT_MS) as hot:
+                _drop_hot_companions(hot, dataset, check)
+            _drop_empty(connection, dataset, tables.warm_parent(dataset.name), tables.compressed_parent(dataset.name))
+            drop_marker(connection, dataset.name)
+            if is_table and (keys & {"table", "parent"} or dataset.parent):
+                _retire_other_columns(connection, dataset, {name: pg_type for name, pg_type, _ in described})
+        put_definition(connection, dataset.name, check.present)
+        details = {edit.key: [edit.recorded, edit.present] for edit in check.edits}
+        audit(connection, "tiering", "redefine", dataset.name, None, details)
+
+
+def pin_definition(stores: Stores, dataset: Dataset, check: DefinitionCheck) -> None:
+    """Record an unedited definition for the first time, or with the present names and identities."""
+    definition = check.present
+    dropped = check.recorded.fields[len(definition.fields) :]
+    if dropped and count_dependent_units(stores, dataset.name, in_lake=True):
+        definition = replace(definition, fields=definition.fields + dropped)  # lake files have their field ids
+    if not check.edits and definition != check.pinned:
+        with stores.warm.transaction("record the definition of", dataset.name) as connection:
+            put_definition(connection, dataset.name, definition)
+
+
+def _drop_hot_companions(connection: Connection, dataset: Dataset, check: DefinitionCheck) -> None:
+    """Drop the sealed parent and a child's late table, and release the table that is no longer the dataset's."""
+    late, old_table = f"hot.{dataset.name}_late", check.recorded.source
+    _drop_empty(connection, dataset, tables.sealed_parent(dataset.name), *([late] if check.recorded.parent else []))
+    if old_table != check.present.source and (default := tables.default_partition(connection, old_table)):
+        late_guard.drop_triggers(connection, default)
+        if default == late:  # the new table may need the name
+            tables.rename(connection, late, f"{old_table}_default")
+
+
+def _drop_empty(connection: Connection, dataset: Dataset, *companions: str) -> None:
+    """Drop the live view and these tables, which the installation creates again."""
+    lock_name(connection, f"tiering.redefine.{dataset.name}")
+    execute_format(connection, "DROP VIEW IF EXISTS {}", f"live.{dataset.name}")
+    for table in tables.existing(connection, companions):
+        tables.lock(connection, table, "ACCESS EXCLUSIVE")
+        if not tables.has_rows(connection, table):
+            tables.drop(connection, table)
+
+
+def _retire_other_columns(connection: Connection, dataset: Dataset, types: dict[str, str]) -> None:
+    """Record the columns that the new table lacks as dropped, and have the others matched by name."""
+    columns = [
+        replace(column, is_live=column.is_live and follows(column.pg_type, types.get(column.name, "")))
+        for column in known_columns(connection, dataset.name)[1]
+    ]
+    put_columns(connection, dataset.name, "", columns)

@@ -1,0 +1,80 @@
+"""A dataset's definition: the keys of its policy on which the meaning of its moved rows depends (decision 71)."""
+
+from __future__ import annotations
+
+import json
+from dataclasses import asdict, dataclass
+
+from tiering.model import Dataset, Form
+
+
+@dataclass(frozen=True, slots=True)
+class PinnedColumn:
+    """A column's name, and an identity that a rename keeps. The identity is empty if it is unknown."""
+
+    name: str
+    identity: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class Definition:
+    """What the ledger records of a dataset's policy.
+
+    Attributes:
+        hot: the kind of store.
+        source, source_identity: the hot table or collection, and an identity that a rename keeps.
+        time_column, subject: for a child, the columns of the topmost table that it inherits. Others have no subject.
+        key: as the policy names it. Documents are always identified by `_id`, and have none.
+        time_format, time_zone: of a table. Those of documents are recorded per unit, because they may be widened.
+        fields: (name, path, type) of the declared fields of documents, in the order of their field ids.
+    """
+
+    hot: str
+    source: str = ""
+    source_identity: str = ""
+    parent: str = ""
+    time_column: PinnedColumn = PinnedColumn("")
+    key: tuple[PinnedColumn, ...] = ()
+    subject: PinnedColumn = PinnedColumn("")
+    time_format: str = ""
+    time_zone: str = ""
+    fields: tuple[tuple[str, str, str], ...] = ()
+
+    @classmethod
+    def of(cls, dataset: Dataset) -> Definition:
+        """Return the definition that a policy gives a dataset, without identities."""
+        if dataset.form is Form.FILES:
+            return cls(dataset.hot)
+        time_column = PinnedColumn(dataset.root.time_column)
+        if dataset.form is Form.DOCUMENTS:
+            fields = tuple((field.name, field.path, str(field.kind)) for field in dataset.fields)
+            return cls(dataset.hot, dataset.hot_collection, time_column=time_column, fields=fields)
+        return cls(
+            hot=dataset.hot,
+            source=dataset.hot_table,
+            parent=dataset.parent.name if dataset.parent else "",
+            time_column=time_column,
+            key=tuple(map(PinnedColumn, dataset.table_key or dataset.key)),
+            subject=PinnedColumn(dataset.root.subject if dataset.parent else ""),
+            time_format=str(dataset.time_format),
+            time_zone=dataset.time_zone,
+        )
+
+    @classmethod
+    def from_json(cls, text: str) -> Definition:
+        """Read what `to_json` wrote."""
+        stored = json.loads(text)
+        stored["time_column"] = PinnedColumn(**stored["time_column"])
+        stored["subject"] = PinnedColumn(**stored["subject"])
+        stored["key"] = tuple(PinnedColumn(**column) for column in stored["key"])
+        stored["fields"] = tuple(map(tuple, stored["fields"]))
+        return cls(**stored)
+
+    def to_json(self) -> str:
+        """Return the form that the ledger stores."""
+        return json.dumps(asdict(self))
+
+    @property
+    def row_identity(self) -> tuple[str, ...]:
+        """The names of the columns that identify a row across the tiers, in order: the key, completed by the time."""
+        return tuple(dict.fromkeys(column.name for column in (*self.key, self.time_column)))

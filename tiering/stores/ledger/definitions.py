@@ -1,0 +1,70 @@
+"""The recorded definitions of datasets, and the copies that depend on them. Functions join the caller's transaction."""
+
+from __future__ import annotations
+
+from psycopg2.extensions import connection as Connection
+
+from tiering.model.definition import Definition
+from tiering.stores.postgres.connection import execute, fetch, fetch_value
+from tiering.stores.postgres.partitions import existing
+
+DEFINITIONS = "SELECT dataset, definition::text FROM tiering.dataset_definition"
+
+_DEPENDENT_UNITS = """
+    SELECT count(*) FROM (
+        SELECT begin_at FROM tiering.unit
+        WHERE dataset = %(dataset)s AND (tier = 'cold' OR (tier = 'warm' AND NOT %(in_lake)s))
+        UNION SELECT begin_at FROM tiering.move
+        WHERE dataset = %(dataset)s AND state NOT IN ('COMMITTED', 'RECLAIMED')
+          AND (transition <> 'hot-to-warm' OR NOT %(in_lake)s)
+        UNION SELECT t.begin_at FROM tiering.trash t LEFT JOIN tiering.move m USING (move_id)
+        WHERE t.dataset = %(dataset)s AND reclaimed_at IS NULL AND (store = 'lake' OR NOT %(in_lake)s)
+          AND (%(all_trash)s OR (transition <> 'untier' AND NOT details ? 'undone'))) units"""
+
+
+def read_definitions(connection: Connection) -> tuple[dict[str, Definition], dict[str, str]]:
+    """Return the recorded definitions, and the identity of the table of each dataset that has only recorded columns.
+
+    A standby's or a restored ledger may be of an earlier version, and have no definitions.
+    """
+    present = existing(connection, ["tiering.dataset_definition", "tiering.lake_column"])
+    definitions: dict[str, Definition] = {}
+    if "tiering.dataset_definition" in present:
+        definitions = {name: Definition.from_json(text) for name, text in fetch(connection, DEFINITIONS)}
+    if "tiering.lake_column" not in present:
+        return definitions, {}
+    statement = """SELECT dataset, max(source) FROM tiering.lake_column
+                   WHERE dataset <> ALL(%s::text[]) GROUP BY dataset"""
+    return definitions, dict(fetch(connection, statement, (list(definitions),)))
+
+
+def put_definition(connection: Connection, dataset: str, definition: Definition) -> None:
+    """Insert or replace a dataset's definition."""
+    statement = """INSERT INTO tiering.dataset_definition VALUES (%s, %s)
+                   ON CONFLICT (dataset) DO UPDATE SET definition = excluded.definition"""
+    execute(connection, statement, (dataset, definition.to_json()))
+
+
+def block_new_moves(connection: Connection) -> None:
+    """Keep moves from being recorded until the transaction ends."""
+    execute(connection, "LOCK TABLE tiering.move IN SHARE MODE")
+
+
+def count_dependent_units(connection: Connection, dataset: str, *, in_lake: bool, all_trash: bool) -> int:
+    """Count the units that have left the hot tier, are leaving it, or have trash that an undo could bring back.
+
+    `in_lake` counts only those with lake files. `all_trash` also counts trash that is merely waiting for the sweep.
+    """
+    if not existing(connection, ["tiering.unit"]):
+        return 0
+    arguments = {"dataset": dataset, "in_lake": in_lake, "all_trash": all_trash}
+    return int(fetch_value(connection, _DEPENDENT_UNITS, arguments))
+
+
+def count_stored(connection: Connection) -> list[tuple[str, int, int]]:
+    """List each dataset that has warm or cold units, with the number of those units and of their rows."""
+    if not existing(connection, ["tiering.unit"]):
+        return []
+    statement = """SELECT dataset, count(*), sum(row_count)::bigint FROM tiering.unit
+                   WHERE tier <> 'expired' GROUP BY 1 ORDER BY 1"""
+    return fetch(connection, statement)
