@@ -15,7 +15,7 @@ CARRIED = ("flows", "tasks", "deployments")
 
 
 class BuildPackages(build_py):
-    """Build as usual, then move the three packages and prefect.yaml into `tiering/project/`."""
+    """Build as usual, then move the three packages with prefect.yaml and the manual into `tiering/project/`."""
 
     def run(self) -> None:
         """Build into `build/lib`; an editable installation uses the checkout as it is."""
@@ -31,4 +31,5 @@ class BuildPackages(build_py):
         for name in CARRIED:
             shutil.move(place / name, project / name)
         shutil.copy("prefect.yaml", project)
+        shutil.copytree("docs", project / "docs", ignore=shutil.ignore_patterns("images"))
         (place / "tiering.pth").write_text("tiering/project\n", encoding="utf-8")

@@ -16,6 +16,7 @@ from prefect.artifacts import (
     update_progress_artifact,
 )
 
+from tiering.manual import resolve_citations
 from tiering.model.text import Link, log_record, markdown
 
 # Escape log records too: the UI and the worker show them. Every flow imports this module.
@@ -47,7 +48,7 @@ def _cell(value: Any) -> Any:
 
 def publish_page(page: str, key: str, text: str | None = None) -> None:
     """Publish a Markdown page. The caller must have escaped user text in it with `markdown`."""
-    create_markdown_artifact(page, key, text and markdown(text))
+    create_markdown_artifact(resolve_citations(page), key, text and markdown(text))
 
 
 def start_progress(key: str, text: str) -> Callable[[int, int], None]:

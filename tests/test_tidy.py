@@ -19,7 +19,7 @@ ROOT = Path(__file__).resolve().parent.parent
 TOP_LEVEL = ("tiering", "tasks", "flows", "deployments", "tests")
 # A package of the library imports only packages that come earlier in this list.
 ORDER = (
-    *("model", "errors", "launch", "prefect_api", "env_file", "settings", "sql", "service", "policy"),
+    *("model", "errors", "launch", "manual", "prefect_api", "env_file", "settings", "sql", "service", "policy"),
     *("schemas", "stores"),
     "suite_files",
     *("context", "embedded", "lifecycle", "query", "deletion", "backup", "onboarding", "recovery", "access"),

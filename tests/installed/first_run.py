@@ -6,6 +6,7 @@ foreign package `flows`. `make test` does not collect this file, because it star
 
 from __future__ import annotations
 
+import json
 import os
 import re
 import shlex
@@ -70,6 +71,9 @@ def test_the_first_steps_of_the_page(place: Path) -> None:
     assert "S00000" in told["query"]
     assert "Completed" in told["deployment"]
     assert "files, 0 damaged" in told["servers"]
+    pages = {file.relative_to(PROJECT / "docs").with_suffix("").as_posix() for file in PROJECT.glob("docs/**/*.md")}
+    assert {item["page"] for item in json.loads(run("tiering docs --json", place))["pages"]} == pages
+    assert "`tiering docs runbooks/undo`" in " ".join(run("tiering undo --help", place).split())
     assert {".env", ".stack"} <= {path.name for path in place.iterdir()}
     new = {path for path in (place / "env").rglob("*") if "__pycache__" not in path.parts} - installed
     assert not new, f"written into the installation: {new}"

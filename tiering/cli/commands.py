@@ -22,6 +22,7 @@ from typer.main import get_command
 
 from tiering import errors
 from tiering.cli import output as out
+from tiering.manual import resolve_citations
 
 SECTIONS = {
     "Set up and run": {
@@ -30,6 +31,7 @@ SECTIONS = {
         "status": "platform:status",
         "deploy": "platform:deploy",
         "demo": "platform:demo",
+        "docs": "manual:docs",
         "init": "init:init",
         "install": "lifecycle.maintenance:install",
         "uninstall": "uninstall:uninstall",
@@ -139,7 +141,7 @@ def _format_help(command: Any) -> list[str]:
     examples = re.split(r"(?<!\\)\n", textwrap.dedent(block)) if block else []
     examples += [_format_help(child)[0] for child in getattr(command, "commands", {}).values()]
     command.short_help = description.partition("\n")[0]
-    command.help = description + EXAMPLES + textwrap.indent("\n".join(examples), "  ")
+    command.help = resolve_citations(description) + EXAMPLES + textwrap.indent("\n".join(examples), "  ")
     return examples
 
 
@@ -190,6 +192,7 @@ def _root(
 
     Settings come from TIERING_* environment variables and from `.env`, which `tiering up` writes. Exit codes: 0
     success, 1 failure, 2 invalid arguments or settings, 3 a check found differences, 130 interrupted.
+    `tiering docs PATH` prints a page of the manual that a message cites.
     """
 
 

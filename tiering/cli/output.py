@@ -17,6 +17,7 @@ import typer
 from tiering import errors
 from tiering.cli.table import Table as Table
 from tiering.cli.table import print_tables
+from tiering.manual import resolve_citations
 from tiering.model.plain import plain as plain
 from tiering.model.text import lines, log_record, one_line
 
@@ -82,7 +83,8 @@ def print_error(error: BaseException, as_json: bool) -> None:
         kind = errors.NotFound if isinstance(error, errors.BadArgument) else type(error)
         fields = {"type": kind.__name__, "message": str(error)}
         if isinstance(error, errors.TieringError):
-            fields |= {"operation": error.operation, "subject": error.subject, "cause": error.cause, "hint": error.hint}
+            fields |= {"operation": error.operation, "subject": error.subject, "cause": error.cause}
+            fields["hint"] = resolve_citations(error.hint)
         sys.stdout.write(_as_json({"error": fields}))
 
 
@@ -96,6 +98,7 @@ def exit_on_problems(problems: Collection[object], code: int = FAILED) -> None:
 
 def note(text: str) -> None:
     """Print a message on stderr. Long lines are wrapped only on a terminal, so that logs can be searched."""
+    text = resolve_citations(text)
     sys.stderr.write((_wrap(lines(text)) if sys.stderr.isatty() else lines(text)) + "\n")
 
 

@@ -14,6 +14,7 @@ from urllib.parse import urlsplit
 import apprise
 from pydantic import SecretStr
 
+from tiering.manual import resolve_citations
 from tiering.model.text import lines, one_line
 
 log = logging.getLogger(__name__)
@@ -70,7 +71,7 @@ def send_to(channels: Iterable[tuple[str, apprise.NotifyBase | None]], notice: N
     if not opened:
         return ()
     kind = apprise.NotifyType.SUCCESS if notice.is_good else apprise.NotifyType.FAILURE
-    title, body = one_line(notice.title), lines(notice.body)
+    title, body = one_line(notice.title), lines(resolve_citations(notice.body))
     pool = ThreadPoolExecutor(len(opened), "notify")
     sent = [
         pool.submit(channel.notify, body=body, title=title, notify_type=kind) if channel else None

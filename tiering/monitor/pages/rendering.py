@@ -9,6 +9,7 @@ from jinja2 import Environment, PackageLoader, StrictUndefined
 from markupsafe import Markup
 
 from tiering.lifecycle import results
+from tiering.manual import resolve_citations
 from tiering.model.text import format_bytes, one_line, plural, significant
 from tiering.monitor.plan.data_map import TIERS
 from tiering.monitor.plan.metrics import shown, shown_seconds
@@ -25,7 +26,7 @@ def _printable(value: object) -> object:
 
 def _with_code(text: str) -> Markup:
     """Show the parts between backquotes as code."""
-    parts = enumerate(one_line(text).split("`"))
+    parts = enumerate(one_line(resolve_citations(text)).split("`"))
     return Markup().join(Markup("<code>{}</code>").format(part) if at % 2 else part for at, part in parts)
 
 
