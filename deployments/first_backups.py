@@ -66,6 +66,7 @@ class FirstBackups:
         if not _is_installed(settings):
             return POLL_SECONDS
         if not (untested := _find_untested(settings)):
+            self._log("every store has a verified backup")
             return 0.0
         with closing(require_prefect_server()) as server:
             unfinished = {"type": {"any_": ["SCHEDULED", *UNFINISHED]}}
@@ -109,8 +110,7 @@ def _find_scheduled(server: Server, store: StoreName) -> Entry | None:
     deployment = server.find("/deployments/name", _deployment_name(store))
     if deployment is None or not read_mark(deployment) or deployment["paused"]:
         return None
-    schedules = deployment["schedules"]
-    return None if schedules and not any(schedule["active"] for schedule in schedules) else deployment
+    return deployment if any(schedule["active"] for schedule in deployment["schedules"]) else None
 
 
 def _create_run(server: Server, deployment: Entry, start_at: datetime) -> None:

@@ -284,8 +284,10 @@ def test_failure_is_found_behind_many_newer_ones_of_another_deployment(project: 
 
 def test_first_backups_are_taken_and_verified_one_at_a_time_and_once(project: PrefectProject, policy: Path) -> None:
     write_policy(policy, configuration=DAILY, lake=DAILY)
-    deployments = [project.deploy(f"backup/{name}-full") for name in ("application-data", "configuration")]
-    paused = project.deploy("backup/lake-full", paused=True)
+    deployments = [
+        project.deploy(f"backup/{name}-full", schedules=YEARLY) for name in ("application-data", "configuration")
+    ]
+    paused = project.deploy("backup/lake-full", schedules=YEARLY, paused=True)
     by_archiver = back_up(StoreName.APPLICATION_DATA)
     first_backups = FirstBackups(print)
     for count, store in enumerate((StoreName.APPLICATION_DATA, StoreName.CONFIGURATION), 1):
@@ -307,7 +309,7 @@ def test_first_backups_are_taken_and_verified_one_at_a_time_and_once(project: Pr
 
 
 def test_deploy_schedules_the_first_backup_of_new_deployments_only(project: PrefectProject) -> None:
-    new, old = project.deploy("backup/redis-full"), project.deploy("backup/lake-full")
+    new, old = (project.deploy(f"backup/{name}-full", schedules=YEARLY) for name in ("redis", "lake"))
     changes = [Change("deployment", "backup/redis-full", CREATED), Change("deployment", "backup/lake-full", "changed")]
     schedule_first_backups(project.server, changes)
     [first] = project.first_backup_runs(new, old)

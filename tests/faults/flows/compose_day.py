@@ -62,13 +62,14 @@ class Day:
         self.compose.up("worker", "services")
         self.site.ok("seed", "--symbols", 2, "--days", 1, "--seed", seed)
         self.wait_first_backups()
-        self.site.ok("verify", "--prove")
         self.compose.stop()
         self.compose.up("worker", "services")
 
     def wait_first_backups(self) -> None:
         log = self.compose.log("services")
-        wait_until(lambda: log.read_text().count("took full backup") >= 2, "the archivers' first backups")
+        wait_until(lambda: "every store has a verified backup" in log.read_text(), "the first backups")
+        unfinished = {"flow_runs": {"state": {"type": {"any_": ["SCHEDULED", "PENDING", "RUNNING"]}}}}
+        wait_until(lambda: not self.api.request("POST", "/flow_runs/count", unfinished), "their runs to end")
 
     def timetable(self, is_sample: bool) -> list[tuple[datetime, str, dict]]:
         """List the runs that Prefect's scheduler would create, from the schedules on the server."""
