@@ -137,7 +137,7 @@ def find_in_files(stores: Stores, cold: Sequence[UnitRecord], keys: Collection[b
         return {}
     units, found = {record.location: record.unit for record in cold}, dict[Unit, list[bytes]]()
     with opened(stores, "512MB", 2) as engine, duck.mapped("search", cold[0].unit.dataset):
-        duck.connect_to_lake(engine, stores.objects)
+        duck.connect_to_files(engine, stores.objects, units)
         engine.register("wanted", pa.table({"_id": list(map(id_text, keys))}))
         files = f"read_parquet([{', '.join(map(literal, units))}], filename = 'delete file', union_by_name = true)"
         for location, text in engine.execute(

@@ -23,7 +23,7 @@ def open_files(engine: Any, stores: Stores, scan: Scan, cold: Sequence[UnitRecor
     files = [record.location for record in cold]
     if not files:
         return files, Defaults()
-    duck.connect_to_lake(engine, stores.objects)
+    duck.connect_to_files(engine, stores.objects, files)
     defaults = lake_defaults(engine, stores, scan, files) if scan.dataset.form is Form.TABLE else Defaults()
     # A compacted file has the defaults and column names of the day it was written, which may since have changed.
     if len(files) > 1 and not defaults.typed and not defaults.renamed:
@@ -32,6 +32,7 @@ def open_files(engine: Any, stores: Stores, scan: Scan, cold: Sequence[UnitRecor
         # A location contains its content's hash, so this holds whatever has moved since `cold` was listed.
         wanted = set(files)
         usable = [file for file in compacted if wanted.issuperset(file.parts)]
+        duck.connect_to_files(engine, stores.objects, [file.location for file in usable])
         if usable and _are_readable(engine, usable):
             replaced = {part for file in usable for part in file.parts}
             files = [*(file.location for file in usable), *(file for file in files if file not in replaced)]

@@ -8,7 +8,7 @@ from __future__ import annotations
 import functools
 import importlib.util
 import json
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
@@ -58,6 +58,18 @@ def duckdb_connection(
         connection.close()
         raise
     return connection
+
+
+def connect_to_files(connection: duckdb.DuckDBPyConnection, objects: S3Objects, files: Iterable[str]) -> None:
+    """Like `connect_to_lake`, to read these files. DuckDB would look for a file of any other bucket at AWS.
+
+    Raises:
+        NotReconciled: a file is not in the bucket.
+    """
+    if outside := next((file for file in files if not file.startswith(objects.location(""))), None):
+        hint = "Correct TIERING_LAKE_BUCKET. If you have moved the lake to that bucket, run `tiering reconcile`."
+        raise errors.NotReconciled("read", outside, f"it is not in the configured bucket {objects.bucket}", hint)
+    connect_to_lake(connection, objects)
 
 
 def connect_to_lake(
